@@ -34,7 +34,7 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
     if round_ != settings.total_rounds:
         return None
     model = store.read(str(keys.Model(settings.name, round_)), limit=ANY_SIZE)
-    if SUM_DIGEST not in layout.layout_of(model).metadata:  # the last round was void
+    if SUM_DIGEST not in layout.layout_of(model).metadata:  # a void round has no sum, and so records no digest
         return None
 
     state = layout.load(model)
@@ -42,7 +42,7 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
     statistics_study = Counting(settings, table, settings.guarantee, error=count_noise_sd)
     baseline = baseline_table(statistics_study, state)
     absences = read_absences(store, settings, kind.plan, round_)
-    if absences is None:
+    if absences is None:  # the records of who missed a round are gone, or cannot be read
         clients = starting_clients(store, settings)
     else:
         # Keep the clients that missed no round that determines the result. Such rounds are recorded as "fitting",

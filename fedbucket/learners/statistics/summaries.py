@@ -83,7 +83,8 @@ class MeasuredSum(NamedTuple):
 
 def count_rows(histograms: Sequence[Floats], noise_sd: float) -> Estimate:
     """Return the number of rows: the totals of all columns' histograms, weighted by their inverse variances."""
-    # A total of k bins has a variance proportional to k, and so the weight 1/k. Its weighted value is the mean count.
+    # Each histogram's total estimates the same number. With k bins, it has the variance k × noise_sd², and so gets the
+    # weight 1/k. That weight times the total is `counts.mean()`.
     precision = sum(1 / len(counts) for counts in histograms)
     rows = sum(float(counts.mean()) for counts in histograms) / precision
     return estimate_from_sd(rows, noise_sd / math.sqrt(precision))
@@ -132,8 +133,9 @@ class BinnedColumn:
         clipped = ClippedRange(float(self.edges[0]), float(self.edges[-1]), outside.within(0, 1))
         _, outside_high = outside.ends
         has_many_outside = outside.value > _MAX_OUTSIDE_SHARE or outside_high > 2 * _MAX_OUTSIDE_SHARE
-        # If the mean was clipped to a much wider range than the bins, report that range. The share of the rows outside
-        # the bins is then only an upper bound on the clipped share.
+        # A measured mean clips its values to centre ± radius. That is normally the range of the bins, but a study
+        # without noise widens a learned range. If it is over twice as wide, report it instead. The share of the rows
+        # outside the bins is then only an upper bound on the clipped share.
         if measured and measured.radius > clipped.high - clipped.low:
             _, most_outside = clipped.outside.ends
             clipped = ClippedRange(
@@ -157,7 +159,7 @@ class BinnedColumn:
         """
         for index, (low, high) in enumerate(pairwise(self.edges.tolist()), start=1):
             near, far = sorted([abs(low), abs(high)])
-            beyond = self.counts[index + 1 :] if high > 0 else self.counts[:index]
+            beyond = self.counts[index + 1 :] if high > 0 else self.counts[:index]  # the bins farther from 0
             is_vast = far > max(_VAST_RATIO * near, _NEAR_ZERO)
             if is_vast and self._has_rows(self.counts[[index]]) and not self._has_rows(beyond):
                 yield low, high
@@ -206,7 +208,8 @@ class BinnedColumn:
         below = np.cumsum(self.counts[:-1])
         total = float(self.counts.sum())
         bins_below = np.arange(1, len(self.counts))
-        # excess = (1 − share) × rows below the edge − share × rows above it, and every bin has independent noise.
+        # An edge's `excess` is how many more rows lie below it than below the quantile. It equals (1 − share) × rows
+        # below − share × rows above. Every bin has independent noise, which gives the excess these standard deviations.
         sds = self.noise_sd * np.sqrt((1 - share) ** 2 * bins_below + share**2 * (len(self.counts) - bins_below))
         excess = below - share * total
         margin = Z * sds + 1  # add one row, by which definitions of a quantile can differ

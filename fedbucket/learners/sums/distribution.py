@@ -116,6 +116,7 @@ def from_grid(grid: Floats, counts: Floats, noise_sd: float, rows: int) -> Distr
         # Some rows are unaccounted for, so add the most probable bin, ignoring the bin that starts at 0.
         candidates = np.where(is_zero, 0.0, occupancy)
         is_occupied |= (candidates == candidates.max()) & (candidates > _MIN_FALLBACK_OCCUPANCY)
+    # The bin on each side of an occupied bin gets mass too. Exact zeros imply no nearby values, so skip their bin.
     is_neighbour = np.convolve(is_occupied & ~is_zero, np.ones(3), "same") > 0
     has_mass = is_occupied | is_neighbour
 
@@ -134,7 +135,8 @@ def denoise_counts(counts: Floats, expected: Floats, noise_sd: float) -> Floats:
     A count that is significant by itself is not shrunk by more than one standard deviation.
     """
     noise_sd = max(noise_sd, _MIN_NOISE_SD)
-    # In units of the noise, each posterior is N(centre, 1), truncated to the positive numbers.
+    # The likelihood N(count, noise_sd²) times the prior exp(−x / expected) is proportional to a normal with the mean
+    # count − noise_sd² / expected. In units of the noise, the posterior is therefore N(centre, 1), truncated to x > 0.
     centres = counts / noise_sd - noise_sd / np.maximum(expected, _MIN_NOISE_SD**2)
     posterior = noise_sd * np.array([_positive_normal_mean(centre) for centre in centres.tolist()])
     return np.where(counts > _SIGNIFICANT_SDS * noise_sd, np.maximum(posterior, counts - noise_sd), posterior)
@@ -188,7 +190,10 @@ def _estimate_occupancy(counts: Floats, noise_sd: float, rows: int, is_zero: np.
 
 
 def _likelihood_ratios(counts: Floats, noise_sd: float, rows: int) -> Floats:
-    """Return each count's likelihood if its bin is occupied, divided by its likelihood if the bin is empty."""
+    """Return each count's likelihood if its bin is occupied, divided by its likelihood if the bin is empty.
+
+    An occupied bin's true number of rows is unknown, so its likelihood is averaged over a log-spaced grid of `sizes`.
+    """
     sizes = np.geomspace(noise_sd, max(rows, 2 * noise_sd), _CANDIDATE_SIZES)
     sds = np.hypot(noise_sd, sizes * math.log(sizes[1] / sizes[0]))  # widened to cover the gaps between the sizes
     z_if_empty = np.clip(counts / noise_sd, -10, 10)[:, None]  # beyond these limits, the answer is certain

@@ -21,7 +21,8 @@ from fedbucket.tables.rows.encoding import Floats
 
 __all__ = ["State", "StudyParameters", "SumLearner", "Total", "run_in_memory", "study_of"]
 
-# Contributions are scaled to this norm instead of 1. The margin covers the rounding of a sum over 10⁸ rows.
+# The noise assumes that one row changes a sum by an L2 norm of at most 1. Clients multiply their sums by this factor,
+# so that the bound holds despite the rounding errors of a sum over 10⁸ rows. The parent divides the total by it again.
 ROW_NORM = 1 - 2.0**-10
 _MAX_MAGNITUDE = 1e100  # limits each value in the state, so that products and differences stay finite
 # The parent clips a total to this multiple of (declared rows + noise sd), so that a dishonest client cannot cause an

@@ -63,8 +63,9 @@ class PerSiteLearner(SumLearner):
             return self.learner.plan
         rounds = []
         for planned in self.learner.plan:
-            # The parent's norm check skips the last `undeclared` elements of a sum. The site's own sum is appended to
-            # the common sum, so that number must grow to still cover the last elements of the common sum.
+            # The parent checks an upload's norm against the site's declared rows. It skips the last `undeclared`
+            # elements, which include the counts of left-out rows. Here an upload is [common sum, site's own sum], so
+            # the check can skip the end of the common sum only by skipping all of the site's own sum too.
             undeclared = planned.undeclared
             if undeclared:
                 undeclared += planned.size
@@ -115,7 +116,7 @@ class PerSiteLearner(SumLearner):
         sums_by_site = total.parts if total and advances_sites else {}
         for site, site_sum in sums_by_site.items():
             site_state = _read_site(state, site) if self._is_exact else common
-            site_total = replace(site_sum, values=site_sum.values[-size:])
+            site_total = replace(site_sum, values=site_sum.values[-size:])  # the second half if exact, otherwise all
             updates |= _prefix_with_site(site, self.learner.advance(round_, site_state, site_total))
         if is_last:
             updates[_ANSWERED] = np.array([site in sums_by_site for site in self.study.sites], np.float64)

@@ -66,7 +66,8 @@ class RangeFinder:
         self.shares = (grid_share, *[refinement_share] * refinements)
 
         largest_scale = self._scales.max(initial=1.0)
-        # Undoing a column's scale also multiplies its noise, so the noisiest column decides how fine the bins are.
+        # `step` multiplies a column's counts, and with them their noise, by its scale. All columns share one
+        # resolution, which is chosen for the noisiest column: the one with the largest scale.
         self._has_fine_grid = study.rows > _FINE_GRID_ROWS_PER_NOISE * largest_scale * study.noise_at(grid_share)
         rows_per_bin = _ROWS_PER_NOISE * largest_scale * study.noise_at(refinement_share) + 1
         self._bins = int(np.clip(study.rows / rows_per_bin, _MIN_BINS, _MAX_BINS))
@@ -100,7 +101,8 @@ class RangeFinder:
         columns = zip(self._read_estimates(state), _RangeState(state).cuts, counts, noise_sds, strict=True)
         for previous, padded_cuts, histogram, noise_sd in columns:
             cuts = np.unique(padded_cuts)
-            histogram = np.append(histogram[: len(cuts)], histogram[-1])  # the bins between repeated cuts are empty
+            # The padding repeats the last cut. Drop the empty bins between its copies, and keep the bin above them.
+            histogram = np.append(histogram[: len(cuts)], histogram[-1])
             if previous is None:
                 counts_within_grid = histogram[1:-1]
                 estimates.append(from_grid(cuts, counts_within_grid, noise_sd, self._rows))

@@ -42,7 +42,7 @@ def list_compared_models(plan: Sequence[SumRound], round_: int) -> list[int]:
     """
     # In a study that fits nothing, the last round counts as "fitting", because it determines the result.
     fitting_rounds = [number for number in range(round_) if purpose_of(plan, number) == "fitting"]
-    models = [number + 1 for number in fitting_rounds[:-1]]
+    models = [number + 1 for number in fitting_rounds[:-1]]  # round n produces model n + 1
     if not models:
         return []
     return sorted({models[0], models[len(models) // 2], models[-1]})
@@ -54,7 +54,8 @@ def counts_differ(earlier: State, later: State) -> bool:
     after = FlowState(later)
     if before.coverage != 1 or after.coverage != 1:
         return False  # counts are comparable only if both include all sites
-    # The later counts are an inverse-variance mean that includes the earlier ones, so the variances subtract.
+    # A model's counts are the inverse-variance mean of all rounds so far, so the two models share noise. Their
+    # covariance equals Var(later), which gives Var(later − earlier) = Var(earlier) − Var(later).
     sds = np.sqrt(np.abs(np.square(before.noise_sds) - np.square(after.noise_sds)))
     differences = np.abs(after.counts - before.counts)
     return bool((differences > _SIGNIFICANT_SDS * sds + _ROUNDING_TOLERANCE).any())

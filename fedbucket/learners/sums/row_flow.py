@@ -8,7 +8,8 @@ vector has an L2 norm of at most 1. If persons are the protected unit, the same 
 The fit and the evaluation each spend the whole budget, because they normally read different rows. But a site may fill
 in the outcome of a left-out row during the study, and that row may then enter the evaluation as a held-out row. It
 would spend the budget twice. With `table.holdout = "secret"`, a left-out row is therefore counted with the weight √0.1,
-and the evaluation's sums are multiplied by √0.9. Such a row then spends at most 0.1 + 0.9 of the budget.
+and the evaluation's sums are multiplied by √0.9. A row's privacy cost is proportional to the square of its weight, so
+such a row spends at most 0.1 + 0.9 of the budget.
 """
 
 import math
@@ -97,7 +98,8 @@ class FlowCountingLearner(SumLearner):
         if table.holdout == "secret" and any(planned.held_out for planned in self.learner.plan):
             self._held_out_weight = math.sqrt(1 - _LEFT_OUT_SHARE)
             self._count_weights[: len(LeftOut._fields)] = math.sqrt(_LEFT_OUT_SHARE)
-            # A row whose image is missing may become a held-out row once the image arrives.
+            # In a study of images, a row without its image is "incomplete". It too may become a held-out row, once the
+            # image arrives.
             if table.encoder is not None and table.person is None:
                 self._count_weights[FATES.index("incomplete")] = math.sqrt(_LEFT_OUT_SHARE)
 
@@ -130,7 +132,8 @@ class FlowCountingLearner(SumLearner):
         incomplete = self._count_units(split.training) - used
         counts = np.array([*split.left_out, incomplete, used])
         if self.study.is_private:
-            # One record can span any number of lines, so its effect on this count has no bound.
+            # "malformed" counts the skipped lines of the file. One record can span any number of lines, so the noise
+            # could not hide its effect on this count. Send 0 instead.
             counts[FATES.index("malformed")] = 0
             split = Split(usable, split.held_out)  # the norm bound requires that unusable rows add nothing to the fit
         fit_sum = self._fit_weight * self.learner.row_sum(round_, state, split)
@@ -177,7 +180,7 @@ class FlowCountingLearner(SumLearner):
 
     def _count_units(self, rows: Columns) -> float:
         """Return the number of persons if differential privacy protects persons, and otherwise of rows."""
-        if self.study.noise_sd and rows.persons is not None:
+        if self.study.is_private and rows.persons is not None:
             return int(np.count_nonzero(np.bincount(rows.persons)))
         return float(rows.weights.sum())
 

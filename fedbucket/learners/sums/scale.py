@@ -65,6 +65,7 @@ def judge_size(
         max_rows = count_rows_in_memory(len(columns))
     else:
         max_rows = limits.MAX_ROWS
+    # `rows` is only an upper bound. `refuse_too_many_rows` counts exactly, and raises only if there are too many.
     if rows > max_rows:
         remedy = f"this study holds all rows in memory, because {obstacle}"
         refuse_too_many_rows(skipping_malformed(source), columns[0], max_rows, remedy)

@@ -52,8 +52,8 @@ class SumSite(Site[Predictor]):
         super().__init__(kind.settings, access)
         self.kind = kind
         self.table = kind.table
-        # A bound method makes a reference cycle, so pass it only to an encoder study, which needs it. Without the
-        # cycle, the blocks on disk are deleted as soon as the site is no longer referenced.
+        # The blocks on disk are deleted when this site is freed. Giving `TableSums` a bound method creates a reference
+        # cycle, which delays that. So only an encoder study, which may have to locate images, passes `_find_source`.
         find_source = self._find_source if self.table.encoder else None
         self._sums = TableSums(
             access.client,
@@ -255,7 +255,10 @@ class SumSite(Site[Predictor]):
         return locate_images(access.folder, access.client, access.cache, self._digests, self._after_download)
 
     def _after_download(self, stamp: bytes, content: bytes) -> None:
-        """Save a checkpoint if it is due, after an image was downloaded to decide whether its row is held out."""
+        """Save a checkpoint if it is due, after each download of an image.
+
+        An image's content decides whether its row is held out, so even splitting the rows can take many downloads.
+        """
         self._save_if_due()
 
     def _save_if_due(self) -> None:

@@ -173,7 +173,7 @@ class TableSums:
         if has_blocks and settings.sends_exact_sums:
             summary = facts.summary
         else:
-            summary = np.zeros(0)
+            summary = np.zeros(0)  # a single part is the whole table, and a private sum must treat each row by itself
         sum_part = _PartSum(settings, client, round_, assignment.model, summary, uses_held_out)
         part_sums = facts.rows.map(sum_part)
         total = next(part_sums)
@@ -268,6 +268,7 @@ class TableSums:
         client = self._settings
         table = learner_of(settings).study.table
         is_exact = settings.sends_exact_sums
+        # `min_rows` counts persons. If the study has no person column, it uses the one in the client's own settings.
         own_person = None
         if is_exact and client.min_rows and table.person is None:
             own_person = client.person
@@ -279,6 +280,7 @@ class TableSums:
             own_person=own_person,
         )
 
+        # If this process holds all sites' tables, and they are large together, lower the size at which blocks are used.
         columns = len(table.read_columns)
         declared_rows = sum(entry.examples for entry in settings.client)
         is_memory_scarce = self._shares_memory and declared_rows * columns > limits.CROWDED_VALUES

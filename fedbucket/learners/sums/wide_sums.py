@@ -13,10 +13,11 @@ from fedbucket.tables.rows.encoding import Floats
 
 DIGITS = 8
 _DIGIT_BITS = 30
-# A digit is multiplied by this factor before it is sent. The factor is a multiple of every fixed-point step of secure
-# aggregation, and is small enough that the digits of 2¹⁵ clients fit into one word.
+# A digit, which is a whole number below 2³⁰ in magnitude, is multiplied by this factor before it is sent. The digits of
+# 2¹⁵ clients then add up to less than 2³⁰, and fit into one word. Nothing is rounded, because the factor is a multiple
+# of every fixed-point step that secure aggregation uses.
 _DIGIT_SCALE = 2.0**-15
-_PLACE_VALUES = 2.0 ** (_DIGIT_BITS * (DIGITS // 2 - 1 - np.arange(DIGITS)))
+_PLACE_VALUES = 2.0 ** (_DIGIT_BITS * (DIGITS // 2 - 1 - np.arange(DIGITS)))  # 2⁹⁰, 2⁶⁰, 2³⁰, 1, 2⁻³⁰, …, 2⁻¹²⁰
 _LIMIT = 2.0 ** (_DIGIT_BITS * DIGITS // 2)
 
 

@@ -1,8 +1,8 @@
 """The task `task = "statistics"`, whose single round counts the rows in every bin.
 
-The model is the vector of all counts. The gradient of a row's loss is −1 in each of its bins, and 0 elsewhere. One
-full-batch step, with the total declared rows as its learning rate, therefore yields the histograms. Clipping and noise
-work as in any other round.
+The model is the vector of all counts. The gradient of a row's loss is −1 in each of its bins, and 0 elsewhere, so the
+mean gradient is −counts / rows. One full-batch step from 0, with the total declared rows as its learning rate,
+therefore yields the counts. Clipping and noise work as in any other round.
 """
 
 import torch

@@ -127,13 +127,15 @@ def _next_edges(counts: Floats, noise_sd: float) -> Floats:
     noise = noise_sd * math.sqrt(2 * outputs)
     is_occupied = (rows > _OCCUPIED_RISK_SDS * noise) | (rows == rows.max())
     rows = np.where(is_occupied, np.abs(rows), 0.0) + 1e-9
-    # The positives are taken as the model predicts them, because the counted positives are too noisy.
+    # The counts of a class's own rows (the positives) are too noisy, so use a bin's rows × the risk at its middle.
+    # `balanced_cdf` then gives the positives and the negatives half of the weight each, however rare either is.
     positives = rows * _expit((limits[1:] + limits[:-1]) / 2)
     negatives = rows - positives
     balanced_cdf = np.append(0.0, np.cumsum(positives / positives.sum() + negatives / negatives.sum())) / 2
 
     second_round_sd = noise_sd * math.sqrt(SHARES[0] / SHARES[1])  # SHARES has each round's share of the budget
-    # Every output counted each row once. The unit is three SDs of noise, plus 1 to keep the ratio finite without noise.
+    # Every output counted each row once, so there are rows.sum() / outputs rows. Compare that with three SDs of the
+    # second round's noise. The + 1 keeps the ratio finite without noise.
     rows_per_noise = rows.sum() / outputs / (3 * second_round_sd + 1)
     bins = int(np.clip(math.sqrt(rows_per_noise), _MIN_BINS, _EDGE_COUNT + 1))
     edge_logits = np.interp(np.arange(1, bins) / bins, balanced_cdf, limits)

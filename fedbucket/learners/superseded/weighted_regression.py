@@ -183,7 +183,8 @@ class PrivateLearner(SumLearner):
         coefficients = intercept * np.eye(self._terms)[0]  # term 0 is the intercept, and all slopes are 0
         weights[: self._terms] = np.linalg.solve(whitening, coefficients)
 
-        # Estimate the trace of one row's information under the model without inputs.
+        # Estimate the trace of one row's information under the model without inputs. For a whitened row of norm 1, it
+        # is the response's variance times the row's weight, and that weight is 1 / the largest possible residual.
         family = self._table.family
         if family is None:  # a survival model
             trace = float(np.exp(min(intercept, 0)))
@@ -295,8 +296,9 @@ class PrivateLearner(SumLearner):
         ridge = self._table.regression.ridge
         if fit.verdict != FitStatus.CONVERGED:
             ridge += _RIDGE * self.study.noise_sd
-        # An interval's weight changes its log hazard by PIECE_SCALE × weight, and the ridge applies to that change. The
-        # 1 keeps a ridge even with little noise. The terms' block is overwritten below.
+        # The parameters are the terms' weights, and then one weight per time interval. Fill the diagonal for the
+        # intervals, and overwrite the terms' block below. An interval's weight changes its log hazard by
+        # PIECE_SCALE × weight, and the ridge penalises the square of that change. The 1 keeps a ridge at low noise.
         penalty = np.eye(self._sums.parameters) * _PIECE_RIDGE * PIECE_SCALE**2 * (1 + self.study.noise_sd)
         slopes = fit.whitening[1:]  # maps the whitened weights to all coefficients except the intercept
         penalty[: self._terms, : self._terms] = ridge * slopes.T @ slopes
@@ -338,7 +340,8 @@ class PrivateLearner(SumLearner):
         if self._table.family == "poisson":
             _, largest_response = self._sums.response_range
             signal = max(fit.counts.responses / largest_response, 1e-9)
-            # This takes the information to be signal / terms in every direction.
+            # The formula above, for an information of signal / terms in every direction: `inverse_norm` is then
+            # √terms × terms / signal.
             blur = max(blur, np.sqrt(fit.late_noise_variance) / fit.late_rounds * self._terms / signal)
         return float(blur)
 
@@ -351,12 +354,17 @@ class PrivateLearner(SumLearner):
         if fit.status == FitStatus.NOT_CONVERGED:
             updates["model.status"] = np.array([float(FitStatus.INCOMPLETE)])
         if self._table.survival is not None:
+            # The fit measures time in units of the whole grid. Convert its hazards to the time column's unit.
             updates["model.log_hazards"] = PIECE_SCALE * piece_weights - np.log(self._table.survival.grid[-1])
         return updates
 
 
 def _spectral_norm(noise_sd: float, size: int) -> float:
-    """Return the typical largest eigenvalue of the noise in an unpacked symmetric matrix."""
+    """Return the typical largest eigenvalue of the noise in an unpacked symmetric matrix.
+
+    By Wigner's semicircle law, it is 2σ√size if the off-diagonal elements have the SD σ. `unpack_symmetric` divides
+    those elements by √2, so σ = noise_sd / √2.
+    """
     return noise_sd * float(np.sqrt(2 * size))
 
 

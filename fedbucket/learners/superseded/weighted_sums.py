@@ -88,7 +88,10 @@ class PrivateSums(BoundedResponses):
 
     @property
     def least_bound(self) -> float:
-        """The smallest divisor of a row's score. The trace of a row's meat is therefore at most cap / least_bound."""
+        """The smallest *bound* that a row can have. The bound limits the score's norm, and is 1 / the row's weight.
+
+        In a GLM, a bound is at least the largest possible residual, which is never below half the response's range.
+        """
         low, high = self.response_range
         return 1.0 if self.pieces else (high - low) / 2  # only a survival model has pieces
 
@@ -147,7 +150,8 @@ class PrivateSums(BoundedResponses):
         if parts.information:
             sums.append(np.sqrt(parts.information) * pack_symmetric(self._outer_sum(inputs, information)))
         if parts.meat:
-            # The meat has the weight 1 / bound twice. No bound is below `least_bound`, so the trace stays at most 1.
+            # A row's meat is its information divided by its bound once more. It is sent multiplied by `least_bound`:
+            # least_bound / bound is at most 1, so the row's trace stays at most 1.
             meat = information * (self.least_bound / bounds)[:, None]
             sums.append(np.sqrt(parts.meat) * pack_symmetric(self._outer_sum(inputs, meat)))
         if parts.dispersion:
@@ -178,7 +182,11 @@ class PrivateSums(BoundedResponses):
     def _evaluate_hazards(
         self, rows: Columns, linear: Floats, piece_weights: Floats, norms: Floats
     ) -> tuple[Floats, ...]:
-        """Return the arrays of `_evaluate_glm`, with one column per interval. Time is in units of the whole grid."""
+        """Return the arrays of `_evaluate_glm`, with one column per interval. Time is in units of the whole grid.
+
+        A row's expected events in an interval are its hazard rate × its time at risk there. In a Poisson model, that is
+        also the variance.
+        """
         survival = self.design.table.survival
         assert survival is not None
         ends = np.array([0.0, *survival.grid])

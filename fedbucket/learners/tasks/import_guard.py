@@ -77,6 +77,7 @@ class _FolderGuard(MetaPathFinder, Loader):
         spec = PathFinder.find_spec(fullname, path)
         if spec is None or spec.origin is None or not is_guarded(spec.origin):
             return None
+        # The user's own script may share the task's folder. It may import the modules beside it, but the task may not.
         if _belongs_to_program(fullname, spec.origin) and not _is_task_running():
             return None
 

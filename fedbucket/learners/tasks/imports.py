@@ -98,7 +98,7 @@ class _TaskImporter(MetaPathFinder, Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None, "find_spec made it"
-        file = module.__spec__.loader_state
+        file = module.__spec__.loader_state  # set by `find_spec`; None for a package that has no code to run
         if file is not None:
             module.__dict__.update(self.globals)
             exec(self._compile(file), module.__dict__)
@@ -140,7 +140,8 @@ class _TaskImporter(MetaPathFinder, Loader):
         top = _top_level(name)
         if top not in self._top_level_names or top == "fedbucket" or top in sys.builtin_module_names:
             return False
-        # A main module with another file name than task.py must not hide an installed library of that name.
+        # The main module takes precedence over a library only if it is called task.py. For example, in a task called
+        # timm.py, `import timm` means the installed library.
         is_main_module = top == self.main and f"{top}.py" == MAIN_MODULE
         if is_main_module or self._find_file(top) is not None:
             return True

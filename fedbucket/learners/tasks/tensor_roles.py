@@ -2,8 +2,8 @@
 
 An *untrained* tensor gets no gradient. A *tied* weight is one array with several names.
 
-When each site adds only a share of the noise, all sites must add it to the same tensors. So these rules are part of the
-protocol, and must not change for a started study.
+These roles decide which tensors get privacy noise. When each site adds only a share of that noise, all sites must add
+it to the same tensors. So these rules are part of the protocol, and must not change for a started study.
 """
 
 import re
@@ -29,7 +29,7 @@ def list_statistics(names: Collection[str]) -> set[str]:
     """Return the names of running statistics, such as those of batch normalisation."""
     statistics = {name for name in names if _STATISTIC.search(name)}
     for name in names:
-        mean = _PLAIN_VARIANCE.sub(r"\1mean\2", name)
+        mean = _PLAIN_VARIANCE.sub(r"\1mean\2", name)  # "norm/var" gives "norm/mean"; other names stay the same
         if mean != name and mean in names:
             statistics |= {name, mean}
     return statistics

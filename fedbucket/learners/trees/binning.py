@@ -55,7 +55,11 @@ def bin_rows(table: Table, cuts: Floats, rows: Parsed) -> list[NDArray[np.intp]]
 
 
 def _count_cuts(cuts: Floats, values: Floats) -> NDArray[np.intp]:
-    """Count the cuts that do not exceed each value, by a branchless binary search. NaN gets len(cuts) + 1."""
+    """Count the cuts that do not exceed each value, by a branchless binary search. NaN gets len(cuts) + 1.
+
+    Each count is built from its highest bit down: it advances by `stride` unless the value is below the last cut that
+    this would pass. The padding with infinity stops every number at len(cuts). NaN is below nothing, so it runs on.
+    """
     bits = (len(cuts) + 1).bit_length()
     padded = np.append(cuts, np.full(2**bits - len(cuts), np.inf))
     counts = np.zeros(len(values), np.min_scalar_type(2**bits - 1))
@@ -179,7 +183,10 @@ class BinFinder:
 
 
 def _make_grid(bits: int) -> Floats:
-    """Return, in ascending order, the finite float32 values whose bits are all 0 after the leading `bits`."""
+    """Return, in ascending order, the finite float32 values whose bits are all 0 after the leading `bits`.
+
+    With 9 bits (the sign and the exponent), these are 0 and ± the powers of two. Each further bit halves every cell.
+    """
     shift = _FLOAT32_BITS - bits
     patterns = np.arange(_INFINITY_BITS >> shift, dtype=np.uint32) << shift
     non_negative = patterns.view(np.float32).astype(np.float64)
@@ -199,7 +206,8 @@ def choose_cuts(gaps: Floats, counts: Floats, most: int) -> Floats:
         mass_below = np.cumsum(capped_counts)[:-1]
         quantiles = mass_below[-1] * np.arange(1, bins) / bins
         gaps = gaps[np.searchsorted(mass_below, quantiles)]
-    # Round the cuts up to float32. Otherwise a cut just above 0 could become 0, and join 0 with the values above it.
+    # A value that equals a cut belongs to the bin above it, so round the cuts up to float32. Otherwise a cut just
+    # above 0 could become 0, and would no longer separate the zeros from the positive values.
     rounded = gaps.astype(np.float32)
     rounded = np.where(rounded < gaps, np.nextafter(rounded, np.float32(np.inf)), rounded)
     return np.unique(rounded).astype(np.float64)
