@@ -93,7 +93,7 @@ class Forest:
         return cls(
             bins=schedule.bins,
             columns=np.where(is_made, columns, UNUSED),
-            leaves=integers("leaves", 0, np.arange(SPLITS)),
+            leaves=integers("leaves", 0, np.arange(SPLITS)),  # before split s, a tree has the leaves 0 to s
             steps=made_in,
             sides=integers("sides", 0, 2**_WORD_BITS - 1).astype(np.uint64),
             increments=round_increments(stored.increments[trees]) * is_made[:, :, None, None],
@@ -140,7 +140,7 @@ class Forest:
 
     def add_up(self, leaves: NDArray[np.uint8], values: Floats) -> Floats:
         """Return the scores of rows with these leaves, shape (n, outputs), from the result of `leaf_values`."""
-        offsets = np.arange(len(values)) * LEAVES
+        offsets = np.arange(len(values)) * LEAVES  # once flattened, values[tree, leaf] is at tree × LEAVES + leaf
         by_output = [np.ascontiguousarray(output_values).ravel() for output_values in np.moveaxis(values, 2, 0)]
         scores = np.empty((len(leaves), len(by_output)))
         for start in range(0, len(leaves), _BLOCK_ROWS):
@@ -168,6 +168,7 @@ class Forest:
             leaves = self.leaves[trees, split]
             left = descendants[trees, leaves]
             right = descendants[trees, split + 1]
+            # A bin that goes right rules out all leaves below the left side, and vice versa.
             excluded = np.where(self.goes_right(trees, split, width), left[:, None], right[:, None])
             reachable[np.searchsorted(used_columns, self.columns[trees, split]), trees] &= ~excluded
             descendants[trees, leaves] = left | right

@@ -74,7 +74,8 @@ def grow(table: Table, schedule: Schedule, state: State, total: Floats) -> State
         is_root = growth.nodes == 1
         are_drawn_categories = [are_categories[column] for column in growth.columns]
         for split in choose_splits(open_nodes, are_drawn_categories, schedule.outputs):
-            # A node below the root took its own step when it was created, so add only each side's difference from it.
+            # `split.values` has each side's Newton update, and `split.own_value` that of the undivided node. A node
+            # below the root was already updated by the split that created it, so its sides add only the difference.
             values = split.values if is_root else split.values - split.own_value
             increments = round_increments(rate * values)
             # `split.place` is the position of the split's column among the drawn columns.
@@ -112,7 +113,8 @@ def _adapt_rate(schedule: Schedule, state: State, training: _Losses, is_squared:
     if predicted_decrease <= 0:
         return rate
     actual_decrease = (training.earlier_loss - training.loss) / training.rows
-    # The lost share is proportional to the rate, so rescale the rate to make that share 1 − `_AIMED_SHARE`.
+    # A quadratic loss falls by a × rate − b × rate², and the gradient predicts only the first term. The share of the
+    # prediction that is lost, b × rate / a, is proportional to the rate. Rescale the rate to lose 1 − `_AIMED_SHARE`.
     lost_share = 1 - actual_decrease / predicted_decrease
     factor = min(_MAX_RATE_FACTOR, (1 - _AIMED_SHARE) / max(lost_share, 1e-9))
     return float(np.clip(rate * factor, schedule.rate / _MAX_SLOWDOWN, schedule.rate))
@@ -130,6 +132,7 @@ def _record_losses(state: State, step: int, training: _Losses, held_out: _Losses
     def extend_curve(column: int, sums: _Losses) -> None:
         if not measured[column]:
             losses[:, column] = sums.earlier_loss / sums.rows
+        # Entry k is the loss after k steps. Move the later entries too, so that the next point starts from this one.
         losses[step:, column] += (sums.loss - sums.earlier_loss) / sums.rows
         measured[column] = step + 1
 

@@ -31,8 +31,9 @@ LOSSES = 3  # the length of a loss summary: the number of rows, their loss, and 
 _LARGEST_RESIDUAL = 256.0  # residuals are clipped to this many standard deviations of the target
 _CHUNK_ROWS = 2**15
 _SPARSE_SHARE = 0.6  # if a smaller share of the rows is in open leaves, only those rows are summed
-# Each row adds this to its first curvature, so that one histogram also counts the rows. It exceeds a chunk's summed
-# curvatures, so the count and the curvature can be separated again without any rounding.
+# To save one `bincount`, each row adds this to the curvature of its first output. A bin's sum is then
+# rows × _COUNT_UNIT + curvatures. A curvature p(1 − p) is at most ¼, so those of a chunk add up to at most 2¹³, and
+# division with remainder recovers both parts exactly.
 _COUNT_UNIT = 2.0**14
 
 
@@ -41,6 +42,7 @@ def open_leaves(forest: Forest, growth: Growth, step: int) -> Indices:
     if growth.nodes == 1:
         return np.zeros(1, np.intp)
     splits = np.flatnonzero((forest.columns[growth.tree] != UNUSED) & (forest.steps[growth.tree] == step - 1))
+    # The left side of split s keeps the number of the divided leaf, and the right side becomes leaf s + 1.
     left_and_right = np.column_stack([forest.leaves[growth.tree, splits], splits + 1])
     return left_and_right.ravel()[: growth.nodes]
 
@@ -114,6 +116,7 @@ class StepSums:
         if not len(nodes):  # no row reaches an open leaf, and `bincount` would return integers
             return
 
+        # One `bincount` fills the histograms of all nodes, with (node, bin) at the flat index node × width + bin.
         width = max(sums.shape[2] for sums in by_column)
         first_cells = nodes * width
         size = (growth.nodes + 1) * width  # one spare node collects the rows outside the open leaves

@@ -122,7 +122,11 @@ class TreesLearner(SumLearner):
         return np.append(class_counts, self._bin_finder.count_in_spans(state, rows.values))
 
     def advance(self, round_: int, state: State, total: Total | None) -> State:
-        """Return the next global model's tensors. Unlike the base class, this does not rescale the exact total."""
+        """Return the next global model's tensors.
+
+        The base class divides the total by `ROW_NORM`. This class's `row_sum` does not apply that factor, so there is
+        nothing to undo.
+        """
         state = self.sanitize(state)
         if total is not None:
             total = Total(np.clip(total.values, -_LARGEST_TOTAL, _LARGEST_TOTAL), noise_sd=0.0, coverage=total.coverage)
@@ -137,7 +141,8 @@ class TreesLearner(SumLearner):
             return self._evaluation.step(round_ - self._first_evaluation_round, state, total)
         if kind == FIT:
             spans = TreesState(state).spans  # the intervals of values that the first binning round chose
-            has_bins = spans.any() or spans.size == 0  # a table of categories needs no spans
+            # The spans are all 0 if that round was void. A table of only categories has no spans, and needs none.
+            has_bins = spans.any() or spans.size == 0
             if has_bins:
                 return grow(self.study.table, self.schedule, state, total.values)
             return {}

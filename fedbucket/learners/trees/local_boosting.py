@@ -86,7 +86,9 @@ def fit_boosting(
     is_fitted[out_of_fold] = False
 
     intercepts = np.array([_choose_intercept(table, observed[fit_rows]) for fit_rows in is_fitted])
-    # Rescale the exposures to a mean of 1, as the amounts are, so that the intercept 0 is a good start.
+    # A row's offset is the logarithm of its exposure, such as its time under observation, or 0 without exposures.
+    # `_encode_targets` scaled the amounts to a mean of 1. Scale the exposures likewise, so that the intercept 0 is a
+    # good start, and compensate for that in `centre`.
     offsets = read_offsets(table, rows)
     log_exposure = float(np.log(np.exp(offsets).mean()))
     offsets -= log_exposure
@@ -187,11 +189,11 @@ def _choose_intercept(table: Table, observed: Floats) -> Floats:
     if not table.classes:
         return round_increments(observed.mean(axis=0))
     counts = observed.sum(axis=0) + 0.5  # half a row per class keeps the logit of an empty class finite
-    if len(table.classes) == 2:
-        others = len(observed) + 1 - counts
+    if len(table.classes) == 2:  # `counts` has only the second class
+        reference_count = len(observed) + 1 - counts  # the first class's rows, also plus half a row
     else:
-        others = counts.mean()
-    return round_increments(np.log(counts / others))
+        reference_count = counts.mean()
+    return round_increments(np.log(counts / reference_count))
 
 
 def _differentiate(table: Table, scores: Floats, observed: Floats) -> tuple[Floats, Floats]:
@@ -262,7 +264,10 @@ def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[LeafSplit], 
 
 
 def _pad_sides(goes_right: NDArray[np.bool_], bins: int) -> NDArray[np.bool_]:
-    """Restore the padding bins. They go to the same side as the largest values, and the missing bin stays last."""
+    """Extend a split's sides to `bins` entries, by restoring the empty bins that `_bin_inputs` removed.
+
+    They go to the same side as the largest values. The bin of missing values stays last.
+    """
     padded = np.full(bins, goes_right[-2])
     padded[: len(goes_right) - 1] = goes_right[:-1]
     padded[-1] = goes_right[-1]

@@ -104,10 +104,10 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
 
         # Each fit splits its leaves with the largest gains. Right children get the next free leaf numbers.
         gains = best.gains.reshape(fits, nodes_per_fit)
-        gain_ranks = (-gains).argsort(axis=1).argsort(axis=1)
+        gain_ranks = (-gains).argsort(axis=1).argsort(axis=1)  # 0 for a fit's largest gain
         is_split = (gains > 0) & (gain_ranks < max_splits)
         free_numbers = leaf_counts[:, None] + is_split.cumsum(axis=1) - 1
-        new_leaves = np.where(is_split, free_numbers, np.arange(nodes_per_fit))
+        new_leaves = np.where(is_split, free_numbers, np.arange(nodes_per_fit))  # an unsplit leaf keeps its number
 
         for leaf in np.flatnonzero(is_split[0]).tolist():
             column = int(best.columns[leaf])
@@ -145,7 +145,9 @@ def _find_splits(
     widths = binned.widths[columns]
     starts = np.cumsum(widths) - widths
 
-    # Order each column's bins, and sum the channels to the left of every cut. All columns lie side by side.
+    # Order each column's bins. The columns are concatenated along the last axis, where each begins at its `start`.
+    # `ranks` has each bin's position on that axis after ordering. A cut at position p sends the column's bins up to p
+    # to the left, and `left[:, :, p]` has their summed channels.
     left = np.empty((*totals.shape[:2], widths.sum()))
     ranks = np.empty((len(nodes), widths.sum()), np.intp)
     is_unseen = np.zeros(ranks.shape, bool)
@@ -154,7 +156,8 @@ def _find_splits(
         column_bins = slice(start, start + bins)
         curvatures = histogram[_CURVATURE]
         if binned.is_category[column]:
-            # A level's effect is a shrunken Newton step on the residuals that the whole node's step would leave.
+            # Sort the levels by how they differ from the node as a whole. The node's Newton step would remove
+            # curvature × step from a level's residuals. The level's effect is a shrunken Newton step on the remainder.
             expected_residuals = curvatures * totals[_FIRST_RESIDUAL] / (totals[_CURVATURE] + L2_PENALTY)
             level_effects = (histogram[_FIRST_RESIDUAL] - expected_residuals) / (curvatures + _LEVEL_PENALTY)
             order = level_effects.argsort(axis=1)  # shape (nodes, bins): each node has its own order

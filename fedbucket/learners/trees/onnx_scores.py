@@ -78,7 +78,7 @@ def _add_tree(attributes: defaultdict[str, list[Any]], tree: Tree, output: int) 
         attributes["nodes_missing_value_tracks_true"].append(int(node.missing_goes_left and not is_category))
         if is_category:
             attributes["membership_values"] += [*node.right_levels, np.nan]  # NaN ends a node's set of levels
-            children = (node.right, node.left)
+            children = (node.right, node.left)  # the test "is in right_levels" is true for the right child
         else:
             children = (node.left, node.right)
         for branch, child in zip(("true", "false"), children, strict=True):

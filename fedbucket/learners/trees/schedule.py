@@ -21,7 +21,7 @@ SPLITS_PER_LEVEL = 8
 NODES = tuple(min(2**level, 2 * SPLITS_PER_LEVEL) for level in range(DEPTH))
 """The maximum number of open nodes at each level of a tree. An *open* node is a leaf that the step may split."""
 SPLITS = sum(min(nodes, SPLITS_PER_LEVEL) for nodes in NODES)
-"""The maximum number of splits per tree. A set of a tree's leaves then fits into the bits of a 64-bit integer."""
+"""The maximum number of splits per tree: 47. `Forest` needs one bit of a 64-bit integer for each of the 48 leaves."""
 LARGEST_UPLOAD = 2_000_000  # the maximum number of elements in one upload
 MAX_ROUNDS = 200
 OTHER_NUMBERS = 64  # the part of an upload that is kept free for losses and counts of rows
@@ -95,7 +95,8 @@ class Schedule:
 
         inputs = table.features
         self._columns_per_draw = min(len(inputs), max(_MIN_COLUMNS, round(_COLUMN_SHARE * len(inputs))))
-        # The number of bins, over all of a node's drawn columns, for which an upload has room.
+        # The number of bins, over all of a node's drawn columns, for which an upload has room. A step grows up to
+        # `started` trees at each level, so it has up to started × sum(NODES) open nodes.
         self._bins_per_node: int = (LARGEST_UPLOAD - OTHER_NUMBERS) // (self.channels * self.started * sum(NODES))
         numeric_bins = self._choose_numeric_bins(table)
         self.bins = count_input_bins(table, numeric_bins)

@@ -119,9 +119,10 @@ def _assign_sides(order: Indices, cut: int, rows: Floats, side_rows: Floats, is_
     goes_right[left] = False
     if is_category:
         return np.where(rows > 0, goes_right, larger_is_right)
-    missing = len(rows) - 1
-    last_left = left[left < missing].max(initial=-1)
-    goes_right[: last_left + 1] = False  # includes the empty bins below the cut
+    # A numeric split is a threshold, so the empty bins below it must go left too, although `order` may omit them.
+    missing = len(rows) - 1  # the bin of missing values
+    last_left = left[left < missing].max(initial=-1)  # −1 if only the missing values go left
+    goes_right[: last_left + 1] = False
     if not rows[missing]:
         goes_right[missing] = larger_is_right
     return goes_right
@@ -137,7 +138,11 @@ def _make_split(
 
 
 def _split_channels(sums: Floats, outputs: int) -> tuple[Floats, Floats]:
-    """Return the residuals and curvatures in the channels of a sum. A regression's curvature is its row count."""
+    """Return the residuals and curvatures in the channels of a sum.
+
+    A regression has only the channels (residuals, rows). Each of its rows has the curvature 1, so the row count is
+    read as the curvature.
+    """
     return sums[:outputs], np.maximum(sums[outputs : 2 * outputs], 0)
 
 

@@ -52,7 +52,9 @@ class TreesTableModel(TableModel):
 
     @property
     def averages(self) -> tuple[float, ...] | None:
-        intercept = TreesState(self.state).intercept  # the logits of the class counts; 0 if uncounted or all equal
+        # The intercept holds the logits of the classes' shares, and stays 0 until the classes are counted. Equal shares
+        # give 0 too, so they also count as unknown.
+        intercept = TreesState(self.state).intercept
         if not self.classes or not intercept.any():
             return None
         shares = class_probabilities(intercept[None, :])[0]

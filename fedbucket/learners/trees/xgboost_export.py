@@ -34,6 +34,7 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
     if table.reverses_outputs:
         scale = -1.0  # the log-odds of the other class
 
+    # Each exported tree scores one output, so the trees cycle through the outputs. The first cycle holds the intercept.
     trees = [_constant_tree(centre + scale * value) for value in model.forest.intercept.tolist()]
     for tree in list_trees(model):
         trees += [_convert_tree(tree, (scale * tree.values[:, output]).tolist(), state) for output in range(outputs)]
@@ -105,7 +106,7 @@ def _convert_tree(tree: Tree, values: list[float], state: State) -> dict[str, An
 
     for index, link in enumerate(links):
         if link.is_leaf:
-            fields["split_conditions"][index] = values[link.number]
+            fields["split_conditions"][index] = values[link.number]  # XGBoost stores a leaf's value in this field
             fields["base_weights"][index] = values[link.number]
             continue
         node = tree.nodes[link.number]

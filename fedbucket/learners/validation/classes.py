@@ -23,7 +23,8 @@ from fedbucket.protocol.sums import State, Total
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-# The weights of the three parts of a row's vector. Their squares add up to 1.
+# Differential privacy requires that a row adds a vector of norm at most 1 to a sum. That vector has three parts, each
+# of norm at most 1, which get these weights. Their squares add up to 1.
 _EVALUATION_WEIGHT = math.sqrt(0.6)
 _CELLS_WEIGHT = math.sqrt(0.28)
 _BRIER_WEIGHT = math.sqrt(0.12)
@@ -122,7 +123,7 @@ class ClassSums(OutcomeSums):
             figures["observed_over_expected"] = ratio
 
             for index, threshold in enumerate(self._thresholds):
-                is_positive = np.arange(len(event_counts)) > index
+                is_positive = np.arange(len(event_counts)) > index  # the bands of risk from this threshold up
                 figures[f"sensitivity_at_{threshold:g}"] = _estimate_share(is_positive, event_counts, noise_sd)
                 figures[f"specificity_at_{threshold:g}"] = _estimate_share(~is_positive, other_counts, noise_sd)
 
@@ -190,8 +191,8 @@ def _allow_for_few_events(figures: dict[str, Figure], events: float, others: flo
     if isinstance(auc, Estimate):
         auc = widen_auc(auc, events, others)
     if isinstance(brier, Estimate) and rarer < FEW_EVENTS:
-        # Raise the upper end for the events that Poisson's limit allows beyond the normal interval. Each of them could
-        # add a squared error of up to 1.
+        # The normal interval allows for up to rarer + Z√rarer rows with the rarer outcome, but the upper Poisson
+        # confidence limit is higher. Each row of the difference could add a squared error of up to 1.
         _, poisson_limit = find_poisson_limits(rarer)
         unseen_events = poisson_limit - rarer - Z * math.sqrt(rarer)
         low, high = brier.ends

@@ -26,6 +26,7 @@ def count_finely(located: Floats, risks: Floats, outcomes: NDArray[np.intp], wei
     The bins combine the fixed edges with a subdivision of `located`, the edges that the study's first round has placed.
     """
     located = np.unique(np.clip(located, 0, 1))
+    # Interpolate by index, so that every interval of `located` gets about equally many edges, however narrow it is.
     subdivision = np.interp(np.linspace(0, len(located) - 1, _LOCATED_EDGES), np.arange(len(located)), located)
     bins = np.searchsorted(np.sort(np.append(_FIXED_EDGES, subdivision)), risks, "right")
     # Outcome 1 fills the second half.
@@ -35,7 +36,8 @@ def count_finely(located: Floats, risks: Floats, outcomes: NDArray[np.intp], wei
 def estimate_auc(histograms: Floats) -> Figure:
     """Return the AUC with the variance of DeLong, DeLong and Clarke-Pearson (1988).
 
-    That variance is 0 under perfect separation, so it is increased to allow for one row on the wrong side.
+    That variance is 0 under perfect separation, so it is increased to allow for one row on the wrong side. Such a row
+    changes the AUC by up to 1 / (rows of the rarer outcome), which is taken as two standard deviations.
     """
     counts = np.maximum(histograms.reshape(2, -1), 0)
     others, events = counts

@@ -164,7 +164,7 @@ class ValidationKind(ReportKind):
         notices += [Notice("narrow-intervals", caveat) for caveat in results.caveats]
         if section_of(self.table).model:
             model = load_model(unpack_pinned(self.table, state))
-            if any(site in self.settings.roster for site in model.sites):
+            if any(site in self.settings.roster for site in model.sites):  # the sites with an effect in the model
                 notices.append(Notice("includes-site", INCLUDES_SITE))
         # A withheld figure is a string that gives the reason.
         if all(isinstance(figure, str) for figure in results.overall.figures.values()):

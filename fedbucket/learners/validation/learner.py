@@ -46,7 +46,8 @@ from fedbucket.tables.rows.encoding import Floats
 
 _RANGE_SHARE = 0.15  # the share of the budget for learning the range of a numeric outcome
 _DECILE_SPAN = 2.5  # a normal distribution's first and last decile are about this many standard deviations apart
-# The weights of the two parts of a row's vector, for a pinned model. Their squares add up to 1.
+# With a pinned model, a row adds both to the outcome's sums and to the count of unfamiliar inputs. The two parts get
+# these weights. Their squares add up to 1, so the row's norm stays at most 1, as differential privacy requires.
 _MEASURED_WEIGHT = math.sqrt(0.97)
 _UNFAMILIAR_WEIGHT = math.sqrt(0.03)
 _NONE_TO_COMPARE = "there are too few rows, or one of the outcomes never occurs"
@@ -68,7 +69,9 @@ def _choose_sums(table: Table, is_noised: bool) -> OutcomeSums:
 
 
 class ValidationLearner(SumLearner):
-    """Measures given predictions. A row is in one group of `validation.by`, so groups do not raise the sensitivity.
+    """Measures given predictions, with a separate sum for each group of `validation.by`.
+
+    A row adds to only one group's sum, so the groups cost no further privacy budget.
 
     Attributes:
         groups: each group's level index in the column `validation.by`; [0] without that setting.
@@ -149,7 +152,7 @@ class ValidationLearner(SumLearner):
 
         predictions = predict(table, state, rows, self._is_private, self._client)  # shape (n, 1) or (n, classes)
         predicted_rows = np.flatnonzero(~np.isnan(predictions).any(axis=1))
-        # A Cox model predicts no risks at a site without a baseline hazard. An exact study still ranks its rows.
+        # A Cox model predicts no risks at a site without a baseline hazard. Without noise, the rows are still ranked.
         if isinstance(self._sums, SurvivalSums) and not self.study.noise_sd and not len(predicted_rows):
             return self._sum_concordance_only(self._sums, state, self.select_scored(state, rows))
         rows = rows.take(predicted_rows)

@@ -133,6 +133,7 @@ class _ValidationView:
         if not reported:
             return Answer(f"With {rows}, ", "no figure can be given", ".")
         first, *others = reported
+        # Separate the value from the interval that follows it.
         value, ending = _format(first, overall.metrics[first], self.interval).split(" ", 1)
         if others:
             second = others[0]

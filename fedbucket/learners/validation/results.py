@@ -197,8 +197,9 @@ class ValidationResults:
         overall = self.overall.figures[name]
         if pooled is None or name not in self.overall.poolable or not isinstance(overall, Estimate):
             return pooled
-        # In `Findings.poolable`, event counts near 0 are raised so that their logarithms exist. If all sites have such
-        # counts, the mean is too high. So extend its interval down to the lower end of the overall interval.
+        # Only the ratio of observed to expected events gets here. It is pooled on the log scale, so its approximation
+        # in `Findings.poolable` raises event counts near 0. If all sites have such counts, the mean is too high. So
+        # extend its interval down to the lower end of the overall interval.
         low, high = pooled.mean.ends
         overall_low, _ = overall.ends
         mean = estimate_from_bounds(pooled.mean.value, min(low, overall_low), high)

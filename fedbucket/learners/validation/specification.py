@@ -115,6 +115,7 @@ def table_for_model(
     except TaskError as error:
         field = "horizon" if survival else "model"
         raise RequestError(field, str(error)) from error
+    # A Cox model without a baseline hazard estimates one from each site's rows, which differential privacy rules out.
     if is_private and request.horizon is not None and model.needs_own_rows:
         raise RequestError("model", NO_BASELINE_HAZARD, related=["is_private"])
     return table

@@ -194,7 +194,9 @@ class SurvivalSums(OutcomeSums):
         if self.is_noised:
             greenwood_terms = events / (at_risk * survivors)
             cumulative = np.cumsum(greenwood_terms)
-            # The derivatives of log(survival) with respect to `events`, `censored` and `reached`.
+            # The derivatives of log(survival) = Σ log(survivors / at_risk) with respect to `events`, `censored` and
+            # `reached`. One more row adds 1 / survivors − 1 / at_risk, the Greenwood term, for each interval that it
+            # survives. In its last interval, an event adds only −1 / at_risk, and a censored row adds half the term.
             log_slopes = [
                 cumulative - 1 / survivors,
                 cumulative - censoring_discount * greenwood_terms,
@@ -204,7 +206,8 @@ class SurvivalSums(OutcomeSums):
             # A risk is reported only if the survivors clearly exceed the noise. Widen the error for that selection.
             selection_factor = find_selection_factor(float(survivors.min()) / noise_sd)
             noise_error = selection_factor * noise_sd * float(np.linalg.norm(slopes))
-            # Add an error for the unknown order of the events and censorings within each interval.
+            # The order of events and censorings within an interval is unknown, so the discount of ½ could be 0 or 1.
+            # That moves log(survival) by ± Σ greenwood_terms × censored / 2, which is taken as two standard deviations.
             ordering_error = survival * float(np.abs(greenwood_terms * censored).sum()) / 4
             error = math.hypot(noise_error, ordering_error)
         effective_rows = _count_effective_rows(np.maximum(events, 0), at_risk)
@@ -218,7 +221,8 @@ def _count_effective_rows(events: Floats, at_risk: Floats) -> float:
     therefore averaged with a prior in which events are equally likely at all times.
     """
     survivals = np.cumprod(1 - events / at_risk)
-    # at_risk / survival so far is the sample that censoring leaves in an interval. The prior is its harmonic mean.
+    # Without censoring, at_risk / (survival at the interval's start) is the sample size in every interval. Censoring
+    # lowers this ratio over time. The prior is its harmonic mean over the intervals.
     prior_rows = 1 / float(np.mean(np.append(1.0, survivals[:-1]) / at_risk))
     event_count = float(events.sum())
     greenwood = float((events / (at_risk * (at_risk - events))).sum())
@@ -272,8 +276,8 @@ def _estimate_concordance(concordant: float, pairs: float, variance: float, even
     concordance = estimate_from_sd(concordant / pairs, concordant_sd / pairs).within(0, 1)
     if rows < 0.5:  # there are no Kaplan-Meier counts by which to widen the interval
         return concordance
-    # Widen the interval like that of an AUC with the same number of pairs. An event is in at most `rows` pairs, so
-    # there are at least pairs / rows events, including those after the horizon.
+    # Widen the interval like that of an AUC with events × non_events = pairs. `events` stops at the horizon, but the
+    # pairs include later events. An event is in at most `rows` pairs, so there are at least pairs / rows events in all.
     events = max(events, pairs / rows)
     non_events = max(pairs / events, events)
     return widen_auc(concordance, events, non_events)

@@ -30,7 +30,8 @@ TARGET = "validation.target"  # the state's key for the centre and scale that st
 MIN_SCALE = 1e-12  # the scale of an outcome whose first and last deciles are both 0
 _NO_SCALE = "nearly all outcomes are 0, so their scale could not be learned: give the outcome a `range` in the settings"
 
-# The weights of the three parts of a row's vector. Their squares add up to 1.
+# Differential privacy requires that a row adds a vector of norm at most 1 to a sum. That vector has three parts, each
+# of norm at most 1, which get these weights. Their squares add up to 1.
 _EVALUATION_WEIGHT = math.sqrt(0.7)
 _SIGNED_WEIGHT = math.sqrt(0.15)
 _ABSOLUTE_WEIGHT = math.sqrt(0.15)
@@ -98,7 +99,8 @@ class ValueSums(OutcomeSums):
         # Add one standard error, in case noise has lowered the sum of squares.
         squares_bound = max(squared.value, 0.0) + squared.error
         if self.is_noised:
-            # The fourth powers are not released. The scaled errors lie in −1…1, so their squares are an upper bound.
+            # The variance of a mean square needs the errors' fourth powers, which a private study does not release.
+            # The scaled errors lie in −1…1, so the sum of their squares is an upper bound.
             mean_square = _estimate_mean(squared, squares_bound, moments, excess=3.0)
             mean_square = _widen_mean_square(mean_square, moments)
         else:
@@ -146,7 +148,8 @@ def _estimate_mean(
     """
     rows = moments.rows.value
     clipped = moments.clipped_rows
-    if total.error:  # the total has privacy noise
+    # The sampling variance of a total is Σx² − (Σx)² / rows. With privacy noise, use its upper bound Σx².
+    if total.error:
         sampling_variance = squares
     else:
         sampling_variance = max(squares - total.value**2 / max(rows, 1.0), 0.0)
