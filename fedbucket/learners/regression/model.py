@@ -37,7 +37,7 @@ class Goodness(NamedTuple):
     """The goodness of an exact fit, as statsmodels defines it.
 
     The dispersion is Pearson's χ² over the residual degrees of freedom. Cox's model has only a partial likelihood, and
-    a penalised fit has no AIC.
+    a penalised fit has no AIC. Unlike in statsmodels, a term without an estimate always counts as a parameter.
     """
 
     log_likelihood: float | None

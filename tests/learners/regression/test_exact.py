@@ -177,9 +177,9 @@ def test_overdispersion_warns_unless_errors_are_robust(shape, robust, warns):
     assert notes[0].startswith("Warning: The counts are overdispersed") == warns
 
 
-def with_sites(family, sites):
+def with_sites(family, sites, **options):
     """Return a schema with site effects, and each site's rows marked with that site."""
-    table = table_without_ranges(family, site_effects=[str(index) for index in range(len(sites))])
+    table = table_without_ranges(family, site_effects=[str(index) for index in range(len(sites))], **options)
     return table, [Design(table).at_site(rows, str(index)) for index, rows in enumerate(sites)]
 
 
@@ -214,6 +214,24 @@ def test_site_without_events_is_left_out_of_the_fit(barren):
         (reference.params["age"], reference.bse["age"])
     )
     assert any(note.startswith("No estimate exists for") for note in results.notes)
+
+
+@pytest.mark.parametrize(("robust", "warns"), [(False, True), (True, False)])
+def test_site_without_events_does_not_hide_overdispersion(robust, warns):
+    sites = with_columns(simulate_sites("poisson"), y=lambda values: 2 * values["y"])  # doubles the dispersion
+    sites[0] = with_columns([sites[0]], y=lambda values: 0 * values["y"])[0]
+    results = estimate(fit(*with_sites("poisson", sites, robust=robust)))
+    assert results.dispersion < 1.2
+    assert results.notes[0].startswith("Warning: The dispersion may be understated") == warns
+
+
+def test_aic_counts_a_site_without_rows_and_says_so():
+    sites = simulate_sites("poisson")
+    sites[2] = with_columns([sites[2]], weight=lambda values: np.nan * values["weight"])[0]
+    results = estimate(fit(*with_sites("poisson", sites)))
+    reference = fit_statsmodels("poisson", pool(sites[:2]), f"{TERMS} + C(site)")
+    assert results.aic == pytest.approx(reference.aic + 2)
+    assert any("count every term as a parameter" in note for note in results.notes)
 
 
 def test_log_term_leaves_out_non_positive_rows():

@@ -73,12 +73,22 @@ def _warn_of_overdispersion(model: RegressionModel) -> Iterator[Notice]:
         return
 
     goodness = model.goodness
-    dispersion = goodness.dispersion if goodness else None
-    if dispersion is not None and dispersion > _DISPERSION_THRESHOLD:
+    if goodness is None or goodness.dispersion is None:
+        return
+    dispersion = goodness.dispersion
+    if dispersion > _DISPERSION_THRESHOLD:
         yield Notice(
             "narrow-intervals",
             f"The counts are overdispersed (dispersion {dispersion:.3g}, where a Poisson model assumes 1).",
             f"Standard errors should be about {math.sqrt(dispersion):.2g} times as large, and p-values are too small.",
+            remedy,
+        )
+    if Withheld.NOT_ESTIMABLE in model.withheld:
+        # The rows of a site without events add nothing to Pearson's χ², but they count as degrees of freedom.
+        yield Notice(
+            "narrow-intervals",
+            "The dispersion may be understated, because a site has no events.",
+            "If the other sites' counts vary more than a Poisson model assumes, the standard errors are too small.",
             remedy,
         )
 
@@ -181,6 +191,9 @@ def _describe_exact(model: RegressionModel) -> Iterator[str]:
         ]
         text = ", ".join(f"{name} {value:{spec}}" for name, value, spec in figures if value is not None)
         yield f"Fit: {text}."
+        lacks_estimates = any(reason != Withheld.GIVEN for reason in model.withheld)
+        if table.glm and lacks_estimates:
+            yield "These figures count every term as a parameter, including the terms without an estimate."
     if table.person and not table.has_only_curves:
         yield f"Standard errors are clustered by {table.person} ({model.tensors.counts.persons:.0f} persons)."
     elif table.regression.robust:
