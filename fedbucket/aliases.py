@@ -69,7 +69,7 @@ def _forward_attribute(released: str, current: ModuleType, name: str) -> Any:
         value = getattr(current, name)
         if not isinstance(value, ModuleType):
             return value
-    if name == "__all__":
+    if name == "__all__":  # for `import *`, which would otherwise see only the released package's empty placeholder
         return [key for key, value in vars(current).items() if key[0] != "_" and not isinstance(value, ModuleType)]
     return get_released_attribute(released, name)
 

@@ -1,4 +1,8 @@
-"""Markers of training attempts in private state, so that a sweep does not repeat training that is still running."""
+"""Markers in a client's private state that show whether a round's training is still running.
+
+A *sweep* is the client's periodic check for unanswered rounds. It reads the markers, so that it does not train for a
+round on which another process is already working.
+"""
 
 import logging
 from collections.abc import Iterator

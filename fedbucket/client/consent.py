@@ -59,8 +59,9 @@ def require_agreement(client: ClientSettings, federation: str) -> Agreement:
 def bind_settings(state: Store, client: str, settings: FederationSettings) -> bool:
     """Record in private state that the federation's name stands for these settings.
 
-    Raise ConsentRefused if the name is already bound to other settings. Without this check, the releases to an earlier
-    federation of the same name would be mistaken for releases to the new federation.
+    Raise ConsentRefused if the name is already bound to other settings. The client stores its answer to each round,
+    the *release*, under the federation's name. Without this check, the releases to an earlier federation of the same
+    name would be mistaken for releases to the new federation.
 
     Returns:
         Whether the client sees this federation for the first time.
@@ -71,8 +72,8 @@ def bind_settings(state: Store, client: str, settings: FederationSettings) -> bo
     try:
         stored = state.read(key)
     except NotFound:
-        # A release without this file means that the file was lost. Check for the file again after listing the
-        # releases, because another process may have written both in between.
+        # This file is written before the first release, so a release without it means that the file was lost. Check
+        # for the file again after listing the releases, because another process may have written both in between.
         has_released = any(
             isinstance(keys.parse(info.key), keys.Release) for info in state.list(keys.releases(settings.name))
         )

@@ -75,7 +75,8 @@ class Cluster:
         with self._explaining_failures():
             workers = self._check_workers()
             software = describe_software()
-            # Without TLS, a worker that joins later from another machine must get no task.
+            # Without TLS, restrict tasks to the hosts that were just checked. A worker that joins later from another
+            # machine would send its sums unencrypted. Our own local cluster (no `scheduler`) always uses TLS.
             is_encrypted = self._settings.uses_tls or self._settings.scheduler is None
             if is_encrypted:
                 hosts = None

@@ -7,7 +7,7 @@ of a study S:
     decisions/S/table.N   seen: the table as the client first saw it, if the reviewed record N is missing or incomplete
     decisions/S/table     released: the table of the first release, which is final
 
-The records under `decisions/` are in private state.
+A *release* is the client's answer to one round. The records under `decisions/` are in private state.
 
 The declarations are the `[file]` settings that affect values (see `declarations`). The declarations of a reviewed or
 released table are stored in a separate object, `….file`, because earlier versions reject a record with a new field.

@@ -32,8 +32,8 @@ class Cost:
         committed: the ε of the charges and of the other studies' reservations.
         after: the ε of the charges, those reservations and all rounds of this study.
         affordable_rounds: how many of the study's rounds, from the first, the budget can pay for.
-        share: the fraction of the budget's μ² that this study takes. None if this study or another one in the ledger
-            uses DP-SGD or sampled rounds.
+        share: the fraction of the budget that this study takes. It is measured in the μ² of Gaussian DP, which adds up
+            over studies. None if this study or another one in the ledger uses DP-SGD or sampled rounds.
         share_after: the fraction that all studies take together, including this one; None in the same case.
     """
 

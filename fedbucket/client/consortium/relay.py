@@ -222,7 +222,8 @@ def _read_or_copy_proposal(member: Member, federation: str) -> FederationSetting
     try:
         return read_copied_proposal(member, federation)
     except NotFound:
-        # Check the ledger for lost charges first, so that no approver sees the study with an overstated budget.
+        # Approvers see the study as soon as it is copied. Look for lost charges first (after a restored backup, for
+        # example), because they would make the remaining budget look too large.
         compare_ledger(member.client, member.membership(federation))
         return copy_proposal(member, federation)
 

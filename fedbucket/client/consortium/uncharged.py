@@ -56,7 +56,8 @@ class _LedgerSummary:
     """A summary of all ledgers.
 
     Attributes:
-        studies: the studies that ever had a reservation, or whose round 0 is charged.
+        studies: the studies that the ledgers know. Approving a study reserves its cost, so these are the studies that
+            ever had a reservation. A charge of round 0 counts too, because `privacy restore` adds only charges.
         rounds: each charged (study, round).
     """
 
@@ -99,7 +100,8 @@ def compare_ledger(client: Client, membership: Membership, *, in_round: bool = F
         uploads = _drop_known_studies(client, uploads)
         if not uploads:
             return
-    recorded = _read_ledgers(client)  # after the listing, so that a concurrent upload's charge is seen
+    # A round is charged before its upload, so ledgers that are read after the listing must cover every listed upload.
+    recorded = _read_ledgers(client)
     for study, uploaded in uploads.items():
         is_accounted_for = recorded.covers(study, uploaded) or exists(client.state, str(keys.Uncharged(study)))
         if not is_accounted_for:
@@ -227,7 +229,8 @@ def _make_uncharged_record(
     """Return the record of a study that no ledger covers; None if it cannot have cost anything."""
     decision = _read_own_decision(client, parent, study)
     digest = decision.settings_sha256 if decision else settings.sha256
-    # Trust settings without DP, unless the client has signed a decision on different settings.
+    # A study without DP has no charges. But `settings` come from the parent, so they prove nothing if the client's own
+    # signed decision names different settings.
     if not settings.uses_dp and digest == settings.sha256:
         return None
 

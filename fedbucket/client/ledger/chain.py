@@ -1,8 +1,11 @@
 """The entries of a privacy ledger, which form a hash chain: the genesis, the charges and each charge's outcome.
 
-The genesis is the first entry, and every later entry holds the SHA-256 of its predecessor. A charge is written before
-its noise is drawn. The digest of its release is written before anything leaves the client. The ledger therefore shows
-for each charge whether a release may have been uploaded, and which one, even if the release itself is lost.
+The *genesis* is the first entry, and every later entry holds the SHA-256 of its predecessor. A *charge* records the
+privacy cost of one round, and pays for that round's *release*: the noised update that the client stores and uploads.
+
+A charge is written before its noise is drawn. The digest of its release is written before anything leaves the client.
+The ledger therefore shows for each charge whether a release may have been uploaded, and which one, even if the release
+itself is lost.
 """
 
 import json
@@ -237,7 +240,8 @@ class Chain:
     def reserves_both_totals(self, settings_sha256: str) -> bool:
         """Return whether a study reserved the sum of its training and evaluation costs, and not only the larger."""
         reservation = self.reservations.get(settings_sha256)
-        # Such a reservation marks no round as `held_out`, so the costs of all its rounds add up.
+        # Rounds marked `held_out` are totalled apart from the others. To make all rounds add up, such a reservation
+        # marks none of them.
         return reservation is not None and not any(rounds.held_out for rounds in reservation.rounds)
 
     def reserved_charges(self) -> list[Charge]:

@@ -142,8 +142,8 @@ class LedgerSnapshot:
     A new snapshot starts from the process's last listing, which may be stale and is good enough only for an early
     check. Call `refresh` before anything is charged or revealed.
 
-    An append cannot overlook an entry that another process has added since: that entry has taken the next key, so the
-    append fails and is retried.
+    An append cannot overlook an entry that another process has added since. Entries are numbered and never
+    overwritten, so the append finds its number taken, fails, and is retried.
     """
 
     def __init__(self, entries: Entries) -> None:
@@ -197,7 +197,10 @@ class LedgerSnapshot:
 
 
 def _folder_of(key: str) -> str:
+    """Return the prefix by which a key is grouped: "ledger/NAME/" for every object in that folder."""
     name, slash, _ = key.removeprefix(keys.LEDGERS).partition("/")
     if not slash:
-        return f"{key} "  # a file outside any ledger's folder; no key has a space, so this prefix matches no other key
+        # A stray file forms a group of its own. Its bare key, such as "ledger/a", would also be a prefix of the keys
+        # in "ledger/ab/", so append a space, which no key contains.
+        return f"{key} "
     return f"{keys.LEDGERS}{name}/"

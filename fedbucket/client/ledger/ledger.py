@@ -279,9 +279,9 @@ class Ledger:
         """Append an entry safely while other processes may append too, and return the digest that `decide` reports.
 
         Args:
-            decide: given the current chain, returns the entry to append, or a digest if nothing is left to append. It
-                is called again after every attempt, so its checks also see any entry that another process appended
-                first.
+            decide: given the current chain, returns the entry to append, or a digest to end the loop. It is called
+                again after every write. If the write succeeded, it must find its entry in the chain and return a
+                digest. If another process appended first, it repeats its checks on the longer chain.
         """
         while True:
             chain = self.chain()
@@ -313,7 +313,9 @@ class Ledger:
             return charge_sha256
 
         if spending.held_out and chain.reserves_both_totals(spending.settings_sha256):
-            spending = replace(spending, held_out=False)  # as in the reservation, add it to the training cost
+            # Normally, only the larger of a study's training and evaluation costs counts. This study has reserved
+            # their sum, so charge its evaluation round as a training round.
+            spending = replace(spending, held_out=False)
         charge = charge_for(spending, chain.last)
         check_next_charge(budget, chain, charge)
         check_reservations(budget, chain, charge)

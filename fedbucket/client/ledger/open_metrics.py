@@ -29,7 +29,8 @@ def select_open_metrics(chain: Chain, releases: Iterable[ReleaseHeader]) -> set[
     names = set()
     for header in releases:
         charge = chain.charges.get(header.entry or "")
-        # A noised metric is charged as a second event, so the metrics of a charge with one event have no noise.
+        # A charge has one event for the update's noise, and a second if a metric is noised too. With only one event,
+        # any metrics in the release were therefore sent without noise.
         if charge is not None and len(charge.events) == 1 and header.has_metrics:
             names.add(charge.federation)
     return names

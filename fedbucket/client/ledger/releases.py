@@ -1,9 +1,11 @@
 """Consistency checks between a client's releases and its privacy ledger.
 
+A *release* is a round's update as the client keeps it in private state. An *upload* is its copy in the parent bucket.
+
 Every release and upload names the ledger entry that charged it. If that entry is missing, the ledger was truncated or
 private state was rolled back, and nothing more is released. Conversely, the ledger holds the digest of the release that
-each charge paid for. If that release is lost or changed, no replacement is computed, because it would be a second
-release.
+each charge paid for. If that release is lost or changed, no replacement is computed, because a second draw of the
+noise would cost privacy again.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -49,7 +51,8 @@ def snapshot_checked_ledgers(state: Store, entries: Entries) -> LedgerSnapshot:
     """Run the check that `check_releases` describes, and return a fresh snapshot of all ledgers."""
     witnesses = list_release_witnesses(state, entries)
     snapshot = LedgerSnapshot(entries)
-    snapshot.refresh()  # after the releases, so that a concurrent release's charge is always seen
+    # A charge is written before its release, so ledgers that are listed after the releases must have all their charges.
+    snapshot.refresh()
     require_charged_releases(state, snapshot, witnesses)
     return snapshot
 

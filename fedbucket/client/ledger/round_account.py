@@ -112,7 +112,8 @@ class RoundAccount:
         return self._ledger.chain()
 
     def _check_fresh_history(self) -> None:
-        self._snapshot.refresh()  # after the witnesses were listed, so that a concurrent release's charge is seen
+        # A charge is written before its witness, so ledgers that are listed after the witnesses must cover them all.
+        self._snapshot.refresh()
         if self._snapshot.was_rewritten:
             self.check_consortiums()
         self._check_history()

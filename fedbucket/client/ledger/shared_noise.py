@@ -1,7 +1,10 @@
 """Record how many clients share the noise of a study's sampled rounds, which each use a Poisson sample of the rows.
 
-The number is stored in a *note*, a file outside the ledger's hash chain. The spent ε does not depend on the number, but
-the ε if secure aggregation fails does.
+Under secure aggregation, each of h clients adds only 1/h of the noise's variance. The spent ε depends on the total
+noise, and not on h. But if secure aggregation fails, only a client's own part protects it, so that ε needs h.
+
+h (`shared_by`) is stored in a *note*, a file outside the ledger's hash chain, because earlier versions refuse an entry
+with a further field.
 """
 
 from itertools import islice

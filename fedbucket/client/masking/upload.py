@@ -123,6 +123,7 @@ def _to_fixed_point(
             if not np.abs(steps).max() < largest:  # a NaN fails every comparison
                 raise TaskError(f"tensor {name!r}: training produced weights that are not finite or too large")
             offset = start + first
+            # Words are added modulo a power of two, so a negative number wraps around: −1 becomes the largest word.
             words[offset : offset + len(steps)] = steps.astype(np.int64).astype(fixed_point.unsigned)
         start += count
     return words

@@ -99,6 +99,7 @@ def audited_epsilon(
     mu = max(0.0, float(norm.ppf(true_positive) - norm.ppf(false_positive)))
     epsilon = gaussian_epsilon(mu, delta) if mu else 0.0
     if not gaussian:
+        # (ε, δ)-DP limits both guesses: TPR ≤ e^ε·FPR + δ for "present", and 1 − FPR ≤ e^ε·(1 − TPR) + δ for "absent".
         epsilon = max(
             _epsilon_from_rates(true_positive, false_positive, delta),
             _epsilon_from_rates(1 - false_positive, 1 - true_positive, delta),

@@ -38,7 +38,7 @@ def system_normals(count: int, /) -> NDArray[np.float64]:
     centred = _centred_uniforms(count)
     tail = 0.5 - np.abs(centred)
     rare = np.flatnonzero(tail < _TAIL_PROBABILITY)
-    jitter = system_uniforms(len(rare)) + (2.0**-54 - 0.5)  # uniform on (−½, ½)
+    jitter = system_uniforms(len(rare)) + (2.0**-54 - 0.5)  # uniform on (−½, ½); 2⁻⁵⁴ is half a step, for symmetry
     tail[rare] += jitter * 2.0**-53
     ndtri(tail, out=tail)
     return np.copysign(tail, centred)

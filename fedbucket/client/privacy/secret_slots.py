@@ -5,9 +5,10 @@ those bits into whole gradients. Every row therefore gets one of a fixed number 
 uniformly random, and drawn again for every sum. An empty slot is padding, which is computed like a row and added with
 the factor 0.
 
-Under each assignment, neighbouring data sets differ in only one slot. The mixture over assignments keeps the bound,
-since the hockey-stick divergence is jointly convex. The proof in docs/specification/privacy-proofs.md assumes that a
-row's gradient depends only on the row, its slot and the shapes.
+Under each assignment, neighbouring data sets differ in only one slot, so the usual (ε, δ) bound holds. It also holds
+for a random assignment: δ is the hockey-stick divergence between the two output distributions, and that divergence is
+jointly convex. The proof in docs/specification/privacy-proofs.md assumes that a row's gradient depends only on the row,
+its slot and the shapes.
 """
 
 from bisect import bisect_left
@@ -86,9 +87,12 @@ def draw_round_slots(rows: int, declared_examples: int, share: float, uniforms: 
 def rounding_margin(slots: int, dimension: int) -> float:
     """Return the fraction by which gradients are clipped below the clip norm C, so that the bound survives rounding.
 
-    A float64 sum of S vectors of norm at most C has an error below (S + 8)·2⁻⁵³·SC in any order of summation, and so
-    has the sum of a neighbouring data set (Higham, "Accuracy and Stability of Numerical Algorithms", 2002, section
-    4.2). A norm over d coordinates has a relative error below d·2⁻⁵³.
+    With S slots and d coordinates, the margin covers two errors:
+
+    - A float64 sum of S vectors of norm at most C has an error below (S + 8)·2⁻⁵³·SC in any order of summation (Higham,
+      "Accuracy and Stability of Numerical Algorithms", 2002, section 4.2). The sums of two neighbouring data sets each
+      have such an error, so their distance grows by less than (S + 8)²·2⁻⁵²·C.
+    - The norm by which a gradient is clipped has a relative error below d·2⁻⁵³.
 
     Raises:
         ValueError: the margin exceeds half of C, which happens from about 47 million slots.

@@ -102,10 +102,10 @@ def find_step_noise(settings: FederationSettings) -> StepNoise | None:
     # `asked` is the number of clients per round.
     examples_per_round = sum(entry.examples for entry in settings.client) * settings.asked / len(settings.client)
     rates = [train.for_round(round_, settings.rounds).learning_rate for round_ in range(settings.rounds)]
-    typical_rate = math.hypot(*rates) / math.sqrt(len(rates))  # the root mean square
+    typical_rate = math.hypot(*rates) / math.sqrt(len(rates))  # root mean square, as the steps' variances add up
     step_size = None
     if train.optimizer == "sgd":
-        step_size = typical_rate / (1 - train.momentum)
+        step_size = typical_rate / (1 - train.momentum)  # momentum m applies each gradient 1 + m + m² + … times
     return StepNoise(
         multiplier=event.noise_multiplier,
         clip_norm=mechanism.privacy.clip_norm,

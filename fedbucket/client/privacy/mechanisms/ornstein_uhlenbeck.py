@@ -60,8 +60,9 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
 
         metric_multiplier = self.settings.metrics.noise_multiplier
         if metric_multiplier is not None:
-            # Reject a multiplier of 2²⁹ or more; the result is unused. Below that, every integer lies on the lattice,
-            # so a count is not rounded and its sensitivity needs no padding.
+            # The metric is a count with sensitivity 1. Before noise is added, it is rounded to the lattice's step, a
+            # power of two of at most multiplier·2⁻³⁰. A step below 1 leaves integers, and so the sensitivity,
+            # unchanged. This call is only here to ensure that: it raises for a multiplier of 2²⁹ or more.
             padded_sensitivity(1.0, metric_multiplier, dimension=1)
             largest_count = max(entry.validation_examples or 0 for entry in self.settings.client)
             check_fits_lattice(largest_count, metric_multiplier)
