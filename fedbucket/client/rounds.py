@@ -4,9 +4,13 @@
     inbox/R.unmask ─unmask─▶ unmasked/R (private state) ─▶ updates/<client>/R.unmask, with secure aggregation
     a timer ─sweep─▶ the same, for the newest model
 
-R is the round's number. For each round, a client only ever uploads one release, however often these functions run and
-wherever they crash. The charge is durable before the noised result is stored. The result is stored and read back, and
-its digest is durable in the ledger, before it is uploaded.
+R is the round's number. A *ticket* is the parent's message in the client's inbox, and a *sweep* looks for open rounds
+without one. The *charge* records the round's privacy cost in the ledger. The *release* is the file to upload: the
+update, or a withdrawal, which says that the client skips the round.
+
+For each round, a client only ever uploads one release, however often these functions run and wherever they crash. The
+charge is durable before the noised result is stored. The result is stored and read back, and its digest is durable in
+the ledger, before it is uploaded.
 """
 
 import logging

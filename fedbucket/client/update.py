@@ -82,8 +82,8 @@ def update_file(
     if metrics:
         metadata["metrics"] = json.dumps(metrics, sort_keys=True)
 
-    # Copy tied weights after the noise, so that all names get the same draw. Otherwise the name that is loaded last
-    # would overwrite the others.
+    # A tied weight is one tensor with several names. Copy it to its aliases after the noise, so that all names hold
+    # the same values. Otherwise, loading the model would keep only the values of the name that is loaded last.
     full_difference = dict(difference)
     for alias, name in learned.tied.items():
         if name in difference:

@@ -53,7 +53,7 @@ class Comparison(Document):
         if client in self.own:
             models["alone_boosting"] = self.own[client].boosting
             models[BEST_ALONE] = self.own[client].better  # boosting or the additive model, by cross-validation
-        elif self.own:  # this client has too few rows to choose between two models
+        elif self.own:  # other clients have both models, but this one has too few rows to choose between two
             models[BEST_ALONE] = alone
         return {model: by_set[set_name] for model, by_set in models.items() if set_name in by_set}
 

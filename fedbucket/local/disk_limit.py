@@ -31,6 +31,7 @@ class DiskLimit:
     def estimate_peak_bytes(self, settings: FederationSettings, model_bytes: int) -> int:
         """Return the largest number of bytes that models and updates will occupy in the buckets."""
         models = settings.total_rounds + 1
+        # One round more than allowed, because old rounds are pruned only after a new round has closed.
         stored_rounds = min(settings.total_rounds, self._count_allowed_rounds(model_bytes) + 1)
         updates = settings.asked * stored_rounds  # `asked` is the number of clients per round
         return model_bytes * (models + updates)

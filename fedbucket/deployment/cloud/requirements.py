@@ -170,7 +170,7 @@ def _list_candidates(specifiers: SpecifierSet) -> Iterator[Version]:
         except InvalidVersion:
             continue
         yield bound
-        yield Version(f"{bound.base_version}.0.0.0.1")
+        yield Version(f"{bound.base_version}.0.0.0.1")  # for ">1.2", 1.2.0.0.0.1: below any realistic next release
 
 
 def _describe_conflict(first: _Line, second: _Line) -> str:

@@ -16,8 +16,9 @@ def s3_policies(parent: str, members: Members) -> dict[str, str]:
     if scheme.name != "s3":
         return {}
 
-    # The parent's template also names objects outside the consortium's folder. They need the URL's prefix too, so the
-    # prefix is added to every "BUCKET/". In a client's template, it is added to the consortium's folder.
+    # With a URL such as s3://bucket/prefix, every object path needs the prefix, but the bare bucket must not get it.
+    # All paths in a client's template are under FEDERATION, so the prefix goes there. The parent's template has other
+    # paths too, such as BUCKET/probe-*, so there the prefix goes after every "BUCKET/".
     root = f"{bucket}/{prefix}/" if prefix else f"{bucket}/"
     policies = {"parent.json": _fill("parent", {"BUCKET/": root, "FEDERATION": members.consortium, "BUCKET": bucket})}
     folder = f"{prefix}/{members.consortium}".lstrip("/")

@@ -218,7 +218,8 @@ class Connection:
             answer = rounds.train(submitting_client, self.study, number, model_sha256)
             if answer is not None and answer.withdrawn:
                 raise BudgetExceeded(self._describe_withdrawal(number))
-            # An answer without a new release repeats an earlier update, and does not hold these weights.
+            # A client stores one update per round, its "release". If this call stored none, it has only uploaded an
+            # earlier release again, and these weights were not used.
             if answer is not None and new_releases:
                 self._submitted_round = number
                 spending = describe_spending(client, self.settings, after_update=True)
@@ -312,7 +313,8 @@ class Connection:
 
     def _sweep(self, client: Client) -> int | None:
         """Send any answer that needs no training, and return the open round if it waits for this client's update."""
-        # Find the round before the sweep, so that the sweep has checked the consent and budget of any round returned.
+        # `sweep_federation` checks consent and budget for the newest round. Read the round's number first: afterwards,
+        # it could be that of a round that has just opened, and has not been checked.
         number = client.models.find_newest(self._parent, self.study)
         answer = rounds.sweep_federation(client, require_agreement(client.settings, self.study))
         if isinstance(answer, keys.UnmaskAnswer):

@@ -22,9 +22,10 @@ class ModuleTrainer:
     """Trains a script's module in each round of one connection.
 
     Attributes:
-        has_exposed_weights: whether the script has received any global weights. If so, a module that it passes later
-            is copied with new random weights, so that the parent cannot choose the weights for the trainer's trial
-            runs (see `ScriptModel`).
+        has_exposed_weights: whether the script has received any global weights, and so may have loaded them into its
+            module. Training chooses how to compute per-example gradients by trial runs on a copy of that module, and
+            the parent must not control the weights in those runs. A copy that is made once this is true therefore
+            gets new random weights (see `ScriptModel`).
     """
 
     def __init__(self) -> None:

@@ -39,6 +39,7 @@ class Round(GlobalModel):
         Example:
             accuracy = evaluate(round.load_into(model))
         """
+        # `train` needs a copy of the module with weights that the parent did not choose, so copy it before loading.
         if self.connection.settings.protects_examples and hasattr(module, "named_modules"):  # not a builder function
             self.connection.trainer.copy_initial_module(module)
         self.connection.trainer.has_exposed_weights = True

@@ -104,7 +104,7 @@ class Participant:
 
         relay.send_heartbeats(self._member)
         client = relay.prepare_study(self._member, study)
-        # Once the study has finished, a missing client does not mean that the member has left it.
+        # `client` is None if the study is waiting, has finished, or runs without this member. Only the last raises.
         if client is not None or exists(self.open_parent(study), str(keys.Finished(study))):
             return client
         if find_approval(self._member, study) is None or has_ended(self._member, study):

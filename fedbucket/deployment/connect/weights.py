@@ -191,6 +191,7 @@ def _warn_of_undeclared_ties(local_weights: Arrays, declared: Mapping[str, str])
     """
     model_ties = find_shared_memory(local_weights)
     for name, first_name in model_ties.items():
+        # `declared` maps each alias to its tensor's first name, so two names are tied if they resolve to the same one.
         if declared.get(name, name) != declared.get(first_name, first_name):
             _warn(describe_undeclared_ties(model_ties), detail="In this study, each tied copy gets its own noise")
             return

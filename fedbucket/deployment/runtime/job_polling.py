@@ -1,8 +1,10 @@
 """Decide how long one execution of a client's container job keeps polling for rounds to answer.
 
-An execution polls at most until the next scheduled execution starts, so that executions do not pile up. After it has
-answered a round, it polls for one interval of the default schedule. Every other member's job on that schedule starts
-within that time, so the jobs run at the same time even if their schedules are offset.
+A schedule starts the job, by default every 30 minutes. Without polling, each execution would answer only one round.
+
+The next round needs the other members' answers too, and their schedules may be offset from this one. After answering a
+round, an execution therefore polls for up to 30 minutes, within which every other job on the default schedule starts.
+It stops earlier if its own next execution is due (FEDBUCKET_POLL_SECONDS), so that executions do not pile up.
 """
 
 from collections.abc import Callable, Mapping

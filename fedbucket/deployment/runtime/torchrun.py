@@ -126,7 +126,7 @@ def serve_rank_zero(group: "RankGroup", launch: Launch, client: ClientSettings, 
 
     if client.device == "cuda":
         client = client.model_copy(update={"device": f"cuda:{launch.local_rank}"})
-    is_on_rank_zero_machine = launch.rank == launch.local_rank
+    is_on_rank_zero_machine = launch.rank == launch.local_rank  # ranks are numbered machine by machine
     cache = None if is_on_rank_zero_machine else data  # with None, the worker reads rank 0's download
     group.serve(RankWorker(client, folder, cache, partial(find_approved_task, folder), system_uniforms))
 

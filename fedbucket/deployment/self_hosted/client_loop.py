@@ -285,6 +285,8 @@ class Participation:
     def _client_for_attempt(self, name: str, round_: int) -> Client:
         """Return the client, with a time limit of 0 if it need not wait for an earlier attempt at the round.
 
+        `sweep_federation` skips a round whose last attempt is younger than `time_limit`, as it may still be running.
+
         Training that failed in this process is retried only after the time limit, so that it does not fail again at
         every poll. After a restart it is retried at once: either the cause has been fixed, or the error should be
         logged again.
@@ -370,7 +372,8 @@ class Participation:
             return True
         if last is not None and name not in self._ended:
             rejected_rounds = self._rejected.get(name, set())
-            recent_rounds = {last.round - 1, last.round}  # the newest answer may have no receipt yet
+            # The parent may not have judged the newest answer yet, so a rejection in the round before counts too.
+            recent_rounds = {last.round - 1, last.round}
             if recent_rounds & rejected_rounds:
                 return True
         ticket = self._read_newest_ticket(name)

@@ -1,9 +1,12 @@
 """Retention: the only code that removes updates, releases and working files.
 
-At the parent, it removes only the updates of closed rounds. Models, cohorts, summaries, receipts and withdrawals stay.
-It first records a round's updates in `rounds/R/pruned.json`, create-only, and resumes from that record after an
-interruption. At a client, it removes the releases of closed rounds, after recording that in the privacy ledger,
-and the checkpoints and embeddings of ended federations, which are derived from rows without noise.
+A *release* is a client's own copy of its update. Under DP, both name the ledger entry that paid for them, so the newest
+ones let the client notice if its privacy ledger has lost entries.
+
+At the parent, this module removes only the updates of closed rounds. Models, cohorts, summaries, receipts and
+withdrawals stay. It first records a round's updates in `rounds/R/pruned.json`, create-only, and resumes from that
+record after an interruption. At a client, it removes the releases of closed rounds, after recording that in the privacy
+ledger, and the checkpoints and embeddings of ended federations, which are derived from rows without noise.
 
 This module is separate from the event handlers, so that the deployed functions remove none of these files. Elsewhere,
 a member deletes the masking keys of ended studies, `fedbucket doctor` removes its own test objects, and a local run
@@ -190,6 +193,8 @@ def _build_pruned_record(store: Store, federation: str, round_: int, updates: Se
 def _digest_update(store: Store, update: ObjectInfo, members: Mapping[str, StoredUpdate]) -> str:
     """Return an update's SHA-256. `members` are the updates that the round's `cohort.json` lists, by key."""
     member = members.get(update.key)
+    # The cohort's digest saves a download if the bytes cannot have changed since. An equal version proves that, unless
+    # the object is `forgeable`: its bytes can be changed without changing its version.
     if member is not None and member.version == update.version and not update.forgeable:
-        return member.sha256  # the bytes cannot have changed since they were hashed, so they need not be read again
+        return member.sha256
     return digest_object(store, update.key, update.version, update.size)

@@ -242,6 +242,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
     def _rewrite_empty_upload(self) -> None:
         """Rewrite an empty upload as a multipart one, which the emulator understands."""
         content_type = self.headers.get("Content-Type") or "application/octet-stream"
+        # Two parts, separated by the boundary "_": the metadata {}, and the empty content.
         self._set_body(b"--_\r\n\r\n{}\r\n--_\r\nContent-Type: %s\r\n\r\n\r\n--_--" % content_type.encode())
         self._set_header("Content-Type", "multipart/related; boundary=_")
         self.path = self.path.replace("uploadType=media", "uploadType=multipart")

@@ -145,7 +145,10 @@ def read_chunked_body(file: BinaryIO) -> bytes | None:
 
 
 def _parse_selection(tokens: list[str]) -> _Tree:
-    """Consume the tokens of a field selection, up to the closing parenthesis of the current level."""
+    """Consume the tokens of a field selection, up to the closing parenthesis of the current level.
+
+    For example, the tokens of `items(name,size),a/b` give {"items": {"name": {}, "size": {}}, "a": {"b": {}}}.
+    """
     tree: _Tree = {}
     last_field = tree
     while tokens:
