@@ -14,8 +14,8 @@ from fedbucket.protocol.stores import Store
 def find_best(store: Store, settings: FederationSettings, rounds: int) -> Best | None:
     """Return the best model of a federation that ended after `rounds` rounds.
 
-    Return None without early stopping, or if the last evaluated model was the best. Clients evaluate model R in round
-    R, so the final model has no shared metric.
+    Return None without early stopping, or if the last evaluated model was the best. Clients evaluate model R during
+    round R. No round follows the final model, so that model is never evaluated and cannot be compared.
     """
     if not settings.stop.patience or rounds == 0:
         return None
@@ -24,6 +24,8 @@ def find_best(store: Store, settings: FederationSettings, rounds: int) -> Best |
         return None
 
     metric = settings.stop.metric
+    # Search backwards for the last round that improved the metric. At least `stale_rounds` rounds have followed it,
+    # and more if some rounds were void or reported no metric, because those are not counted as stale.
     for round_ in reversed(range(rounds - last_summary.stale_rounds)):
         summary = read_summary(store, settings.name, round_)
         if summary is None or summary.stale_rounds:

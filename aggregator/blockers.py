@@ -32,8 +32,8 @@ class _Holdup(NamedTuple):
 def with_blockers(store: Store, settings: FederationSettings, status: Status) -> Status:
     """Return the status with `blocking` and `parent_due` filled in.
 
-    A caller with a client's permissions cannot see the receipts. For that caller, the parent counts as overdue only
-    once the round has exceeded every deadline.
+    A caller with a client's permissions cannot read the parent's receipts, which show who has answered. That caller
+    cannot tell whether the round could close early, so the parent counts as overdue only after every deadline.
     """
     if status.finished or status.copied:  # `copied`: read from a member's private state, not the parent bucket
         return status
@@ -71,6 +71,7 @@ def _holdup_before_start(store: Store, settings: FederationSettings, status: Sta
 
     overdue = status.age - status.deadline
     parent_due = overdue if overdue >= 0 else None
+    # The opening states whether the study starts. It is None while clients that have not decided are still awaited.
     opening = decide_opening(settings, decisions, is_late=False, stopped=False)
     if opening is None:
         return _Holdup(Blocking("decision", decisions.silent, status.age, status.deadline), parent_due)
@@ -113,7 +114,8 @@ def _holdup_in_open_round(store: Store, settings: FederationSettings, status: St
     limit = status.deadline if has_quorum else settings.longest_wait
     if status.age >= limit:
         closing_delay = status.age - limit
-        if has_quorum:  # the quorum may have been reached after the deadline
+        if has_quorum:
+            # An answer after the deadline may have completed the quorum, so count from the newest answer if later.
             closing_delay = min([closing_delay, *answer_ages])
         delays.append(closing_delay)
     return _Holdup(Blocking("update", awaited, status.age, limit), max(delays, default=None))

@@ -4,9 +4,10 @@ If a round is void because a client reports an invalid secret share, that client
 the client that sent the share (the dealer). One of the two is at fault, but nobody can tell which. The parent excludes
 the smallest set of clients that contains a party to every dispute, and revises that set as disputes are added.
 
-That rule alone could be abused. In a federation that can spare one client, a Byzantine client could get an honest
-client excluded and then stay silent, which voids every round. A client therefore becomes a suspect once its silence has
-voided a round in which its opponent was excluded, and suspects are excluded first.
+That rule alone could be abused. Suppose that a round needs four of five clients. Byzantine client B falsely complains
+about honest client A, which is excluded. B then stays silent, so only three clients answer and every round is void. A
+client therefore becomes a *suspect* once it was silent in a void round from which its opponent was excluded. Suspects
+are excluded first: here B is excluded, and A returns.
 
 The disputes and suspects are carried from round to round in the `Outcome`, the stored result of a round's unmasking.
 """
@@ -120,7 +121,10 @@ def smallest_cover(
 
 
 def _covers(disputes: Sequence[Dispute], size: int) -> Iterator[frozenset[str]]:
-    """Yield the sets of at most `size` clients that cover all disputes, by branching on the first dispute."""
+    """Yield sets of at most `size` clients that include a party to every dispute. All minimal sets are among them.
+
+    Any such set includes one of the first dispute's two parties. Try each, and recurse on the disputes that remain.
+    """
     if not disputes:
         yield frozenset()
     elif size:

@@ -37,8 +37,8 @@ class Frozen(Generic[_Record]):
     def falls_to(self, event_id: str, time_limit: float) -> bool:
         """Return whether the call that handles `event_id` is responsible for acting on the record.
 
-        It is responsible if the same event froze the record. After `time_limit` seconds, the call that froze the record
-        must have ended, so any call may take over.
+        It is responsible if the same event froze the record. No call may run for more than `time_limit` seconds. Once
+        the record is that old, the call that froze it has finished or crashed, so any call may take over.
         """
         return self.record.frozen_by == event_id or not self.is_younger_than(time_limit)
 

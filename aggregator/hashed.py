@@ -18,6 +18,9 @@ _DIGEST_BYTES = 32
 class HashedObject:
     """An object that was hashed as a whole. Every later read is checked against the hashed bytes.
 
+    The first pass also keeps one digest per block. A later read fetches the whole blocks that overlap the requested
+    range, and compares their digests with those of the first pass.
+
     Attributes:
         info: the object's metadata and version.
         sha256: the digest of the whole object.

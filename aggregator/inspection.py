@@ -326,7 +326,7 @@ def _read_answer(store: Store, settings: FederationSettings, client: str, round_
         detail = f"{receipt.code}: {receipt.detail}" if receipt.code else None
         return AnswerStatus(client, receipt.outcome, detail, since)
 
-    for withdrawn in (False, True):
+    for withdrawn in (False, True):  # look for an update, then for a notice that the client skips the round
         answer_key = str(keys.Answer(settings.name, client, round_, withdrawn))
         try:
             since = _read_age(store, answer_key)

@@ -115,7 +115,8 @@ def commit(store: Store, settings: FederationSettings, cohort: Cohort, workers: 
                 store.create(str(keys.Summary(settings.name, cohort.round)), summary.to_bytes())
     except AlreadyExists:
         if not exists(store, key):
-            # The conflict was with the optimizer state, which a concurrent or crashed call has written.
+            # The conflict was with the optimizer state, which a concurrent or crashed call has written. The retry finds
+            # that state stored, and does not write it again.
             commit(store, settings, cohort, workers, too_long=too_long)
             return
         stored_model = open_weights(store, key)
@@ -351,6 +352,7 @@ def _open_last_state(
     """Return the optimizer state of the last non-void round; None if there is no such round or no optimizer."""
     if not settings.strategy.keeps_state or settings.uses_sums:
         return None
+    # A void round writes no state. `void_rounds` counts the consecutive void rounds just before `round_`.
     void_rounds = previous_summary.void_rounds if previous_summary else 0
     last_averaged_round = round_ - 1 - void_rounds
     if last_averaged_round < 0:

@@ -88,8 +88,8 @@ def public_outcome(
 ) -> RunOutcome:
     """Return the outcome of a finished federation. `never_averaged` covers only `clients`.
 
-    An update that was late, or left out by a robust strategy, counts as averaged here, because only the parent's
-    records show otherwise.
+    An update that was late, or left out by a robust strategy, counts as averaged here. A client can see only that the
+    update was uploaded and not rejected.
     """
     causes = {client: _explain_never_averaged(store, settings, client, rounds, reason) for client in clients}
     never_averaged = {client: cause for client, cause in causes.items() if cause}

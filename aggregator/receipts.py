@@ -179,8 +179,9 @@ def _check_tensors(update: WeightFile, expected: Mapping[str, Tensor]) -> None:
 def _check_order(update: WeightFile, model: WeightFile, expected: Mapping[str, Tensor]) -> None:
     """Reject an update whose tensor order would force one request per tensor.
 
-    Aggregation reads all updates in the model's order, and fetches adjacent tensors with one request. An honest update
-    that was written in another dtype may be sorted by name instead, so the limit allows for that order.
+    Aggregation reads all updates in the model's order, and fetches adjacent tensors with one request. The model's
+    tensors are sorted by the width of their dtype, and then by name. An honest update that uses a single dtype is
+    sorted by name only, so the limit is raised by the number of tensors that this alone puts out of order.
     """
     read_order = [tensor.name for tensor in layout.written_order(model.layout) if tensor.name in expected]
     allowed = _MAX_OUT_OF_ORDER + _count_out_of_order(read_order, sorted(read_order))
@@ -193,7 +194,10 @@ def _check_order(update: WeightFile, model: WeightFile, expected: Mapping[str, T
 
 
 def _count_out_of_order(names: list[str], order: list[str]) -> int:
-    """Return how many of `names` do not directly follow their predecessor in `order`."""
+    """Return how many of `names` are not, in `order`, directly after the name that precedes them in `names`.
+
+    For the names a, b, c, d and the order c, d, a, b, the count is 1: only c does not follow b.
+    """
     positions = {name: position for position, name in enumerate(order)}
     return sum(positions[successor] != positions[name] + 1 for name, successor in pairwise(names))
 
@@ -229,7 +233,7 @@ def _check_privacy(metadata: Mapping[str, str], settings: FederationSettings) ->
     for field in ("mechanism", "unit", "adjacency", "clip_norm"):
         claim = statement.get(field) if isinstance(statement, dict) else None
         expected = getattr(guarantee, field)
-        if claim != expected or claim is True:  # True == 1.0 in Python
+        if claim != expected or claim is True:  # JSON's true would otherwise pass for a clip norm of 1.0
             raise UpdateRejected(RejectionCode.PRIVACY, f"the update claims {field} {claim!r}, agreed is {expected!r}")
 
 
@@ -286,6 +290,8 @@ def _scan_sum(update: WeightFile, planned: SumRound, limit: float) -> tuple[str,
     ((dtype, data),) = update.read_raw([Piece(SUM, 0, planned.size)])
     with np.errstate(invalid="ignore", over="ignore"):
         values = layout.decode(dtype, data).astype(np.float64)
+        # The limit follows from the declared number of rows. `declared_part` omits the elements which that number does
+        # not bound, such as the counts of the rows that the study leaves out.
         norm = sqrt(float(np.square(values[planned.declared_part]).sum()))
     if not np.isfinite(values).all():
         raise UpdateRejected(RejectionCode.NON_FINITE, f"tensor {SUM!r} holds a value that is not finite")

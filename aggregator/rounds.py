@@ -7,7 +7,8 @@
     a timer ─sweep─▶ any step whose event was lost
 
 R is a round's number and C a client's id. A round's cohort is the list of the updates to average. Storing that list
-freezes it: every later call aggregates the same updates.
+freezes it: every later call aggregates the same updates. A ticket (inbox/R) tells a client that a round has opened, and
+a receipt records whether the parent accepted that client's answer. A void round leaves the model's weights unchanged.
 
 Every step may run twice, concurrently or late, or crash halfway. Each object is created once, and a step that finds its
 object already there continues with the existing one.
@@ -260,7 +261,8 @@ def sweep(parent: Parent, event_id: str, only: Sequence[str] | None = None) -> N
 def _is_committed(parent: Parent, federation: str, round_: int) -> bool:
     """Return whether the round has ended, that is, whether the next model exists.
 
-    A listing is used because it usually includes this round's model too, whose metadata are then cached for the step.
+    This lists the models of ten consecutive rounds instead of requesting one key. The listing usually includes this
+    round's model too. The store caches its metadata, which saves a request when the caller opens that model.
     """
     return round_ + 1 in list_models_near(parent.store, federation, round_ + 1)
 
@@ -315,7 +317,7 @@ def _advance(parent: Parent, federation: str, event_id: str) -> list[str]:
     round_ = parent.models.find_newest(parent.store, federation)
     if round_ is not None:
         _close_open_round(parent, federation, round_, event_id)
-    elif keys.consortium_of(federation) is None:
+    elif keys.consortium_of(federation) is None:  # not a study's name, so it may be a consortium's own folder
         _send_heartbeat(parent, federation)
         return list_studies(parent.store, federation)
     elif exists(parent.store, str(keys.Settings(federation))):  # a client can upload to a study that does not exist
@@ -387,7 +389,8 @@ def _choose_cohort(
     parent: Parent, settings: FederationSettings, round_: int, model_info: ObjectInfo, event_id: str
 ) -> Cohort | None:
     """Return the cohort with which the round can close now; None while it stays open."""
-    # If the store's clock was set back by more than a deadline, treat the round as overdue.
+    # If the store's clock was set back, the model's creation time lies in the future, which postpones the deadline.
+    # If it lies more than one deadline ahead, treat the round as overdue instead of waiting for the clock.
     was_clock_set_back = model_info.created - model_info.now > settings.round.deadline
     age = settings.longest_wait if was_clock_set_back else model_info.age
     asked = participants(parent.store, settings, round_)
@@ -409,6 +412,7 @@ def _choose_cohort(
 
     stop = _read_stop(parent.store, settings.name)
     if stop is not None:
+        # `stop.missing` names clients only if `abandon_if_blocked` requested the stop.
         return discard(settings, round_, asked, receipts, event_id, abandoned=bool(stop.missing))
     if cohort is None and age >= settings.round.deadline:
         log.warning("%s: round %d is past its deadline, without its quorum", settings.name, round_)

@@ -55,7 +55,10 @@ class Unmasking:
             yield self._make_request(client, sealed_shares)
 
     def accepts(self, answer: UnmaskAnswer) -> bool:
-        """Return whether an answer is for this cohort, and all its shares match their dealers' commitments."""
+        """Return whether an answer is for this cohort, and all its shares match their dealers' commitments.
+
+        An answer may hold None in place of a dealer's shares, to report that the dealer sent it invalid ones.
+        """
         if answer.cohort_sha256 != self._cohort_sha256 or answer.client not in self.settings.roster:
             return False
         if sorted(answer.shares) != self.members:
@@ -137,6 +140,7 @@ class Unmasking:
         point = self._number_of(client)
         dealt = []
         for index, dealer in enumerate(self.members):
+            # The sealed shares start with client 1. The commitments start with point 0, which is the secret itself.
             row = sealed_shares[index][point - 1].tobytes()
             commitments = self._commitments[dealer][:, point].tobytes()
             dealt.append(self._make_dealt(index, row, commitments))

@@ -57,7 +57,10 @@ class SolvedModel:
         return sha256(self.data), None, None
 
     def is_close(self, stored: WeightFile) -> bool:
-        """Return whether a stored model has the same header, and so the same total, and values within `TOLERANCE`."""
+        """Return whether a stored model has the same header, and values within `TOLERANCE`.
+
+        The header holds the digest of the round's total, so the totals must be exactly equal.
+        """
         if stored.layout != layout.layout_of(self.data):
             return False
         stored_state = _read_state(stored)
@@ -87,6 +90,8 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
                 totals_by_client[member.record.client] = Total(client_sum.astype(np.float64), noise_sd_per_client)
     else:
         values = _unmask(inputs, sum_round)
+        # The limit follows from the declared number of rows. `declared_part` omits the elements which that number does
+        # not bound, such as the counts of the rows that the study leaves out.
         norm = math.sqrt(float(np.square(values[sum_round.declared_part]).sum()))
         limit = largest_total(settings, sum_round, declared_rows)
         if norm > limit:
@@ -137,6 +142,7 @@ def _unmask(inputs: Inputs, planned: SumRound) -> NDArray[np.float64]:
         words += masked
     for mask in inputs.masks or ():
         add_mask(words, mask.kind, mask.secret, first=0, sign=-mask.sign)
+    # The unsigned additions wrap around. Read as signed integers, the words are the total in multiples of the step.
     return words.view(fixed_point.signed).astype(np.float64) * fixed_point.step
 
 

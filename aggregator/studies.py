@@ -157,7 +157,8 @@ def decide_opening(
 
 def _has_too_few_rounds(settings: FederationSettings, round_limits: list[int | None]) -> bool:
     """Return whether the clients have approved too few rounds for a model. A limit of None approves all rounds."""
-    # Without any limit, the only possible obstacle is too few clients, which the callers check.
+    # If every client has approved all rounds, a model can be impossible only because there are too few clients. The
+    # callers check that separately, so it must not be reported as too few rounds.
     return any(round_limits) and not can_give_model(settings, round_limits)
 
 

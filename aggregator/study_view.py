@@ -2,7 +2,8 @@
 
 The status is read from the parent bucket, or from the copies that a member's cloud function keeps in private state.
 
-A study's *opening* is the record in which the parent states whether the study starts, and with which clients.
+A study's *opening* is the record in which the parent states whether the study starts, and with which clients. A
+*release* is the copy of a member's answer to a round, which the member stores in its private state before uploading.
 """
 
 from collections.abc import Collection
@@ -54,7 +55,8 @@ def study_status(store: Store, settings: FederationSettings) -> Status:
     else:
         readable = settings.roster
 
-    # The opening is written before model 0. Reading in the opposite order never finds a model without its opening.
+    # The parent writes the opening and then model 0, possibly between these two reads. Looking for the model first
+    # ensures that whenever the model is found, the opening is found too.
     has_model = newest_model(store, name) is not None
     opening = find(store, str(keys.Opening(name)), Opening)
     if has_model and not copied:
@@ -191,7 +193,8 @@ def _copied_outcome(
     if finished.reason in DISCARDING:  # the study was stopped, so the answers to its last round were discarded
         rounds -= 1
     answers = [key for key in releases if key.round < rounds]
-    has_all_answers = any(key.round == 0 for key in answers)  # otherwise earlier releases may have been pruned
+    # Old releases can be deleted. If that of round 0 is missing, an answer that was averaged may be missing too.
+    has_all_answers = any(key.round == 0 for key in answers)
 
     never_averaged = {}
     if own_decision is not None and has_all_answers:

@@ -143,8 +143,10 @@ def _decide(
         return outcome_without_quorum(settings, cohort, previous_outcome, event_id)
 
     is_late = not frozen.is_younger_than(unmask_deadline(store, settings))
+    # Answers from clients that were excluded for earlier faults do not count, but finding those clients takes a read
+    # of the previous outcome. Most calls avoid that read, because even the whole roster has sent too few answers.
     if not is_late and not _has_enough_answers(store, settings, cohort, settings.roster, cache):
-        return None  # most calls end at this cheap check, which ignores exclusions and so needs no previous outcome
+        return None
     previous_outcome = read_last_outcome(store, settings, cohort.round)
     asked = clients_to_ask(settings, previous_outcome)
     if not is_late and not _has_enough_answers(store, settings, cohort, asked, cache):
@@ -155,6 +157,7 @@ def _decide(
     accepted = select_accepted(unmasking, answers)
     outcome = compute_outcome(unmasking, previous_outcome, accepted, event_id)
 
+    # `outcome` assumes that no more answers arrive. If shares are missing, the pending answers may be worth the wait.
     num_pending = len(asked) - len(answers)
     if is_late or num_pending == 0:
         return outcome

@@ -120,7 +120,8 @@ def _find_wrong_receipts(
         answers = [key for key in (update_key, skip_key) if str(key) not in pruned_keys and exists(store, str(key))]
         is_skip_missing = receipt.outcome == "withdrawn" and skip_key not in answers
         if not answers or is_skip_missing:
-            # A missing accepted update is reported when the mean is recomputed.
+            # Only an accepting receipt has an `update`. If that update is missing, the caller reports it when it
+            # recomputes the model, so only a missing rejected update or notice of skipping is reported here.
             if receipt.update is None and str(update_key) not in pruned_keys:
                 yield f"{client} has no answer in the bucket, but has a receipt with the outcome {receipt.outcome}"
             continue

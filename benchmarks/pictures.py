@@ -53,7 +53,6 @@ def picture(title: str, description: str, height: float, parts: Sequence[Markup]
     attributes = {"role": "img", "aria_labelledby": "title description", "width": WIDTH, "height": height}
     children = [Markup("\n  ") + part for part in (*head, frame, *parts)]
     svg = tag("svg", *children, Markup("\n"), **attributes)
-    # `tag` cannot write these attributes, so they are inserted as text.
     return str(svg).replace("<svg", f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}"', 1) + "\n"
 
 

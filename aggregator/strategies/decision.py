@@ -1,7 +1,7 @@
 """The interface of an aggregation strategy, and the dispatch to the strategy that the settings name.
 
 `next_model` calls `decide` with a round's cohort, the accepted updates. The strategy returns a plan, whose `Rule` later
-computes the new weights one stripe at a time.
+computes the new weights one stripe (a slice of the model's weights) at a time.
 """
 
 from collections.abc import Sequence

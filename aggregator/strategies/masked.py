@@ -1,8 +1,11 @@
 """Federated averaging with secure aggregation: add up the masked updates, and subtract the masks that did not cancel.
 
 The new weights are w = w_R + g·(Σ y_k − masks) / Σ n_k. Here w_R is the round's global model, g is the fixed-point
-step, y_k is client k's masked update, and n_k is that client's weight. The sum is taken modulo 2³² or 2⁶⁴ and read as a
-signed integer. It is exact, so the order of clients, stripes or threads cannot change the result.
+step, and n_k is client k's weight. The client computes its update y_k by multiplying its difference from w_R by n_k,
+rounding the product to a whole number of steps, and adding its masks.
+
+The sum is taken modulo 2³² or 2⁶⁴ and read as a signed integer. It is exact, so the order of clients, threads or
+stripes (the slices of the model that are computed one at a time) cannot change the result.
 """
 
 from collections.abc import Mapping, Sequence
@@ -67,8 +70,9 @@ def _unmask_stripe(
         new_values[start : start + len(old_values)] += old_values
         start += len(old_values)
 
-    # Without DP, the sum's norm has no limit, so a corrupt update goes undetected and could overflow the model's dtype.
-    # Clip, because an infinite weight would make all further training impossible.
+    # The masks hide a corrupt update, so only the norm of the sum can reveal it. The limit on that norm comes from DP's
+    # clipping. Without DP there is no limit, and such an update could overflow the model's dtype. Clip, because an
+    # infinite weight would make all further training impossible.
     dtype = inputs.model.layout.tensors[pieces[0].name].dtype  # all pieces of a stripe have one dtype
     largest = layout.LARGEST[dtype]
     return np.clip(new_values, -largest, largest, out=new_values)

@@ -1,7 +1,7 @@
 """Federated averaging, streamed: w = Σ n_k w_k / Σ n_k (McMahan et al. 2017, algorithm 1).
 
-Here w_k is client k's model and n_k its weight. The strategies get the mean as a `Rule`, which computes one stripe at a
-time, so that no update has to be in memory as a whole.
+Here w_k is client k's model and n_k its weight. The strategies get the mean as a `Rule`, which computes one stripe (a
+slice of the model's weights) at a time, so that no update has to be in memory as a whole.
 
 The result is reproducible bit for bit: it uses float64 accumulators, integer weights n_k, clients in sorted order and a
 single division at the end.

@@ -71,7 +71,8 @@ def select_nearest(
         norms: each member's recorded L2 distance from `model`. Their median sets the precision of the rounding.
         byzantine: the number f of Byzantine updates to tolerate. There must be at least 2f + 3 members.
     """
-    # Scale by a power of two, so that the median norm lies `_HEADROOM_BITS` below the largest rounded difference.
+    # Choose the power of two that scales the median norm to between 2¹⁵ and 2¹⁶, which is `_HEADROOM_BITS` bits below
+    # the clipping limit of 2¹⁸. `frexp` returns the exponent e for which 2^(e − 1) ≤ median < 2^e.
     _, median_exponent = frexp(median_low(norms))
     exponent = _DIFFERENCE_BITS - _HEADROOM_BITS - median_exponent
     scale = 2.0 ** max(-_MAX_EXPONENT, min(exponent, _MAX_EXPONENT))

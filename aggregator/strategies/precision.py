@@ -44,14 +44,15 @@ def weights(settings: FederationSettings, members: Sequence[StoredUpdate], moved
     count = len(members)
 
     sum_of_squares = _sum(member.unmasked_norm**2 for member in members)
-    spread = max(0.0, sum_of_squares - count * moved**2)  # Σ_k ‖u_k − ū‖²
+    spread = max(0.0, sum_of_squares - count * moved**2)  # Σ_k ‖u_k − ū‖² = Σ_k ‖u_k‖² − K‖ū‖²
     total_variance = 0.0
     if count > 1:
         # Σ_k (τ²/n_k + s_k²), by the equation in the module's docstring.
         total_variance = spread / (max(1, elements) * (1 - 1 / count))
     estimate = max(0.0, (total_variance - _sum(noise_variances)) / _sum(inverse_sizes))
     estimate = min(estimate, _MAX_HETEROGENEITY)
-    # Round to six digits, so that machines whose sums differ slightly agree. The estimate is less accurate than that.
+    # Round τ² to six digits, so that machines whose sums differ slightly compute the same weights. The rounding error
+    # is far smaller than the estimate's statistical error.
     heterogeneity = float(f"{estimate:.6g}")
 
     precisions = []

@@ -4,7 +4,8 @@ Yin, Chen, Ramchandran, Bartlett, "Byzantine-Robust Distributed Learning: Toward
 2018), definitions 1 and 2. All updates count equally, because a weight would give an attacker leverage. Each element's
 values are sorted, which is exact, and then combined in float64 in ascending order.
 
-A `Rule` computes the next model one stripe at a time, from the updates (`members`) that a round has accepted.
+A `Rule` computes the next model one stripe (a slice of its weights) at a time, from the updates (`members`) that a
+round has accepted.
 """
 
 from collections.abc import Callable, Sequence

@@ -83,6 +83,7 @@ class Optimizer:
         if self.before is None:
             num_elements = sum(piece.count for piece in pieces)
             return np.tile(self.first, (num_elements, 1))
+        # The state holds each weight's moments side by side (m₀, v₀, m₁, v₁, …), so weight i starts at i·width.
         width = self._num_moments
         state_pieces = [Piece(piece.name, piece.start * width, piece.count * width) for piece in pieces]
         return read_all(self.before, state_pieces).reshape(-1, width)

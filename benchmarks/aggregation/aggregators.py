@@ -80,7 +80,7 @@ def fedbucket(task: Task) -> Prepared:
                 rule = trimmed_mean_of(files, byzantine)
             case _:  # multi-Krum
                 # Computing the norms is not timed: in production, they are known from validating each update.
-                # √parameters is an upper bound, because no weight differs from the global one by more than 1.
+                # √parameters is an upper bound, because all weights lie within ±0.5, and so differ by at most 1.
                 norms = [float(task.parameters) ** 0.5] * clients
                 selected = select_nearest(model, files, norms, byzantine, clients - byzantine, task.threads)
                 rule = mean_of([(files[index], 1) for index in selected])

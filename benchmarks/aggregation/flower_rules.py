@@ -45,7 +45,8 @@ def run_optimizer(strategy: Any, model: Vector, means: list[Vector]) -> list[Vec
         if isinstance(strategy, FedAdam):
             # Divide by the bias correction by which Flower multiplies the learning rate.
             strategy.eta = ETA * (1 - BETA_1 ** (round_ + 1)) / np.sqrt(1 - BETA_2 ** (round_ + 1))
-        # Each optimizer gets the mean from its base class, FedAvg, which would compute it from messages.
+        # Each optimizer gets the mean from its base class, FedAvg, which would compute it from the clients' messages.
+        # There are no messages here, so replace that method by one that returns the given mean.
         FedAvg.aggregate_train = lambda *_, mean=mean: (record(mean), None)
         arrays, _ = strategy.aggregate_train(round_, [])
         model = arrays["w"].numpy()

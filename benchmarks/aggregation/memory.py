@@ -117,7 +117,8 @@ def computed_mib(strategy: str, clients: int, workers: int) -> float:
     """Return the memory that aggregating float32 updates should need, without the imports.
 
     The comment on each case gives the formula of docs/specification/architecture.md, in MiB, for W workers and
-    n clients. The code expresses the same formulas in terms of the aggregator's buffer sizes.
+    n clients. The code expresses the same formulas in terms of the aggregator's buffer sizes: `stripe_mib` is 4,
+    `gathered_mib` is 8, and `per_update` is 2/n. For example, FedAvg needs 2.5·4 + 1 = 11 MiB per worker.
     """
     stripe_mib = 8 * STRIPE_ELEMENTS / MIB  # float64 accumulators
     gathered_mib = 4 * MAX_GATHERED_VALUES / MIB  # the float32 values of all updates that a robust rule holds at once

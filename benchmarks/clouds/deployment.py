@@ -234,7 +234,7 @@ def _make_buckets(upstream: str) -> None:
         bucket.versioning_enabled = True
         bucket.patch()
     del os.environ["STORAGE_EMULATOR_HOST"]
-    google._default_credential.cache_clear()
+    google._default_credential.cache_clear()  # forget the credentials that were cached for the bare emulator
 
 
 def _function_environment(party: str, settings: Document, alerts: bool = True) -> dict[str, str]:

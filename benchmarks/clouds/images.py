@@ -86,6 +86,7 @@ def answer_round(state: Store, time_limit: float, scratch: Path) -> None:
     client = read_client(Path("skin/clients/pilot.toml")).model_copy(update={"data": "gs://photos/skin/"})
     kind = kind_of(settings)
     pace = pace_of_function(time.monotonic, time_limit)
+    # `training` returns the fields by which a checkpoint is matched to its training. Calling `dict` gives none.
     checkpoints = Checkpoints(
         state, settings.name, round_=0, training=dict, pace=pace, begun=time.monotonic(), is_open=lambda: True
     )

@@ -166,7 +166,9 @@ def time_study(root: Path, options: str, idle: float, seed: int) -> float:
         redirect_stdout(StringIO()),
     ):
         machines.run([*loops, (idle, propose_and_approve)])
-    if len(machines.statuses) != len(loops) + 1 or any(machines.statuses):
+    num_programs = len(loops) + 1  # with `propose_and_approve`
+    has_crashed = len(machines.statuses) != num_programs  # a program that raises an exception leaves no status
+    if has_crashed or any(machines.statuses):
         raise click.ClickException(f"a party failed: exit statuses {machines.statuses}")
     return machines.ended - idle
 
