@@ -287,6 +287,8 @@ def _forward(upstream: str, target: str, request: Asked) -> Answer:
     connection.close()
 
     dropped_headers = {"connection", "transfer-encoding", "keep-alive"}
+    # `emulation.internet` recomputes a missing length from the body. A response to HEAD has no body, and its length is
+    # the object's size, so that length is kept.
     if request.method != "HEAD":
         dropped_headers.add("content-length")
     answer_headers = [(name, value) for name, value in answer.getheaders() if name.lower() not in dropped_headers]

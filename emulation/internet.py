@@ -98,6 +98,7 @@ class _Proxy(BaseHTTPRequestHandler):
     host = ""  # the target of the CONNECT tunnel, if there is one
 
     def do_CONNECT(self) -> None:
+        """Accept an HTTPS tunnel to a known host, and act as that host: further requests are read through TLS."""
         self.host = self.path.partition(":")[0]
         self.send_response_only(200 if self.host in self.sites else 502)
         self.end_headers()

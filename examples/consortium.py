@@ -91,7 +91,10 @@ class Parties:
         shutil.copy(self.root / sender / name, self.root / recipient / name)
 
     def state(self, hospital: str, key: object) -> Path:
-        """Return the path of an object in a hospital's private state."""
+        """Return the path of an object in a hospital's private state.
+
+        A `keys.Release` appears there when the hospital answers a round, and a `keys.Closed` when a study has ended.
+        """
         return self.root / hospital / "private" / hospital / "state" / str(key)
 
     def wait_for(self, *paths: Path) -> None:
@@ -211,6 +214,7 @@ def run_second_study(parties: Parties, bucket: str, grant: Grant | None) -> None
     parties.phase = "absence, stop and predict"
     click.echo("   lyon goes offline")
     parties.shut_down("lyon")
+    # Find the first round that lyon has not answered. Once basel answers the next round, the missed one has closed.
     missed = next(round_ for round_ in range(30) if not parties.state("lyon", keys.Release(SECOND, round_)).exists())
     parties.wait_for(parties.state("basel", keys.Release(SECOND, missed + 1)))
     click.echo(f"   round {missed} closed without lyon")

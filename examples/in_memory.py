@@ -212,7 +212,7 @@ def _client_settings(settings: FederationSettings, name: str, task: Task, data: 
         federation=settings.name,
         task=str(task.path),
         settings_sha256=settings.sha256,
-        key="env:KEY" if settings.secure_aggregation else None,
+        key="env:KEY" if settings.secure_aggregation else None,  # a placeholder: `_with_masking_key` supplies the key
         mechanisms=(privacy.mechanism,),
         max_epsilon=None if dp is None else dp.epsilon,
     )

@@ -25,7 +25,10 @@ def mask(federation: Path, colluding: int) -> None:
 
 
 def _public_key(client_file: Path) -> str:
-    """Return a client's public key. An existing key is kept, because a run resumes only with the same settings."""
+    """Return a client's public key, and create its private key if there is none.
+
+    An existing key is kept, because the public key is part of the settings, and a run resumes only if those are equal.
+    """
     key_file = client_file.with_suffix(".key")
     if not key_file.exists():
         key_file.touch(0o600)

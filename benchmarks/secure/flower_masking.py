@@ -55,7 +55,7 @@ class Clients:
         self._dropped = dropped
         self._contexts = [Context(1, node, {}, RecordDict(), {}) for node in range(clients)]
         numbers = np.random.default_rng(1).integers(0, 2**32, parameters)
-        self._mask = [numbers[0], numbers]  # Flower masks the client's weighting factor as well as its update
+        self._mask = [numbers[0], numbers]  # a mask for the client's scalar weight, and one for its update
 
     def send_and_receive(self, messages: list[Message], *, timeout: float | None = None) -> list[Message]:
         """Return the clients' answers in one stage of the protocol. Dropped clients send no update."""
@@ -131,6 +131,7 @@ def measure(clients: int, dropped: int, parameters: int) -> dict[str, float]:
     seconds = time.process_time() - start
     assert strategy.mean is not None, "the workflow was halted"
     if clients <= ALL_REAL:
+        # All clients send the same update, so their mean must equal it.
         np.testing.assert_allclose(strategy.mean, grid.update, atol=1e-3)
     return {
         "client_s": sum(grid.timed()) / TIMED,

@@ -74,6 +74,7 @@ def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, abs
     header = layout.encode_header(shapes, {BODY: _BODY_DIGEST})
     for client in settings.roster[absent:]:
         party = parties[client]
+        # `deal_shares` takes one pair secret per client on the roster, with 0 in the client's own position.
         pair_secrets = [0 if other == client else party.pair_secret(other) for other in settings.roster]
         self_secret = int.from_bytes(system_bytes(31))  # 31 bytes are always below Shamir's prime, 2²⁵⁵ − 19
         shares_by_client, commitments = deal_shares(party, [self_secret, *pair_secrets], system_bytes)

@@ -113,7 +113,11 @@ def judge_baseline(baseline: dict[str, Any], table: Table, rows: Columns) -> Ite
 
 def _judge_cell(line: dict[str, Any], cell: dict[str, Any], table: Table, rows: Columns) -> Iterator[Trial]:
     def read(name: str = "value") -> Estimate | None:
-        """Return one of the cell's figures with its interval; None if the figure is withheld."""
+        """Return one of the cell's figures with its interval; None if the figure is withheld.
+
+        The main figure has the keys "value", "noise", "low" and "high". Any other figure, such as "share", has its
+        name as a prefix: "share", "share_noise", "share_low" and "share_high".
+        """
         prefix = "" if name == "value" else f"{name}_"
         ends = {end: cell.get(prefix + end) for end in ("low", "high")}
         if name in cell:
@@ -157,6 +161,7 @@ def evaluate_repeatedly(settings: FederationSettings, split: Split, runs: int, s
         if run % _EVALUATIONS_PER_FIT == 0:
             fitted = run_in_memory(learner, split, normals)
             outputs = AdditiveModel.from_state(table, fitted).outputs(split.held_out.values)
+        # Keep the fitted model, reset its evaluation, and repeat only the rounds that use the held-out rows.
         state: State = {**fitted, **empty_evaluation}
         for round_, planned in enumerate(learner.plan):
             if planned.held_out:

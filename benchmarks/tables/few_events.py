@@ -34,7 +34,7 @@ def draw_site(events: float, is_survival: bool, generator: np.random.Generator) 
     the rows is censored before time 1.
     """
     true_risks = RISKS * events / RISKS.sum()
-    hazards = np.maximum(-np.log1p(-true_risks), 1e-12)  # constant hazards that give these risks by time 1
+    hazards = np.maximum(-np.log1p(-true_risks), 1e-12)  # solves risk = 1 − exp(−hazard), the risk by time 1
     times = generator.exponential(size=len(true_risks)) / hazards
     if is_survival:
         censoring = generator.uniform(0, 3, len(true_risks))

@@ -85,9 +85,9 @@ def true_survival(linear: Floats, time: float | Floats) -> Floats:
 def simulate_rows(kind: str, count: int, random: np.random.Generator) -> tuple[Columns, Floats]:
     """Return simulated rows, and each row's true linear predictor."""
     standardised = random.standard_normal((len(NUMBERS), count))
-    # Pressure (1) has a correlation of 0.5 with age (0). The factor 0.87 keeps its variance near 1.
+    # Pressure (1) has a correlation of 0.5 with age (0). The factor 0.87 ≈ √(1 − 0.5²) keeps its variance near 1.
     standardised[1] = 0.5 * standardised[0] + 0.87 * standardised[1]
-    # Creatinine (2) is skewed, with mean 0 and variance 1.
+    # Creatinine (2) is skewed: a Gamma(4) draw, standardised by its mean of 4 and its standard deviation of 2.
     standardised[2] = (random.gamma(4, size=count) - 4) / 2
     values: dict[str, Any] = {}
     for name, z_scores in zip(NUMBERS, standardised, strict=True):
@@ -140,7 +140,9 @@ def fit_sites(
 def total_noise(epsilon: float, masked: bool, clients: int = CLIENTS) -> float:
     """Return the standard deviation of the noise in a sum over all clients that spends all of `epsilon`.
 
-    With secure aggregation (`masked`), the clients share the noise, and add enough to tolerate one colluding client.
+    A sum with sensitivity 1 needs noise of variance 1/μ², where μ is the Gaussian DP parameter for `epsilon`. Without
+    secure aggregation, each of n clients adds that whole variance. With it (`masked`), each adds 1/(n − 1) of the
+    variance, so that enough remains if one colluding client reveals its noise.
     """
     variance_factor = clients / (clients - 1) if masked else clients
     return float(np.sqrt(variance_factor) / gaussian_mu(epsilon, DELTA))

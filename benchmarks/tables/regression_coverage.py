@@ -102,6 +102,7 @@ def measure_coverage(table: Table, sites: list[Columns], noise_sd: float, studie
             if private.low is not None and private.high is not None and private.standard_error and exact.standard_error:
                 widths[study, index] = private.standard_error / exact.standard_error
                 covers[study, index] = private.low <= exact.estimate <= private.high
+        # The noiseless curve ends once no row is at risk. Beyond that time, its survival is taken as 0.
         bands += [point.low <= curves.get((point.group, point.time), 0) <= point.high for point in results.curves]
         for group, time in exact_medians.items():
             median = find_median([point for point in results.curves if point.group == group])
@@ -131,7 +132,8 @@ def _exact_medians(table: Table, sites: list[Columns]) -> dict[str, float]:
 def fit_pooled(table: Table, sites: list[Columns]) -> Estimates:
     """Return the noiseless fit, with robust standard errors.
 
-    A survival model with site effects is stratified by site instead. Without site effects, all rows form one stratum.
+    For survival, this is a Cox model, which treats each site as a stratum with its own baseline hazard. If the private
+    model has site effects, these strata take their place. Otherwise, the sites are joined into a single stratum.
     """
     model_settings = table.regression
     changes: dict[str, Any] = {"robust": True, "version": 2}
@@ -159,7 +161,10 @@ def _exact_curves(table: Table, sites: list[Columns]) -> dict[tuple[str, float],
 
 
 def _join(sites: list[Columns]) -> Columns:
-    """Return all sites' rows, with the persons renumbered so that no two sites share a number."""
+    """Return all sites' rows, with the persons renumbered so that no two sites share a number.
+
+    With three sites, the persons of site 0 become 0, 3, 6, …, and those of site 1 become 1, 4, 7, ….
+    """
     persons = [rows.persons * len(sites) + site for site, rows in enumerate(sites) if rows.persons is not None]
     return replace(join_columns(sites), persons=np.concatenate(persons) if persons else None)
 
@@ -176,6 +181,7 @@ def _resample(sites: list[Columns], random: np.random.Generator) -> Columns:
             samples.append(replace(rows, weights=copies.astype(np.float64)).take(copies > 0))
             continue
         _, sizes = np.unique(rows.persons, return_counts=True)
+        # Sort the row indices by person, and cut them into one array per person.
         rows_by_person = np.split(np.argsort(rows.persons, kind="stable"), np.cumsum(sizes)[:-1])
         persons = random.integers(len(sizes), size=len(sizes))
         sample = rows.take(np.concatenate([rows_by_person[person] for person in persons]))

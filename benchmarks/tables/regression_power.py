@@ -69,7 +69,8 @@ def measure_power(table: Table, sites: list[Columns], noise_sd: float, studies: 
 def forecast_width(table: Table, sites: list[Columns], noise_sd: float) -> float:
     """Return the ratio of the private to the noiseless interval width, as `fedbucket new` forecasts it."""
     rows = join_columns(sites)
-    fit_noise_sd = noise_sd / math.sqrt(fit_share(table))  # the fit gets only a share of the privacy budget
+    # `noise_sd` is for the whole privacy budget. The fit gets a share s of it, and so has 1/s times the variance.
+    fit_noise_sd = noise_sd / math.sqrt(fit_share(table))
     event_rate = measure_event_rate(table, rows) or 0.0
     units = float(rows.weights.sum())  # the number of rows, or of persons if persons are protected
     return PlannedFit(ClippedSums(Design(table)), units, fit_noise_sd, event_rate).width

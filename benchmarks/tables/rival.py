@@ -91,6 +91,7 @@ def _make_linear(table: Table, is_category: np.ndarray, penalty: float, rows: in
     if table.classes:
         model = LogisticRegression(C=1 / penalty, max_iter=300)
     elif table.has_log_link:
+        # This model averages its loss over the rows, whereas `penalty` is relative to the summed loss.
         model = TweedieRegressor(power=_TWEEDIE_POWER, link="log", alpha=penalty / rows, max_iter=300)
         # Bound the inputs, because the log link would turn an outlier into a huge prediction.
         numeric_steps.insert(1, QuantileTransformer(n_quantiles=min(rows, 50), random_state=0))

@@ -72,6 +72,8 @@ def run_study(
     table: Table, sites: Mapping[str, Columns], epsilon: float | None, generator: np.random.Generator
 ) -> dict[str, Findings]:
     """Run a study in memory, and return its results for all rows (under the key ALL), each site and each group."""
+    # A sum with sensitivity 1 that spends all of ε needs noise with the standard deviation 1/μ (Gaussian DP). Each site
+    # adds that independently. A round that spends a share s of the budget has 1/s times the variance.
     site_sd = 1 / gaussian_mu(epsilon, 1e-5) if epsilon else 0.0
     total_sd = site_sd * math.sqrt(len(sites))
     row_count = sum(map(len, sites.values()))
@@ -106,7 +108,7 @@ def compute_risk(table: Table, rows: Columns) -> float:
     if horizon is None or not rows.values["y"].any():
         return float(rows.values["y"].mean())
     curve = SurvfuncRight(rows.values["t"], rows.values["y"])
-    survival = np.append(1.0, curve.surv_prob)
+    survival = np.append(1.0, curve.surv_prob)  # element k is the survival after the first k steps of the curve
     steps_before_horizon = np.searchsorted(curve.surv_times, horizon, "right")
     return float(1 - survival[steps_before_horizon])
 

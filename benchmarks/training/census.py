@@ -66,6 +66,7 @@ def sum_plainly(task: Task, model: nn.Module, examples: Any) -> Tensor:
 
 def sum_privately(sums: RowSums) -> Tensor:
     """Return fedbucket's clipped sum over all rows, as a vector."""
+    # `slots` lists the rows in the order in which they are summed: here all rows, without padding.
     total = sums(sample=None, slots=np.arange(_ROWS), saves=NO_CHECKPOINTS)
     return torch.cat([tensor.reshape(-1) for tensor in total.tensors.values()])
 
@@ -79,8 +80,8 @@ def sum_generally(sums: RowSums) -> Tensor:
 @contextmanager
 def without_draws(model: nn.Module) -> Iterator[None]:
     """Turn dropout off, and replace the random draws of the autoencoder and the diffusion model by constants."""
-    # Evaluation mode turns dropout off. Gradient checkpointing needs training mode, but the only model that uses
-    # checkpointing has no dropout.
+    # Evaluation mode turns dropout off. A model with gradient checkpointing stays in training mode, because
+    # checkpointing is active only there. That adds no randomness: the only such model here has no dropout.
     model.train(getattr(model, "is_gradient_checkpointing", False))
     with (
         patch("torch.randn_like", torch.ones_like),

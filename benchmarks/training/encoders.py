@@ -35,7 +35,8 @@ SITES = 5
 TESTED = 1000  # the number of test rows
 RUNS = 5
 ROWS = 5000  # the number of images, and of texts, that `--embed` embeds
-# With secure aggregation, each site adds 1 / (SITES − 1) of the needed variance, so that one site may collude.
+# With secure aggregation, each site adds 1 / (SITES − 1) of the needed variance, so that enough remains if one
+# colluding site reveals its noise. This is the factor by which the total's standard deviation exceeds the needed one.
 SHARED_NOISE = math.sqrt(SITES / (SITES - 1))
 # The standard deviation of the noise in each setting. None stands for the pooled baseline.
 NOISES = {

@@ -48,6 +48,7 @@ class Rows(Dataset[dict[str, Any]]):
 
     def train_test_split(self, test_size: float, seed: int) -> "Split":
         """Return the first images to train on, and the last to test on."""
+        # A client holds every `step`-th image, so its image number k has the index start + k·step in the whole set.
         start, stop, step = self._selection.indices(TRAINED)
         cut = start + int(len(self) * (1 - test_size)) * step
         return Split({"train": slice(start, cut, step), "test": slice(cut, stop, step)})

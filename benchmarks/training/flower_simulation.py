@@ -74,8 +74,8 @@ def main() -> None:
 
     resources = {"client_resources": {"num_cpus": 1, "num_gpus": 0.0}}
     run_simulation(ServerApp(server_fn=server), ClientApp(client_fn=client), training.clients, backend_config=resources)
-    # The first entry comes from evaluating the initial model. Without it, the differences cover every round except the
-    # first, as for the other systems.
+    # Flower also evaluates the initial model, so `round_ends[0]` is the start of the first round. Dropping it leaves
+    # that round untimed, as for the other systems that `benchmarks.real_models` compares.
     print(json.dumps({"round_s": statistics.median(np.diff(round_ends[1:])), "accuracy": accuracies[-1]}))
 
 

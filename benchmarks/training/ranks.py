@@ -76,7 +76,8 @@ def start_federation(folder: Path, method: str, rows: int) -> str:
 def time_job(folder: Path, client: str, ranks: int) -> tuple[float, float]:
     """Return the wall seconds of the second round and of the whole job.
 
-    Whenever the job logs the end of a sweep, this process runs the parent's sweep to advance the study.
+    A sweep is one poll of the bucket, in which a party does any work that is due. Whenever the job logs the end of its
+    sweep, this process runs the parent's sweep, which aggregates the uploaded update and opens the next round.
 
     Args:
         client: the text of client.toml.

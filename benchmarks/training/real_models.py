@@ -212,7 +212,7 @@ def measure(name: str, system: str, cache_folder: Path) -> dict[str, Any]:
     output, usage = _measure_command([str(python), "-W", "ignore", "-m", *script, "--task", name], monitors_memory)
     json_line = next(line for line in output.splitlines() if '"round_s"' in line)
     figures: dict[str, Any] = json.loads(json_line)
-    return usage | figures
+    return usage | figures  # for fedbucket, `figures` replaces the usage by that of the `fedbucket run` command alone
 
 
 def _try_to_install(system: str, cache_folder: Path) -> bool:

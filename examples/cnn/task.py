@@ -7,7 +7,8 @@ from torch.utils.data import Dataset, TensorDataset
 
 
 def model() -> nn.Module:
-    # Few weights and a bounded activation: noise grows with the number of weights, clipping with the gradients' spread.
+    # The network suits DP-SGD. Every weight gets noise, so fewer weights mean less noise in total. Tanh is bounded,
+    # which keeps the examples' gradients similar in size, so that clipping distorts them less.
     return nn.Sequential(
         nn.Conv2d(1, 8, 3, padding=1),
         nn.Tanh(),

@@ -6,7 +6,9 @@ from torch.utils.data import Dataset, TensorDataset
 
 
 def model() -> torch.nn.Module:
-    return torch.nn.Linear(64, 10, bias=False)  # a bias would take half of the clipped gradient's squared norm
+    # An image has norm 1, so a bias's gradient would have the same norm as the gradient of all other weights together.
+    # Differential privacy clips the whole gradient, and the bias would take half of the allowed squared norm.
+    return torch.nn.Linear(64, 10, bias=False)
 
 
 def data(source: str, split: str) -> Dataset[tuple[torch.Tensor, ...]] | None:

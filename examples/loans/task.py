@@ -7,7 +7,8 @@ from torch.utils.data import Dataset, TensorDataset
 
 
 def model() -> torch.nn.Module:
-    return torch.nn.Linear(43, 2, bias=False)  # the one-hot columns of an attribute already act as a bias
+    # Every loan has one nonzero column per one-hot attribute, so raising all those columns' weights acts as a bias.
+    return torch.nn.Linear(43, 2, bias=False)
 
 
 def data(source: str, split: str) -> Dataset[tuple[torch.Tensor, ...]] | None:
