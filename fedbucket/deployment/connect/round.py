@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedbucket.client.privacy.noise import system_uniforms
@@ -44,6 +45,15 @@ class Round(GlobalModel):
             self.connection.trainer.copy_initial_module(module)
         self.connection.trainer.has_exposed_weights = True
         return super().load_into(module)
+
+    def save(self, path: str | Path) -> None:
+        """Write the global model as a NumPy archive if `path` ends in .npz, and otherwise as a safetensors file.
+
+        Example:
+            round.save("global.safetensors")
+        """
+        self.connection.trainer.has_exposed_weights = True  # the script may load the file into its module
+        super().save(path)
 
     def train(
         self,

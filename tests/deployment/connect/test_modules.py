@@ -168,16 +168,20 @@ class Remembering(nn.Module):
         return outputs
 
 
-@pytest.mark.parametrize(
-    "load",
-    [lambda round_, model: round_.load_into(model), lambda round_, model: model.load_state_dict(round_.state_dict())],
-)
-def test_parents_weights_cannot_hide_a_fault_from_the_preflight(tmp_path, load):
+@pytest.mark.parametrize("method", ["load_into", "state_dict", "save"])
+def test_parents_weights_cannot_hide_a_fault_from_the_preflight(tmp_path, method):
     model = Remembering()
     zeros = {name: torch.zeros_like(tensor) for name, tensor in model.state_dict().items()}
     federation = start(tmp_path, initial=zeros)
     round_ = poll(federation.connect())
-    load(round_, model)
+    if method == "load_into":
+        round_.load_into(model)
+    elif method == "state_dict":
+        model.load_state_dict(round_.state_dict())
+    else:
+        round_.save(tmp_path / "global.npz")
+        with np.load(tmp_path / "global.npz") as archive:
+            model.load_state_dict({name: torch.from_numpy(array) for name, array in archive.items()})
     with pytest.raises(TaskError, match="nothing was charged"):
         round_.train(model, draw_rows(300))
 
