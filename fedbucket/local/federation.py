@@ -2,6 +2,9 @@
 
 The parent's handlers run here, and the clients' in worker processes. All state is in the buckets, so a run resumes
 after an interruption at any point, even after it was killed.
+
+A *sweep* is a party's scan of the buckets for undone work, which a timer triggers in a cloud. A *receipt* is the
+parent's record that it has judged one client's answer to a round.
 """
 
 import logging
@@ -71,7 +74,8 @@ class LocalFederation:
         self._progress = progress
         self._store = NotifyingStore(run.parent, partial(self._on_created, _PARENT))
         self._inboxes = {entry.inbox: entry.id for entry in self._settings.client if entry.inbox is not None}
-        # A time limit of 0 lets a sweep take over an aggregation at once: no other process can be working on it.
+        # `time_limit` is how long a call waits before it takes over an aggregation that another call has started. Here
+        # the parent's calls run one after another, so there is no need to wait.
         self._parent = Parent(
             self._store, self._open_inbox, time_limit=0, workers=min(cores(), _MAX_THREADS), tickets=_PARALLEL_TICKETS
         )
@@ -222,8 +226,8 @@ class LocalFederation:
                 asked = participants(self._store, self._settings, round_)
                 self._progress.answered(round_, self._answers[round_], asked)
                 if self._queue.is_ordered and len(self._answers[round_]) < len(asked):
-                    # Skip the event. This receipt cannot close the round, and its handler would read all receipts to
-                    # find that out.
+                    # Post no event, to save time: its handler would read all receipts, only to find that the round
+                    # still waits for other clients.
                     return
         # The id depends only on the object, so that a redelivery after a crash is recognised.
         self._queue.post(ObjectCreated(bucket, key, f"{bucket}:{key}"), time.monotonic())

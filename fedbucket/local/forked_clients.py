@@ -113,7 +113,8 @@ def _run_jobs(worker: Worker, run: MemoryRun, jobs: Sequence[tuple[Any, ...]], c
     # torch operation would wait for them forever. Run the jobs in a new thread, which gets a new pool.
     with ThreadPoolExecutor(1, initializer=worker.learner.kind.set_threads, initargs=(1,)) as thread:
         outcomes = thread.submit(lambda: [worker.attempt("answer", *arguments) for arguments in jobs]).result()
-    # A client's release and its update are the same bytes object, which is sent only once.
+    # A client stores the same bytes object twice: in its private state, and as its update in the parent bucket. Send
+    # each distinct object only once, and refer to it by its index in `contents`.
     contents: list[bytes] = []
     index_by_identity: dict[int, int] = {}
     created = []

@@ -93,6 +93,7 @@ def write_results(
     if ending.learned:  # at least one round was averaged
         baseline_seconds = None
         if federation.local.baselines and federation.kind.holds_out_rows:
+            # This is the total for all baselines, of which `pool.size` train at the same time.
             baseline_seconds = max(_MIN_BASELINE_SECONDS, run_seconds) * pool.size
         comparison = compare(run, pool, settings.roster, finished.round, baseline_seconds, progress)
 
@@ -101,7 +102,8 @@ def write_results(
     _add_comparison(summary, comparison, settings.roster)
     summary.update(federation.kind.read_results(run.parent, finished.round))
     summary.update(more or {})
-    # Exact row counts are not private. Add them only without DP, or if the summary has exact scores already.
+    # Exact row counts are not covered by ε. With DP, add them only if the summary already holds other figures without
+    # noise, namely the scores on each client's held-out rows (`by_client`).
     if summary.by_client or not settings.uses_dp:
         summary.update(count_local_rows(federation, run, finished.round))
     if ending.learned and not settings.uses_sums:
@@ -196,7 +198,7 @@ def _check_tasks(federation: FederationFolder, pool: Executor) -> tuple[Notice, 
     for client in by_size:
         task = consent.require_agreement(federation.clients[client], settings.name).task
         if task not in BUILT_IN:
-            largest_client[task] = client
+            largest_client[task] = client  # a larger client comes later, and replaces this one
 
     notices = []
     if settings.guarantee.unit == "example":

@@ -48,7 +48,8 @@ class Simulator(Executor):
         if federation.settings.uses_sums and not self._learner.kind.needs_torch:
             assumed_seconds = _FIRST_SUM_SECONDS
         # With secure aggregation, a long batch of training jobs alternates with a short batch of unmasking jobs. A
-        # batch's time is therefore predicted from the same batch of the previous round.
+        # batch's time is therefore predicted from the same batch of the previous round. The deque holds one round's
+        # timings, so that batch is its oldest entry.
         batches_per_round = 1 if federation.settings.secure_aggregation is None else 2
         self._seconds_per_client = deque([assumed_seconds] * batches_per_round, maxlen=batches_per_round)
         self._forked_batches = 0
@@ -100,7 +101,8 @@ class Simulator(Executor):
 
     def _divide(self, jobs: list[Job]) -> list[list[Job]]:
         """Return the jobs of this process, and then those of each fork."""
-        is_short = len(jobs) * self._seconds_per_client[0] < _MIN_FORK_SECONDS
+        predicted_seconds = len(jobs) * self._seconds_per_client[0]  # [0]: the same batch of the previous round
+        is_short = predicted_seconds < _MIN_FORK_SECONDS
         # A task that has raised the number of threads already uses the other cores, so forks would not help.
         has_threads = self._learner.kind.get_threads() > 1
         if is_short or has_threads:

@@ -163,7 +163,11 @@ def _plan_study(
     per_site: bool,
     only_counts: bool,
 ) -> Counting:
-    """Return the statistics study to run. A study that started in `home` with an older method keeps that method."""
+    """Return the statistics study to run. A study that started in `home` with an older method keeps that method.
+
+    A study's folder is named after a digest of its settings. To find a study that an earlier version started, this
+    function builds the settings as that version did, and looks for their folder.
+    """
 
     def has_started(study: Counting) -> bool:
         return (home / study.settings.name).exists()

@@ -1,4 +1,7 @@
-"""How a federation ends: the reasons and exit statuses that the terminal, the report and `summary.json` share."""
+"""How a federation ends: the reasons and exit statuses that the terminal, the report and `summary.json` share.
+
+A round is *void* if it closes without an average, and so leaves the model unchanged.
+"""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -89,7 +89,8 @@ def participants(store: Store, settings: FederationSettings, round_: int) -> lis
         return clients
     model = open_model(store, settings.name, round_)
     if round_ == 0:
-        digest = settings.sha256  # model 0 must not be able to choose the sample through its metadata
+        # Model 0 has no predecessor against which to check `before`, so the parent could use it to choose the sample.
+        digest = settings.sha256
     else:
         digest = model.layout.metadata.get(BEFORE, "")
     eligible = tuple(client for client in clients if client not in read_disputed_clients(model))

@@ -5,7 +5,8 @@ updates that a round averages, and its *members* are their senders. It is *froze
 
 In secure aggregation, each client (the *dealer*) splits the secret seeds of its masks into Shamir shares, and encrypts
 one *row* of shares for each client. A *dispute* arises if the recipient (the *complainant*) reports that its row is
-invalid. The two are then each other's *opponent*.
+invalid. The two are then each other's *opponent*, and later rounds exclude at least one of them. A round is *void* if
+it closes without an average.
 """
 
 from enum import StrEnum

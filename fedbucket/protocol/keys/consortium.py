@@ -178,7 +178,8 @@ class TableApproval(BaseKey):
 class SeenTable(BaseKey):
     """In private state: the table as the client first read it.
 
-    It is stored only if the `TableApproval` with the same `number` is missing, or does not identify the query.
+    It stands in for the `TableApproval` with the same `number`, and is stored only if that record is missing or does
+    not identify the query.
     """
 
     pattern = "{federation}/decisions/table.{number:04d}.json"

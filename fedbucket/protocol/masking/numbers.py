@@ -42,8 +42,8 @@ _FALSE_ALARM_BITS = 40  # an honest sum is mistaken for a corrupt sum with proba
 # as long as z√d ≤ 5·10⁶, for the noise multiplier z and d elements.
 _MAX_NOISE_PADDING = 1.01
 _NOISELESS_EXPONENT = -32  # without DP, the step is 2⁻³², and sums up to 2³¹ fit into 64 bits
-# If each client adds all of its noise, the largest honest sum takes this many of a word's 64 bits. A corrupt sum looks
-# like a random word, and so is far larger.
+# If the noise is not shared, the step is chosen so that the largest honest sum takes this many of a word's 64 bits. The
+# spare bits expose a corrupt sum: a mask that does not cancel leaves random 64-bit words, which are far larger.
 _FULL_NOISE_BITS = 44
 _NOISELESS_ROW_BOUND = 1e5  # without DP: a bound on what one row adds to any element of a sum
 
@@ -116,7 +116,8 @@ def _exponent_above(value: float) -> int:
 
 def _coarsest_exponent(sd: float) -> int:
     """Return the exponent of the power of two in (σ/128, σ/64]."""
-    return _exponent_above(sd) - 1 - _LOG2_STEPS_PER_SD
+    floor_log2_sd = _exponent_above(sd) - 1
+    return floor_log2_sd - _LOG2_STEPS_PER_SD
 
 
 def sum_fixed_point(settings: FederationSettings, planned: SumRound) -> FixedPoint:
@@ -207,8 +208,9 @@ def share_sd(settings: FederationSettings) -> float:
     Here z is the noise multiplier, Δ the sensitivity, and h the result of `count_honest_clients`. The noise of any h
     clients together has the full sd zΔ.
     """
-    # Δ is the same for every x_k. With unit "example", the weight n_k cancels the factor 1/n_k in the sensitivity of
-    # u_k. With unit "client", neither the weight nor the sensitivity depends on n_k.
+    # Δ is the same for every x_k, so compute it for a client with one example, whose x_k is u_k. With unit "example",
+    # the weight n_k cancels the factor 1/n_k in the sensitivity of u_k. With unit "client", neither the weight nor the
+    # sensitivity depends on the number of examples.
     return noise_sd(settings, num_examples=1) / math.sqrt(count_honest_clients(settings))
 
 

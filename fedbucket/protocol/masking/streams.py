@@ -42,6 +42,6 @@ def add_mask(words: Words, kind: bytes, secret: int, first: int, sign: int) -> N
     size = len(_ZEROS) // words.itemsize
     for start in range(0, len(words), size):
         block = words[start : start + size]
-        stream.update_into(_ZEROS[: block.nbytes], keystream)
+        stream.update_into(_ZEROS[: block.nbytes], keystream)  # encrypting zeros gives the keystream itself
         mask = np.frombuffer(keystream, words.dtype, len(block))
         apply_mask(block, mask, out=block)

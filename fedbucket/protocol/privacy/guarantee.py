@@ -52,7 +52,8 @@ def gaussian_epsilon(mu: float, delta: float) -> float:
     log_delta = math.log(inside_unit_interval("delta", delta))
     if _log_delta(require_positive("mu", mu), 0.0) <= log_delta:
         return 0.0
-    tail = math.sqrt(-2 * log_delta)  # Φ(−tail) ≤ δ, so that ε = μ²/2 + μ·tail is enough
+    # The search ends at ε = μ²/2 + μ·tail, which is enough: there, δ(ε) ≤ Φ(μ/2 − ε/μ) = Φ(−tail) ≤ e^(−tail²/2) = δ.
+    tail = math.sqrt(-2 * log_delta)
     return _bisect(lambda epsilon: _log_delta(mu, epsilon) > log_delta, 0.0, mu * mu / 2 + mu * tail)
 
 
@@ -66,7 +67,8 @@ def gaussian_mu(epsilon: float, delta: float) -> float:
     if not _MIN_EPSILON <= require_positive("epsilon", epsilon) <= _MAX_EPSILON:
         raise ValueError(f"epsilon: expected a number from {_MIN_EPSILON:g} to {_MAX_EPSILON:g}, got {epsilon!r}")
     log_delta = math.log(inside_unit_interval("delta", delta))
-    tail = math.sqrt(-2 * log_delta)  # Φ(−tail) ≤ δ
+    # As shown in `gaussian_epsilon`, μ-GDP is (ε, δ)-DP if ε = μ²/2 + μ·tail. The search starts at that μ.
+    tail = math.sqrt(-2 * log_delta)
     lower = 2 * epsilon / (tail + math.sqrt(tail * tail + 2 * epsilon))  # solves ε = μ²/2 + μ·tail for μ
     upper = 2 * lower
     while _log_delta(upper, epsilon) < log_delta:
@@ -111,7 +113,8 @@ def _log_normal_cdf(value: float) -> float:
         return math.log1p(-math.erfc(value / math.sqrt(2)) / 2)
     if value > _FAR_TAIL:
         return math.log(math.erfc(-value / math.sqrt(2)) / 2)
-    # The asymptotic series of Abramowitz and Stegun, 26.2.12.
+    # The asymptotic series of Abramowitz and Stegun, 26.2.12, with the normal density φ:
+    # Φ(x) ≈ φ(x)/|x| · (1 − 1/x² + 3/x⁴ − 15/x⁶ + 105/x⁸).
     square = value * value
     series = (((105 / square - 15) / square + 3) / square - 1) / square
     return -square / 2 - math.log(-value) - math.log(2 * math.pi) / 2 + math.log1p(series)

@@ -44,7 +44,8 @@ def epsilon_if_masks_fail(settings: FederationSettings) -> float | None:
         return sampled.epsilon_if_masks_fail
 
     mu = gaussian_mu(guarantee.epsilon, guarantee.delta)
-    if settings.uses_sums:  # all rounds together cost μ², however the budget is divided between them
+    if settings.uses_sums:
+        # These rounds have different z. Dividing each by √h still multiplies the total μ = √(Σ 1/z²) by √h.
         return gaussian_epsilon(math.sqrt(count_honest_clients(settings)) * mu, guarantee.delta)
 
     metric_multiplier = settings.metrics.noise_multiplier
@@ -61,8 +62,9 @@ def can_cost_both_totals(settings: FederationSettings) -> bool:
     Such a row bears the privacy cost of training plus the cost of evaluation, instead of only the larger of the two.
     This is possible only under the rules that predate `table.holdout = "secret"`, for a row that is added, or gets its
     outcome, during the study. It happens in two cases:
-    - the fitting rounds count left-out rows at full weight (`table.method` 2);
-    - the number of identical rows decides whether a row is held out.
+    - With `table.method` 2, the fitting rounds also count the unusable rows, such as those without an outcome, at the
+      full cost of a training row. Such a row may later become usable and be held out.
+    - The number of identical rows decides whether a row is held out, so a change of the file can move a row.
     """
     table = settings.table
     if not settings.uses_dp or table is None:

@@ -27,13 +27,15 @@ _INTERVALS = (1e-3, 3e-4, 1e-4)  # discretisations of the privacy loss; the last
 # the square of the interval.
 _SHARE_OF_LOSS = 0.028
 _TOLERANCE = 1.001  # relative precision of a sampled step's z; about 0.2 % of ε
-# Bound on the probability that a step samples more examples than it has slots (`client.privacy.secret_slots`).
+# A step has room for a fixed number of examples (`client.privacy.secret_slots`). This bounds the probability that its
+# random sample is larger. Each step uses up this much of δ.
 OVERFLOW = 1e-12
 _SMALLEST_MULTIPLIER = 0.2  # the size of a PLD grows as 1/z²
 _LARGEST_MULTIPLIER = 1e6
 _COARSE_STRIDE = 1.05  # the first factor by which the coarse search moves z
 _MAX_EXPONENT = 700.0  # exp overflows slightly above this
-# Privacy losses are large under only one client's share of the noise, so an interval this coarse may be used for them.
+# The next two constants are for the ε if secure aggregation fails. Only the client's own share of the noise then
+# protects it, so z is small and the privacy losses are large enough for a coarse interval.
 _COARSE_INTERVAL = 1e-2
 _INTERVAL_PER_PRECISION = 4e-4  # times 1/z²: keeps a step's PLD to a few thousand points, however small z is
 
@@ -62,7 +64,8 @@ def calibrate_sampled(epsilon: float, delta: float, sampling_probability: float,
         return calibrate_multiplier(epsilon, delta, steps)
 
     unsampled_multiplier = calibrate_multiplier(epsilon, delta, steps)
-    # Solve the central-limit approximation μ = q√steps·√(exp(1/z²) − 1) for z. `relative_mu` is μ/(q√steps).
+    # Solve the central-limit approximation μ = q√steps·√(exp(1/z²) − 1) for z. `unsampled_multiplier` is √steps/μ, so
+    # `relative_mu` is μ/(q√steps).
     relative_mu = 1 / (unsampled_multiplier * require_probability("sampling_probability", sampling_probability))
     guess = max(1 / math.sqrt(math.log1p(relative_mu**2)), _SMALLEST_MULTIPLIER)
 

@@ -212,7 +212,8 @@ class ClientSettings(Document):
             data=self.data, person=self.person, dataset=self.dataset, budget=self.budget, file=self.file
         )
         tables = {DEFAULT_TABLE: default} | self.tables
-        default = tables[DEFAULT_TABLE]  # after `with_table`, this is the original default table
+        # After `with_table`, the top-level fields hold the selected table, and `self.tables` holds the real default.
+        default = tables[DEFAULT_TABLE]
 
         # A ledger has the budget of the first table that states one. The default ledger has the default table's.
         budgets = {default.dataset: default.budget}

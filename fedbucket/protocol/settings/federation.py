@@ -234,7 +234,8 @@ class FederationSettings(Message):
 
         If a table has more examples than declared, only the first ones are used. Removing one of these would bring in
         the next example, so a removal would act as a replacement. Under add-or-remove adjacency with unit "example",
-        that would cost twice what was agreed, so such a table is refused.
+        that would double the agreed sensitivity, so such a table is refused. A model that is fitted from sums is not
+        affected, because it always uses all rows.
         """
         if examples <= self.declared(client).examples:
             return True

@@ -260,6 +260,7 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
             return train.learning_rate * self.clip_norm / self.sampling_probability
         if train.local_epochs == 1:
             return train.learning_rate * self.clip_norm
+        # Several steps are allowed only for softmax regression, whose gradient norm is bounded without clipping.
         return train.learning_rate * train.local_epochs * SOFTMAX_LIPSCHITZ
 
     def sensitivity(self, train: TrainSettings, num_examples: int) -> float:
@@ -318,7 +319,7 @@ class DpSgdPrivacy(Guarantee):
             max_noise = multiplier * (root_dimension + _NOISE_DEVIATIONS)  # in multiples of `clip_norm`
             max_noised_sum = self.clip_norm * (num_examples + max_noise)
             max_gradient = max_noised_sum / (self.sampling_probability * num_examples)
-            max_step = (max_gradient + max_decay) / (1 - train.momentum)
+            max_step = (max_gradient + max_decay) / (1 - train.momentum)  # momentum m adds up to 1 + m + m² + …
         else:
             max_step = _LONGEST_ADAM_STEP * root_dimension + max_decay
         bound = steps * train.learning_rate * max_step
