@@ -100,7 +100,8 @@ def sum_noise_sd(guarantee: Guarantee, share: float) -> float:
 def longest_sum(declared_rows: int) -> float:
     """Return the largest L2 norm, before noise, that the parent accepts for a sum over this many declared rows.
 
-    A client always sums all of its rows. Refusing the round, or dropping rows above a limit, would depend on the
-    private row count. The limit therefore lets a table grow to several times its declared size.
+    A sum over n rows has a norm of at most n. A client sums all of its rows, even if it has more than it declared:
+    refusing the round, or dropping the excess, would depend on the private row count. The limit therefore lets a table
+    grow to several times its declared size.
     """
     return _MAX_GROWTH * declared_rows

@@ -141,6 +141,7 @@ def _compute_unmasked_epsilon(
     clients = len(settings.client)
     quorum = settings.round.quorum
     num_honest = min_honest_clients(clients, quorum, secure.colluding, secure.best_threshold(clients, quorum))
+    # The noise of `num_honest` clients adds up to the full variance, so one client has 1/√num_honest of the full sd.
     steps = ((sampling_probability, multiplier / math.sqrt(num_honest), settings.rounds),)
     return pld_epsilon(0.0, steps, delta, choose_coarse_interval(0.0, steps))  # μ = 0: there are no unsampled releases
 

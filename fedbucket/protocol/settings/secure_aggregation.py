@@ -33,6 +33,9 @@ class SecureAggregation(Document):
 
         With K clients of which f may collude, the default drops to K − 2f, so that f clients may be silent and f
         Byzantine. It drops only if that needs no more noise, and still lets only one cohort per round be unmasked.
+
+        The condition for one cohort is 2t > K + f. Two cohorts would need 2t answers, but there are at most K + f,
+        because an honest client answers for one cohort, and only a colluding client for both.
         """
         if self.threshold is not None:
             return self.threshold
@@ -73,8 +76,8 @@ def min_honest_clients(clients: int, quorum: int, colluding: int, threshold: int
 
     A parent may show each client a different cohort. The sum over a set A of honest clients can be read only if each
     client in A has t − f honest answers that count it present, and each honest client outside A has t − f that count it
-    absent. The K − f honest clients answer once, each with at most K − q absentees. So at most ⌊(K − f)(K − q)/(t − f)⌋
-    honest clients are missing from A:
+    absent. The K − f honest clients answer once, each with at most K − q absentees. That makes at most (K − f)(K − q)
+    reports of an absence, and each honest client that is missing from A takes t − f of them:
 
         h = (K − f) − ⌊(K − f)(K − q)/(t − f)⌋
     """

@@ -128,7 +128,7 @@ class StepView:
             return self.inner.read(key, version, limit)
 
         content = self._cache.get((self.url, key, cached_as))
-        if content is None or len(content) > limit:
+        if content is None or len(content) > limit:  # over the limit, let the store raise ObjectTooLarge
             content = self.inner.read(key, version, limit)
             self._cache_if_small(key, cached_as, content)
         return content

@@ -187,15 +187,15 @@ class CloudStore(ABC):
         name = self._name(key)
         write_token = uuid.uuid4().hex
         version = self._create_once(key, write_token, lambda: self._put(name, bytes(data), write_token))
-        return version or self.stat(key).version
+        return version or self.stat(key).version  # None: the write succeeded, but its response was lost
 
     def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
         with suppress(Refused, VersionMismatch):
             content = self._retry(key, partial(self._fetch_whole, key, version, limit))
             if content is not None:
                 return content
-        # A ranged read fails for an empty object, and S3 may report a missing key as denied. The object's metadata
-        # show the real cause.
+        # That single request can fail misleadingly: it asks for a byte range, which an empty object lacks, and S3 may
+        # report a missing key as denied. Read the metadata first instead, which gives the size or the real error.
         info = self._stat_version(key, version)
         self._check_size(key, info.size, limit)
         data = bytearray(info.size)
@@ -297,7 +297,8 @@ class CloudStore(ABC):
     def _stat_version(self, key: str, version: str | None) -> ObjectInfo:
         """Return an object's metadata; raises VersionMismatch if it no longer has `version`."""
         info = self.stat(key)
-        # S3's full version has the form "A:B", but a listing gives only "A". Accept both forms.
+        # S3's full version is "ETAG:VERSION_ID", but a listing gives only "ETAG". Accept both. The appended colons
+        # keep a part of an ETag or id from matching.
         if version is not None and not f"{info.version}:".startswith(f"{version}:"):
             raise VersionMismatch(f"{key} in {self.url}: expected version {version}, found {info.version}")
         return info

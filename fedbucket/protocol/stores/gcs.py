@@ -218,10 +218,11 @@ class _ResumableUpload:
         self._http = http
         self._url = url
         self._size = size
-        self._sent = 0
+        self._sent = 0  # bytes in all completed parts, which is the offset of the current part
         self._stored: int | None = 0  # bytes that the store has; None after a lost response
 
     def send(self, part: bytes) -> None:
+        """Upload the next part. A repeated call sends only the bytes that the store does not have yet."""
         end = self._sent + len(part)
         if self._stored is None:
             self._stored = self._request(f"bytes */{self._size}", b"")  # only asks how many bytes have arrived

@@ -242,7 +242,9 @@ def encode(dtype: str, values: NDArray[np.float64]) -> NDArray[Any]:
 def _round_to_bfloat16(values: NDArray[np.float32]) -> NDArray[np.uint16]:
     """Return the upper 16 bits of each float32, rounded to nearest with ties to even."""
     bits: NDArray[np.uint32] = values.view("<u4")
-    is_odd = (bits >> 16) & 1  # adding this bit makes a tie round up only from an odd value
+    # Adding 0x7FFF carries into the upper half if the lower half exceeds the tie, 0x8000. Adding `is_odd` too makes the
+    # tie itself carry, but only if the upper half is odd.
+    is_odd = (bits >> 16) & 1
     upper: NDArray[np.uint16] = ((bits + 0x7FFF + is_odd) >> 16).astype("<u2")
     upper[np.isnan(values)] = 0x7FC0  # the standard NaN; rounding up would turn some NaNs into -0.0
     return upper
@@ -264,6 +266,7 @@ def _parse_short_header(header: bytes) -> tuple[Mapping[str, str], Mapping[str, 
 
 
 def _parse_header(header: bytes, cache: TensorCache) -> tuple[Mapping[str, str], Mapping[str, Tensor]]:
+    """Return a header's metadata and tensors. Headers that differ only in their metadata share an entry of `cache`."""
     parts = _split_header(header)
     if parts is None:
         entries = _parse_json(header)
@@ -275,7 +278,10 @@ def _parse_header(header: bytes, cache: TensorCache) -> tuple[Mapping[str, str],
 
 
 def _split_header(header: bytes) -> tuple[Any, bytes] | None:
-    """Return the metadata, and the JSON object of the tensors alone; None where the metadata do not come first."""
+    """Return the metadata, and the JSON object of the tensors alone; None where the metadata do not come first.
+
+    For example, `{"__metadata__":{"a":"b"},"w":{…}}` gives the dict {"a": "b"} and the unparsed bytes `{"w":{…}}`.
+    """
     if not header.startswith(_METADATA_FIRST):
         return None
     try:

@@ -214,7 +214,7 @@ def _list_spans(summary: Summary, objects: _Objects) -> list[Span]:
     started = objects[keys.Model(name, 0)].created
 
     def time_of(*candidates: keys.Key) -> float:
-        """Return the creation time of the first candidate that exists."""
+        """Return the creation time of the first candidate that exists. Later objects stand in for pruned ones."""
         existing = [key for key in candidates if key in objects]
         return round(objects[existing[0]].created - started, 4)
 

@@ -115,7 +115,8 @@ def _compare_with_first(recorded: Recorded, first: Recorded) -> ComparedRun:
 def _have_same_rows(recorded: Recorded, other: Recorded) -> bool:
     """Return whether two runs were evaluated on the same rows.
 
-    The constant baseline serves as a fingerprint: other rows are very unlikely to give it the same jackknife scores.
+    The constant baseline does not depend on a run's model, so its scores serve as a fingerprint of the rows: other rows
+    are very unlikely to give it the same jackknife scores.
     """
     for run in (recorded, other):
         if "constant" not in run.scores or "federated" not in run.scores:

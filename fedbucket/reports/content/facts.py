@@ -1,6 +1,7 @@
 """Parse a run's summary.json and rounds.jsonl into the typed `RunFacts` from which reports are built.
 
-Missing fields are tolerated, so that the runs of older versions still open.
+Missing fields are tolerated, so that the runs of older versions still open. A round is *void* if it closed without an
+average, and so left the model unchanged.
 """
 
 from __future__ import annotations

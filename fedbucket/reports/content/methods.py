@@ -134,7 +134,7 @@ def _format_limit(limit: object) -> str:
 def describe_protocol(run: RunFacts, settings: FederationSettings | None, summary: Mapping[str, Any]) -> Iterator[str]:
     """Yield the sentences on which sites were missing, whether the study ended early, and what the sites shared."""
     yield from _describe_missing_sites(run, summary)
-    if run.finished not in (None, "rounds"):
+    if run.finished not in (None, "rounds"):  # it ended early: None means still running, and "rounds" that all were run
         clause = ending(run)
         yield f"The study {clause[0].lower()}{clause[1:]}."
     if settings is not None and settings.uses_sums:

@@ -154,7 +154,10 @@ def _list_flow_notices(row_flow: Mapping[str, Any]) -> Iterator[Notice]:
 
 
 def _qualify_guarantee(privacy: Privacy, notices: Sequence[Notice]) -> Privacy:
-    """Return the guarantee, marked as not holding if any notice has the severity "danger"."""
+    """Return the guarantee, marked as not holding if any notice has the severity "danger".
+
+    In a run with DP, such a notice means that the task lets one row affect how other rows are split or prepared.
+    """
     is_guarantee_broken = privacy.is_private and any(notice.severity == "danger" for notice in notices)
     if not is_guarantee_broken:
         return privacy
@@ -278,7 +281,7 @@ def _list_cells(exhibit: Exhibit) -> Iterator[str]:
     """Yield every text of an exhibit that may hold a count."""
     if isinstance(exhibit, Table):
         for heading in exhibit.head:
-            _, _, group_size = heading.partition("\n")
+            _, _, group_size = heading.partition("\n")  # a group's heading has its size on the second line
             yield group_size
         for row in exhibit.rows:
             yield from row.cells

@@ -70,6 +70,6 @@ def _estimate_noise(settings: FederationSettings) -> float:
         shared_by = 1
     sensitivity = 2 if guarantee.adjacency == "replace-one" else 1
     mu = float(f"{gaussian_mu(guarantee.epsilon, guarantee.delta):.9g}")  # nine digits are the same on every machine
-    # Each client in a round adds noise with the standard deviation sensitivity/(μ·√shared_by). If a round asks only a
-    # sample of the clients, their total is scaled up by clients/asked.
+    # Each client in a round adds noise with the standard deviation sensitivity/(μ·√shared_by), and the total of the
+    # `asked` clients has √asked times that. If these are only a sample, their total is scaled up by clients/asked.
     return sensitivity / mu * clients / math.sqrt(settings.asked * max(shared_by, 1))

@@ -40,7 +40,8 @@ __all__ = [
 ]
 
 MAX_SITE_EFFECTS = 200  # in the additive model, where each site adds a row and a column to the curvature matrix
-# A pattern is a combination of input values. With fewer patterns, holding out a fifth of them is not a fair sample.
+# A pattern is a combination of input values. `holdout = "inputs"` holds out a fifth of the patterns, each with all its
+# rows. With fewer patterns than this, that is not a fair sample, and no rows are held out.
 MIN_PATTERNS = 200
 
 
