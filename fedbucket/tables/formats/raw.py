@@ -147,7 +147,7 @@ def typed_text(value: Any) -> str:
     if isinstance(value, float):
         text = repr(float(value)).removesuffix(".0")
         has_three_decimals = text[-4:-3] == "." and "e" not in text
-        if has_three_decimals:  # 1.234 could be read as 1234
+        if has_three_decimals:  # with "." as the thousands mark, 1.234 would be read as 1234, but 1.2340 would not
             return f"{text}0"
         return text
     if isinstance(value, date):

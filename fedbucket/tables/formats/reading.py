@@ -190,7 +190,7 @@ def _open_text(path: Path, encoding: str, every_row: bool) -> _OpenTable:
 
 def _with_empty_rows(rows: Iterator[tuple[int, list[str]]], width: int) -> Iterator[tuple[int, list[str]]]:
     """Yield the rows, with empty ones at full width. A blank line is a row only in a table of one column."""
-    blank_lines = 0
+    blank_lines = 0  # these are yielded only once another row follows, so those at the end of the file are dropped
     for line, cells in rows:
         if not cells:
             if width == 1:
@@ -223,7 +223,8 @@ def _read_records(
 ) -> Iterator[tuple[int, list[str]]]:
     """Yield each non-empty row with its line number. With `every_row`, also yield the empty rows after the header.
 
-    A row is one line, because a cell that continued on the next line could swallow any number of other rows.
+    A row must be one line. If a quoted cell could span lines, one stray quotation mark would swallow the rows after it.
+    The reader's `line_num` counts the lines that it has consumed, so `line_num > line` reveals such a cell.
 
     Args:
         size: the file's size in bytes, for reporting progress; 0 reports none.

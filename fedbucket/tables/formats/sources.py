@@ -267,7 +267,7 @@ def _read_shard(
         else:
             constants[name] = partitions[header[position]]
 
-    positions = list(stored_positions.values()) or [0]  # one column is needed to count the rows
+    positions = list(stored_positions.values()) or [0]  # if only partitions are wanted, column 0 counts the rows
     for block in table.read(positions, advance):
         rows = len(block[0])
         if rows:

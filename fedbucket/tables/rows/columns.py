@@ -29,10 +29,11 @@ class Columns:
 
     Attributes:
         values: the parsed cells.
-        weights: shape (n,). The weights of the rows of one protected unit add up to at most 1.
+        weights: shape (n,). The weights of one privacy unit (a row, or all rows of a person) add up to at most 1.
         persons: shape (n,), the index of each row's person; None unless the model needs it.
         own_persons: shape (n,), a numeric code of each row's person, from the person column in the site's own settings.
-            It is 0 for a row without an identifier. Only the `min_rows` check uses it in a round, so it changes no sum.
+            It is 0 for a row without an identifier. In a round, it only serves to count persons for the site's minimum
+            group size (`min_rows`), and does not affect the values that the site sends.
     """
 
     values: Parsed

@@ -94,8 +94,9 @@ def _read_rows(path: str, cache_key: object, table_json: bytes, format_json: byt
     source = Source.of(path, FileFormat.from_bytes(format_json, "[file]"))
     splitter = Splitter(table, source)
     encoded_values = 0
-    # The width is rounded down to a power of two. Otherwise the parent could choose the number of levels so that one
-    # more row exceeds the limit, and the failure would reveal that row.
+    # The limit is on rows × width, and the coordinator controls the width through the levels that it lists. It could
+    # choose a width at which n rows fit and n + 1 fail, and so learn whether one row is present. Rounding the width
+    # down to a power of two leaves only a few row counts that can be tested in that way.
     coarse_width = 2 ** (encoded_width(table).bit_length() - 1)
     for block in read_blocks(source, table, table.read_columns):
         encoded_values += len(block[table.target]) * coarse_width
@@ -194,8 +195,8 @@ class Splitter:
             return self._hold_out_by_key(self._holdout_key)
         if self._table.person is not None:
             return held_out_persons(list(self._person_indices))[self.persons()]
-        # An older rule with an encoder: treat each text or image path like a person's identifier, so that its rows stay
-        # together.
+        # What remains is a table with an encoder, under one of the older, unkeyed rules. Each text or image path is
+        # treated like a person's identifier, so that all rows that share it fall on the same side of the split.
         encoder = self._table.encoder
         assert encoder is not None, "a table with neither persons nor an encoder was handled above"
         cells = self.parsed()[encoder.column].tolist()
@@ -385,7 +386,8 @@ def parse_level_indices(column: Category, cells: Sequence[str]) -> NDArray[np.in
     if isinstance(cells, ParsedCells):
         return cells.values
     exact = {level.strip(): index for index, level in enumerate(column.levels)}
-    # A non-empty level that normalises to the empty text must match exactly, or it would capture every missing cell.
+    # `cell_to_level` turns missing-value markers such as "NA" into "". A level that is itself called "NA" is therefore
+    # matched only by its exact text. Otherwise it would capture every missing cell.
     normalised = {cell_to_level(level): index for level, index in exact.items() if cell_to_level(level) or not level}
     texts = [cell.strip() for cell in cells]
     indices = dict(exact)

@@ -6,8 +6,9 @@ With `holdout = "secret"`, a keyed hash decides whether a row is held out. It ha
 - the content of the image or text;
 - the row's cells in all of the study's columns, together with the row's index among identical rows.
 
-The key makes these choices independent, within a site and between sites. docs/specification/privacy-proofs.md proves
-that a row then bears the privacy cost of either training or evaluation, but not both.
+Each site has its own key. To anyone without the keys, the decisions are like independent random draws, even for equal
+rows at two sites. docs/specification/privacy-proofs.md proves that a row then bears the privacy cost of either training
+or evaluation, but not both.
 
 Two earlier rules remain for studies that started with them. "inputs" hashes a row's inputs, so that rows with the same
 inputs stay together. "divided" hashes the row's cells and its index among identical rows, without a key, so that all
@@ -140,7 +141,7 @@ def _duplicate_index(columns: Sequence[NDArray[Any]], hashes: Words) -> Words:
     """Return each row's index among the rows with the same cells. The hashes only narrow down the candidates."""
     _, group, sizes = np.unique(hashes, return_inverse=True, return_counts=True)
     candidates = np.flatnonzero(sizes[group] > 1)
-    cells = np.array([_bits(column[candidates]) for column in columns])
+    cells = np.array([_bits(column[candidates]) for column in columns])  # shape (columns, candidates)
 
     # After sorting, identical rows form runs. A row's index is its distance from the start of its run.
     order = np.lexsort(cells)

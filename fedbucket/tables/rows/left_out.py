@@ -30,6 +30,7 @@ class LeftOut(NamedTuple):
 
 
 # A row's status is the position of its reason in `LeftOut`, so a larger status means that it passed more checks.
+# No row has the status 0, `malformed`, because a skipped line never becomes a row.
 _EXCLUDED = 1
 _WITHOUT_PERSON = 2
 _WITHOUT_OUTCOME = 3

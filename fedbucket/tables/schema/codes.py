@@ -55,4 +55,5 @@ def _are_scattered(rows_by_value: Counter[float]) -> bool:
     tenth = len(values) // 10
     central = values[tenth : len(values) - tenth]  # an outlier must not widen the range
     step = math.gcd(*(value - central[0] for value in central))  # a measurement may use only every k-th integer
+    # The range has room for about (last - first) / step values. Codes take up only a small share of them.
     return len(central) < _MAX_DENSITY * (central[-1] - central[0]) / step

@@ -41,11 +41,11 @@ ROW_NUMBER = "is an identifier: it counts the rows"
 MANY_CODES = "different values, more than a category has by default"
 _MAX_INTEGER_CLASSES = 10  # a target with at most this many distinct integers is a category
 _DATE_EXAMPLES = 200  # distinct texts of each file on which a shared date format is tried
-# Random integers repeat by chance. If this many repeats are expected and a column has none, it is taken for row
-# numbers: by chance, that has a probability of only e⁻²⁰.
+# Among n random integers from a range of width `span`, the number of repeats is about Poisson with mean n² / (2·span).
+# If that mean is at least 20, having no repeat has a probability of at most e⁻²⁰, which suggests row numbers.
 _UNLIKELY_REPEATS = 20
-# Row numbers may have gaps, but n of them are assumed to span at most 100·n. Of n random integers in that span, one in
-# 200 would repeat an earlier one, so counting repeats still tells them from row numbers.
+# Row numbers may have gaps, but n of them are assumed to span at most 100·n. Random integers in that span would still
+# have n² / (2·100·n) = n / 200 repeats, so counting repeats tells the two apart.
 _MAX_SPAN_PER_ROW = 100
 _MIN_PHONE_NUMBER = 10**8
 _MAX_UNNAMED_COUNT = 10_000  # larger values are a count only if the column's name says what is counted
@@ -174,8 +174,8 @@ def propose_sampled_input(
     if proposed == ROW_NUMBER:
         values = count_persons(sites.sources, name)  # counts any column's distinct values and rows
         repeats = values.rows - values.count
-        # If the column has over a fifth of the repeats that random integers would have, judge it again, without
-        # allowing for the gaps that sampling leaves between row numbers.
+        # Row numbers do not repeat within a file, while random integers would have rows / (2·_MAX_SPAN_PER_ROW) repeats
+        # or more. Above a fifth of that, judge the column again, without allowing for the gaps that sampling leaves.
         if repeats > values.rows / (10 * _MAX_SPAN_PER_ROW):
             return propose_input(name, counts, files, sampled_from=0, is_coded=is_coded, is_requested=is_requested)
     return proposed
@@ -250,8 +250,9 @@ def _is_row_number(counts: ValueCounts, files: int, sampled_from: int) -> bool:
     span = max(values) - min(values) + 1
     expected_repeats = len(values) ** 2 / (2 * span)  # among random integers, as in the birthday problem
     is_improbably_unique = max(counts.words.values()) == 1 and expected_repeats >= _UNLIKELY_REPEATS
+    is_consecutive = span == len(set(values))
     # A sample of row numbers has gaps, but its span is at most `sampled_from` (see `propose_input`).
-    return span == len(set(values)) or span <= sampled_from or is_improbably_unique
+    return is_consecutive or span <= sampled_from or is_improbably_unique
 
 
 def is_measurement(name: str, counts: ValueCounts, files: int) -> bool:

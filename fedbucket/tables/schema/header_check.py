@@ -77,7 +77,7 @@ def _looks_like_cell(name: str, counts: ValueCounts) -> bool:
         return 2 * low - high <= value <= 2 * high - low  # within the column's range, extended by its width each way
     if not any(character.isdigit() for character in name):
         return False
-    # Dates and identifiers have their digits in the same places.
+    # Dates and identifiers share a shape: P-417 and P-902 are both P-000. Does the name have the usual shape?
     shapes = Counter(_mask_digits(text) for text in islice(counts.words, 100))
     return 2 * shapes[_mask_digits(name)] > shapes.total()
 

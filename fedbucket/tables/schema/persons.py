@@ -125,8 +125,10 @@ def _are_persons(sites: Sites, persons: Persons) -> bool:
     """
     if persons.count < _MIN_PERSONS:
         return False
+    has_few_rows_per_value = persons.rows < _LEVEL_ROWS * persons.count
     # With `_MIN_PERSONS` values per file on average, some file has that many, so no file needs to be read again.
-    if persons.rows < _LEVEL_ROWS * persons.count or persons.count >= _MIN_PERSONS * len(sites.files):
+    has_enough_on_average = persons.count >= _MIN_PERSONS * len(sites.files)
+    if has_few_rows_per_value or has_enough_on_average:
         return True
     return any(count_persons([file], persons.column).count >= _MIN_PERSONS for file in sites.sources)
 

@@ -37,7 +37,9 @@ from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import join_first_few, make_id
 
 MAX_SITES = 100
-_DOTTED_CODE = re.compile(r"\d+\.0*[1-9]\d*")  # 1.1 and 1.10 may be two sites, unlike 1 and 1.0
+# Site names that are equal as numbers, such as 1 and 1.0, are merged. But 1.1 and 1.10 may be the codes of two sites,
+# so two spellings of a number with a nonzero fraction are refused.
+_DOTTED_CODE = re.compile(r"\d+\.0*[1-9]\d*")
 _MICROSECONDS_PER_DAY = 86_400e6
 _NO_SITE = -1  # the site index of a row whose site is missing
 # The settings of `FileFormat` that describe how cells are written. They also apply to the sites' new files.

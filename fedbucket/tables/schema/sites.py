@@ -261,6 +261,7 @@ def _detect_all(sources: Sequence[Source]) -> list[Detection]:
         max_rows = rows_within(limits.LARGE_VALUES, len(detections[0].survey.values))
         rows = sum(detection.survey.rows for detection in detections)
         if len(sources) > 1 and rows > max_rows:
+            # Start over with samples. A file that is large by itself has been sampled already, and is not read again.
             sampled_evenly = {detection.source: detection for detection in detections if detection.survey.is_large}
             return [sampled_evenly.get(file) or detect(file, files=len(sources)) for file in sources]
     return detections
@@ -295,11 +296,11 @@ def _merge_booleans(keys: Sequence[str]) -> dict[str, str]:
     with_implied_words = set(present)
     if present & _ZERO_ONE:
         has_lone_letter = len(present & {"y", "n"}) == 1 or len(present & {"t", "f"}) == 1
-        if len(present) <= 2 or has_lone_letter:
+        if len(present) <= 2 or has_lone_letter:  # up to two spellings are kept as the levels themselves
             return {}
         with_implied_words |= {"no", "yes"} if present & _YES_NO else {"false", "true"}
     for pair in (("no", "yes"), ("false", "true")):
-        _, index_by_key = index_levels(pair)
+        _, index_by_key = index_levels(pair)  # maps every Boolean spelling, such as "y" or "1", to its index in `pair`
         if with_implied_words.issuperset(pair) and with_implied_words.issubset(index_by_key):
             return {key: pair[index_by_key[key]] for key in present}
     return {}

@@ -61,7 +61,8 @@ def _has_declining_tail(frequencies: Sequence[int], total: int) -> bool:
         return False
     if tail[-2] > _MAX_PLATEAU * tail[0]:  # not a tail, but classes of similar size followed by one rare class
         return False
-    # Allow a rise of up to three Poisson standard errors. The last value is exempt, as it may stand for "k or more".
+    # Allow a rise of up to three standard errors: the difference of two Poisson counts has their sum as its variance.
+    # The last value is exempt, as it may stand for "k or more".
     return all(later <= earlier + 3 * math.sqrt(earlier + later) for earlier, later in pairwise(tail[:-1]))
 
 
@@ -79,7 +80,7 @@ def find_rare_class(levels: Sequence[str], counts: ValueCounts) -> str | None:
 def explain_log_link(by_site: Sequence[Counter[float]]) -> str | None:
     """Return why a target that is never negative suits the log link, as a phrase; None if it does not."""
     pooled = sum(by_site, Counter[float]())
-    values = np.array(list(pooled)) / max(pooled)
+    values = np.array(list(pooled)) / max(pooled)  # scaling to [0, 1] changes neither variation nor skewness
     rows = np.array(list(pooled.values()))
     mean = np.average(values, weights=rows)
     deviation = math.sqrt(np.average((values - mean) ** 2, weights=rows))

@@ -177,7 +177,8 @@ def _group_persons(cells: RawColumn, identifiers: ParsedCells) -> Iterator[tuple
     """Yield each distinct text with up to `_SAMPLED_IDENTIFIERS` identifiers of persons who have it."""
     texts, indices = cells.distinct()
     person_count = len(identifiers.keys)
-    # One number stands for each pair of a text and a person. Sorted, the pairs of each text are consecutive.
+    # Encode text t and person p as the number t·person_count + p. After sorting, the pairs of text t are consecutive,
+    # and start at the first number ≥ t·person_count. The remainder modulo `person_count` gives p back.
     pair_codes = indices * person_count + identifiers.key_indices
     pairs = np.unique(pair_codes[~identifiers.missing])
     starts = np.searchsorted(pairs, np.arange(len(texts) + 1) * person_count).tolist()

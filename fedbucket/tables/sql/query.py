@@ -33,8 +33,9 @@ class Query:
     def find_row_limit(self) -> str | None:
         """Return the keyword by which the query limits or samples its rows, such as "LIMIT", or None.
 
-        A limit counts only in the outermost query, and a sample counts anywhere. A Bernoulli sample does not count,
-        because it draws each row independently.
+        In such a query, one row's presence can decide whether another row is exported, whereas differential privacy
+        assumes that it cannot. A limit counts only in the outermost query, and a sample counts anywhere. A Bernoulli
+        sample does not count, because it draws each row independently.
         """
         outer = _COMMENT_OR_QUOTED.sub(" ", self.text)
         sample = _SAMPLE.search(outer)

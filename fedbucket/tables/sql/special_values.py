@@ -71,7 +71,8 @@ def _drop_invalid_date(value: Any) -> Any:
 def _read_bits(width: int, value: Any) -> Any:
     """Return a BIT value of `width` bits as an integer; raises ValueError if its encoding is ambiguous.
 
-    MariaDB sends a stored value in binary, but a computed value, such as MAX(flag), as decimal digits.
+    MariaDB sends a stored value in binary, but a computed value, such as MAX(flag), as decimal digits. In a
+    BIT(8) column, b"1" could thus be a stored 49 (the byte's value) or a computed 1. In BIT(1), it can only be 1.
     """
     if not isinstance(value, bytes):
         return value

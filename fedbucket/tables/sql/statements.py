@@ -222,7 +222,7 @@ def _locate_statements(words: Sequence[_Word], start: int) -> Iterator[int]:
             return
         if word.depth > depth or word.text == ")":
             continue
-        if follows_body:
+        if follows_body:  # a comma, or a recursive query's SEARCH or CYCLE option, continues the WITH clause
             is_main = word.text not in (",", "SEARCH", "CYCLE")
         else:
             is_main = word.text in _QUERIES and word.previous not in _BEFORE_NAME
@@ -249,7 +249,7 @@ def _list_quoted_queries(words: Sequence[_Word]) -> Iterator[str]:
         closing = index + 2 + len(arguments)  # the index of ")"
         next_two_words = [later.text for later in words[closing + 1 : closing + 3]]
         if next_two_words in (["AS", "("], ["AS", "NOT"]) or word.previous in ("WITH", "RECURSIVE"):
-            continue  # a WITH clause names its table "query"
+            continue  # not a call, but a table's name, as in `WITH query(a, b) AS [NOT MATERIALIZED] (…)`
         string = None
         if len(arguments) == 1:
             string = _PLAIN_STRING.fullmatch(arguments[0])

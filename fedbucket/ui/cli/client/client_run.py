@@ -1,4 +1,8 @@
-"""`fedbucket client run`: take part from the site's own machine."""
+"""`fedbucket client run`: take part from the site's own machine.
+
+A `Participation` answers the *stand-alone* studies: those outside any consortium, each with an `[[agreement]]` in
+client.toml. A `MemberLoop` answers the studies of the site's consortiums.
+"""
 
 import logging
 import os
@@ -157,7 +161,8 @@ def _run(
     loop = MemberLoop(member, participate)
     pacing = Pacing(every)
     while not watched.has_changed():
-        # Heartbeats go first. Otherwise a study outside the consortium could delay them while it reads its data.
+        # Heartbeats show the coordinator that this site is running. They go first, because a stand-alone study could
+        # delay them while it reads its data.
         loop.send_heartbeats()
         stand_alone_status = participation.once()
         consortium_status = loop.poll()
@@ -229,5 +234,9 @@ class _Terminated(KeyboardInterrupt):
 
 
 def _handle_sigterm(_signal: int, _frame: FrameType | None) -> None:
-    """Raise without printing. Printing during a write to the log raises RuntimeError, which the logger swallows."""
+    """Raise `_Terminated`, and leave the message to the code that catches it.
+
+    The signal may interrupt a write to the log. Printing to the same stream would then raise RuntimeError, which the
+    logger swallows, so the process would keep running.
+    """
     raise _Terminated

@@ -1,7 +1,8 @@
 """The steps of `fedbucket join` for a member with cloud functions: before Terraform is applied, and after.
 
 The *root* is the Terraform root module that fedbucket writes to cloud/. Its *record* names the cloud and the consortium
-that it was written for. The *draft* is the member's client.toml before it is written.
+that it was written for. The *draft* is the member's client.toml before it is written. A party's *Terraform card* lists
+its public cloud identities, which the other party needs in order to grant it access.
 """
 
 import os
@@ -108,7 +109,8 @@ def refuse_other_client(root: Root, client: Path) -> None:
 def list_next_steps(root: Root, record: Record, card: Card, out: Path, client: str) -> Iterator[str]:
     """Yield a member's next steps after its deployment."""
     parent_card = root.read_card(record.consortium) or {}
-    if parent_card.get("access") is None:  # only the coordinator's reply to the member's card has access details
+    # "access" comes only with the coordinator's reply. If it is there, the member has already sent its card.
+    if parent_card.get("access") is None:
         yield f"\nSend {out} to the coordinator. All members see your id and {card.member.examples} declared examples."
         if parent_card.get(record.cloud) is None:
             yield "The coordinator is in the other cloud, and will reply. Then run `fedbucket join REPLY --apply`."

@@ -1,6 +1,7 @@
 """The steps of `fedbucket admit` for a parent with cloud functions: permissions, and replies across clouds.
 
-The *root* is the Terraform root module that `fedbucket invite --cloud` wrote to cloud/.
+The *root* is the Terraform root module that `fedbucket invite --cloud` wrote to cloud/. A member's *Terraform card*
+lists the public identities of its cloud functions, to which the root grants access.
 """
 
 import json

@@ -82,6 +82,7 @@ def command(
         parent_cloud = cloud_of(run, parent)
         costs = list(estimate_round(records, price_list, parent_cloud, clients, run, container_job))
         site_clouds = set(find_client_clouds(records, otherwise=clients).values())
+        # An idle month is priced for one site in each cloud that the sites use. With both, `--clients` comes first.
         first_cloud = next(iter(site_clouds)) if len(site_clouds) == 1 else clients
         costs += estimate_idle_month(price_list, parent_cloud, first_cloud, container_job)
         payers = dict(_PAYERS)

@@ -45,7 +45,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
         assessment = read_assessment(store, settings, outcome.rounds) if outcome else {}
         assessment.pop("effects", None)
         assessment.pop("pair_effects", None)
-        # A `copied` status comes from a member's private state, so `store` is not the bucket that holds the uploads.
+        # With `status.copied`, `store` is only a member's own copy of the study's records, and has no uploads to check.
         strays = [] if status.copied else find_stray_uploads(store, name)
 
         if as_json:
