@@ -71,8 +71,9 @@ def view_consortium(store: Store, members: Members, studies: Sequence[StudyDetai
     """Return the overview of a consortium, given all studies of its bucket."""
     name = members.consortium
     studies = [details for details in studies if keys.consortium_of(details.study.federation) == name]
+    # Every listed object carries the bucket's current time. The member list is listed only to read that clock.
     member_list = next(store.list(keys.Members.prefix(consortium=name)))
-    now = member_list.now  # the bucket's clock
+    now = member_list.now
     offers = read_offers(store, members)
 
     rows = []

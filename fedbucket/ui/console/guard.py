@@ -124,5 +124,7 @@ def _add_headers(response: Response) -> Response:
     response.headers["Content-Security-Policy"] = _PAGE_POLICY
     if g.get("is_document"):
         response.headers["Content-Security-Policy"] = _DOCUMENT_POLICY
-        response.headers["Fedbucket-Document"] = "yes"  # a live page then reloads, instead of updating itself
+        # live.js normally patches new content into the open page, which keeps that page's policy. This header makes it
+        # reload instead, so that the report's inline styles are allowed.
+        response.headers["Fedbucket-Document"] = "yes"
     return response

@@ -212,7 +212,11 @@ def _open_undecided(name: str) -> tuple[Member, FederationSettings]:
 
 
 def _build_review(member: Member, settings: FederationSettings) -> Review:
-    """Run the local checks and return the review. The field `other_budget` is the ε of a budget for a second unit."""
+    """Run the local checks and return the review.
+
+    A study may protect another unit than the member's budget does, such as a whole site instead of a row. It then needs
+    a separate budget, whose ε is in the form's field `other_budget`.
+    """
     budget_text = read_field("other_budget")
     other_epsilon = decisions.parse_epsilon(budget_text) if budget_text else None
     checks = run_local_checks(member, current_party().client_file.resolve().parent, settings)

@@ -283,9 +283,10 @@ def _read_other_settings() -> dict[str, Any]:
 
 
 def _keep_sizes(source: DraftSource, members: Members, included: list[str]) -> dict[str, int]:
-    """Return settings that keep a member's declared examples from the earlier study, if its card declares fewer.
+    """Return settings that keep each member's number of examples from the earlier study, if it exceeds its card's.
 
-    A card describes only the default table, so nothing is kept if either study uses another table.
+    The *card* is the file with which a member joined. Its number describes only the member's default table, so nothing
+    is kept if either study uses another table.
     """
     if source.earlier is None or source.table_label or read_field("table"):
         return {}

@@ -92,8 +92,9 @@ class Reading:
 def _snapshot_uploads(member: Member) -> None:
     """Put the listing of a member's uploads into its snapshot now, before its private state is listed.
 
-    A round is charged before it is uploaded, so the later listing of private state has the charge of every listed
-    upload. In the other order, a round that is answered between the two listings would look uncharged.
+    The overview warns of any upload that has no charge in the privacy ledger, which is kept in private state. A round
+    is charged before it is uploaded, so the later listing has the charge of every listed upload. In the other order, a
+    round that is answered between the two listings would cause a false warning.
     """
     for membership in member.client.settings.consortium:
         if not membership.relayed:  # a relayed member cannot read the shared bucket from this machine

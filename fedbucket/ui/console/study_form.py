@@ -163,8 +163,9 @@ class StudyForm:
             return settings  # the draft's rounds were chosen for another method
         settings["rounds"] = draft.get("rounds")
 
-        # A regression's fitting method is versioned. Keep version 2 for a regression without DP, unless the draft
-        # names another version or the form asks for a newer feature.
+        # A regression's `version` selects its fitting method. Without DP, version 2 fails on terms that it cannot
+        # separate, whereas version 4 withholds them. A draft that names version 2, or none, gets version 2, unless the
+        # form asks for automatic site effects or per-site figures.
         is_exact_regression = schema.is_regression and is_exact
         needs_newer_method = self._read("site_effects") == AUTO or self.is_per_site
         if is_exact_regression and not needs_newer_method and section.get("version", 2) == 2:
@@ -186,7 +187,7 @@ class StudyForm:
             table.pop(name, None)
         if self.is_drafted_kind and self.kind == "baseline" and schema.baseline is not None:
             table["baseline"] = {}  # an empty section asks for means without groups
-        if schema.sections:  # the source's model has just lost its own section, such as [table.glm]
+        if schema.sections:  # the model's own section, such as [table.glm], was removed above; the default needs none
             table["model"] = DEFAULT_MODEL
         if self.validated is not None:
             model_columns = self.validated.model_dump(mode="json")["columns"]

@@ -212,7 +212,7 @@ def reword_flags(text: str) -> str:
     """Return a message with the arguments of `fedbucket.new` instead of the flags of `fedbucket new`."""
     text = _FLAG_WITH_VALUE.sub(_write_argument, reword_commands(text))
     for remedy, in_python in _REMEDIES.items():
-        if in_python not in text:
+        if in_python not in text:  # a message may be reworded twice, and a replacement may contain its own original
             text = text.replace(remedy, in_python)
     text = re.sub(r"`fedbucket new (--[^`]+)`", r"\1", text)
     text = text.replace("`fedbucket new`", "fedbucket.new")

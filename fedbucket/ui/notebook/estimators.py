@@ -181,7 +181,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         """Return the probabilities of the model's classes, or its values as one column."""
         check_is_fitted(self)
         frame = self._read_inputs(X, reset=False)
-        # Check the ranges over all rows together. One unusual site alone could otherwise look like a wrong unit.
+        # The check refuses a column whose values are mostly out of range, as that suggests a wrong unit of measurement.
+        # One check covers all sites' rows, so that a single unusual site does not trigger it.
         check = InputCheck(self.model_.table, self.model_.ranges)
         outputs = np.empty((len(frame), len(self.model_.classes) or 1))
         for model, rows in self._choose_models(sites, len(frame)):

@@ -150,7 +150,9 @@ class Study:
             file = folder / "federation.toml"
             federation = read_folder(file, changes)
             require_extra(federation.kind.run_extra)
-            if changes:  # a run prints its warnings at the start, when `DelayedStream` still discards all text
+            if changes:
+                # Issue the warnings that the changes cause. The run prints them too, but in its first seconds, when
+                # `DelayedStream` still discards all text.
                 old_notices = list_launch_notices(self.settings, with_terms=False)
                 new_notices = list_launch_notices(federation.settings, with_terms=False)
                 warn_of(self._adapt(notice) for notice in new_notices if notice not in old_notices)

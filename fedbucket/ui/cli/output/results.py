@@ -57,6 +57,7 @@ def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool =
     for text in (study_result.answer, *study_result.context):
         if text:
             lines += wrap_line(str(text))
+    # `list_warnings` also returns the milder notes. Unlike warnings, these count towards `MAX_LINES`, as one line each.
     note_count = sum(notice.severity == "note" for notice in study_result.notices)
     blank_lines = 2  # one before the table, and one before the foot
     table_lines = MAX_LINES - len(lines) - note_count - len(foot) - blank_lines

@@ -83,7 +83,8 @@ def _to_json(audit: "Audited") -> dict[str, Any]:
         "epsilon_claimed": audit.claimed,
         "epsilon_if_masks_fail": audit.if_masks_fail,
         "epsilon_audited": audit.found.epsilon if audit.found else None,  # the lower bound from canaries
-        # The lower bounds from training on neighbouring data. The second is for models on the general gradient path.
+        # The lower bounds from training on neighbouring data. The second is for models whose gradients cannot be
+        # batched, and are computed one example at a time (the "general path").
         "epsilon_trained": audit.trained.epsilon if audit.trained else None,
         "epsilon_trained_general": audit.trained_general.epsilon if audit.trained_general else None,
         "confidence": audit.confidence,

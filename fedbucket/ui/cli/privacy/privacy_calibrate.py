@@ -142,7 +142,7 @@ def _check_dp_sgd_options(unit: str) -> None:
     """Raise UsageError if the user has passed an option that does not apply to DP-SGD."""
     context = click.get_current_context()
     names = ["theta", "time", "quorum", "colluding"]
-    if unit == "client":
+    if unit == "client":  # the default, which DP-SGD ignores; only an explicit `--unit client` is refused
         names.append("unit")
     flags = [f"--{name}" for name in names if context.get_parameter_source(name) != ParameterSource.DEFAULT]
     if flags:
@@ -187,8 +187,9 @@ def _list_noise_shares(
     for candidate_quorum in range(quorum, clients + 1):
         threshold = secure.best_threshold(clients, candidate_quorum)
         honest_clients = min_honest_clients(clients, candidate_quorum, colluding, threshold)
-        # Each client's noise has 1/√honest_clients of the required standard deviation. If secure aggregation fails,
-        # only that noise protects the client, so μ grows by the factor √honest_clients.
+        # Every sum holds the noise of at least `honest_clients` clients. Variances add, so each client needs only
+        # 1/√honest_clients of the required standard deviation. If secure aggregation fails, a client is protected by
+        # its own noise alone, so μ = √rounds / z grows by the factor √honest_clients.
         fallback_epsilon = gaussian_epsilon((rounds * honest_clients) ** 0.5 / multiplier, delta)
         shares.append(
             {

@@ -63,7 +63,7 @@ def command(client: Path, run: str | None, federation: str | None, as_json: bool
 
         member = open_member(client) if settings.consortium and not run else None
         budget_by_ledger = list_grants(member) if member else {}
-        # This check comes first, because it also recovers lost records of studies without differential privacy.
+        # As a side effect, this check restores lost records of studies without DP, so it must precede their listing.
         warning = describe_missing_charges(member) if member else None
         if member:
             without_dp = list_studies_without_dp(member)
@@ -150,7 +150,8 @@ def _summarize_ledger(
         "charges": [charge.model_dump(mode="json") for charge in charges],
     }
     if federation is not None:
-        # Leave out this study's own reservation, because the forecast adds its rounds.
+        # Approving a study reserves the cost of its rounds. The forecast adds this study's rounds itself, so its
+        # reservation is left out, or they would count twice.
         reserved = [charge for charge in chain.reserved_charges() if charge.settings_sha256 != federation.sha256]
         summary |= forecast(settings.id, federation, chain.genesis, [*charges, *reserved], budget.delta)
     return summary
