@@ -92,13 +92,14 @@ def _split_in_half(scored: Scores) -> tuple[list[float], list[float]]:
 def curve_chart(result: MetricComparison, scored: Scores, void: Sequence[int], constant: str, height: int) -> Chart:
     """Draw a metric of the federated model by round, with the baselines as reference lines.
 
-    A round without a score leaves a gap. A bar at the right is the 95 % interval of a baseline's difference from the
-    federated model. If the bar excludes the curve's last value, the difference is statistically significant.
+    A round without a score leaves a gap. Each bar at the right is the federated model's final value plus the 95 %
+    interval of (baseline − federated). So if a bar excludes that final value, the interval excludes zero, and the
+    difference is statistically significant.
 
     Args:
         result: the final value of the metric for each model.
         scored: the federated model's metric after each round.
-        void: the numbers of the void rounds, which are shaded.
+        void: the numbers of the void rounds, which left the model unchanged. They are shaded.
         constant: the name of the constant baseline.
     """
     scored = _blank_nonfinite(scored)
@@ -210,7 +211,8 @@ def _draw_curve(name: str, scored: Scores, x_scale: Scale, y_scale: Scale, heigh
 
 def _draw_intervals(result: MetricComparison, y_scale: Scale, height: int) -> list[Markup]:
     """Return the interval of each baseline's difference from the federated model, as bars beside the plot."""
-    # A positive gain means that the baseline is worse: higher for an error metric, and lower for any other metric.
+    # A gain is the amount by which the federated model beats a baseline. The baseline's value is therefore
+    # federated + gain for an error metric, and federated − gain for a metric in which higher is better.
     sign = 1 if is_error(result.metric) else -1
     bars = []
     for place, model in enumerate(_choose_baselines(result)):

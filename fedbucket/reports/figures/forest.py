@@ -70,7 +70,7 @@ class ForestPlot:
         height = _ROW_HEIGHT * len(table.rows)
         parts = self.axis.draw_below(height)
         for index, (row, label, number) in enumerate(zip(rows, labels, numbers, strict=True)):
-            y = _ROW_HEIGHT * (index - 0.5)  # the heading lies above the plot
+            y = _ROW_HEIGHT * (index - 0.5)  # the row's middle; row 0 is the heading, which lies above y = 0
             style = "name strong" if row.is_strong else "name"
             indent = _INDENT if row.is_indented else 0
             parts.append(text(label, x=indent - left, y=y + TEXT_DROP, class_=style))

@@ -123,7 +123,8 @@ def ticks(low: float, high: float, most: int, steps: Sequence[float] = (1, 2, 5)
             step = factor * 10.0**exponent
             first = ceil(low / step - STEP_TOLERANCE)
             last = floor(high / step + STEP_TOLERANCE)
-            if last - first < most:
+            tick_count = last - first + 1
+            if tick_count <= most:
                 return [round_tick(index * step) for index in range(first, last + 1)]
         exponent += 1
 

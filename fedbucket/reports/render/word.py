@@ -38,7 +38,9 @@ _MAX_LINE_LENGTH = 36
 
 def write_document(result: StudyResult, title: str) -> bytes:
     """Return the document as the content of a .docx file."""
-    result = result.as_released()  # leads with the publishable answer; any exact answer follows as context
+    # A local run may have two answers: one from the sums that the sites released, and an exact one from the rows.
+    # The document is for publication, so it leads with the released answer. The exact one follows as context.
+    result = result.as_released()
     tables = list(result.list_tables())
     if result.flow:
         tables.append(result.flow.table)
@@ -87,7 +89,8 @@ def _create_document(title: str, is_wide: bool) -> WordDocument:
 
 
 def _add_table(document: WordDocument, table: Table, number: int) -> None:
-    for start in range(0, max(len(table.head) - 1, 1), _MAX_VALUE_COLUMNS):
+    value_columns = len(table.head) - 1  # the first column holds the rows' labels
+    for start in range(0, max(value_columns, 1), _MAX_VALUE_COLUMNS):
         caption = f"Table {number}. {table.caption}"
         if start > 0:
             caption += " (continued)"

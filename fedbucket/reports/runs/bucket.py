@@ -16,7 +16,10 @@ _FICLONE = 0x40049409  # the ioctl that makes a reflink, from <linux/fs.h>; `fcn
 
 
 class RunBucket(FileStore):
-    """A folder store whose object versions are trusted, because nobody else writes to it.
+    """A folder store that only the run itself writes to.
+
+    In an ordinary folder, another writer could change a file but not its version, which is therefore *forgeable*. Here
+    nobody does, so readers may reuse cached content for as long as its version stays the same.
 
     Objects survive a killed process. Only a power failure can truncate the newest ones, and `recover` removes those.
     """
@@ -68,7 +71,7 @@ class ParentBucket(RunBucket):
         answer = keys.parse(key) if sys.platform == "linux" else None
         if not isinstance(answer, keys.Answer):
             return super().create(key, data)
-        # The client has already stored the same bytes in its private state, as its release.
+        # Before it uploads an answer, a client saves the same bytes in its private state. That copy is the release.
         release = self._private / answer.client / str(keys.Release(answer.federation, answer.round, answer.withdrawn))
         with self.writer(key, len(data)) as out:
             if not _try_reflink(release, cast(BinaryIO, out), data):

@@ -159,7 +159,7 @@ class RunFolder:
 
     def inbox(self, client: str) -> Store:
         """The bucket for the tickets of `client`."""
-        # "parent" is a legal client id: the prefix keeps its bucket apart.
+        # Without the prefix "inbox-", a client whose id is "parent" would share the parent's folder.
         return RunBucket(self.path / "buckets" / f"inbox-{client}")
 
     def create(self) -> None:
@@ -264,7 +264,8 @@ def _require_consent(folder: Path, settings: FederationSettings, clients: Mappin
 def _pin_settings(client: ClientSettings, settings: FederationSettings) -> ClientSettings:
     """Fill in `settings_sha256` where the client's agreement omits it.
 
-    That is safe in a local run, because one person writes both federation.toml and client.toml.
+    That digest normally protects a site from settings that it has not seen. A local run needs no such protection,
+    because one person writes both federation.toml and client.toml.
     """
     agreements = []
     for agreement in client.agreement:

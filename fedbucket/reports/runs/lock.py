@@ -28,10 +28,11 @@ def lock_run(run: RunFolder) -> Iterator[None]:
 
     try:
         with FileLock(run.path / _LOCK_FILE, timeout=_LOCK_TIMEOUT):
+            # Each store, buckets/NAME or private/CLIENT, keeps its unfinished writes in a subfolder.
             for path in run.path.glob(f"*/*/{TEMPORARY}/*"):
                 path.unlink()
             for folder in run.path.glob("buckets/*"):
-                boot_time = time.time() - time.monotonic()
+                boot_time = time.time() - time.monotonic()  # the monotonic clock counts from the machine's boot
                 RunBucket(folder).recover(boot_time)
             try:
                 yield

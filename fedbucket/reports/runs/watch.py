@@ -19,7 +19,7 @@ from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.journal import is_measurable, read_rounds
 from fedbucket.reports.runs.lock import is_interrupted
 
-# A client whose answer is in one of these states has been charged for the open round.
+# A client charges its privacy ledger before it uploads. So even a rejected update has cost the open round's ε.
 _CHARGED_STATES = {"uploaded", "accepted", "rejected"}
 
 
@@ -117,7 +117,11 @@ class Watch:
         return f"{amount} of the agreed {privacy_statement(self._settings).guarantee}"
 
     def _estimate_seconds_left(self, current: Status) -> float | None:
-        """Extrapolate from the models' creation times. Return None for a member's copies, which lack those times."""
+        """Extrapolate from the times at which the global models were created.
+
+        Those times are unknown if the status is `copied`: read from the copies in a member's private state, instead of
+        from the parent bucket.
+        """
         if current.finished or current.copied or not current.round:
             return None
         first = self._store.stat(str(keys.Model(self._federation, 0)))

@@ -177,7 +177,8 @@ def _check_data(
     client: ClientSettings, folder: Path, settings: FederationSettings, task_path: Path | None, cache: Path
 ) -> LocalChecks:
     """Check that the data can be read and fit the schema."""
-    # `came` describes the outcome of reading the data. `sound` is None if the check could not decide.
+    # `access.sound` says whether the data passed the check, or is None if that is unknown. `access.came` is the outcome
+    # in words, such as "empty" or an error message.
     access = check_data(client, folder)
     if access.came == "empty":
         return _report_data_problem("unfit", f"{client.data} is empty")
@@ -286,7 +287,8 @@ def _warn_of_repeats(client: ClientSettings, folder: Path, settings: FederationS
 def _require_declared_person(client: ClientSettings, table: Table, source: str) -> None:
     """Raise ConsentRefused if the study's person column and the member's are two different columns of the file.
 
-    That can happen although their names match, because names are compared loosely.
+    Other checks compare only the two names, and ignore case and punctuation. So they would accept "Patient ID" for
+    "patient_id", even if the file has both columns.
     """
     # Version 1 of the [table] settings has no person column.
     if table.version == 1 or table.person is None or client.person is None:

@@ -283,7 +283,7 @@ def _check_terms(
         raise ConsentRefused(f"{objection}: use --decline data")
     if payment is not None or not settings.uses_dp:  # skip a study with DP that no budget pays for
         budget = payment.budget if payment else None
-        study_settings(member, settings, "", budget)  # called only for its checks, which need no task
+        study_settings(member, settings, task="", other=budget)  # called only for its checks, which need no task
 
 
 def _list_refusals(

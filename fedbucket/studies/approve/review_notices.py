@@ -111,7 +111,8 @@ def _list_changes(review: Review) -> Iterator[Notice]:
 def _list_charged_weakenings(review: Review) -> list[str]:
     """List the ways in which the study protects less than the member's last approved study.
 
-    Both ε values are compared as the ledger charges them, at the budget's δ, and not as the settings state them.
+    The settings state each study's ε at that study's own δ. If they show any weakening, the comparison is repeated with
+    the ε that the member's ledger charges for each study, at the δ of the member's budget.
     """
     previous = review.previous
     if previous is None:

@@ -106,6 +106,7 @@ def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
         if settings.guarantee is not None and not settings.shares_noise:
             yield "Each site adds all of its noise, so ε is the same if secure aggregation fails."
     yield from kind_of(settings).describe().disclosures
+    # `table.method` is the version of what the sums measure. From version 2 on, they count the left-out rows.
     counts_left_out_rows = settings.uses_sums and settings.table is not None and settings.table.method > 1
     if counts_left_out_rows:
         protection = "within ε" if settings.guarantee else "without noise"
@@ -157,6 +158,7 @@ def _list_settings(settings: FederationSettings) -> Iterator[str]:
     if settings.uses_sums:
         content = {name: value for name, value in content.items() if name not in _ONLY_FOR_TASKS}
     if settings.is_external and not settings.protects_examples:
+        # Each member's script chooses how it trains, so list only the settings that describe the model's tensors.
         content["train"] = settings.train.model_dump(mode="json", include={"untrained", "tied"})
 
     columns = content.get("table", {}).pop("columns", {})

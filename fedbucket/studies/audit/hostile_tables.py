@@ -39,7 +39,7 @@ def generate_rows(table: Table, count: int, generator: np.random.Generator, extr
         numbers = generator.normal(50, 20, count)
         if isinstance(column, Date):
             numbers += _RECENT_DAY
-        draws = generator.random(count)
+        draws = generator.random(count)  # one per cell: the lowest draws make it extreme, and the highest missing
         numbers = np.where(draws < extreme, generator.choice(_EXTREMES, count), numbers)
         if is_input:
             numbers[draws > 1 - extreme] = np.nan

@@ -86,8 +86,9 @@ def _run_round(
 def _choose_honest_clients(settings: FederationSettings, client: str) -> set[str]:
     """Return the clients that add noise in the audit: `client`, and as few others as the guarantee allows.
 
-    The guarantee claims a minimum number of honest clients in every sum. That number is capped here at the quorum
-    minus the colluding clients, so that the audit fails if the claim counts more clients than a sum must contain.
+    `count_honest_clients` claims how many honest clients are in every sum, and the noise is calibrated to that claim.
+    The audit does not rely on it: a sum may have just a quorum of clients, including all that collude. If the claim
+    counts more honest clients than that leaves, the audited sum gets too little noise, which the audit can detect.
     """
     others = [name for name in settings.roster if name != client]
     honest_in_quorum = settings.round.quorum - secure_aggregation(settings).colluding

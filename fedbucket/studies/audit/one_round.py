@@ -7,9 +7,9 @@ The other gives zero or, under replace-one, the opposite update.
 
 The training games test that bound on the norm, if ε protects an example. A client trains on data sets that differ in
 one row. It starts from a *probe*: a model with weights that a hostile parent could choose
-(`learners.neural.privacy.audit_probes`). The game uses the probe under which the two updates differ most. The general
-gradient path, for models that cannot be vectorised, has its own game. Its probes keep state, to let one row affect the
-gradients of other rows.
+(`learners.neural.privacy.audit_probes`). The game uses the probe under which the two updates differ most. Models whose
+per-example gradients cannot be vectorised are trained by separate code, the *general gradient path*, which has its own
+game. That game's probes keep state between calls, in an attempt to let one row affect the gradients of other rows.
 
 Every update takes the production path, and is read back from the parent bucket. Its score is its inner product with
 the difference of the two noiseless updates. For Gaussian noise, that is the likelihood-ratio test.
@@ -83,7 +83,8 @@ def audit_round(
     mechanism = mechanism_of(settings, client)
     if mechanism is None:
         raise SettingsError(settings.name, ['privacy.mechanism: expected one that adds noise, got "none"'])
-    # Bonferroni: the canary game gets half of the error probability, and each training game a quarter.
+    # Bonferroni: the canary game gets half of the error probability 1 − confidence, and each training game a quarter.
+    # Halving the error probability of a confidence c gives 1 − (1 − c)/2 = (1 + c)/2.
     canary_confidence = (1 + confidence) / 2
     training_confidence = (1 + canary_confidence) / 2
     delta = mechanism.privacy.delta
@@ -146,7 +147,10 @@ def _canary_game(mechanism: Mechanism, client: str, normals: NoiseSource) -> Cal
 
 
 def _canary_length(mechanism: Mechanism, norm: float) -> float:
-    """Return the canary's norm: one unit's largest effect or, to test the clipping of a whole update, far more."""
+    """Return the canary's norm, given `norm`, the largest effect that one unit may have on an update.
+
+    If ε protects a client, the mechanism must itself clip the update to `norm`. An oversized canary tests that it does.
+    """
     if mechanism.privacy.unit == "client":
         return _OVERSIZE_FACTOR * norm
     return norm

@@ -139,7 +139,7 @@ def _release(mechanism: SumMechanism, values: Floats, normals: NoiseSource) -> F
 
     step = sum_fixed_point(mechanism.settings, mechanism.planned).step
     fixed_point_total = np.zeros(len(values))  # in multiples of `step`
-    for client in range(mechanism.event.shared_by):
+    for client in range(mechanism.event.shared_by):  # the honest clients that each add a share of the noise
         client_sum = values if client == 0 else np.zeros(len(values))  # the other clients add only their noise
         share, _ = mechanism.release_share({SUM: client_sum}, normals)
         fixed_point_total += np.floor(share[SUM] / step + 0.5)  # round to the nearest step, as a client does

@@ -1,6 +1,7 @@
 """Compute how much of a client's privacy budget is spent, reserved for approved studies, and left.
 
-A *share* of a budget is measured in μ² of Gaussian differential privacy. Unlike ε values, shares add up.
+A study's *share* of a budget is its μ² divided by the budget's μ², where μ is the parameter of Gaussian differential
+privacy. Gaussian mechanisms compose by adding μ², so shares add up, which ε values do not.
 """
 
 import math
@@ -258,6 +259,7 @@ def _list_all_approvals(member: Member) -> list[Approval]:
 
 def _has_started_without_dp(member: Member, approval: Approval) -> bool:
     opening = find(member.state, str(keys.Opening(approval.federation)), Opening)
+    # The opening is the parent's record that the wait for approvals is over. `ready` lists the members taking part.
     if opening is None or member.id not in opening.ready:
         return False
     return read_settings(member.state, approval.federation).guarantee is None

@@ -75,8 +75,8 @@ def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
         # This ledger was first opened after the backup was taken, so it is missing entirely.
         ledger.open(guarantee.unit, guarantee.adjacency, nonce=os.urandom(32))
     spendings = plan_spending(member.id, settings, ledger.chain())[: study.approved_rounds]
-    # `compare_ledger` detects the loss by the rounds that have an upload, or else by round 0. These are charged last,
-    # so that an interrupted restoration is still detected.
+    # A study stops being reported as uncharged once every round with an upload has a charge (without uploads, once
+    # round 0 has one). Charge those rounds last, so that the study is still reported if this loop is interrupted.
     evidence_rounds = study.uploaded_rounds or (0,)
     first = [spending for spending in spendings if spending.round not in evidence_rounds]
     last = [spending for spending in spendings if spending.round in evidence_rounds]

@@ -61,7 +61,8 @@ def check_table(
         return findings
 
     usable_rows = site.count_summed_rows()
-    # Count unusable held-out rows under `trained`, because `trained` minus `usable_rows` is reported as left out.
+    # The number of left-out rows is later computed as `trained` − `usable_rows`. To include the unusable held-out rows,
+    # such as unreadable images, move them from `held_out` to `trained`.
     unusable_held_out = site.count_unusable_held_out()
     counts = {"trained": checked.trained + unusable_held_out, "held_out": checked.held_out - unusable_held_out}
     findings = replace(
@@ -79,7 +80,11 @@ def check_table(
 
 
 def _is_as_declared(entry: ClientEntry, checked: Checked, settings: FederationSettings) -> bool:
-    """Return whether the declared size suits the table, by any of the ways in which a size can be declared."""
+    """Return whether the declared size suits the table, by any of the ways in which a size can be declared.
+
+    The size may be an upper bound from `fedbucket offer`, a count before the inclusion criteria from `fedbucket join`,
+    a count of persons, or about the number of rows (or protected persons) that the study uses.
+    """
     if not settings.may_train_on(entry.id, checked.trained):
         return False
     trained, held_out = count_units(checked, settings)

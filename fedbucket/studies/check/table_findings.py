@@ -20,8 +20,8 @@ from fedbucket.tables.checks.fitness import Fitness
 from fedbucket.tables.detect.file_section import format_declaration
 from fedbucket.wording import capitalize_first, join_first_few
 
-# A table counts as outgrown at this multiple of the size on the member's card. Even an unchanged table has 1.25 times
-# that size, because the card counts only the training rows, which are four fifths.
+# A table gets a warning above this multiple of the size that the member declared with `fedbucket join`. That size
+# counts only the training rows, four fifths of all rows, so even an unchanged table has 5/4 = 1.25 times as many.
 _OUTGROWN_FACTOR = 1.5
 
 
@@ -68,7 +68,7 @@ class TableFindings:
         """The smallest group of rows that an exact sum covers; None if all sums cover all rows."""
         if len(self.cells) < 2:
             return None
-        return self.cells[1]
+        return self.cells[1]  # cell 0 is all rows, and the groups follow by rising size
 
     @property
     def small_cells(self) -> list[CountedRows]:
@@ -239,7 +239,10 @@ def _warn_of_growth(findings: TableFindings) -> Iterator[Notice]:
 
 
 def _warn_of_crossed_cells(findings: TableFindings) -> Iterator[Notice]:
-    """Warn of small cells within groups, for which `min_rows` is not enforced (their `is_binding` is false)."""
+    """Warn of small *crossed* cells: the rows with one value within one group, such as the smokers in one ward.
+
+    `min_rows` is not enforced for such cells (their `is_binding` is false), so their counts would be sent.
+    """
     min_rows = findings.min_rows or 0
     small = [str(cell) for cell in findings.cells if not cell.is_binding and cell.size < min_rows]
     if small and not findings.small_cells:

@@ -147,7 +147,9 @@ def _read_initial_weights(request: ExternalRequest) -> tuple[bytes, ExternalRequ
     if isinstance(source, bytes):
         return source, request
     weights = given_weights(source)
-    if request.epsilon is not None:  # without noise, the copies of a tied weight stay equal anyway
+    # A tied weight is one tensor with several names. Independent noise would make its copies differ, so a private study
+    # must know the ties. Without noise, the copies stay equal by themselves.
+    if request.epsilon is not None:
         request = replace(request, tied=group_tied_names(find_shared_memory(weights)))
     metadata = {}  # the user's other metadata is dropped
     if request.unit == "example":

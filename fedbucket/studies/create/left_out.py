@@ -78,7 +78,7 @@ def _warn_of_targets(proposal: SchemaProposal, checked: Mapping[str, Checked], h
         yield Notice("rows-left-out", f"The study leaves out {count(unusable_rows, 'row')} without a usable {needed}.")
     excluded = sum(site.excluded for site in checked.values())
     if excluded and table.exposure_column is not None:
-        has_other_criteria = len(table.include) > 1  # one criterion requires a positive exposure
+        has_other_criteria = len(table.include) > 1  # `include` already has the criterion of a positive exposure
         others = ", or outside the criteria" if has_other_criteria else ""
         sentence = f"The study leaves out {count(excluded, 'row')} without a usable {table.exposure_column!r}{others}."
         yield Notice("rows-left-out", sentence, "An exposure must be positive.")

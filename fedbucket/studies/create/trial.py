@@ -266,8 +266,8 @@ def _declare_file(
     proposal flags the column as doubtful.
     """
     table = proposal.table
-    # Never accept lost values in a column of predicted risks. If it holds percentages, those above 1 are the lost
-    # values, and the others would be misread as probabilities.
+    # Never accept lost values in a column of predicted risks, which must lie from 0 to 1. Many values outside suggest
+    # percentages. Accepting that would not only lose 35 (%), but also misread 0.8 (%) as a risk of 80 %.
     lost_columns = [name for name, _ in list_losses(checked, table) if name != table.risk_column]
     doubt = f"loses a class or most of its values at {client}, whose client.toml accepts that"
     doubtful = merge_doubts(proposal.doubtful, dict.fromkeys(lost_columns, doubt))
@@ -352,7 +352,7 @@ def _describe_copies(checked: Mapping[str, Checked], table: Table) -> dict[str, 
     """Return a warning, keyed by the encoder's column, if texts or images repeat within a site or between sites."""
     within = sum(site.copies for site in checked.values())
     sites_per_content = Counter(content for site in checked.values() for content in site.contents)
-    between = sites_per_content.total() - len(sites_per_content)
+    between = sites_per_content.total() - len(sites_per_content)  # a text or image at k sites is k − 1 copies
     if table.encoder is None or not (within or between):
         return {}
     copies = count(within + between, "identical copy", "identical copies")
@@ -429,5 +429,5 @@ def declared_examples(file: Path | str, checked: Checked, table: Table, unit: st
         included = " that meet the inclusion criteria" if table.include else ""
         raise TaskError(f"{file}: expected rows with a value in {table.target!r}{included}, got none to train on")
     digits = len(str(rows))
-    step: int = 10 ** max(1, digits - 2)
+    step: int = 10 ** max(1, digits - 2)  # 43 rounds up to 50, 431 to 440, and 4,310 to 4,400
     return math.ceil(rows / step) * step
