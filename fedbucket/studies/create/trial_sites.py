@@ -215,7 +215,7 @@ def _make_unique(suggested_ids: Sequence[str], reserved: Sequence[str] = ()) -> 
     for number, client in enumerate(suggested_ids, start=1):
         if not client or client in ids:
             while f"site-{number}" in ids or f"site-{number}" in reserved:
-                number += len(suggested_ids)
+                number += len(suggested_ids)  # a step of 1 could take the next site's number
             client = f"site-{number}"
         ids.append(client)
     return ids

@@ -1,4 +1,8 @@
-"""The steps of `fedbucket join`: draft client.toml, check the data, create the ledger and the key, sign the card."""
+"""The steps of `fedbucket join`: draft client.toml, check the data, create the ledger and the key, sign the card.
+
+The *card* is the file that a site sends to the coordinator to be admitted. It has the site's id, public signing key and
+declared number of examples.
+"""
 
 import math
 import os
@@ -131,7 +135,8 @@ def add_budget(
     settings = draft.own
     guarantee = invitation.guarantee
     options = {"epsilon": epsilon, "delta": delta, "unit": unit}
-    if settings.budget is not None and settings.state is not None:
+    is_budget_in_use = settings.budget is not None and settings.state is not None  # ledgers are kept in `state`
+    if is_budget_in_use:
         for name, value in options.items():
             _refuse_change(draft.path, f"budget.{name}", getattr(settings.budget, name), value)
         return draft
@@ -305,7 +310,7 @@ def estimate_examples(checked: Checked, table: Table, per_person: bool) -> int:
     if table.uses_sums:
         return trained
     # A client with more training rows than it declared must stop, so add five standard deviations of the random split.
-    # With a fifth held out, one standard deviation is √(0.2 · 0.8 · count) = 0.4 · √count.
+    # Each row is held out with probability 0.2, which makes that margin 5 · √(0.2 · 0.8 · count) = 2 · √count.
     margin = math.ceil(2 * math.sqrt(count))
     return min(count, trained + margin)
 

@@ -21,9 +21,10 @@ _NEVER = "never"
 def list_unable_to_decline(store: Store, settings: FederationSettings, liveness: Liveness) -> list[str]:
     """Return the members that probably run 0.2.0, if the study needs a later version. They could not even decline it.
 
-    Version 0.2.0 sends no heartbeats. A member without a heartbeat probably runs it if the member has cloud functions
-    or has answered a round before. Otherwise it has probably just not started its client. Members that the study
-    leaves out count too, since 0.2.0 reads every study of its consortium.
+    Version 0.2.0 sends no heartbeats. A member without a heartbeat either runs that version, or has not started its
+    client yet. Two signs suggest that it has started: it has an inbox, which comes with deployed cloud functions, or it
+    has answered a round before. Members that the study leaves out count too, since 0.2.0 reads every study of its
+    consortium.
     """
     if not is_older(FIRST_VERSION, liveness.required_version):
         return []
@@ -67,7 +68,7 @@ def describe_last_seen(liveness: Liveness) -> str:
     if not by_age:
         return "no member has sent a sign of life yet"
 
-    latest_age, latest_clients = by_age.popitem()
+    latest_age, latest_clients = by_age.popitem()  # the last entry has the most recently seen members
     parts = []
     if unseen:
         parts.append(f"no sign of life yet from {series(unseen)}")

@@ -66,7 +66,8 @@ class MemberLoop:
             statuses.append(self._run_step(name, partial(self._poll_consortium, name)))
         status = _worst_status(statuses)
 
-        # Once all studies are closed, no key or reservation can appear, so later polls skip the clean-up.
+        # The clean-up deletes the masking keys of ended studies, and frees the budget reserved for them. Only an open
+        # study creates either, so the next poll skips it if all studies are closed and nothing is left to clean up.
         all_closed = all(self._is_closed.values())
         self._can_skip_clean_up = status == AS_INTENDED and all_closed and not self._has_keys_or_reservations
         return status
@@ -174,7 +175,8 @@ class MemberLoop:
         approval = find_approval(self._member, federation)
         if approval is None or approval.answer != "ready":
             return AS_INTENDED
-        if departure_reason(self._member, federation, approval=None):  # without the approval, its expiry is not checked
+        # Passing no approval skips the check of its expiry time, which may have passed since the study finished.
+        if departure_reason(self._member, federation, approval=None):
             return AS_INTENDED
         parent = self._member.open_parent(federation)
         try:
@@ -207,4 +209,4 @@ class MemberLoop:
 def _worst_status(statuses: list[int]) -> int:
     """Return the status that matters most: a failure, then an update that was not averaged, then a pause."""
     problems = [status for status in statuses if status != AS_INTENDED]
-    return min(problems, default=AS_INTENDED)  # among these, a smaller number is worse
+    return min(problems, default=AS_INTENDED)  # FAILED is 1, NOT_AVERAGED is 4, and PAUSED is 75

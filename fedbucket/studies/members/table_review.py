@@ -110,6 +110,7 @@ def describe_changes(review: TableReview, study: str) -> str | None:
     """Return why the client sends nothing for an approved study, and what to do; None if its table is unchanged."""
     if review.other_person:
         difference = f"the study identifies persons by {review.other_person!r}, and the table now by {review.person!r}"
+        # Confirming the table cannot fix this. `is_released=True` selects the advice that offers no confirmation.
         return f"Nothing is sent, because {difference}. {bindings.describe_remedy(study, is_released=True)}"
     if not review.changes:
         return None

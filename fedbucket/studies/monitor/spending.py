@@ -77,7 +77,8 @@ def _has_started(details: StudyDetails) -> bool:
     status = details.status
     if status is None or status.waiting:
         return False
-    # A study whose only round was discarded counts too, because sites may have uploaded in that round.
+    # `status.round` counts the closed rounds, including one that was discarded when the study was stopped. Sites may
+    # have uploaded in such a round, so a finished study has never started only if that count is 0.
     return not status.finished or status.round > 0
 
 
@@ -102,6 +103,7 @@ def _compose(costs: Sequence[_Cost]) -> SpendingBound:
     sampled rounds have no μ, so such studies are not composed: the bound is only raised to the largest ε among those
     that have completed and have the bound's δ.
     """
+    # State the bound at the largest δ among the studies.
     terms = max((guarantee for guarantee, _ in costs), key=lambda guarantee: guarantee.delta)
     mu_squared = 0.0
     other_epsilons = [0.0]

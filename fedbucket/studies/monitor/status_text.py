@@ -24,7 +24,8 @@ def describe_blockers(found: inspection.Status) -> Iterator[str]:
     """Yield whom the federation waits for, and since when."""
     blocking = found.blocking
     if blocking is not None:
-        # A round may wait for updates beyond its deadline only while it lacks a quorum.
+        # `blocking.limit` is the longest that the wait can last. For a round with a quorum of updates, it equals the
+        # deadline, so a later limit shows that the quorum is missing.
         lacks_quorum = blocking.awaited == "update" and blocking.limit > found.deadline
         reason = ""
         if lacks_quorum:
@@ -71,7 +72,7 @@ def status_table(found: inspection.Status, by_state: bool = False) -> str:
         lines += _format_approvals(found, by_state)
     else:
         if found.last_void:
-            # `found.round` counts from 0, so it is also the displayed number of the previous round.
+            # The void round has the index `found.round` − 1. Rounds are displayed from 1, which gives `found.round`.
             lines.append(f"round {found.round}/{found.rounds} was void: {found.last_void}")
         lines += _format_round(found, by_state)
         lines += list_exceptions(found.decisions, found.missing)

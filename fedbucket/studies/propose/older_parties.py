@@ -32,7 +32,10 @@ class OptionalFeature(NamedTuple):
 
 
 def _fail_on_aliased_terms(content: dict[str, Any]) -> None:
-    """Choose the earlier method, which fails on a term that is collinear with the sites instead of withholding it."""
+    """Switch a regression to its earlier version, in which a term that is collinear with the sites fails the fit.
+
+    From `WITHHOLDING_VERSION` on, the fit continues, and only gives no estimate for that term.
+    """
     table = content.get("table") or {}
     section = table.get("glm") or table.get("survival") or {}
     if section.get("version") == WITHHOLDING_VERSION:

@@ -191,7 +191,8 @@ def _list_site_notices(trial: Trial) -> Iterator[Notice]:
         remedy = "If it holds several sites, name their column with --site-column. To split it at random, use --sites."
         yield Notice("one-site", "One table is one site.", remedy=remedy)
     tiny = [f"{client} ({rows})" for client, rows in trial.rows.items() if rows < _TINY_SITE_ROWS]
-    # `ids` is empty if file names gave the sites' ids. A misspelt name then cannot have split a site.
+    # A tiny site may be a typo in the column that names each row's site, such as "Lyno" for "Lyon". That cannot happen
+    # if the sites were given as a list of files, in which case `ids` is empty.
     if tiny and trial.sites.ids:
         remedy = "Check the spelling of their names, and consider merging them or leaving them out."
         yield Notice(

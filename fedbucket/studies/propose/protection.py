@@ -108,7 +108,8 @@ def _weaker_masks(earlier: FederationSettings, derived: FederationSettings) -> I
     if before is not None and after is not None:
         if after.colluding < before.colluding:
             yield f"secure aggregation tolerates {after.colluding} colluding sites instead of {before.colluding}"
-        # With shared noise, fewer honest sites each add more noise, so their sum keeps its guarantee.
+        # If h honest sites share the noise, each adds 1/h of its variance, and their sum has the full noise for any h.
+        # So a smaller h counts as weaker only without shared noise.
         if not derived.shares_noise and count_honest_clients(derived) < count_honest_clients(earlier):
             yield (
                 f"the coordinator may see a sum of only {count_honest_clients(derived)} honest sites "
@@ -131,6 +132,7 @@ def _weaker_fallback(
         return
     if earlier.guarantee is None or comparable.guarantee is None:
         return
+    # `epsilon_if_masks_fail` is None if each site adds all of the noise itself. The study's own ε then still holds.
     accepted_epsilon = epsilon_if_masks_fail(comparable) or comparable.guarantee.epsilon
     if new_epsilon > accepted_epsilon * (1 + _ROUNDING_TOLERANCE):
         old_epsilon = epsilon_if_masks_fail(earlier) or earlier.guarantee.epsilon

@@ -52,9 +52,11 @@ def list_draft_quorums(
         return Quorums([clients], clients)
 
     unmasked = min(draft_quorum or clients, clients)
+    # Choose the smallest quorum to try with secure aggregation. If the draft's quorum was meant for secure aggregation,
+    # start there. Otherwise raise it until only a few clients may be absent: a quorum of 2 of 10 becomes 8.
     is_fallback = fallback_quorum is not None and are_masks_optional(draft, request.changes)
     if "secure_aggregation" in content and not is_fallback:
-        smallest = unmasked  # the draft's quorum was meant for secure aggregation
+        smallest = unmasked
     else:
         absences = max(1, int(_ABSENT_SHARE * clients))
         smallest = max(unmasked, clients - absences)
@@ -73,7 +75,7 @@ def list_derived_quorums(
         return Quorums([clients], clients)
 
     if earlier.secure_aggregation is None:
-        masked = list(range(max(1, clients - 1), clients + 1))
+        masked = list(range(max(1, clients - 1), clients + 1))  # try to allow one absent client, and then none
     elif len(content["client"]) == len(earlier.client) and clients == earlier.asked:  # `asked`: clients per round
         masked = list(range(earlier.round.quorum, clients + 1))
     else:

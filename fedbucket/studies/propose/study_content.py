@@ -226,8 +226,9 @@ def _list_unused_settings(model: str | None, holdout: object) -> set[str]:
     if model in REPORTS or model in REGRESSIONS:
         unused.add("never_negative")
 
-    # Only descriptive studies read `outcome_required`. Other studies drop it, because fedbucket 0.2.0 refuses it.
-    # A study with holdout = "secret" needs 0.3.0 anyway, so it keeps the setting for derived studies to inherit.
+    # Only descriptive studies read `outcome_required`, but such a study may later be derived from this one and inherit
+    # it. Keeping it would shut out members with fedbucket 0.2.0, which refuses the setting. So other studies keep it
+    # only if they need 0.3.0 anyway, as those with holdout = "secret" do.
     keeps_outcome_required = model is not None and (MODELS[model].is_descriptive or holdout == "secret")
     if not keeps_outcome_required:
         unused.add("outcome_required")

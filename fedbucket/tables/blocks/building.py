@@ -71,8 +71,8 @@ def read_manifest(folder: Path) -> Manifest | None:
 def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine) -> Manifest:
     """Read a table once, and write its blocks into an empty folder.
 
-    The row limit, the required disk space and the number of partitions depend on the row count before the inclusion
-    criteria. So a failure reveals nothing about who meets the criteria.
+    The coordinator chooses the inclusion criteria and can see a site fail, so a failure must not depend on who meets
+    them. The row limit, the required disk space and the number of partitions therefore use the count of all rows.
 
     Raises:
         TaskError: the table is malformed, has too many rows or changed meanwhile, or the disk has too little space.
@@ -98,8 +98,8 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
     blocks, left_out_persons = _encode_partitions(source, partitioner.finish(), engine)
     for leftover in build.glob("unfinished-*"):  # left by a worker that died
         leftover.unlink(missing_ok=True)
-    # `statuses` counts rows in the order of `LeftOut`'s fields. The first field is for malformed lines. The partitioner
-    # never sees those, so their count comes from `skipped`.
+    # `statuses` has the counts [malformed, excluded, without person, without outcome, used], and `LeftOut` takes the
+    # first four. The partitioner never sees malformed lines, so their count comes from `skipped` instead.
     left_out_rows = LeftOut(len(skipped), *partitioner.statuses[1:USED].tolist())
     manifest = Manifest(
         build=build.name,

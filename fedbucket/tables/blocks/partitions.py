@@ -52,6 +52,7 @@ class Partition(NamedTuple):
         duplicates = DuplicateCounter()
         for records in self.read(self.piece_rows):
             if plan.holds_out_by_content:
+                # A record's cells are the parsed columns, followed by a hash of each categorical column's text.
                 cells = _list_cells(records)
                 column_count = len(plan.cell_types)
                 parsed = dict(zip(plan.cell_types, cells[:column_count], strict=True))
@@ -109,7 +110,7 @@ class Partitioner:
             for records in partition.read_pieces():
                 persons = records[:, OWN_PERSON]
                 hashes = hash_rows_by_key([persons], self._plan.partition_key)
-                # Rows without an identifier are spread by their row numbers.
+                # Rows without an identifier all have the person 0, and would hash to one file. Spread them by position.
                 row_numbers = np.arange(len(records), dtype=np.uint64)
                 by_person._append(records, np.where(persons == 0, row_numbers, hashes))
             partition.path.unlink()
@@ -145,7 +146,7 @@ def encode_partition(partition: Partition) -> tuple[list[BlockInfo], LeftOut]:
         path = partition.path.with_name(f"{partition.path.name}-{index}.block")
         blocks.append(write_records(path, plan, records))
         if plan.per_person:
-            # A person's status is the highest among their rows, so one used row makes the person used.
+            # A person gets the highest status of their rows. `USED` is the highest of all, so one used row suffices.
             distinct, persons = np.unique(records[:, PERSON], return_inverse=True)
             best_statuses = np.zeros(len(distinct), np.int64)
             np.maximum.at(best_statuses, persons, records[:, STATUS].astype(np.int64))
@@ -190,7 +191,7 @@ def _make_records(plan: RowPlan, block: Block, is_used: np.ndarray) -> Words:
         words[IS_HELD_OUT] = splitter.held_out()
     if plan.own_person is not None:
         words[OWN_PERSON] = code_persons(block[plan.own_person])[is_used]
-    np.stack(cells, out=words[FIRST_CELL:].view(np.float64))
+    np.stack(cells, out=words[FIRST_CELL:].view(np.float64))  # the view stores each float's bits unchanged in a word
     return words.T
 
 

@@ -15,7 +15,7 @@ from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.rows.columns import Split, read_split
 
 # A record stores a row as 64-bit words: the four fields at these indices, then the bits of the parsed cells from
-# `FIRST_CELL` on. If `RowPlan.holds_out_by_content` is true, the `text_code` of each category follows.
+# `FIRST_CELL` on. If `RowPlan.holds_out_by_content` is true, a hash of each categorical cell's text follows.
 STATUS = 0  # whether the row is used, or why it is left out; see `left_out.find_statuses`
 IS_HELD_OUT = 1
 PERSON = 2  # from the study's column `table.person`
@@ -28,7 +28,15 @@ _FORMAT_VERSION = 1  # the version of the block files; a change makes every clie
 
 @dataclass(frozen=True)
 class RowPlan:
-    """The arguments of `read_split`, and the key of the hash that assigns rows to partitions."""
+    """How a site reads its table. All fields but `partition_key` are arguments of `read_split`.
+
+    Attributes:
+        per_person: give each of a person's k rows the weight 1/k.
+        with_persons: return each row's person index, even if the model does not need it.
+        holdout_key: the secret that decides which rows are held out.
+        own_person: the person column in the site's own settings. The study's person column is `table.person`.
+        partition_key: the key of the hash that assigns rows to partitions.
+    """
 
     table: Table
     per_person: bool = False

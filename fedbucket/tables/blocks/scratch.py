@@ -194,7 +194,8 @@ def _delete_noted_folder(note: Path) -> None:
     """Delete the folder that a note names, if it is unused, and then the note."""
     with suppress(OSError):
         folder = Path(os.fsdecode(note.read_bytes()))
-        if _locate_note(folder).name == note.name:  # otherwise the note is incomplete
+        # A note is named after the digest of the path that it holds. A mismatch means that it is not fully written.
+        if _locate_note(folder).name == note.name:
             _delete_if_own(folder)
             _forget_location(folder)
 

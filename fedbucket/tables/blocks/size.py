@@ -48,7 +48,7 @@ def _count_shard(shard: Path, declared: FileFormat) -> Iterator[int]:
             while chunk := file.read(_CHUNK_BYTES):
                 line_feeds = chunk.count(b"\n")
                 carriage_returns = chunk.count(b"\r") if b"\r" in chunk else 0  # searching is faster than counting
-                yield max(line_feeds, carriage_returns)
+                yield max(line_feeds, carriage_returns)  # lines end in LF, CR or CRLF; a sum would count CRLF twice
         return
     table = open_file(shard, declared)  # refuses a damaged file, or a missing library
     if kind == "parquet":

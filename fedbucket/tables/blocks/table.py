@@ -179,8 +179,9 @@ class BlockRows(TableRows):
         try:
             yield from with_progress(self._source, results, [file.info.size for file in self._files])
         except BlockLost:
-            # If the blocks no longer match the manifest, there is no need to delete them. Either the next attempt will
-            # rebuild them anyway, or another process has already rebuilt them.
+            # `is_intact` compares only the manifest and the files' sizes. If it passes despite the damage, the next
+            # attempt would reuse these blocks, so delete them. If it fails, the next attempt rebuilds them anyway, or
+            # another process has already done so.
             if self.is_intact():
                 empty_folder(self._lease.path)
             raise
@@ -228,7 +229,7 @@ def _draw_persons(rows: Columns, share: float, first_row: int) -> Columns:
     else:
         units = first_row + np.arange(len(rows))
         if rows.own_persons is not None:  # codes from the person column in the site's own settings
-            # Code 0 means no identifier. Such a row gets its negated row number, which no person's code can equal.
+            # Persons have positive codes. A row without an identifier (code 0) gets its negated row number instead.
             units = np.where(rows.own_persons == 0, -units, rows.own_persons)
     uniform = hash_rows_by_key([units], b"sample") / 2.0**64  # scales a 64-bit hash to 0…1
     return rows.take(np.flatnonzero(uniform <= share))

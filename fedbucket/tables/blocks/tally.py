@@ -79,9 +79,11 @@ class Tally:
             return
         if self._buffered:
             self._spill()
-        # Divide the values into ranges that each cover about `_BUFFERED_VALUES` records of all runs together.
+        # Divide the values into ranges that each cover about `_BUFFERED_VALUES` records of all runs together. Each
+        # page start stands for `_PAGE` records, so every `pages_per_range`-th start, in sorted order, begins a range.
+        pages_per_range = _BUFFERED_VALUES // _PAGE
         page_starts = np.sort(np.concatenate([run.page_starts for run in self._runs]))
-        bounds = list(np.unique(page_starts[:: _BUFFERED_VALUES // _PAGE]))
+        bounds = list(np.unique(page_starts[::pages_per_range]))
         for low, high in zip(bounds, [*bounds[1:], None], strict=True):
             records = np.concatenate([self._read_range(run, low, high) for run in self._runs])
             values, indices = np.unique(records["value"], return_inverse=True)
@@ -120,6 +122,7 @@ class Tally:
         """Return the records of a run with `low <= value < high`. A `high` of None sets no upper limit."""
         assert self._file is not None, "writing a run creates the file"
         record_type = _record_type(run.page_starts)
+        # `searchsorted` counts the pages that start below a value. The last page that starts below `low` may hold it.
         first_page = max(int(np.searchsorted(run.page_starts, low)) - 1, 0)
         start = _PAGE * first_page
         if high is None:
@@ -148,6 +151,7 @@ def find_ranked(parts: Iterable[Counted], ranks: NDArray[Any]) -> NDArray[np.flo
     numbers = np.full(len(ranks), np.nan)
     earlier_count = 0
     for values, counts in parts:
+        # Each value's ranks end just before its entry in `ends`: the counts [2, 3] give [2, 5], for ranks 0–1 and 2–4.
         ends = earlier_count + np.cumsum(counts)
         is_here = (earlier_count <= ranks) & (ranks < ends[-1])
         numbers[is_here] = values[np.searchsorted(ends, ranks[is_here], "right")]

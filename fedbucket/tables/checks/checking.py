@@ -106,7 +106,7 @@ class Checked(Document):
         """An upper bound on the number of identical rows that may belong to one person, but share no identifier.
 
         Rows with different identifiers belong to different persons, and `people` counts rows with the same identifier.
-        So if a column identifies persons, the group has at most the rows without an identifier, plus one other row.
+        So if a column identifies persons, such a group has at most one row with an identifier, plus all rows without.
         """
         if self.unidentified is None:
             return self.alike
@@ -312,10 +312,14 @@ def _count_invalid_cells(
 
 
 def _widen_range(column: Numeric | Date, low: float, high: float) -> tuple[float, float]:
-    """Widen a range outwards to powers of ten or, for dates, to multiples of ten years. `verdict.py` explains why."""
+    """Widen a range outwards to powers of ten (18…65 becomes 10…100) or, for dates, to multiples of ten years.
+
+    The coordinator chooses the range, and sees whether a site refuses its table. With such coarse ends, it cannot aim
+    the range at one person's value (see `verdict.py`).
+    """
     if isinstance(column, Date):
         return _DAYS_PER_DECADE * np.floor(low / _DAYS_PER_DECADE), _DAYS_PER_DECADE * np.ceil(high / _DAYS_PER_DECADE)
-    return -_round_up_to_power(-low), _round_up_to_power(high)
+    return -_round_up_to_power(-low), _round_up_to_power(high)  # negating before and after rounds `low` down
 
 
 def _round_up_to_power(value: float) -> float:

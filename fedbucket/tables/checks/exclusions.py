@@ -127,11 +127,12 @@ class OutcomeLosses:
         """
         name = self._table.target
         for index, level in enumerate(self._table.classes):
-            yield f"{name!r} = {level!r}", index - 1, index  # the lower bound is exclusive
+            yield f"{name!r} = {level!r}", index - 1, index  # index − 1 < value ≤ index selects just this class
         if not self._table.classes:
             ranks = np.floor(np.array([0.25, 0.75, 1.0]) * (self._all.total - 1))
             lower_quartile, upper_quartile, maximum = find_ranked(self._all, ranks)
-            # Ties can put a quartile at the maximum. A cut there would leave no rows above it to compare.
+            # Ties can put a quartile at the maximum. A cut there would leave no rows above it to compare, so cut just
+            # below the maximum instead.
             highest_cut = math.nextafter(maximum, -math.inf)
             yield f"a low {name!r}", -math.inf, min(lower_quartile, highest_cut)
             yield f"a high {name!r}", min(upper_quartile, highest_cut), math.inf

@@ -168,7 +168,8 @@ def refuse_unfit(source: str | Path, table: Table) -> None:
 def list_implausible(checked: Checked, table: Table, declared: FileFormat) -> Iterator[str]:
     """Yield a problem for each survival time, exposure, count or risk that is mostly outside its `plausible` range.
 
-    This is only for `fedbucket check`. The coordinator chooses the range, so it must not see the result.
+    This is only for `fedbucket check`, whose output stays at the site. The coordinator chooses the range, so a refusal
+    that it could see would let it probe the values.
     """
     for name, counts in checked.columns.items():
         column = table.columns[name]

@@ -156,7 +156,8 @@ def _count_repeats(source: Source, names: Sequence[str], unit: str | None) -> li
             if units is None:
                 values = codes
             else:
-                values = np.column_stack([codes, units]).view("S16").ravel()  # each pair of hashes as one value
+                # A tally counts single values, so join each pair of 8-byte hashes into one 16-byte string.
+                values = np.column_stack([codes, units]).view("S16").ravel()
             is_present = codes != hash("")
             tally.add(values[is_present])
 
@@ -233,7 +234,7 @@ def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attr
     """
     if names_person(name) and len(counts) > 2:
         return True
-    # A plain category has few values, and each occurs more often on average than there are values.
+    # A plain category has few values, k, and on average each occurs more than k times: total / k > k.
     is_plain_category = len(counts) < _MANY_VALUES and len(counts) ** 2 < counts.total()
     if is_plain_category:
         return False
@@ -286,7 +287,8 @@ def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: 
 def _repeat_evenly(counts: Counter[str]) -> bool:
     """Return whether the values repeat about equally often, as with planned visits.
 
-    Repeats that arise by chance have a variance of about their mean, or more.
+    A value's repeats are its occurrences after the first. If values coincide only by chance, these counts are roughly
+    Poisson, with a variance of about their mean, or more. A much smaller variance suggests a schedule.
     """
     repeats = np.array(list(counts.values())) - 1
     return bool(repeats.sum() >= _MANY_VALUES and repeats.var() < _EVEN_DISPERSION * repeats.mean())
@@ -311,6 +313,7 @@ def _determine_an_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -
         changes = values[1:] != values[:-1]
         if changes[is_repeat].any():
             continue
+        # Reaching each distinct value for the first time takes about one change. All other changes are returns.
         returns = changes.sum() - len(np.unique(values))
         if returns >= _MIN_RETURN_SHARE * (~is_repeat).sum():
             return True

@@ -87,7 +87,9 @@ class RowGroups:
         separately would give a wrong count.
         """
         table = self._table
-        needs_split = table.holdout != "secret" or bool(self._holdout_key)  # a caller without the key ignores the split
+        # The rule "secret" splits by the site's key. Without that key, the split is not the study's real one anyway, so
+        # an exact count is not needed.
+        needs_split = table.holdout != "secret" or bool(self._holdout_key)
         return needs_split and table.holds_out_rows and table.person is None
 
     def _count_split(self) -> None:

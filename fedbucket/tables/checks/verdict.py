@@ -68,7 +68,12 @@ def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -
 
 
 def _propose_format(declared: FileFormat, detected: FileFormat, strict: FileFormat | None) -> FileFormat | None:
-    """Return `detected` with the `_LAYOUT` settings that `_assess_strictly` found; None if that equals `declared`."""
+    """Combine two detected formats into the declaration to propose; None if that equals `declared`.
+
+    Args:
+        detected: gives the format of the cells. Its `skip_malformed` is ignored, since `judge_table` may have set it.
+        strict: the proposal of `_assess_strictly`, if it made one. It gives the `_LAYOUT` settings.
+    """
     cell_format = detected.model_dump(exclude={"skip_malformed"}, exclude_defaults=True)
     layout = (strict or declared).model_dump(include=set(_LAYOUT), exclude_defaults=True)
     proposed = FileFormat.model_validate(cell_format | layout)

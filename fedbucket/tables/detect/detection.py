@@ -163,6 +163,8 @@ def _resolve_ambiguous_numbers(
         detection.ambiguous[name] = Ambiguity(reason, "decimal", guess)
         return
 
+    # If the column proves its own decimal mark, check that the file's declaration reads the ambiguous cells to match.
+    # For example, 1,5 proves a decimal comma, so 1,234 in that column must not be read as 1234.
     is_read_as_thousands = thousands_mark(detection.declared, name, separator) in ambiguous
     has_thousands = bool(ambiguous.keys() - proven_marks)  # a mark other than the proven decimal mark groups digits
     is_misread = is_read_as_thousands != has_thousands
@@ -182,7 +184,8 @@ def _list_marks(texts: Counter[str], least_cells: int) -> dict[str, str]:
     cells = Counter[str]()
     for text, rows in texts.items():
         whole, point, fraction = text.partition(".")
-        # Skip a plain decimal such as 1.5 once the point is proven, which saves time.
+        # To save time, skip a plain decimal such as 1.5 once the point is proven. With three digits after the point, as
+        # in 1.234, the cell could be ambiguous, and must still be examined.
         adds_nothing = cells["."] >= least_cells and whole.lstrip("-").isdigit() and len(fraction) < 3
         if "," in text or (point and not adds_nothing):
             evidence = decimal_evidence(text)

@@ -84,7 +84,8 @@ class Survey:
     def _add_random_sample(self, name: str, cells: RawColumn) -> None:
         """Count a random sample of the cells.
 
-        Whenever the column has too many distinct values, its sampling rate is halved, and so are the earlier counts.
+        Whenever the column has too many distinct values, its sampling rate is halved. Each row that was counted earlier
+        is then kept with probability 1/2, so that early and late rows are equally likely to be in the sample.
         """
         rate = self._rates.get(name, 1.0)
         has_empty = "" in self.values[name] or cells.has_empty()

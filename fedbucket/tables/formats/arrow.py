@@ -85,7 +85,10 @@ class ArrowText(ArrowColumn):
 
 
 class ArrowDurations(ArrowText):
-    """Cells in an Arrow array of durations. For compatibility, their texts are the stored counts of the time unit."""
+    """Cells in an Arrow array of durations, which `durations` returns in days.
+
+    For compatibility, their texts stay in the stored unit: in an array of seconds, one day is "86400".
+    """
 
     def __init__(self, cells: Any) -> None:
         super().__init__(cells.cast(pa.string()))

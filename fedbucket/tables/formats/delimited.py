@@ -74,7 +74,8 @@ def open_text(path: Path, encoding: str | None, stored: IO[bytes] | None = None)
         head = file.read(4)
         file.seek(0)
         codec = match_signature(head, _BYTE_ORDER_MARKS) or encoding
-        if codec is None and len(head) == 4 and head.count(0) == 2:  # ASCII characters in UTF-16
+        # In UTF-16, each ASCII character has one zero byte: the second in little-endian order, and else the first.
+        if codec is None and len(head) == 4 and head.count(0) == 2:
             codec = "utf-16-le" if head[0] else "utf-16-be"
         errors = WESTERN if codec in (None, "utf-8-sig") else "replace"
         with io.TextIOWrapper(file, codec or "utf-8", errors) as text:
@@ -163,7 +164,7 @@ def _name_other_format(line: str) -> str | None:
         return "an empty file"
     if "\0" in line:
         return "binary data"
-    if re.match(r'\s*(\{\s*("|$)|\[\s*(\{|\[|$))', line):
+    if re.match(r'\s*(\{\s*("|$)|\[\s*(\{|\[|$))', line):  # starts with {" or [{ or [[, or is a lone { or [
         return "JSON"
     return None
 

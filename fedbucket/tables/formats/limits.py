@@ -7,8 +7,9 @@ MAX_IMAGE = 64 * 2**20  # bytes of an image file; a larger one counts as missing
 MAX_ROW = 2**25  # characters of a row of text
 MAX_TEXT = 2**36  # characters of a text file, after decompression
 MAX_WORKBOOK = 2**30  # bytes of a workbook, after decompression: a sheet is held in memory
-# Rows before the inclusion criteria. Sums are scaled by `ROW_NORM`, slightly below 1, and that margin covers the
-# rounding error of a sum of this many rows.
+# Rows before the inclusion criteria. The privacy noise assumes that one row changes a sum by a norm of at most 1. To
+# keep that true despite rounding errors, sums are multiplied by `learners.sums.learner.ROW_NORM`, slightly below 1.
+# That margin is enough for a sum of this many rows.
 MAX_ROWS = 10**8
 
 # The following limits count values: rows × used columns. A value takes up to 8 bytes.

@@ -163,7 +163,7 @@ def decimal_evidence(cell: str) -> str:
         mark = ambiguous["mark"]
         return mark if exponent else f"?{mark}"
     grouped = _GROUPED.fullmatch(digits)
-    if grouped and grouped["fraction"] is None:  # the decimal mark is the one that does not group
+    if grouped and grouped["fraction"] is None:  # 1,234,567 groups with commas, which implies a decimal point
         return {",": ".", ".": ","}.get(grouped["mark"], "")
     marks = [character for character in digits if character in ".,"]
     return marks[-1] if marks else ""
@@ -240,9 +240,10 @@ def _arrange_date(parts: re.Match[str], form: str | None) -> date | None:
         order = "ymd"
     elif first in _MONTHS:
         order = "mdy"
-    elif second in _MONTHS and (declared_order != "ymd" or len(third) == 4):  # a four-digit last part is the year
+    elif second in _MONTHS and (declared_order != "ymd" or len(third) == 4):
+        # 05-Jan-26 starts with the day, unless the format puts the year first. 05-Jan-2026 does so under any format.
         order = "dmy"
-    elif len(declared_order) == len("dmy"):
+    elif len(declared_order) == len("dmy"):  # the format has all three fields
         order = declared_order
     elif is_dotted_with_year:
         order = "dmy"
