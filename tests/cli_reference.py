@@ -45,8 +45,10 @@ def _find_shared_options() -> list[str]:
     line_counts = Counter(
         line for command in commands for line in _format_options(command.params, click.Context(command))
     )
-    flag_meanings = Counter(_flag_of(line) for line in line_counts if line_counts[line] > 1)
-    return sorted(line for line in line_counts if line_counts[line] > 1 and flag_meanings[_flag_of(line)] == 1)
+    repeated_lines = [line for line, count in line_counts.items() if count > 1]
+    # A command cites a shared option only by its flag, so the shared list must not give one flag two meanings.
+    flag_meanings = Counter(_flag_of(line) for line in repeated_lines)
+    return sorted(line for line in repeated_lines if flag_meanings[_flag_of(line)] == 1)
 
 
 def _describe_command(name: str, shared: Collection[str]) -> Iterator[str]:

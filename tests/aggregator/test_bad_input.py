@@ -61,6 +61,7 @@ def test_only_valid_uploads_are_accepted(data: bytes):
 @pytest.mark.parametrize("length", [100_000_000, 100_000_001])
 @pytest.mark.parametrize(("elements", "code"), [(3, "too-large"), (2**25, "not-safetensors")])
 def test_huge_header_is_refused_unread(length: int, elements: int, code: str):
+    """A 100 MB upload is too large for a model of 3 weights. For 2²⁵ weights (134 MB), only its header is too long."""
     bucket = Bucket(Clock())
     key = keys.Answer("orchard", "birch", 0)
     text = json.dumps({"__metadata__": METADATA}).encode()

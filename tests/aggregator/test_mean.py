@@ -144,6 +144,7 @@ def test_model_keeps_its_dtype_for_any_update_dtype(model_dtype: torch.dtype):
         for tensors, count in members:
             total += tensors[name].double() * count
         mean = (total / 1188).numpy()  # 1188 is the sum of the members' counts
+        # NumPy has no bfloat16, so that dtype is rounded to float32 here, and to bfloat16 by torch below.
         rounded = mean.astype({torch.float64: "f8", torch.float16: "f2"}.get(model_dtype, "f4"))
         assert next_model[name].dtype == model_dtype
         assert torch.equal(next_model[name], torch.from_numpy(rounded).to(model_dtype))

@@ -474,21 +474,21 @@ def test_restored_member_is_averaged(stop: dict):
 
 
 @pytest.mark.parametrize(
-    ("wide", "step", "code"),
-    [(0, 1, None), (2, 1, None), (0, -1, "order")],
+    ("mixed_dtypes", "reverse", "code"),
+    [(False, False, None), (True, False, None), (False, True, "order")],
     ids=["by name", "by name, of a model with two dtypes in turn", "reversed"],
 )
-def test_tensor_order_that_needs_many_reads_is_rejected(wide: int, step: int, code: str | None):
-    """With `wide=2`, every second tensor of the model is float64. With `step=-1`, the update's tensors are reversed."""
+def test_tensor_order_that_needs_many_reads_is_rejected(mixed_dtypes: bool, reverse: bool, code: str | None):
+    """`mixed_dtypes` makes every second tensor of the model float64. `reverse` reverses the update's tensor order."""
     names = [f"layer.{number:04d}" for number in range(1200)]
     model = {}
-    for name in names:
-        is_float64 = wide > 0 and int(name[-1]) % wide != 0
+    for number, name in enumerate(names):
+        is_float64 = mixed_dtypes and number % 2 == 1
         model[name] = np.zeros(2, np.float64 if is_float64 else np.float32)
     federation = Federation(federation_settings(rounds=1))
     parent_rounds.start(federation.parent_bucket, federation.settings, model_file(federation.settings, 0, model))
     moved = {name: np.ones(2, np.float32) for name in names}
     origin = {"federation": "orchard", "round": "0"}
-    key = federation.upload("birch", 0, file_of(moved, origin | {"client": "birch"}, names[::step]))
+    key = federation.upload("birch", 0, file_of(moved, origin | {"client": "birch"}, sorted(names, reverse=reverse)))
     parent_rounds.record(federation.parent, key)
     assert federation.receipt("birch", 0).code == code

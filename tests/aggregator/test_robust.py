@@ -142,7 +142,7 @@ def exact_scores(members: Sequence[Arrays], byzantine: int) -> list[Fraction]:
     scores = []
     for vector in vectors:
         distances = sorted(sum((a - b) ** 2 for a, b in zip(vector, other, strict=True)) for other in vectors)
-        # The first distance is the update's distance to itself.
+        # Skip the update's distance to itself, and sum over its len(members) − byzantine − 2 nearest neighbours.
         scores.append(sum(distances[1 : len(members) - byzantine - 1], Fraction(0)))
     return scores
 

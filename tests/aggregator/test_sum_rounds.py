@@ -82,7 +82,7 @@ def test_independent_accountant_confirms_epsilon(finished, held_out):
 
 def test_parallel_composition_applies_only_within_a_study(finished):
     """Training rows and held-out rows are disjoint, so each group of rounds may spend the whole ε."""
-    charges = charges_of(finished, "a")
+    charges = charges_of(finished, "a")  # the last two are for the rounds on held-out rows
     assert 3.999 < epsilon(events_of(charges), 1e-5) <= 4
     assert epsilon(events_of([charges[0], *charges[-2:]]), 1e-5) == pytest.approx(4, abs=1e-6), "missed most training"
     assert epsilon(events_of(charges[:-1]), 1e-5) == pytest.approx(4, abs=1e-6)

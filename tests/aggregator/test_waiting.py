@@ -103,10 +103,10 @@ def requests_of_a_round(clients: int) -> dict[str, int]:
 
 
 def test_requests_grow_linearly_with_clients():
-    few, more, many = map(requests_of_a_round, (10, 20, 40))
-    per_client = {kind: (more[kind] - few[kind]) // 10 for kind in few}
-    assert many == {kind: more[kind] + 20 * per_client[kind] for kind in per_client}
-    for_1000_clients = {kind: few[kind] + 990 * per_client[kind] for kind in per_client}
+    for_10_clients, for_20_clients, for_40_clients = map(requests_of_a_round, (10, 20, 40))
+    per_client = {kind: (for_20_clients[kind] - for_10_clients[kind]) // 10 for kind in for_10_clients}
+    assert for_40_clients == {kind: for_20_clients[kind] + 20 * per_client[kind] for kind in per_client}
+    for_1000_clients = {kind: for_10_clients[kind] + 990 * per_client[kind] for kind in per_client}
     assert list(for_1000_clients.values()) == [6002, 16007, 5003]  # lists, reads, writes
 
 

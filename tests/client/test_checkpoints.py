@@ -166,7 +166,7 @@ def case_of(folder: Path, name: str) -> tuple[Case, int]:
     steps = 4
     if name in ("momentum", "adam"):
         case.extra_code = (STATEFUL_TASK,)
-        steps = 12
+        steps = 12  # 3 epochs of 4 batches
     write_task(folder, *case.extra_code)
     return case, steps
 
@@ -187,6 +187,7 @@ def test_pausing_at_any_step_gives_the_same_bytes(tmp_path: Path, name: str):
     for steps_per_invocation in range(1, steps + 1):
         resumed, invocations = with_empty_state(case).train_with_pauses(steps_per_invocation)
         assert resumed == uninterrupted
+        # Training can pause even after its last step, and then needs one more invocation to return the result.
         assert invocations == steps // steps_per_invocation + 1
 
 
@@ -219,7 +220,10 @@ def test_full_batch_step_resumes_with_random_augmentation(tmp_path: Path):
 
 
 def test_resumed_sum_keeps_its_slots(tmp_path: Path):
-    """With new slots in each invocation, some examples would be added twice and others never."""
+    """A slot is an example's random position in the sequence of micro-batches whose gradients are summed.
+
+    With new slots in each invocation, some examples would be added twice and others never.
+    """
     case, _ = case_of(tmp_path, "one step")
     case.uniforms = np.random.default_rng(9).random
     uninterrupted = layout.load(case.train_uninterrupted())
@@ -285,6 +289,7 @@ def test_resuming_does_not_reload_used_examples(tmp_path: Path):
     site_settings = client_settings("birch", case.settings).model_copy(update={"data": "own.npz"})
     training = LocalTraining(site_settings, tmp_path, np.zeros, np.zeros)
     training(Assignment(site_settings.agreement[0], case.settings, 0, case.model, None, case.saves(Pace(StepClock()))))
+    # STATEFUL_TASK records each example that it loads in the list `loaded`. All cached tasks must share one such list.
     (loaded,) = {id(cached.module.loaded): cached.module.loaded for cached in training._tasks.values()}.values()
     # One example is loaded to check its format. Of 3 epochs of 22 examples, the first 7 batches had covered 22 + 18.
     assert len(loaded) == 1 + 3 * 22 - (22 + 18)

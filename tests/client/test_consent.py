@@ -78,7 +78,7 @@ OBJECTIONS = {
         at_delta(agreeing_to(LARGE_DELTA, max_epsilon=12.8), 1e-5),
         r"privacy.epsilon is 8 .*δ = 0.01\), which is ε = 12\.87 at the budget's δ = 1e-05.* at most 12.8 ",
     ),
-    "an ε that nobody can tell at its own δ": (
+    "an ε that cannot be converted to its own δ": (
         LARGE_DELTA_SGD,
         at_delta(agreeing_to(LARGE_DELTA_SGD, max_epsilon=1e6), 1e-5),
         r"DP-SGD cannot convert that to the budget's δ = 1e-05: expected the same δ",

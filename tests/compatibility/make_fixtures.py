@@ -135,6 +135,7 @@ for number in range({len(texts)}):
 
 
 def federation(privacy, clients=CLIENTS, **sections):
+    """Return the content of a federation.toml."""
     return {
         "name": "study",
         "rounds": ROUNDS,

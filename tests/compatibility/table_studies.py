@@ -95,6 +95,7 @@ def add_notes():
     random = np.random.default_rng(0)
     for path in (*(Path(f"{site}.csv") for site in SITES), Path("new.csv")):
         header, *rows = path.read_text().splitlines()
+        # A row's last column is its outcome. new.csv has no outcomes, and gets the words for "ill".
         words = [NOTES.get(row.rpartition(",")[2], NOTES["ill"]).split() for row in rows]
         noted = [f"{' '.join(random.choice(vocabulary, 6))},{row}" for vocabulary, row in zip(words, rows, strict=True)]
         path.write_text("\n".join([f"note,{header}", *noted]))

@@ -83,7 +83,7 @@ def test_deleting_a_key_removes_its_temporary_copies(tmp_path, monkeypatch, kill
     _, second_secret = temporary_files[1]
     if killed == "before the link":
         (store.root / key).unlink()
-    elif killed == "in an earlier version":
+    elif killed == "in an earlier version":  # which did not name a temporary file after its key
         first_temporary.unlink()
         link(store.root / key, first_temporary.with_name("0" * 32))
     store.remove(key)

@@ -197,8 +197,9 @@ def test_a_closed_study_is_not_reopened():
     assert relay.prepare_study(consortium.member("alder"), settings.name) is None
 
 
-@pytest.mark.parametrize("data", [b"{", b"[" * 10_000, None], ids=["damaged", "huge", "unsigned"])
+@pytest.mark.parametrize("data", [b"{", b"[" * 10_000, None], ids=["damaged", "huge", "wrong signature"])
 def test_an_invalid_decision_counts_as_a_refusal(data):
+    """`data` is birch's decision. None stands for a copy of alder's, with birch's name but alder's signature."""
     consortium = Consortium()
     settings = consortium.start(**MASKED)
     consortium.approve(settings, "alder")

@@ -45,7 +45,7 @@ def test_only_an_ended_studys_files_are_deleted(how):
     elif how == "withdrawn":
         record_withdrawal(member, "grove.first", "tester")
     else:
-        consortium.clock.advance(61 * DAY)
+        consortium.clock.advance(61 * DAY)  # the approval lasts 60 days
     erase_ended_studies(member)
     assert list(list_working_files(member.state, "grove")) == ["grove.waiting"]
 
@@ -62,6 +62,7 @@ def test_a_denied_deletion_is_reported_and_stops_nothing(caplog):
 
 @pytest.mark.parametrize(("client", "named"), [("birch", "client prune"), ("alder", "deletes the training")])
 def test_review_states_how_files_are_deleted(tmp_path, client, named):
+    """In `MemberFolders`, birch takes part through a cloud function, and alder through `client run`."""
     members = MemberFolders(tmp_path)
     members.start()
     member = open_member(members.file(client))

@@ -364,7 +364,7 @@ def rewritten(data: bytes) -> bytes:
     return json.dumps(json.loads(data)).encode()
 
 
-def cheaper(data: bytes) -> bytes:
+def forge_field(data: bytes) -> bytes:
     """Return a ledger entry with one field forged. A charge loses its events, and so costs nothing."""
     content = json.loads(data)
     changes_by_kind = {
@@ -439,12 +439,12 @@ TAMPERINGS: dict[str, Callable[[dict[str, bytes]], None]] = {
         for one, other in ((0, 1), (1, 2), (1, 3), (2, 4), (4, 5))
     },
     **{f"entry {number} rewritten": edit_entry(number, rewritten) for number in range(ENTRIES)},
-    **{f"entry {number} made cheaper": edit_entry(number, cheaper) for number in range(ENTRIES)},
+    **{f"entry {number} forged": edit_entry(number, forge_field) for number in range(ENTRIES)},
     **{f"entry {number} emptied": edit_entry(number, lambda data: b"") for number in range(ENTRIES)},
     "an entry moved into a gap": shift_last_entry,
     "the last entry under another number": renumber_last_entry,
-    "an entry said twice": duplicate_last_entry,
-    "the entries of another account": substitute_ledger,
+    "the last entry duplicated": duplicate_last_entry,
+    "the entries of another ledger": substitute_ledger,
     "an object that is no entry": add_stray_object,
     "only the genesis left": keep_only_genesis,
     "no entry left": remove_all_entries,
@@ -516,11 +516,11 @@ def test_concurrent_release_is_not_mistaken_for_a_loss(
 def test_interleaved_charges_never_overdraw():
     """Try every schedule in which one charge interrupts the other at a store call."""
     # The budgets that cover exactly one charge, and exactly two.
-    prices = {1: budget_of(gaussian_epsilon([5.0]) * 1.0001), 2: budget_of(gaussian_epsilon([5.0] * 2) * 1.0001)}
+    budgets = {1: budget_of(gaussian_epsilon([5.0]) * 1.0001), 2: budget_of(gaussian_epsilon([5.0] * 2) * 1.0001)}
 
     def race(paid: int, turns: Turns, store: Store) -> list[Callable[[], object]]:
         ledger = Ledger(turns.watch(store), "data")
-        return [lambda round_=round_: ledger.charge(prices[paid], spending(round_)) for round_ in range(2)]
+        return [lambda round_=round_: ledger.charge(budgets[paid], spending(round_)) for round_ in range(2)]
 
     serial_run = Turns()
     store = Bucket(Clock())

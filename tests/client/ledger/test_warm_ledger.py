@@ -25,6 +25,7 @@ ENTRIES_PER_ROUND = 3  # the charge, the digest of the release, and the unmasked
 
 @pytest.fixture
 def federation():
+    """Return a federation at the start of round ROUND. Its clients are warm: they keep their caches between calls."""
     federation = start_private_federation(rounds=4)
     federation.advance_to(keys.Model("orchard", ROUND))
     return federation

@@ -139,6 +139,7 @@ def test_sampled_steps_and_releases_are_composed_together():
 @pytest.mark.lengthy
 @pytest.mark.parametrize("multiplier", [1 / 9.9, 1 / 10.1, 1e-3, 1e-6])
 def test_composition_with_a_nearly_noiseless_release(multiplier):
+    """Above μ = 1/multiplier = 10, `epsilon` accounts for the release separately from the sampled steps."""
     release_only = epsilon([GaussianRelease(multiplier)], 1e-5)
     steps_only = epsilon([SampledSteps(0.1, 1.0, 10)], 1e-5)
     both = epsilon([GaussianRelease(multiplier), SampledSteps(0.1, 1.0, 10)], 1e-5)
@@ -159,6 +160,7 @@ def test_full_sampling_equals_gaussian_releases():
 def test_calibrated_steps_end_just_within_their_budget(target, probability, steps):
     multiplier = calibrate_sampled(target, 1e-5, probability, steps)
     assert epsilon([SampledSteps(probability, multiplier, steps)], 1e-5) <= target
+    # Calibration is accurate to 0.1 %, so a multiplier that is 0.11 % smaller must exceed the budget.
     assert epsilon([SampledSteps(probability, multiplier / 1.0011, steps)], 1e-5) > target
 
 

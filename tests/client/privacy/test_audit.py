@@ -70,17 +70,21 @@ def test_correlated_noise_composed_as_independent_is_caught(generator):
     rho = 0.9  # the correlation between the noise of consecutive rounds
     trials = 20_000
     signal = (-1.0) ** np.arange(rounds)  # the worst updates change sign every round
+    # Each row is an AR(1) process whose standard deviation is `multiplier` in every round.
     noise = multiplier * generator.standard_normal((2 * trials, rounds))
     noise[:, 1:] *= math.sqrt(1 - rho**2)
     for r in range(1, rounds):
         noise[:, r] += rho * noise[:, r - 1]
-    observed = noise + np.where(np.arange(2 * trials)[:, None] < trials, signal, 0.0)
+    has_canary = np.arange(2 * trials)[:, None] < trials
+    observed = noise + np.where(has_canary, signal, 0.0)
 
     def whitened(path):
         return np.concatenate([path[..., :1], (path[..., 1:] - rho * path[..., :-1]) / math.sqrt(1 - rho**2)], axis=-1)
 
     scores = whitened(observed) @ whitened(signal)  # the log-likelihood ratio, up to constants
     report = audited_epsilon(scores[:trials], scores[trials:], DELTA)
+    # The true μ is ‖whitened(signal)‖ / multiplier. The first entry of that vector has the square 1, and each later
+    # entry has the square (1 + ρ)² / (1 − ρ²) = (1 + ρ) / (1 − ρ).
     truth = gaussian_epsilon(math.sqrt(1 + (rounds - 1) * (1 + rho) / (1 - rho)) / multiplier, DELTA)
     assert claimed_epsilon(multiplier, rounds) == pytest.approx(4.38, abs=0.01)
     assert truth == pytest.approx(27.2, abs=0.1)
@@ -119,7 +123,7 @@ def test_bounds_match_clopper_pearson():
     report = audited_epsilon(np.full(20, 1.0), np.zeros(20), DELTA)
     assert report.true_positive_rate == pytest.approx(0.6915, abs=1e-4)
     assert report.false_positive_rate == pytest.approx(0.3085, abs=1e-4)
-    assert report.mu == pytest.approx(1.0003, abs=1e-3)
+    assert report.mu == pytest.approx(1.0003, abs=1e-3)  # Φ⁻¹(0.6915) − Φ⁻¹(0.3085)
 
 
 def test_audit_runs_with_and_without_the_canary(generator):

@@ -81,7 +81,7 @@ def test_noise_is_drawn_once_for_every_parameter():
 
 
 @pytest.mark.parametrize("noise_sd", [1e-200, 2.0**-5, 0.3, 1.0, 3.0, 1e200])
-def test_the_step_is_a_power_of_two_just_below_the_noise(noise_sd):
+def test_the_step_is_a_power_of_two_30_bits_below_the_noise(noise_sd):
     step = lattice_step(noise_sd)
     assert math.frexp(step)[0] == 0.5  # the mantissa of a power of two
     assert noise_sd * 2.0**-31 < step <= noise_sd * 2.0**-30
@@ -110,6 +110,7 @@ def test_the_slack_is_two_steps_in_every_dimension():
 def test_the_padded_sensitivity_pays_for_its_own_rounding(dimension, multiplier):
     padded = padded_sensitivity(0.02, multiplier, dimension)
     assert padded >= 0.02 + rounding_slack(dimension, multiplier * padded)
+    # The relative padding is about 2 · multiplier · √dimension / 2³⁰, or 1.9e-6 · multiplier at a million dimensions.
     assert padded == pytest.approx(0.02, rel=5e-6 * multiplier * math.sqrt(dimension / 10**6))
 
 

@@ -326,7 +326,8 @@ def test_sensitivity_holds_with_large_weights():
         for first in (0, 1)
     )
     distance = math.sqrt(sum(float(np.sum((update[name] - neighbour[name]) ** 2)) for name in update))
-    assert 0.5 < distance / (STEPS * RATE * 2.0 / 10**5) <= 1 + 1e-9
+    sensitivity = STEPS * RATE * 2.0 / 10**5  # 2.0 bounds the norm of a row's gradient
+    assert 0.5 < distance / sensitivity <= 1 + 1e-9
 
 
 def test_a_frozen_bias_is_not_released_and_so_gets_no_noise(generator: np.random.Generator):

@@ -58,7 +58,8 @@ def test_every_lattice_point_in_the_tail_is_reachable(monkeypatch):
 
     A draw in the tail uses two random words. The first is fixed here at 5.8 standard deviations, and the second varies.
     """
-    # Only the upper 53 bits of a word are used, hence the shift by 11.
+    # The upper 53 bits of a word are an integer j, whose draw has a tail probability of about ½ − j·2⁻⁵³.
+    # Solve this for the probability Φ(−5.8), and shift j past the 11 unused bits.
     coarse = np.int64(2**52 - 2**53 * ndtr(-5.8)) << 11
     words = np.random.default_rng(0).integers(-(2**63), 2**63 - 1, 100_000)
     batches = iter([np.full(len(words), coarse), words])  # the coarse draws, and then their refinements

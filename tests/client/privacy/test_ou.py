@@ -97,7 +97,7 @@ def test_calibration_matches_the_worked_example():
     """The example has ε = 8, δ = 1e-5, 30 rounds and sensitivity 2, and the default θ = 1 and t = 0.25."""
     multiplier = calibrate_multiplier(8.0, 1e-5, 30)
     process = calibrate(multiplier, 2.0)
-    assert math.sqrt(30) / multiplier == pytest.approx(1.6660, abs=1e-4)
+    assert math.sqrt(30) / multiplier == pytest.approx(1.6660, abs=1e-4)  # the Gaussian DP parameter μ of all rounds
     assert multiplier == pytest.approx(3.2876, abs=1e-4)
     assert process.sigma == pytest.approx(11.545, abs=1e-3)
     assert process.contraction == pytest.approx(0.7788, abs=1e-4)

@@ -73,8 +73,9 @@ def test_noised_metric_is_charged_with_its_round():
 
 def test_noised_metric_has_the_charged_noise():
     federation = with_correct_count(PrivateFederation(with_metrics()).opened(), 31)
-    learned = federation.client("alder").learn
-    federation.change = lambda client: replace(client, learn=learned, normals=np.ones)
+    learn = federation.client("alder").learn
+    # With every normal draw fixed at 1, the noise on the count is its standard deviation, METRIC_Z.
+    federation.change = lambda client: replace(client, learn=learn, normals=np.ones)
     federation.train()
     metrics = json.loads(federation.update()[1]["metrics"])
     assert metrics == {"accuracy": pytest.approx((31 + METRIC_Z) / DECLARED, rel=1e-9)}

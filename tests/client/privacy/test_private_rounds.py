@@ -54,7 +54,8 @@ from tests.support.stores.watched import (
 
 every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 
-# Crashes at every store call. The ledger already holds another federation's charge.
+# Crashes at every store call. The ledger already holds a charge of another federation, "meadow":
+# one Gaussian release with a noise multiplier of 50.
 
 
 @dataclass(frozen=True)
@@ -135,7 +136,7 @@ def assert_nothing_unpaid(federation: PrivateFederation) -> None:
         assert state[RELEASE] == federation.parent_bucket.read(UPDATE)
     if RELEASE in state:
         _, _, hashes = Ledger(federation.states["alder"], "data").read()
-        assert layout.layout_of(state[RELEASE]).metadata[ENTRY] in hashes[2:]
+        assert layout.layout_of(state[RELEASE]).metadata[ENTRY] in hashes[2:]  # an entry after meadow's charge
 
 
 def test_withdrawal_survives_a_crash_at_any_call():
@@ -332,6 +333,7 @@ def test_overtaken_attempt_uploads_the_winners_release(mechanism: str, moment: s
     assert federation.charges() == [("orchard", 0)]
     assert federation.parent_bucket.read(UPDATE) == federation.states["alder"].read(RELEASE)
     releases = {digest for key, digest in federation.states["alder"].attempts if key == RELEASE}
+    # Just before the upload, the release is already stored, so the second attempt reuses it instead of training.
     expected_releases = 1 if moment == f"create {UPDATE}" else 2
     assert len(releases) == expected_releases, "each attempt has noise of its own"
     federation.assert_sound()

@@ -149,7 +149,7 @@ def test_impossible_settings_are_refused_before_training(case: str):
 
 
 def test_excessive_dp_sgd_noise_is_refused():
-    """The rounding of the noise limits the product of the noise multiplier and √(number of weights)."""
+    """Rounding the noise needs 2z√d < 2³⁰. At the noise multiplier z = 10⁶, that allows about d = 288,000 weights."""
     mechanism = mechanism_of(federation_settings(PAIR, privacy=MECHANISMS["dp-sgd"]), "alder")
     very_noisy = replace(mechanism, event=replace(mechanism.event, noise_multiplier=1e6))
     very_noisy.refuse_impossible_release({"weight": np.zeros(280_000, np.float32)})
@@ -189,8 +189,8 @@ def test_no_two_clients_and_no_two_rounds_share_any_noise():
     noises += [(federation.update(client, 1)[0]["weight"] - before).ravel() for client in PAIR]
     correlations = np.corrcoef(noises)
     np.fill_diagonal(correlations, 0.0)
-    assert np.abs(correlations).max() < 5 / SIDE
-    assert len(np.unique(np.concatenate(noises))) > 3.9 * DIMENSION
+    assert np.abs(correlations).max() < 5 / SIDE  # five standard errors of 1/√DIMENSION
+    assert len(np.unique(np.concatenate(noises))) > 3.9 * DIMENSION  # of 4 · DIMENSION values, a few collide by chance
 
 
 def test_noise_is_drawn_once_per_uploaded_weight():
@@ -353,6 +353,7 @@ def test_privacy_statement_is_correct(unit: str, theta: float, time: float):
         assert statement["time"] == time
         assert statement["contraction"] == pytest.approx(math.exp(-theta * time), rel=1e-12)
         z = statement["noise_multiplier"]
+        # The debiased noise has the variance σ² · growth, which must equal (z · sensitivity)².
         growth = math.expm1(2 * theta * time) / (2 * theta) if theta else time
         assert statement["sigma"] == pytest.approx(z * statement["sensitivity"] / math.sqrt(growth), rel=1e-12)
         assert statement["epsilon_round"] == pytest.approx(gaussian_epsilon([z]), rel=1e-9)
