@@ -126,7 +126,7 @@ def test_private_masked_model_is_the_same_at_every_member(consortium):
         member(consortium.root / site, "predict", model, "../new.csv") for site, member in consortium.members.items()
     }
     assert len(predicted) == 1
-    # The first and last rows of new.csv have the lowest and the highest dose.
+    # [1::3] selects the first and last of the four rows after the header, which have the lowest and the highest dose.
     assert [line.split(",")[0] for line in predicted.pop().splitlines()[1::3]] == ["well", "ill"]
     for site, member in consortium.members.items():
         ledger = json.loads(member(consortium.root / site, "privacy", "ledger", "client.toml", "--json"))

@@ -9,13 +9,13 @@ from fedbucket.learners.tasks.initial_weights import read_weight_file
 from fedbucket.runs.folder import RunFolder
 
 
-def test_a_scheme_takes_and_names_its_trust():
+def test_scheme_keeps_its_trust_argument_and_attribute():
     assert AZURE.trust == "gcp-to-azure"
     assert AZURE.trusts == ("gcp-to-azure", "azure-to-azure")
     assert Scheme("x", ".+", "x://bucket", "x", trust="azure-to-gcp").trusts == ("azure-to-gcp",)
 
 
-def test_a_run_folder_names_its_earlier_downloads(tmp_path):
+def test_run_folder_keeps_its_data_path(tmp_path):
     assert RunFolder(tmp_path).data == tmp_path / "data"
 
 
@@ -27,5 +27,5 @@ def test_a_weight_file_is_read_with_its_ties_and_metadata(tmp_path):
     assert metadata == {"head": "embedding"}
 
 
-def test_the_member_package_names_the_options_of_pip():
+def test_member_package_still_exports_the_pip_options():
     assert "--only-binary" in AZURE_PIP_OPTIONS

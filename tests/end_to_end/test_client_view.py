@@ -1,4 +1,7 @@
-"""A client with only its own permissions sees rejections, outcomes, failures and an insufficient budget."""
+"""A client with only its own permissions sees rejections, outcomes, failures and an insufficient budget.
+
+An exit status is 0 for success, 1 for failure, and 4 if a site's updates did not enter the model.
+"""
 
 import json
 from dataclasses import replace

@@ -54,7 +54,7 @@ def spent(federation: Federation, client: str) -> tuple[int, float]:
     return len(charges), private.gaussian_epsilon([event.noise_multiplier for event in events_of(charges)])
 
 
-def noise(federation: PrivateFederation, round_: int) -> float:
+def stated_multiplier(federation: PrivateFederation, round_: int) -> float:
     """Return the noise multiplier that an update states."""
     return federation.statement("alder", round_)["noise_multiplier"]
 
@@ -219,6 +219,7 @@ def test_corrected_study_needs_a_new_name(
     wrong.run()
     assert wrong.ending().reason == "void"
     assert wrong.ending().round == 3
+    # Each of the three void rounds lasts twice its deadline.
     assert wrong.clock.now - 1_700_000_000.0 < 6 * DEADLINE + 100  # the time since the simulated clock started
 
 
@@ -255,8 +256,8 @@ def test_extension_continues_the_model_and_the_ledger(tmp_path: Path):
     second.set_budget(2 * EPSILON, *CLIENTS)
     second.run()
     assert [second.summary(round_).averaged for round_ in range(10)] == [CLIENTS] * 10
-    multipliers = [noise(first, round_) for round_ in range(3)]
-    multipliers += [noise(second, round_) for round_ in range(10)]
+    multipliers = [stated_multiplier(first, round_) for round_ in range(3)]
+    multipliers += [stated_multiplier(second, round_) for round_ in range(10)]
     total_epsilon = private.gaussian_epsilon(multipliers)
     assert EPSILON < total_epsilon < 1.6 * EPSILON  # two studies compose to less than the sum of their ε
     assert [spent(second, client) for client in CLIENTS] == [(13, pytest.approx(total_epsilon))] * 3

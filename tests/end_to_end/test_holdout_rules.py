@@ -26,7 +26,7 @@ from fedbucket.tables.rows.columns import Split, read_split
 from tests.support.data.tables import NUMERIC, schema, table_settings
 from tests.support.studies.member_folders import TABLE, MemberFolders, read_json, run, text
 
-BOTH_TOTALS = 6.0  # the ε of √2 μ, where μ gives ε = 4 at δ = 1e-5
+BOTH_TOTALS = 6.0  # the ε of two composed totals of ε = 4 at δ = 1e-5: in Gaussian DP, μ grows by a factor of √2
 BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=9, delta=1e-5)
 
 

@@ -154,6 +154,7 @@ def test_survival_curves_need_no_input(cli, columns, options):
     for point in summary["regression"]["curves"]:
         rows = frame[frame["sex"] == point["group"]] if point["group"] else frame
         exact = sm.SurvfuncRight(rows["years"], rows["y"])
+        # The Kaplan-Meier estimate at the last event before this time.
         expected = exact.surv_prob[np.searchsorted(exact.surv_times, point["time"]) - 1]
         assert point["survival"] == pytest.approx(expected, abs=0.06 if point["group"] else 0.01)
     assert "event-free survival over time" in Path("runs/study/report.html").read_text(encoding="utf-8")

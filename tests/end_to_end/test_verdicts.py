@@ -7,6 +7,7 @@ result of a member's check of its table against the schema.
 import json
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
 import numpy as np
 import pytest
@@ -84,8 +85,17 @@ def attack_table(model, attack, encoder):
     return None if "include" in attack else table
 
 
+class Observation(NamedTuple):
+    """What the parent sees of a member."""
+
+    card: tuple | None  # the result of `declare`
+    approval_exit_code: int
+    decision: str | None  # such as "ready"; None if the member has sent no decision
+    has_answered: bool  # whether the member has uploaded its update for round 0
+
+
 def observe(root, rows, table):
-    """Return what the parent sees of a member: its card, its approval, its decision and its first answer."""
+    """Propose a study of `table` to a member with these rows, and return the parent's `Observation`."""
     root.mkdir()
     grove = MemberFolders(root, clients=("alder",))
     (root / "alder/rows.csv").write_bytes(b"\n".join(rows) + b"\n")
@@ -99,13 +109,14 @@ def observe(root, rows, table):
     rounds = 1 if MODELS[table["model"]].is_report else 8
     study = grove.start(table=table, rounds=rounds, client=[{"id": "alder", "examples": 70}])
     card = declare(root / "alder", study)
-    status = grove.approve("alder").exit_code
+    approval_exit_code = grove.approve("alder").exit_code
     grove.step(2 if table["model"] == "encoder" else 1)  # the first poll loads the encoder, and sends the approval
-    decision = str(keys.Decision(study.name, "alder"))
-    answer = None
-    if exists(grove.bucket, decision):
-        answer = json.loads(grove.bucket.read(decision))["answer"]
-    return card, status, answer, exists(grove.bucket, str(keys.Answer(study.name, "alder", 0)))
+    decision_key = str(keys.Decision(study.name, "alder"))
+    decision = None
+    if exists(grove.bucket, decision_key):
+        decision = json.loads(grove.bucket.read(decision_key))["answer"]
+    has_answered = exists(grove.bucket, str(keys.Answer(study.name, "alder", 0)))
+    return Observation(card, approval_exit_code, decision, has_answered)
 
 
 def declare(folder, study):
@@ -141,7 +152,11 @@ def test_parent_cannot_detect_a_targeted_person(tmp_path, text_encoder, model):
         if table is not None:
             observations[name] = observe(tmp_path / f"{number}-without", others, table)
             assert observe(tmp_path / f"{number}-with", [*others, PERSON], table) == observations[name], name
-    assert observations["a range that halves the rows"][1:] == (0, "ready", True)
+    # Equal observations would prove little if the member refused every study.
+    accepted = observations["a range that halves the rows"]
+    assert accepted.approval_exit_code == 0
+    assert accepted.decision == "ready"
+    assert accepted.has_answered
 
 
 @pytest.mark.lengthy
@@ -169,7 +184,9 @@ def test_range_cannot_distinguish_neighbouring_tables(tmp_path):
     for end in np.arange(1.5, 100, 2):
         table = schema({"age": NUMERIC | {"range": [0, float(end)]}})
         without, with_ = (judge(tmp_path, rows, table) for rows in (OTHERS, [*OTHERS, "97,a,a,q,1,calm,1"]))
-        assert bool(without.problems) == bool(with_.problems) == (end < 10), end
+        # The end is rounded up to a power of ten: either to 10, which excludes every age, or to 100, which covers all.
+        excludes_every_age = end < 10
+        assert bool(without.problems) == bool(with_.problems) == excludes_every_age, end
 
 
 def test_row_dependent_problem_is_only_a_warning(tmp_path):

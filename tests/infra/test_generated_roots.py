@@ -249,10 +249,10 @@ def test_a_region_can_be_corrected_until_storage_exists(parties):
     parties.run("typo", "invite --name renal --region europe-west4 --project other-project")
     assert [variables(parties, "typo")[name] for name in ("region", "project_id")] == ["europe-west4", "other-project"]
     # An apply that failed halfway has no outputs, but its state shows whether it has created ("managed") a bucket.
-    for mode, status in (("data", 0), ("managed", 1)):
+    for mode, region, status in (("data", "us-east1", 0), ("managed", "us-east2", 1)):
         state = {"resources": [{"mode": mode, "type": "google_storage_bucket"}]}
         (parties.root / "typo/cloud/terraform.tfstate").write_text(json.dumps(state))
-        parties.run("typo", f"invite --name renal --region us-east{status + 1}", status)
+        parties.run("typo", f"invite --name renal --region {region}", status)
     assert variables(parties, "typo")["region"] == "us-east1"
 
 

@@ -57,7 +57,7 @@ def test_a_federation_full_of_probes_makes_the_same_models() -> None:
     for bucket in (federation.parent_bucket, *federation.inboxes.values(), *federation.states.values()):
         for folder in FOLDERS:
             bucket.create(keys.probe(folder, PROBE), b"")
-    models = [model for model in federation.run(duplicates=True).models if model]
+    models = [model for model in federation.run(duplicates=True).models if model]  # without the empty probe
     assert models == reference(federation.settings, [CLIENTS] * 3)
     without_events = Federation(federation_settings(privacy=PRIVATE))
     for state in without_events.states.values():

@@ -60,6 +60,7 @@ def test_noise_matches_the_analytic_gaussian_mechanism(tmp_path, options, noises
 @pytest.mark.parametrize("start", [np.float32(0), np.float16(1), np.float64(-5)], ids=repr)
 @pytest.mark.parametrize(("value", "length"), [(1e4, 1), (np.nan, 0), (-np.inf, 0)])
 def test_private_submit_clips_and_charges_any_values(tmp_path, monkeypatch, start, value, length):
+    """`length` is the norm of the uploaded change: the clip norm 1, or 0 because a non-finite update is zeroed."""
     monkeypatch.setattr("fedbucket.deployment.runtime.client_side.system_normals", np.zeros)
     federation = Federation(tmp_path, *NOISED, initial={"w": np.full(4, start)})
     assert poll(federation.connect()).submit({"w": np.array([value, 9, 9, 9])})

@@ -96,7 +96,7 @@ def test_model_is_downloaded_once(tmp_path, monkeypatch):
     assert [key for key in keys if "/models/" in key] == []
 
 
-def test_only_the_standing_submission_reports_its_upload(tmp_path):
+def test_submit_returns_false_if_another_script_submits_first(tmp_path):
     federation = Federation(tmp_path, "--epsilon", 8)
 
     # While `submit` converts this value to an array, a second script of the same site submits first.

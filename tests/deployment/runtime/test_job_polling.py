@@ -88,7 +88,7 @@ def test_failure_is_raised_after_other_studies_are_served(steps):
     with pytest.raises(ExceptionGroup):
         polling.run(sweep, lambda: False)
     assert len(answered) == steps
-    assert sum(slept) == steps
+    assert sum(slept) == steps  # a pause of 1 s after each answer, and none for the failed study
 
 
 def test_job_waits_briefly_for_an_approved_study_to_start():

@@ -90,6 +90,7 @@ def test_until_succeeds_although_another_study_is_blocked(federation, caplog):
 
 @pytest.mark.parametrize(("statuses", "expected"), [((1, 4), 1), ((4, 1), 1), ((0, 4), 4), ((0, 0), 0)])
 def test_a_failed_study_decides_the_exit_status(statuses, expected, monkeypatch):
+    """0 means success, 1 a failure, and 4 that some site's updates did not enter the model."""
     status_by_name = dict(zip(["orchard", "meadow"], statuses, strict=True))
 
     def read_status(store, name):

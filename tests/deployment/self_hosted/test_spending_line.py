@@ -130,6 +130,7 @@ def test_true_bound_counts_both_totals_only_without_a_note(site):
     note = DisjointSets(federation="noted", settings_sha256=sha256(b"noted"))
     site.state.create(str(keys.DisjointSets("data", "noted")), note.to_bytes())
     line = site.upload()
+    # The ledger counts one of each study's two releases. The true bound adds the second release of "outdated".
     assert f"true bound is ε = {epsilon([*site.read_events(), EVENT], DELTA):.4g}," in line
     assert line.endswith("rule in outdated")
 

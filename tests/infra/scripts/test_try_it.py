@@ -32,7 +32,7 @@ STEPS = (
 
 def in_order(calls: list[str], parts: tuple[str, ...]) -> bool:
     """Return whether each part occurs in a later call than the previous part."""
-    remaining = iter(calls)
+    remaining = iter(calls)  # each search consumes the calls up to its match, and the next search continues from there
     return all(any(part in call for call in remaining) for part in parts)
 
 

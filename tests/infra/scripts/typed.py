@@ -14,6 +14,7 @@ MODULES = sorted(ROOT.glob("infra/modules/*/*.tf"))
 
 _TOKENS_BEFORE_COMMAND = {"do", "then", "else", "!", "{", "again", "||", "&&", "|", ";", "(", "&"}
 _COMMAND_IN_MESSAGE = re.compile(rf"(?:Type: |by: |logs=\")((?:{'|'.join(TOOLS)}) [^\"\n]*)")
+# A `$(...)` that may contain plain parentheses, but no further `$(...)`.
 _INNERMOST_SUBSTITUTION = re.compile(r"\$\(((?:[^()]|(?<!\$)\([^()]*\))*)\)")
 
 

@@ -61,7 +61,7 @@ def test_prediction_is_independent_of_other_rows():
 
 @pytest.mark.parametrize("noise_sd", [0.0, 2.0])
 @pytest.mark.parametrize("scale", [0.0, 1.0, 1e4, 1e150])
-def test_no_total_stops_the_parent(noise_sd, scale):
+def test_parent_tolerates_extreme_totals(noise_sd, scale):
     learner = learner_of(noise_sd=noise_sd)
     generator = np.random.default_rng(3)
     state = learner.initial_state()

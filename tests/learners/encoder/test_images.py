@@ -11,6 +11,7 @@ from fedbucket.learners.encoder.images import decode_image, read_image_file
 from fedbucket.protocol.errors import UnreadableInput
 from fedbucket.tables.formats.sources import read_names, read_raw
 
+# Multiplying these 8-bit values by 257 = 65535 / 255 gives the same picture in 16 bits.
 GREY = np.arange(0, 240, 10, dtype=np.uint8).reshape(4, 6)
 
 

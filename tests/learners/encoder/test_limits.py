@@ -26,6 +26,7 @@ def normalizer(*steps):
 
 
 def charsmap(replacement):
+    """Return a SentencePiece table with one replacement. Its first four bytes give the size of its trie, here 0."""
     return {"type": "Precompiled", "precompiled_charsmap": base64.b64encode(bytes(4) + replacement.encode()).decode()}
 
 

@@ -165,7 +165,7 @@ def test_search_detects_underestimated_lengths(monkeypatch):
 
 @pytest.mark.parametrize("noise_sd", [0.0, 2.0])
 @pytest.mark.parametrize("classes", [0, 2])
-def test_no_total_stops_the_parent(classes, noise_sd):
+def test_parent_tolerates_extreme_totals(classes, noise_sd):
     learner = small_learner(classes, noise_sd)
     generator = np.random.default_rng(3)
     for scale in (0.0, 1.0, 1e4, 1e150):
@@ -182,6 +182,7 @@ def test_model_is_independent_of_the_choice_of_eigenvectors(monkeypatch):
     eigh = np.linalg.eigh
 
     def mirrored(matrix):
+        """Return another valid eigendecomposition, computed with the coordinates reversed and with flipped signs."""
         values, vectors = eigh(matrix[::-1, ::-1])
         return values, -vectors[::-1]
 
