@@ -49,13 +49,13 @@ def _run(out: str, options: list[str]) -> dict[str, Any]:
 
 def _describe_summary(summary: dict[str, Any]) -> str:
     latency = median(summary["last_upload_to_model_seconds"])
+    local_model = f"the local run's model (accuracy {summary['embedded_accuracy']:.3f})"
     if summary["same_model_as_embedded"] is None:
-        relation = "has different privacy noise from"
+        comparison = f"the model has different privacy noise from {local_model}"
     elif summary["same_model_as_embedded"]:
-        relation = "is identical to"
+        comparison = f"the model is identical to {local_model}"
     else:
-        relation = "is NOT identical to"
-    comparison = f"the model {relation} the local run's model (accuracy {summary['embedded_accuracy']:.3f})"
+        comparison = f"the model is NOT identical to {local_model}"
     return (
         f"coordinator in {summary['emulated']['parent']}, {summary['rounds']} rounds, "
         f"accuracy {summary['federated_accuracy']:.3f}; {comparison}; last upload to model {latency:.2f} s (median); "

@@ -129,10 +129,10 @@ class RunOutcome:
         # If void rounds ended the run, the description of its ending already reports them.
         if self.void_at_last and self.reason != "void":
             if self.void_at_last > 1:
-                subject = f"last {self.void_at_last} rounds were"
+                cause = f"The last {self.void_at_last} rounds were void"
             else:
-                subject = "last round was"
-            yield f"The {subject} void: the last model is unchanged from the round before."
+                cause = "The last round was void"
+            yield f"{cause}: the last model is unchanged from the round before."
 
     def _describe_absences(self) -> str:
         clients_by_cause: dict[str, list[str]] = {}

@@ -46,10 +46,10 @@ def copy_proposal(member: Member, federation: str) -> FederationSettings:
     parent = member.open_parent(federation)
     try:  # validate the settings before they are copied
         is_on_roster = _read_study_settings(parent, federation).entry(member.id) is not None
-        advice = "run"
+        advice = "run `fedbucket approve`"
     except UpgradeNeeded as error:
         is_on_roster = error.concerns(member.id)
-        advice = "upgrade fedbucket, or decline it with"
+        advice = "upgrade fedbucket, or decline it with `fedbucket approve`"
 
     member_lists = list_member_lists(parent, member.membership(federation).name)
     for key in [*member_lists, keys.Settings(federation)]:
@@ -59,7 +59,7 @@ def copy_proposal(member: Member, federation: str) -> FederationSettings:
     # The parent publishes the opening when it stops waiting for approvals, so an alert would then come too late.
     if is_on_roster and not exists(parent, str(keys.Opening(federation))):
         fields = {"event_type": "approval_waiting", "federation": federation}
-        log.warning("%s: waiting for approval: %s `fedbucket approve`", federation, advice, extra={"fields": fields})
+        log.warning("%s: waiting for approval: %s", federation, advice, extra={"fields": fields})
     _copy(parent, member.state, proposal_key(federation))  # last: it marks the copy as complete
     return _read_study_settings(member.state, federation)
 

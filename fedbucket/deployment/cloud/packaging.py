@@ -138,14 +138,14 @@ def describe_excess(path: Path) -> str | None:
         return None
     with ZipFile(path) as zip_:
         has_cuda = any("libtorch_cuda" in name for name in zip_.namelist())
+    elsewhere = "in a container job instead (`fedbucket join --job IMAGE`), or on a machine of your own"
     if has_cuda:
-        remedy = "Install PyTorch's build for CPUs: this one has CUDA. Or train"
+        remedy = f"Install PyTorch's build for CPUs: this one has CUDA. Or train {elsewhere}"
     else:
-        remedy = "Train"
+        remedy = f"Train {elsewhere}"
     return (
         f"{path.name} has {size / 1e6:.0f} MB when it is unpacked, and Azure's functions have room for "
-        f"{MAX_UNPACKED_BYTES / 1e6:.0f} MB. {remedy} in a container job instead (`fedbucket join --job IMAGE`), or on "
-        f"a machine of your own"
+        f"{MAX_UNPACKED_BYTES / 1e6:.0f} MB. {remedy}"
     )
 
 

@@ -174,13 +174,11 @@ def _list_candidates(specifiers: SpecifierSet) -> Iterator[Version]:
 
 
 def _describe_conflict(first: _Line, second: _Line) -> str:
-    if first.path is None:
-        other = "fedbucket pins"
-    else:
-        other = f"{first.path} requires"
     requirement = _format_without_marker(second.requirement)
     other_requirement = _format_without_marker(first.requirement)
-    return f"{second.path} requires {requirement}, but {other} {other_requirement}"
+    if first.path is None:
+        return f"{second.path} requires {requirement}, but fedbucket pins {other_requirement}"
+    return f"{second.path} requires {requirement}, but {first.path} requires {other_requirement}"
 
 
 def _format_without_marker(requirement: Requirement) -> str:

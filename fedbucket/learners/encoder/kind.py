@@ -120,11 +120,14 @@ class EncoderKind(SumKind):
         if study.rows >= needed_rows:
             return Forecast()
         unit = "persons" if self.settings.protects_persons else "rows"
-        masking_remedy = "" if self.settings.secure_aggregation else ", secure aggregation"
+        if self.settings.secure_aggregation:
+            remedy = f"More {unit}, fewer classes or a larger ε help."
+        else:
+            remedy = f"More {unit}, fewer classes, secure aggregation or a larger ε help."
         notice = Notice(
             "excess-noise",
             "The noise is likely to make this model poor.",
             f"{classes} classes need about {needed_rows:,} training {unit} at this ε, and {study.rows:,} are declared.",
-            f"More {unit}, fewer classes{masking_remedy} or a larger ε help.",
+            remedy,
         )
         return Forecast(notices=(notice,))

@@ -169,8 +169,10 @@ def _tabulate(evaluation: Evaluation, names: Names) -> exhibits.Table:
             rows.append(Row(heading, (_format_metric(evaluation, name), "")))
         else:
             rows.append(Row(heading, (format_ratio(estimate), format_significant(estimate.error, 2))))
-    noise = "the privacy noise, " if names.settings.uses_dp else ""
-    note = f"CI, confidence interval, which includes {noise}the binning and the sampling of rows."
+    if names.settings.uses_dp:
+        note = "CI, confidence interval, which includes the privacy noise, the binning and the sampling of rows."
+    else:
+        note = "CI, confidence interval, which includes the binning and the sampling of rows."
     if _has_site_effects(names):
         note += f" {INCLUDES_SITE}"
     return exhibits.Table(
@@ -259,9 +261,12 @@ def _describe_methods(evaluation: Evaluation, settings: FederationSettings, name
     if evaluation.withheld:
         yield f"The model was not evaluated: {evaluation.withheld}."
         return
-    noise = "privacy noise, " if settings.uses_dp else ""
+    if settings.uses_dp:
+        interval_note = "Confidence intervals include privacy noise, binning and sampling error."
+    else:
+        interval_note = "Confidence intervals include binning and sampling error."
     yield (
         f"About a fifth of the {names.nouns} at each site were held out from fitting, and used to evaluate the model. "
-        f"Confidence intervals include {noise}binning and sampling error."
+        f"{interval_note}"
     )
     yield from _describe_clipping(evaluation)

@@ -87,14 +87,12 @@ class InputCheck:
             reasons = self._unscored_reasons
             notes.append(f"{len(reasons)} of {self.rows} rows have no prediction, such as {reasons[0]}")
         if self._excluded_rows:
+            criteria = f"the study's inclusion criteria ({describe_criteria(self._table.include)})"
             if self.rows == 1:
-                excluded = "This case does"
+                problem = f"This case does not meet {criteria}"
             else:
-                excluded = f"{self._excluded_rows} of {self.rows} rows do"
-            notes.append(
-                f"{excluded} not meet the study's inclusion criteria "
-                f"({describe_criteria(self._table.include)}): the model was not fitted on such rows"
-            )
+                problem = f"{self._excluded_rows} of {self.rows} rows do not meet {criteria}"
+            notes.append(f"{problem}: the model was not fitted on such rows")
         return notes
 
     def refuse_mismatch(self, source: str, override: str, remedy: str = "Convert the column") -> None:
@@ -151,10 +149,14 @@ class InputCheck:
 
     def _describe(self, name: str, kind: str) -> str:
         """Return the note on a column's cells of one `kind`: "later", "missing", "outside" or "unknown"."""
-        column = self._table.columns[name]
-        subject = f"{name!r}: {self._counts[name, kind]} of {self.rows} values"
+        problem = self._describe_problem(name, kind)
         if self.rows == 1:
-            subject = f"{name!r} is"
+            return f"{name!r} is {problem}"
+        return f"{name!r}: {self._counts[name, kind]} of {self.rows} values {problem}"
+
+    def _describe_problem(self, name: str, kind: str) -> str:
+        """Return what is wrong with the cells, such as "missing" or "outside the agreed range (0 to 120)"."""
+        column = self._table.columns[name]
         if kind == "later":
             _, range_end = self._ranges[name]
             last = format_value(column, range_end)
@@ -163,23 +165,23 @@ class InputCheck:
                 effect = "its trend is extrapolated"
             else:
                 effect = "changes since then are not predicted"
-            return f"{subject} later than the model's range (up to {last}): {effect}"
+            return f"later than the model's range (up to {last}): {effect}"
         if kind == "missing" and name == self._table.exposure_column:
-            return f"{subject} missing: without an exposure there is no prediction"
+            return "missing: without an exposure there is no prediction"
         if kind == "missing":
-            return f"{subject} missing"
+            return "missing"
         if kind == "outside":
             low, high = (format_value(column, end) for end in self._ranges[name])
             origin = "learned" if self._has_learned_ranges else "agreed"
-            return f"{subject} outside the {origin} range ({low} to {high})"
+            return f"outside the {origin} range ({low} to {high})"
         example = f"(such as {self._unknown_examples[name]!r})"
         if isinstance(column, Category):
-            return f"{subject} in an unknown category {example}"
+            return f"in an unknown category {example}"
         if isinstance(column, Date):
             expected = f"a date ({column.format or '%Y-%m-%d'})"
         else:
             expected = "a number"
-        return f"{subject} not readable as {expected} and treated as missing {example}"
+        return f"not readable as {expected} and treated as missing {example}"
 
 
 def format_value(column: Numeric | Category | Date, value: float) -> str:

@@ -100,10 +100,9 @@ def describe_counts(
         rows.append(tuple(row))
 
     if outcome:
-        outcome_clause = f" and have a value in {outcome!r}"
+        notes = [f"Eligible rows meet the inclusion criteria and have a value in {outcome!r}."]
     else:
-        outcome_clause = ", whatever else is missing"
-    notes = [f"Eligible rows meet the inclusion criteria{outcome_clause}."]
+        notes = ["Eligible rows meet the inclusion criteria, whatever else is missing."]
     if is_noised:
         notes.append("The 95 % intervals are those of the privacy noise.")
     if None in sites.values():

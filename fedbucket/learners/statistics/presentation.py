@@ -56,12 +56,12 @@ def present_counts(settings: FederationSettings, summary: Mapping[str, Any]) -> 
     eligible = parse_field(Eligible, summary["eligible"], "eligible")
     total = capitalize_first(describe_count(eligible.overall, names.nouns))
     margin = margin_of(eligible.overall)
-    if margin:
-        after = f" (±{SPACE}{format_margin(margin)}) are eligible."
-    else:
-        after = " are eligible."
+    margin_text = f" (±{SPACE}{format_margin(margin)})" if margin else ""
     if eligible.persons:
-        after = f" of {format_count(estimate_from_sd(eligible.persons[ALL_SITES], 0.0))} persons{after}"
+        persons = format_count(estimate_from_sd(eligible.persons[ALL_SITES], 0.0))
+        after = f" of {persons} persons{margin_text} are eligible."
+    else:
+        after = f"{margin_text} are eligible."
     table = _tabulate_eligible(eligible, summary, names)
     return StudyResult(
         "Count",

@@ -258,13 +258,13 @@ class TableOne:
                 notes.append(f"SMD, standardised mean difference: “{second}” less “{first}”.")
             return tuple(notes)
         if self.baseline.consistent:
-            adding = "add up before rounding"
+            totals_note = "Counts add up before rounding."
         else:
-            adding = "need not add up"
+            totals_note = "Counts need not add up."
         notes = [
             f"* The row's widest 95{SPACE}% margin, in its unit or in percentage points. It covers privacy noise and "
             f"binning only: it is neither sampling error nor the spread between {self.names.nouns}.",
-            f"Counts {adding}. A range from 0 means that there may be nobody. Missing or other values are listed where "
+            f"{totals_note} A range from 0 means that there may be nobody. Missing or other values are listed where "
             "they stand out of the noise. IQR, interquartile range. Standard deviations were not measured.",
         ]
         if not self.baseline.measured_means:

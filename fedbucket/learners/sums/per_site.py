@@ -24,14 +24,10 @@ _ANSWERED = "sites.answered"  # shape (sites,): 1 for each site that answered th
 def describe_disclosure(is_private: bool) -> Notice:
     """Return the notice to show before per-site results are approved."""
     if is_private:
-        noise = "so each site adds its full noise"
+        detail = "Secure aggregation cannot hide them, so each site adds its full noise."
     else:
-        noise = "and they have no noise"
-    return Notice(
-        "per-site",
-        "Results are per site: every party sees each site's own figures.",
-        f"Secure aggregation cannot hide them, {noise}.",
-    )
+        detail = "Secure aggregation cannot hide them, and they have no noise."
+    return Notice("per-site", "Results are per site: every party sees each site's own figures.", detail)
 
 
 class PerSiteLearner(SumLearner):

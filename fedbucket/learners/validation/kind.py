@@ -240,10 +240,10 @@ class ValidationKind(ReportKind):
         """Yield the notes below the overall figures."""
         section = section_of(self.table)
         yield f"{self.describe().model}."
-        noise = ""
         if self.settings.uses_dp:
-            noise = "the privacy noise, the binning and "
-        yield f"Intervals include {noise}the sampling of rows."
+            yield "Intervals include the privacy noise, the binning and the sampling of rows."
+        else:
+            yield "Intervals include the sampling of rows."
         if self.settings.protects_persons:
             yield "Each person counts once, however many rows they have."
         if section.time and not self.settings.uses_dp:

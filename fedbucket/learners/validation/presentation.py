@@ -362,8 +362,10 @@ def _describe_methods(names: Names) -> Iterator[str]:
         subgroups = f", overall and by {names.phrase(section.by)}"
     yield f"We validated {source}, without refitting, against {outcome}{subgroups}."
 
-    noise = "privacy noise, binning and " if is_private else ""
-    yield f"Confidence intervals include {noise}sampling error."
+    if is_private:
+        yield "Confidence intervals include privacy noise, binning and sampling error."
+    else:
+        yield "Confidence intervals include sampling error."
     if is_binary:
         extension = ", both extended to include the noise" if is_private else ""
         yield (

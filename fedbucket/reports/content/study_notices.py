@@ -109,10 +109,10 @@ def _warn_of_fallback(settings: FederationSettings, epsilon: float) -> Notice:
 
     The warning omits the unit and δ, because it is always shown beside the privacy statement, which has them.
     """
-    remedy = "A smaller privacy.epsilon lowers it"
     if _can_tolerate_more_collusion(settings):
-        remedy = "A smaller privacy.epsilon or a larger secure_aggregation.colluding lowers it"
-    remedy += ", with more noise."
+        remedy = "A smaller privacy.epsilon or a larger secure_aggregation.colluding lowers it, with more noise."
+    else:
+        remedy = "A smaller privacy.epsilon lowers it, with more noise."
     if settings.samples_rounds:
         remedy += " So does a larger privacy.sampling_probability, with more computing."
     return Notice(

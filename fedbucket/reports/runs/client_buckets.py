@@ -115,8 +115,11 @@ def open_federation(client: ClientSettings, name: str, source: str) -> PrunableS
         raise NotFound(f"{name} has not started in {store.url}")
     published = read_settings(store, name).sha256
     if pinned is not None and pinned != published:
-        how = "was first shown" if membership else "pins in settings_sha256"
-        raise ConsentRefused(f"{name} in {store.url} does not have the settings that {source} {how}")
+        if membership:
+            expected = f"the settings that {source} was first shown"
+        else:
+            expected = f"the settings that {source} pins in settings_sha256"
+        raise ConsentRefused(f"{name} in {store.url} does not have {expected}")
     return store
 
 

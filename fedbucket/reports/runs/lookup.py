@@ -97,8 +97,13 @@ def parent_bucket(run: str, federation: str | None) -> tuple[PrunableStore, str]
     if len(matches) > 1:
         raise SettingsError(run, [f"holds the studies {', '.join(matches)}: name one with --study"])
     if not matches:
-        available = ", ".join(folders) or "none. `fedbucket start` publishes one"
-        raise SettingsError(run, [f"expected {federation or 'a study'} in its shared bucket, found {available}"])
+        wanted = federation or "a study"
+        available = ", ".join(folders)
+        if available:
+            problem = f"expected {wanted} in its shared bucket, found {available}"
+        else:
+            problem = f"expected {wanted} in its shared bucket, found none. `fedbucket start` publishes one"
+        raise SettingsError(run, [problem])
     return store, matches[0]
 
 

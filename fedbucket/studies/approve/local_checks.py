@@ -267,21 +267,17 @@ def _warn_of_repeats(client: ClientSettings, folder: Path, settings: FederationS
         repeats = find_repeats(client_source(folder, client, cache), person, study_columns)
     except (FedbucketError, OSError):  # a custom task's data may not be a table
         return []
-    if person:
-        unit = f"one value of {person!r}"
-        units = "of them"
-    else:
-        unit = "one row"
-        units = "rows"
-    return [
-        Notice(
-            "repeated-identifier",
-            f"ε protects {unit}, but several have the same {repeat.column!r}.",
-            f"Up to {repeat.most_units} {units} share one value, and as a group are far less protected.",
-            "If that column identifies a person, ask for a study with that person column.",
-        )
-        for repeat in repeats
-    ]
+    remedy = "If that column identifies a person, ask for a study with that person column."
+    notices = []
+    for repeat in repeats:
+        if person:
+            sentence = f"ε protects one value of {person!r}, but several have the same {repeat.column!r}."
+            detail = f"Up to {repeat.most_units} of them share one value, and as a group are far less protected."
+        else:
+            sentence = f"ε protects one row, but several have the same {repeat.column!r}."
+            detail = f"Up to {repeat.most_units} rows share one value, and as a group are far less protected."
+        notices.append(Notice("repeated-identifier", sentence, detail, remedy))
+    return notices
 
 
 def _require_declared_person(client: ClientSettings, table: Table, source: str) -> None:

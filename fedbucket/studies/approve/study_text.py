@@ -62,8 +62,8 @@ def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str
     """Yield which columns the study reads, and in which role. `brief` shortens the lists for the one-page sheet."""
     table = settings.table
     if table is None:
-        code = "each member's" if settings.is_external else "the task's"
-        yield f"No schema is declared: {code} code decides what is read."
+        code = "each member's code" if settings.is_external else "the task's code"
+        yield f"No schema is declared: {code} decides what is read."
         return
     if brief:
         names = [repr(name) for name in table.features]

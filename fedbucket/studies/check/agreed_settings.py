@@ -105,11 +105,11 @@ def _read_nearby(path: Path, agreement: Agreement) -> FederationSettings:
     if mismatches:
         raise mismatches[0]
 
+    local_sources = f"the agreed settings in {candidates[0]} or {candidates[1]}, or --study with their file"
     if agreement.parent:
-        cause = f"it has not started in {agreement.parent}: expected"
+        problem = f"it has not started in {agreement.parent}: expected {local_sources}"
     else:
-        cause = "parent: is missing: expected the coordinator's bucket there, or"
-    problem = f"{cause} the agreed settings in {candidates[0]} or {candidates[1]}, or --study with their file"
+        problem = f"parent: is missing: expected the coordinator's bucket there, or {local_sources}"
     raise SettingsError(str(path), [f"agreement on {agreement.federation}: {problem}"])
 
 

@@ -125,12 +125,12 @@ def _describe_copies(checked: Checked, table: Table) -> Iterator[str]:
         return
     is_split_by_content = table.holdout == "secret" or table.encoder.reads == "text"
     if table.person is None and is_split_by_content:  # copies then fall on the same side of the split
-        effect = "make the confidence intervals too narrow"
+        effect = "Copies count as separate rows, and make the confidence intervals too narrow"
     else:
-        effect = "can be both trained on and held out"
+        effect = "Copies count as separate rows, and can be both trained on and held out"
     yield (
         f"{table.encoder.column!r} has {count(checked.copies, 'identical copy', 'identical copies')} of other "
-        f"{table.encoder.reads}s. Copies count as separate rows, and {effect}: remove any that are mistakes"
+        f"{table.encoder.reads}s. {effect}: remove any that are mistakes"
     )
 
 
@@ -142,10 +142,10 @@ def _describe_quartiles(checked: Checked, table: Table) -> Iterator[str]:
         if column.plausible:
             low, high = column.plausible
             expectation = f"the plausible range is {low:g} to {high:g}"
-        else:
-            expectation = "the agreed unit is"
-        if column.unit:
-            expectation += f" “{column.unit}”"
+            if column.unit:
+                expectation += f" “{column.unit}”"
+        else:  # only a column with a plausible range or a unit has quartiles
+            expectation = f"the agreed unit is “{column.unit}”"
         values = series([f"{quartile:.4g}" for quartile in quartiles])
         yield f"{name!r} has the quartiles {values}; {expectation}"
 

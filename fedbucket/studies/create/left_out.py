@@ -42,11 +42,14 @@ def note_left_out_rows(
                 losses[client].add(rows, usable)
         empty_sites = [client for client, site in losses.items() if not site.usable]
     if len(empty_sites) == len(sources):
-        included = " that meet the inclusion criteria" if table.include else ""
-        inputs = "all inputs and " if table.is_regression else ""
-        needed = f"{inputs}a value in {table.target!r}{included}"
+        if table.is_regression:
+            expected = f"rows with all inputs and a value in {table.target!r}"
+        else:
+            expected = f"rows with a value in {table.target!r}"
+        if table.include:
+            expected += " that meet the inclusion criteria"
         files = ", ".join(str(source) for source in sources.values())
-        raise TaskError(f"{files}: expected rows with {needed}, got none to train on")
+        raise TaskError(f"{files}: expected {expected}, got none to train on")
 
     notices = [*pooled.warn(), *warn_of_many(table, list(checked.values()), pooled.lost)]
     if not notices:

@@ -137,10 +137,10 @@ def _find_card_problem(current: Members, card: Card, replaced: Collection[str]) 
     key = card.member.signing_key
     if (card.consortium, card.id) != (current.consortium, current.id):
         if card.consortium != current.consortium:
-            other = repr(card.consortium)
+            problem = f"its card is for another consortium, {card.consortium!r}"
         else:
-            other = "of the same name"
-        return f"{client}: its card is for another consortium, {other}: send it this consortium's invitation"
+            problem = "its card is for another consortium, of the same name"
+        return f"{client}: {problem}: send it this consortium's invitation"
     has_new_key = client in current.signing_keys and current.signing_keys[client] != key
     if has_new_key and client not in replaced:
         return (

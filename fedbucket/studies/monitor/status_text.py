@@ -27,13 +27,13 @@ def describe_blockers(found: inspection.Status) -> Iterator[str]:
         # `blocking.limit` is the longest that the wait can last. For a round with a quorum of updates, it equals the
         # deadline, so a later limit shows that the quorum is missing.
         lacks_quorum = blocking.awaited == "update" and blocking.limit > found.deadline
-        reason = ""
-        if lacks_quorum:
-            reason = ". The deadline applies only once there is a quorum; without one, the round is void at that limit"
-        yield (
+        text = (
             f"Waiting for the {_AWAITED[blocking.awaited]} of {join_first_few(blocking.clients, most=8)}: for "
-            f"{format_wait(blocking.since)} so far, and at most {format_wait(blocking.limit)}{reason}."
+            f"{format_wait(blocking.since)} so far, and at most {format_wait(blocking.limit)}."
         )
+        if lacks_quorum:
+            text += " The deadline applies only once there is a quorum; without one, the round is void at that limit."
+        yield text
     if found.parent_due is None:
         return
     if found.parent_due < OVERDUE:

@@ -162,8 +162,11 @@ def _describe_columns(earlier: Table | None, later: Table | None) -> Iterator[tu
     old_columns = earlier.columns if earlier else {}
     new_columns = later.columns if later else {}
     for name in sorted(set(old_columns).symmetric_difference(new_columns)):
-        switch = "now" if name in new_columns else "no longer"
-        yield f"table.columns.{name}", f"The column {name!r} is {switch} read"
+        if name in new_columns:
+            sentence = f"The column {name!r} is now read"
+        else:
+            sentence = f"The column {name!r} is no longer read"
+        yield f"table.columns.{name}", sentence
 
     old_criteria = earlier.include if earlier else {}
     new_criteria = later.include if later else {}

@@ -85,12 +85,13 @@ def _describe_quorum(settings: FederationSettings, option: str) -> str:
     """Describe the quorum. If it needs all sites and one fewer would be valid, suggest that with `option`."""
     sites = len(settings.client)
     quorum = settings.round.quorum
-    consequence = "or the round is void"
     if settings.uses_dp:
-        consequence += " and still costs the others' budget"
+        consequence = "the round is void and still costs the others' budget"
+    else:
+        consequence = "the round is void"
     if quorum < sites:
-        return f"{quorum} of {sites} sites must answer each round, {consequence}"
-    text = f"all sites must answer each round, {consequence}"
+        return f"{quorum} of {sites} sites must answer each round, or {consequence}"
+    text = f"all sites must answer each round, or {consequence}"
     masks = settings.secure_aggregation
     if masks is None or any(masks.contradictions(clients=sites, quorum=sites - 1)):
         return text

@@ -109,11 +109,10 @@ def describe_negative_amounts(table: Table, rows: int) -> list[str]:
     """Return a note for the site if `rows` rows have a negative target, which the model never predicts."""
     if not rows:
         return []
+    negative_values = count(rows, "negative value")
     if table.has_log_link:
-        effect = "which the log link counts as 0"
-    else:
-        effect = "but the model predicts none"
-    return [f"{table.target!r} has {count(rows, 'negative value')}, {effect}"]
+        return [f"{table.target!r} has {negative_values}, which the log link counts as 0"]
+    return [f"{table.target!r} has {negative_values}, but the model predicts none"]
 
 
 def list_format_problems(detection: Detection, checked: Checked) -> list[str]:
@@ -300,11 +299,10 @@ def _describe_unfit(column: Numeric | Date, unreadable: str) -> str:
         unreadable: quoted examples of cells that cannot be parsed; empty if most bad cells are outside the range.
     """
     if isinstance(column, Date):
+        remedy = 'declare `date_format` ("excel" for day numbers)'
         if unreadable:
-            cause = f"such as {unreadable}, are not dates"
-        else:
-            cause = "as they are read, lie outside the range"
-        return f'most values, {cause}: declare `date_format` ("excel" for day numbers)'
+            return f"most values, such as {unreadable}, are not dates: {remedy}"
+        return f"most values, as they are read, lie outside the range: {remedy}"
     if unreadable:
         return f"most values, such as {unreadable}, are not numbers: declare `missing` codes"
     low, high = column.plausible or column.range or (0, 0)

@@ -130,15 +130,14 @@ def _list_risks(model: TableModel, names: Names, outputs: list[float]) -> Iterat
 
 def _state_risk(risks: tuple[Risk, ...]) -> Answer:
     risk = max(risks, key=lambda candidate: candidate.own)
-    if len(risks) == 1:
-        subject = "estimated risk is"
-    else:
-        subject = f"highest probability, that of {risk.outcome}, is"
+    percent = format_percent(risk.own)
     if risk.average is None:
-        comparison = "."
+        comparison = ""
     else:
-        comparison = f", against an average of {format_percent(risk.average)}."
-    return Answer(f"This case’s {subject} ", format_percent(risk.own), comparison)
+        comparison = f", against an average of {format_percent(risk.average)}"
+    if len(risks) == 1:
+        return Answer("This case’s estimated risk is ", percent, f"{comparison}.")
+    return Answer(f"This case’s highest probability, that of {risk.outcome}, is ", percent, f"{comparison}.")
 
 
 def _state_value(model: TableModel, names: Names, value: float) -> Answer:

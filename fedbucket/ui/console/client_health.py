@@ -78,9 +78,11 @@ def _describe_process(health: Health, is_running: bool, now: float) -> SummaryLi
     if is_running:
         return SummaryLine("fedbucket is running at our site.", poll, tone="good")
     is_recent = health.polled_at is not None and now - health.polled_at < _RECENT_POLL
-    schedule = "Unless it runs on a schedule, start" if is_recent else "Start"
-    advice = f"{poll} {schedule} `fedbucket client run`."
-    return SummaryLine("fedbucket is not running at our site.", advice, tone="warn")
+    if is_recent:
+        advice = "Unless it runs on a schedule, start `fedbucket client run`."
+    else:
+        advice = "Start `fedbucket client run`."
+    return SummaryLine("fedbucket is not running at our site.", f"{poll} {advice}", tone="warn")
 
 
 def _describe_attempt(problem: Problem, health: Health, now: float, is_running: bool, is_requested: bool) -> str:

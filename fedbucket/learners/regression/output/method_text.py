@@ -53,15 +53,14 @@ def _describe_curves(table: Table, names: Names, is_private: bool) -> str:
     unit = names.unit(survival.time) or f"in the unit of {names.phrase(survival.time)}"
     end = f"{format_compact(survival.grid[-1])} {unit}"
     if is_private:
-        intervals = "intervals that include the privacy noise"
+        intervals = "pointwise confidence intervals that include the privacy noise"
+    elif table.person:
+        intervals = "pointwise confidence intervals from Greenwood's formula, taking a person's rows as independent"
     else:
-        intervals = "intervals from Greenwood's formula"
-    independent = ""
-    if table.person and not is_private:
-        independent = ", taking a person's rows as independent"
+        intervals = "pointwise confidence intervals from Greenwood's formula"
     return (
         f"We estimated unadjusted survival without {describe_outcome(table, names)} by the life-table method{by}, in "
-        f"{len(survival.grid)} intervals up to {end}, with pointwise confidence {intervals}{independent}."
+        f"{len(survival.grid)} intervals up to {end}, with {intervals}."
     )
 
 
@@ -86,15 +85,16 @@ def _describe_model(design: Design, names: Names, is_private: bool) -> str:
     if table.survival is None:
         offset = f" per {names.phrase(table.exposure)}" if table.exposure else ""
         model = f"a {_FAMILIES[str(table.family)]} regression of {describe_outcome(table, names)}{offset}"
-    elif is_private:
-        model = (
-            "a proportional hazards model with a baseline hazard that is constant within those intervals, "
-            "censored at their end,"
+        return f"We fitted {model} on {series(terms)}, with {sites}."
+    if is_private:
+        return (
+            "We fitted a proportional hazards model with a baseline hazard that is constant within those intervals, "
+            f"censored at their end, on {series(terms)}, with {sites}."
         )
-    else:
-        model = f"a Cox model, with {table.survival.ties.title()}'s method for ties and all follow-up,"
-        sites = "a baseline hazard for each site (stratified by site)"
-    return f"We fitted {model} on {series(terms)}, with {sites}."
+    return (
+        f"We fitted a Cox model, with {table.survival.ties.title()}'s method for ties and all follow-up, "
+        f"on {series(terms)}, with a baseline hazard for each site (stratified by site)."
+    )
 
 
 def _describe_missing(design: Design, names: Names) -> Iterator[str]:

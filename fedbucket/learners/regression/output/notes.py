@@ -141,15 +141,16 @@ def _describe_terms(model: RegressionModel) -> Iterator[str]:
 
 def _describe_missing(model: RegressionModel) -> Iterator[str]:
     """Yield the note on rows with missing values, and a note on each input that keeps such rows."""
-    left_out = ""
-    if not model.is_noised:
+    note = "Missing values: rows with no outcome, a missing input or an unlisted category are left out"
+    if model.is_noised:
+        yield f"{note}."
+    else:
         flow = read_flow(model.state)
         if flow:
             rows = flow["without_outcome"].value + flow["incomplete"].value
-            left_out = f" ({rows:.0f} rows)"
+            yield f"{note} ({rows:.0f} rows)."
         else:
-            left_out = f" ({model.tensors.counts.incomplete:.0f} rows), and more may lack the outcome"
-    yield f"Missing values: rows with no outcome, a missing input or an unlisted category are left out{left_out}."
+            yield f"{note} ({model.tensors.counts.incomplete:.0f} rows), and more may lack the outcome."
 
     inputs = model.design.inputs.items()
     with_empty_level = [name for name, column in inputs if "" in getattr(column, "levels", ())]
@@ -209,10 +210,10 @@ def _describe_private(model: RegressionModel) -> Iterator[str]:
     estimates_pooled_fit = table.regression.version > 1 and not table.has_only_curves
     if table.person and estimates_pooled_fit:
         if table.survival:
-            counted = "The counts and curves take"
+            counting_note = "The counts and curves take each person as one row."
         else:
-            counted = "The counts take"
-        yield f"Standard errors are clustered by {table.person}. {counted} each person as one row."
+            counting_note = "The counts take each person as one row."
+        yield f"Standard errors are clustered by {table.person}. {counting_note}"
     elif table.person:
         yield "Each person has the same weight and counts as one row. Standard errors allow for correlated rows."
     if table.survival and not table.has_only_curves:

@@ -236,10 +236,10 @@ def _list_notes(terms: TermTable) -> Iterator[str]:
     is_private = terms.names.settings.uses_dp
     noise = " and privacy noise" if is_private else ""
     yield f"CI, confidence interval, which includes sampling error{noise}."
-    adjusted = ""
     if len(terms.design.inputs) > 1:
-        adjusted = "is adjusted for all others, and "
-    yield f"Each {terms.measure} {adjusted}shows an association, not a cause."
+        yield f"Each {terms.measure} is adjusted for all others, and shows an association, not a cause."
+    else:
+        yield f"Each {terms.measure} shows an association, not a cause."
     if terms.is_stratified and len(terms.names.settings.roster) > 1:
         yield "The model is stratified by site."
     if any(terms.design.is_site_effect(term) and terms.effect(term) is None for term in terms.coefficients):

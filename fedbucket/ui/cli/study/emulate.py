@@ -60,10 +60,10 @@ def command(
         with claim_folder(run, keep_earlier=True) as earlier:
             echo_lines([f"Emulating {folder.settings.name} in {_CLOUDS[cloud]}"])
             if folder.settings.is_external:
-                exposed = "models and updates, and any rows"
+                warning = "Other users of this machine can read the models and updates, and any rows in its buckets."
             else:
-                exposed = "sites' rows"
-            exposure = Notice("open-emulator", f"Other users of this machine can read the {exposed} in its buckets.")
+                warning = "Other users of this machine can read the sites' rows in its buckets."
+            exposure = Notice("open-emulator", warning)
             echo_lines([exposure.line])
             if earlier is not None:
                 echo_lines([f"The earlier run is now in {_format_path(earlier)}"])
