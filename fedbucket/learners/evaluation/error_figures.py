@@ -6,6 +6,8 @@ at a *limit*, and divided by it. `error_sums` computes the sums.
 The interval allows for two effects of clipping. A row just beyond the limit may lose more of its error or more of its
 deviation, so it can move r² either way: `_estimate_r2` widens both ends for that. A target far beyond the limit loses
 about the same of both, so the true r² is closer to 0: `_allow_for_outliers` extends the interval in that direction.
+
+The sampling error is first computed for normally distributed values. `_allow_for_long_tails` then adds to it.
 """
 
 import math
@@ -24,6 +26,7 @@ from fedbucket.learners.evaluation.figures import (
 )
 from fedbucket.learners.results.intervals import (
     Estimate,
+    Z,
     divide_sums,
     estimate_from_bounds,
     estimate_from_sd,
@@ -38,6 +41,9 @@ _OUTLIER_LOST_SQUARE = 8.0  # what clipping removes from the square of an outlie
 _MIN_CLIPPING_SENSITIVITY = 0.2  # clipping widens the interval in proportion to |r²|, or to this if |r²| is smaller
 _MAX_CLIPPED_SHARE = 0.05  # r² is withheld if a larger share of the rows is clipped
 _NONE_CLIPPED = 1e-9  # a smaller clipped share counts as 0
+# Factors of the two approximations in `_estimate_tail_variance`, chosen for the interval's coverage on public tables.
+_LARGEST_ROW_FACTOR = 0.5
+_FOURTH_POWER_FACTOR = 6.0
 
 
 def evaluate_errors(total: ErrorMoments, scale: float = 1.0, largest_error: float = LARGEST_ERROR) -> Evaluation:
@@ -65,7 +71,7 @@ def evaluate_errors(total: ErrorMoments, scale: float = 1.0, largest_error: floa
 
 
 def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
-    """Return r², or why it is withheld. The sampling error assumes normally distributed residuals."""
+    """Return r², or why it is withheld."""
     rows, deviations, squared_deviations, residual_squares, clipped_rows = total.sums.tolist()
     if rows < _MIN_ROWS:
         return TOO_FEW
@@ -88,7 +94,7 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
         clipping_sensitivity = 1.0
     # Allow for the unknown part that each clipped row has lost, and for further clipped rows that noise may hide.
     clipping_sd = _LOST_SQUARE_SD * clipping_sensitivity * math.hypot(clipped_rows, clipped_rows_sd)
-    sampling_sd = 2 * residual_squares / math.sqrt(rows)  # the ratio's relative sampling error is taken to be 2 / √rows
+    sampling_sd = 2 * residual_squares / math.sqrt(rows)  # for normal values, the relative error is at most 2 / √rows
     dividend_error = estimate_from_sd(0.0, math.hypot(sampling_sd, clipping_sd))
     # `estimate_ratio` divides two weighted sums of `sums`. These weights give residual_squares / total_squares.
     select_residual = np.array([1.0, 0])
@@ -100,9 +106,40 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
     least_unexplained, most_unexplained = unexplained.ends
     r2 = estimate_from_bounds(1 - unexplained.value, 1 - most_unexplained, 1 - least_unexplained)
     # Report r² only if its standard error, about a quarter of the interval's width, is small enough.
-    if r2.width <= 4 * largest_error:
-        return _allow_for_outliers(r2, total_squares, estimate_lost_squares(total)).within(most=1)
-    return TOO_WIDE
+    if r2.width > 4 * largest_error:
+        return TOO_WIDE
+    r2 = _allow_for_long_tails(r2, _estimate_tail_variance(total, total_squares))
+    r2 = _allow_for_outliers(r2, total_squares, estimate_lost_squares(total))
+    return r2.within(most=1)
+
+
+def _estimate_tail_variance(total: ErrorMoments, total_squares: float) -> float:
+    """Approximate the relative sampling variance (variance / value²) that long tails give the sums of squares.
+
+    A sum varies more between samples if a few rows make up much of it. The exact variance needs the deviations'
+    fourth powers, which no study releases, so the largest row's share of the sum is used instead.
+    """
+    residual_squares = total.squared_errors.value
+    # The largest row lies near the limit, so it adds about 1 to the larger of the two sums.
+    largest_share = 1 / max(total_squares, residual_squares, 1.0)
+    variance = _LARGEST_ROW_FACTOR * largest_share
+    if not total.fourth_powers or residual_squares <= 0:
+        return variance
+    # All sites of a validation share one limit, so a site may have no row near it. Then the site's own errors give a
+    # better and smaller approximation: the relative variance of Σ error² is about Σ error⁴ / (Σ error²)².
+    return min(variance, _FOURTH_POWER_FACTOR * total.fourth_powers / residual_squares**2)
+
+
+def _allow_for_long_tails(r2: Estimate, tail_variance: float) -> Estimate:
+    """Widen the interval of r² by the sampling error from long tails, as an independent error in log(1 − r²)."""
+    # If r² is near 0, the two sums of squares are nearly equal in every sample, so their ratio varies little.
+    log_variance = min(abs(r2.value), 1.0) * tail_variance
+    factor = math.exp(Z * math.sqrt(log_variance))
+    unexplained = 1 - r2.value
+    low, high = r2.ends
+    lower_margin = math.hypot(r2.value - low, unexplained * factor - unexplained)
+    upper_margin = math.hypot(high - r2.value, unexplained - unexplained / factor)
+    return estimate_from_bounds(r2.value, r2.value - lower_margin, r2.value + upper_margin)
 
 
 def estimate_lost_squares(total: ErrorMoments) -> float:

@@ -38,11 +38,13 @@ class ErrorMoments:
             row was clipped. Deviations and errors are divided by `limit`.
         noise_sds: the standard deviation of each sum's noise.
         limit: the size at which values were clipped, in standardised units.
+        fourth_powers: the sum of the errors' fourth powers. Only a validation without noise releases it.
     """
 
     sums: Floats
     noise_sds: Floats
     limit: float
+    fourth_powers: float | None = None
 
     @property
     def rows(self) -> Estimate:

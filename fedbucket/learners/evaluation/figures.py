@@ -16,7 +16,7 @@ SHARES = (0.15, 0.85)
 LARGEST_ERROR = 0.125  # an AUC or r² with a larger standard error is withheld
 TOO_FEW = "too few rows to evaluate the model under this noise"
 TOO_WIDE = "its interval is too wide to be of use"
-CLIPPED = "too many errors lie beyond the learned limit"
+CLIPPED = "too many outcomes or errors lie beyond the learned limit"
 
 
 class CalibrationBin(Document):

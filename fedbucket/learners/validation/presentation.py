@@ -168,7 +168,10 @@ class _ValidationView:
             )
 
     def list_withheld(self) -> Iterator[Notice]:
-        """Yield a notice for the sites that did not answer, and one per reason why a leading figure is withheld."""
+        """Yield a notice for the sites that did not answer, and one per reason why a figure is withheld.
+
+        This covers the leading figures, overall and by site, and the overall errors of a numeric outcome.
+        """
         missing_sites = [site for site, part in self.findings.sites.items() if part is None]
         if missing_sites:
             yield Notice("missing-sites", f"{series(missing_sites)} did not answer.")
@@ -184,6 +187,9 @@ class _ValidationView:
                 yield Notice(
                     "withheld", f"{capitalize_first(_phrase(name))} is withheld {series(affected_places)}: {reason}."
                 )
+        for name, reason in self.findings.overall.withheld.items():
+            if name in ("mae", "rmse"):
+                yield Notice("withheld", f"{capitalize_first(_phrase(name))} is withheld overall: {reason}.")
 
     def list_exhibits(self) -> Iterator[Exhibit]:
         yield self._tabulate("validation", "Performance", {f"Estimate ({self.interval})": self.findings.overall})

@@ -194,6 +194,10 @@ class ValidationResults:
             return None
         figures = (findings.poolable.get(name, findings.figures[name]) for findings in self.sites.values() if findings)
         pooled = pool([figure for figure in figures if isinstance(figure, Estimate)], _POOLING_SCALES[name])
+        if pooled is not None and name == "r2":
+            low, high = pooled.mean.ends
+            mean = estimate_from_bounds(pooled.mean.value, low, min(high, 1.0))
+            return pooled.model_copy(update={"mean": mean})
         overall = self.overall.figures[name]
         if pooled is None or name not in self.overall.poolable or not isinstance(overall, Estimate):
             return pooled

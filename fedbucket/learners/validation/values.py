@@ -5,6 +5,7 @@ The sums take two rounds. The *locating* round finds the limit at which predicti
 """
 
 import math
+from dataclasses import replace
 
 import numpy as np
 
@@ -87,12 +88,14 @@ class ValueSums(OutcomeSums):
         if scale <= MIN_SCALE:  # every error has been clipped to almost 0
             return Findings(moments.rows, dict.fromkeys(("r2", "mean_error", "mae", "rmse"), _NO_SCALE))
 
+        signed_sum, absolute_sum, fourth_powers = total.values[-_EXTRA_SUMS:].tolist()
+        if not self.is_noised:
+            moments = replace(moments, fourth_powers=fourth_powers)
         evaluation = evaluate_errors(moments, scale, largest_error=math.inf)
         limit = moments.limit * scale
         # The estimate, or else the most specific reason why it is withheld.
         r2 = evaluation.metrics.get("r2") or evaluation.withheld_metrics.get("r2") or evaluation.withheld or TOO_FEW
 
-        signed_sum, absolute_sum, fourth_powers = total.values[-_EXTRA_SUMS:].tolist()
         signed = estimate_from_sd(signed_sum / _SIGNED_WEIGHT, total.noise_sd / _SIGNED_WEIGHT)
         absolute = estimate_from_sd(absolute_sum / _ABSOLUTE_WEIGHT, total.noise_sd / _ABSOLUTE_WEIGHT)
         squared = moments.squared_errors
@@ -120,7 +123,7 @@ class ValueSums(OutcomeSums):
         if evaluation.clipping or self.is_noised:
             notes.append(
                 f"Prediction errors were clipped at {format_significant(limit)}. If a few errors are far larger, the "
-                "true figures lie outside their intervals: r² is then lower, and the errors are higher."
+                "true figures lie outside their intervals: r² is then usually lower, and the errors are higher."
             )
         return Findings(moments.rows, figures, notes=tuple(notes))
 
@@ -166,9 +169,9 @@ def _estimate_mean(
 
 
 def _has_heavy_tail(moments: ErrorMoments) -> bool:
-    """Return whether clipped errors make up so much of the sum of squares that its true value is unknown.
+    """Return whether clipped errors may make up so much of the sum of squares that its true value is unknown.
 
-    In units of the limit, each clipped row adds 1 to that sum.
+    In units of the limit, each clipped row adds up to 1 to that sum. It adds less if only its outcome was clipped.
     """
     fewest_clipped, _ = moments.clipped_rows.ends
     # The floor of 0.5 requires at least one clipped row.

@@ -17,13 +17,14 @@ from fedbucket.studies.audit.hostile_tables import hostile_state
 
 HIGH_NOISE_SD = 7.5  # four clients at ε = 1
 DEFAULT_NOISE_SD = 2.2  # four clients at ε = 4
-LOGITS = {  # each function takes a random generator and a row count, and returns the true and the predicted log-odds
-    "skewed": lambda draw, n: (true := draw.lognormal(0, 0.9, n) - 2.5, 0.7 * true + 0.3),
-    "few values": lambda draw, n: (true := draw.choice([-4.0, -1.1, 0.9, 3.5], n), true),
-    "overconfident": lambda draw, n: (true := draw.normal(0, 1.5, n), 5 * true),
-    "reversed": lambda draw, n: (true := draw.normal(-1, 1.5, n), -true),
-    "rare": lambda draw, n: (true := draw.normal(-4, 1.5, n), true),
-    "constant": lambda draw, n: (np.zeros(n), np.full(n, -0.3)),
+# Each entry has two functions: one draws n true log-odds, and the other turns them into the predicted log-odds.
+LOGITS = {
+    "skewed": (lambda draw, n: draw.lognormal(0, 0.9, n) - 2.5, lambda true: 0.7 * true + 0.3),
+    "few values": (lambda draw, n: draw.choice([-4.0, -1.1, 0.9, 3.5], n), lambda true: true),
+    "overconfident": (lambda draw, n: draw.normal(0, 1.5, n), lambda true: 5 * true),
+    "reversed": (lambda draw, n: draw.normal(-1, 1.5, n), lambda true: -true),
+    "rare": (lambda draw, n: draw.normal(-4, 1.5, n), lambda true: true),
+    "constant": (lambda draw, n: np.zeros(n), lambda true: np.full_like(true, -0.3)),
 }
 
 
@@ -36,7 +37,9 @@ def predictions(kind, rows, generator):
     if kind == "numbers":
         predicted = generator.gamma(2, 0.5, rows) - 1
         return predicted[:, None], predicted + 0.5 * generator.standard_t(6, rows)
-    true, predicted = LOGITS[kind](generator, rows)
+    draw_true, predict = LOGITS[kind]
+    true = draw_true(generator, rows)
+    predicted = predict(true)
     risks = np.column_stack([expit(-predicted), expit(predicted)])
     outcomes = (generator.random(rows) < expit(true)).astype(int)
     return risks, outcomes
@@ -50,6 +53,7 @@ def evaluate(outputs, outcomes, noise_sd, generator):
     else:
         sums = RiskSums(outputs.shape[1], noise_sd > 0)
     state = sums.initial_state()
+    # SHARES has each round's share of the budget. The noise's variance is inversely proportional to that share.
     for index, sd in enumerate(noise_sd / np.sqrt(SHARES)):
         total = sums.sum_rows(index, state, outputs[:, 0] if is_number else outputs, outcomes, np.ones(len(outcomes)))
         state |= sums.step(index, state, Total(total + generator.normal(0, sd, sums.size), sd))
@@ -74,6 +78,18 @@ def test_exact_r2_matches_scikit_learn_without_clipping(generator):
     evaluation = evaluate(predicted, observed, 0.0, generator)
     assert evaluation.metrics["r2"].value == pytest.approx(r2_score(observed, predicted))
     assert evaluation.clipping is None
+
+
+def test_r2_interval_covers_an_outcome_with_a_long_tail(generator):
+    signal_variance = (np.e - 1) * np.e  # of the standard log-normal distribution
+    true_r2 = signal_variance / (signal_variance + 1)
+    covered = []
+    for _ in range(200):
+        predicted = generator.lognormal(size=2000)
+        observed = predicted + generator.normal(size=2000)
+        low, high = evaluate(predicted[:, None], observed, 0.0, generator).metrics["r2"].ends
+        covered.append(low <= true_r2 <= high)
+    assert np.mean(covered) >= 0.92
 
 
 @pytest.mark.lengthy

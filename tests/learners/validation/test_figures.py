@@ -21,8 +21,10 @@ from benchmarks.tables.validation import (
 )
 from fedbucket.learners.results.intervals import estimate_from_sd
 from fedbucket.learners.results.pooling import pool
+from fedbucket.learners.validation.presentation import present_validation
+from fedbucket.learners.validation.results import ValidationResults
 from fedbucket.tables.rows.columns import join_columns
-from tests.support.data.tables import columns_of
+from tests.support.data.tables import columns_of, table_settings
 
 TABLES = {
     "classes": lambda **more: make_table(is_class=True, **more),
@@ -65,6 +67,21 @@ def test_exact_figures_overall_by_site_and_by_group(outcome):
         for figure, exact in compute_exact(table, rows).items():
             tolerance = 1e-3 if figure == "auc" else 1e-6
             assert results[name].figures[figure].value == pytest.approx(exact, rel=1e-6, abs=tolerance), (name, figure)
+
+
+def test_r2_of_a_site_stays_precise_beside_a_site_with_larger_values():
+    sites = sites_of("values", 1000, 1000)
+    for column in ("y", "p"):
+        sites["site-1"].values[column] *= 10
+    results = run_study(TABLES["values"](), sites, None, np.random.default_rng(0))
+    assert results["site-0"].figures["r2"].width < 0.25
+
+
+def test_summary_of_r2_ends_at_one():
+    results = run_study(TABLES["values"](), sites_of("values", 100, 100), None, np.random.default_rng(0))
+    overall = results.pop(ALL)
+    summary = ValidationResults(overall, results, {}, "rows", ()).summarise("r2")
+    assert summary.mean.high == 1
 
 
 @pytest.mark.parametrize("squeeze", [lambda p: 1 - (1 - p) * 1e-9, lambda p: p * 1e-9, lambda p: 0.3 + p / 100])
@@ -162,6 +179,16 @@ def test_private_rmse_is_withheld_for_a_long_tail(sigma, is_withheld, generator)
     figures = run_study(TABLES["values"](), sites, 2.0, generator)[ALL].figures
     assert isinstance(figures["rmse"], str) == is_withheld
     assert figures["mae"].low < np.abs(costs - predictions).mean() < figures["mae"].high
+
+
+def test_a_withheld_rmse_gets_a_notice(generator):
+    table = TABLES["values"]()
+    overall = run_study(table, sites_of("values", 500), None, generator)[ALL]
+    overall = overall._replace(figures={**overall.figures, "rmse": "the reason"})
+    summary = ValidationResults(overall, {}, {}, "rows", ()).to_fields()
+    settings = table_settings(rounds=1, table=table.model_dump(mode="json", exclude_unset=True))
+    (notice,) = present_validation(settings, summary).notices
+    assert "root mean squared error is withheld overall: the reason" in str(notice)
 
 
 def test_private_intervals_allow_for_clipped_outliers(generator):
