@@ -22,7 +22,7 @@ from fedbucket.client.ledger.ledger import Ledger, charge_for, events_of, refuse
 from fedbucket.client.ledger.open_metrics import describe_open_metrics, list_open_metrics
 from fedbucket.client.ledger.shares import share_of_events
 from fedbucket.client.ledger.without_dp import describe_without_dp, list_without_dp
-from fedbucket.client.privacy.accounting import GaussianRelease, PrivacyEvent, epsilon, epsilon_without_masks
+from fedbucket.client.privacy.accounting import GaussianRelease, PrivacyEvent, compose, epsilon, epsilon_without_masks
 from fedbucket.client.table_choice import find_table_name
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import Opening, list_studies, proposal_key
@@ -190,7 +190,7 @@ def read_balance(state: Store, dataset: str, budget: Budget, without_dp: Sequenc
         committed=committed,
         reserved_rounds=dict(Counter(charge.federation for charge in reserved)),
         charged_rounds=dict(Counter(charge.federation for charge in charges)),
-        largest_next=_largest_next_epsilon(all_events, committed, budget),
+        largest_next=_largest_next_epsilon(all_events, budget),
         without_dp=tuple(without_dp),
         true_bound=find_true_bound(state, chain, budget.delta),
         spent_share=None if committed_share is None else share_of_events(events, budget),
@@ -330,16 +330,17 @@ def list_grants(member: Member) -> dict[str, Budget]:
     return budgets
 
 
-def _largest_next_epsilon(events: list[PrivacyEvent], committed: float, budget: Budget) -> float | None:
+def _largest_next_epsilon(events: list[PrivacyEvent], budget: Budget) -> float | None:
     """Return the largest ε of one more Gaussian study, rounded down to two decimals; None after other mechanisms.
 
     Gaussian mechanisms compose by adding μ² (Dong, Roth and Su, 2019).
     """
-    if not all(isinstance(event, GaussianRelease) for event in events):
+    multipliers = [event.noise_multiplier for event in events if isinstance(event, GaussianRelease)]
+    if len(multipliers) < len(events):
         return None
-    if not committed:
+    if not multipliers:
         return budget.epsilon
-    mu_squared_left = gaussian_mu(budget.epsilon, budget.delta) ** 2 - gaussian_mu(committed, budget.delta) ** 2
+    mu_squared_left = gaussian_mu(budget.epsilon, budget.delta) ** 2 - compose(multipliers) ** 2
     if mu_squared_left <= 0:
         return 0.0
     largest = gaussian_epsilon(math.sqrt(mu_squared_left), budget.delta)

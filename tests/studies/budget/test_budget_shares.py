@@ -4,12 +4,15 @@ import re
 
 import pytest
 
+from fedbucket.client.ledger.ledger import Ledger, Spending
 from fedbucket.client.ledger.shares import share_of_events
 from fedbucket.client.privacy.accounting import GaussianRelease, SampledSteps
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import Budget, read_federation
+from fedbucket.studies.budget.balances import read_balance
 from fedbucket.studies.budget.budget_text import describe_typical_studies, format_left
+from tests.support.stores.buckets import Bucket, Clock
 from tests.support.studies.member_folders import PRIVACY, WEIGHTS, MemberFolders, read_json, run, text
 from tests.support.studies.parties import Parties
 from tests.support.ui.visitor import Visitor
@@ -47,6 +50,16 @@ def test_a_ledger_with_dp_sgd_shows_its_total_epsilon_instead(tmp_path):
     page = Visitor(grove.file("birch")).overview().text
     assert "ε = 1.0 of 10" in page
     assert "%" not in re.sub("<[^>]+>", "", page)  # the visible text, without HTML tags
+
+
+def test_a_tiny_cost_leaves_almost_the_whole_budget():
+    store = Bucket(Clock())
+    ledger = Ledger(store, "data")
+    ledger.open("example", "add-or-remove", bytes(range(32)))
+    ledger.charge(budget_of(10), Spending("tiny", "e" * 64, 0, "test", (GaussianRelease(5000.0),)))
+    balance = read_balance(store, "data", budget_of(10))
+    assert 0 < balance.committed < 0.001
+    assert balance.largest_next == 9.99
 
 
 def test_steps_of_dp_sgd_have_no_share():
