@@ -95,7 +95,7 @@ def fill_defaults(source: DraftSource) -> MultiDict[str, str]:
         form["event"] = f"{positions[schema.target]}:{level_index}"
     if schema.survival is not None:
         form["time"] = positions[schema.survival.time]
-        form["grid"] = ", ".join(f"{time:g}" for time in schema.survival.grid)
+        form["grid"] = ", ".join(_format_exactly(time) for time in schema.survival.grid)
     form.setlist("described", list(positions.values()))
     form.setlist("inputs", [positions[name] for name in schema.features])
     for name, criterion in schema.include.items():
@@ -112,6 +112,11 @@ def fill_defaults(source: DraftSource) -> MultiDict[str, str]:
     if source.is_whole_study:
         _fill_drafted_analysis(form, source, positions)
     return form
+
+
+def _format_exactly(value: object) -> str:
+    """Format a number or a date without rounding, so that submitting an untouched field changes nothing."""
+    return str(value).removesuffix(".0")
 
 
 def _fill_labels(form: MultiDict[str, str], schema: Table) -> None:
@@ -141,7 +146,7 @@ def _fill_terms(form: MultiDict[str, str], schema: Table, positions: Mapping[str
     elif section.site_effects != AUTO:
         form["site_effects"] = "yes"
     if schema.survival is not None and schema.survival.horizon:
-        form["horizon"] = f"{schema.survival.horizon:g}"
+        form["horizon"] = _format_exactly(schema.survival.horizon)
     if schema.survival is not None and schema.survival.group:
         form["by"] = positions[schema.survival.group]
 
@@ -181,7 +186,7 @@ def list_events(schema: Table) -> dict[str, tuple[str, str]]:
 def split_criterion(criterion: Criterion) -> list[tuple[str, str]]:
     """Return an inclusion criterion as rows of the form, such as [(">=", "18"), ("<", "65")]."""
     if criterion.one_of is None:
-        return [(_SIGNS[name], str(bound).removesuffix(".0")) for name, bound in criterion.bounds.items()]
+        return [(_SIGNS[name], _format_exactly(bound)) for name, bound in criterion.bounds.items()]
     # An empty level would look like a blank field, so it takes the quoted form below.
     if len(criterion.one_of) == 1 and criterion.one_of[0]:
         return [("=", criterion.one_of[0])]

@@ -204,7 +204,7 @@ ANALYSES = {
     "logistic": {"glm": TERMS | {"family": "binomial", "main_input": "log(age)", "site_effects": ["c0"], "ridge": 2.0}},
     "cox": {
         "survival": TERMS
-        | {"time": "months", "event": "yes", "grid": [12.0], "group": "kidney_disease", "ties": "breslow"}
+        | {"time": "months", "event": "yes", "grid": [12.3456789], "group": "kidney_disease", "ties": "breslow"}
     },
     "poisson": {"glm": TERMS | {"family": "poisson", "robust": True}},
 }
