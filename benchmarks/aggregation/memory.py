@@ -25,8 +25,6 @@ import click
 
 from benchmarks.printing import publish
 from fedbucket.aggregator.next_model import commit
-from fedbucket.aggregator.strategies.mean import STRIPE_ELEMENTS
-from fedbucket.aggregator.strategies.robust import MAX_GATHERED_VALUES
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.records import Cohort, StoredUpdate
@@ -43,7 +41,7 @@ STRATEGIES: dict[str, dict[str, Any]] = {
     "multi-krum": {"name": "multi-krum", "byzantine": 1},
 }
 MIB = 2**20
-_ROUNDED_MIB = 4  # multi-Krum's buffer of differences that are rounded to integers
+_BYTES_PER_DISTANCE = 150  # multi-Krum keeps the distance between every two updates
 _HANDLER_MIB = 4  # records, headers, the store and the output buffer
 _MIB_PER_TENSOR = 2000 / MIB  # for parsing a header, once for all files with the same layout
 _FLOATS_PER_MB = 250_000
@@ -114,26 +112,21 @@ def peak_mib() -> float:
 
 
 def computed_mib(strategy: str, clients: int, workers: int) -> float:
-    """Return the memory that aggregating float32 updates should need, without the imports.
+    """Return the memory that the manual promises for aggregating float32 updates, without the imports.
 
-    The comment on each case gives the formula of docs/specification/architecture.md, in MiB, for W workers and
-    n clients. The code expresses the same formulas in terms of the aggregator's buffer sizes: `stripe_mib` is 4,
-    `gathered_mib` is 8, and `per_update` is 2/n. For example, FedAvg needs 2.5·4 + 1 = 11 MiB per worker.
+    The figures are copied from "Aggregation memory" in docs/specification/architecture.md, so that this benchmark
+    tests them.
     """
-    stripe_mib = 8 * STRIPE_ELEMENTS / MIB  # float64 accumulators
-    gathered_mib = 4 * MAX_GATHERED_VALUES / MIB  # the float32 values of all updates that a robust rule holds at once
-    per_update = MAX_GATHERED_VALUES / clients / MIB  # how many of those values come from one update, in units of 2²⁰
-    mean_mib = workers * (2.5 * stripe_mib + 1)
     match strategy:
-        case "fedavg":  # 11 W
-            return mean_mib
-        case "fedadam":  # 28 W + 1; an optimizer's stripes are half as long
-            return workers * 14 * stripe_mib / 2 + 1
-        case "multi-krum":  # (23 + 24/n) W
-            # The threads still hold the memory of the selection step while they compute the mean, so the two add up.
-            return workers * (gathered_mib + _ROUNDED_MIB + 12 * per_update) + mean_mib
-        case _:  # the median and the trimmed mean: (10 + 40/n) W
-            return workers * (gathered_mib + 20 * per_update + 2)
+        case "fedavg":
+            return 11 * workers
+        case "fedadam":
+            return 28 * workers + 1
+        case "multi-krum":
+            distances_mib = _BYTES_PER_DISTANCE * clients**2 / MIB
+            return (23 + 24 / clients) * workers + distances_mib
+        case _:  # the median and the trimmed mean
+            return (10 + 40 / clients) * workers
 
 
 @click.command()
