@@ -120,6 +120,7 @@ class RegressionModel:
         eigenvalues, eigenvectors = np.linalg.eigh(fit.late_information / max(expected_information, 1.0))
         # errors·errorsᵀ is the slopes' block of the inverse information, which is proportional to their covariance.
         # So row i of `errors` expresses slope i's estimation error as a linear combination of independent errors.
+        # Unlike the design, the fit orders its parameters with the slopes first.
         errors = fit.whitening.T[: len(is_site)] @ eigenvectors / np.sqrt(np.maximum(eigenvalues, _MIN_INFORMATION))
 
         site_basis, _ = np.linalg.qr(errors[is_site].T)  # shape (parameters, site effects)

@@ -195,7 +195,7 @@ class _NeighbouringData:
 
     Attributes:
         difference: the difference of the two noiseless updates, as a vector. It is 0 where a weight is so large that
-            its rounding error exceeds the noise.
+            even its rounding error in float64 exceeds the noise.
     """
 
     def __init__(
