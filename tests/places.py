@@ -37,15 +37,15 @@ def main() -> int:
     warnings.filterwarnings("ignore", "There is a performance drop")  # LSTM is slow but correct
     print(f"seed {options.seed}, on {options.device}", flush=True)
     comparisons = search(options.seed, options.device)
-    summary = tallied(timed(60 * options.minutes, comparisons, time.monotonic))
+    summary = summarise(timed(60 * options.minutes, comparisons, time.monotonic))
     text = json.dumps(summary, indent=2)
     print(text)
     if options.json:
         options.json.write_text(text + "\n")
-    return 0 if sound(summary) else 1
+    return 0 if has_passed(summary) else 1
 
 
-def tallied(comparisons: Iterable[Compared]) -> dict[str, Any]:
+def summarise(comparisons: Iterable[Compared]) -> dict[str, Any]:
     """Return the worst values of the comparisons, overall and by kind of layer."""
     by_layer: dict[str, list[Compared]] = {}
     for comparison in comparisons:
@@ -54,7 +54,7 @@ def tallied(comparisons: Iterable[Compared]) -> dict[str, Any]:
     return _worst(all_cases) | {"by_layer": {layer: _worst(cases) for layer, cases in by_layer.items()}}
 
 
-def sound(summary: dict[str, Any]) -> bool:
+def has_passed(summary: dict[str, Any]) -> bool:
     """Return whether every row stayed within the bound, while the positive control exceeded it."""
     is_within_bound = summary["worst_movement"] <= CLAIMED and summary["worst_count"] <= 1
     return bool(is_within_bound and summary["control_movement"] > CONTROL)

@@ -15,6 +15,7 @@ from fedbucket.tables.rows.columns import read_split
 from tests.support.data.tables import NUMERIC, table_of
 
 INPUTS = {"age": NUMERIC, "dose": NUMERIC}
+# Each model's settings in [table], and its number of fitting rounds.
 MODELS = {
     "additive": ({}, 3),
     "statistics": ({"model": "statistics"}, 1),
@@ -52,15 +53,19 @@ def test_without_noise_every_row_is_counted_once(tmp_path, model):
         tmp_path, learner, [*unusable_lines(excluded=40, without_outcome=63, incomplete=7), ",50,1,1", "x,10,,"]
     )
     counts = {fate: count.value for fate, count in read_flow(run_in_memory(learner, split)).items()}
-    incomplete = 7 if model == "glm" else 0
+    incomplete = 7 if model == "glm" else 0  # the other models can use a row with a missing input
     left_out = {"malformed": 0, "excluded": 41, "without_person": 1, "without_outcome": 63, "incomplete": incomplete}
-    assert counts == left_out | {"used": 307 - incomplete - len(split.held_out)}
-    assert bool(len(split.held_out)) == (model == "additive") == any(planned.held_out for planned in learner.plan)
+    eligible = 300 + 7  # the usual rows, and those with a missing input
+    assert counts == left_out | {"used": eligible - incomplete - len(split.held_out)}
+    holds_out_rows = model == "additive"
+    assert bool(len(split.held_out)) == holds_out_rows
+    assert any(planned.held_out for planned in learner.plan) == holds_out_rows
 
 
 @pytest.mark.lengthy
 def test_noised_counts_have_the_stated_error(tmp_path):
-    learner = learner_of("glm", 2 / gaussian_mu(4, 1e-5))
+    # The total noise of four sites at ε = 4 and δ = 1e-5, each of which adds the variance 1/μ².
+    learner = learner_of("glm", noise_sd=2 / gaussian_mu(4, 1e-5))
     split = read_with_extra_lines(tmp_path, learner, unusable_lines(excluded=40, without_outcome=63, incomplete=30))
     z_scores = []
     for seed in range(80):

@@ -168,6 +168,7 @@ def test_constant_is_on_the_scale_of_the_loss(tmp_path: Path, counts: torch.Tens
     )
     rows = TensorDataset(torch.zeros(3, 2), counts)
     scores = score_constant(poisson_task, torch.nn.Linear(2, 1), rows, rows)
+    # The best constant is the logarithm of the mean count 3, which misses the counts by 2, 1 and 3.
     assert scores.metrics == pytest.approx({"mae": 2.0})
 
 
@@ -176,9 +177,8 @@ def test_interval_of_a_mean_matches_students_t(groups: int):
     values = np.random.default_rng(0).normal(size=groups)
     jackknife_scores = tuple({"score": float(np.delete(values, omitted).mean())} for omitted in range(groups))
     zero_scores = Scores(rows=groups, metrics={"score": 0.0}, partial=({"score": 0.0},) * groups)
-    gain = gains(Scores(rows=groups, metrics={"score": float(values.mean())}, partial=jackknife_scores), zero_scores)[
-        "score"
-    ]
+    scores = Scores(rows=groups, metrics={"score": float(values.mean())}, partial=jackknife_scores)
+    gain = gains(scores, zero_scores)["score"]
     expected = ttest_1samp(values, 0).confidence_interval(0.95)
     assert (gain.low, gain.high) == pytest.approx((expected.low, expected.high), abs=1e-4)
 

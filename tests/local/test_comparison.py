@@ -20,7 +20,7 @@ FAST_BASELINES = '\n[baseline_train]\noptimizer = "adam"\nlearning_rate = 1.0\n'
 ROSTER = ["hospital-a", "hospital-b", "hospital-c"]
 
 
-def worker(folder: Path, more: str = "") -> LocalSites:
+def start_sites(folder: Path, more: str = "") -> LocalSites:
     """Return the sites of a new study that has only its initial model. The code `more` is appended to its task."""
     new_federation(folder / "clinic")
     for name, text in {"task.py": more, "local.toml": FAST_BASELINES}.items():
@@ -44,7 +44,7 @@ def one_thread() -> Iterator[None]:
 
 @pytest.mark.usefixtures("one_thread")
 def test_each_client_is_scored_on_its_held_out_rows(tmp_path: Path) -> None:
-    sites = worker(tmp_path)
+    sites = start_sites(tmp_path)
     alone = dict(sites.baseline(["hospital-b"], 60))  # the local-only model, trained for at most 60 s
     comparison = Comparison(
         constant=sites.constant(), federated=sites.last_model(0), pooled={}, alone={"hospital-b": alone}
@@ -65,7 +65,7 @@ def test_clients_without_held_out_rows_use_the_test_set(tmp_path: Path) -> None:
     no_validation_split = (
         "\nsplits = data\ndef data(source, split): return None if split == 'validation' else splits(source, split)\n"
     )
-    sites = worker(tmp_path, no_validation_split)
+    sites = start_sites(tmp_path, no_validation_split)
     comparison = Comparison(constant=sites.constant(), federated=sites.last_model(0), pooled={}, alone={})
     scores = in_summary(comparison, ROSTER)["by_client"]["hospital-b"]
     assert scores["own"] is False
@@ -88,7 +88,7 @@ def test_rows_on_which_a_metric_fails_are_logged_and_skipped(tmp_path: Path, cap
     failing_metric = (
         "\ndef metrics(output, target):\n    assert len(target) > 100, 'too few'\n    return {'auc': 0.5}\n"
     )
-    assert list(worker(tmp_path, failing_metric).last_model(0)) == [""]  # only the common test set has scores
+    assert list(start_sites(tmp_path, failing_metric).last_model(0)) == [""]  # only the common test set has scores
     assert "not measured on the rows of hospital-c" in caplog.text
     assert "too few" in caplog.text
 

@@ -32,6 +32,7 @@ def train(model, source, round_):
     torch.set_num_threads(1)
     next(model.parameters()).data += 0.1
 """
+# Makes a fork exit when `forked_clients` next calls open(), which it does to send its result.
 DIES_AS_IT_SENDS = "import os, sys; sys.modules['fedbucket.local.forked_clients'].open = lambda *_, **__: os._exit(1)"
 ONLY_IN_FORKS = "    if __import__('multiprocessing').parent_process() and not Path({mark!r}).exists():\n"
 
@@ -77,7 +78,7 @@ def test_forks_give_the_model_of_a_single_process(clinic: Path, tmp_path: Path, 
     mark = tmp_path / "trained"
     inject_into_forks(clinic, mark, statement)
     stderr = start_simulation(clinic).communicate(timeout=PATIENCE)[1]
-    assert mark.exists(), "no site was trained in a copy"
+    assert mark.exists(), "no site was trained in a fork"
     assert model_of(tmp_path / "runs/simulated") == model_of(tmp_path / "runs/clinic"), stderr
 
 
@@ -110,6 +111,7 @@ def test_interrupt_ends_all_forks(clinic: Path, tmp_path: Path) -> None:
 
 @pytest.mark.lengthy
 def test_no_fork_outlives_a_killed_process(clinic: Path, tmp_path: Path) -> None:
+    # The main process has started a new session, so the session id is its process id.
     kill_main_process = f"import os, time; os.kill(os.getsid(0), 9); time.sleep({2 * PATIENCE})"
     inject_into_forks(clinic, tmp_path / "kills", kill_main_process)
     with start_simulation(clinic) as process:

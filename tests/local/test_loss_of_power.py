@@ -71,4 +71,4 @@ def test_foreign_file_in_a_bucket_costs_no_round(tmp_path: Path, monkeypatch: py
     # A file that was removed and recomputed would normally get another inode number.
     before = {file: file.stat().st_ino for file in BUCKET.rglob("*")}
     fedbucket.run("clinic", functions, changes=CHANGES, out="runs/clinic", baselines=False, quiet=True)
-    assert {file: file.stat().st_ino for file in BUCKET.rglob("*")} == before, "nothing was made anew"
+    assert {file: file.stat().st_ino for file in BUCKET.rglob("*")} == before, "no file should have been recomputed"

@@ -23,7 +23,7 @@ DATA = bytes(range(251)) * 20_000
 @pytest.fixture
 def xfs(tmp_path: Path) -> Iterator[Path]:
     """An empty file system that has reflinks."""
-    if os.geteuid() or not shutil.which("mkfs.xfs"):
+    if os.geteuid() != 0 or not shutil.which("mkfs.xfs"):
         pytest.skip("to mount XFS takes root, and xfsprogs")
     image = tmp_path / "image"
     folder = tmp_path / "xfs"

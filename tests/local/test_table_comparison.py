@@ -45,7 +45,9 @@ def test_gains_over_boosting_leave_older_fields_unchanged(crossed):
     for row in summary["by_client"].values():
         r2 = {model: metrics["r2"] for model, metrics in row["metrics"].items()}
         assert row["best_alone_model"] == "boosting"
-        assert min(r2["best_alone"], r2["pooled_boosting"]) > 0.8 > 0.3 > r2["alone"]
+        assert r2["best_alone"] > 0.8
+        assert r2["pooled_boosting"] > 0.8
+        assert r2["alone"] < 0.3
         assert row["gains"]["r2"]["gain"] == pytest.approx(r2["federated"] - r2["alone"])
         assert row["gains_over_best_alone"]["r2"]["gain"] == pytest.approx(r2["federated"] - r2["alone_boosting"])
     assert summary["metrics"]["pooled_boosting"]["r2"] > 0.8

@@ -55,6 +55,7 @@ def test_image_study_gives_a_model_a_report_and_predictions(encoders, tmp_path):
     predicted = run("predict", out, tmp_path / "new", "--keep", "class")
     rows = {row["image"]: row for row in read_rows(predicted)}
     assert set(rows.pop("blue/broken.jpg").values()) == {"blue/broken.jpg", "blue", ""}
+    # The folder has 40 images of each of three colours, and the broken file.
     assert "1 of 121 rows have no prediction" in predicted.stderr
     assert sum(row["prediction"] == row["class"] for row in rows.values()) > 100
 
@@ -68,7 +69,7 @@ def test_the_exact_flow_of_rows_counts_every_empty_text(encoders, tmp_path):
     options = ("--text", "note", "--target", "urgent", "--person", "", "--no-privacy", "--encoder", encoders["text"])
     run("new", study, *options, "--from", path)
     checked = read_json("check", study / "clients/north.toml")
-    assert checked["alike"] < 3
+    assert checked["alike"] < 3  # the size of the largest group of identical rows
     run("run", study / "federation.toml", "--rounds", 1, "--simulate", "--out", out)
     flow = json.loads((out / "summary.json").read_text())["row_flow"]["counts"]
     counts = {category: round(count["value"]) for category, count in flow.items()}
@@ -154,7 +155,11 @@ def test_only_the_client_package_has_encoder_libraries(tmp_path):
     for side in ("client", "parent"):
         with ZipFile(tmp_path / f"gcp-{side}.zip") as package:
             requirements = package.read("requirements.txt").decode()
-        assert [name in requirements for name in ("torch", "transformers", "pillow")] == [side == "client"] * 3
+        for library in ("torch", "transformers", "pillow"):
+            if side == "client":
+                assert library in requirements
+            else:
+                assert library not in requirements
 
 
 def test_default_text_encoder_matches_transformers():

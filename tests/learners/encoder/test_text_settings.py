@@ -44,6 +44,7 @@ def test_english_encoder_warns_of_other_scripts(encoder):
         warning = warn_of_script(encoder, tokenizer, [LATIN * 100, [note, *LATIN]])
         assert script in warning
         assert MULTILINGUAL_ENCODER in warning
+    # A single Greek note among a site's 41 notes is too rare for a warning.
     assert warn_of_script(encoder, tokenizer, [[*LATIN * 10, OTHER_SCRIPTS["Greek"]]]) is None
 
 
@@ -58,7 +59,8 @@ def test_new_and_check_warn_and_the_study_keeps_the_prompt(tmp_path):
     (encoder / "config_sentence_transformers.json").write_text(json.dumps(prompts))
     north = write_notes(tmp_path / "north.csv", 100)
     south = tmp_path / "south.csv"
-    rows = [f"S{row},50,{OTHER_SCRIPTS['Cyrillic']!r},{('no', 'yes')[row % 2]}".replace("'", '"') for row in range(100)]
+    note = OTHER_SCRIPTS["Cyrillic"]
+    rows = [f'S{row},50,"{note}",{urgent}' for row, urgent in enumerate(["no", "yes"] * 50)]
     south.write_text("\n".join(["patient_id,age,note,urgent", *rows]), "utf-8")
     options = ["--text", "note", "--target", "urgent", "--encoder", encoder]
     assert "Cyrillic" in text(run("new", tmp_path / "notes", *options, "--from", north, south))

@@ -43,6 +43,7 @@ class Graphs:
 
 
 def join_graphs(examples):
+    """Collate graphs into one. Multiplying by the sparse matrix `membership` averages each graph's nodes."""
     bags = [nodes for nodes, _ in examples]
     membership = torch.block_diag(*(torch.full((1, len(bag)), 1 / len(bag)) for bag in bags)).to_sparse()
     return Graphs(torch.cat(bags), membership), torch.stack([label for _, label in examples])
@@ -60,7 +61,10 @@ def dice(output, target):
 
 
 def list_targets(examples):
-    return torch.stack([x for x, _ in examples]), [{"classes": y.repeat(1 + 2 * y), "id": "a"} for _, y in examples]
+    """Collate targets as object detectors do: one dict per example, with tensors of different lengths."""
+    inputs = torch.stack([x for x, _ in examples])
+    targets = [{"classes": y.repeat(3 if y else 1), "id": "a"} for _, y in examples]
+    return inputs, targets
 
 
 def first_classes(targets):

@@ -101,6 +101,7 @@ def test_run_holds_at_most_two_copies_of_a_large_base(tmp_path):
     counts = []
 
     def model():
+        # This base takes 18 MiB. A base counts as large above 16 MiB.
         module = FrozenBaseModel(torch.ones(9 * 2**20, dtype=torch.bfloat16))
         alive.add(module)
         counts.append(len(alive))

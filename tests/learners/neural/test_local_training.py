@@ -80,7 +80,7 @@ def test_frozen_digest_is_independent_of_the_rows(tmp_path: Path):
         tmp_path,
         """
         def model():
-            frozen = torch.nn.Embedding(9, 2, max_norm=0.1).requires_grad_(False)  # shortens what is looked up
+            frozen = torch.nn.Embedding(9, 2, max_norm=0.1).requires_grad_(False)  # lookups rescale its rows
             return torch.nn.Sequential(frozen, torch.nn.Flatten(), torch.nn.Linear(4, 3))
 
         def data(source, split):
@@ -307,14 +307,14 @@ def test_overflow_gives_a_zero_update_under_client_level_dp(tmp_path: Path):
     assert not any(array.any() for array in released.values())
 
 
-SMALL_TABLE = """
+TOO_SMALL_EMBEDDING = """
 def model():
     return torch.nn.Embedding(40, 3)
 
 def data(source, split):
     return torch.utils.data.TensorDataset(torch.arange(50), torch.arange(50) % 3) if split == "train" else None
 """
-SECOND_TABLE = """
+TOO_SMALL_SECOND_EMBEDDING = """
 class Tables(torch.nn.ModuleList):
     def forward(self, x):
         return self[0](x[:, 0].long()) + self[1](x[:, 1].long())
@@ -326,7 +326,7 @@ def data(source, split):
     x = torch.stack([torch.arange(50.0), torch.arange(50) == 20], 1)
     return torch.utils.data.TensorDataset(x, torch.arange(50) % 3) if split == "train" else None
 """
-LOGITS = """
+BCE_ON_LOGITS = """
 def loss(output, target):
     return torch.nn.BCELoss()(output[:, 0] - 100, (target > 0).float())
 """
@@ -335,9 +335,9 @@ def loss(output, target):
 @pytest.mark.parametrize(
     ("code", "message"),
     [
-        (SMALL_TABLE, "index out of range"),
-        (SECOND_TABLE, "does not take the inputs.*index out of range"),
-        (LOGITS, "use BCEWithLogitsLoss"),
+        (TOO_SMALL_EMBEDDING, "index out of range"),
+        (TOO_SMALL_SECOND_EMBEDDING, "does not take the inputs.*index out of range"),
+        (BCE_ON_LOGITS, "use BCEWithLogitsLoss"),
     ],
 )
 def test_preflight_reports_errors_that_dp_would_hide(tmp_path: Path, code: str, message: str):
@@ -470,7 +470,7 @@ def model():
     return torch.nn.Sequential(torch.nn.Dropout(0.5), torch.nn.Linear(2, 3))
 """
 AUGMENTED = """
-class Shaken(torch.utils.data.Dataset):
+class Jittered(torch.utils.data.Dataset):
     def __init__(self, inner):
         self.inner = inner
     def __len__(self):
@@ -481,7 +481,7 @@ class Shaken(torch.utils.data.Dataset):
 
 whole = data
 def data(source, split):
-    return Shaken(whole(source, split))
+    return Jittered(whole(source, split))
 """
 
 

@@ -71,7 +71,8 @@ def test_sum_is_unchanged_without_the_write_counter(monkeypatch):
 
 def test_renamed_tensor_registries_are_still_found():
     layer = nn.Linear(2, 2)
-    renamed = vars(layer)["weights"] = vars(layer).pop("_parameters")
+    renamed = vars(layer).pop("_parameters")
+    vars(layer)["weights"] = renamed
     assert any(registry is renamed for registry in torch_internals.find_tensor_registries(layer))
 
 

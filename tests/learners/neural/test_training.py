@@ -224,8 +224,9 @@ def test_whole_torch_generator_state_is_secret():
     seed_secretly(lambda count: secret[-count:])
     reference = np.random.MT19937()
     key = (secret[-624:] * 2.0**32).astype(np.uint32)
+    # At position 624, the generator regenerates its words before the first draw, as it does after seeding.
     reference.state = {"bit_generator": "MT19937", "state": {"key": key, "pos": 624}}
-    expected = reference.random_raw(700) % 2**31
+    expected = reference.random_raw(700) % 2**31  # for an int32, torch keeps the low 31 bits of a word
     assert torch.empty(700, dtype=torch.int32).random_().tolist() == expected.tolist()
 
 

@@ -25,7 +25,7 @@ class Everything(Module):
         self.matrix = torch.nn.Parameter(draw(3, 4))
         self.double_precision = torch.nn.Parameter(draw(5, dtype=torch.float64))
         self.half_precision = torch.nn.Parameter(draw(5, dtype=torch.float16))
-        self.brain = torch.nn.Parameter(draw(7, 2, dtype=torch.bfloat16))
+        self.bfloat16_precision = torch.nn.Parameter(draw(7, 2, dtype=torch.bfloat16))
         self.scalar = torch.nn.Parameter(draw(1)[0])
         self.transposed = torch.nn.Parameter(draw(4, 3).T)
         self.frozen = torch.nn.Parameter(draw(2), requires_grad=False)
@@ -57,12 +57,13 @@ def test_safetensors_reads_the_file():
     source = Everything(1)
     tensors = safetensors.torch.load(module_file(source, {"federation": "orchard"}))
     expected = state(source)
-    expected["brain"] = expected["brain"].float()  # bfloat16 is stored as float32
+    expected["bfloat16_precision"] = expected["bfloat16_precision"].float()  # bfloat16 is stored as float32
     assert_same(tensors, expected)
     assert layout.layout_of(module_file(source, {"federation": "orchard"})).metadata == {"federation": "orchard"}
 
 
 def test_bfloat16_round_trip_is_exact():
+    # Reinterpret all 16-bit patterns, to get every bfloat16 value.
     values = torch.arange(2**16, dtype=torch.int32).to(torch.uint16).view(torch.bfloat16)
     source = Module()
     target = Module()

@@ -55,7 +55,8 @@ def test_a_curve_leaves_out_a_tail_that_noise_has_made(trained):
     mass = model.mass.copy()
     knots[:33] = [*np.linspace(20, 90, 31), 400, 700]  # the knots of `age`, of which noise has misplaced the last two
     mass[:33] = 20  # the estimated number of rows at each knot
-    noisy_model = replace(model, knots=knots, mass=mass, ranges=model.ranges * [0, 9])
+    wide_ranges = model.ranges * [0, 9]  # from 0 to nine times the upper end, so that the range does not hide the tail
+    noisy_model = replace(model, knots=knots, mass=mass, ranges=wide_ranges)
     (age,) = [effect for effect in list_effects(noisy_model) if effect.column == "age"]
     assert age.at[0] < 25
     assert 90 <= age.at[-1] < 150

@@ -33,7 +33,7 @@ def personalize(run, target, folder):
     """
     site_rows = []
     for row_id, age, dose, ward, *rest in rows(400, target):
-        site_age = 110 - age if "th" in ward else age  # north and south
+        site_age = 110 - age if ward in ("north", "south") else age  # mirrors the ages, which range from 20 to 90
         site_rows.append([row_id, site_age, dose, ward, *rest])
     write_table(folder / "a.csv", site_rows)
     client = shutil.copy(run.parents[1] / "study/clients/a.toml", folder)

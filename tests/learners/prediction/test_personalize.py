@@ -113,7 +113,7 @@ def test_only_a_personalised_model_is_overwritten(trained, tmp_path, monkeypatch
 
 def test_settings_that_the_client_has_not_pinned_are_refused(trained, tmp_path):
     client = deploy(trained(), tmp_path)
-    # The file ends with the pinned settings digest. Replace that digest by zeros.
+    # The file ends with the 64 digits of the pinned settings digest, a quote and a newline. Make the digits zeros.
     client.write_text(client.read_text()[:-66] + "0" * 64 + '"')
     assert "settings_sha256" in cli("client", "personalize", client, status=1).stderr
 
@@ -135,7 +135,8 @@ def test_baselines_include_marked_personalised_models(trained, model, has_baseli
     summary = json.loads(run.summary.read_text())
     assert (PRIVACY_NOTICE in summary.get("personalized", {}).get("privacy", "")) == has_baselines
     for text in (results_in_words(run, summary, verbose=True), run.report.read_text()):
-        assert ("Personalised" in text) == ("It is not covered by differential privacy" in text) == has_baselines
+        assert ("Personalised" in text) == has_baselines
+        assert ("It is not covered by differential privacy" in text) == has_baselines
 
 
 @pytest.mark.lengthy
@@ -159,4 +160,5 @@ def test_losers_are_counted_before_and_after_personalisation():
     text = who_loses([client("a", -0.05), client("b", -0.01), client("c", 0.09)], "accuracy")
     before, after = " ".join(text.split()).split("With ")
     assert "three sites do better" in before
+    # Sites a and b still lose, and only a's interval excludes 0. The mean gain is (-5 - 1 + 9) / 3 = 1 point.
     assert all(fact in after for fact in ("two sites do", "one of them significantly", "+1.0"))

@@ -169,6 +169,7 @@ def test_overdispersion_warns_unless_errors_are_robust(shape, robust, warns):
     random = np.random.default_rng(0)
 
     def draw_counts(values):
+        # The rates have the mean 3. A small shape spreads them widely, and a huge one gives plain Poisson counts.
         rates = random.gamma(shape, 3 / shape, len(values["y"]))
         return random.poisson(values["years"] * rates).astype(float)
 
@@ -201,13 +202,13 @@ def test_site_effects_equal_a_category_of_sites(family):
     np.testing.assert_allclose(predicted, reference.fittedvalues[300:500], rtol=1e-6)  # the rows of site 1
 
 
-@pytest.mark.parametrize("barren", [0, 2])
-def test_site_without_events_is_left_out_of_the_fit(barren):
+@pytest.mark.parametrize("eventless", [0, 2])
+def test_site_without_events_is_left_out_of_the_fit(eventless):
     sites = simulate_sites("binomial")
-    sites[barren] = with_columns([sites[barren]], y=lambda values: 0 * values["y"])[0]
+    sites[eventless] = with_columns([sites[eventless]], y=lambda values: 0 * values["y"])[0]
     results = estimate(fit(*with_sites("binomial", sites)))
     frame = pool(sites)
-    reference = fit_statsmodels("binomial", frame[frame["site"] != barren], f"{TERMS} + C(site)")
+    reference = fit_statsmodels("binomial", frame[frame["site"] != eventless], f"{TERMS} + C(site)")
     by_term = {coefficient.term: coefficient for coefficient in results.coefficients}
     assert "site: 2" not in by_term
     assert (by_term["age"].estimate, by_term["age"].standard_error) == pytest.approx(
@@ -230,7 +231,7 @@ def test_aic_counts_a_site_without_rows_and_says_so():
     sites[2] = with_columns([sites[2]], weight=lambda values: np.nan * values["weight"])[0]
     results = estimate(fit(*with_sites("poisson", sites)))
     reference = fit_statsmodels("poisson", pool(sites[:2]), f"{TERMS} + C(site)")
-    assert results.aic == pytest.approx(reference.aic + 2)
+    assert results.aic == pytest.approx(reference.aic + 2)  # AIC adds 2 for the parameter of the empty site
     assert any("count every term as a parameter" in note for note in results.notes)
 
 

@@ -109,11 +109,11 @@ def test_word_and_svg_exports_match_the_page(name, unpack):
     assert len(document.inline_shapes) == len(embedded) > 1
     assert set(embedded) <= {Path(file).read_bytes() for file in files}
     for file in files:
-        # After the first three elements, the drawing must use neither CSS classes nor sizes in per cent.
-        elements = list(ElementTree.parse(file).iter())[2:]
-        assert not [
-            element for element in elements[1:] if "class" in element.attrib or "%" in "".join(element.attrib.values())
-        ]
+        # The drawing itself must use neither CSS classes nor sizes in per cent.
+        _root, _title, _background, *drawing = ElementTree.parse(file).iter()
+        for element in drawing:
+            assert "class" not in element.attrib
+            assert "%" not in "".join(element.attrib.values())
 
 
 def test_svg_plots_include_ratios_and_numbers_at_risk(unpack):
@@ -157,10 +157,10 @@ def test_an_unfinished_study_has_no_answer_and_exports_no_document(unpack):
     assert not list(Path().rglob("*.docx"))
 
 
-@pytest.mark.parametrize(("commit", "is_warned"), [("d0f592f", True), ("92789b4a", False)])
-def test_a_private_regression_of_version_1_is_warned_of_once(commit, is_warned, unpack):
+@pytest.mark.parametrize(("commit", "warning_count"), [("d0f592f", 1), ("92789b4a", 0)])
+def test_a_private_regression_of_version_1_is_warned_of_once(commit, warning_count, unpack):
     warnings = read_recorded_run(unpack("glm", commit)).result.warnings
-    assert sum("version 1" in warning for warning in warnings) == is_warned
+    assert sum("version 1" in warning for warning in warnings) == warning_count
 
 
 def test_outdated_holdout_rule_reports_its_true_epsilon(unpack):

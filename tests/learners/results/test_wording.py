@@ -40,7 +40,8 @@ def rows(tmp_path, monkeypatch):
     random = np.random.default_rng(0)
     table = pd.DataFrame({"age": random.normal(60, 12, 900).round(), "dose": random.lognormal(0, 1, 900).round(3)})
     table["ward"] = random.choice(["east", "north", "south"], 900)
-    risk = 1 / (1 + np.exp(-(0.04 * (table.age - 60) + 0.5 * np.log(table.dose) + 0.6 * (table.ward == "south"))))
+    log_odds = 0.04 * (table.age - 60) + 0.5 * np.log(table.dose) + 0.6 * (table.ward == "south")
+    risk = 1 / (1 + np.exp(-log_odds))
     table["ill"] = np.where(random.random(900) < risk, "yes", "no")
     table[:450].to_csv("a.csv", index=False)
     table[450:].to_csv("b.csv", index=False)
@@ -216,7 +217,7 @@ def test_small_quartiles_of_a_skewed_column_keep_their_digits(rows):
 
 @pytest.mark.lengthy
 def test_a_rare_flag_is_reported_per_whole_unit(rows):
-    rows["flag"] = (rows.index % 300 == 0) * 1
+    rows["flag"] = (rows.index % 300 == 0).astype(int)
     rows["age"] += 30 * rows.flag
     rows[:450].to_csv("a.csv", index=False)
     rows[450:].to_csv("b.csv", index=False)

@@ -45,11 +45,12 @@ def draw(table, seed, count=500, shift=0.0, ward_effect=0.0, is_crossed=False):
     random = np.random.default_rng(seed)
     x = np.where(random.random(count) < 0.1, np.nan, random.normal(size=count))
     ward = random.integers(4, size=count)
-    sign = 2 * (ward % 2) - 1
-    y = 3 * np.nan_to_num(x, nan=1) * (sign if is_crossed else 1) + shift + ward_effect * sign
+    sign = np.where(ward % 2, 1, -1)  # -1 in the wards a and c
+    slope = 3 * sign if is_crossed else 3
+    y = slope * np.nan_to_num(x, nan=1) + shift + ward_effect * sign
     y += random.logistic(size=count)
-    edges = np.linspace(-5, 5, len(table.classes) + 1)[1:-1]
-    if len(edges):
+    if table.classes:
+        edges = np.linspace(-5, 5, len(table.classes) + 1)[1:-1]  # the boundaries between the classes
         target = np.digitize(y, edges)
     else:
         target = 1e6 + 50 * y
@@ -105,8 +106,11 @@ def test_the_stack_is_as_good_as_its_best_part(levels, differences):
         for model in (stack, stack.federated, site_models.additive, site_models.boosting)
     )
     assert stacked < 1.03 * min(parts)
-    # The stack clearly beats the federated model, parts[0], exactly if the site differs.
-    assert (stacked < 0.9 * parts[0]) == bool(differences)
+    federated_loss = parts[0]
+    if differences:
+        assert stacked < 0.9 * federated_loss
+    else:
+        assert stacked >= 0.9 * federated_loss  # a typical site has little to gain
 
 
 @pytest.mark.parametrize(("levels", "factor"), [("", 1e9), ("ny", 100), ("abcdef", 100)])
@@ -124,7 +128,8 @@ def test_trees_get_no_credit_for_recognising_persons():
     _, folds_by_person = personalize_additive(federated, fit_own_models(table, rows, persons))
     _, folds_by_row = personalize_additive(federated, fit_own_models(table, rows, np.arange(600)))
     # weights[2] is the trees' weight. If a person's identical rows are in several folds, memorising them pays off.
-    assert folds_by_person.weights[2] < 0.3 < 0.8 < folds_by_row.weights[2]
+    assert folds_by_person.weights[2] < 0.3
+    assert folds_by_row.weights[2] > 0.8
 
 
 def test_a_sites_own_person_column_serves_if_the_study_has_none(tmp_path):

@@ -74,14 +74,15 @@ def test_intervals_cover_skewed_columns(included, epsilon, given, method):
     summaries = summarise_trials(list(tabulate_repeatedly(settings, rows, runs=30, seed=0)))
     assert all(summary["coverage"] >= 0.9 for summary in summaries.values() if summary["figures"] >= 30), summaries
     # `given` is the share of figures that method 2 must release. Method 1 may withhold them all.
-    assert min(summary["given"] for summary in summaries.values()) >= given * (method - 1), summaries
+    min_given = given if method == 2 else 0
+    assert min(summary["given"] for summary in summaries.values()) >= min_given, summaries
 
 
 @pytest.mark.parametrize("edges", [[1e-3, 2e-3, 3e-3], [8.0, 9.0, 10.0], [0.0, 1e6, 2e6]])
 def test_misplaced_bins_withhold_mean_and_upper_quartile(edges):
     values = skewed_rows(500, np.random.default_rng(2)).values["lab0"]
-    counts = np.bincount(np.searchsorted(edges, values, "right"), minlength=4) * 1.0
-    summary = BinnedColumn(np.array(edges), counts, 5.0).summarise()
+    counts = np.bincount(np.searchsorted(edges, values, "right"), minlength=4).astype(float)
+    summary = BinnedColumn(np.array(edges), counts, noise_sd=5.0).summarise()
     # A withheld figure is replaced by the text of its reason.
     assert "agree on a range" in summary.mean
     assert "agree on a range" in summary.quantiles[0.75]

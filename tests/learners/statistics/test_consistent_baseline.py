@@ -53,6 +53,7 @@ def test_levels_add_up_to_their_group_and_groups_to_the_total(tables):
     for table in tables:
         sizes = [cell.value for cell in table.baseline.lines[0].cells]
         for name in FRAME.filter(like="sign"):
+            # One row per level. Column 0 counts all patients, and each further column counts one group.
             counts = np.array([[cell.value for cell in line.cells] for line in table.columns[name]])
             assert counts.min() >= 0
             np.testing.assert_allclose(counts.sum(axis=0), sizes, atol=0.01)
@@ -85,7 +86,8 @@ def test_a_level_that_nobody_has_is_rarely_called_present(tables):
 def test_forecast_matches_the_margins_and_gives_a_remedy(tables):
     (notice,) = forecast_study(tables[0].names.settings).notices
     measured = np.median([100 * margin_of(table.columns["sign4"][0].cells[0].share_estimate) for table in tables])
-    assert measured <= float(re.search(r"±(\d+) overall", notice.sentence)[1]) <= 1.8 * measured
+    forecast = float(re.search(r"±(\d+) overall", notice.sentence)[1])  # in percentage points, like `measured`
+    assert measured <= forecast <= 1.8 * measured
     assert "an agreed range" in notice.remedy
 
 
@@ -113,6 +115,8 @@ def test_two_exact_groups_get_standardised_differences(tmp_path):
     (table,) = tabulate(tmp_path, is_private=False, runs=1)
     ages = FRAME.groupby("arm").age
     shares = FRAME.sign3.eq("yes").groupby(FRAME.arm).mean()
+    # A standardised mean difference (SMD) divides by the root of the two groups' mean variance.
+    # For a share p, that variance is p − p².
     assert table.differences["age", "mean", ""] == pytest.approx(ages.mean().diff()["b"] / ages.var().mean() ** 0.5)
     assert table.differences["sign3", "count", "yes"] == pytest.approx(
         shares.diff()["b"] / (shares - shares**2).mean() ** 0.5

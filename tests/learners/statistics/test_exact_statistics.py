@@ -78,12 +78,12 @@ def test_histograms_count_every_row_in_adapted_bins():
 
 
 @pytest.mark.parametrize(
-    ("answering", "last"),
+    ("answering", "row_step"),
     [(lambda round_: () if round_ in (1, 2) else (0, 1, 2), 1), (lambda round_: (0, 1, 2) if round_ < 3 else (0,), 3)],
 )
-def test_median_is_bracketed_or_withheld_after_absences(answering, last):
+def test_median_is_bracketed_or_withheld_after_absences(answering, row_step):
     lines = lines_of(baseline_table(*run(answering)))
-    rows = FRAME[::last]  # the rows of the sites in the last round: all rows, or every third row for site 0
+    rows = FRAME[::row_step]  # the rows of the sites in the last round: all rows, or every third row for site 0
     for name in NUMBERS:
         assert lines[name, "mean"]["cells"][0]["value"] == pytest.approx(rows[name].mean())
         cell = lines[name, "median"]["cells"][0]

@@ -97,10 +97,13 @@ def innermost(learner):
 def read_digits(learner, round_, total):
     """Decode the fixed-point digits at the start of an exact sum (see `wide_sums`), after checking their range."""
     inner = innermost(learner)
-    # The exact statistics have 3 moments of `age` for 3 sets of rows: all rows, and the two groups.
-    digits = {ExactLearner: inner.plan[round_].size, ExactStatisticsLearner: 3 * 3 * DIGITS}.get(type(inner))
-    if digits is None:
+    if type(inner) is ExactLearner:
+        digits = inner.plan[round_].size
+    elif type(inner) is ExactStatisticsLearner:
+        digits = 3 * 3 * DIGITS  # 3 moments of `age`, for 3 sets of rows: all rows, and the two groups
+    else:
         return total
+    # With per-site results, an exact upload has two sums: one for the overall result, and one for the site's own.
     sums = np.split(total, 2 if learner.study.table.per_site else 1)
     assert max(np.abs(part[:digits]).max() for part in sums) < 2**15  # a digit has 30 bits, and is scaled by 2⁻¹⁵
     return np.concatenate([np.append(narrow(part[:digits]), part[digits:]) for part in sums])

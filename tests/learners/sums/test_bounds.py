@@ -32,7 +32,8 @@ TABLES["exposure"] = table_of(INPUTS, 0, method=2, link="log", exposure_column="
 
 
 def learner_of(name, noise_sd=2.0):
-    return learner_for(StudyParameters(TABLES[name], 1 if name.startswith("statistics") else 4, 2000, noise_sd))
+    rounds = 1 if name.startswith("statistics") else 4
+    return learner_for(StudyParameters(TABLES[name], rounds, rows=2000, noise_sd=noise_sd))
 
 
 @pytest.mark.parametrize(
@@ -71,8 +72,14 @@ def test_rounds_read_either_training_or_held_out_rows():
     rows = generate_rows(learner.study.table, 300, generator)
     no_rows = rows.take(slice(0))
     for round_, (planned, state) in enumerate(zip(learner.plan, honest_states(learner, rows), strict=True)):
-        assert learner.row_sum(round_, state, Split(rows, no_rows)).any() != planned.held_out
-        assert learner.row_sum(round_, state, Split(no_rows, rows)).any() == planned.held_out
+        reads_training = learner.row_sum(round_, state, Split(rows, no_rows)).any()
+        reads_held_out = learner.row_sum(round_, state, Split(no_rows, rows)).any()
+        if planned.held_out:
+            assert reads_held_out
+            assert not reads_training
+        else:
+            assert reads_training
+            assert not reads_held_out
 
 
 @pytest.mark.parametrize("change", [{"fit.weights": np.zeros(1)}, {"extra": np.zeros(1)}])

@@ -57,7 +57,7 @@ def send(site, round_=0, began_earlier=False):
 
 @pytest.mark.parametrize("table", STUDIES.values(), ids=STUDIES)
 def test_a_group_with_too_few_persons_stops_every_round(tmp_path, table):
-    site = open_site(tmp_path, 4, 5, **table)
+    site = open_site(tmp_path, persons_in_c=4, min_rows=5, **table)
     for round_ in range(site.settings.total_rounds):
         with pytest.raises(TaskError, match="ward = 'c'"):
             send(site, round_)
@@ -71,7 +71,7 @@ def test_empty_and_large_enough_groups_get_the_unaltered_sum(tmp_path, table, pe
 
 
 def test_the_visits_of_one_patient_do_not_meet_the_minimum(tmp_path):
-    site = open_site(tmp_path, 1, 20, model="counts", include={"ward": {"one_of": ["c"]}})
+    site = open_site(tmp_path, persons_in_c=1, min_rows=20, model="counts", include={"ward": {"one_of": ["c"]}})
     with pytest.raises(TaskError, match=r"one\sperson"):
         send(site, began_earlier=True)
 
@@ -86,20 +86,20 @@ def test_review_reports_and_checks_the_smallest_cell(tmp_path, min_rows, fits):
 
 
 def test_a_study_that_an_earlier_version_began_is_finished(tmp_path):
-    assert send(open_site(tmp_path, 1, 5, **STUDIES["baseline groups"]), began_earlier=True).any()
+    assert send(open_site(tmp_path, persons_in_c=1, min_rows=5, **STUDIES["baseline groups"]), began_earlier=True).any()
 
 
 def test_a_private_study_has_no_minimum(tmp_path):
-    assert send(open_site(tmp_path, 1, 5, PRIVACY, **STUDIES["baseline groups"])).any()
+    assert send(open_site(tmp_path, persons_in_c=1, min_rows=5, privacy=PRIVACY, **STUDIES["baseline groups"])).any()
 
 
 def test_high_minimum_allows_regression_on_a_category(tmp_path):
-    assert send(open_site(tmp_path, 0, 50, **STUDIES["regression levels"])).any()
+    assert send(open_site(tmp_path, persons_in_c=0, min_rows=50, **STUDIES["regression levels"])).any()
 
 
 @pytest.mark.parametrize(("declared", "as_declared"), [(70, True), (20, False)])
 def test_exact_study_accepts_a_declared_person_count(tmp_path, declared, as_declared):
-    site = open_site(tmp_path, 10, 5, **STUDIES["baseline groups"])
+    site = open_site(tmp_path, persons_in_c=10, min_rows=5, **STUDIES["baseline groups"])
     settings = table_settings(
         table=site.table.model_dump(mode="json"), privacy={"mechanism": "none"}, examples=declared, rounds=1
     )
@@ -129,6 +129,7 @@ def test_minimum_uses_the_members_person_column(tmp_path, table):
 
 @pytest.mark.parametrize(("measured", "fits"), [(0, True), (1, False), (5, True)])
 def test_minimum_applies_to_non_missing_values_per_group(tmp_path, measured, fits):
+    """Both wards have 20 rows. All rows of ward a have a value in `days`, but only `measured` rows of ward b do."""
     rows = [f"{n},0.5,{3 if n < 20 + measured else ''},{'ab'[n // 20]},{n % 2}" for n in range(40)]
     site = open_without_person(tmp_path, rows, STUDIES["baseline groups"])
     assert check_table(assess(site.source, site.table), site.access.client, site.settings, site).fits == fits
@@ -138,6 +139,6 @@ def test_minimum_applies_to_non_missing_values_per_group(tmp_path, measured, fit
 
 
 def test_a_crossed_cell_below_the_minimum_is_a_warning(tmp_path):
-    site = open_site(tmp_path, 5, 5, **STUDIES["baseline groups"])
+    site = open_site(tmp_path, persons_in_c=5, min_rows=5, **STUDIES["baseline groups"])
     findings = check_table(assess(site.source, site.table), site.access.client, site.settings, site)
     assert [notice.code for notice in findings.notices] == ["small-crossed-cell"]

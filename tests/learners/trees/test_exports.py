@@ -30,8 +30,10 @@ def fit_export_case(classes, is_bounded, count):
     rows = generate(600, classes, seed=5).values
     a = rows["a"].copy()
     # Give `a` values exactly at and just below its split thresholds, then a missing value and two extreme values.
-    cuts = model.predictor.cuts[0][model.predictor.cuts[0] < 1e30][:100]
-    a[: 2 * len(cuts) + 3] = [*cuts, *np.nextafter(cuts, -np.inf), np.nan, 1e30, -1e30]
+    padded_cuts = model.predictor.cuts[0]
+    cuts = padded_cuts[padded_cuts < 1e30][:100]  # unused entries hold the largest float32
+    edge_cases = [*cuts, *np.nextafter(cuts, -np.inf), np.nan, 1e30, -1e30]
+    a[: len(edge_cases)] = edge_cases
     frame = pd.DataFrame({"a": a, "b": rows["b"], "ward": np.array([*"pqrst", "other"])[rows["ward"]]})
     return model, frame, model.predictor.outputs({**rows, "a": a})
 
@@ -55,6 +57,7 @@ def test_xgboost_predictions_match_and_shap_values_add_up(case):
     ward = pd.Categorical(frame["ward"].where(frame["ward"].isin(levels)), levels)
     matrix = xgboost.DMatrix(frame.assign(ward=ward), enable_categorical=True)
     predicted = booster.predict(matrix).reshape(len(frame), -1)
+    # With two classes, XGBoost returns only the last class's probability.
     np.testing.assert_allclose(predicted, expected[:, -predicted.shape[1] :], rtol=1e-5, atol=1e-6)
     contributions = booster.predict(matrix, pred_contribs=True).sum(axis=-1)
     np.testing.assert_allclose(contributions, booster.predict(matrix, output_margin=True), rtol=1e-4, atol=1e-4)

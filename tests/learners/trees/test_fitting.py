@@ -55,9 +55,10 @@ def test_fitting_sums_are_multiples_of_the_step():
     """Each row's values are rounded to multiples of STEP, so that sums do not depend on the order of addition."""
     table = tree_table()
     rows = generate(500)
+    # The only site is absent from round 4 on, so the trees stay as that round receives them.
     _, state = fit(table, [rows], 4, absent=lambda round_: (0,) if round_ > 3 else ())
-    total = TreesLearner(StudyParameters(table, 4, 500, 0.0)).row_sum(4, state, Split(rows, rows))
-    assert np.count_nonzero(total % 1) > 100
+    total = TreesLearner(StudyParameters(table, rounds=4, rows=500, noise_sd=0.0)).row_sum(4, state, Split(rows, rows))
+    assert np.count_nonzero(total % 1) > 100  # whole numbers would pass the next check trivially
     assert not (total / STEP % 1).any()
 
 
@@ -67,7 +68,8 @@ def test_many_trees_on_one_column_do_not_overshoot():
     x = random.uniform(0, 10, 6000)
     rows = columns_of(x=x, y=np.sin(3 * x) + random.normal(0, 0.1, len(x)))
     model, state = fit(tree_table(0, {"x": NUMERIC}), [rows], 26)
-    assert np.diff(state["model.losses"][:, 0]).max() < 1e-3
+    training_losses = state["model.losses"][:, 0]
+    assert np.diff(training_losses).max() < 1e-3
     assert quality(model, rows) > 0.975
 
 
@@ -83,8 +85,9 @@ def test_a_void_round_and_an_absent_site_cost_little(void):
     table = tree_table()
     sites = [generate(500, seed=seed) for seed in range(3)]
     test = generate(3000, seed=9)
+    # All sites miss the void round. Otherwise they take turns to be absent, and every fourth round has all three.
     model, state = fit(table, sites, 6, absent=lambda round_: range(3) if round_ == void else [round_ % 4])
-    assert state["model.fitted_rounds"][0] == (5 if void > 1 else 6)
+    assert state["model.fitted_rounds"][0] == (5 if void > 1 else 6)  # round 1 only places bins
     assert quality(model, test) > 0.9
 
 
@@ -104,15 +107,14 @@ def test_a_threshold_is_found_at_any_scale(offset, unit):
 @pytest.mark.parametrize(("columns", "classes"), [(5, 2), (30, 2), (30, 0), (1000, 2), (16, 26)])
 def test_no_upload_exceeds_two_million_numbers(columns, classes):
     table = tree_table(classes, {f"x{n}": NUMERIC for n in range(columns)}, method=2)
-    plan = learner_for(StudyParameters(table, 26, 1000, 0.0)).plan
+    plan = learner_for(StudyParameters(table, rounds=26, rows=1000, noise_sd=0.0)).plan
     assert len(plan) == 26 + table.exact_extra_rounds == 30
     assert max(planned.size for planned in plan) <= 2_000_000
 
 
 def test_bins_are_coarsened_before_columns_are_dropped():
-    schedule = TreesLearner(
-        StudyParameters(tree_table(2, {f"x{n}": NUMERIC for n in range(30)}), 26, 1000, 0.0)
-    ).schedule
+    table = tree_table(2, {f"x{n}": NUMERIC for n in range(30)})
+    schedule = TreesLearner(StudyParameters(table, rounds=26, rows=1000, noise_sd=0.0)).schedule
     assert 80 <= schedule.bins[0] < 256
     # In boosting step 20, every growing tree still considers 12 of the 30 columns.
     assert {len(growth.columns) for growth in schedule.growths(20)} == {12}
@@ -121,11 +123,11 @@ def test_bins_are_coarsened_before_columns_are_dropped():
 def test_a_column_with_too_many_levels_is_refused_by_name():
     wide = {"code": {"kind": "category", "levels": [str(n) for n in range(2000)]}}
     with pytest.raises(SettingsError, match=r"table\.columns\.code"):
-        TreesLearner(StudyParameters(tree_table(2, wide), 26, 1000, 0.0))
+        TreesLearner(StudyParameters(tree_table(2, wide), rounds=26, rows=1000, noise_sd=0.0))
 
 
 def test_a_sum_that_could_wrap_around_is_not_sent(monkeypatch):
-    learner = TreesLearner(StudyParameters(tree_table(), 2, 300, 0.0))
+    learner = TreesLearner(StudyParameters(tree_table(), rounds=2, rows=300, noise_sd=0.0))
     rows = generate(300)
     monkeypatch.setattr(learner_module, "_LARGEST_SUM", 100.0)
     with pytest.raises(TaskError, match="wrap around"):
@@ -135,7 +137,7 @@ def test_a_sum_that_could_wrap_around_is_not_sent(monkeypatch):
 @pytest.mark.parametrize("classes", [0, 2, 3])
 @pytest.mark.parametrize("scale", [3.0, 1e3, 1e300, np.nan])
 def test_any_state_gives_finite_sums_and_the_row_count(classes, scale):
-    learner = TreesLearner(StudyParameters(tree_table(classes), 3, 200, 0.0))
+    learner = TreesLearner(StudyParameters(tree_table(classes), rounds=3, rows=200, noise_sd=0.0))
     rows = generate(200, classes)
     random = np.random.default_rng(1)
     state = {name: scale * random.normal(0.5, 1, tensor.shape) for name, tensor in learner.initial_state().items()}
@@ -143,11 +145,12 @@ def test_any_state_gives_finite_sums_and_the_row_count(classes, scale):
         total = learner.row_sum(round_, state, Split(rows, rows))
         assert total.shape == (planned.size,)
         assert np.isfinite(total).all()
-        assert planned.kind != "fit" or total[0] == len(rows)
+        if planned.kind == "fit":
+            assert total[0] == len(rows)
 
 
 def test_a_model_with_other_tensors_is_refused():
-    learner = TreesLearner(StudyParameters(tree_table(), 3, 200, 0.0))
+    learner = TreesLearner(StudyParameters(tree_table(), rounds=3, rows=200, noise_sd=0.0))
     rows = generate(200)
     state = {**learner.initial_state(), "model.columns": np.zeros((10_000, 47))}
     with pytest.raises(InvalidTensorFile, match=r"model\.columns"):

@@ -3,7 +3,6 @@
 Sites in Azure approve the studies without access to the coordinator's bucket in Google Cloud.
 """
 
-import json
 import shutil
 import tomllib
 
@@ -30,7 +29,7 @@ def test_relayed_members_run_several_studies_without_restart(tmp_path):
     for client in MEMBERS:
         log = (tmp_path / "run" / client / "functions.log").read_text()
         for event in ("approval_waiting", "study_closed"):
-            assert log.count(json.dumps({"event_type": event})[1:-1]) >= 3, (client, event)
+            assert log.count(f'"event_type": "{event}"') >= 3, (client, event)  # at least once per study
 
 
 @pytest.mark.lengthy

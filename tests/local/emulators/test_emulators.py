@@ -80,6 +80,7 @@ def test_gcs_enforces_generations_under_a_race() -> None:
     with emulation.gcs() as environment:
         url = environment["STORAGE_EMULATOR_HOST"]
         request(url, "POST", "/storage/v1/b?project=p", b'{"name": "bucket"}')
+        # Generation 0 means that the object must not exist yet. Otherwise the answer is 412, Precondition Failed.
         upload = "/upload/storage/v1/b/bucket/o?uploadType=media&name={}&ifGenerationMatch={}"
         with ThreadPoolExecutor(50) as pool:
             codes = list(pool.map(lambda _: request(url, "POST", upload.format("a", 0), b"x"), range(50)))
@@ -87,15 +88,15 @@ def test_gcs_enforces_generations_under_a_race() -> None:
         assert request(url, "GET", "/storage/v1/b/bucket/o/a?generation=1") == 404
 
 
-@pytest.mark.parametrize("listening", ["nobody", "badly"])
+@pytest.mark.parametrize("listener", ["absent", "failing"])
 @pytest.mark.parametrize("cloud", ["gcs", "azure"])
 def test_emulator_survives_an_absent_or_failing_listener(
-    cloud: str, listening: str, monkeypatch: pytest.MonkeyPatch
+    cloud: str, listener: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if cloud == "azure" and emulation.find_azurite() is None:
         pytest.skip("Azurite is not installed: make azurite (it needs Node)")
     start = {"gcs": emulation.gcs, "azure": emulation.azure}[cloud]
-    with start(None if listening == "nobody" else refuse) as environment:
+    with start(None if listener == "absent" else refuse) as environment:
         for variable, value in environment.items():
             monkeypatch.setenv(variable, value)
         name = f"test-{uuid.uuid4().hex[:12]}"

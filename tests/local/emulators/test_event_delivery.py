@@ -16,6 +16,7 @@ import urllib.request
 import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -152,6 +153,7 @@ class Cloud:
 
 
 def write_folder(folder: Path, **files: str) -> Path:
+    """Write a function's source folder. A keyword such as `main_py` names the file main.py."""
     folder.mkdir()
     for name, text in {"work_py": WORK, **files}.items():
         (folder / name.replace("_py", ".py").replace("_json", ".json")).write_text(text)
@@ -228,10 +230,9 @@ def test_new_object_triggers_the_function(cloud: Cloud) -> None:
     assert event.key == "updates/a.bin"
     assert event.version == version
     if cloud.name == "gcs":
-        size = resource_of(line)["size"]
+        assert resource_of(line)["size"] == "5"
     else:
-        size = line["body"]["data"]["contentLength"]
-    assert size == ("5" if cloud.name == "gcs" else 5)
+        assert line["body"]["data"]["contentLength"] == 5
 
 
 def test_an_object_may_have_any_name(cloud: Cloud) -> None:
@@ -484,8 +485,8 @@ def test_azure_concurrency_follows_host_json(only_azure: Cloud) -> None:
         until(lambda: sum(attempt.outcome == "done" for attempt in attempts) == 12)
     starts = [(attempt.started, 1) for attempt in attempts]
     ends = [(attempt.started + attempt.seconds, -1) for attempt in attempts]
-    moments = sorted(starts + ends)
-    at_once = [sum(step for _, step in moments[:count]) for count in range(len(moments))]
+    # Each start adds one running call, and each end removes one.
+    at_once = accumulate(change for _, change in sorted(starts + ends))
     assert 1 < max(at_once) <= 3  # batchSize + newBatchThreshold in HOST_JSON
 
 

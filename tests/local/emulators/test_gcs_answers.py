@@ -41,6 +41,7 @@ def compare(session: requests.Session, url: str, case: dict[str, Any], variables
     address = path if path.startswith("http") else url + path
     answer = session.request(method, address, headers=case.get("headers"), allow_redirects=False, **content)
 
+    # A case may also expect a body length ("bytes"), headers ("answers"), JSON fields ("holds") or a body ("equals").
     actual: dict[str, Any] = {"status": answer.status_code}
     if "bytes" in case:
         actual["bytes"] = len(answer.content)

@@ -95,6 +95,7 @@ def test_convex_steps_stay_within_their_sensitivity(generator, adjacency):
     def descend(x, y):
         model = softmax_regression()
         for _ in range(steps):
+            # The bound assumes that the summed loss is divided by the declared number of rows, not the actual one.
             (gradient,) = torch.autograd.grad(cross_entropy(model(x), y) * len(x) / declared, model.weight)
             with torch.no_grad():
                 model.weight -= rate * gradient

@@ -166,12 +166,15 @@ def test_the_bound_on_a_sum_holds_for_the_worst_honest_clients() -> None:
     bound = largest_sum(settings, [1] * 5, elements)
     norms = []
     for _ in range(2000):
+        # The five clients' independent noise adds up to √5 times the standard deviation of one.
         total = generator.standard_normal(elements) * share_sd(settings) * np.sqrt(5)
         total[0] += 5 * PRIVATE["clip_norm"]
         norms.append(np.linalg.norm(total))
     assert max(norms) < bound < 1.7 * np.mean(norms)
     # A sum whose masks did not cancel is spread over the whole range of a word, and must far exceed the bound.
-    assert fixed_point_of(settings).step * 2**31 > 100 * bound / np.sqrt(elements)
+    largest_word_value = fixed_point_of(settings).step * 2**31  # a word is a signed 32-bit integer
+    bound_per_element = bound / np.sqrt(elements)
+    assert largest_word_value > 100 * bound_per_element
 
 
 def test_without_noise_no_sum_is_refused() -> None:

@@ -304,7 +304,7 @@ def test_momentum_is_refused_with_adam() -> None:
 
 def test_all_contradictions_are_in_one_error() -> None:
     wrong = {"client.0.id": "hospital-a", "round.quorum": 3, "stop.patience": 2, "train.momentum": 0.9}
-    problems = mistakes(FEDERATION, FederationSettings, {"privacy": dict(MECHANISMS[1]), **wrong})
+    problems = mistakes(FEDERATION, FederationSettings, {"privacy": dict(EXAMPLE_DP), **wrong})
     assert [problem.partition(":")[0] for problem in problems] == ["client", "round.quorum", "train", "stop.patience"]
     assert "hospital-a" in problems[0]
 
@@ -537,18 +537,15 @@ def setting_paths(kind: Any) -> set[str]:
     return paths
 
 
-MECHANISMS = [
-    {"mechanism": "none"},
-    {"mechanism": "ornstein-uhlenbeck", "unit": "example"},
-    {"mechanism": "ornstein-uhlenbeck", "unit": "client"},
-    {"mechanism": "ornstein-uhlenbeck", "unit": "client", "adjacency": "replace-one"},
-    {"mechanism": "dp-sgd", "sampling_probability": 0.1},
-]
-for mechanism in MECHANISMS[1:]:
-    mechanism |= {"epsilon": 8.0, "delta": 1e-5, "clip_norm": 1.0}
+DP_PARAMETERS = {"epsilon": 8.0, "delta": 1e-5, "clip_norm": 1.0}
+NO_DP = {"mechanism": "none"}
+EXAMPLE_DP = {"mechanism": "ornstein-uhlenbeck", "unit": "example"} | DP_PARAMETERS
+CLIENT_DP = {"mechanism": "ornstein-uhlenbeck", "unit": "client"} | DP_PARAMETERS
+DP_SGD = {"mechanism": "dp-sgd", "sampling_probability": 0.1} | DP_PARAMETERS
+DP_MECHANISMS = [EXAMPLE_DP, CLIENT_DP, CLIENT_DP | {"adjacency": "replace-one"}, DP_SGD]
 
 
-@pytest.mark.parametrize("privacy", MECHANISMS)
+@pytest.mark.parametrize("privacy", [NO_DP, *DP_MECHANISMS])
 def test_every_mechanism_is_read_back_as_it_was_published(privacy: dict[str, Any]) -> None:
     settings = federation(privacy=privacy)
     reparsed = FederationSettings.from_bytes(settings.to_bytes(), "federation.json")
@@ -556,7 +553,7 @@ def test_every_mechanism_is_read_back_as_it_was_published(privacy: dict[str, Any
     assert reparsed.sha256 == settings.sha256
 
 
-@pytest.mark.parametrize("privacy", MECHANISMS[1:])
+@pytest.mark.parametrize("privacy", DP_MECHANISMS)
 @pytest.mark.parametrize(
     ("name", "value", "expectation"),
     [
@@ -577,9 +574,8 @@ def test_a_mistake_in_a_mechanism_is_named(privacy: dict[str, Any], name: str, v
 
 
 def test_any_other_mechanism_gives_another_digest() -> None:
-    # MECHANISMS[3] is left out: it only spells out the adjacency of MECHANISMS[2].
-    digests = {federation(privacy=privacy).sha256 for privacy in [*MECHANISMS[:3], MECHANISMS[4]]}
-    digests |= {federation(privacy={**MECHANISMS[1], name: 0.5}).sha256 for name in ("epsilon", "delta", "clip_norm")}
+    digests = {federation(privacy=privacy).sha256 for privacy in (NO_DP, EXAMPLE_DP, CLIENT_DP, DP_SGD)}
+    digests |= {federation(privacy={**EXAMPLE_DP, name: 0.5}).sha256 for name in ("epsilon", "delta", "clip_norm")}
     assert len(digests) == 7
 
 
@@ -648,7 +644,7 @@ STRATEGY_MISTAKES: list[tuple[dict[str, Any], str]] = [
     ({"strategy": {"name": "multi-krum", "byzantine": 2}}, "strategy.byzantine: multi-krum needs 2f + 3 updates"),
     ({"strategy": {"name": "multi-krum", "byzantine": 1, "select": 5}}, "strategy.select: expected at most 4"),
     (PRECISION, 'strategy.weights: "precision" weights by the known noise'),
-    (PRECISION | {"privacy": {**MECHANISMS[1], "debias": "optimal"}}, 'strategy.weights: "precision" weights'),
+    (PRECISION | {"privacy": {**EXAMPLE_DP, "debias": "optimal"}}, 'strategy.weights: "precision" weights'),
 ]
 
 

@@ -298,6 +298,7 @@ def test_folders_are_the_first_names_of_longer_keys(bucket: Bucket) -> None:
 
 
 def test_what_is_under_no_key_of_ours_is_not_listed(bucket: Bucket) -> None:
+    """Listings skip objects whose names are not valid keys."""
     for name in ("my notes.txt", ".DS_Store", "a/.hidden", "ключ"):
         bucket.replace(bucket.key(name), b"not ours")
     bucket.replace(f"{bucket.prefix} of somebody else/a", b"not ours")
@@ -371,6 +372,7 @@ def test_ages_are_by_the_stores_own_clock(ticking_bucket: Bucket) -> None:
 
 
 def test_a_new_object_is_as_good_as_ageless(bucket: Bucket) -> None:
+    """A new object's age is close to zero."""
     bucket.store.create(bucket.key("a"), b"")
     status = bucket.store.stat(bucket.key("a"))
     assert abs(status.now - status.created) < 60
@@ -382,6 +384,7 @@ def test_a_new_object_is_as_good_as_ageless(bucket: Bucket) -> None:
 
 
 def test_put_takes_the_same_bytes_for_done_and_others_for_an_error(bucket: Bucket) -> None:
+    """Repeating `put` with the same bytes changes nothing, and different bytes raise an error."""
     put(bucket.store, bucket.key("a"), b"data")
     version = bucket.store.stat(bucket.key("a")).version
     put(bucket.store, bucket.key("a"), b"data")

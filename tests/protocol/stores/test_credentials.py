@@ -95,7 +95,7 @@ class Route:
 
 
 @pytest.fixture(params=["gcp-to-azure", "azure-to-gcp", "azure-to-azure"])
-def way(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Route]:
+def route(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Route]:
     """Start the fake services of one pair of clouds, and direct the SDKs to them."""
     cloud, make_route = {
         "gcp-to-azure": ("azure", google_to_azure),
@@ -106,13 +106,13 @@ def way(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Monk
         module.credential.cache_clear()
     with running(cloud) as url:
         open_with_sdk(url).make()
-        route, sites, platform_variables = make_route(url)
+        services, sites, platform_variables = make_route(url)
         with internet(sites, tmp_path) as proxy_variables:
             for name in OVERRIDES:
                 monkeypatch.delenv(name, raising=False)
             for name, value in {**proxy_variables, **platform_variables}.items():
                 monkeypatch.setenv(name, value)
-            yield route
+            yield services
 
 
 def google_to_azure(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, str]]:
@@ -175,28 +175,28 @@ def azure_to_google(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, s
     return Route(url, identity, azure, sts.google, sts, platform, GOOGLE, gateway), sites, platform.environment
 
 
-def test_function_can_use_a_bucket_in_another_cloud(way: Route) -> None:
-    store = way.open()
+def test_function_can_use_a_bucket_in_another_cloud(route: Route) -> None:
+    store = route.open()
     version = store.create("inbox/1.json", b"ticket")
     assert store.read("inbox/1.json", version) == b"ticket"
     assert [info.key for info in store.list("inbox/")] == ["inbox/1.json"]
 
 
-def test_many_threads_and_stores_ask_for_one_token(way: Route) -> None:
-    stores = [way.open() for _ in range(4)]
+def test_many_threads_and_stores_ask_for_one_token(route: Route) -> None:
+    stores = [route.open() for _ in range(4)]
     with ThreadPoolExecutor(20) as pool:
         list(pool.map(lambda number: stores[number % 4].create(f"a/{number}", b"data"), range(40)))
-    assert [info.key for info in way.open().list("")] == sorted(f"a/{number}" for number in range(40))
-    assert way.token_counts == (1, 1)
+    assert [info.key for info in route.open().list("")] == sorted(f"a/{number}" for number in range(40))
+    assert route.token_counts == (1, 1)
 
 
-def test_tokens_are_renewed_shortly_before_they_expire(way: Route, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = way.open()
+def test_tokens_are_renewed_shortly_before_they_expire(route: Route, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = route.open()
     store.create("a", b"data")
     for seconds, expected in ((LIFETIME // 2, (1, 1)), (LIFETIME - 60, (2, 2)), (3 * LIFETIME, (3, 3))):
         shift_clock(monkeypatch, seconds)
         assert store.read("a") == b"data"
-        assert way.token_counts == expected, f"{seconds} seconds later"
+        assert route.token_counts == expected, f"{seconds} seconds later"
 
 
 def shift_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
@@ -205,18 +205,18 @@ def shift_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
     monkeypatch.setattr(_helpers, "utcnow", lambda: datetime.fromtimestamp(NOW() + seconds, UTC).replace(tzinfo=None))
 
 
-@pytest.mark.parametrize("way", ["azure-to-gcp"], indirect=True)
-def test_environment_selects_the_managed_identity(way: Route, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("route", ["azure-to-gcp"], indirect=True)
+def test_environment_selects_the_managed_identity(route: Route, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AZURE_CLIENT_ID", "chosen-client")
-    way.service.subject = "user-assigned"
-    assert way.open().create("a", b"data")
+    route.service.subject = "user-assigned"
+    assert route.open().create("a", b"data")
 
 
-@pytest.mark.parametrize("way", ["azure-to-azure"], indirect=True)
-def test_a_removed_application_gets_no_new_token(way: Route, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = way.open()
+@pytest.mark.parametrize("route", ["azure-to-azure"], indirect=True)
+def test_a_removed_application_gets_no_new_token(route: Route, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = route.open()
     store.create("a", b"data")
-    way.service.client = "removed"
+    route.service.client = "removed"
     shift_clock(monkeypatch, LIFETIME + 1)
     with pytest.raises(StoreError, match="AADSTS700016"):
         store.read("a")
@@ -314,32 +314,32 @@ def test_stalled_token_request_is_retried(home: Home, monkeypatch: pytest.Monkey
 # Refusals
 
 
-def other_audience(way: Route) -> None:
-    way.service.audience = "api://another"
+def other_audience(route: Route) -> None:
+    route.service.audience = "api://another"
 
 
-def other_subject(way: Route) -> None:
-    way.service.subject = "another"
+def other_subject(route: Route) -> None:
+    route.service.subject = "another"
 
 
-def other_issuer(way: Route) -> None:
-    way.service.trusted = Issuer("https://another", key=way.id_tokens.key)
+def other_issuer(route: Route) -> None:
+    route.service.trusted = Issuer("https://another", key=route.id_tokens.key)
 
 
-def other_key(way: Route) -> None:
-    way.service.trusted = Issuer(way.id_tokens.name)
+def other_key(route: Route) -> None:
+    route.service.trusted = Issuer(route.id_tokens.name)
 
 
-def stale_proof(way: Route) -> None:
-    way.id_tokens.lifetime = -1
+def stale_proof(route: Route) -> None:
+    route.id_tokens.lifetime = -1
 
 
-def other_tenant_or_provider(way: Route) -> None:
-    way.service.tenant = way.service.provider = "another"
+def other_tenant_or_provider(route: Route) -> None:
+    route.service.tenant = route.service.provider = "another"
 
 
-def no_proof(way: Route) -> None:
-    way.platform.up = False
+def no_proof(route: Route) -> None:
+    route.platform.up = False
 
 
 # A way to break the trust, and the expected error code for a bucket in Azure and for a bucket in Google Cloud.
@@ -356,12 +356,12 @@ REFUSALS = [
 
 @pytest.mark.parametrize(("break_trust", "in_azure", "in_google"), REFUSALS)
 def test_refusal_gives_its_reason_and_no_secret(
-    way: Route, break_trust: Callable[[Route], None], in_azure: str, in_google: str, captured_log: CapturedLog
+    route: Route, break_trust: Callable[[Route], None], in_azure: str, in_google: str, captured_log: CapturedLog
 ) -> None:
-    break_trust(way)
-    store = way.open()
-    reason = in_google if isinstance(way.identity, AzureInGoogle) else in_azure
-    if isinstance(way.identity, AzureInAzure) and break_trust is no_proof:
+    break_trust(route)
+    store = route.open()
+    reason = in_google if isinstance(route.identity, AzureInGoogle) else in_azure
+    if isinstance(route.identity, AzureInAzure) and break_trust is no_proof:
         reason = "no_azure_token"
     for act in (lambda: store.create("a", b"data"), lambda: store.read("a"), lambda: list(store.list(""))):
         with pytest.raises(StoreError, match=f"{store.url}: refused with 401 {reason}; check") as caught:
@@ -370,29 +370,29 @@ def test_refusal_gives_its_reason_and_no_secret(
         assert caught.value.__cause__ is None
         assert caught.value.__context__ is None
         captured_log.lines += traceback.format_exception(caught.value)
-    assert not way.access_tokens.issued
-    assert not captured_log.leaks(way)
+    assert not route.access_tokens.issued
+    assert not captured_log.leaks(route)
 
 
-def test_transient_token_failure_is_retried(way: Route, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transient_token_failure_is_retried(route: Route, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retries, "PAUSES", (0.01, 0.02))
-    way.service.failures = 2
-    assert way.open().create("a", b"data")
+    route.service.failures = 2
+    assert route.open().create("a", b"data")
 
 
-def test_gateway_admits_only_valid_tokens(way: Route, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gateway_admits_only_valid_tokens(route: Route, monkeypatch: pytest.MonkeyPatch) -> None:
     """The other tests would prove nothing if the gateway accepted any token."""
 
     def is_admitted(**headers: str) -> bool:
-        return way.door(Asked("GET", "/storage/v1/b", headers, b"")).status != 401
+        return route.door(Asked("GET", "/storage/v1/b", headers, b"")).status != 401
 
-    good = way.access_tokens.sign(way.audience, "anybody")
-    proof = way.id_tokens.sign(way.audience, "anybody")
-    forged = Issuer(way.access_tokens.name).sign(way.audience, "anybody")
+    good = route.access_tokens.sign(route.audience, "anybody")
+    proof = route.id_tokens.sign(route.audience, "anybody")
+    forged = Issuer(route.access_tokens.name).sign(route.audience, "anybody")
     assert is_admitted(Authorization=f"Bearer {good}")
     assert not is_admitted()
     assert not any(is_admitted(Authorization=f"Bearer {token}") for token in (proof, forged, good[:-1]))
-    assert not is_admitted(Authorization=f"Bearer {way.access_tokens.sign('https://another', 'anybody')}")
+    assert not is_admitted(Authorization=f"Bearer {route.access_tokens.sign('https://another', 'anybody')}")
     shift_clock(monkeypatch, LIFETIME + 1)
     assert not is_admitted(Authorization=f"Bearer {good}")
 
@@ -406,14 +406,14 @@ class CapturedLog:
 
     lines: list[str]
 
-    def leaks(self, way: Route) -> list[str]:
+    def leaks(self, route: Route) -> list[str]:
         """Return the lines that contain a token, a token's signature or the platform's identity header."""
         secrets = []
-        for token in way.id_tokens.issued + way.access_tokens.issued:
+        for token in route.id_tokens.issued + route.access_tokens.issued:
             _, _, signature = token.rpartition(".")
             secrets += [token, signature]
-        if isinstance(way.platform, AppService):
-            secrets.append(way.platform.header)
+        if isinstance(route.platform, AppService):
+            secrets.append(route.platform.header)
         return [line for line in self.lines for secret in secrets if secret in line]
 
 
@@ -438,9 +438,9 @@ def captured_log() -> Iterator[CapturedLog]:
 
 
 def test_no_token_appears_in_logs_or_reprs(
-    way: Route, captured_log: CapturedLog, monkeypatch: pytest.MonkeyPatch
+    route: Route, captured_log: CapturedLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = way.open()
+    store = route.open()
     for seconds in (0, 2 * LIFETIME):
         shift_clock(monkeypatch, seconds)
         with store.writer(f"large-{seconds}", 9_000_000) as out:
@@ -448,9 +448,9 @@ def test_no_token_appears_in_logs_or_reprs(
         store.read(f"large-{seconds}")
     logging.getLogger().debug("the end")
     assert any("the end" in line for line in captured_log.lines)
-    captured_log.lines += [repr(value) for value in (store, vars(store), way.identity, way.credential())]
-    assert way.token_counts == (2, 2)
-    assert not captured_log.leaks(way)
+    captured_log.lines += [repr(value) for value in (store, vars(store), route.identity, route.credential())]
+    assert route.token_counts == (2, 2)
+    assert not captured_log.leaks(route)
     assert not [line for line in captured_log.lines if "sig=" in line or "upload_id=" in line]
 
 

@@ -35,7 +35,7 @@ from tests.support.stores.faulty import (
 
 CLOUDS = [name for name in ("gcs", "azure", "s3") if name in BACKENDS]
 SMALLEST_PART = {"gcs": 2**18, "azure": 2**18, "s3": 5 * 2**20}  # bytes
-PAGED = ["a", "b/1", "b/2", "c/1"]
+KEYS = ["a", "b/1", "b/2", "c/1"]
 
 
 @dataclass(frozen=True)
@@ -61,7 +61,7 @@ class ProxiedStore:
 
 
 @pytest.fixture(params=CLOUDS)
-def line(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[ProxiedStore]:
+def proxied(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[ProxiedStore]:
     """Yield each cloud's store behind the proxy, with small upload parts and short pauses between retries."""
     monkeypatch.setattr(retries, "PAUSES", (0.01, 0.02))
     part = SMALLEST_PART[request.param]
@@ -82,58 +82,58 @@ def line(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Ite
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("fault", [*STATUSES, *DROPS])
-def test_reads_survive_a_fault_at_any_request(line: ProxiedStore, fault: Fault) -> None:
-    for key in PAGED:
-        line.store.create(key, b"0123456789")
-    version = line.store.stat("a").version
+def test_reads_survive_a_fault_at_any_request(proxied: ProxiedStore, fault: Fault) -> None:
+    for key in KEYS:
+        proxied.store.create(key, b"0123456789")
+    version = proxied.store.stat("a").version
     for act, expected in (
-        (lambda _: line.store.read("a"), b"0123456789"),
-        (lambda _: line.store.read("a", version), b"0123456789"),
-        (lambda _: read_range(line.store, "a", 2, 3, version), b"234"),
-        (lambda _: line.store.stat("a").size, 10),
-        (lambda _: [info.key for info in line.store.list("")], PAGED),
-        (lambda _: list(line.store.folders()), ["b", "c"]),
+        (lambda _: proxied.store.read("a"), b"0123456789"),
+        (lambda _: proxied.store.read("a", version), b"0123456789"),
+        (lambda _: read_range(proxied.store, "a", 2, 3, version), b"234"),
+        (lambda _: proxied.store.stat("a").size, 10),
+        (lambda _: [info.key for info in proxied.store.list("")], KEYS),
+        (lambda _: list(proxied.store.folders()), ["b", "c"]),
     ):
-        assert line.succeed_with(fault, act, expected) > 0
+        assert proxied.succeed_with(fault, act, expected) > 0
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("fault", [*STATUSES, *DROPS])
-def test_writes_survive_a_fault_at_any_request(line: ProxiedStore, fault: Fault) -> None:
+def test_writes_survive_a_fault_at_any_request(proxied: ProxiedStore, fault: Fault) -> None:
     """This includes a request that succeeded, but whose response was lost."""
 
     def create(position: int) -> bytes:
-        version = line.store.create(f"created-{position}", b"data")
-        return line.store.read(f"created-{position}", version)
+        version = proxied.store.create(f"created-{position}", b"data")
+        return proxied.store.read(f"created-{position}", version)
 
     def write(position: int) -> bool:
-        stream(line.store, f"streamed-{position}", line.data)
-        return line.store.read(f"streamed-{position}") == line.data
+        stream(proxied.store, f"streamed-{position}", proxied.data)
+        return proxied.store.read(f"streamed-{position}") == proxied.data
 
-    assert line.succeed_with(fault, create, b"data") > 0
-    assert line.succeed_with(fault, write, expected=True) > 3
+    assert proxied.succeed_with(fault, create, b"data") > 0
+    assert proxied.succeed_with(fault, write, expected=True) > 3
 
 
-@pytest.mark.parametrize("line", [name for name in CLOUDS if name == "gcs"], indirect=True)
-def test_partly_stored_upload_is_resumed(line: ProxiedStore) -> None:
+@pytest.mark.parametrize("proxied", [name for name in CLOUDS if name == "gcs"], indirect=True)
+def test_partly_stored_upload_is_resumed(proxied: ProxiedStore) -> None:
     for position in range(1, 4):  # request 0 only starts the upload, and the parts follow
-        line.proxy.plan.extend([None] * position + [SHORT])
-        stream(line.store, str(position), line.data)
-        assert line.store.read(str(position)) == line.data
+        proxied.proxy.plan.extend([None] * position + [SHORT])
+        stream(proxied.store, str(position), proxied.data)
+        assert proxied.store.read(str(position)) == proxied.data
 
 
-@pytest.mark.parametrize("line", [name for name in CLOUDS if name != "s3"], indirect=True)
-def test_denied_overwrite_means_already_exists(line: ProxiedStore) -> None:
+@pytest.mark.parametrize("proxied", [name for name in CLOUDS if name != "s3"], indirect=True)
+def test_denied_overwrite_means_already_exists(proxied: ProxiedStore) -> None:
     """No party may overwrite objects, and the store may check that permission before the precondition."""
-    line.store.create("a", b"theirs")
-    line.proxy.always = DENIED
-    for act in (lambda: line.store.create("a", b"ours"), lambda: stream(line.store, "a", line.data)):
+    proxied.store.create("a", b"theirs")
+    proxied.proxy.always = DENIED
+    for act in (lambda: proxied.store.create("a", b"ours"), lambda: stream(proxied.store, "a", proxied.data)):
         with pytest.raises(AlreadyExists):
             act()
-    assert line.store.read("a") == b"theirs"
+    assert proxied.store.read("a") == b"theirs"
 
 
-def test_store_starts_no_background_threads(line: ProxiedStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_starts_no_background_threads(proxied: ProxiedStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """An SDK's background requests need permissions that nobody granted, and outlive the store."""
     started: list[str] = []
     start = Thread.start
@@ -143,82 +143,82 @@ def test_store_starts_no_background_threads(line: ProxiedStore, monkeypatch: pyt
         start(thread)
 
     monkeypatch.setattr(Thread, "start", record_and_start)
-    line.store.create("a", b"data")
-    stream(line.store, "b", line.data)
-    assert line.store.read("a") == b"data"
-    assert line.store.stat("a").size == 4
-    assert [info.key for info in line.store.list("")] == ["a", "b"]
+    proxied.store.create("a", b"data")
+    stream(proxied.store, "b", proxied.data)
+    assert proxied.store.read("a") == b"data"
+    assert proxied.store.stat("a").size == 4
+    assert [info.key for info in proxied.store.list("")] == ["a", "b"]
     with pytest.raises(NotFound):
-        line.store.read("c")
-    line.store.remove("b")
+        proxied.store.read("c")
+    proxied.store.remove("b")
     # The proxy's own threads do not count.
     assert [name for name in started if "process_request_thread" not in name] == []
 
 
 @pytest.mark.parametrize("fault", [*STATUSES, *DROPS])
-def test_removal_survives_a_fault(line: ProxiedStore, fault: Fault) -> None:
+def test_removal_survives_a_fault(proxied: ProxiedStore, fault: Fault) -> None:
     """This includes a removal that succeeded, but whose response was lost."""
-    for key in PAGED:
-        line.store.create(key, b"data")
-    line.proxy.plan.append(fault)
-    line.store.remove("a")
-    assert not line.proxy.plan
-    assert [info.key for info in line.store.list("")] == PAGED[1:]
+    for key in KEYS:
+        proxied.store.create(key, b"data")
+    proxied.proxy.plan.append(fault)
+    proxied.store.remove("a")
+    assert not proxied.proxy.plan
+    assert [info.key for info in proxied.store.list("")] == KEYS[1:]
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("fault", [503, REFUSED, LOST])
-def test_retry_never_claims_another_writers_object(line: ProxiedStore, fault: Fault) -> None:
-    line.store.create("a", b"theirs")
-    for act in (lambda: line.store.create("a", b"theirs"), lambda: stream(line.store, "a", line.data)):
+def test_retry_never_claims_another_writers_object(proxied: ProxiedStore, fault: Fault) -> None:
+    proxied.store.create("a", b"theirs")
+    for act in (lambda: proxied.store.create("a", b"theirs"), lambda: stream(proxied.store, "a", proxied.data)):
         for position in range(3):
-            line.proxy.plan.extend([None] * position + [fault])
+            proxied.proxy.plan.extend([None] * position + [fault])
             with pytest.raises(AlreadyExists):
                 act()
-            line.proxy.plan.clear()
-    assert line.store.read("a") == b"theirs"
+            proxied.proxy.plan.clear()
+    assert proxied.store.read("a") == b"theirs"
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("fault", [429, 503, REFUSED, CUT])
-def test_a_store_that_does_not_answer_is_unavailable(line: ProxiedStore, fault: Fault) -> None:
-    line.store.create("a", b"data")
-    line.proxy.always = fault
+def test_a_store_that_does_not_answer_is_unavailable(proxied: ProxiedStore, fault: Fault) -> None:
+    proxied.store.create("a", b"data")
+    proxied.proxy.always = fault
     for act in (
-        lambda: line.store.create("b", b"data"),
-        lambda: stream(line.store, "b", line.data),
-        lambda: line.store.read("a"),
-        lambda: read_range(line.store, "a", 0, 1),
-        lambda: line.store.stat("a"),
-        lambda: list(line.store.list("")),
-        lambda: list(line.store.folders()),
-        lambda: line.store.remove("a"),
+        lambda: proxied.store.create("b", b"data"),
+        lambda: stream(proxied.store, "b", proxied.data),
+        lambda: proxied.store.read("a"),
+        lambda: read_range(proxied.store, "a", 0, 1),
+        lambda: proxied.store.stat("a"),
+        lambda: list(proxied.store.list("")),
+        lambda: list(proxied.store.folders()),
+        lambda: proxied.store.remove("a"),
     ):
         with pytest.raises(StoreUnavailable, match="did not answer"):
             act()
 
 
-def test_an_upload_that_dies_half_way_leaves_nothing(line: ProxiedStore) -> None:
-    with pytest.raises(StoreUnavailable), line.store.writer("a", len(line.data)) as out:
-        write_and_cut_off(line, out)
-    line.proxy.always = None
-    assert list(line.store.list("")) == []
+def test_an_upload_that_dies_half_way_leaves_nothing(proxied: ProxiedStore) -> None:
+    with pytest.raises(StoreUnavailable), proxied.store.writer("a", len(proxied.data)) as out:
+        write_and_cut_off(proxied, out)
+    proxied.proxy.always = None
+    assert list(proxied.store.list("")) == []
     with pytest.raises(NotFound):
-        line.store.read("a")
+        proxied.store.read("a")
 
 
-def write_and_cut_off(line: ProxiedStore, out: Writer) -> None:
-    out.write(line.data)
-    line.proxy.always = 503
+def write_and_cut_off(proxied: ProxiedStore, out: Writer) -> None:
+    out.write(proxied.data)
+    proxied.proxy.always = 503
 
 
-def test_stalled_request_is_retried(line: ProxiedStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    line.store.create("a", b"data")
+def test_stalled_request_is_retried(proxied: ProxiedStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    proxied.store.create("a", b"data")
     shorten_timeouts(monkeypatch)
-    impatient = open_store(line.store.url)
-    line.proxy.plan.append(STALLED)
+    impatient = open_store(proxied.store.url)
+    proxied.proxy.plan.append(STALLED)
     assert impatient.read("a") == b"data"
-    line.proxy.always = STALLED
+    proxied.proxy.always = STALLED
     with pytest.raises(StoreUnavailable):
         impatient.stat("a")
 
@@ -233,21 +233,21 @@ def shorten_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(azure._CLIENT_OPTIONS, "read_timeout", 0.3)
 
 
-def test_bytes_of_another_range_are_refused(line: ProxiedStore) -> None:
-    line.store.create("a", b"0123456789")
-    line.proxy.always = UNRANGED
+def test_bytes_of_another_range_are_refused(proxied: ProxiedStore) -> None:
+    proxied.store.create("a", b"0123456789")
+    proxied.proxy.always = UNRANGED
     with pytest.raises(StoreError, match=r"bytes 2-4 of a in .*: received no range") as caught:
-        read_range(line.store, "a", 2, 3)
+        read_range(proxied.store, "a", 2, 3)
     assert type(caught.value) is StoreError
 
 
 @pytest.mark.parametrize("status", [400, 401, 403])
-def test_refusal_maps_to_its_error_type(line: ProxiedStore, status: int) -> None:
-    line.proxy.always = status
+def test_refusal_maps_to_its_error_type(proxied: ProxiedStore, status: int) -> None:
+    proxied.proxy.always = status
     for act in (
-        lambda: line.store.create("a", b"data"),
-        lambda: line.store.stat("a"),
-        lambda: read_range(line.store, "a", 0, 1),
+        lambda: proxied.store.create("a", b"data"),
+        lambda: proxied.store.stat("a"),
+        lambda: read_range(proxied.store, "a", 0, 1),
     ):
         with pytest.raises(StoreError, match=f"refused with {status} ") as caught:
             act()

@@ -104,7 +104,8 @@ def test_nested_task_has_scores_and_a_constant_baseline(kind):
     constant = score_constant(task, module, data, data)
     assert scores.rows == 96
     assert len(scores.partial) == 20  # one result per jackknife group
-    assert scores.metrics["accuracy"] > 0.8 > 0.6 > constant.metrics["accuracy"] > 0.4
+    assert scores.metrics["accuracy"] > 0.8
+    assert 0.4 < constant.metrics["accuracy"] < 0.6
 
 
 def test_ragged_rows_give_the_loss_of_the_padded_batch():
@@ -140,6 +141,7 @@ def test_collated_examples_of_one_shape_share_passes():
     passes = []
     module = Bag(4, 2)
     module.register_forward_hook(lambda *_: passes.append(1))
+    # Every third bag has exactly one tile. Repeating those 32 bags gives 96 examples of one shape.
     task = make_task(model=lambda: module, data=lambda *_: bags()[::3] * 3, collate=pad_bags)
     settings = study("example")
     trainer(task, settings)(assignment(settings, initial_model(task, settings)))
@@ -183,7 +185,7 @@ def test_private_training_holds_few_lazy_rows():
             return 400
 
         def __getitem__(self, index):
-            row = X[index % 96].repeat(2**14)
+            row = X[index % 96].repeat(2**14)  # 2¹⁶ values, or 256 KiB
             alive.add(row)
             alive_counts.append(len(alive))
             return row, index % 2
@@ -210,7 +212,7 @@ def test_evaluation_skips_ignored_labels_and_limits_memory():
             return functional.one_hot(tokens, 2**17).float().transpose(1, 2)
 
     tokens = torch.arange(80).reshape(20, 4)
-    labels = torch.where(tokens % 4 < 2, tokens, -100)
+    labels = torch.where(tokens % 4 < 2, tokens, -100)  # torch ignores the label -100: here, half of each row
     labels[0, 0] = 7  # the only wrong prediction among the 40 labels that count
     task = make_task(model=Copy, data=print)  # data() is never called
     assert evaluate(task, Copy(), TensorDataset(tokens, labels), "cpu") == {"accuracy": 39 / 40}
@@ -278,6 +280,7 @@ def test_dp_sgd_follows_the_schedule_and_decays_weights():
         settings = study("dp-sgd", rounds=4, learning_rate=1e-3, optimizer="adamw", **train)
         return trainer(task, settings)(assignment(settings, initial_model(task, settings), round_)).difference["weight"]
 
+    # In the last of four rounds, the linear schedule has lowered the learning rate to a quarter.
     assert step(3, schedule="linear") == pytest.approx(step(3) / 4, rel=0.02, abs=1e-6)
     assert abs(step(0, weight_decay=100.0)).max() > 10 * abs(step(0)).max()
 

@@ -38,10 +38,11 @@ def test_several_machines_need_a_trusted_network():
 
 
 def test_ranks_do_not_meet_in_a_folder_that_others_can_change(tmp_path):
+    launch = Launch(rank=0, size=2, local_rank=0, local_size=2)
     tmp_path.chmod(0o777)
     for file in ("", str(tmp_path / "attempt_0/0/error.json")):
         with pytest.raises(SettingsError, match="private log folder"):
-            choose_rendezvous(Launch(0, 2, 0, 2), Torchrun(), {"TORCHELASTIC_ERROR_FILE": file})
+            choose_rendezvous(launch, Torchrun(), {"TORCHELASTIC_ERROR_FILE": file})
 
 
 def test_launch_needs_several_ranks_and_all_variables():

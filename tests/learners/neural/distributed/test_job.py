@@ -59,11 +59,12 @@ def model(): return Branching(4, 3)
 """
 SPECTRAL = "def model(): return nn.utils.parametrizations.spectral_norm(nn.Linear(4, 3))\n"
 OTHER_ROWS = "def rows(): return TensorDataset(X.roll(int(os.environ['RANK']), 0), Y)\n"
+# In its first launch, rank 1 kills itself in the middle of the gradient sum.
 DYING = """
 loads = []
 class Rows(list):
     def __getitem__(self, index):
-        loads.append(index)  # 300 for the digest, and at most 64 for each span
+        loads.append(index)  # about 300 rows are loaded for the data's digest, and then at most 64 per span
         if len(loads) > 380 and (os.environ["RANK"], os.environ["TORCHELASTIC_RESTART_COUNT"]) == ("1", "0"):
             os.kill(os.getpid(), 9)
         return super().__getitem__(index)
@@ -164,6 +165,7 @@ def select(job, **fields):
 def test_two_ranks_give_the_sum_of_one_process(job, study):
     sums = select(job, kind="sum", study=study)
     assert max(record["error"] for record in sums) < 1e-13
+    # Only rank 0 records the study's name, so this is its mean share of the slots.
     own_share = sum(record["share"] for record in select(job, kind="span", study=study)) / len(sums)
     assert 0.4 < own_share < 0.6
 

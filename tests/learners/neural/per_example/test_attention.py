@@ -64,4 +64,8 @@ def test_dropout_applies_only_in_training(call: str, training: bool) -> None:
     model = Attending(call, dropout=0.5).train(training)
     x = torch.randn(1, 5, 2, 12)
     with Taps({}):  # replaces torch's attention with fedbucket's implementation
-        assert torch.equal(model(x), model(x)) != training
+        is_repeatable = torch.equal(model(x), model(x))
+        if training:
+            assert not is_repeatable
+        else:
+            assert is_repeatable

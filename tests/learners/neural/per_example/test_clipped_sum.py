@@ -219,7 +219,7 @@ MODELS = {
         ),
         {"1.weight", "5.weight"},
     ),
-    "a convolution with steps and gaps": (lambda: convolution(4, 3, stride=2, padding=2, dilation=2), {"1.weight"}),
+    "a strided, dilated convolution": (lambda: convolution(4, 3, stride=2, padding=2, dilation=2), {"1.weight"}),
     "a convolution that sees one patch": (lambda: convolution(3, (2, 3)), {"1.weight"}),
     "a convolution in groups": (
         lambda: nn.Sequential(
@@ -252,10 +252,10 @@ MODELS = {
     "a tied weight": (Tied, set()),
     "a layer used twice": (Twice, {"head.weight"}),
     "a layer on several rows": (Sequence, {"rows.weight", "head.weight"}),
-    "an embedding that looks the same up twice": (Words, {"words.weight", "head.weight"}),
+    "an embedding with repeated tokens": (Words, {"words.weight", "head.weight"}),
     "an embedding that scales by frequency": (lambda: Words(scale_grad_by_freq=True), {"head.weight"}),
     "an LSTM": (lambda: Recurrent(nn.LSTM), recurrent_weight_names("l0")),
-    "a deep LSTM, both ways": (
+    "a deep bidirectional LSTM": (
         lambda: Recurrent(nn.LSTM, num_layers=2, bidirectional=True),
         recurrent_weight_names("l0", "l0_reverse", "l1", "l1_reverse"),
     ),
@@ -338,8 +338,10 @@ LOSSES = {
     "one hot": lambda output, y: functional.mse_loss(output, functional.one_hot(y, 3).float()),
     "a target changed in place": lambda output, y: functional.cross_entropy(output, y.mul_(1)),
     "a sum": partial(functional.cross_entropy, reduction="sum"),
-    "each on its own": lambda output, y: functional.cross_entropy(output, y, reduction="none")[0],
-    "in torch's old words": lambda output, y: functional.cross_entropy(output, y, None, None, -100, None, "none")[0],
+    "no reduction": lambda output, y: functional.cross_entropy(output, y, reduction="none")[0],
+    "no reduction, by position": lambda output, y: functional.cross_entropy(output, y, None, None, -100, None, "none")[
+        0
+    ],
 }
 
 
@@ -376,7 +378,7 @@ def test_unshared_single_use_layers_are_hooked(generator, name):
 def test_sum_is_correct_if_the_model_changes_after_its_trial(generator, later):
     calls = []  # kept outside the model, because the model's attributes are restored after use
 
-    class Moody(nn.Module):
+    class ChangesAfterTrial(nn.Module):
         def __init__(self):
             super().__init__()
             self.linear = nn.Linear(6, 6)
@@ -387,7 +389,7 @@ def test_sum_is_correct_if_the_model_changes_after_its_trial(generator, later):
                 return self.linear(x)
             return later(self.linear, x)
 
-    model = Moody()
+    model = ChangesAfterTrial()
     x, y = batch(generator)
     sums = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.5).tensors
     torch.testing.assert_close(sums["linear.weight"], one_by_one(model, x, y, 0.5)["linear.weight"])
@@ -419,9 +421,10 @@ def test_no_more_than_a_micro_batch_is_computed_at_a_time(generator):
         runs.clear()
         gradients = ClippedGradients(Counted(6, 3), functional.cross_entropy, 1.0, micro_batch)
         gradients(x, y, in_order(40))
+        # Under vmap, forward() runs once per micro-batch, and sees a batch of one row.
         assert runs == [1] * (1 + batches), "the trial, then the batches"
         gradients(x, y, in_order(40))
-        assert len(runs) == 1 + 2 * batches
+        assert len(runs) == 1 + 2 * batches  # the trial is not repeated
 
 
 @pytest.mark.parametrize(
@@ -492,7 +495,7 @@ def test_a_zero_in_one_row_changes_no_formula_for_the_others():
     """If no factor is zero, torch's gradient divides the product by each factor. Here the product has underflowed."""
     model = nn.Linear(1, 2)
     model.load_state_dict({"weight": torch.tensor([[0.0], [-0.01]]), "bias": torch.tensor([1e-44, 0.01])})
-    x = torch.eye(64, 1)
+    x = torch.eye(64, 1)  # only row 0 has the input 1, which makes its second output exactly zero
     y = torch.ones(64)
     slots = in_order(64)
     summed = partial(clipped_gradient_sum, model, lambda output, _: output.prod(1).mean(), clip_norm=0.01)
@@ -602,6 +605,7 @@ def test_empty_batch_sums_to_zero():
 def test_dropout_differs_between_examples():
     model = nn.Sequential(nn.Dropout(0.5), nn.Linear(6, 3))
     clipped = clipped_gradient_sum(model, functional.cross_entropy, torch.ones(200, 6), torch.zeros(200).long(), 1e6)
+    # With one mask for all examples, the columns of the kept inputs would be equal, and the others zero.
     columns = clipped.tensors["1.weight"].norm(dim=0)
     assert len(columns.unique()) == 6
 
@@ -668,6 +672,7 @@ def test_a_buffer_carries_no_row_into_the_count_of_later_ones():
 
 
 def test_count_falls_back_if_the_model_fails_on_padding():
+    # Padding consists of zeros, for which gather() gets the invalid index -1.
     model = perturbed_linear(lambda x: x.gather(1, x.long() - 1))
     x = torch.ones(15, 6)
     assert right_answers(model, x, model(x).argmax(1), in_order(15)) == 15
@@ -721,7 +726,8 @@ def test_packed_sequences_are_refused_by_name(generator):
     class Packed(Recurrent):
         def forward(self, x):
             packed = nn.utils.rnn.pack_padded_sequence(x.reshape(len(x), 3, 2), [3], batch_first=True)
-            return self.head(self.layer(packed)[1][0][-1])
+            _, (hidden, _) = self.layer(packed)
+            return self.head(hidden[-1])
 
     with pytest.raises(UnsupportedModel, match="packs its sequences"):
         clipped_gradient_sum(Packed(nn.LSTM), functional.cross_entropy, *batch(generator), 1.0)
@@ -730,10 +736,11 @@ def test_packed_sequences_are_refused_by_name(generator):
 class Branching(nn.Linear):
     """Chooses a fast path from its input's values, as models with attention masks do."""
 
-    asks = False  # whether it checks `is_compiling()` first, and then avoids the branch on values
+    checks_tracing = False  # whether it checks `is_compiling()` first, and then avoids the branch on values
 
     def forward(self, x):
-        if not (self.asks and torch.compiler.is_compiling()) and (x != 0).all():
+        may_branch = not (self.checks_tracing and torch.compiler.is_compiling())
+        if may_branch and (x != 0).all():
             return super().forward(x)
         return super().forward(torch.where(x == 0, 0.0, x))
 
@@ -741,15 +748,17 @@ class Branching(nn.Linear):
 def test_data_dependent_branch_is_refused_unless_avoidable(generator):
     with pytest.raises(UnsupportedModel, match=r"branches on an example's values .*: write it with torch.where"):
         clipped_gradient_sum(Branching(6, 3), functional.cross_entropy, *batch(generator), 1.0)
-    asking = Branching(6, 3)
-    asking.asks = True
+    traceable = Branching(6, 3)
+    traceable.checks_tracing = True
     x, y = batch(generator)
-    sums = clipped_gradient_sum(asking, functional.cross_entropy, x, y, 0.5).tensors
-    torch.testing.assert_close(sums["weight"], one_by_one(asking, x, y, 0.5)["weight"], rtol=1e-5, atol=1e-6)
+    sums = clipped_gradient_sum(traceable, functional.cross_entropy, x, y, 0.5).tensors
+    torch.testing.assert_close(sums["weight"], one_by_one(traceable, x, y, 0.5)["weight"], rtol=1e-5, atol=1e-6)
     assert not torch.compiler.is_compiling()
 
 
 def perturbed_linear(draw):
+    """Return a linear layer that first adds `draw(|x|)` to its input x."""
+
     class Drawing(nn.Linear):
         def forward(self, x):
             return super().forward(x + draw(x.abs()))

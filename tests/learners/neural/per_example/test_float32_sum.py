@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from fedbucket.learners.neural.per_example import float32_sum as narrow
+from fedbucket.learners.neural.per_example import float32_sum
 from fedbucket.learners.neural.per_example.gradients import linear_gradient
 from tests.support.neural.clipped import clipped_gradient_sum
 
@@ -19,7 +19,7 @@ def clip_and_add(gradients: Tensor, present: Tensor, target: float = 1.0) -> tup
     sums = {"weight": torch.zeros(gradients.shape[1:], dtype=torch.float64)}
     # With the identity matrix as its output gradient, a linear layer's weight gradient equals its input.
     product = linear_gradient("weight", None, gradients, torch.eye(2).expand(len(gradients), 2, 2))
-    return sums["weight"], narrow.add_clipped(sums, [product], present, target)
+    return sums["weight"], float32_sum.add_clipped(sums, [product], present, target)
 
 
 def movement(gradients: Tensor, slot: int, target: float = 1.0) -> float:
@@ -46,7 +46,7 @@ def test_bound_holds_when_all_later_terms_round_up() -> None:
     gradients[0, 0] = 5.0
     gradients[1, 0] = 0.001
     # Example 0 is clipped to 1 - SLACK. The lower limit shows that rounding really added to its effect.
-    assert 1 - narrow.SLACK + 8 * 2**-24 < movement(gradients, 0) <= 1
+    assert 1 - float32_sum.SLACK + 8 * 2**-24 < movement(gradients, 0) <= 1
 
 
 def test_norm_includes_tiny_coordinates() -> None:
@@ -70,7 +70,7 @@ def test_non_finite_gradient_counts_like_padding(value: float) -> None:
 @pytest.mark.parametrize(
     ("width", "dtype", "clip_norm", "slack"),
     [
-        (512, torch.float32, 1.0, narrow.SLACK),
+        (512, torch.float32, 1.0, float32_sum.SLACK),
         (64, torch.float32, 1.0, 0),
         (512, torch.float64, 1.0, 0),
         (512, torch.bfloat16, 1.0, 0),

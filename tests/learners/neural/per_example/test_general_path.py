@@ -112,7 +112,7 @@ def sum_neighbours(make, rows=ROWS):
 @pytest.mark.parametrize("case", MISBEHAVES)
 def test_an_example_changes_the_sum_by_its_own_term_alone(case):
     whole, without, alone = sum_neighbours(lambda: Stateful(MISBEHAVES[case]))
-    assert without > 25
+    assert without > 25  # each of the other 39 rows adds up to 1
     assert alone.abs() <= 1
     assert (whole - without - alone).abs() < 1e-12
 
@@ -120,6 +120,7 @@ def test_an_example_changes_the_sum_by_its_own_term_alone(case):
 def test_bound_fails_without_restoring_the_state(monkeypatch):
     monkeypatch.setattr(ModelState, "restore", lambda _: None)
     whole, without, _ = sum_neighbours(lambda: Stateful(REMEMBERS["attribute"]))
+    # Row 0 now flips the sign of all later gradients, whose sum exceeds 25.
     assert (whole - without).abs() > 50
 
 

@@ -40,7 +40,8 @@ def test_masked_attention_matches_a_plain_loop(kind: str) -> None:
     model = Classifier(kind).eval()
     tokens = torch.randint(1, 50, (6, 10))
     classes = torch.randint(3, (6,))
-    tokens[:, 7:] = tokens[2, 4:] = 0
+    tokens[:, 7:] = 0  # padding
+    tokens[2, 4:] = 0  # one row is shorter than the others
     sums = clipped_gradient_sum(model, cross_entropy, tokens, classes, 0.5).tensors
     for name, expected in one_by_one(model, tokens, classes, 0.5).items():
         torch.testing.assert_close(sums[name], expected, rtol=1e-4, atol=1e-6)
@@ -62,7 +63,7 @@ def counting(*_):
 def test_language_model_metrics_shift_the_labels():
     task = make_task(model=language_model, data=counting)
     module = language_model().eval()
-    rows = counting()[::2]
+    rows = counting()[::2]  # the rows of length 4, which can be stacked
     batch = {name: torch.tensor([row[name] for row in rows]) for name in rows[0]}
     assert evaluate(task, module, rows, "cpu")["loss"] == pytest.approx(module(**batch).loss.item())
 

@@ -99,7 +99,7 @@ def test_on_a_faulty_build_the_bound_holds_only_with_the_probe(module, movement,
     assert movement() <= 1
     assert caplog.text.count("one at a time") == 1
     monkeypatch.setattr(module, "needs_single_rows", lambda *_: False)
-    assert movement() > 1.9
+    assert movement() > 1.9  # the large row also flips the predictions of its two neighbours
 
 
 @pytest.mark.usefixtures("faulty_build")

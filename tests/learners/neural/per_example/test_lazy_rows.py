@@ -173,11 +173,12 @@ def test_shared_passes_keep_positions_and_use_float64(monkeypatch):
             if row != PADDING_SLOT:
                 placements.append((int(shared_pass.inputs[row, 0, 0]), position))
     assert sorted(placements) == sorted((row, slot % 16) for slot, row in enumerate(slots) if row != PADDING_SLOT)
-    assert len(passes) < 30
+    assert len(passes) < 30  # without sharing, each of the 8 blocks would need a pass for each of up to 8 shapes
     monkeypatch.setattr(
         float32_sum, "is_supported", lambda *_: pytest.fail("its bound needs rows to stay in their passes")
     )
-    assert flat_sum(Text(), texts(), slots.clip(max=39), 16, shares_passes=True).any()
+    text_slots = slots.clip(max=39)  # texts() has only 40 rows
+    assert flat_sum(Text(), texts(), text_slots, 16, shares_passes=True).any()
 
 
 def test_rows_on_the_general_path_do_not_cut_shared_passes_short():

@@ -41,7 +41,9 @@ def test_overflow_probability_is_within_the_accounted_bound(declared, rate):
     slots = count_slots(declared, rate)
     assert slots % 16 == 0
     assert binom.sf(slots, declared, rate) <= OVERFLOW
-    assert slots <= 16 or binom.sf(slots - 17, declared, rate) > OVERFLOW, "no more than needed"
+    if slots > 16:
+        # Rounding up to a multiple of 16 adds fewer than 16 slots, so 17 fewer must be too few.
+        assert binom.sf(slots - 17, declared, rate) > OVERFLOW, "no more than needed"
 
 
 def test_full_batch_has_a_slot_for_every_row():

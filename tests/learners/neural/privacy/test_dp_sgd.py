@@ -127,8 +127,10 @@ def test_empty_step_has_the_accounted_noise(normals):
     sd = 0.5  # clip_norm · noise_multiplier
     settings = replace(SETTINGS, learning_rate=10.0)
     difference = run(model, torch.zeros(5, 100), torch.zeros(5).long(), settings, normals, sample_none)
-    assert difference["weight"].std() == pytest.approx(10.0 * sd / (0.25 * 40), rel=0.02)
-    assert abs(difference["weight"].mean()) < 4 * 1.0 * sd / 100  # four standard errors of a mean of 100² weights
+    expected_batch_size = settings.sampling_probability * settings.declared_examples
+    step_sd = settings.learning_rate * sd / expected_batch_size
+    assert difference["weight"].std() == pytest.approx(step_sd, rel=0.02)
+    assert abs(difference["weight"].mean()) < 4 * step_sd / 100  # four standard errors of a mean of 100² weights
 
 
 def test_the_noise_grows_with_its_multiplier(generator):

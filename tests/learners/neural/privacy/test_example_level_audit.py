@@ -47,7 +47,9 @@ def step(model: dict[str, NDArray[np.float32]], inputs: NDArray[np.float32], tar
     scores = inputs @ model["weight"].T.astype(np.float64) + model["bias"]
     exp_scores = np.exp(scores - scores.max(axis=1, keepdims=True))
     residuals = exp_scores / exp_scores.sum(axis=1, keepdims=True) - np.eye(3)[targets]
-    gradients = np.einsum("no,ni->noi", residuals, np.column_stack([inputs, np.ones(len(inputs))])).reshape(-1, 9)
+    # A row's gradient is the outer product of its 3 residuals with its 2 inputs and a 1 for the bias.
+    inputs_and_one = np.column_stack([inputs, np.ones(len(inputs))])
+    gradients = np.einsum("no,ni->noi", residuals, inputs_and_one).reshape(-1, 9)
     norms = np.linalg.norm(gradients, axis=1, keepdims=True)
     return -RATE / ROWS * (gradients * np.minimum(1, CLIP / norms)).sum(axis=0)
 

@@ -42,13 +42,14 @@ def simulate(rows=1500):
     site = np.repeat([0, 1, 2], rows)
     treated = random.random(len(site)) < 0.15 + 0.35 * site
     age = random.normal(60, 10, len(site)).round()
-    death_day = np.ceil(random.exponential(4000 * np.exp(0.5 * treated - site - (age - 60) / 40)))
+    mean_survival_days = 4000 * np.exp(0.5 * treated - site - (age - 60) / 40)
+    death_day = np.ceil(random.exponential(mean_survival_days))
     censoring_day = random.integers(300, 2000, len(site))
     columns = {
-        "treated": treated * 1,
+        "treated": treated.astype(int),
         "age": age,
         "days": np.minimum(death_day, censoring_day),
-        "died": (death_day <= censoring_day) * 1,
+        "died": (death_day <= censoring_day).astype(int),
     }
     return pd.DataFrame(columns | {"site": np.array(list("abc"))[site], "beds": 100 + 250 * site**2})
 
@@ -124,6 +125,7 @@ def test_the_default_adjusts_for_site_and_older_members_can_run_it(fields):
         (simulate(), {"inputs": ["treated", "beds"]}, "'beds' cannot be separated"),
         (simulate(60), GLM, "probably be withheld"),
         (
+            # Two categories of 100 levels each leave no room for site effects within the limit of 200 terms.
             simulate().assign(
                 x=lambda rows: [f"x{k % 100}" for k in rows.index],
                 z=lambda rows: [f"z{k // 7 % 100}" for k in rows.index],
@@ -143,6 +145,7 @@ def test_pilot_draft_gets_site_effects_if_affordable():
     pilot = prepare(simulate().assign(site="a"), **GLM)
     assert pilot.settings.table.glm.site_effects == ()
     assert start(pilot).settings.table.glm.site_effects == ("genoa", "basel", "lyon")
+    # Version 4 of an exact fit withholds the terms that it cannot separate, instead of failing.
     assert start(pilot, privacy={"mechanism": "none"}).settings.table.glm.version == 4
     low_budget = start(pilot, **{"privacy.epsilon": 0.1})
     assert low_budget.settings.table.glm.site_effects == ()
@@ -212,7 +215,9 @@ def test_per_site_estimates_and_their_summary_equal_statsmodels(family):
     pooled = combine_effects(expected[:, 0], expected[:, 1] ** 2, method_re="dl")
     assert (summary.estimate, summary.i_squared) == pytest.approx((pooled.mean_effect_re, pooled.i2), rel=1e-4)
     # The expected interval is the wider of statsmodels' two random-effects intervals: plain and Hartung-Knapp.
-    assert (summary.low, summary.high) == pytest.approx(max(pooled.conf_int(use_t=True)[1::2], key=np.ptp), rel=1e-4)
+    _, plain_interval, _, hartung_knapp_interval = pooled.conf_int(use_t=True)
+    wider_interval = max(plain_interval, hartung_knapp_interval, key=np.ptp)
+    assert (summary.low, summary.high) == pytest.approx(wider_interval, rel=1e-4)
     (forest,) = (table for table in result.list_tables() if table.name == "by-site")
     assert forest.rows[4].cells[0] == "not fitted: constant or collinear"
     assert "whole fit" in read_notices(prepared, "per-site")
@@ -233,7 +238,7 @@ def test_when_site_effects_count_as_weaker_protection(was_per_site, is_private, 
 
 
 def test_only_separation_in_the_main_input_drops_a_site():
-    frame = simulate(300).assign(rare=lambda rows: (rows.index % 20 == 0) * 1)
+    frame = simulate(300).assign(rare=lambda rows: (rows.index % 20 == 0).astype(int))
     frame.loc[frame.eval("(site == 'a' and treated == 1) or (site == 'b' and rare == 1)"), "died"] = 0
     prepared = prepare(frame, **GLM | {"inputs": ["treated", "age", "rare"]}, private=False, per_site=True)
     by_site = read_data(fit(prepared), "by-site")

@@ -42,7 +42,7 @@ TABLES["logarithms"] = with_regression_changes(
 
 
 def learner_of(name, noise_sd=2.0):
-    return choose_method(StudyParameters(TABLES[name], 6, 2000, noise_sd))  # 6 fitting rounds, 2,000 declared rows
+    return choose_method(StudyParameters(TABLES[name], rounds=6, rows=2000, noise_sd=noise_sd))
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,8 @@ def test_person_bound_holds_across_chunks(name, monkeypatch):
     ],
 )
 def test_extreme_settings_keep_the_bound(table, version):
-    learner = choose_method(StudyParameters(with_regression_changes(table, version=version), 6, 2000, 2.0))
+    table = with_regression_changes(table, version=version)
+    learner = choose_method(StudyParameters(table, rounds=6, rows=2000, noise_sd=2.0))
     assert (largest_moves(learner, 2) <= 1).all()
 
 

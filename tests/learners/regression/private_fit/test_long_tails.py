@@ -21,11 +21,11 @@ def stays(family, version):
     """Return a schema and one site's lengths of stay. One stay in 16 is an emergency, with a longer-tailed length."""
     random = np.random.default_rng(1)
     emergency = np.arange(1500) % 16 == 0
-    days = np.minimum(np.round(np.exp(random.normal(2, np.where(emergency, 1.2, 0.5)))), 120)
+    log_days = random.normal(2, np.where(emergency, 1.2, 0.5))
+    days = np.minimum(np.round(np.exp(log_days)), 120)
     table = table_of({"emergency": FLAG, "insured": FLAG}, 0, model="glm", glm={"family": family, "version": version})
-    return with_target_range(table, 0, 120), [
-        columns_of(emergency=emergency, insured=random.integers(2, size=1500), y=days)
-    ]
+    rows = columns_of(emergency=emergency, insured=random.integers(2, size=1500), y=days)
+    return with_target_range(table, 0, 120), [rows]
 
 
 @pytest.mark.lengthy
@@ -51,7 +51,9 @@ def test_zero_inflated_outcome_is_covered():
 def test_rare_costs_are_not_clipped_away():
     random = np.random.default_rng(0)
     frail = random.random(2500) < 0.25
-    costs = (random.random(2500) < np.where(frail, 0.08, 0.002)) * np.minimum(random.lognormal(2, 0.5, 2500), 30)
+    has_costs = random.random(2500) < np.where(frail, 0.08, 0.002)
+    amounts = np.minimum(random.lognormal(2, 0.5, 2500), 30)
+    costs = np.where(has_costs, amounts, 0.0)
     table = with_target_range(
         table_of({"frail": FLAG}, 0, model="glm", glm={"family": "gaussian", "version": 3}), 0, 30
     )

@@ -78,7 +78,7 @@ def test_persons_count_by_their_rows_and_errors_are_clustered():
 
 def test_only_the_rare_level_loses_its_interval():
     table, rows = make_misspecified("binomial", spread=0.3)
-    rows = replace(rows, values={**rows.values, "treated": (np.arange(len(rows)) < 8) * 1})
+    rows = replace(rows, values={**rows.values, "treated": (np.arange(len(rows)) < 8).astype(int)})
     results = estimate(fit(table, rows))
     _, marker, treated = results.coefficients
     assert results.withheld is None
@@ -93,8 +93,9 @@ def test_reference_level_with_three_events_gets_no_interval():
     table, rows = make_misspecified("binomial", 20_000, spread=0.3)
     order = np.arange(len(rows))
     treated = order >= 700
+    # Three of the 700 untreated patients die, and one in 20 of the treated ones.
     died = np.where(order < 700, order < 3, order % 20 == 0)
-    rows = replace(rows, values={**rows.values, "treated": treated * 1, "y": died * 1})
+    rows = replace(rows, values={**rows.values, "treated": treated.astype(int), "y": died.astype(int)})
     coverage = measure_coverage(table, [rows], NOISE, studies=25)
     assert coverage.is_given.sum(axis=0)[1:].tolist() == [25, 0]  # studies with an interval for `marker`, `treated`
 
@@ -180,8 +181,14 @@ def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_perso
         state = learner.advance(round_, state, Total(exact + sd * random.standard_normal(len(exact)), sd))
     notes = estimate(RegressionModel(table, state)).notes
     has_grown = first_rows < len(rows)
-    assert any("number of rows changed" in note for note in notes) == (has_grown and not table.person)
-    assert any("outcome was counted in" in note for note in notes) == bool(table.person and (has_grown or has_gaps))
+    warns_of_rows = any("number of rows changed" in note for note in notes)
+    warns_of_outcome = any("outcome was counted in" in note for note in notes)
+    if table.person:
+        assert not warns_of_rows
+        assert warns_of_outcome == (has_grown or has_gaps)
+    else:
+        assert warns_of_rows == has_grown
+        assert not warns_of_outcome
 
 
 @pytest.mark.parametrize("kind", ["binomial", "poisson", "survival"])
