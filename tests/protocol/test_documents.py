@@ -124,7 +124,8 @@ def test_document_round_trips(document: Note) -> None:
 
 @given(notes)
 def test_serialization_is_canonical(document: Note) -> None:
-    reordered_json = json.dumps(dict(reversed(json.loads(document.to_bytes()).items())), ensure_ascii=True, indent=None)
+    fields = json.loads(document.to_bytes())
+    reordered_json = json.dumps(dict(reversed(fields.items())), ensure_ascii=True, indent=None)
     assert note(reordered_json).to_bytes() == document.to_bytes()
 
 
@@ -150,6 +151,9 @@ def test_extra_field_is_refused(record: Document) -> None:
         type(record).from_bytes(json.dumps({**content, "extra": 1}).encode(), "record")
 
 
+TICKET, ACCEPTED_RECEIPT, REJECTED_RECEIPT, _, COHORT, _, FINISHED, *_ = RECORDS
+
+
 def changed(record: Document, **fields: Any) -> bytes:
     return json.dumps({**json.loads(record.to_bytes()), **fields}).encode()
 
@@ -157,20 +161,19 @@ def changed(record: Document, **fields: Any) -> bytes:
 @pytest.mark.parametrize(
     ("record", "fields", "message"),
     [
-        # In RECORDS, 0 is a Ticket, 1 and 2 are Receipts, 4 is a Cohort and 6 is Finished.
-        (RECORDS[0], {"round": -1}, "round"),
-        (RECORDS[0], {"round": 10**6}, "round"),
-        (RECORDS[0], {"federation": "../f"}, "federation"),
-        (RECORDS[0], {"sha256": "0" * 63}, "sha256"),
-        (RECORDS[0], {"sha256": "G" * 64}, "sha256"),
-        (RECORDS[0], {"sha256": "0" * 64 + "\n"}, "sha256"),
-        (RECORDS[1], {"outcome": "perhaps"}, "outcome"),
-        (RECORDS[1], {"client": "Hospital"}, "client"),
-        (RECORDS[2], {"code": "because"}, "code"),
-        (RECORDS[4], {"members": [{}]}, r"members\[0\]"),
-        (RECORDS[4], {"withdrawn": ["C"]}, r"withdrawn\[0\]"),
-        (RECORDS[4], {"rejected": {"C": "norm"}}, r"rejected\.C"),
-        (RECORDS[6], {"reason": "boredom"}, "reason"),
+        (TICKET, {"round": -1}, "round"),
+        (TICKET, {"round": 10**6}, "round"),
+        (TICKET, {"federation": "../f"}, "federation"),
+        (TICKET, {"sha256": "0" * 63}, "sha256"),
+        (TICKET, {"sha256": "G" * 64}, "sha256"),
+        (TICKET, {"sha256": "0" * 64 + "\n"}, "sha256"),
+        (ACCEPTED_RECEIPT, {"outcome": "perhaps"}, "outcome"),
+        (ACCEPTED_RECEIPT, {"client": "Hospital"}, "client"),
+        (REJECTED_RECEIPT, {"code": "because"}, "code"),
+        (COHORT, {"members": [{}]}, r"members\[0\]"),
+        (COHORT, {"withdrawn": ["C"]}, r"withdrawn\[0\]"),
+        (COHORT, {"rejected": {"C": "norm"}}, r"rejected\.C"),
+        (FINISHED, {"reason": "boredom"}, "reason"),
     ],
 )
 def test_a_record_with_a_wrong_field_is_refused_by_name(record: Document, fields: dict[str, Any], message: str) -> None:

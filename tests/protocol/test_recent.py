@@ -11,6 +11,7 @@ from fedbucket.protocol.stores.memory import MemoryStore
 def test_every_guess_finds_the_newest_model(federation):
     store = MemoryStore(lambda: 0.0)
     assert find_newest_model_from(store, federation, 0) is None
+    # The search lists ten rounds at a time, so the models and the guesses span several groups of ten.
     for newest in range(35):
         store.create(str(keys.Model(federation, newest)), b"")
         assert {find_newest_model_from(store, federation, guess) for guess in range(45)} == {newest}

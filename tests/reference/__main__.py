@@ -14,6 +14,7 @@ class Command(click.Command):
     """A command whose `--only` takes all words up to the next option."""
 
     def parse_args(self, context, args):
+        # Rewrite `--only a b` as `--only a --only b`, which is the form that click accepts.
         words = []
         option = None
         for word in args:
@@ -48,7 +49,8 @@ def main(base, other, only, list_names, cache):
     differences = compare_recordings(before, after, names)
     click.echo(f"Recordings: {before} and {after}")
     click.echo(format_differences(differences))
-    sys.exit(int(any(not difference.is_text for difference in differences)))
+    has_different_data = any(not difference.is_text for difference in differences)
+    sys.exit(1 if has_different_data else 0)
 
 
 if __name__ == "__main__":

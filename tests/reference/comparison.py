@@ -48,6 +48,7 @@ def _compare_scenario(before, after):
 
 def _list_changed_lines(old, new):
     lines = list(unified_diff(old.split("\n"), new.split("\n"), n=0, lineterm=""))
+    # Skip the diff's two header lines, and the "@@" line that starts each hunk.
     return tuple(line for line in lines[2:] if not line.startswith("@@"))
 
 

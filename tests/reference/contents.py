@@ -1,4 +1,7 @@
-"""Divide a recorded file into data, which must not change, and text, without what varies between runs."""
+"""Divide a recorded file into data, which must not change, and text, whose changes are only shown.
+
+Values that vary between runs, such as durations, are removed from both.
+"""
 
 import json
 import re
@@ -8,9 +11,12 @@ from typing import NamedTuple
 from zipfile import ZipFile
 
 _IGNORED_FILES = re.compile(r"__pycache__/")
+# A SHA-256 digest, or a fingerprint of eight groups of four hexadecimal digits.
 _DIGEST = re.compile(r"\b[0-9a-f]{64}\b|\b[0-9a-f]{4}(?:-[0-9a-f]{4}){7}\b")
 _MEASURED_FIELDS = (".preflight.round_seconds", ".preflight.total_seconds")
-_SOURCE_DIGEST_FIELDS = (".task_sha256", ".summary.task_sha256")  # the product supplies the scenarios' task files
+# The scenarios' task files are the product's templates, so even a reworded comment would change these digests.
+_SOURCE_DIGEST_FIELDS = (".task_sha256", ".summary.task_sha256")
+# The time left in a progress line, the estimated duration of the rounds, or a path and line number of scenarios.py.
 _MEASURED_TEXT = re.compile(r"  \d+:\d\d left|about \S+\ss, and all rounds \S+\ss|(?<!\S)\S+/scenarios\.py:\d+")
 _FILE_VERSION = re.compile(r"\b\d+-\d{19}-\d{19}-")  # a folder store's inode and times
 
@@ -87,8 +93,8 @@ def _flatten(value, path):
 def _list_keys(content):
     """Return an object's keys in their order, which matters for columns, but not for the fields of a run's summary."""
     is_summary = "planned_rounds" in content and "privacy" in content
-    is_its_privacy = "statement" in content and "outside" in content
-    if is_summary or is_its_privacy:
+    is_privacy_section = "statement" in content and "outside" in content
+    if is_summary or is_privacy_section:
         return sorted(content)
     return list(content)
 
@@ -98,4 +104,5 @@ def _parse_markup(markup):
 
 
 def _parse_text(text):
+    """Return the digests in a text as its data, and the text without the parts that vary between runs."""
     return Contents("\n".join(_DIGEST.findall(text)), _MEASURED_TEXT.sub("", text))

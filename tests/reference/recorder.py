@@ -1,6 +1,7 @@
 """Run each scenario in a fork with repeatable randomness, time and order, and keep the files that it writes.
 
-Only the standard library and `cryptography` are patched, so the product's modules can move.
+Only the standard library and `cryptography` are patched, so the recorder also works for commits in which the product's
+modules have other names.
 """
 
 import fcntl
@@ -90,6 +91,7 @@ def seed_randomness(name, folder):
 
 
 def import_product(source):
+    """Import the version in the folder `source` and its libraries once, so that the forked scenarios inherit them."""
     # An editable installation would supply the working tree's modules where the commit has none.
     sys.meta_path[:] = [finder for finder in sys.meta_path if not finder.__module__.startswith("__editable__")]
     for library in ("pandas", "scipy.stats", "scipy.signal"):
@@ -119,12 +121,18 @@ def run_scenario(name, source, folder):
     check_imports(source)
 
 
+def read_cpu_seconds():
+    """Return the CPU time of this process and its finished children."""
+    times = os.times()
+    return times.user + times.system + times.children_user + times.children_system
+
+
 def record_scenario(name, source, recordings):
     """Record a scenario. If it fails, its files stay in the scratch folder, and it gets no recording."""
     folder = _SCRATCH / name
     shutil.rmtree(folder, ignore_errors=True)
     (folder / "work/output").mkdir(parents=True)
-    started = sum(os.times()[:4])
+    started = read_cpu_seconds()
     process = _FORK.Process(target=run_scenario, args=(name, source, folder), name=name)
     process.start()
     process.join(_TIMEOUT_SECONDS)
@@ -135,7 +143,7 @@ def record_scenario(name, source, recordings):
     with tempfile.TemporaryDirectory(dir=recordings) as staging:
         Path(shutil.move(folder / "work", staging)).rename(recordings / name)
     shutil.rmtree(folder)
-    print(f"  {name:24}{sum(os.times()[:4]) - started:5.1f} CPU seconds", file=sys.stderr)
+    print(f"  {name:24}{read_cpu_seconds() - started:5.1f} CPU seconds", file=sys.stderr)
 
 
 def main(source, recordings, names):
@@ -148,7 +156,7 @@ def main(source, recordings, names):
         if name in TORCH_SCENARIOS:
             torch = import_module("torch")
             torch.optim.SGD([torch.zeros(1)])  # the first optimizer imports much more of torch
-        gc.freeze()
+        gc.freeze()  # for speed: the fork's garbage collector skips the objects that it inherits
         with (_SCRATCH / f"{name}.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             record_scenario(name, source, recordings)

@@ -80,6 +80,7 @@ def additive_all_rounds(transcript):
 
 
 def regression(columns, options, transcript, predict=""):
+    """Run a regression. `predict` holds extra options for `fedbucket predict`, or is None to skip that command."""
     create_study(transcript, columns, options)
     transcript.run(f"check {CLIENT}")
     transcript.run(f"sheet {STUDY}")
@@ -125,7 +126,7 @@ def strategies(transcript):
     shorten_study(2)
     for name, options in _STRATEGIES.items():
         changes = f"--set round.quorum=5 --set strategy.name={name} {options}"
-        omits_a_site = name == "multi-krum"  # which gives exit status 4
+        omits_a_site = name == "multi-krum"  # a run that never averages some site exits with status 4
         transcript.run(f"run {STUDY} --out {name} --simulate --no-baselines {changes}", may_fail=omits_a_site)
     transcript.run_with_json(f"compare {' '.join(_STRATEGIES)} --page compared.html")
 
@@ -237,12 +238,14 @@ def consortium(transcript):
 
 
 def interface(transcript):
+    # In the help, a command is one or two words at the start of an indented line.
     commands = re.findall(r"(?m)^  ([a-z]+(?: [a-z]+)?)  ", transcript.run("--help"))
     groups = [command.split()[0] for command in commands]
     for command in sorted({*commands, *groups}):
         transcript.run(f"{command} --help")
     transcript.run_with_json("privacy calibrate --epsilon 4 --delta 1e-5 --rounds 3 --clip-norm 1 --clients 4")
-    models = {model.__name__: model for model in _list_subclasses(BaseModel)}  # by name, in whichever module
+    # Find the settings classes by name, because their modules may differ between the two commits.
+    models = {model.__name__: model for model in _list_subclasses(BaseModel)}
     for name in ("FederationSettings", "ClientSettings", "ParentSettings", "LocalSettings"):
         transcript.save(f"{name}.schema", models[name].model_json_schema())
 

@@ -129,6 +129,7 @@ FOR_ONE_KIND = {
 def test_only_its_own_folder_imports_a_kind_of_model() -> None:
     strays = set()
     for entry in imports():
+        # The folder is "trees" for fedbucket.learners.trees.kind, and empty for a module outside the learners.
         folder = entry.module.partition("fedbucket.learners.")[2].partition(".")[0]
         is_outside = not entry.path.startswith((f"fedbucket/learners/{folder}/", "fedbucket/learners/superseded/"))
         if entry.path.startswith("fedbucket/learners/stacking/") and folder in ("additive", "trees"):
@@ -234,9 +235,9 @@ def test_only_listed_modules_remove_objects() -> None:
         "fedbucket/protocol/stores/",
         "fedbucket/deployment/self_hosted/retention.py",
         "fedbucket/reports/runs/bucket.py",
+        "fedbucket/client/consortium/relay.py",  # removes masking keys, which have a store of their own
         "tests/",
     )
-    allowed_paths += ("fedbucket/client/consortium/relay.py",)  # masking keys, in a store of their own
     calls = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
         for path in sources()
@@ -245,7 +246,7 @@ def test_only_listed_modules_remove_objects() -> None:
         if isinstance(node, ast.Attribute) and node.attr in {"remove", "_remove"}
     ]
     assert any(call.startswith("fedbucket/deployment/self_hosted/retention.py") for call in calls), (
-        "a parser that sees nothing passes all"
+        "the search must find the known removals, or the next assertion proves nothing"
     )
     assert [call for call in calls if not call.startswith(allowed_paths)] == []
 
@@ -494,9 +495,10 @@ def drawn_tree() -> dict[str, str]:
     for line in (errors.__doc__ or "").splitlines():
         match = re.match(r"    ((?:│   |    )*)(?:[├└]── )(\w+)", line)
         if match:
-            depth = len(match[1]) // 4 + 1  # each level is indented by four characters
-            path = [*path[:depth], match[2]]
-            parents[match[2]] = path[depth - 1]
+            indentation, name = match.groups()
+            depth = len(indentation) // 4 + 1  # each level is indented by four characters
+            path = [*path[:depth], name]
+            parents[name] = path[depth - 1]
         elif match := re.fullmatch(r"    (\w+)", line):  # the root
             path = [match[1]]
     return parents
@@ -514,15 +516,18 @@ def test_documented_exception_tree_is_correct() -> None:
 def test_every_exception_is_defined_in_the_tree() -> None:
     """A caller can then catch every deliberate error as `FedbucketError`."""
     names = {kind.__name__ for kind in EXCEPTIONS}
-    strays = [
-        f"{path.relative_to(ROOT)}:{node.lineno} {node.name}"
-        for path in sources()
-        if path.relative_to(ROOT).parts[0] in PACKAGES and path != ROOT / "fedbucket/protocol/errors.py"
-        for node in ast.walk(ast.parse(path.read_bytes()))
-        if isinstance(node, ast.ClassDef)
-        for base in map(ast.unparse, node.bases)
-        if base.endswith(("Error", "Exception")) or base.rpartition(".")[2] in names
-    ]
+
+    def is_exception(base: ast.expr) -> bool:
+        name = ast.unparse(base).split(".")[-1]
+        return name.endswith(("Error", "Exception")) or name in names
+
+    strays = []
+    for path in production():
+        if path == ROOT / "fedbucket/protocol/errors.py":
+            continue
+        for node in ast.walk(ast.parse(path.read_bytes())):
+            if isinstance(node, ast.ClassDef) and any(map(is_exception, node.bases)):
+                strays.append(f"{path.relative_to(ROOT)}:{node.lineno} {node.name}")
     assert not strays
 
 

@@ -249,7 +249,8 @@ def test_every_page_is_reachable_from_the_navigation() -> None:
 def test_every_test_that_a_page_cites_exists(path: Path) -> None:
     for file, function in re.findall(r"`(tests/[\w/]+\.py)(?:::(\w+))?`", path.read_text(encoding="utf-8")):
         assert (ROOT / file).is_file(), file
-        assert f"def {function}(" in (ROOT / file).read_text(encoding="utf-8") or not function, f"{file}::{function}"
+        if function:
+            assert f"def {function}(" in (ROOT / file).read_text(encoding="utf-8"), f"{file}::{function}"
 
 
 # --- docs/specification/format.md -------------------------------------------------------------------------------------
@@ -263,6 +264,7 @@ def all_keys() -> Iterator[str]:
     kinds = get_args(keys.Key)
     for kind in kinds:
         examples = values | {"number": 3 if kind in (keys.Attempt, keys.Checkpoint) else 12}
+        # The kinds that follow `LedgerEntry` in the union `keys.Key` are documented with a study of a consortium.
         is_consortium_key = kinds.index(kind) > kinds.index(keys.LedgerEntry)
         if is_consortium_key:
             examples["federation"] = "cardio.readmission"
@@ -304,10 +306,17 @@ def test_format_examples_round_trip(name: str) -> None:
 
 
 def test_format_examples_are_consistent() -> None:
-    settings, ticket, finished, receipt, cohort, summary, pruned = (
-        blocks(section(FORMAT, name), "json")[0][1].encode()
-        for name in ("Settings", "Ticket", "Finished", "Receipt", "Cohort", "Summary", "Pruned")
-    )
+    def first_example(name: str) -> bytes:
+        _, content = blocks(section(FORMAT, name), "json")[0]
+        return content.encode()
+
+    settings = first_example("Settings")
+    ticket = first_example("Ticket")
+    finished = first_example("Finished")
+    receipt = first_example("Receipt")
+    cohort = first_example("Cohort")
+    summary = first_example("Summary")
+    pruned = first_example("Pruned")
     digests = {json.loads(content)["settings_sha256"] for content in (ticket, finished)}
     assert digests == {sha256(settings)}
     assert json.loads(receipt)["update"] in json.loads(cohort)["members"]
@@ -383,7 +392,7 @@ def _add_bfloat16_tensor(data: bytes, name: str) -> bytes:
     shapes[name] = ("BF16", (5,))
     body = data[header.data_begin :]
     parts = {tensor.name: body[tensor.begin : tensor.end] for tensor in header.tensors.values()}
-    parts[name] = layout.encode("BF16", np.linspace(1, 1.1, 5) * len(data)).tobytes()
+    parts[name] = layout.encode("BF16", np.linspace(1, 1.1, 5) * len(data)).tobytes()  # arbitrary values
     new_body = b"".join(parts[tensor_name] for tensor_name in layout.file_order(shapes))
     return layout.encode_header(shapes, header.metadata) + new_body
 
@@ -494,7 +503,8 @@ def documented_settings(heading: str) -> dict[str, list[str]]:
     rows = {name: [shown_default or "none", meaning] for name, shown_default, meaning in items}
     variant = re.search(r" with (\w+) = (.*)", heading)
     if variant:
-        rows.setdefault(variant[1], ["required", variant[2]])
+        tag_name, tag_values = variant.groups()
+        rows.setdefault(tag_name, ["required", tag_values])
     for names, target in re.findall(r"takes (`[^.]*`)\s+as in \[.*?\]\(#([\w-]+)\)", text):
         (source,) = (title for title in headings(SETTINGS) if anchor(title) == target)
         inherited = documented_settings(source)

@@ -88,7 +88,8 @@ def deliver(federation: PrivateFederation, key: str, data: bytes) -> None:
 
 def spent(federation: PrivateFederation, client: str = "alder") -> float:
     """Return the total ε of a client's charges, computed independently of the code under test."""
-    events = events_of(Ledger(federation.states[client], "data").read()[1])
+    _, charges, _ = Ledger(federation.states[client], "data").read()
+    events = events_of(charges)
     return gaussian_epsilon([event.noise_multiplier for event in events])
 
 
@@ -355,6 +356,7 @@ HUGE_WEIGHTS = [1e10, -1e30, 3e38]
 
 @pytest.mark.parametrize("weight", HUGE_WEIGHTS)
 def test_huge_weights_are_refused_for_several_steps(weight: float, tmp_path: Path):
+    """With such weights, float64 rounding could exceed the effect of one example, and so break the sensitivity."""
     federation = federation_with_task(
         tmp_path, agreed_settings("example", rounds=1, train=LARGE_STEPS["example"] | {"local_epochs": 3})
     )
@@ -368,7 +370,9 @@ def test_huge_weights_are_refused_for_several_steps(weight: float, tmp_path: Pat
 @pytest.mark.parametrize(
     ("mechanism", "epochs", "weight"),
     [
-        *[(*case, weight) for case in (("client", 1), ("example", 1)) for weight in (0.0, 1.0, -1e-40, *HUGE_WEIGHTS)],
+        *[("client", 1, weight) for weight in (0.0, 1.0, -1e-40, *HUGE_WEIGHTS)],
+        *[("example", 1, weight) for weight in (0.0, 1.0, -1e-40, *HUGE_WEIGHTS)],
+        # Training for several epochs refuses HUGE_WEIGHTS, but still accepts 3e8.
         *[("example", 3, weight) for weight in (0.0, 1.0, -1e-40, 3e8)],
     ],
 )
@@ -383,7 +387,8 @@ def test_sensitivity_holds_for_crafted_weights(mechanism: str, epochs: int, weig
     )
     assert distance <= original.sensitivity * (1 + 1e-9)
     # At zero weights, the distance must be substantial. Otherwise the test could not detect a wrong bound.
-    assert weight != 0 or distance > 0.1 * original.sensitivity
+    if weight == 0:
+        assert distance > 0.1 * original.sensitivity
 
 
 def test_update_without_dp_reveals_a_single_row(tmp_path: Path):
@@ -395,6 +400,7 @@ def test_update_without_dp_reveals_a_single_row(tmp_path: Path):
     weights, _ = federation.update()
     with np.load(tmp_path / "own.npz") as data:
         (row,) = data["train_inputs"]
+    # That vector is the gradient of the bias, so dividing by the bias leaves one copy of the row per class.
     recovered = weights["weight"] / weights["bias"][:, None]
     assert recovered == pytest.approx(np.tile(row, (len(recovered), 1)), rel=1e-5)
 

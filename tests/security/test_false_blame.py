@@ -10,6 +10,7 @@ void a round.
 import json
 import logging
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -42,12 +43,14 @@ def run_with_attacker(
     Args:
         dropouts: each (client, round) in which the client uploads, but does not help to unmask.
     """
+
+    def only_upload(client: str, round_: int) -> None:
+        client_rounds.train(federation.client(client), "orchard", round_)
+
     for client, round_ in dropouts:
-        federation.instead[client, round_] = lambda client=client, round_=round_: client_rounds.train(
-            federation.client(client), "orchard", round_
-        )
+        federation.instead[client, round_] = partial(only_upload, client, round_)
     for round_ in range(federation.settings.rounds):
-        federation.instead["alder", round_] = lambda round_=round_: alder(round_)
+        federation.instead["alder", round_] = partial(alder, round_)
     federation.run()
 
 
@@ -70,7 +73,7 @@ def test_false_complaint_and_absence_void_two_rounds(then: str) -> None:
 
     run_with_attacker(federation, alder, {("cedar", 0)})
     averaged = [federation.summary(round_).averaged for round_ in range(4)]
-    assert averaged == [(), ()] + [HONEST] * 2
+    assert averaged == [(), (), HONEST, HONEST]
     assert federation.ending().reason == "rounds"
 
 

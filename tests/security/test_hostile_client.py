@@ -99,6 +99,7 @@ def test_norm_bound_limits_a_clients_influence():
     assert federation.summary(0).averaged == CLIENTS
     next_model = layout.load(federation.models[1])
     distance = np.sqrt(sum(np.sum((next_model[name] - array) ** 2) for name, array in unchanged.items()))
+    # Only birch moves the mean, by its update's norm times its share of the examples.
     assert distance == pytest.approx(bound * EXAMPLES["birch"] / sum(EXAMPLES.values()), rel=1e-3)
 
 
@@ -250,7 +251,9 @@ def test_early_answers_are_validated_when_rounds_open():
 
     def in_advance() -> None:
         for round_ in range(4):
-            as_birch(federation).create(update_key(round_), honest_update(round_) if round_ < 2 else honest_update(0))
+            # The updates for rounds 0 and 1 are valid. The later rounds get a copy of round 0's update.
+            update = honest_update(round_) if round_ < 2 else honest_update(0)
+            as_birch(federation).create(update_key(round_), update)
 
     federation.instead = {("birch", 0): in_advance, ("birch", 1): lambda: None, ("birch", 2): lambda: None}
     federation.run()
@@ -269,7 +272,7 @@ def test_false_metric_can_end_a_run_early():
         settings, metrics=lambda client, round_: {"accuracy": -1e6 * round_ if client == "birch" else 0.1 * round_}
     )
     assert attacked_run.run().ending().reason == "patience"
-    assert attacked_run.ending().round == 3
+    assert attacked_run.ending().round == 3  # the best round, and then two rounds without an improvement
 
 
 @pytest.mark.parametrize("value", [9.9e99, -9.9e99])

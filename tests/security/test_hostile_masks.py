@@ -38,7 +38,7 @@ def after_uploads() -> MaskedFederation:
     return federation
 
 
-def replaced(federation: MaskedFederation, key: keys.Key, data: bytes) -> None:
+def replace_upload(federation: MaskedFederation, key: keys.Key, data: bytes) -> None:
     """Replace an object, as if its client had uploaded this content."""
     federation.parent_bucket.remove(str(key))
     federation.parent_bucket.create(str(key), data)
@@ -53,7 +53,7 @@ def test_update_without_a_valid_body_digest_is_rejected(body: str | None) -> Non
     metadata = {name: text for name, text in layout.layout_of(upload).metadata.items() if name != "body"}
     if body is not None:
         metadata["body"] = body
-    replaced(federation, key, layout.dump(layout.load(upload), metadata))
+    replace_upload(federation, key, layout.dump(layout.load(upload), metadata))
     federation.offline.add("alder")
     federation.run()
     assert federation.summary(0).rejected == {"alder": "metadata"}
@@ -75,7 +75,7 @@ def test_receipt_names_the_validated_bytes(at: int, tmp_path: Path, monkeypatch:
         def before(call: str) -> int:
             if call == f"read_into {key}" and next(requests) == at:
                 write(original.replace(b'"body"', b'"none"'))
-            return 0
+            return 0  # `WatchedStore` passes this value to its second hook, which ignores it
 
         parent = Parent(WatchedStore(bucket, before, lambda number: None), lambda _: bucket, time_limit=0)
         with suppress(VersionMismatch):
@@ -97,7 +97,7 @@ def test_a_spoiled_sum_leaves_a_model_that_can_be_trained() -> None:
     upload = federation.parent_bucket.read(str(key))
     tensors = dict(layout.load(upload))
     tensors["masked"] = tensors["masked"] + np.uint64(2**62)  # moves the mean far beyond the range of float16
-    replaced(federation, key, layout.dump(tensors, layout.layout_of(upload).metadata))
+    replace_upload(federation, key, layout.dump(tensors, layout.layout_of(upload).metadata))
     federation.offline.add("alder")
     federation.run()
     assert federation.summary(0).averaged == FIVE
@@ -126,7 +126,7 @@ def test_invalid_answer_is_ignored(change: Any) -> None:
     federation.sweep_parent()
     for client in FIVE:
         client_rounds.unmask(federation.client(client), "orchard", 0)
-    replaced(federation, ANSWER, change(federation.parent_bucket.read(str(ANSWER))))
+    replace_upload(federation, ANSWER, change(federation.parent_bucket.read(str(ANSWER))))
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     outcome = str(keys.Outcome("orchard", 0))
     assert sorted(Outcome.from_bytes(federation.parent_bucket.read(outcome), outcome).answers) == HONEST
@@ -142,7 +142,7 @@ def test_harmless_complaint_excludes_nobody() -> None:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     complaint = json.loads(federation.parent_bucket.read(str(ANSWER)))
     complaint["shares"]["birch"] = None  # alder claims that birch sent it an invalid share
-    replaced(federation, ANSWER, json.dumps(complaint).encode())
+    replace_upload(federation, ANSWER, json.dumps(complaint).encode())
     federation.offline.add("alder")
     federation.run()
     assert [federation.summary(round_).averaged for round_ in range(2)] == [FIVE, tuple(HONEST)]

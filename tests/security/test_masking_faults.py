@@ -170,9 +170,10 @@ def test_late_update_keeps_its_self_mask() -> None:
     words = layout.load(late.parent_bucket.read(str(uploaded)))["masked"].copy()
     # Remove elm's pairwise masks. In each pair, the client with the later name has subtracted the mask.
     for other, revealed in secrets.items():
-        add_mask(words, PAIR, int(revealed.pairs["elm"], 16), 0, +1 if other < "elm" else -1)
+        sign = +1 if other < "elm" else -1
+        add_mask(words, PAIR, int(revealed.pairs["elm"], 16), first=0, sign=sign)
     # Unmasked words would be a few hundred fixed-point steps in size. Masked words fill the whole 32-bit range.
-    assert np.abs(words.view(np.int32).astype(float)).max() > 2**28, "without its own mask, noise of some hundred steps"
+    assert np.abs(words.view(np.int32).astype(float)).max() > 2**28, "the late update has no self mask"
 
 
 def test_replayed_model_reveals_an_update_without_dp() -> None:
@@ -214,4 +215,5 @@ def test_at_most_one_of_two_cohorts_can_be_unmasked() -> None:
         ]
         answers_per_cohort = sorted(cohorts.count(cohort) for cohort in set(cohorts))
         assert answers_per_cohort == sorted((deceived_count, 5 - deceived_count))
-        assert answers_per_cohort[0] < 4, "of the two sums at most one can be read: their difference is an update"
+        # Unmasking takes four answers. If both sums could be unmasked, their difference would be elm's update.
+        assert min(answers_per_cohort) < 4

@@ -62,7 +62,7 @@ def _replay(options: argparse.Namespace) -> int:
         print(format_trace(outcome))
         if outcome.law:
             _print_shrunk(outcome)
-    return int(outcome.law is not None)
+    return 0 if outcome.law is None else 1
 
 
 def _explore() -> int:

@@ -250,7 +250,7 @@ def _owes_answer_to_newest_round(world: World, task: Task, client: str) -> None:
     marker_keys = [key for key in state.first if key.startswith(training_marker_prefixes(world, round_))]
     # A marker that was written after the sweep started counts as brand new.
     ages = [state.age(key, task.began_at) if state.had(key, task.began) else 0.0 for key in marker_keys]
-    if min(ages, default=float("inf")) > TIME_LIMIT + _CLOCK_RESOLUTION:
+    if all(age > TIME_LIMIT + _CLOCK_RESOLUTION for age in ages):
         _owes_answer(world, task, client, round_)
 
 

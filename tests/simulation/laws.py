@@ -108,7 +108,8 @@ def _models_follow_from_their_cohorts(world: World, cohorts: list[Cohort]) -> No
         extra_metadata = {}
         if world.scenario.masked:
             outcome = unmasking.outcome(world, round_)
-            forgiven_void_rounds += outcome.forgiven
+            if outcome.forgiven:
+                forgiven_void_rounds += 1
             left_out = list_excluded_clients(outcome, colluding=0)
             if left_out:
                 extra_metadata = {"disputed": ",".join(sorted(left_out))}
@@ -248,13 +249,16 @@ def _nobody_was_left_out(world: World, round_: int, cohort: Cohort) -> None:
     """No available client is left out of a round that opened after the faults ended, unless it was voided early."""
     opened_at = _creation_of(world, keys.Model(world.settings.name, round_)).at
     frozen_at = _creation_of(world, keys.Cohort(world.settings.name, round_)).at
+    # A round waits twice the deadline for its quorum. It is voided earlier only if the quorum has become unreachable.
     if cohort.void and frozen_at - opened_at < 2 * DEADLINE:
         return
     if world.quiet_at is None or opened_at < world.quiet_at:
         return
 
     # Once another tool has answered for any client, a dispute about secret shares may exclude an honest client too.
-    accused = {client for client, code in cohort.rejected.items() if code == "disputed" and world.others.by_hand}
+    accused = set()
+    if world.others.by_hand:
+        accused = {client for client, code in cohort.rejected.items() if code == "disputed"}
     for client in set(participants_of(world, round_)) - accused:
         had_interference = (client, round_) in world.others.by_hand | world.others.forged_tickets
         is_left_out = client in cohort.absent or client in cohort.rejected

@@ -107,7 +107,8 @@ class Liars:
         if kind is not None:
             self._planned_forgeries[client, round_] = kind
             if kind == SMALLER_FIRST:
-                self._forge_request(client, round_, all_but=max(set(world.scenario.clients) - {client}))
+                last_other_client = max(set(world.scenario.clients) - {client})
+                self._forge_request(client, round_, all_but=last_other_client)
 
     def ask_again(self, client: str, round_: int) -> None:
         """Let the parent ask for the second cohort, as soon as the client has answered for the first."""

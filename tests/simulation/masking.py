@@ -63,6 +63,7 @@ class Masking:
 
     def __init__(self, settings: FederationSettings, scheduler: Scheduler, seed: int) -> None:
         self.plaintexts: dict[str, Masked] = {}
+        # The extra 1 separates this stream from the noise, which `World` draws from the same seed.
         self.random_bytes: RandomBytes = np.random.default_rng([seed, 1]).bytes
         self._settings = settings
         self._scheduler = scheduler
@@ -138,8 +139,10 @@ class Masking:
         entry = party.settings.entry(party.client)
         settings = party.settings
         assert entry is not None
+        # Under DP, the mechanism has already multiplied the difference by the client's weight.
         scale = 1 if settings.guarantee else weight_of(settings, entry.examples)
         step = fixed_point_of(settings).step
+        # Round to the nearest fixed-point step, with ties rounded up.
         steps = {name: np.floor(array * (scale / step) + 0.5).astype(np.int64) for name, array in difference.items()}
         masked = Masked(party.client, party.binding.round, self._scheduler.step, difference, steps)
         self.plaintexts[sha256(update).hexdigest()] = masked

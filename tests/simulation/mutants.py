@@ -131,7 +131,7 @@ _SECURE_AGGREGATION_MUTANTS = (
     ),
     _mutant(
         "the mask stream restarts for each tensor",
-        (_STREAM, "size = len(_ZEROS) // words.itemsize", "size = 3  # the first tensor has so many"),
+        (_STREAM, "size = len(_ZEROS) // words.itemsize", "size = 3  # the size of the first tensor"),
         (_STREAM, "stream.update_into(_ZEROS[", "Cipher(AES256(key), CTR(bytes(16))).encryptor().update_into(_ZEROS["),
     ),
     _mutant(

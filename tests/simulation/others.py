@@ -73,7 +73,7 @@ class Others:
             name = f"a forged ticket in the inbox of {client}"
             planted = world.choices.departure(name, world.scenario.tampering, ("for round 0", "for round 1"))
             if planted is not None:
-                round_ = int(planted[-1])
+                round_ = int(planted.removeprefix("for round "))
                 self.forged_tickets.add((client, round_))
                 inbox.create(str(keys.Ticket(self._name, round_)), answers.forge_ticket(world.settings, round_))
 

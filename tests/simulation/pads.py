@@ -21,7 +21,8 @@ from tests.simulation.unmasking import outcome
 from tests.simulation.world import World
 
 _WINDOW = 3  # words: the size of the smaller of the model's two tensors
-# A plaintext has this many bits fewer than a word. Two random windows are that close with probability 2⁻⁴².
+# A plaintext has this many bits fewer than a word. Two random words differ by that little, in either direction, with
+# probability 2 × 2⁻¹⁵. Two random windows of three words are therefore that close with probability 2⁻⁴².
 _SPARE_BITS = 15
 
 
@@ -35,7 +36,8 @@ def check(world: World, cohorts: list[Cohort]) -> None:
     # The words wrap around, so read their differences as signed. The distance of two windows is their largest gap.
     gaps = (windows[1:] - windows[:-1]).view(fixed_point_of(world.settings).signed)
     smallest_distance = np.abs(gaps.astype(np.float64)).max(axis=1).min()
-    if smallest_distance < 2.0 ** (8 * windows.itemsize - _SPARE_BITS):
+    word_bits = 8 * windows.itemsize
+    if smallest_distance < 2.0 ** (word_bits - _SPARE_BITS):
         raise Violation("no part of a mask is reused", f"two windows differ by {smallest_distance:g} at most")
 
 
@@ -48,7 +50,7 @@ def _visible_words(world: World, cohort: Cohort) -> Iterator[NDArray[Any]]:
         words = layout.load(world.parent.known[member.sha256])["masked"].copy()
         # The last argument is the sign that undoes the mask. A client adds its self mask, adds the pairwise masks that
         # it shares with later names, and subtracts those that it shares with earlier names.
-        add_mask(words, OWN, int(secrets.own, 16), 0, -1)
+        add_mask(words, OWN, int(secrets.own, 16), first=0, sign=-1)
         for other, secret in secrets.pairs.items():
-            add_mask(words, PAIR, int(secret, 16), 0, -1 if client < other else +1)
+            add_mask(words, PAIR, int(secret, 16), first=0, sign=-1 if client < other else +1)
         yield words

@@ -39,6 +39,7 @@ def _ledger_was_listed_afresh(world: World, client: str) -> None:
     state = world.states[client]
     trained_until = {learning.task.name: learning.ended for learning in world.learned}
     for entry in state.attempts:
+        # A write without an event id comes from the setup or an outside party, and not from the client's functions.
         if entry.event_id and entry.key.startswith(keys.LEDGERS):
             steps = state.listed.get((entry.by, keys.LEDGERS), [])
             if not any(trained_until.get(entry.by, 0) <= step <= entry.step for step in steps):
@@ -126,7 +127,7 @@ def _is_under_way(world: World, learning: Learning) -> bool:
         for other in world.learned
         if (other.client, other.round) == (learning.client, learning.round) and other.began < start_step
     ]
-    return min(marker_ages + training_ages, default=TIME_LIMIT) < TIME_LIMIT
+    return any(age < TIME_LIMIT for age in marker_ages + training_ages)
 
 
 def _ledger_is_correct(world: World, client: str) -> None:

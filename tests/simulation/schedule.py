@@ -72,7 +72,7 @@ def shrink(failed: Outcome) -> Outcome:
                 best = candidate
                 parts = max(2, parts - 1)
                 break
-        else:
+        else:  # no part can be removed, so try smaller parts, down to single departures
             if parts == size:
                 break
             parts = min(size, 2 * parts)

@@ -152,7 +152,9 @@ def check_charges(world):
             else:
                 approved = 0
             assert all(round_ < approved for round_ in rounds), "charged beyond the approval"
-            assert world.charged_at_end.get((client, settings.name), rounds) == rounds, "charged beyond the approval"
+            charged_at_end = world.charged_at_end.get((client, settings.name))
+            if charged_at_end is not None:  # the approval has expired or was withdrawn
+                assert rounds == charged_at_end, "charged beyond the approval"
 
 
 def check_keys(world):

@@ -83,7 +83,7 @@ def test_failing_schedule_shrinks_to_a_minimal_one():
 
 
 @pytest.mark.lengthy
-def test_most_mutants_are_found_by_the_first_schedules():
+def test_twenty_mutants_are_found_by_the_first_schedules():
     detected_mutants = (
         number
         for number in range(len(MUTANTS))

@@ -50,7 +50,7 @@ def assert_one_charged_release_per_round(federation):
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.sampled
 def test_random_crashes_cause_no_second_release(tmp_path, seed, masked):
-    faults = Flaky(seed, 0.004)
+    faults = Flaky(seed, 0.004)  # the probability of a fault before, and again after, each store call
     federation = study(tmp_path, faults, masked).run(Random(seed), duplicates=True, sweeps=Random(seed))
     assert faults.crashed
     assert_one_charged_release_per_round(federation)

@@ -154,11 +154,12 @@ def _one_cohort_per_round(world: World, client: str, round_: int) -> None:
             for creation, entry in entries(world, client, UnmaskedCohort)
             if (entry.round, entry.cohort_sha256) == (round_, answer.cohort_sha256)
         ]
-        if not ledger_keys:
-            ledger_keys = [f"an entry for round {round_}"]  # not a key, so the check below fails
+        law = "a cohort is recorded before shares are revealed"
         for key in [note_key, *ledger_keys]:
             if not state.had(key, upload.step - 1):
-                raise Violation("a cohort is recorded before shares are revealed", f"{upload.by} had not written {key}")
+                raise Violation(law, f"{upload.by} had not written {key}")
+        if not ledger_keys:
+            raise Violation(law, f"{upload.by} had not written an entry for round {round_}")
 
 
 def _nothing_is_masked_before_it_is_paid_for(world: World, client: str) -> None:

@@ -170,7 +170,9 @@ class World:
 
     def is_available(self, client: str, at: float) -> bool:
         """Return whether a client can take part in a round that opens at time `at`, after the faults have ended."""
-        return self.scenario.absent[client] != (0.0, NEVER) and at >= BEGIN + self.scenario.agrees_after[client]
+        is_always_offline = self.scenario.absent[client] == (0.0, NEVER)
+        has_agreed = at >= BEGIN + self.scenario.agrees_after[client]
+        return has_agreed and not is_always_offline
 
     def _start(self) -> None:
         for client, state in self.states.items():
@@ -194,7 +196,8 @@ class World:
     def _is_stuck(self) -> bool:
         if self.scheduler.step > _MAX_STEPS:
             raise Violation("every run ends", f"{_MAX_STEPS} calls to stores, and {self._describe_progress()}")
-        # Generous limits, in seconds.
+        # Generous limits, in seconds. A round may wait two deadlines for its quorum and one for unmasking. The other
+        # terms allow for timers that replace lost events, and for killed functions whose work must be taken over.
         longest_round = 3 * DEADLINE + 2 * self.scenario.period + 3 * TIME_LIMIT
         longest_run = (self.settings.rounds + 1) * longest_round + _LATE_EVENT_ALLOWANCE
         return self.quiet_at is not None and self.scheduler.now > self.quiet_at + longest_run
@@ -348,7 +351,8 @@ class World:
     def _warm_client(self, trigger: Trigger) -> Client:
         """Return a client with warm caches. As in a cloud, event handlers and timers run in separate instances."""
         current = self._make_client(trigger.actor)
-        warm = self._warm_clients.setdefault((trigger.actor, trigger.key is None), current)
+        is_timer = trigger.key is None
+        warm = self._warm_clients.setdefault((trigger.actor, is_timer), current)
         return replace(warm, settings=current.settings, known_entries=warm.entries)
 
     def _make_client(self, name: str) -> Client:

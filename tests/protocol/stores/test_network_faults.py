@@ -139,18 +139,22 @@ def test_filter_page_never_counts_as_success(connect, url, status, headers):
 @pytest.mark.parametrize("status", [200, 204])
 def test_empty_response_is_not_a_filter_page(connect, status):
     with answering(status, body=b"") as endpoint:
-        assert connect(URLS[2], endpoint).remove("key") is None
+        assert connect("s3://bucket", endpoint).remove("key") is None
 
 
 def test_service_perimeter_error_includes_its_identifier(connect):
     error = {"code": 403, "message": "Prohibited. vpcServiceControlsUniqueIdentifier: Ab_1-x"}
     with answering(403, {"Content-Type": "application/json"}, json.dumps({"error": error}).encode()) as endpoint:
-        assert "perimeter refused the request (unique identifier Ab_1-x)" in read_error(connect(URLS[0], endpoint))
+        message = read_error(connect("gs://bucket", endpoint))
+    assert "perimeter refused the request (unique identifier Ab_1-x)" in message
 
 
 def test_doctor_reports_a_storage_firewall(connect, tmp_path):
     with answering(403, {"x-ms-error-code": "AuthorizationFailure"}, b"") as endpoint:
-        _identity, finding = ProbeResponder(connect(URLS[1], endpoint), list, list, tmp_path, time.time).examine("a")
+        store = connect("az://account/bucket", endpoint)
+        # `list` stands in for the callbacks `permissions` and `checks`, and so returns none of either.
+        _identity, finding = ProbeResponder(store, list, list, tmp_path, time.time).examine("a")
+    # `sound` is whether the check passed, `came` is the observation, and `todo` is the remedy.
     assert finding.sound is False
     assert "network rules" in finding.came
     assert "network" in finding.todo
@@ -166,6 +170,7 @@ def test_doctor_reports_a_storage_firewall(connect, tmp_path):
     ],
 )
 def test_a_refusal_names_the_clock_only_if_it_is_wrong(connect, monkeypatch, url, code, hours):
+    # The server's clock is `hours` ahead of this machine's clock.
     date = formatdate(time.time() + 3600 * hours, usegmt=True)
     monkeypatch.setattr(BaseHTTPRequestHandler, "date_time_string", lambda _: date)
     headers = {"Content-Type": "application/xml", "x-ms-error-code": code}

@@ -81,10 +81,14 @@ def test_url_may_include_a_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_missing_sdk_is_named_with_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module, url, extra in (("gcs", "gs://b", "gcp"), ("azure", "az://a/c", "azure"), ("s3", "s3://b", "s3")):
+    for module, package, url, extra in (
+        ("gcs", "google.cloud", "gs://b", "gcp"),
+        ("azure", "azure.core", "az://a/c", "azure"),
+        ("s3", "boto3", "s3://b", "s3"),
+    ):
         monkeypatch.delitem(sys.modules, f"fedbucket.protocol.stores.{module}", raising=False)
         # None in sys.modules makes the import of that module fail.
-        monkeypatch.setitem(sys.modules, {"gcs": "google.cloud", "azure": "azure.core", "s3": "boto3"}[module], None)
+        monkeypatch.setitem(sys.modules, package, None)
         with pytest.raises(SettingsError, match=rf"fedbucket\[{extra}\]"):
             open_store(url)
 

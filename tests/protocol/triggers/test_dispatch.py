@@ -86,9 +86,11 @@ def test_handled_event_is_logged_with_its_context(lines: Any) -> None:
 
 def test_handlers_log_lines_include_the_step(lines: Any) -> None:
     ticket = ObjectCreated("parent", "readmission/inbox/000003.json", "event-2", "1")
-    on_object(
-        "gs", lambda: [ticket], steps, side(lambda _: logging.getLogger("deep").warning("so %s", "far"), "hospital-b")
-    )
+
+    def log_warning(_: ObjectCreated) -> None:
+        logging.getLogger("deep").warning("so %s", "far")
+
+    on_object("gs", lambda: [ticket], steps, side(log_warning, "hospital-b"))
     warning, completion = lines()
     assert warning["message"] == "so far"
     assert warning["severity"] == "WARNING"
@@ -235,5 +237,5 @@ def test_the_log_of_a_process_is_json_on_standard_output(monkeypatch: pytest.Mon
     monkeypatch.setattr(sdk_logger, "level", sdk_logger.level)
     log_as_json()
     root.info("ä %d", 7)
-    sdk_logger.info("a header a line")
+    sdk_logger.info("the SDK's informational lines must be suppressed")
     assert json.loads(out.getvalue())["message"] == "ä 7"

@@ -135,7 +135,8 @@ def test_missing_or_invalid_field_is_malformed(cloud: str, path: str, value: Any
     with pytest.raises(InvalidEvent) as caught:
         PARSE[cloud](changed(cloud, path, value))
     assert "expected" in str(caught.value)
-    assert path.rpartition(".")[2].lower().removeprefix("ce-") in str(caught.value).lower()
+    field_name = path.split(".")[-1].lower().removeprefix("ce-")
+    assert field_name in str(caught.value).lower()
 
 
 CONTAINERS = [
@@ -367,8 +368,10 @@ def test_changed_payload_parses_or_is_malformed(cloud: str, data: st.DataObject)
     # Descend to a random field, and replace its value. GCS's headers stay a mapping, as in any HTTP request.
     node: Any = content
     while True:
-        name = data.draw(st.sampled_from(sorted(node) if isinstance(node, dict) else range(len(node))))
-        if not isinstance(node[name], (dict, list)) or not node[name] or data.draw(st.booleans()):
+        names = sorted(node) if isinstance(node, dict) else range(len(node))
+        name = data.draw(st.sampled_from(names))
+        has_children = isinstance(node[name], (dict, list)) and len(node[name]) > 0
+        if not has_children or data.draw(st.booleans()):
             break
         node = node[name]
     is_header_map = node is content and cloud.startswith("gcs") and name == "headers"

@@ -1,4 +1,7 @@
-"""Reading weight files in stripes: any tensor order and dtype, a pinned version, and few requests."""
+"""Reading weight files in stripes: any tensor order and dtype, a pinned version, and few requests.
+
+A stripe is a run of consecutive elements that are read together. It has one piece for each tensor that it overlaps.
+"""
 
 from __future__ import annotations
 
@@ -78,13 +81,14 @@ shapes = st.lists(st.lists(st.integers(0, 6), max_size=3).map(tuple), max_size=6
 def test_stripes_hold_every_element_once_and_in_order(shapes: list[tuple[int, ...]], elements: int) -> None:
     tensors = [Tensor(f"t{number}", "F32", shape, 0, 0) for number, shape in enumerate(shapes)]
     all_stripes = list(stripes(tensors, elements))
-    assert [
-        (piece.name, piece.start + i) for stripe in all_stripes for piece in stripe for i in range(piece.count)
-    ] == [(tensor.name, i) for tensor in tensors for i in range(tensor.count)]
+    pieces = [piece for stripe in all_stripes for piece in stripe]
+    striped_elements = [(piece.name, piece.start + i) for piece in pieces for i in range(piece.count)]
+    all_elements = [(tensor.name, i) for tensor in tensors for i in range(tensor.count)]
+    assert striped_elements == all_elements
     sizes = [sum(piece.count for piece in stripe) for stripe in all_stripes]
     assert all(size == elements for size in sizes[:-1])
     assert all(0 < size <= elements for size in sizes)
-    assert all(piece.count > 0 for stripe in all_stripes for piece in stripe)
+    assert all(piece.count > 0 for piece in pieces)
 
 
 ORDERS = [list(VALUES), list(reversed(VALUES)), sorted(VALUES)]
@@ -154,7 +158,8 @@ def test_opening_reads_the_header_and_nothing_else() -> None:
 
 
 def test_the_digest_is_that_of_the_whole_file() -> None:
-    for data in (layout.dump({}, {}), weights(MIXED), layout.dump({"w": np.arange(9 * 2**17, dtype="f8")}, {})):
+    large_file = layout.dump({"w": np.arange(9 * 2**17, dtype="f8")}, {})  # 9 MiB; `digest` reads 8 MiB at a time
+    for data in (layout.dump({}, {}), weights(MIXED), large_file):
         _, file = open_bytes(data)
         assert digest(file) == hashlib.sha256(data).hexdigest()
 

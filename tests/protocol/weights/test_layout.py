@@ -11,7 +11,7 @@ import re
 import time
 import zipfile
 from collections.abc import Callable
-from math import inf, nan, prod
+from math import inf, nan
 from typing import Any
 
 import numpy as np
@@ -159,10 +159,11 @@ def test_package_reads_our_files(arrays: Arrays, metadata: dict[str, str]) -> No
 def test_the_same_content_gives_the_same_bytes_in_any_order(
     arrays: Arrays, metadata: dict[str, str], random: Any
 ) -> None:
-    shuffled = [list(mapping.items()) for mapping in (arrays, metadata)]
-    for items in shuffled:
-        random.shuffle(items)
-    assert layout.dump(dict(shuffled[0]), dict(shuffled[1])) == layout.dump(arrays, metadata)
+    array_items = list(arrays.items())
+    metadata_items = list(metadata.items())
+    random.shuffle(array_items)
+    random.shuffle(metadata_items)
+    assert layout.dump(dict(array_items), dict(metadata_items)) == layout.dump(arrays, metadata)
 
 
 def test_the_package_reads_our_metadata(tmp_path: Any) -> None:
@@ -249,8 +250,8 @@ MALFORMED: dict[str, bytes] = {
     "a header of 1 byte": (1).to_bytes(8, "little") + VALID[8:],
     "a header longer than the file": len(VALID).to_bytes(8, "little") + VALID[8:],
     # Up to 7 bytes are padding, so removing 9 bytes always cuts into the JSON.
-    "a header one byte short": (HEADER_LENGTH - 9).to_bytes(8, "little") + VALID[8:],
-    "a header one byte long": (HEADER_LENGTH + 1).to_bytes(8, "little") + VALID[8:],
+    "a header length that is too small": (HEADER_LENGTH - 9).to_bytes(8, "little") + VALID[8:],
+    "a header length that is one too large": (HEADER_LENGTH + 1).to_bytes(8, "little") + VALID[8:],
     "a header of 2^63 bytes": (2**63).to_bytes(8, "little") + VALID[8:],
     "a header of 2^64 - 1 bytes": b"\xff" * 8 + VALID[8:],
     "a header of big-endian length": HEADER_LENGTH.to_bytes(8, "big") + VALID[8:],
@@ -396,7 +397,7 @@ def test_a_header_above_the_limit_is_refused_unread() -> None:
         layout.read_layout(read, 2**40)
 
 
-def test_metadata_of_a_thousand_names_are_refused():
+def test_metadata_with_too_many_names_are_refused():
     many = {str(number): "" for number in range(layout.MAX_METADATA + 1)}
     with pytest.raises(InvalidTensorFile, match="has 1001 names, expected at most 1000"):
         layout.layout_of(layout.dump({}, many))
@@ -432,6 +433,7 @@ def test_no_laxer_than_the_package_on_random_bytes(data: bytes) -> None:
     assert package_accepts or not we_accept
 
 
+# A change is (position, number of bytes to remove, bytes to insert).
 changed_bytes = st.tuples(st.integers(0, len(VALID)), st.integers(0, 2), st.binary(max_size=3))
 
 
@@ -487,6 +489,7 @@ finite = st.floats(allow_nan=False, allow_infinity=False)
 
 
 @given(st.lists(finite, min_size=1, max_size=50))
+# The example has both zeros, two ties, values around the largest bfloat16, and values around the smallest.
 @example([0.0, -0.0, 1.00390625, 1.01171875, 3.3895e38, -3.3962e38, 1e308, 6e-8, 9.2e-41, 4.5e-41])
 def test_bfloat16_rounding_matches_torch(values: list[float]) -> None:
     ours = layout.encode("BF16", np.array(values))
@@ -495,6 +498,7 @@ def test_bfloat16_rounding_matches_torch(values: list[float]) -> None:
 
 
 @given(st.lists(st.floats(width=32, allow_nan=False, allow_infinity=False), min_size=1, max_size=50))
+# The largest float16 is 65504, and values from 65520 round to infinity. The smallest positive float16 is 2⁻²⁴.
 @example([0.0, -0.0, 1.0, 65504.0, 65519.0, 65520.0, -65520.0, 2.0**-24, 2.0**-25, -(2.0**-25), 3 * 2.0**-26])
 def test_float16_rounding_matches_torch(values: list[float]) -> None:
     """The inputs are float32, because torch rounds a float64 twice."""
@@ -555,7 +559,7 @@ def test_the_largest_values_are_those_of_torch(dtype: str) -> None:
 
 @pytest.mark.parametrize("dtype", sorted(set(DTYPES) - {"BOOL"}))
 def test_decoding_does_not_copy(dtype: str) -> None:
-    data = bytearray(prod((4, 8)))
+    data = bytearray(32)  # a multiple of every dtype's size
     decoded = layout.decode(dtype, data)
     data[0] = 1
     assert decoded[0] != 0

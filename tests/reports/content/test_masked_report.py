@@ -18,7 +18,7 @@ SHARED = {"privacy": PRIVATE, "strategy": {"name": "fedavg", "weights": "uniform
 def test_the_page_names_both_epsilons_wherever_it_names_one() -> None:
     text = page(masked()).text
     unit = "(unit: one example, add-or-remove; δ = 1e-5)"
-    spaced_text = text.replace("(ε", "( ε")
+    spaced_text = text.replace("(ε", "( ε")  # accept the text with or without a space after the parenthesis
     assert "ε = 2 and δ = 1e-5 for adding or removing one example at one site ( ε = 4.2 if secure" in spaced_text
     assert "spent its whole budget" not in text
     assert (

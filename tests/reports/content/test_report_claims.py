@@ -81,6 +81,7 @@ def test_abnormal_ending_is_highlighted(finished: str | None, wrong: bool) -> No
     ("epsilon", "factor"), [(0.1, "1.11"), (0.5, "1.65"), (1.0, "2.72"), (2.0, "7.39"), (4.0, "55"), (8.0, "2 981")]
 )
 def test_the_factor_of_the_guarantee_is_never_rounded_down(epsilon: float, factor: str) -> None:
+    """The factor is exp(ε), rounded up."""
     text = page_with_changes(private(), privacy=make_privacy(names(10), epsilon=epsilon)).text
     assert f"by a factor of at most {factor}, plus 1 in 100 000." in text
     assert float(factor.replace(" ", "")) >= math.exp(epsilon)

@@ -23,7 +23,6 @@ EXTREMES = [0.0, 5e-324, 1e-300, 1e-12, 0.7, 1.0, 1e15, 1e300, 1.7e308]
 FINITE = st.sampled_from([*EXTREMES, *(-value for value in EXTREMES)]) | st.floats(
     allow_nan=False, allow_infinity=False
 )
-SHARES = st.sampled_from([0.0, 5e-324, 1e-12, 1.0]) | st.floats(0, 1)
 MISSING = st.sampled_from([None, math.nan, math.inf, -math.inf])
 SCALES = st.sampled_from(["linear", "log", "percent", "date"])
 METRICS = st.sampled_from(["accuracy", "log_loss", "auc"])
@@ -77,8 +76,9 @@ def test_an_axis_spans_its_values_and_has_distinct_labels(values):
 @given(METRICS, scores(), series())
 @example("log_loss", [(0, 0.52), (1, 0.5), (2, 0.5 + 1e-12), (3, 0.5)], [0.5] * 6)
 def test_a_metric_by_round(name, scored, others):
-    values = dict(zip(("federated", "pooled", "alone"), others, strict=False))
-    result = MetricComparison(name, values, {"pooled": Gain(gain=others[3], low=others[4], high=others[5])})
+    federated, pooled, alone, gain, low, high = others
+    values = {"federated": federated, "pooled": pooled, "alone": alone}
+    result = MetricComparison(name, values, {"pooled": Gain(gain=gain, low=low, high=high)})
     assert_drawn(curve_chart(result, scored, [0], "constant", 200).svg)
     assert_drawn(curve_chart(MetricComparison(name, {}, {}), scored, [], "constant", 200).svg)
 
@@ -89,7 +89,7 @@ def test_a_comparison_of_runs(name, first, second):
     assert_drawn(runs_chart(name, {"first": first, "second": second}, 200).svg)
 
 
-def assert_drawn_alike(plot):
+def assert_drawn_on_page_and_in_file(plot):
     """Assert that a plot can be drawn on a page and in a file."""
     assert_drawn(draw_plot(plot, 200).svg)
     assert_drawn(draw_exhibit(Figure("figure", "A figure", (plot,))))
@@ -107,17 +107,20 @@ def test_a_forest_plot(values, scale):
 
 @few_examples
 @given(series(), series(), SCALES, SCALES, st.integers(1, 6), st.booleans())
-def test_lines_and_points(places, values, x, y, count, is_scatter):
+def test_lines_and_points(places, values, x_scale, y_scale, count, is_scatter):
     points = [Point(at, value, min(values), max(values)) for at, value in zip(sorted(places), values, strict=True)]
     drawn = (Series("a", tuple(points[:count]), is_scatter), Series("b", (Point(places[0], values[0]),)))
-    assert_drawn_alike(LinePlot("Plot", Axis("x", x), Axis("y", y), drawn, footer=(("a", ((places[0], "7"),)),)))
+    footer_cell = (places[0], "7")
+    footer_row = ("a", (footer_cell,))
+    plot = LinePlot("Plot", Axis("x", x_scale), Axis("y", y_scale), drawn, footer=(footer_row,))
+    assert_drawn_on_page_and_in_file(plot)
 
 
 @few_examples
 @given(series(), SCALES, st.booleans())
 def test_dots_and_bars(values, scale, has_bars):
     rows = (("a", (Mark(*values[:3]), None)), ("b", (Mark(values[3]), Mark(values[4]))))
-    assert_drawn_alike(DotPlot("Plot", Axis("x", scale), ("one", "other"), rows, has_bars))
+    assert_drawn_on_page_and_in_file(DotPlot("Plot", Axis("x", scale), ("one", "other"), rows, has_bars))
 
 
 @few_examples

@@ -110,6 +110,6 @@ def test_page_benchmark_measures_a_full_page(browser: Any, tmp_path: Path) -> No
     measurement = measure(browser, clients=3, rounds=2)
     assert measurement["clients"] == 3
     assert measurement["rounds"] == 2
-    assert len(measurement["ms"]) == 5
+    assert len(measurement["ms"]) == 5  # the benchmark loads the page five times
     assert measurement["bytes"] > 15_000
     assert measurement["median_ms"] > 0

@@ -2,6 +2,9 @@
 
 The runs and their numbers are made up in tests/support/reports/report_runs.py. A page's "answer" is the sentence with
 its main result. The tests read it from the description, which is the page's last `content` attribute.
+
+`rows` holds the rows of all the page's tables. In the table of rounds, the columns are: 0 the round, 1 the number of
+averaged sites, 2 the metric, 3 the change, 4 the norms, 5 the bytes, 6 the time, and from 7 on the missing sites.
 """
 
 from __future__ import annotations
@@ -146,6 +149,7 @@ def test_no_page_shows_backticks(run: Any) -> None:
 def test_accuracy_is_shown_with_the_majority_class() -> None:
     report = page(plain())
     assert report.rows[2][-1] == "10.2 %"
+    # The client has a row in the table of AUCs, and a second row in the table of accuracies.
     by_client = [row for row in report.rows if row[0] == "client-03"]
     assert by_client[1][:3] == ["client-03", "449", "10.2 %"]
 
@@ -212,6 +216,7 @@ def test_the_budget_is_printed_with_unit_adjacency_and_delta() -> None:
 
 
 def test_identical_ledgers_share_one_row() -> None:
+    # The columns of the ledger table are the sites, the ε spent, the ε left, the budget and δ.
     rows = [row for row in page(private()).rows if row[-1] == "1e-5"]
     assert rows == [["all ten sites", "3.991", "0.009", "4.000", "1e-5"]]
 
@@ -293,7 +298,7 @@ def test_close_labels_do_not_overlap() -> None:
     heights = [float(y) for y in re.findall(r'x="100%" dx="20" y="([\d.]+)" class="label', report.source)]
     assert len(heights) == 3
     first, second, third = sorted(heights)
-    assert min(second - first, third - second) > 14
+    assert min(second - first, third - second) > 14  # px
 
 
 def test_void_rounds_are_marked_in_the_curve_and_in_the_table() -> None:
@@ -352,7 +357,7 @@ def test_page_of_a_hundred_clients_stays_small() -> None:
 def test_crowded_timeline_names_steps_and_slowest_clients() -> None:
     report = page(many_clients())
     label_ys = [float(y) for y in re.findall(r'y="([\d.]+)" class="name end">', report.source)]
-    assert len(label_ys) == 4
+    assert len(label_ys) == 4  # the steps publish, record, aggregate and evaluate
     assert min(below - above for above, below in pairwise(label_ys)) > 12  # px, the height of a letter
     assert re.search(r"A round of median length; slowest: (client-\d+ 0.22 s, ){2}client-\d+ 0.22 s", report.text)
 
@@ -414,6 +419,7 @@ def test_site_rows_lead_if_as_many_as_the_test_set(rows, is_first) -> None:
     report = page_with_changes(plain(), by_client=by_client)
     answer = report.attributes("content")[-1]
     assert answer.startswith("On their own held-out rows, 3 of 10 sites did better") == is_first
+    # The local-only mean is (3 × 70 % + 7 × 90 %) / 10 = 84 %.
     assert ("was 80.0 %, against 84.0 % for local-only" in " ".join(answer.split())) == is_first
     assert ("significant at 3 of the sites, and a loss at 7" in report.text) == is_first
     assert "On 449 test rows" in report.text
@@ -425,7 +431,8 @@ def test_ties_and_exact_scores_are_marked(make_run, is_private) -> None:
     scores = {"rows": 500, "own": True, "metrics": metrics, "gains": {"auc": {"gain": 0.0}}}
     report = page_with_changes(make_run(), by_client=dict.fromkeys(make_run()[0]["by_client"], scores))
     assert "both scored the same" in report.text
-    assert "+0.0" not in report.text.split("AUC at each site")[1].split("Measured on")[0]
+    site_table = report.text.split("AUC at each site")[1].split("Measured on")[0]
+    assert "+0.0" not in site_table
     assert ("The figures in this table have no noise" in report.text) == is_private
 
 

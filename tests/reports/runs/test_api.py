@@ -37,7 +37,7 @@ def test_functions_and_task_file_give_the_same_model() -> None:
     run = fedbucket.run("clinic", functions, changes=ROUNDS, baselines=False, quiet=True)
     command_output("run", "clinic/federation.toml", "--set", "rounds=2", "--no-baselines", "--out", "by-command")
     assert run.summary["model_sha256"] == fedbucket.open("by-command").summary["model_sha256"]
-    assert torch.get_num_threads() == threads, "torch is left to its owner as it was"
+    assert torch.get_num_threads() == threads, "the run must not change the caller's number of threads"
     assert run.summary["task"] is None
     with torch.no_grad():
         torch.testing.assert_close(run.model().state_dict(), fedbucket.open("by-command").model().state_dict())
@@ -104,12 +104,14 @@ def test_void_run_raises_and_a_rejected_client_warns() -> None:
     with pytest.raises(RunStopped, match="nothing was learned"):
         fedbucket.run("clinic", broken, changes={"rounds": 1}, baselines=False, quiet=True)
 
-    def spoilt(source: str, split: str) -> TensorDataset:
+    def data_with_nan(source: str, split: str) -> TensorDataset:
         rows: TensorDataset = functions["data"](source, split)
         inputs, targets = rows.tensors
-        return TensorDataset(inputs * float("nan" if "hospital-a" in source else 1), targets)
+        if "hospital-a" in source:
+            inputs = inputs * float("nan")
+        return TensorDataset(inputs, targets)
 
-    one_site_broken = functions | {"data": spoilt}
+    one_site_broken = functions | {"data": data_with_nan}
     with pytest.warns(UserWarning, match="hospital-a: rejected: non-finite"):
         run = fedbucket.run("clinic", one_site_broken, changes={"rounds": 1}, out="one", baselines=False, quiet=True)
     assert run.rounds[0].cohort == ("hospital-b", "hospital-c")
@@ -153,7 +155,7 @@ def test_custom_train_is_refused_under_example_level_dp() -> None:
     )
     with pytest.raises(RunStopped, match=r"hospital-a and hospital-b: .*impossible with a custom train"):
         fedbucket.run("private", functions, quiet=True)
-    assert not list(Path("runs/private/buckets").glob("parent/*")), "nothing was begun"
+    assert not list(Path("runs/private/buckets").glob("parent/*")), "the refused study must not be published"
 
 
 def test_custom_train_works_under_client_level_dp() -> None:
@@ -170,4 +172,4 @@ def test_custom_train_works_under_client_level_dp() -> None:
         [(run.weights(1)[name] - weights).ravel() for name, weights in run.weights(0).items()]
     )
     # Training changes every weight by the same amount, so any spread comes from the privacy noise.
-    assert weight_changes.std() > 0.1, "noise, where every weight was moved by one"
+    assert weight_changes.std() > 0.1, "the update has no noise"

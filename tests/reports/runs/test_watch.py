@@ -68,8 +68,9 @@ def test_poll_reports_the_age_of_each_state() -> None:
 def test_reported_epsilon_matches_the_ledger() -> None:
     federation = after_one_round(privacy=PRIVATE)
     ledger = federation._account("alder", federation.states["alder"])
-    spent = epsilon(events_of(ledger.read()[1]), PRIVATE["delta"])
-    # One of three rounds spends a third of μ².
+    _, charges, _ = ledger.read()
+    spent = epsilon(events_of(charges), PRIVATE["delta"])
+    # In Gaussian DP, the rounds' μ² add up. One of three equal rounds therefore has the study's μ divided by √3.
     assert spent == pytest.approx(gaussian_epsilon(3**-0.5 * gaussian_mu(8.0, 1e-5), 1e-5), rel=1e-3)
     statement = Watch(federation.parent_bucket, "orchard", None).poll().privacy
     assert statement == f"ε = {spent:.3g} of the agreed ε = 8 (unit: one client, replace-one; δ = 1e-05)"
@@ -100,8 +101,9 @@ def test_many_clients_are_grouped_by_state_late_ones_first(
     federation.clock.advance(107)  # 7 s past the deadline
     view = Watch(federation.parent_bucket, "orchard", None).poll()
     monkeypatch.setattr(watch, "get_terminal_size", lambda: os.terminal_size((120, 24)))
+    first_eight_late = [*clients[:5], *clients[6:9]]
     assert watch._fit_to_terminal(view).splitlines()[1:] == [
-        "  late        39  " + ", ".join([*clients[:5], *clients[6:9]]) + " and 31 more",
+        "  late        39  " + ", ".join(first_eight_late) + " and 31 more",
         "  uploaded     1  client-05",
     ]
 

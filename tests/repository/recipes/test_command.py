@@ -41,4 +41,4 @@ def test_new_command_needs_two_files(tmp_path: Path) -> None:
     assert copy.touched == {MODULE, TABLE}
     output = copy.run(PROGRAM)
     assert re.search(r"\bcount +Count the objects of a parent bucket\.", output)
-    assert "1 Error: nowhere: 1 mistake" in output
+    assert "1 Error: nowhere: 1 mistake" in output  # the exit status, and then the message

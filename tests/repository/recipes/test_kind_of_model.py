@@ -63,6 +63,7 @@ class CountingLearner(SumLearner):
         table = self.study.table
         name, _ = first_category(table)
         _, class_count = self.shape
+        # Each row's index in the flattened matrix of levels by classes.
         cells = rows.values[name] * class_count + rows.values[table.target]
         return np.bincount(cells, rows.weights, self.plan[round_].size)
 

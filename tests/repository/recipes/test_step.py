@@ -12,7 +12,7 @@ ROUNDS = "aggregator/rounds.py"
 
 KEY_CLASS = '''@dataclass(frozen=True, order=True)
 class Question(BaseKey):
-    """A made-up object that wakes a made-up step."""
+    """A made-up object that triggers a made-up step."""
 
     pattern = "{federation}/questions/{round:06d}.json"
     federation: str

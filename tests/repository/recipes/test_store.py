@@ -9,7 +9,7 @@ from tests.repository.recipes.copies import Copy
 MODULE = "fedbucket/protocol/stores/ram.py"
 TABLE = "fedbucket/protocol/stores/urls.py"
 
-STORE = '''"""A cloud of this process."""
+STORE = '''"""A made-up cloud whose buckets are in this process's memory."""
 
 from functools import cache
 
@@ -17,12 +17,12 @@ from fedbucket.protocol.stores.memory import MemoryStore
 
 
 @cache
-def whole(bucket):
+def open_bucket(bucket):
     return MemoryStore(lambda: 0.0, f"ram://{bucket}")
 
 
 def open_url(url, bucket, prefix, identity):
-    return whole(bucket)
+    return open_bucket(bucket)
 '''
 
 PROGRAM = """

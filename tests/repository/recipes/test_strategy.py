@@ -44,7 +44,9 @@ from tests.support.settings import federation_settings
 
 federation = Federation(federation_settings(rounds=2, strategy={"name": "first-only"})).start()
 federation.deliver_all()
-model, update = layout.load(federation.models[-1]), layout.load([*federation.folder("updates/alder/").values()][-1])
+alder_updates = list(federation.folder("updates/alder/").values())
+update = layout.load(alder_updates[-1])
+model = layout.load(federation.models[-1])
 try:
     federation_settings(quorum=1, strategy={"name": "first-only"})
 except SettingsError as error:

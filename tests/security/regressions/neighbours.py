@@ -46,7 +46,9 @@ def compare_neighbours(name: str, released: Released) -> dict[str, Any]:
         def movement(
             slots: Slots, neighbour_slots: Slots, model: nn.Module = model, x: Tensor = x, y: Tensor = y
         ) -> float:
-            return float(np.linalg.norm(released(model, x, y, slots) - released(model, x[1:], y[1:], neighbour_slots)))
+            with_all_rows = released(model, x, y, slots)
+            without_first_row = released(model, x[1:], y[1:], neighbour_slots)
+            return float(np.linalg.norm(with_all_rows - without_first_row))
 
         with uneven_rounding(trial >= NATIVE_TRIALS):
             # `in_order` fills the positions without gaps, so removing row 0 moves every other row.

@@ -16,11 +16,12 @@ from tests.security.regressions.neighbours import compare_neighbours
 
 
 def clipped_sum(model: nn.Module, x: Tensor, y: Tensor, slots: Slots) -> np.ndarray:
-    """Return the sum of clipped gradients in one full-batch step, with C = 1."""
+    """Return the negated sum of clipped gradients in one full-batch step, with C = 1."""
     declared_examples = len(slots)
     step = one_step(
         model, cross_entropy, x, y, learning_rate=1.0, clip_norm=1.0, declared_examples=declared_examples, slots=slots
     )
+    # The step is that sum divided by the declared number of examples.
     return declared_examples * np.concatenate([tensor.ravel() for tensor in step.values()])
 
 

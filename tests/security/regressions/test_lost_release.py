@@ -38,7 +38,10 @@ def test_the_case_is_refused_and_its_control_is_not(capsys: pytest.CaptureFixtur
 @every_mechanism
 @pytest.mark.parametrize("new_models", [False, True], ids=["same model", "new models"])
 def test_a_lost_release_is_not_drawn_again(mechanism: str, new_models: bool) -> None:
-    assert lost_release.ask_again(mechanism, lost_release.lose, new_models) == (1, 1, "LedgerError")
+    charge_count, upload_count, refused_by = lost_release.ask_again(mechanism, lost_release.lose, new_models)
+    assert charge_count == 1
+    assert upload_count == 1
+    assert refused_by == "LedgerError"
 
 
 def truncated(state: Bucket) -> bytes:

@@ -127,7 +127,7 @@ def intercept_reads(bucket: FileStore, act: Callable[[], None], at: int) -> tupl
             if len(reads) == at:
                 act()
             reads.append(call)
-        return 0
+        return 0  # `WatchedStore` passes this value to its second hook, which ignores it
 
     return WatchedStore(bucket, before, lambda number: None), reads
 
@@ -147,6 +147,7 @@ def test_replaced_update_is_refused_or_has_no_effect(
     store, requests = intercept_reads(FileStore(tmp_path / "honest"), lambda: None, 0)
     honest_model = close_round(store)
     assert honest_model is not None
+    assert requests
     refusal_count = 0
     for read_index in range(len(requests)):
         bucket = FileStore(tmp_path / str(read_index))
@@ -157,7 +158,7 @@ def test_replaced_update_is_refused_or_has_no_effect(
         if model is None:
             refusal_count += 1
         assert model in (None, honest_model)
-    assert refusal_count > read_index / 2  # at least half of the replacements were refused
+    assert refusal_count >= len(requests) / 2
 
 
 def closed(folder: Path) -> FileStore:

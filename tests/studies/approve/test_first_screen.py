@@ -88,9 +88,11 @@ def test_the_screen_says_if_no_collusion_is_allowed_for(three):
 
 def test_screen_names_inputs_person_and_shared_identifier(alone):
     # The study takes each visit for a person, although every ten visits belong to the same mother.
-    alone.rows.write_text(
-        "mother,visit,smoker,sick\n" + "".join(f"M{n // 10},{n},no,{('no', 'yes')[n % 2]}\n" for n in range(400))
-    )
+    lines = ["mother,visit,smoker,sick\n"]
+    for visit in range(400):
+        sick = "yes" if visit % 2 else "no"
+        lines.append(f"M{visit // 10},{visit},no,{sick}\n")
+    alone.rows.write_text("".join(lines))
     alone.start(privacy=PRIVACY | {"unit": "person"}, table=TABLE | {"person": "visit"})
     approved = alone.approve("alder", "--other-budget", 5)
     assert "Inputs: 'smoker'. Person column: 'visit'." in text(approved)
@@ -154,8 +156,12 @@ def test_an_approval_binds_the_declarations_of_its_own_columns(alone, released, 
     alone.step(released)
     append(alone.client, declaration)
     alone.step(2)
-    assert alone.has_answered(released) == answers
-    assert ("table-changed" in list_codes(alone)) != answers
+    if answers:
+        assert alone.has_answered(released)
+        assert "table-changed" not in list_codes(alone)
+    else:
+        assert not alone.has_answered(released)
+        assert "table-changed" in list_codes(alone)
 
 
 @pytest.mark.parametrize("way", ["confirmed", "approved by 0.3.0"])
@@ -199,8 +205,12 @@ def test_fallback_limit_applies_at_the_members_delta(three, limit, delta, is_app
     append(three.file("alder"), f"max_epsilon_if_masks_fail = {limit}")
     three.start(secure_aggregation={}, privacy=PRIVACY | {"delta": delta})
     decided = three.approve("alder")
-    assert (decided.exit_code == 0) == is_approved
-    assert ("accepts at most" in text(decided)) != is_approved
+    if is_approved:
+        assert decided.exit_code == 0
+        assert "accepts at most" not in text(decided)
+    else:
+        assert decided.exit_code != 0
+        assert "accepts at most" in text(decided)
 
 
 @pytest.mark.parametrize(

@@ -96,9 +96,9 @@ def test_the_review_shows_every_value_of_the_schema_and_of_privacy():
         settings.model_dump(mode="json", include={"table", "privacy", "round"}, exclude_none=True)
     )
     # No setting is missing from the review. The replacement also finds values that are printed inside a JSON object.
-    assert [
-        path for path, value in values.items() if f"= {json.dumps(value)}" not in review_text.replace('": ', " = ")
-    ] == []
+    assignments = review_text.replace('": ', " = ")
+    missing_paths = [path for path, value in values.items() if f"= {json.dumps(value)}" not in assignments]
+    assert missing_paths == []
     assert "71.25" in str(describe_study(settings, brief=True))
 
 
@@ -162,6 +162,7 @@ def test_studies_counts_how_many_more_the_budget_allows(tmp_path, budget, furthe
     for number in range(further):
         grove.start(f"next-{number}")
         approved.append(grove.approve("alder", f"next-{number}").exit_code == 0)
+    # One study more than the budget allows was proposed, so only the last approval fails.
     assert approved == [True] * further + [False]
 
 
@@ -173,7 +174,9 @@ def test_after_a_survival_study_a_member_evaluates_and_predicts(tmp_path):
         for n in range(400):
             smoker = "yes" if n % 2 else "no"
             sick = "yes" if n % 7 else "no"
-            days = 1 + n % 13 + 6 * (1 - n % 2)  # six days longer for non-smokers
+            days = 1 + n % 13
+            if smoker == "no":
+                days += 6
             rows.append(f"{smoker},{sick},{days}")
         (tmp_path / client / "rows.csv").write_text("\n".join(["smoker,sick,days", *rows]))
     survival = {"time": "days", "event": "yes", "grid": [5, 10, 20]}

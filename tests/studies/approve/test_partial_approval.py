@@ -64,7 +64,7 @@ def test_nobody_pays_for_a_round_that_cannot_have_a_quorum():
 def test_a_plan_whose_fitting_is_not_approved_ends_uncharged():
     consortium, settings = table_study()
     assert count_rounds_for_model(settings) == settings.total_rounds - 2  # the last two rounds only evaluate
-    approve_partly(consortium, settings, settings.total_rounds - 3)
+    approve_partly(consortium, settings, count_rounds_for_model(settings) - 1)
     consortium.settle()
     assert consortium.ending(settings) == ("declined", 0)
     assert read_opening(consortium.bucket, settings.name).declined == {"alder": "budget"}

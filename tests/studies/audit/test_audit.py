@@ -2,7 +2,8 @@
 
 An audit has up to three lower bounds on ε. `found` comes from *canaries*, planted updates that test only the noise.
 `trained` comes from training *probes*, models with hostile weights, on data sets that differ in one row.
-`trained_general` does the same on the general path. `kept` is true if no bound exceeds the claimed ε.
+`trained_general` does the same on the general path, which runs the model on one row at a time. `kept` is true if no
+bound exceeds the claimed ε.
 
 With "slots off", rows keep their order instead of getting secret positions. Removing one row then moves the later
 rows, which changes how their gradients are rounded.
@@ -47,7 +48,7 @@ def test_with_slots_off_the_audit_refutes_the_claim(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(secret_slots, "random_slots", lambda rows, total, uniforms: in_order(rows, total))
     audit = run_audit(one_round())
     assert audit.found is not None
-    assert audit.found.epsilon <= audit.claimed, "canaries take the sensitivity for granted"
+    assert audit.found.epsilon <= audit.claimed, "canaries test only the noise, so they miss a broken sensitivity"
     assert audit.trained is not None
     assert audit.trained.epsilon > audit.claimed
     assert not audit.kept

@@ -26,6 +26,7 @@ def run_audit(skipping: bool = False, **sections: object) -> tuple[AuditResult, 
     calls = iter(range(100))
 
     def normals(count: int) -> np.ndarray:
+        # The three honest clients draw their noise in turn, so every third call comes from the same client.
         if skipping and next(calls) % 3 == 1:
             return np.zeros(count)
         return draws.standard_normal(count)

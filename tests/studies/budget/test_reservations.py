@@ -1,6 +1,7 @@
 """An approval reserves a study's whole cost, so that no two studies overdraw a ledger or starve each other.
 
-Each study costs ε = 8, and has three rounds by default. A budget of 10 pays for one study, and a budget of 13 for two.
+Each study costs ε = 8, and has three rounds by default. A budget of 10 pays for one study, and a budget of 13 for two,
+because Gaussian costs compose to less than their sum.
 """
 
 import pytest
@@ -17,8 +18,8 @@ from tests.support.studies.consortium import Consortium
 
 
 def spent(consortium, client="alder"):
-    # Item 1 of `read()` is the list of charges, and 1e-5 is δ.
-    return epsilon(events_of(consortium.ledger(client).read()[1]), 1e-5)
+    _, charges, _ = consortium.ledger(client).read()
+    return epsilon(events_of(charges), delta=1e-5)
 
 
 def test_reserved_budget_cannot_be_approved_again():

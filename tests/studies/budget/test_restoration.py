@@ -31,8 +31,8 @@ def restore_all(consortium):
 
 
 def spent(consortium):
-    # Item 1 of `read()` is the list of charges, and 1e-5 is δ.
-    return epsilon(events_of(consortium.ledger("alder").read()[1]), 1e-5)
+    _, charges, _ = consortium.ledger("alder").read()
+    return epsilon(events_of(charges), delta=1e-5)
 
 
 def lose_a_study(when="before the approval", prefix="", **fields):
@@ -218,4 +218,5 @@ def test_the_commands_report_and_restore_a_lost_study(tmp_path, client):
     overview = read_json("studies", grove.file(client))
     assert overview["warning"] is None
     assert overview["budget"]["epsilon_spent"] == pytest.approx(4, rel=1e-3)
+    # With ε = 4 spent, the budget of 5 pays for only part of the second study.
     assert "Confirm with --partial" in text(grove.approve(client, "second"))

@@ -35,7 +35,7 @@ def test_exact_model_studies_warn_of_reconstruction(model, privacy):
     assert is_warned == (privacy is NO_PRIVACY)
 
 
-def run_both_kinds():
+def run_one_of_two_exact_studies():
     # Two studies without DP: "exact" runs, and "unstarted" never starts, because only alder approves it.
     consortium = Consortium()
     roll_back = back_up(consortium)
@@ -66,7 +66,7 @@ def test_the_record_precedes_the_first_upload():
 
 
 def test_only_a_study_that_got_an_update_without_noise_is_named():
-    consortium, _ = run_both_kinds()
+    consortium, _ = run_one_of_two_exact_studies()
     consortium.approve(consortium.start("private"))
     consortium.settle()
     assert list_studies_without_dp(consortium.member("alder")) == ["grove.exact"]
@@ -74,7 +74,7 @@ def test_only_a_study_that_got_an_update_without_noise_is_named():
 
 
 def test_older_study_is_found_from_releases_or_approval():
-    consortium, _ = run_both_kinds()
+    consortium, _ = run_one_of_two_exact_studies()
     state = consortium.states["alder"]
     state.remove(str(keys.WithoutDp("data", "grove.exact")))
     assert list_without_dp(state, "data") == ["grove.exact"]
@@ -83,7 +83,7 @@ def test_older_study_is_found_from_releases_or_approval():
 
 
 def test_a_record_that_was_lost_with_a_backup_returns():
-    consortium, roll_back = run_both_kinds()
+    consortium, roll_back = run_one_of_two_exact_studies()
     roll_back()
     find_uncharged(consortium.member("alder"))  # also writes the lost record again
     assert exists(consortium.states["alder"], str(keys.WithoutDp("data", "grove.exact")))
@@ -95,8 +95,8 @@ def test_every_command_that_shows_the_total_names_the_study(tmp_path, has_budget
     grove = MemberFolders(tmp_path)
     client = grove.file("alder")
     if not has_budget:
-        # Remove the line that starts with "budget", and the ledger.
-        client.write_text("\n".join(line for line in client.read_text().splitlines() if "budget" not in line[:6]))
+        lines = [line for line in client.read_text().splitlines() if not line.startswith("budget")]
+        client.write_text("\n".join(lines))
         shutil.rmtree(tmp_path / "alder/state/ledger")
     grove.start("exact", privacy=NO_PRIVACY)
     grove.approve("alder")

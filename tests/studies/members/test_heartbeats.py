@@ -129,7 +129,7 @@ def test_a_heartbeat_that_is_denied_does_not_fail_the_sweep():
 )
 def test_a_damaged_or_extended_heartbeat_still_counts(content, version):
     consortium = Consortium([FIRST])
-    consortium.bucket.create(keys.heartbeat(keys.heartbeats(NAME, FIRST), 0, 0), content)
+    consortium.bucket.create(keys.heartbeat(keys.heartbeats(NAME, FIRST), day=0, number=0), content)
     assert read_presence(consortium.bucket, NAME, FIRST, consortium.clock()) == Presence(0, version)
 
 
@@ -153,6 +153,7 @@ def test_at_the_end_of_the_wait_the_approvals_decide():
     consortium = Consortium()
     settings = consortium.start()
     approve_then_stop(consortium, settings, FIRST)
+    # Two days of the wait have passed already. Advance to one second before its end.
     consortium.settle(settings.study.wait - 2 * DAY - 1)
     assert opening(consortium, settings) is None
     consortium.settle(1)
@@ -161,6 +162,7 @@ def test_at_the_end_of_the_wait_the_approvals_decide():
 
 @pytest.mark.parametrize(("quorum", "silence"), [(len(CLIENTS) - 1, 2 * DAY), (len(CLIENTS), DAY - 1)])
 def test_unneeded_or_slow_member_does_not_block(quorum, silence):
+    """A member delays the start only if the quorum needs it and it has sent no heartbeat for a day."""
     consortium = Consortium()
     settings = consortium.start(quorum=quorum)
     approve_then_stop(consortium, settings, FIRST, silence)

@@ -427,6 +427,7 @@ class TestPersons:
 
     @pytest.mark.parametrize("declared", ["", "--person mother_id"])
     def test_unless_both_are_declared_the_ledger_keeps_its_guard(self, network, declared):
+        """A ledger refuses a second person column unless both tables declare theirs. The first table declares none."""
         assert ("refuses studies" in network.offer(declared)) == bool(declared)
         network.start_births(person="mother_id")
         assert "'patient_id'" in network.approve("births", status=1)
@@ -435,9 +436,9 @@ class TestPersons:
     @pytest.mark.parametrize("named", ["visit", "Mother ID"])
     def test_other_person_column_is_refused_before_any_charge(self, network, named):
         header, *lines = Path("births.csv").read_text().splitlines()
-        Path("births.csv").write_text(
-            "\n".join([f"{named},{header}", *(f"{n},{line}" for n, line in enumerate(lines))])
-        )
+        # Add the column `named`, which has a different value in each row.
+        numbered_lines = [f"{number},{line}" for number, line in enumerate(lines)]
+        Path("births.csv").write_text("\n".join([f"{named},{header}", *numbered_lines]))
         network.offer("--person mother_id --new-ledger --budget 9")
         network.start_births(person=named)
         assert "'mother_id'" in network.approve("births", status=1)

@@ -12,6 +12,8 @@ from tests.support.studies.consortium import Consortium
 from tests.support.studies.member_folders import MemberFolders
 from tests.support.studies.polling import StopPolling, run_client
 
+IDLE_POLLS = 50  # enough polls without progress for the pause to reach its maximum of 60 s
+
 
 def test_pauses_grow_to_a_minute_unless_fixed():
     pacing = Pacing()
@@ -32,13 +34,13 @@ def test_parent_polls_slowly_when_idle_and_fast_in_rounds():
 
     def sleep(seconds):
         pauses.append(seconds)
-        if len(pauses) == 50:
+        if len(pauses) == IDLE_POLLS:
             consortium.approve(settings)
         consortium.sweep_clients()
 
     assert run_parent(consortium.parent, once=False, every=None, sleep=sleep, until=settings.name)
-    assert pauses[49] == 60
-    assert set(pauses[50:]) == {1}
+    assert pauses[IDLE_POLLS - 1] == 60
+    assert set(pauses[IDLE_POLLS:]) == {1}
 
 
 @pytest.mark.lengthy
@@ -48,20 +50,20 @@ def test_member_polls_slowly_when_idle_and_fast_in_rounds(tmp_path, monkeypatch)
     grove.start(rounds=1)
     grove.entries.pop(0)  # `step` must not poll for alder, whose own loop is under test
 
-    def between_polls(number, seconds):
+    def between_polls(_, seconds):
         pauses.append(seconds)
-        if number == 49:
+        if len(pauses) == IDLE_POLLS:
             grove.approve("alder")
             grove.approve("birch")
-        if number >= 49:
+        if len(pauses) >= IDLE_POLLS:
             grove.step()
         if exists(grove.bucket, str(keys.Finished("grove.first"))):
             raise StopPolling
 
     run_client(grove, monkeypatch, between_polls)
     assert pauses[0] == 1
-    assert pauses[49] == 60
-    assert set(pauses[50:]) == {1}
+    assert pauses[IDLE_POLLS - 1] == 60
+    assert set(pauses[IDLE_POLLS:]) == {1}
 
 
 @pytest.mark.lengthy

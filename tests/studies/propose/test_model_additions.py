@@ -40,6 +40,7 @@ def test_the_review_says_what_site_effects_show(privacy, words):
     ],
 )
 def test_when_new_site_effects_count_as_weaker(privacy, earlier, is_weaker):
+    """Noised site effects are the default, so they are weaker only than an earlier private model without them."""
     assert bool(list_weakenings(study(privacy, **earlier), study(privacy, site_effects=True))) == is_weaker
 
 
@@ -53,15 +54,20 @@ def test_start_omits_features_that_a_member_cannot_run(tmp_path, monkeypatch):
     def start(name, words):
         output = parties.parent(f"start {words} --name {name} --purpose why --yes")
         table = read_settings(parties.store, f"cardio.{name}").table
-        return output, (table.pairs, table.site_effects, read_requirement(parties.store, f"cardio.{name}").version)
+        required_version = read_requirement(parties.store, f"cardio.{name}").version
+        return output, (table.pairs, table.site_effects, required_version)
+
+    def features_of(name, words):
+        _, features = start(name, words)
+        return features
 
     # Each tuple is (table.pairs, table.site_effects, the version of fedbucket that the study requires).
     all_features = ("auto", True, "0.4.0")
     no_features = (False, False, "0.3.0")
-    assert start("whole", "new.toml")[1] == all_features
-    assert start("old-draft", "federation.toml")[1] == no_features
-    assert start("old-again", "--from old-draft")[1] == no_features
-    assert start("count", "--from whole --set table.model=counts")[1] == (False, False, "0.2.0")
+    assert features_of("whole", "new.toml") == all_features
+    assert features_of("old-draft", "federation.toml") == no_features
+    assert features_of("old-again", "--from old-draft") == no_features
+    assert features_of("count", "--from whole --set table.model=counts") == (False, False, "0.2.0")
     with monkeypatch.context() as patch:
         patch.setattr("fedbucket.protocol.consortium.heartbeats.__version__", "0.3.0")
         parties.run("lyon", "client run client.toml --once")

@@ -37,7 +37,8 @@ def visits(seed=0, rows=1200):
     frame["y"] = np.where(is_unlabelled, "", outcomes)
     frame.loc[:1, "age"] = np.nan
     # Resample with replacement to get duplicates, but keep the two rows without an age.
-    frame = frame.iloc[np.append([0, 1], random.integers(rows, size=rows - 2))].reset_index(drop=True)
+    resampled_rows = np.append([0, 1], random.integers(rows, size=rows - 2))
+    frame = frame.iloc[resampled_rows].reset_index(drop=True)
     persons = random.integers(rows // 3, size=rows)
     # Persons 0 to 3 have no ID.
     frame["id"] = [f"{random.choice(['p', 'P'])}{seed}x{person}" if person > 3 else "" for person in persons]

@@ -56,7 +56,8 @@ def patients(count, generator):
     ph = generator.normal(7.4, 0.08, count)
     ward = generator.integers(3, size=count)
     logits = (age - 60) / 15 - 14 * (ph - 7.4) + (ward == 2) - 0.5
-    return columns_of(age=age.round(1), ph=ph.round(3), ward=ward, y=logits + generator.logistic(size=count) > 0)
+    outcomes = logits + generator.logistic(size=count) > 0  # true with probability sigmoid(logits)
+    return columns_of(age=age.round(1), ph=ph.round(3), ward=ward, y=outcomes)
 
 
 def fit(table, rows, epsilon=4.0, clients=4, rounds=15, seed=0, held_out=None):
@@ -64,6 +65,7 @@ def fit(table, rows, epsilon=4.0, clients=4, rounds=15, seed=0, held_out=None):
 
     The rows are summed in one place, and `clients` only scales the noise. With `epsilon=None`, there is no noise.
     """
+    # One client's noise has the standard deviation 1/μ of Gaussian DP, and the clients' variances add up.
     noise_sd = clients**0.5 / gaussian_mu(epsilon, 1e-5) if epsilon else 0.0
     learner = choose_learner(StudyParameters(table, rounds, round(rows.weights.sum()), noise_sd))
     if held_out is None:
