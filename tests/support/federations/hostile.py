@@ -105,11 +105,21 @@ def corrupted_bytes(draw: st.DrawFn, data: bytes) -> bytes:
 
 _HEADER_LENGTHS = (0, 1, 2, 7, 8, 2**31, 2**32, 2**63 - 1, 2**63, 2**64 - 8, 2**64 - 1)
 _NUMBERS = st.integers(-2, 40) | st.sampled_from((2**31, 2**32, 2**53, 2**62, 2**63 - 1, 2**63, 2**64, 2**64 + 4))
-# By dtype: the `struct` format, and the bits of quiet and signalling NaN, ±inf, a subnormal, -0, the maximum and 1.
+# For each dtype, its `struct` format and some bit patterns. For a float, the patterns are a quiet NaN, a signalling
+# NaN, +inf, -inf, a subnormal number, -0, the largest finite number and 1.
 _SPECIAL_VALUES = {
     "F64": (
         "<Q",
-        (0x7FF8 << 48, (0x7FF0 << 48) + 1, 0x7FF0 << 48, 0xFFF0 << 48, 1, 1 << 63, (0x7FF0 << 48) - 1, 1023 << 52),
+        (
+            0x7FF8_0000_0000_0000,
+            0x7FF0_0000_0000_0001,
+            0x7FF0_0000_0000_0000,
+            0xFFF0_0000_0000_0000,
+            1,
+            1 << 63,
+            0x7FEF_FFFF_FFFF_FFFF,
+            0x3FF0_0000_0000_0000,
+        ),
     ),
     "F32": ("<I", (0x7FC0_0000, 0x7F80_0001, 0x7F80_0000, 0xFF80_0000, 1, 1 << 31, 0x7F7F_FFFF, 0x3F80_0000)),
     "F16": ("<H", (0x7E00, 0x7C01, 0x7C00, 0xFC00, 1, 0x8000, 0x7BFF, 0x3C00)),

@@ -145,6 +145,7 @@ def gaussian_epsilon(multipliers: list[float]) -> float:
     mu = math.sqrt(sum(multiplier**-2 for multiplier in multipliers))
 
     def excess_delta(epsilon: float) -> float:
+        """Return the δ that μ-Gaussian DP has at this ε, minus DELTA."""
         return norm.cdf(mu / 2 - epsilon / mu) - math.exp(epsilon) * norm.cdf(-mu / 2 - epsilon / mu) - DELTA
 
     return brentq(excess_delta, 0, 100)

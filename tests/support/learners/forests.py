@@ -23,7 +23,9 @@ def generate(count, classes=2, seed=0):
     b = random.lognormal(10, 1, count).round()
     ward = random.integers(6, size=count)  # code 5 is none of the five declared levels
     is_missing = random.random(count) < 0.15
-    signal = 2 * np.sign(a) * np.where(is_missing, 2, np.sign(np.log(b) - 10)) + 2 * (ward % 2) * (a > 0.5)
+    b_factor = np.where(is_missing, 2, np.sign(np.log(b) - 10))  # 1 above the median of b, and -1 below it
+    is_odd_ward = ward % 2 == 1
+    signal = 2 * np.sign(a) * b_factor + np.where(is_odd_ward & (a > 0.5), 2, 0)
     noisy = signal + random.normal(size=count)
     if classes:
         class_boundaries = np.linspace(-3, 3, classes + 1)[1:-1]

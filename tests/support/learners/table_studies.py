@@ -72,13 +72,14 @@ def write_study(folder: Path, model, target, count=1500):
     train_section = "train = { learning_rate = 1.0 }"
     if model == "additive":
         age_range = seen_range = train_section = ""
+    declared_examples = count * 85 // 100  # about 80 % of the rows are training rows, and this adds a margin
     (folder / "clients").mkdir(parents=True)
     (folder / "federation.toml").write_text(f"""name = "study"
 rounds = {8 if model == "additive" else 2}
 round = {{ quorum = 2, deadline = "2h" }}
 {train_section}
 privacy = {{ mechanism = "ornstein-uhlenbeck", unit = "example", epsilon = 4.0, delta = 1e-5, clip_norm = 1.0 }}
-client = [{{ id = "a", examples = {count * 85 // 100} }}, {{ id = "b", examples = {count * 85 // 100} }}]
+client = [{{ id = "a", examples = {declared_examples} }}, {{ id = "b", examples = {declared_examples} }}]
 [table]
 task = "{task}"
 target = "outcome"

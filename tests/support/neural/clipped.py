@@ -35,7 +35,8 @@ def in_order(rows: int, declared: int | None = None) -> Slots:
 def slots_without_row(slots: Slots, row: int) -> Slots:
     """Return the slots of the neighbouring dataset that lacks one row. All other rows keep their slots."""
     # A slot holds a row's index, so the indices after the removed row decrease by one.
-    return np.where(slots == row, PADDING_SLOT, slots - (slots > row))
+    renumbered = np.where(slots > row, slots - 1, slots)
+    return np.where(slots == row, PADDING_SLOT, renumbered)
 
 
 def clipped_gradient_sum(

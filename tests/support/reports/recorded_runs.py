@@ -58,9 +58,11 @@ def make_scores(correct: int) -> dict[str, Any]:
 
     Row r belongs to group r % 10. Each "partial" score leaves out one group, for a jackknife interval.
     """
-    partial_accuracies = [
-        sum(row < correct for row in range(100) if row % 10 != omitted_group) / 90 for omitted_group in range(10)
-    ]
+    partial_accuracies = []
+    for omitted_group in range(10):
+        kept_rows = [row for row in range(100) if row % 10 != omitted_group]
+        correct_rows = [row for row in kept_rows if row < correct]
+        partial_accuracies.append(len(correct_rows) / len(kept_rows))
     return {
         "rows": 100,
         "metrics": {"accuracy": correct / 100},

@@ -19,7 +19,8 @@ from fedbucket.protocol.stores.memory import MemoryStore
 from tests.support.servers.emulators import running
 from tests.support.stores.behind import open_with_sdk
 
-CONFORMANCE = "FEDBUCKET_CONFORMANCE"  # if set, only the real bucket at this URL is tested: see conformance.py
+# If this environment variable holds the URL of a real bucket, only that bucket is tested. See conformance.py.
+CONFORMANCE = "FEDBUCKET_CONFORMANCE"
 
 
 @dataclass(frozen=True)

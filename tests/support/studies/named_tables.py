@@ -112,7 +112,9 @@ class Network:
         """Finish a study of counts, and return the noised number of eligible rows or persons."""
         self.step(3)
         self.run(f"statistics --parent {self.url} --study {consortium}.{name} --out {name}")
-        return float(Path(name, "eligible.csv").read_text().splitlines()[1].split(",")[1])
+        _header, first_row, *_ = Path(name, "eligible.csv").read_text().splitlines()
+        _label, eligible, *_ = first_row.split(",")
+        return float(eligible)
 
     def uploads(self, name):
         """Return the keys of the member's uploads to a study, except study.decision.json and study.departure.json."""

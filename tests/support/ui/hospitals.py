@@ -52,7 +52,9 @@ def write_admissions(path, seed, rows):
     random = np.random.default_rng(seed)
     age = random.normal(70, 12, rows).clip(18, 100)
     kidney = random.random(rows) < 0.3
-    readmitted = random.random(rows) < 1 / (1 + np.exp(1.8 - 0.04 * (age - 70) - 0.9 * kidney))
+    log_odds = -1.8 + 0.04 * (age - 70) + 0.9 * kidney
+    risk = 1 / (1 + np.exp(-log_odds))
+    readmitted = random.random(rows) < risk
     months = random.exponential(np.where(kidney, 40, 80))
     died = months < 48  # the follow-up ends after 48 months
     flags = [np.where(flag, "yes", "no") for flag in (died, kidney, readmitted)]

@@ -36,7 +36,10 @@ def list_missing(shown, output):
     def normalise(text):
         return re.sub(r"upload of \S+|127\.0\.0\.1:\d+", "*", text.replace("\N{NO-BREAK SPACE}", " "))
 
-    patterns = {line: ".*".join(map(re.escape, normalise(line).split("…"))) for line in shown}
+    patterns = {}
+    for line in shown:
+        literal_parts = normalise(line).split("…")
+        patterns[line] = ".*".join(map(re.escape, literal_parts))
     return [line for line, pattern in patterns.items() if not re.search(pattern, normalise(output))]
 
 

@@ -103,7 +103,8 @@ def test_a_sample_has_whole_persons(source):
     assert len(sample) / rows.counts.training == pytest.approx(rows.sampled_share, abs=0.08)
     assert rows.sampled_share < 0.6
     # A person's weights add up to 1 only if the sample has all of that person's rows.
-    np.testing.assert_allclose(np.bincount(sample.persons, sample.weights)[sample.persons], 1)
+    weight_by_person = np.bincount(sample.persons, weights=sample.weights)
+    np.testing.assert_allclose(weight_by_person[sample.persons], 1)
 
 
 def test_blocks_are_private_shared_and_deleted_by_their_last_user(source, root):

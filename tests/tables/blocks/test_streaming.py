@@ -41,7 +41,10 @@ def test_a_tally_on_disk_is_exact_and_has_no_named_file(scratch, distinct, arran
     tally = Tally()
     for part in np.array_split(values, 37):
         tally.add(part)
-    assert [pair for part in tally for pair in zip(*part, strict=True)] == sorted(Counter(values).items())
+    value_counts = []
+    for distinct_values, counts in tally:
+        value_counts.extend(zip(distinct_values, counts, strict=True))
+    assert value_counts == sorted(Counter(values).items())
     assert find_ranked(tally, np.arange(2000)).tolist() == sorted(values)
     assert max(len(part) for part, _ in tally) < 300
     assert not list(scratch.iterdir())
@@ -53,7 +56,7 @@ def test_a_full_disk_is_explained(scratch, monkeypatch):
 
     monkeypatch.setattr(spill, "TemporaryFile", refuse)
     tally = Tally()
-    tally.add(np.arange(100))
+    tally.add(np.arange(100))  # these values are still buffered in memory
     with pytest.raises(ScratchError, match="disk is full"):
         tally.add(np.arange(100))
 
@@ -103,6 +106,7 @@ def test_survey_samples_evenly_and_keeps_rare_values(scratch, tmp_path):
     survey = take_survey(Source(tmp_path / "a.csv"), ["day", "ward"])
     days = [float(text) for text in survey.present("day").elements()]
     assert len(survey.values["day"]) <= 1001  # the lowered limit of 1,000 distinct values, and the empty cell
+    # In the whole table, the days are spread evenly from 0 to 6,666.
     assert np.quantile(days, [0.1, 0.5, 0.9]) == pytest.approx([667, 3333, 6000], abs=400)
     assert survey.values["day"][""] == 1
     assert survey.values["ward"] == {"a": 19_999, "z": 1}

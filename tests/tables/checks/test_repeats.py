@@ -69,4 +69,5 @@ def test_fixed_attribute_marks_an_identifier(tmp_path):
 
 def test_a_measurement_from_a_coarser_unit_is_no_identifier(tmp_path):
     ounces = np.random.default_rng(1).normal(105, 30, 150).round()
-    assert find_repeats(write(tmp_path, {"grams": (28.35 * ounces).astype(int), "ounces": ounces}), None) == []
+    grams = (28.35 * ounces).astype(int)  # these integers repeat and have wide gaps, as identifiers may
+    assert find_repeats(write(tmp_path, {"grams": grams, "ounces": ounces}), None) == []

@@ -160,7 +160,8 @@ def test_one_more_row_changes_no_other_row_and_is_never_refused(tmp_path, seed):
     before.write_text(as_csv(rows), encoding="utf-8")
     after = tmp_path / "after.csv"
     after.write_text(as_csv([*rows[:position], extra, *rows[position:]]), encoding="utf-8")
-    (block_before,), (block_after,) = (list(read_blocks(path, TABLE, NAMES)) for path in (before, after))
+    (block_before,) = read_blocks(before, TABLE, NAMES)
+    (block_after,) = read_blocks(after, TABLE, NAMES)
     for name in NAMES:
         np.testing.assert_array_equal(np.delete(block_after[name].values, position), block_before[name].values)
     growth = [
@@ -219,7 +220,8 @@ def test_spss_and_stata_files_are_read_with_their_value_labels(tmp_path, suffix)
     import pyreadstat
 
     rows = draw_rows(3)
-    frame = pd.DataFrame([[*row[:4], int(row[4] == "yes") + 1] for row in rows], columns=NAMES)
+    codes = {"no": 1, "yes": 2}
+    frame = pd.DataFrame([[*inputs, codes[died]] for *inputs, died in rows], columns=NAMES)
     write = getattr(pyreadstat, f"write_{suffix}")
     path = tmp_path / f"site.{suffix}"
     write(frame, str(path), variable_value_labels={"died": {1: "no", 2: "yes"}})
@@ -282,7 +284,11 @@ def test_numbers_are_read_as_people_write_them():
     expected = {"<0.6": 0.6, "≥ 90": 90, "(0.3)": -0.3, "−1,5": -1.5, "-$1,222.89": -1222.89, "1.222,89 €": 1222.89}
     expected |= {"1 234": 1234, "12,34,567": 1234567, "１２": 12, "97 %": 97, "5-": -5, "1,5E3": 1500, "0,123": 0.123}
     assert {text: parse_number(text) for text in expected} == expected
-    assert [parse_number(text, mark) for text in ("1,234", "1.234") for mark in ",."] == [1234, 1.234, 1.234, 1234]
+    # The second argument is the thousands separator.
+    assert parse_number("1,234", ",") == 1234
+    assert parse_number("1,234", ".") == 1.234
+    assert parse_number("1.234", ",") == 1.234
+    assert parse_number("1.234", ".") == 1234
     assert np.isnan([parse_number(text) for text in ("1-2", "1 2", "1_0", "1.2.3", "--1", "inf", "5 mg", "")]).all()
 
 

@@ -1,5 +1,6 @@
 """Reading tables in common formats, and refusing other files with a one-line error."""
 
+import math
 import random
 from pathlib import Path
 
@@ -33,7 +34,7 @@ def read(path: Path) -> dict[str, list[str]]:
         PLAIN.replace(",", ";").replace(".", ",").encode(),
         b"\n" + PLAIN.encode() + b",\n\n",
     ],
-    ids=["UTF-8", "a mark", "Latin-1", "UTF-16", "Windows", "tabs", "bars", "semicolons", "empty lines"],
+    ids=["UTF-8", "byte-order mark", "Latin-1", "UTF-16", "Windows", "tabs", "bars", "semicolons", "empty lines"],
 )
 def test_encodings_and_delimiters_give_the_same_table(content: bytes, tmp_path: Path) -> None:
     (tmp_path / "loans.csv").write_bytes(content)
@@ -129,7 +130,8 @@ def test_one_row_changes_no_other_row_whatever_it_holds(tmp_path: Path) -> None:
     for _ in range(50):
         row = bytes(noise.choice(b",.|\t\xff\xc3\xb6 09ax") for _ in range(12))
         (tmp_path / "more.csv").write_bytes(b"\n".join([b"a;b;c", row + b";;.", *others]))
-        assert list(zip(*read(tmp_path / "more.csv").values(), strict=True))[1:] == whole
+        _added_row, *other_rows = zip(*read(tmp_path / "more.csv").values(), strict=True)
+        assert other_rows == whole
 
 
 @pytest.mark.parametrize(
@@ -150,7 +152,7 @@ def test_numbers_are_read_as_people_write_them(cell: str, value: float) -> None:
 
 @pytest.mark.parametrize("cell", ["", "n/a", "seven", "inf", "1,2,3"])
 def test_non_number_becomes_nan(cell: str) -> None:
-    assert cell_to_number(cell) != cell_to_number(cell)  # only NaN differs from itself
+    assert math.isnan(cell_to_number(cell))
 
 
 def test_category_spellings_are_normalised() -> None:
@@ -164,10 +166,10 @@ def test_dates_are_read_in_their_agreed_form() -> None:
         == cell_to_day("2020-02-01T10:30:00", None)
         == cell_to_day("01.02.2020", "%d.%m.%Y")
     )
-    # A date in another form becomes NaN, which differs from itself.
-    assert cell_to_day("1/2/2020", None) != cell_to_day("1/2/2020", None), "no date in this form"
+    assert math.isnan(cell_to_day("1/2/2020", None)), "a date in another form is unreadable"
 
 
 def test_identifiers_are_known_by_their_names() -> None:
-    names = ["id", "patient_id", "patientId", "Account Number", "phone", "valid", "months", "amount"]
-    assert [is_identifier_name(name) for name in names] == [True] * 5 + [False] * 3
+    identifiers = ["id", "patient_id", "patientId", "Account Number", "phone"]
+    others = ["valid", "months", "amount"]
+    assert [name for name in identifiers + others if is_identifier_name(name)] == identifiers

@@ -82,7 +82,7 @@ def test_progress_covers_all_shards_of_a_folder(tmp_path, shares):
     for name in "abcd":
         write_rows(tmp_path / f"{name}.csv", ["1"] * 10)
     read_split(tmp_path, make_table())
-    assert shares == [0, 0.25, 0.5, 0.75, 1, 1]
+    assert shares == [0, 0.25, 0.5, 0.75, 1, 1]  # both the last shard and the end of the pass report 1
 
 
 def test_progress_line_needs_a_terminal_and_is_erased_on_error(tmp_path, monkeypatch):
@@ -154,6 +154,7 @@ def test_too_many_values_are_refused_before_most_are_parsed(tmp_path, shares, mo
     blocks = read_blocks(write_rows(tmp_path / name, ["1"] * 20_001), make_table(), ["x", "y"])
     with pytest.raises(TaskError, match="at most 40,000 values"):
         parsed.extend(len(block["x"]) for block in blocks)
+    # With two columns, the limit is 20,000 rows. After an eighth of that, the reader counts all rows of the file.
     assert 0 < sum(parsed) <= 2500
 
 

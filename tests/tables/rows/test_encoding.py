@@ -47,7 +47,7 @@ def test_outliers_are_clipped_and_missing_values_imputed() -> None:
     cells = block("-99,car,1,2020-01-02,no", "1e9,car,1,2020-01-02,no", ",car,1,2020-01-02,no", "x,car,1,2020-01-02,no")
     # The range [0, 10] maps to [-1, 1]. The factor 2 undoes the division by √4 for the four input columns.
     assert (2 * encode_block(agreed, cells).inputs[:, 0]).tolist() == [-1, 1, 1, 1]
-    assert (2 * encode_block(table(), cells).inputs[:, 0]).tolist() == [-1, 1, 0, 0], "the middle of the range"
+    assert (2 * encode_block(table(), cells).inputs[:, 0]).tolist() == [-1, 1, 0, 0], "the default is the midpoint"
 
 
 def test_no_row_is_longer_than_one() -> None:
@@ -90,7 +90,9 @@ def test_extra_row_changes_no_other_row(tmp_path: Path) -> None:
     for extra_rows in ([], ["1e300,unheard of,-5,1066-10-14,yes"]):
         path.write_text("\n".join(["a,b,c,d,bad", *extra_rows, *rows]))
         path.touch()
-        encodings.append([part[len(extra_rows) :] for part in _read(path, len(extra_rows))])
+        extra_count = len(extra_rows)
+        arrays = _read(path, salt=extra_count)
+        encodings.append([array[extra_count:] for array in arrays])  # without the extra row, which comes first
     assert all(np.array_equal(one, other) for one, other in zip(*encodings, strict=True))
 
 
@@ -105,9 +107,11 @@ def test_copy_of_the_built_in_task_works_as_a_custom_task(tmp_path: Path) -> Non
     (tmp_path / "loans.csv").write_text(
         "a,b,c,d,bad\n" + "".join(f"{n},car,1,,{'no' if n % 2 else 'yes'}\n" for n in range(40))
     )
-    copy, original = (load_task(path, table()) for path in (task_file(tmp_path, "task.py"), built_in))
-    datasets = [task.data(str(tmp_path / "loans.csv"), "train") for task in (copy, original)]
-    assert [len(dataset) for dataset in datasets] == [len(datasets[0])] * 2  # type: ignore[arg-type]
+    copy = load_task(task_file(tmp_path, "task.py"), table())
+    original = load_task(built_in, table())
+    copy_rows = copy.data(str(tmp_path / "loans.csv"), "train")
+    original_rows = original.data(str(tmp_path / "loans.csv"), "train")
+    assert len(copy_rows) == len(original_rows)  # type: ignore[arg-type]
     assert copy.model(0).state_dict()["weight"].shape == (2, encoded_width(table()))
 
 

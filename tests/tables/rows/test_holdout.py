@@ -46,4 +46,6 @@ def test_all_readers_agree_on_the_split(tmp_path, generator):
     other = table_of({"age": ranged, "ph": ranged, "ward": {"kind": "category", "levels": ["c"]}}, model="logistic")
     held_out = read_split(file, table).held_out
     np.testing.assert_array_equal(held_out.values["age"], read_split(file, other).held_out.values["age"])
-    assert 70 < len(held_out) == read_rows(file, other).held_out.sum() == check(file, table).held_out < 130
+    assert 70 < len(held_out) < 130  # about a fifth of 500 rows
+    assert read_rows(file, other).held_out.sum() == len(held_out)
+    assert check(file, table).held_out == len(held_out)

@@ -64,8 +64,9 @@ def test_excluded_rows_change_neither_split_nor_weights(tmp_path, person):
     rows = [f"{16 + index % 5},2020-01-01,a,{index % 2},p{index % 37}" for index in range(200)]
     adults = [row for row in rows if int(row[:2]) >= 18]
     header = "age,day,ward,y,id"
-    selected = read_split(write(tmp_path, rows, header), table_of(INPUTS, person=person, include=ADULTS), bool(person))
-    expected = read_split(write(tmp_path, adults, header), table_of(INPUTS, person=person), bool(person))
+    per_person = person is not None
+    selected = read_split(write(tmp_path, rows, header), table_of(INPUTS, person=person, include=ADULTS), per_person)
+    expected = read_split(write(tmp_path, adults, header), table_of(INPUTS, person=person), per_person)
     for actual_part, expected_part in zip(selected, expected, strict=True):
         assert len(expected_part) > 0
         np.testing.assert_array_equal(actual_part.values["age"], expected_part.values["age"])
@@ -131,7 +132,8 @@ def site(folder, min_rows, privacy, **table):
 
     Return a function that computes the site's sum for a round, the findings of `check`, and the study's plan of rounds.
     """
-    path = write(folder, [f"{index},2020-01-01,{['a', 'b', ''][index % 3]},{index % 2}" for index in range(78)])
+    wards = ["a", "b", ""]
+    path = write(folder, [f"{age},2020-01-01,{wards[age % 3]},{age % 2}" for age in range(78)])
     settings = table_settings(table=schema(INPUTS, include=ADULTS, **table), privacy=privacy)
     content = {"id": "a", "data": str(path), "min_rows": min_rows}
     client = validate(
@@ -144,7 +146,8 @@ def site(folder, min_rows, privacy, **table):
         return TableSums(client, folder, None)(assignment).difference[SUM]
 
     opened = open_site(settings, SiteAccess(client, folder), None)
-    return send, check_table(assess(path, settings.table), client, settings, opened), learner_of(settings).plan
+    findings = check_table(assess(path, settings.table), client, settings, opened)
+    return send, findings, learner_of(settings).plan
 
 
 def test_an_exact_sum_needs_the_minimum_of_complete_included_rows(tmp_path):

@@ -164,7 +164,10 @@ def test_numbers_that_look_like_dates_get_a_hint(draft):
 def test_one_doubt_about_a_column_does_not_hide_another(tmp_path):
     files = []
     for site in ("east", "north", "west"):
-        wards = np.where(DAYS % 3, "a", "b") if site == "north" else [f"{site}{row % 20}" for row in range(40)]
+        if site == "north":
+            wards = np.where(DAYS % 3, "a", "b")
+        else:  # twenty wards that no other site has, with only two rows each
+            wards = [f"{site}{row % 20}" for row in range(40)]
         files.append(tmp_path / f"{site}.csv")
         pd.DataFrame({"ward": wards, "y": np.arange(len(wards)) % 2}).to_csv(files[-1], index=False)
     doubt = draft_trial(tmp_path / "study", files, GLM, Scope()).proposal.doubtful["ward"]

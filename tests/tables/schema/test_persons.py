@@ -50,7 +50,9 @@ def test_removing_a_person_moves_every_sum_by_at_most_the_bound(tmp_path, genera
     largest_moves = np.zeros(settings.total_rounds)
     for person in ("x1", "x2", "x3", "x4", "x5", "x6", "x7", "x8"):
         # The added person has `count` rows. About three quarters are identical, so that their effects add up.
-        rows = [*others, *visits(person, 1, generator) * (count - count // 4), *visits(person, count // 4, generator)]
+        varied_count = count // 4
+        identical_rows = visits(person, 1, generator) * (count - varied_count)
+        rows = [*others, *identical_rows, *visits(person, varied_count, generator)]
         file = write(tmp_path / "with.csv", header, [rows[index] for index in generator.permutation(len(rows))])
         with_person = read_split(file, settings.table, per_person=True)
         for round_, honest in enumerate(states):
@@ -60,16 +62,19 @@ def test_removing_a_person_moves_every_sum_by_at_most_the_bound(tmp_path, genera
                 )
                 largest_moves[round_] = np.maximum(largest_moves[round_], moved)
     assert (largest_moves <= 1).all()
-    assert (largest_moves > 0.3).all(), "persons fell on both sides of the split"
+    # Some of the eight persons are trained on and others are held out, so the sum of every round must have moved.
+    assert (largest_moves > 0.3).all()
     unweighted = [
         learner.row_sum(0, states[0], read_split(path, settings.table)) for path in (file, tmp_path / "without.csv")
     ]
     if count > 1:
-        assert np.linalg.norm(unweighted[0] - unweighted[1]) > 2, "the control: rows with full weight"
+        assert np.linalg.norm(unweighted[0] - unweighted[1]) > 2, "without weights per person, the bound is exceeded"
 
 
 def test_persons_are_held_out_whole_and_anonymous_rows_dropped(tmp_path):
-    rows = [[f"p{n}", n, 7.4, "a", visit % 2] for visit in range(3) for n in range(500)] + [["", 999, 7.4, "a", 1]]
+    # Person n has the age n, so the ages in a set show which persons it holds.
+    rows = [[f"p{n}", n, 7.4, "a", visit % 2] for visit in range(3) for n in range(500)]
+    rows.append(["", 999, 7.4, "a", 1])  # an anonymous row
     split = read_split(write(tmp_path / "a.csv", ["id", *PATIENTS, "y"], rows), by_person().table, per_person=True)
     trained, held_out = (set(side.values["age"]) for side in split)
     assert trained | held_out == set(range(500))
@@ -110,7 +115,7 @@ def test_new_finds_the_person_column_and_proposes_that_unit(tmp_path, generator,
     assert settings.guarantee.unit == "person"
     assert proposal.persons.most_rows == rows_per_person
     assert read_client(tmp_path / "study/clients/north.toml").budget.unit == "person"
-    assert settings.client[0].examples in (40, 50, 60)
+    assert settings.client[0].examples in (40, 50, 60)  # 60 persons, less a held-out fifth, rounded
     assert "7001" not in (tmp_path / "study/federation.toml").read_text()
 
 
@@ -127,7 +132,11 @@ def test_the_person_column_can_be_named_or_declined(tmp_path, generator):
 
 def test_level_needs_twenty_persons_to_be_proposed(tmp_path):
     # "isolation" has 190 rows, but only 19 persons.
-    rows = [[7001 + n, "isolation" if n < 19 else "ab"[n % 2], n % 3 % 2] for n in range(80) for _ in range(10)]
+    rows = []
+    for person in range(80):
+        ward = "isolation" if person < 19 else "ab"[person % 2]
+        outcome = int(person % 3 == 1)
+        rows += [[7001 + person, ward, outcome]] * 10
     proposal = propose([write(tmp_path / "a.csv", ["MRN", "ward", "y"], rows)])
     assert proposal.table.columns["ward"].levels == ("a", "b")
     assert proposal.rare_levels == {"ward": 1}

@@ -9,7 +9,13 @@ from fedbucket.tables.schema.proposal import propose
 def write_site(folder, smoker=("no", "yes"), scale=1):
     """Write a site's table. `smoker` is the site's spelling of no and yes, and `scale` multiplies its doses."""
     folder.mkdir()
-    rows = "".join(f"{(50 + row % 31) * scale},{smoker[row % 3 == 0]},{smoker[row % 2]}\n" for row in range(120))
+    no, yes = smoker
+    rows = ""
+    for row in range(120):
+        dose = (50 + row % 31) * scale
+        smokes = yes if row % 3 == 0 else no
+        target = yes if row % 2 == 1 else no
+        rows += f"{dose},{smokes},{target}\n"
     (folder / "data.csv").write_text(f"dose,smoker,target\n{rows}")
     return folder / "data.csv"
 

@@ -20,7 +20,9 @@ from tests.support.servers.emulators import running
 from tests.support.stores.behind import open_with_sdk
 
 ONE = "SELECT 1 AS x"
-LATE_FAILURE = NUMBERS.format(50_000) + "SELECT abs(-9223372036854725808 - n) AS x FROM numbers"  # the last overflows
+SMALLEST_INT64 = -(2**63)
+# A query that fails only in the last of its 50,000 rows, where abs(SMALLEST_INT64) overflows.
+LATE_FAILURE = NUMBERS.format(50_000) + f"SELECT abs({SMALLEST_INT64 + 50_000} - n) AS x FROM numbers"
 
 
 def list_files():
@@ -52,7 +54,7 @@ def test_rows_stream_without_early_publication(database, tmp_path):
 
 def test_long_texts_get_small_batches_and_several_row_groups(sqlite, tmp_path):
     rows_after_batch = []
-    # 400 rows of 100,000 characters each.
+    # 400 rows of 100,000 characters take 40 MB. A batch holds about 0.5 MB, and a row group about 17 MB.
     query = Query(NUMBERS.format(400) + "SELECT printf('%100000d', n) AS x FROM numbers")
     extract_table(Database.from_url(sqlite.url), query, str(tmp_path / "wide.parquet"), rows_after_batch.append)
     assert len(rows_after_batch) > 50

@@ -70,7 +70,8 @@ def test_bits_are_numbers_and_zero_dates_are_missing(extract, mariadb):
     )
     done = extract(mariadb.url, "SELECT * FROM t")
     assert first_row() == ["1", "272", None, None, "2024-03-04", "0000-00-00", "10"]
-    assert [line.split("'")[1] for line in list_value_warnings(done)] == ["born", "seen"]
+    quoted_columns = [line.split("'")[1] for line in list_value_warnings(done)]
+    assert quoted_columns == ["born", "seen"]
 
 
 @pytest.mark.parametrize("expression", ["MAX(b)", "COALESCE(b, b)", "IFNULL(b, 0)", "(SELECT b FROM t)", "IF(1, b, b)"])

@@ -118,7 +118,8 @@ def draw_patients(rows):
         day = date(2020, 1, 1) + timedelta(int(random.integers(1000)))
         weight = None if number < 40 else round(random.normal(75, 9), 1)
         relapse = "yes" if random.logistic() < dose - 5 + smokes else "no"
-        yield -(2**62) - number // 2, dose, weight, smokes, str(day), f"{day} 23:30:00", f"{day} 23:30:00+00", relapse
+        patient_id = -(2**62) - number // 2
+        yield patient_id, dose, weight, smokes, str(day), f"{day} 23:30:00", f"{day} 23:30:00+00", relapse
 
 
 @pytest.mark.lengthy

@@ -49,7 +49,10 @@ def without_notices(output):
 
 def next_command(output):
     """Return the arguments of the command that the output suggests after "next:"."""
-    return shlex.split(output.rpartition("next: ")[2].replace("\\\n", ""))[1:]
+    _, _, suggestion = output.rpartition("next: ")
+    on_one_line = suggestion.replace("\\\n", "")
+    _program, *arguments = shlex.split(on_one_line)
+    return arguments
 
 
 @pytest.mark.lengthy
@@ -74,7 +77,8 @@ def test_many_members_lengthen_only_the_warnings_of_a_proposal(tmp_path):
     output = run("start", "--parent", grove.bucket.url, "--from", "first", "--name", "second").stdout
     summary, _, rest = "\n".join(ending_of(output)).partition("\nwarning: ")
     assert "Last seen" in summary
-    assert len(summary.splitlines()) + len(rest[rest.index("Member list") :].splitlines()) <= 15
+    after_warnings = rest[rest.index("Member list") :]
+    assert len(summary.splitlines()) + len(after_warnings.splitlines()) <= 15
     assert max(len(line) for line in ending_of(output) if "file://" not in line) <= 100
 
 

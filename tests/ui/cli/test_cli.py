@@ -57,8 +57,10 @@ def test_run_writes_summary_model_and_report(finished: Path) -> None:
     assert [line["round"] for line in rounds_of(run)] == list(range(ROUNDS))
     assert all(line["accuracy"] is not None and line["spans"] for line in rounds_of(run))
     assert "clinic" in (run / "report.html").read_text()
-    # Each span is [step, client, start time, end time].
-    times = [time for line in rounds_of(run) for _, _, *span in cast(list[list[float]], line["spans"]) for time in span]
+    times = []
+    for line in rounds_of(run):
+        for _step, _client, start, end in cast(list[list[float]], line["spans"]):
+            times += [start, end]
     assert summary["seconds"] == round(max(times) - min(times), 1)
     stored = run / "buckets" / "parent" / "clinic" / "public" / "models" / f"{ROUNDS:06d}.safetensors"
     assert stored.read_bytes() == model_of(run)
@@ -136,6 +138,7 @@ def test_verify_finds_a_changed_model(finished: Path, tmp_path: Path) -> None:
     model.write_bytes(data)
     report = json.loads(fedbucket("verify", tmp_path / "copy", "--json", cwd=tmp_path, status=1).stdout)
     bad = {row["round"]: row["detail"] for row in report["rounds"] if row["verdict"] == "bad"}
+    # The changed model 2 is the result of round 1, and the starting point of round 2.
     assert "the model has SHA-256" in bad.pop(1)
     assert "does not match its receipt" in bad.pop(2)  # a receipt records the update's distance from the model
     assert not bad
@@ -196,7 +199,8 @@ def test_ctrl_c_stops_training_and_the_run_resumes(finished: Path) -> None:
     sleeping_loss = (
         f"\n\ndef loss(output, target):\n    open({str(training_marker)!r}, 'w')\n    __import__('time').sleep(600)\n"
     )
-    command = [sys.executable, "-m", "fedbucket", "run", "clinic/federation.toml", "--out", "runs/interrupted"]
+    arguments = ["run", "clinic/federation.toml", "--out", "runs/interrupted"]
+    command = [sys.executable, "-m", "fedbucket", *arguments]
     run = finished / "runs" / "interrupted"
     task.write_text(original + sleeping_loss)
     try:
@@ -211,7 +215,7 @@ def test_ctrl_c_stops_training_and_the_run_resumes(finished: Path) -> None:
             assert not {"Traceback", "Aborted", "leaked"} & set(message.replace("!", " ").split())
     finally:
         task.write_text(original)
-    fedbucket(*command[3:], cwd=finished)
+    fedbucket(*arguments, cwd=finished)
     assert model_of(run) == model_of(finished / "runs" / "clinic")
 
 
@@ -261,10 +265,10 @@ def test_a_run_starts_from_given_weights(finished: Path) -> None:
     saved = layout.load(weights_file.read_bytes())
     started = layout.load(first.read_bytes())
     assert all((saved[name] == started[name]).all() for name in saved)
-    again = ("run", "clinic/federation.toml", "--out", "runs/init", "--init", weights_file)
-    fedbucket(*again, cwd=finished)
+    again = ("run", "clinic/federation.toml", "--out", "runs/init")
+    fedbucket(*again, "--init", weights_file, cwd=finished)
     other = finished / "runs" / "init" / "model.safetensors"
-    assert "a different initial model" in fedbucket(*again[:-1], other, cwd=finished, status=1).stderr
+    assert "a different initial model" in fedbucket(*again, "--init", other, cwd=finished, status=1).stderr
 
 
 @pytest.mark.lengthy

@@ -32,14 +32,14 @@ FINISHED_TWO_ROUNDS = re.compile(r"Finished clinic[^:]*: \w+ sites, (2|two) roun
 # Appended to a task, this sets all of the model's initial weights to zero.
 ZEROS = """
 
-drawn = model
+random_model = model
 
 
 def model():
-    found = drawn()
-    weights = list(found.parameters())
-    torch.nn.utils.vector_to_parameters(torch.zeros(sum(each.numel() for each in weights)), weights)
-    return found
+    module = random_model()
+    for parameter in module.parameters():
+        torch.nn.init.zeros_(parameter)
+    return module
 """
 
 
@@ -178,18 +178,38 @@ def test_shuffled_rows_are_accepted(clinic: Path, run_cli: RunCli) -> None:
     assert FINISHED_TWO_ROUNDS.search(run_cli("run", "clinic/federation.toml", status=0))
 
 
+# The untrained model has only zero weights and always predicts class 0, so its metric divides by zero.
+METRIC_UNDEFINED_AT_FIRST = """
+def metrics(output, target):
+    predicts_class_1 = output.argmax(1).any()
+    return {"precision": 1 / int(predicts_class_1)}
+
+def model():
+    net = torch.nn.Linear(FEATURES, 2)
+    torch.nn.init.zeros_(net.weight)
+    torch.nn.init.zeros_(net.bias)
+    return net
+"""
+WRAPPED_MODEL = """
+def train(model, source, round_):
+    next(model.parameters()).data += 1
+    return torch.nn.DataParallel(model)
+"""
+AUGMENTED_WITHOUT_VALIDATION = """
+original_data = data
+
+def data(source, split):
+    if split not in ("train", "test"):
+        raise KeyError(split)
+    inputs, targets = original_data(source, split).tensors
+    return TensorDataset(inputs + 0.1 * torch.randn(inputs.shape), targets)
+"""
+
+
 @pytest.mark.parametrize(
     "more",
-    [
-        "def metrics(output, target):\n    return {'precision': 1 / int(output.argmax(1).sum() and 1)}\n"
-        "def model():\n    net = torch.nn.Linear(FEATURES, 2)\n    torch.nn.init.zeros_(net.weight)\n"
-        "    torch.nn.init.zeros_(net.bias)\n    return net",
-        "def train(model, source, round_):\n    next(model.parameters()).data += 1\n"
-        "    return torch.nn.DataParallel(model)",
-        "whole = data\ndef data(source, split):\n    found = whole(source, {'train': 'train', 'test': 'test'}[split])\n"
-        "    return TensorDataset(found.tensors[0] + .1 * torch.randn(found.tensors[0].shape), found.tensors[1])",
-    ],
-    ids=["a metric that an untrained model has not", "a wrapped model", "augmented, and nothing held back"],
+    [METRIC_UNDEFINED_AT_FIRST, WRAPPED_MODEL, AUGMENTED_WITHOUT_VALIDATION],
+    ids=["a metric that fails on the untrained model", "a wrapped model", "augmented data without held-out rows"],
 )
 def test_unusual_but_valid_task_runs(clinic: Path, run_cli: RunCli, more: str) -> None:
     append(clinic / "task.py", f"\n\n{more}\n")
@@ -207,6 +227,7 @@ def test_unusual_but_valid_task_runs(clinic: Path, run_cli: RunCli, more: str) -
             "def model():\n    return torch.nn.LazyLinear(2)",
             "model() has a lazy layer, whose weights 'weight' have no size yet",
         ),
+        # The module's name is computed, so that fedbucket cannot find net.py by reading the task's imports.
         ("__import__('n' + 'et')", "if net is part of the task, name the folder with task.py as the task"),
         (
             "def model():\n    return torch.nn.GRU(FEATURES, 2)",
@@ -359,7 +380,8 @@ def test_typo_gets_a_line_number_and_suggestion(clinic: Path, run_cli: RunCli) -
     output = run_cli("run", "clinic/federation.toml")
     first_words = [line.partition(" ")[0] for line in (clinic / "federation.toml").read_text().splitlines()]
     for path, meant in (("train.learning_rte", "learning_rate"), ("client[1].exmples", "examples")):
-        line = first_words.index(path.partition(".")[2]) + 1
+        _section, typo = path.split(".")
+        line = first_words.index(typo) + 1
         assert re.search(rf'{re.escape(path)}: no such field, got .*; did you mean "{meant}"\? \(line {line}\)', output)
     assert 'local_epochs: no such field, got 3; did you mean "local_epochs" in [train]? (line 4)' in output
 

@@ -21,7 +21,8 @@ def test_no_help_shows_an_earlier_spelling(name):
     command = load_command(name)
     help_text = command.get_help(click.Context(command, info_name=name))
     assert "--federation" not in help_text
-    assert not {"PARENT", "STUDY", "[STUDY]"} & set(help_text.partition("\n\n")[0].split())
+    usage, _, _ = help_text.partition("\n\n")
+    assert not {"PARENT", "STUDY", "[STUDY]"} & set(usage.split())
 
 
 def test_all_spellings_name_the_same_study(grove):

@@ -84,7 +84,7 @@ def test_every_reading_command_answers_in_every_state(grove, place, study, tmp_p
     assert read_json("status", *arguments)["waiting"] == (state == "waiting")
     assert run("report", *arguments, "--out", tmp_path / "page.html").exit_code == 0
     assert fedbucket.open(place, study).finished == (state not in {"waiting", "running"})
-    scored = run("predict", place, grove.root / "alder/rows.csv", *arguments[1:])
+    scored = run("predict", place, grove.root / "alder/rows.csv", "--federation", study)
     assert scored.exit_code == model_status, scored.output
     is_relayed = place == grove.file("birch")
     exported = run("export", *arguments, "--to", "json", "--out", tmp_path / "export")
@@ -122,24 +122,24 @@ def test_two_studies_of_one_bucket_are_compared(place):
     command = ("compare", place, "--federation", "finished", "--federation", "again")
     comparison = read_json(*command)
     assert comparison["settings"]["privacy.epsilon"] == {"finished": 4, "again": 8}
-    assert [(entry["rounds"], entry["metrics"]["auc"] > 0.6) for entry in comparison["runs"].values()] == [
-        (5, True)
-    ] * 2
+    assert len(comparison["runs"]) == 2
+    for entry in comparison["runs"].values():
+        assert entry["rounds"] == 5
+        assert entry["metrics"]["auc"] > 0.6
     assert run(*command, "--federation", "waiting", "--federation", "declined").exit_code == 0
 
 
 def test_a_member_sees_its_decisions_and_reservations(grove):
     listed = read_json("studies", grove.file("birch"))
     decisions = {entry["federation"]: entry["decision"] for entry in listed["studies"]}
-    assert [decisions[f"grove.{study}"] for study in ("declined", "abandoned", "waiting", "running")] == [
-        "declined (budget)",
-        "withdrawn",
-        "undecided",
-        "approved",
-    ]
+    assert decisions["grove.declined"] == "declined (budget)"
+    assert decisions["grove.abandoned"] == "withdrawn"
+    assert decisions["grove.waiting"] == "undecided"
+    assert decisions["grove.running"] == "approved"
     ledger = read_json("privacy", "ledger", grove.file("birch"))
     assert ledger["reserved_rounds"] == listed["budget"]["reserved_rounds"] == {"grove.running": 4}
     assert ledger["epsilon_spent"] < ledger["epsilon_with_reservations"]
+    # The final model is evaluated for each of the two studies that fitted one.
     assert text(run("client", "evaluate", grove.file("birch"))).count(", model 5:") == 2
 
 
@@ -203,9 +203,10 @@ def test_relayed_member_can_use_only_a_trained_model(tmp_path):
     grove.step()
     run("stop", grove.bucket.url, "--federation", "untrained", "--yes")
     grove.step(3)
-    for study, status in (("trained", 0), ("untrained", 1)):
+    for study, should_fail in (("trained", False), ("untrained", True)):
         for command in (("status", client), ("predict", client, rows), ("client", "evaluate", client)):
-            assert (run(*command, "--federation", study).exit_code > 0) == status, (study, command)
+            has_failed = run(*command, "--federation", study).exit_code > 0
+            assert has_failed == should_fail, (study, command)
 
 
 @pytest.mark.parametrize(("study", "has_model"), [("finished", True), ("declined", False), ("unapproved", False)])

@@ -17,6 +17,7 @@ from tests.support.ui.hospitals import Hospitals
 pytestmark = pytest.mark.lengthy
 _MAX_TAB_PRESSES = 60
 SCREEN = {"width": 1280, "height": 800}
+# A script that returns the visible words above the window's lower edge. A word has at least one letter or digit.
 _WORDS_IN_VIEW = """() => {
   const words = [], walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT), range = new Range();
   while (walker.nextNode()) {

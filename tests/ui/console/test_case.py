@@ -15,6 +15,7 @@ pytestmark = pytest.mark.lengthy
 
 EXACT = {"privacy": {"mechanism": "none"}, "rounds": 6}
 SMOKER = {"smoker": TABLE["columns"]["smoker"]}
+ODDS_RATIO = (40 / 60) / (5 / 95)  # in the fixture `folders`, 40 % of the smokers and 5 % of the others are sick
 GLM = {"version": 2, "method": 2, "task": "classification", "target": "sick", "model": "glm"}
 
 
@@ -34,7 +35,7 @@ def score(folders, study, table, **fields):
     """Run a study, and return the pages of two cases, whose first input is 1 and 0. For "smoker", 1 means yes."""
     finish(folders, study=study, table=table, client=[{"id": "birch", "examples": 2000}], **EXACT)
     visitor = Visitor(folders.file("birch"))
-    return [text(visitor.post("score/case", f"grove.{study}", input0=level, **fields)) for level in "10"]
+    return [text(visitor.post("score/case", f"grove.{study}", input0=level, **fields)) for level in ("1", "0")]
 
 
 def read_risk(page):
@@ -51,7 +52,7 @@ def test_additive_risk_is_shown_beside_the_prevalence(folders):
     smoker, other = score(folders, "additive", TABLE)
     assert read_risk(smoker) == pytest.approx((40, 8.5), abs=4.5)  # a fifth of the rows is held out
     assert read_risk(other) == pytest.approx((5, 8.5), abs=2)
-    assert read_factor(smoker) / read_factor(other) == pytest.approx(0.4 / 0.6 / (0.05 / 0.95), rel=0.3)
+    assert read_factor(smoker) / read_factor(other) == pytest.approx(ODDS_RATIO, rel=0.3)
     assert "AUC" in smoker
     assert "prediction no" not in smoker
 
@@ -63,19 +64,22 @@ def test_risk_does_not_depend_on_the_class_order(folders):
 
 def test_trees_give_a_risk_and_the_average_without_contributions(folders):
     smoker, _ = score(folders, "trees", TABLE | {"model": "trees", "method": 2})
-    assert read_risk(smoker)[1] == pytest.approx(8.5, abs=2)
+    _, average = read_risk(smoker)
+    assert average == pytest.approx(8.5, abs=2)
     assert "What raises" not in smoker
 
 
-@pytest.mark.parametrize(("reference", "risk", "average", "power"), [("no", 40, 8.5, 1), ("yes", 60, 91.5, -1)])
-def test_logistic_risk_is_that_of_the_modelled_class(folders, reference, risk, average, power):
+@pytest.mark.parametrize(
+    ("reference", "risk", "average", "odds_ratio"), [("no", 40, 8.5, ODDS_RATIO), ("yes", 60, 91.5, 1 / ODDS_RATIO)]
+)
+def test_logistic_risk_is_that_of_the_modelled_class(folders, reference, risk, average, odds_ratio):
     columns = SMOKER | {"sick": TABLE["columns"]["sick"] | {"reference": reference}}
     table = GLM | {"glm": {"version": 2, "family": "binomial"}, "columns": columns}
     smoker, other = score(folders, f"odds-{reference}", table)
     assert f"Risk of sick = {'yes' if reference == 'no' else 'no'}" in smoker
     assert read_risk(smoker) == pytest.approx((risk, average), abs=0.5)
-    # The odds ratio is (40 / 60) / (5 / 95) = 38 / 3. It is inverted if the model predicts "no".
-    assert (read_factor(smoker), read_factor(other)) == pytest.approx(((38 / 3) ** power, 1), rel=0.01)
+    assert read_factor(smoker) == pytest.approx(odds_ratio, rel=0.01)
+    assert read_factor(other) == pytest.approx(1, rel=0.01)
 
 
 def test_a_survival_model_gives_the_risk_at_its_horizon(folders):
@@ -93,8 +97,10 @@ def test_several_classes_each_get_their_probability(folders):
     smoker, _ = score(folders, "grades", TABLE | {"target": "grade", "columns": SMOKER | grade})
     # One row for each of the grades a, b and c. The columns are the case's percentage and the average percentage.
     percentages = np.array(re.findall(r"grade = \w <?(\d+) % (\d+) %", smoker), int)
-    assert percentages[:, 1] == pytest.approx([85.5, 6, 8.5], abs=2)
-    assert percentages[1, 0] > percentages[2, 0] > percentages[0, 0]
+    case_percentages, averages = percentages.T
+    assert averages == pytest.approx([85.5, 6, 8.5], abs=2)
+    grade_a, grade_b, grade_c = case_percentages
+    assert grade_b > grade_c > grade_a  # of the smokers, 60 % have grade b and 40 % have grade c
 
 
 def test_linear_regression_shows_terms_in_the_target_unit(folders):
@@ -108,7 +114,7 @@ def test_case_outside_the_criteria_gets_a_warning(folders):
     columns = {"sick": TABLE["columns"]["sick"], "days": {"kind": "numeric"}}
     table = GLM | {"task": "regression", "target": "days", "glm": {"version": 2, "family": "gaussian"}}
     table |= {"columns": columns | {"cost": {"kind": "numeric"}}, "include": {"cost": {"at_least": 2.0}}}
-    page, _ = score(folders, "ranges", table, input1="")
+    page, _ = score(folders, "ranges", table, input1="")  # the first input is the cost, so this case has a cost of 1
     assert "The model knows" not in page
     assert "This case does not meet" in page
     assert "1 of 1" not in page

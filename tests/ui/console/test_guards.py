@@ -13,8 +13,14 @@ from tests.support.ui.visitor import ORIGIN, STUDY, Visitor, approval_form, list
 
 
 def list_addresses(visitor, method):
-    rules = [rule for rule in visitor.app.url_map.iter_rules() if method in rule.methods]
-    return [rule.build({"name": STUDY, "file": "console.css"})[1].partition("?")[0] for rule in rules]
+    """Return a path for each of the console's routes that accepts this HTTP method."""
+    paths = []
+    for rule in visitor.app.url_map.iter_rules():
+        if method in rule.methods:
+            _domain, url = rule.build({"name": STUDY, "file": "console.css"})
+            path, _, _query = url.partition("?")  # `build` puts the values that a route does not use into the query
+            paths.append(path)
+    return paths
 
 
 def test_every_page_needs_the_cookie(alder, coordinator):

@@ -61,7 +61,9 @@ def test_missing_table_is_shown_locally_and_soon_retried(folders, alder, coordin
     assert "rows.csv" not in pages["coordinator"]
     assert not any(b"rows.csv" in content for content in list_files(folders.root / "parent").values())
     assert has_answered(folders)
-    assert sum(pauses[3:-1]) <= 3  # once the table is back, the client answers within 3 seconds
+    # The table is restored during pause 3, and the last pause comes after the client's answer.
+    seconds_until_answer = sum(pauses[3:-1])
+    assert seconds_until_answer <= 3
     assert "fedbucket is running at our site. Last poll" in pages["afterwards"]
     assert "retrying" not in caplog.text  # such a line at every poll would bury the error
     assert "fedbucket is not running at our site" in text(alder.overview())

@@ -33,8 +33,8 @@ def approve_all(folders, names):
         approval = Approval(federation=name, client="alder", approver="Ash", decided_at=0, expires_at=2**40, **terms)
         member.approvals.create(str(keys.Approval(name)), approval.to_bytes())
     relay.sweep(member)
-    # 540 is the parent's time limit in seconds. The first study's number gives this sweep a unique id.
-    parent_rounds.sweep(parent_rounds.Parent(folders.bucket, open_store, 540), names[0][-2:])
+    sweep_id = names[0].removeprefix("grove.study-")  # each sweep gets its own id
+    parent_rounds.sweep(parent_rounds.Parent(folders.bucket, open_store, time_limit=540), sweep_id)
 
 
 def count_requests(monkeypatch):
@@ -64,7 +64,7 @@ def test_a_second_overview_of_50_studies_makes_at_most_100_requests(tmp_path, mo
     # Finish 47 studies, leave two running, and add one that waits for approval.
     approve_all(folders, names[:47])
     relay.sweep(folders.member("alder"))
-    parent_rounds.sweep(parent_rounds.Parent(folders.bucket, open_store, 540), "last")
+    parent_rounds.sweep(parent_rounds.Parent(folders.bucket, open_store, time_limit=540), "last")
     approve_all(folders, names[47:])
     folders.start("study-49")
     requests = count_requests(monkeypatch)

@@ -94,7 +94,8 @@ def test_both_parties_get_the_report_and_tables(folders, alder, coordinator, tmp
     run("report", "--parent", folders.bucket.url, "--out", tmp_path / "report.html")
     reports = (coordinator.get("report.html").text, (tmp_path / "report.html").read_text())
     # The reports must be equal apart from the embedded Word file, which contains its creation time.
-    assert len({re.sub(r"document;base64,[^\"]+", "", html) for html in reports}) == 1
+    from_console, from_command = (re.sub(r"document;base64,[^\"]+", "", html) for html in reports)
+    assert from_console == from_command
     for visitor in (alder, coordinator):
         assert "The model predicts sick = yes" in text(visitor.get())
         assert "Model (safetensors)" in text(visitor.get("details"))

@@ -22,6 +22,7 @@ def test_a_killed_process_leaves_no_upload(tmp_path):
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout.readline() == "name,age\n"
         process.kill()
+    # The upload's path is a symbolic link to an unnamed file. The link remains, but its target no longer exists.
     assert [path for path in tmp_path.iterdir() if path.exists()] == []
 
 

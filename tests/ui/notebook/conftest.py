@@ -13,7 +13,8 @@ def frame():
     site = rng.integers(3, size=rows)
     age = rng.normal(60, 10, rows).round(1)
     treated = rng.random(rows) < 0.5
-    risk = 1 / (1 + np.exp(treated - (age - 60) / 6 - site / 2))
+    log_odds = (age - 60) / 6 - treated + site / 2
+    risk = 1 / (1 + np.exp(-log_odds))
     hospital = np.array(["São Paulo", "St. Mary's", "Zürich"])[site]
     died = (rng.random(rows) < risk).astype(int)
     return pd.DataFrame({"age": age, "treated": treated, "died": died, "hospital": hospital})

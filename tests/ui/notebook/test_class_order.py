@@ -52,7 +52,7 @@ def test_every_output_lists_the_classes_by_name(kind):
 
 def test_an_older_party_changes_the_event_and_not_the_order():
     settings = fedbucket.new(LOANS, sites=2, target="loan").settings
-    liveness = Liveness("0.5.0", SimpleNamespace(version="0.4.0"), {})
+    liveness = Liveness(required_version="0.5.0", parent=SimpleNamespace(version="0.4.0"), members={})
     reduced, (notice,) = suit_older_parties(settings, liveness, ())
     assert reduced.table.classes == reduced.table.output_classes == ("bad", "good")
     assert "rarer class" in notice.line

@@ -199,6 +199,7 @@ def test_importing_the_package_imports_no_library():
 
 
 def test_a_model_scores_typed_columns_as_it_was_fitted_on_them(frame):
+    # Each of four inputs takes one of two values, chosen by a random bit. The score is almost exactly the bits' sum.
     bits = np.random.default_rng(0).integers(2, size=(4, 900))
     typed = frame[["hospital"]].assign(
         dose=np.float32([0.1, 0.3])[bits[0]],

@@ -63,7 +63,7 @@ def test_random_sites_keep_persons_together(frame):
 
 
 def test_persons_at_several_sites_get_their_combined_epsilon(frame):
-    frame["patient_id"] = frame.groupby("hospital").cumcount()
+    frame["patient_id"] = frame.groupby("hospital").cumcount()  # all three hospitals number their patients from 0
     expected = f"ε = {combine_epsilon(4, 1e-5, 3, is_masked=True):.3g}"[:-1]  # ignore how the last digit is rounded
     assert expected in new(frame, "--site-column", "hospital", "--target", "died")
     with pytest.warns(fedbucket.StudyWarning, match=f"up to 3 sites.*{expected}"):

@@ -21,7 +21,7 @@ def rows():
     random = np.random.default_rng(0)
     age = random.normal(60, 12, ROWS).round()
     sites = [None] * WITHOUT_SITE + random.choice(["north", "south"], ROWS - WITHOUT_SITE).tolist()
-    return pd.DataFrame({AGE: age, "ill": 1 * (random.normal(age, 10) > 65), "site": sites})
+    return pd.DataFrame({AGE: age, "ill": (random.normal(age, 10) > 65).astype(int), "site": sites})
 
 
 def reload(value):

@@ -31,7 +31,7 @@ def propose(y, columns=None, **options):
     ("y", "options", "link", "never_negative"),
     [
         (COSTS, {}, "log", True),
-        (HEIGHTS * np.tile([1, 4], 300), {}, "log", True),
+        (HEIGHTS * np.tile([1, 4], 300), {}, "log", True),  # one site's values are four times as large as the other's
         (HEIGHTS, {}, "identity", True),
         (COSTS - 5, {}, "identity", False),
         (COSTS - 5, {"link": "log"}, "log", False),
@@ -101,7 +101,10 @@ def test_classes_on_request_warn_of_the_rows_that_are_left_out():
 def test_a_rare_class_of_an_unknown_pair_is_the_event(y, options, event):
     table, notices = propose(y, **options)
     assert table.positive_class == event
-    assert ("target='y=good'" in notices) == (event == "bad")
+    if event == "bad":  # it was chosen for being rare, so a notice says how to choose the other class
+        assert "target='y=good'" in notices
+    else:
+        assert "target='y=good'" not in notices
 
 
 def test_many_codes_are_used_only_on_request():
@@ -148,11 +151,13 @@ def test_codes_of_digits_get_a_warning_and_measurements_none(options, remedy):
     _, notices = propose(COSTS, columns, **options)
     assert [name for name in columns if f"{name!r} is read as a quantity" in notices] == ["area", "zip"]
     assert remedy in notices
-    assert len(propose(COSTS, columns, categories=["area"])[0].columns["area"].levels) == 20
+    table, _ = propose(COSTS, columns, categories=["area"])
+    assert len(table.columns["area"].levels) == 20
 
 
 def test_a_date_as_an_input_gets_a_warning():
-    assert "cannot be extrapolated" in propose(HEIGHTS, {"admitted": pd.date_range("2021-01-01", periods=600)})[1]
+    _, notices = propose(HEIGHTS, {"admitted": pd.date_range("2021-01-01", periods=600)})
+    assert "cannot be extrapolated" in notices
 
 
 @pytest.mark.parametrize(
@@ -182,9 +187,9 @@ def test_a_calendar_year_as_an_input_gets_a_warning(first, is_warned):
     [
         (np.append(COSTS, [-5, -20]), {}, True),
         (np.append(COSTS, [-5, -20]), {"link": "identity"}, False),
-        (np.append(COSTS, [-5, -9000]), {}, False),
-        (np.append(HEIGHTS, [-5, -20]), {}, False),
-        (COSTS - 20, {}, False),
+        (np.append(COSTS, [-5, -9000]), {}, False),  # the refunds are a large part of the total
+        (np.append(HEIGHTS, [-5, -20]), {}, False),  # the values are not skewed
+        (COSTS - 20, {}, False),  # about half of the values are negative
     ],
 )
 def test_an_amount_with_a_few_refunds_names_the_log_link(y, options, is_warned):

@@ -35,6 +35,7 @@ def list_forked_clients(study, monkeypatch, training_seconds):
             future.set_result(worker.attempt("answer", *arguments))
         return Mock()
 
+    # The simulator reads the clock four times per round: before and after training, and before and after unmasking.
     clock = accumulate(cycle([0, training_seconds, 0, 0]))
     monkeypatch.setattr(simulator, "_user_seconds", lambda: next(clock))
     monkeypatch.setattr(simulator, "can_fork", lambda _: True)
@@ -51,7 +52,7 @@ def test_a_small_study_starts_no_fork(study, monkeypatch):
 
 def test_slow_clients_take_turns_in_forks(study, monkeypatch):
     forked, rounds = list_forked_clients(study, monkeypatch, training_seconds=1)
-    assert len(forked) == rounds - 1
+    assert len(forked) == rounds - 1  # the first round has no timing yet, and is assumed to be too short for a fork
     assert sorted(forked[0] + forked[1]) == study.settings.roster
 
 

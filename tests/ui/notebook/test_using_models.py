@@ -52,7 +52,8 @@ def test_effects_are_frames_without_impossible_levels(classifier):
     tables = classifier.result_.tables
     assert tables["importance"].frame().column[0] == X.columns[classifier.feature_importances_.argmax()] == "rate"
     effects = tables["effects"].frame().set_index("column")
-    assert np.polyfit(effects.value["rate"], effects.effect["rate"], 1)[0] == pytest.approx(1, abs=0.25)
+    slope, _intercept = np.polyfit(effects.value["rate"], effects.effect["rate"], deg=1)
+    assert slope == pytest.approx(1, abs=0.25)  # in LOANS, each unit of the rate adds 1 to the log odds
     assert effects.level["kind"].tolist() == ["car", "home"]
 
 

@@ -90,12 +90,14 @@ def test_duplicate_messages_cause_one_training(machine: ClientMachine) -> None:
             status, outcome, log = run(machine)  # a scheduled execution, which bypasses the scaler
             assert (status, outcome) == (0, "done"), log
             assert "skipped, as it may still be running" in log
-            assert wait_for_exit(first)[:2] == (0, "done")
+            status, outcome, log = wait_for_exit(first)
+            assert (status, outcome) == (0, "done"), log
         assert exists(machine.parent, str(keys.Answer("orchard", "alder", 0)))
         assert executions_due(running=0) == 1
         # Leave a probe as `fedbucket doctor` does. The next execution must answer it.
         open_store(machine.state).create(keys.probe("", "0123456789ab"), b"")
-        assert run(machine, **queue_variables)[:2] == (0, "done")
+        status, outcome, log = run(machine, **queue_variables)
+        assert (status, outcome) == (0, "done"), log
         assert exists(open_store(machine.state), answer_key("0123456789ab", "event")), "the doctor is answered"
         assert executions_due(running=0) == 0
     assert len(list(open_store(machine.state).list(keys.attempts("orchard", 0)))) == 1
@@ -155,8 +157,9 @@ def test_retry_fails_until_the_round_is_answered(machine):
     assert outcome == "failed"
     assert "still unanswered" in log
     machine.toml.write_text(machine.toml.read_text().replace("time_limit = 600", "time_limit = 1"))
-    wait_until(lambda: not is_attempt_running(open_store(machine.state), "orchard", 0, 1))
-    assert run(machine)[:2] == (0, "done")
+    wait_until(lambda: not is_attempt_running(open_store(machine.state), "orchard", round_=0, time_limit=1))
+    status, outcome, log = run(machine)
+    assert (status, outcome) == (0, "done"), log
     assert exists(machine.parent, str(keys.Answer("orchard", "alder", 0)))
 
 

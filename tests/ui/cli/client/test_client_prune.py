@@ -1,4 +1,7 @@
-"""`fedbucket client prune` removes the releases of closed rounds, records that, and never redraws their noise."""
+"""`fedbucket client prune` removes the releases of closed rounds, records that, and never redraws their noise.
+
+A *release* is the copy of an uploaded update that a client keeps in its private state.
+"""
 
 from pathlib import Path
 
@@ -17,6 +20,9 @@ from tests.support.federations.private import LEDGER, PrivateFederation, agreed_
 from tests.support.stores.buckets import contents
 from tests.support.stores.watched import Crash, CrashingStore, Killed, suppress_injected_failures
 
+# The ledger entry that records the pruning. Entry 0 opens the ledger, and each of the three answered rounds adds two
+# entries: one for its charge and one for its release.
+PRUNING_ENTRY = f"{LEDGER}000007.json"
 CLIENT = """
 id = "alder"
 data = "rows.csv"
@@ -55,13 +61,13 @@ def test_prune_removes_and_records_only_closed_releases(federation: PrivateFeder
     assert pruned(federation) == [0, 1]
     after = contents(state)
     assert before.keys() - after.keys() == {release(0), release(1)}
-    assert after.keys() - before.keys() == {f"{LEDGER}000007.json"}  # the ledger entry that records the pruning
+    assert after.keys() - before.keys() == {PRUNING_ENTRY}
     chain = Ledger(state, "data").chain()
     assert chain.pruned == set(list(chain.charges)[:2])
     assert pruned(federation) == []
     assert contents(state) == after
     federation.deliver_all()
-    assert len(federation.models) == 5, "the study goes on to its end"
+    assert len(federation.models) == 5, "the initial model, and one model for each of the four rounds"
 
 
 def test_the_newest_release_stays_though_its_round_has_closed(federation: PrivateFederation) -> None:
@@ -86,7 +92,7 @@ def test_reopened_pruned_round_is_refused(federation: PrivateFederation) -> None
 def test_interrupted_prune_is_completed_by_the_next(federation: PrivateFederation) -> None:
     state = federation.states["alder"]
     # Crash after the ledger has recorded the pruning, and before any release is removed.
-    plan = Crash(f"create {LEDGER}000007.json", "after", Killed)
+    plan = Crash(f"create {PRUNING_ENTRY}", "after", Killed)
     removable = list_removable_releases(state, federation.parent_bucket, "orchard")
     with suppress_injected_failures():
         prune_releases(CrashingStore(state, plan), "data", removable.values())  # type: ignore[arg-type]

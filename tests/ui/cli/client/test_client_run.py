@@ -146,7 +146,9 @@ def test_client_logs_progress_and_cost_then_exits(tmp_path: Path):
 
 def barely_changed(model: bytes) -> bytes:
     """Return a model that differs in the last bit of its last weight."""
-    return model[:-4] + bytes([model[-4] ^ 1]) + model[-3:]
+    changed = bytearray(model)
+    changed[-4] ^= 1  # the file ends with a little-endian float32, whose first byte is the least significant
+    return bytes(changed)
 
 
 def test_evaluate_scores_the_model_and_sends_nothing(tmp_path: Path):
@@ -221,9 +223,12 @@ def test_once_exit_status_reflects_the_last_answer():
 def test_evaluation_runs_after_all_federations_end():
     federation = Federation(federation_settings()).run()
     measured = list[str]()
-    participation = Participation(
-        federation.client("birch"), alone=True, at_end=lambda name: f"{measured.append(name)}"
-    )
+
+    def evaluate(name: str) -> str:
+        measured.append(name)
+        return "an evaluation"
+
+    participation = Participation(federation.client("birch"), alone=True, at_end=evaluate)
     assert participation.poll()
     assert measured == []
     assert participation.run_until_done(0)

@@ -57,8 +57,8 @@ def test_only_the_right_fingerprint_confirms_a_new_member_list(grove, client):
     grove.start(privacy=small)
     command = ("approve", grove.file(client), "--yes")
     assert "--fingerprint" in run(*command).stderr
-    assert run(*command, "--fingerprint", grove.fingerprint[:-5]).exit_code == 1
-    assert run(*command[:2], "--fingerprint", grove.fingerprint).exit_code == 1  # without --yes
+    assert run(*command, "--fingerprint", grove.fingerprint[:-5]).exit_code == 1  # an incomplete fingerprint
+    assert run("approve", grove.file(client), "--fingerprint", grove.fingerprint).exit_code == 1  # without --yes
     assert stored_approval(grove, client) is None
     assert grove.reservations(client) == []
     assert run(*command, "--fingerprint", grove.fingerprint.upper().replace("-", " ")).exit_code == 0
@@ -85,7 +85,8 @@ def test_unaffordable_study_needs_partial(grove):
     assert grove.approve("alder", "--partial").exit_code == 0
     rounds = stored_approval(grove, "alder", "second").rounds
     assert 0 < rounds < second.total_rounds
-    assert sum(run_.count for run_ in grove.reservations("alder")[1].rounds) == rounds
+    second_reservation = grove.reservations("alder")[1]
+    assert sum(group.count for group in second_reservation.rounds) == rounds
 
 
 def test_unfit_data_are_refused_and_unreadable_data_need_a_flag(grove):

@@ -80,7 +80,7 @@ def test_stop_ends_only_the_confirmed_study(site):
     assert exists(site.store, str(keys.Finished("study")))
     assert states(site.store.url) == {"other": "running", "study": "stopped"}
     assert "already ended" in run(*stop, "--yes").output
-    assert run("verify", *stop[1:]).exit_code == 0
+    assert run("verify", site.store.url, "--federation", "study").exit_code == 0
 
 
 def test_studies_shows_an_insufficient_budget(site):

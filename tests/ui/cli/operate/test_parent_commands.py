@@ -93,6 +93,7 @@ def test_given_weights_are_published_without_torch(folder: Path) -> None:
 
 
 def test_start_reports_noise_and_refuses_a_tiny_tolerance(folder: Path, tmp_path: Path) -> None:
+    # The "#" comments out the rest of the replaced line.
     federation = new_federation(tmp_path, **{'mechanism = "none"': NOISY + "#"})
     init = ("--init", first_model(folder))
     assert "has an L2 norm of about" in " ".join(run_start(tmp_path, "noisy", *init, "--verbose").stdout.split())

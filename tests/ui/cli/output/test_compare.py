@@ -58,8 +58,9 @@ def test_epsilon_is_shown_with_unit_and_delta() -> None:
     write_run("closed", spent=3.25, privacy=PRIVATE)
     write_run("tighter", spent=1.5, privacy=PRIVATE | {"epsilon": 2.0})
     lines = command_output("compare", "open", "closed", "tighter").splitlines()
-    assert "no guarantee" in lines[1]
-    assert lines[2].split("  ")[-3:] == ["3.25 spent", "one example, add-or-remove", "1e-6"]
+    _header, open_row, closed_row, *_ = lines
+    assert "no guarantee" in open_row
+    assert closed_row.split("  ")[-3:] == ["3.25 spent", "one example, add-or-remove", "1e-6"]
     assert [line.split()[0] for line in lines if " privacy." in line][-2:] == ["privacy.time", "privacy.unit"]
     assert any("privacy.delta" in line for line in lines)
 

@@ -14,7 +14,9 @@ from fedbucket.ui.cli import main
 from tests.support.studies.parties import Parties
 
 pytestmark = pytest.mark.lengthy
-NEW = ("new", "s", "--from", "north.csv", "south.csv", "young.csv", "--target", "ill", "--include", "age >= 18")
+NEW_FROM_FILES = ("new", "s", "--from", "north.csv", "south.csv", "young.csv")
+ADULTS = ("--include", "age >= 18")
+NEW = (*NEW_FROM_FILES, "--target", "ill", *ADULTS)
 
 
 def site(rows, ages, seed):
@@ -85,7 +87,7 @@ def test_local_pytorch_run_counts_its_rows(invoke):
 
 
 def test_a_study_without_any_usable_row_is_refused(invoke):
-    invoke(*NEW[:-1], "age >= 200", status=1)
+    invoke(*NEW_FROM_FILES, "--target", "ill", "--include", "age >= 200", status=1)
     assert not Path("s").exists()
 
 
@@ -122,7 +124,6 @@ def test_member_without_usable_rows_can_approve(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("privacy", [(), ("--no-privacy",)])
 def test_survival_fit_tolerates_an_empty_site(invoke, privacy):
-    # The command NEW, with a time and an event in place of its --target.
-    invoke(*NEW[:6], *NEW[-2:], "--time", "dose", "--event", "ill=yes", *privacy)
+    invoke(*NEW_FROM_FILES, *ADULTS, "--time", "dose", "--event", "ill=yes", *privacy)
     counts = json.loads(invoke("run", "s/federation.toml", "--json"))["row_flow"]["counts"]
     assert counts["incomplete"]["value"] == pytest.approx(10, abs=6 * counts["incomplete"]["error"])

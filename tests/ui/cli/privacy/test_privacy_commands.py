@@ -128,7 +128,7 @@ def test_large_delta_causes_a_warning():
 
 def test_accounting_cache_is_in_the_private_folder(tmp_path: Path):
     run = RunFolder(tmp_path / "run")
-    assert run.accounting.parent == run.private, "the run's folder itself is as open as the umask leaves it"
+    assert run.accounting.parent == run.private, "other users may be able to read the rest of the run's folder"
 
 
 @pytest.mark.parametrize("options", ["--sampling-probability 1", "--unit example --learning-rate 1"])

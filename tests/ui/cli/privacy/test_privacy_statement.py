@@ -63,7 +63,9 @@ def test_start_lists_what_becomes_public_and_asks_on_a_terminal(run_fedbucket, m
     assert all(
         fact in result.output for fact in ("'car', 'house', 'school'", "'patient_id'", "'comment'", "persons: a 1")
     )
-    assert (result.exit_code == 0) == Path("bucket/loans/public/federation.json").exists() == published
+    has_succeeded = result.exit_code == 0
+    assert has_succeeded == published
+    assert Path("bucket/loans/public/federation.json").exists() == published
 
 
 @pytest.mark.lengthy
@@ -83,7 +85,8 @@ def test_statistics_charge_the_ledger_and_runs_on_request(run_fedbucket):
     assert spent(run_fedbucket) == pytest.approx(1, abs=1e-6)
     run_fedbucket("statistics", SETTINGS, "--out", "again")
     assert "real budgets were not charged" in " ".join(run_fedbucket("run", SETTINGS, "--out", "trial").split())
-    assert spent(run_fedbucket) == pytest.approx(1, abs=1e-6), "the same releases again, and a run on scratch ledgers"
+    # Nothing more is spent. The repeated statistics reused their noised updates, and the run charged scratch ledgers.
+    assert spent(run_fedbucket) == pytest.approx(1, abs=1e-6)
     assert "scratch" not in run_fedbucket("run", SETTINGS, "--charge-ledgers")
     assert spent(run_fedbucket) == pytest.approx(4.19, abs=0.01)  # the composition of ε = 1 and ε = 4
 
@@ -194,7 +197,8 @@ def test_only_levels_above_the_threshold_are_kept(run_cli):  # noqa: F811
     first, second, *_ = study.table.columns[name].levels
     counts = np.zeros(total(study.table))
     start = bins(study.table)[name].start
-    counts[start : start + 2] = study.threshold + 1, study.threshold - 1
+    counts[start] = study.threshold + 1  # the first level
+    counts[start + 1] = study.threshold - 1  # the second level
     assert apply_private_ranges(study, counts).columns[name].levels == (first,)
     assert second not in read_histograms(study, counts)[name].counts
 

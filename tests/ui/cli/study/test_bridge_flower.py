@@ -82,7 +82,10 @@ def bridge(client, server=""):
 def test_a_numpy_client_becomes_a_numpy_task(client, is_numpy):
     task, _ = bridge(client)
     assert is_array_task(Path("task.py")) is is_numpy
-    assert ("import torch" in task) is not is_numpy
+    if is_numpy:
+        assert "import torch" not in task
+    else:
+        assert "import torch" in task
 
 
 @pytest.mark.parametrize(
@@ -99,4 +102,7 @@ def test_a_numpy_client_becomes_a_numpy_task(client, is_numpy):
 def test_the_servers_config_is_inferred_or_asked_for(server, expected, caplog):
     _, config = bridge("rate = message.content['config']['learning_rate']", server)
     assert config == expected
-    assert ("the app reads learning_rate" in caplog.text) is (not expected)
+    if expected:
+        assert "the app reads learning_rate" not in caplog.text
+    else:
+        assert "the app reads learning_rate" in caplog.text

@@ -128,7 +128,7 @@ def test_invitation_shows_and_carries_the_labels(tmp_path):
     assert "label 'Death'" in output
     table = json.loads(Path("cardio.invitation.json").read_text())["table"]
     assert table["columns"]["Age"]["label"] == AGE
-    assert table["noun"] == EXPECTED[3]
+    assert table["noun"] == "child/children"
     assert table["glm"]["main_input"] == "sex"
 
 
@@ -171,4 +171,5 @@ def test_derived_studies_keep_the_labels(tmp_path):
         assert table.columns["smoker"].label == ("Smokes" if name == "relabelled" else "Smoker")
         assert table.columns["sick"].label == "Sick"
         assert table.noun == "patient"
-        assert table.validation or table.glm.main_input == "smoker"
+        if not table.validation:
+            assert table.glm.main_input == "smoker"

@@ -47,8 +47,14 @@ def test_private_template_is_consistent(tmp_path, template, sites, mechanism):
     assert folder.settings.privacy.mechanism == mechanism
     assert folder.settings.privacy.epsilon == 2.5
     assert len(folder.clients) == sites
-    assert (folder.settings.secure_aggregation is not None) == (sites >= 3)
-    assert (epsilon_if_masks_fail(folder.settings) is not None) == (sites >= 3 and mechanism != "dp-sgd")
+    if sites >= 3:
+        assert folder.settings.secure_aggregation is not None
+    else:
+        assert folder.settings.secure_aggregation is None
+    if sites >= 3 and mechanism != "dp-sgd":  # only then do the sites share their noise
+        assert epsilon_if_masks_fail(folder.settings) is not None
+    else:
+        assert epsilon_if_masks_fail(folder.settings) is None
     for client in folder.clients.values():
         (agreement,) = client.agreement
         assert list(agreement.mechanisms) == [mechanism]

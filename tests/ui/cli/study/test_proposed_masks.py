@@ -110,6 +110,8 @@ def test_start_plans_the_same_study_as_from_a_draft_without_masks(new, sites, mo
         for request in ({}, {"masked": False}, {"changes": {"round.quorum": 2}}):
             planned = plan(proposed, members, **request)
             assert planned.settings.sha256 == plan(unmasked, members, **request).settings.sha256
+            # A quorum of two is too small for secure aggregation, and so are two members. There is no notice if the
+            # request itself turns secure aggregation off.
             is_dropped = "changes" in request or (members == 2 and not request)
             expected = ["masks-dropped"] if is_dropped else []
             assert [notice.code for notice in planned.notices] == expected
@@ -139,5 +141,9 @@ def test_run_reports_when_masking_was_turned_off(new, tmp_path, sites, quorum):
     result = run("run", new(sites), "--out", tmp_path / "out", *options)
     assert result.exit_code == 0, result.output
     summary = json.loads((tmp_path / "out/summary.json").read_text())
-    assert ("secure_aggregation" in summary["settings"]) == (quorum == sites)
-    assert ("proposed secure aggregation is off" in text(result)) == (quorum < sites)
+    if quorum == sites:
+        assert "secure_aggregation" in summary["settings"]
+        assert "proposed secure aggregation is off" not in text(result)
+    else:
+        assert "secure_aggregation" not in summary["settings"]
+        assert "proposed secure aggregation is off" in text(result)

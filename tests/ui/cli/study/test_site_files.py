@@ -1,7 +1,6 @@
 """`new`, `check`, `run` and `predict` on files that sites write in their own ways.
 
-A site *declares* how its file is written in the `[file]` section of its client.toml. Two changes recur below: glucose
-times 18 is in mg/dL instead of mmol/L, and `len(cell)` codes "female" as 6 and "male" as 4.
+A site *declares* how its file is written in the `[file]` section of its client.toml.
 """
 
 import csv
@@ -19,6 +18,7 @@ from fedbucket.tables.checks.verdict import judge_table
 from fedbucket.ui.cli import main
 
 CLIENT = Path("study/clients/north.toml")
+SEX_CODES = {"female": "6", "male": "4"}
 
 
 @pytest.fixture(autouse=True)
@@ -55,7 +55,18 @@ def comma(cell):
 
 def american(cell):
     """Rewrite YYYY-MM-DD as MM/DD/YYYY."""
-    return f"{cell[5:7]}/{cell[8:]}/{cell[:4]}"
+    year, month, day = cell.split("-")
+    return f"{month}/{day}/{year}"
+
+
+def month_of(cell):
+    _year, month, _day = cell.split("-")
+    return month
+
+
+def in_mg_per_dl(cell):
+    """Convert a glucose value from mmol/L."""
+    return f"{float(cell) * 18:.0f}"
 
 
 def append(path, text):
@@ -81,11 +92,11 @@ def test_new_declares_each_file_and_names_clients_by_their_folders():
 @pytest.mark.parametrize(
     ("column", "change", "advice"),
     [
-        ("glucose", lambda cell: f"{float(cell) * 18:.0f}", "factor"),
+        ("glucose", in_mg_per_dl, "factor"),
         ("weight", lambda cell: "-999" if cell < "55" else cell, 'missing = ["-999"]'),
         ("weight", lambda cell: f"0{cell[:2]}", "category"),
         ("sex", lambda cell: cell[0], "levels"),
-        ("seen", lambda cell: f"01/{cell[5:7]}/2024", 'date_format = "%d/%m/%Y"'),
+        ("seen", lambda cell: f"01/{month_of(cell)}/2024", 'date_format = "%d/%m/%Y"'),
     ],
 )
 def test_new_flags_a_column_that_may_be_misread(column, change, advice):
@@ -112,7 +123,7 @@ def test_check_fails_until_fix_has_declared_the_file(declarations):
 
 def test_fix_does_not_guess_an_ambiguous_date():
     cli("new", "study", "--from", write())
-    write(seen=lambda cell: f"{cell[5:7]}/03/2024")
+    write(seen=lambda cell: f"{month_of(cell)}/03/2024")
     assert "[file.columns.seen]" in cli("check", CLIENT, "--fix", status=1).output
     append(CLIENT, '[file.columns.seen]\ndate_format = "%m/%d/%Y"\n')
     cli("check", CLIENT)
@@ -122,8 +133,8 @@ def test_fix_does_not_guess_an_ambiguous_date():
     ("column", "change", "remedy"),
     [
         ("outcome", lambda cell: cell.replace("dead", "died"), 'levels = { died = "dead" }'),
-        ("sex", lambda cell: str(len(cell)), 'levels = { "6" = "female", "4" = "male" }'),
-        ("glucose", lambda cell: f"{float(cell) * 18:.0f}", "factor = 0.0555"),
+        ("sex", SEX_CODES.get, 'levels = { "6" = "female", "4" = "male" }'),
+        ("glucose", in_mg_per_dl, "factor = 0.0555"),
         ("weight", lambda cell: f"{cell} kg", "accept = true"),
     ],
 )
@@ -151,7 +162,7 @@ def test_a_local_run_stops_on_unfit_data_before_it_spends():
 def test_a_declared_file_trains_and_scores_as_a_clean_one(model):
     cli("new", "study", "--model", model, "--from", write())
     Path("north.csv").rename("clean.csv")
-    write(glucose=comma, weight=comma, sex=lambda cell: str(len(cell)), outcome=lambda cell: cell[0])
+    write(glucose=comma, weight=comma, sex=SEX_CODES.get, outcome=lambda cell: cell[0])
     append(CLIENT, '[file]\ndecimal = ","\n[file.columns]\nsex.levels = { 6 = "female", 4 = "male" }\n')
     append(CLIENT, 'outcome.levels = { a = "alive", d = "dead" }\n')
     cli("run", "study/federation.toml", "--simulate", "--no-baselines", "--rounds", 2, "--out", "run")
@@ -171,6 +182,7 @@ def test_control_characters_from_files_are_escaped():
 
 @pytest.mark.parametrize("remedy", ["factor = 0.1", "accept = true"])
 def test_implausible_times_fail_only_the_local_check(remedy):
+    """The coordinator chooses the plausible range, so a refusal that it could see would let it probe a site's times."""
     file = write()
     cli("new", "study", "--time", "weight", "--event", "outcome=dead", "--from", file)
     settings = Path("study/federation.toml")

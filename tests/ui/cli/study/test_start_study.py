@@ -38,7 +38,11 @@ def study(parties, name="readmission"):
 @pytest.mark.parametrize(("line", "first_rule"), [("", "secret"), ('holdout = "inputs"', "inputs")])
 def test_secret_holdout_is_the_default(parties, line, first_rule):
     (parties.root / "parent/federation.toml").write_text(DRAFT.replace('holdout = "secret"', line))
-    assert ("superseded method" in parties.parent(FIRST)) == (first_rule != "secret")
+    output = parties.parent(FIRST)
+    if first_rule == "secret":
+        assert "superseded method" not in output
+    else:
+        assert "superseded method" in output
     parties.parent(NEXT)
     assert study(parties).table.holdout == first_rule
     assert study(parties, "next").table.holdout == "secret"

@@ -37,13 +37,13 @@ def test_new_federation_runs_without_edits(run_cli: RunCli) -> None:
         "purpose": "category",
         "since": "date",
     }
-    assert table.learned == ("months", "purpose", "since"), "what comes from data is marked as such"
+    assert table.learned == ("months", "purpose", "since"), "these columns' ranges or levels come from the data"
     path = Path("loans/federation.toml")
     path.write_text(path.read_text().replace("rounds = 15", "rounds = 2"))
     Path("loans/local.toml").write_text("baselines = false")
     summary = json.loads(run_cli("run", path, "--json"))
     assert summary["privacy"]["epsilon"] == 4
-    assert set(summary["by_client"]) == {"north", "south"}, "measured on what each holds back"
+    assert set(summary["by_client"]) == {"north", "south"}, "the model is evaluated on each site's held-out rows"
 
 
 def test_a_column_that_one_file_lacks_is_named(run_cli: RunCli) -> None:
@@ -52,6 +52,14 @@ def test_a_column_that_one_file_lacks_is_named(run_cli: RunCli) -> None:
     assert "'drugs': it is not in all files" in run_cli(
         "new", "loans", "--model", "logistic", "--from", "a.csv", "b.csv"
     )
+
+
+def unmasked_count_error(sites: int) -> float:
+    """Return the standard deviation of a noised count of loans, if every site adds the full noise itself."""
+    noise_multiplier = 3.73  # for ε = 1 and δ = 1e-5
+    columns = 4  # a row adds 1 to one count per column
+    budget_share = 0.5  # the other half pays for the rounds that find the ranges
+    return noise_multiplier * np.sqrt(sites * columns / budget_share)
 
 
 def test_statistics_have_the_expected_noise_and_charge(run_cli: RunCli) -> None:
@@ -65,12 +73,10 @@ def test_statistics_have_the_expected_noise_and_charge(run_cli: RunCli) -> None:
         noisy_counts = np.array(list(report["columns"][name]["counts"].values()))
         true_counts = sum(np.bincount(part[name], minlength=len(noisy_counts)) for part in parts)
         assert np.abs(noisy_counts - true_counts).max() < 5 * report["error"]
-    # The factors are 2 clients, 4 columns, and 2 for half of the budget. z = 3.73 is the noise multiplier.
-    assert report["error"] == pytest.approx(np.sqrt(2 * 4 * 2) * 3.73, rel=0.01), (
-        "√clients · √columns · z of ε = 1, δ = 1e-5, with half of the budget left after the range rounds"
-    )
+    assert report["error"] == pytest.approx(unmasked_count_error(sites=2), rel=0.01)
     state = RunFolder(Path("runs/loans")).state("north")
-    assert epsilon(events_of(Ledger(state, "data").read()[1]), 1e-5) == pytest.approx(1, abs=1e-3)
+    _, charges, _ = Ledger(state, "data").read()
+    assert epsilon(events_of(charges), 1e-5) == pytest.approx(1, abs=1e-3)
 
 
 def test_pure_noise_yields_no_range(run_cli: RunCli) -> None:
@@ -83,7 +89,7 @@ def test_pure_noise_yields_no_range(run_cli: RunCli) -> None:
         after = apply_private_ranges(study, run_in_memory(study.learner, Split(no_rows, no_rows), draw.standard_normal))
         if after.columns["months"] != study.table.columns["months"]:
             changed_ranges += 1
-    assert changed_ranges <= 1, "of 60"
+    assert changed_ranges <= 1
 
 
 @pytest.mark.parametrize("model", ["additive", "logistic"])
@@ -145,7 +151,7 @@ def test_statistics_replace_only_learned_ranges(run_cli: RunCli) -> None:
     assert after.table is not None
     assert after.table.learned == ()
     assert after.table.columns["since"] == before.table.columns["since"]
-    assert after.table.columns["months"].model_dump()["range"][1] != 71, "from the noised counts"
+    assert after.table.columns["months"].model_dump()["range"][1] != 71, "the noised counts give a new range"
     assert after.table.columns["purpose"].model_dump()["levels"] == ("car", "house", "school")
     assert after.model_copy(update={"table": None}).to_bytes() == before.model_copy(update={"table": None}).to_bytes()
     assert "± " in Path("runs/loans/statistics.html").read_text()
@@ -270,8 +276,9 @@ def test_client_without_budget_is_left_out_of_the_counts(run_cli: RunCli) -> Non
     assert report["clients"] == ["a", "b"]
     assert report["not_counted"] == ["c"]
     counts = report["columns"]["outcome"]["counts"]
-    assert counts["good"] + counts["bad"] == pytest.approx(160, abs=100), "and not 970, as if c were like them"
-    assert abs(counts["other"]) < 6 * report["error"], "no row is there: this is noise alone"
+    # The counts cover only a and b. Scaling them up to include c's rows would make them about six times as large.
+    assert counts["good"] + counts["bad"] == pytest.approx(160, abs=100)
+    assert abs(counts["other"]) < 6 * report["error"], "no row has another outcome, so this count is pure noise"
 
 
 def test_statistics_inherit_secure_aggregation(run_cli: RunCli) -> None:
@@ -279,9 +286,7 @@ def test_statistics_inherit_secure_aggregation(run_cli: RunCli) -> None:
     run_cli("new", "loans", "--model", "logistic", "--from", *files)
     path = Path("loans/federation.toml")
     report = json.loads(run_cli("statistics", path, "--json"))
-    # The bound is the error without secure aggregation: 4 sites, 4 columns, half of the budget, and the noise
-    # multiplier 3.73 for ε = 1.
-    assert report["error"] < np.sqrt(4 * 4 * 2) * 3.73, "sites share the noise"
+    assert report["error"] < unmasked_count_error(sites=4), "sites share the noise"
     assert report["columns"]["outcome"]["counts"]["good"] == pytest.approx(300, abs=200)
     (run,) = Path("runs/loans").glob("loans-counts-*")
     updates = list(run.rglob("updates/*/*.safetensors"))
@@ -333,7 +338,7 @@ def test_check_lists_missing_and_extra_columns(run_cli: RunCli) -> None:
     assert "lacks agreed columns: months" in output
     assert "not in the schema: term and race" in output
     assert "'months' is missing" in run_cli("run", "loans/federation.toml", status=1)
-    assert not Path("runs/loans/buckets").exists(), "nothing was begun"
+    assert not Path("runs/loans/buckets").exists(), "the run did not start"
 
 
 def test_declared_count_may_include_held_out_rows(run_cli: RunCli) -> None:

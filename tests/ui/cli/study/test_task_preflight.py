@@ -84,7 +84,11 @@ def test_valid_task_passes_with_clean_json(tmp_path):
 def test_a_numpy_task_must_change_its_weights(tmp_path, step, outcome):
     grove = propose(tmp_path, f"{NUMPY_TASK}STEP = {step}\n", PER_CLIENT)
     assert check(grove)["preflight"]["outcome"] == outcome
-    assert (grove.approve("alder", "--other-budget", "5").exit_code == 0) == (outcome == "passed")
+    approval = grove.approve("alder", "--other-budget", "5")
+    if outcome == "passed":
+        assert approval.exit_code == 0
+    else:
+        assert approval.exit_code != 0
 
 
 def test_review_warns_of_excessive_noise(tmp_path):
