@@ -14,8 +14,9 @@ from fedbucket.protocol.stores import Store
 def find_best(store: Store, settings: FederationSettings, rounds: int) -> Best | None:
     """Return the best model of a federation that ended after `rounds` rounds.
 
-    Return None without early stopping, or if the last evaluated model was the best. Clients evaluate model R during
-    round R. No round follows the final model, so that model is never evaluated and cannot be compared.
+    Return None without early stopping, if no client reported the metric, or if the last evaluated model was the best.
+    Clients evaluate model R during round R. No round follows the final model, so that model is never evaluated and
+    cannot be compared.
     """
     if not settings.stop.patience or rounds == 0:
         return None

@@ -69,8 +69,8 @@ def _holdup_before_start(store: Store, settings: FederationSettings, status: Sta
     if status.stopping:
         return _Holdup(parent_due=_read_age(store, keys.Stop(settings.name)))
 
-    overdue = status.age - status.deadline
-    parent_due = overdue if overdue >= 0 else None
+    seconds_past_deadline = status.age - status.deadline
+    parent_due = seconds_past_deadline if seconds_past_deadline >= 0 else None
     # The opening states whether the study starts. It is None while clients that have not decided are still awaited.
     opening = decide_opening(settings, decisions, is_late=False, stopped=False)
     if opening is None:
@@ -175,7 +175,7 @@ def _read_ages(store: Store, object_keys: Iterable[keys.Key]) -> list[float]:
 
 
 def _read_age(store: Store, key: keys.Key) -> float | None:
-    """Return an object's age in seconds, or None if it does not exist."""
+    """Return an object's age in seconds: None if it does not exist, and 0 if the store refuses to describe it."""
     try:
         return store.stat(str(key)).age
     except NotFound:

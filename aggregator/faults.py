@@ -120,15 +120,15 @@ def smallest_cover(
     return set(best_cover)
 
 
-def _covers(disputes: Sequence[Dispute], size: int) -> Iterator[frozenset[str]]:
-    """Yield sets of at most `size` clients that include a party to every dispute. All minimal sets are among them.
+def _covers(disputes: Sequence[Dispute], max_size: int) -> Iterator[frozenset[str]]:
+    """Yield sets of at most `max_size` clients that include a party to every dispute, among them all minimal ones.
 
     Any such set includes one of the first dispute's two parties. Try each, and recurse on the disputes that remain.
     """
     if not disputes:
         yield frozenset()
-    elif size:
+    elif max_size > 0:
         for client in disputes[0]:
             uncovered = [dispute for dispute in disputes if client not in dispute]
-            for cover in _covers(uncovered, size - 1):
+            for cover in _covers(uncovered, max_size - 1):
                 yield cover | {client}

@@ -140,17 +140,17 @@ def status(store: Store, federation: str) -> Status:
     if newest is None:
         raise NotFound(f"{federation} in {store.url} has settings but no model yet: it was not started")
     age = store.stat(str(keys.Model(federation, newest))).age
-    finished = final_reason(open_model(store, federation, newest))
-    last_void = _explain_last_void(store, settings, newest, finished)
+    end_reason = final_reason(open_model(store, federation, newest))
+    last_void = _explain_last_void(store, settings, newest, end_reason)
 
     answers = []
     final_outcome = None
-    if finished:
-        final_outcome = outcome(store, settings, newest, finished)
+    if end_reason:
+        final_outcome = outcome(store, settings, newest, end_reason)
     else:
-        overdue = age - settings.round.deadline
+        seconds_overdue = age - settings.round.deadline
         clients = participants(store, settings, newest)
-        answers = [_read_answer(store, settings, client, newest, overdue) for client in clients]
+        answers = [_read_answer(store, settings, client, newest, seconds_overdue) for client in clients]
     return Status(
         federation=federation,
         round=newest,
@@ -159,21 +159,21 @@ def status(store: Store, federation: str) -> Status:
         age=age,
         deadline=settings.round.deadline,
         settings_sha256=settings.sha256,
-        finished=finished,
+        finished=end_reason,
         answers=answers,
         outcome=final_outcome,
         last_void=last_void,
-        stopping=not finished and is_stopped(store, federation),
+        stopping=not end_reason and is_stopped(store, federation),
     )
 
 
-def _explain_last_void(store: Store, settings: FederationSettings, round_: int, finished: str | None) -> str | None:
+def _explain_last_void(store: Store, settings: FederationSettings, round_: int, end_reason: str | None) -> str | None:
     """Return why secure aggregation voided the round before `round_`; None if it did not."""
     if settings.secure_aggregation is None or round_ == 0:
         return None
     summary = read_summary(store, settings.name, round_ - 1)
     # Stopping a federation voids its last round, which is no failure of secure aggregation.
-    if summary is None or summary.void_because is None or finished in DISCARDING:
+    if summary is None or summary.void_because is None or end_reason in DISCARDING:
         return None
     return VOID_REASONS[summary.void_because]
 
@@ -192,7 +192,7 @@ def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str
     has_model_changed = any(_changed_model(summary_of(round_)) for round_ in reversed(range(rounds)))
 
     never_averaged = set(settings.roster)
-    last_endings: dict[str, str] = {}  # by client, why it was not averaged in the last round that asked it
+    last_causes: dict[str, str] = {}  # by client, why it was not averaged in the last round that asked it
     for round_ in reversed(range(rounds)):
         if not never_averaged:
             break
@@ -201,8 +201,8 @@ def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str
             continue
         never_averaged -= set(summary.averaged)
         for client in never_averaged.intersection(participants(store, settings, round_)):
-            last_endings.setdefault(client, summary.ended_for(client))
-    causes = {client: last_endings[client] for client in sorted(never_averaged) if client in last_endings}
+            last_causes.setdefault(client, summary.ended_for(client))
+    causes = {client: last_causes[client] for client in sorted(never_averaged) if client in last_causes}
 
     asked_clients = set(settings.roster)
     # A client may never have been asked: no round sampled it, or a consortium's study started without it.
@@ -234,7 +234,11 @@ def _changed_model(summary: Summary | None) -> bool:
 
 
 def verify(store: Store, federation: str, workers: int = 1) -> Iterator[Verdict]:
-    """Recompute each round from its updates, and yield whether the stored model matches byte for byte."""
+    """Recompute each round from its updates, and yield whether the stored model matches.
+
+    Trained weights must match byte for byte, whereas a table model may differ by rounding. If the run's ending was
+    recorded wrongly, one more verdict follows.
+    """
     settings = read_settings(store, federation)
     newest = newest_model(store, federation) or 0
     for round_ in range(newest):
@@ -274,9 +278,11 @@ def _verify_round(store: Store, settings: FederationSettings, round_: int, worke
     if not is_identical and not is_result(open_model(store, settings.name, round_ + 1), planned, model_sha256):
         return Verdict(round_, "bad", f"the model has SHA-256 {stored_sha256}, its updates give {model_sha256}")
     if state_sha256 is not None:
-        stored_state = digest(open_state(store, settings.name, round_))
-        if stored_state != state_sha256:
-            return Verdict(round_, "bad", f"the optimizer's state has SHA-256 {stored_state}, expected {state_sha256}")
+        stored_state_sha256 = digest(open_state(store, settings.name, round_))
+        if stored_state_sha256 != state_sha256:
+            return Verdict(
+                round_, "bad", f"the optimizer's state has SHA-256 {stored_state_sha256}, expected {state_sha256}"
+            )
 
     # Check the summary too: reports and tickets repeat it, and the next round depends on it.
     if read_summary(store, settings.name, round_) != planned.summary(settings, cohort, change):
@@ -313,11 +319,13 @@ def _count_pruned(store: Store, cohort: Cohort) -> int:
     return num_pruned
 
 
-def _read_answer(store: Store, settings: FederationSettings, client: str, round_: int, overdue: float) -> AnswerStatus:
+def _read_answer(
+    store: Store, settings: FederationSettings, client: str, round_: int, seconds_overdue: float
+) -> AnswerStatus:
     """Return a client's state in the open round.
 
     Args:
-        overdue: seconds since the round's deadline. It is negative before the deadline.
+        seconds_overdue: seconds since the round's deadline. It is negative before the deadline.
     """
     key = str(keys.Receipt(settings.name, round_, client))
     since = _read_age(store, key)
@@ -334,8 +342,8 @@ def _read_answer(store: Store, settings: FederationSettings, client: str, round_
                 return AnswerStatus(client, "uploaded", since=since)
         except Refused as error:  # not even its age is readable
             return AnswerStatus(client, "uploaded", f"cannot be read: {error}")
-    if overdue >= 0:
-        return AnswerStatus(client, "late", since=overdue)
+    if seconds_overdue >= 0:
+        return AnswerStatus(client, "late", since=seconds_overdue)
     return AnswerStatus(client, "waiting")
 
 

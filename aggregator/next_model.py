@@ -1,7 +1,8 @@
 """Compute the next global model from a round's cohort, the stored list of the updates (its members) to average.
 
 `plan` opens the inputs and chooses how to combine them. `commit` writes the result to end the round, and `compute` only
-hashes it, for verification. The model is written once, and every writer produces the same bytes.
+hashes it, for verification. The model is written once. Every writer produces the same bytes, except that a table model
+may differ by rounding (see `is_result`).
 
 The plan is a `NextModel` if the clients send trained weights, and a `SolvedModel` if they send sums over table rows.
 A *frozen* update is one that the cohort lists, with its version and digest.
@@ -156,7 +157,7 @@ def compute(
     planned = plan(store, settings, cohort, workers, by_digest=by_digest)
     try:
         return planned, *planned.digests(workers)
-    except SumNormExceeded:
+    except SumNormExceeded:  # the round is void, so plan again without its updates
         planned = plan(store, settings, cohort, workers, by_digest=by_digest, too_long=True)
         return planned, *planned.digests(workers)
 
@@ -212,7 +213,7 @@ def plan(
         return _plan_from_sums(inputs, cohort, previous_summary, outcome, too_long=too_long)
     try:
         return _plan_from_weights(inputs, cohort, previous_summary, outcome, too_long=too_long)
-    except SumNormExceeded:
+    except SumNormExceeded:  # the round is void, so plan again without its updates
         return plan(store, settings, cohort, workers, by_digest=by_digest, too_long=True)
 
 
@@ -254,7 +255,7 @@ def _plan_from_weights(
 
 
 def _metadata(
-    settings: FederationSettings, model: WeightFile, cohort: Cohort, finished: str | None, outcome: Outcome | None
+    settings: FederationSettings, model: WeightFile, cohort: Cohort, end_reason: str | None, outcome: Outcome | None
 ) -> dict[str, str]:
     """Return the metadata of the model that follows `model`."""
     metadata = {"federation": settings.name}
@@ -262,8 +263,8 @@ def _metadata(
         if model.layout.metadata.get(name):
             metadata[name] = model.layout.metadata[name]
     metadata["round"] = str(cohort.round + 1)
-    if finished:
-        metadata[FINAL] = finished
+    if end_reason:
+        metadata[FINAL] = end_reason
     if settings.round.sample is not None:
         metadata[BEFORE] = digest(model)  # the previous model's digest seeds the sampling of the next round's clients
     if settings.secure_aggregation:

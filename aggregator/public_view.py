@@ -45,17 +45,17 @@ def public_status(store: Store, federation: str) -> Status:
     if newest is None:
         raise NotFound(f"{federation} in {store.url} has settings but no model yet: it was not started")
     age = store.stat(str(keys.Model(federation, newest))).age
-    finished = final_reason(open_model(store, federation, newest))
+    end_reason = final_reason(open_model(store, federation, newest))
     readable = readable_clients(store, settings)
 
     answers = []
     outcome = None
-    if finished:
-        outcome = public_outcome(store, settings, newest, finished, readable)
+    if end_reason:
+        outcome = public_outcome(store, settings, newest, end_reason, readable)
     else:
-        overdue = age - settings.round.deadline
+        seconds_overdue = age - settings.round.deadline
         clients = [client for client in participants(store, settings, newest) if client in readable]
-        answers = [_read_answer(store, settings, client, newest, overdue) for client in clients]
+        answers = [_read_answer(store, settings, client, newest, seconds_overdue) for client in clients]
     return Status(
         federation=federation,
         round=newest,
@@ -64,11 +64,11 @@ def public_status(store: Store, federation: str) -> Status:
         age=age,
         deadline=settings.round.deadline,
         settings_sha256=settings.sha256,
-        finished=finished,
+        finished=end_reason,
         answers=answers,
         outcome=outcome,
         last_void=None,
-        stopping=not finished and is_stopped(store, federation),
+        stopping=not end_reason and is_stopped(store, federation),
         limited=True,
     )
 
@@ -108,8 +108,10 @@ def _list_answers(store: Store, federation: str, client: str) -> dict[keys.Answe
     return list_keys(store, keys.updates(federation, client), keys.Answer)
 
 
-def _read_answer(store: Store, settings: FederationSettings, client: str, round_: int, overdue: float) -> AnswerStatus:
-    """Return a client's state in the open round. `overdue` is the seconds since the deadline, negative before it."""
+def _read_answer(
+    store: Store, settings: FederationSettings, client: str, round_: int, seconds_overdue: float
+) -> AnswerStatus:
+    """Return a client's state in the open round. `seconds_overdue` is negative before the round's deadline."""
     code = read_rejections(store, settings.name, client).get(round_ - 1)
     detail = f"its previous update was rejected: {code}" if code else None
     for key, info in _list_answers(store, settings.name, client).items():
@@ -118,8 +120,8 @@ def _read_answer(store: Store, settings: FederationSettings, client: str, round_
         if key.withdrawn:
             return AnswerStatus(client, "withdrawn", detail, info.age)
         return AnswerStatus(client, "uploaded", detail, info.age)
-    if overdue >= 0:
-        return AnswerStatus(client, "late", detail, overdue)
+    if seconds_overdue >= 0:
+        return AnswerStatus(client, "late", detail, seconds_overdue)
     return AnswerStatus(client, "waiting", detail)
 
 
@@ -127,9 +129,10 @@ def _explain_never_averaged(
     store: Store, settings: FederationSettings, client: str, rounds: int, reason: str
 ) -> str | None:
     """Return why none of the client's answers was averaged, or None if an answer may have been averaged."""
+    completed_rounds = rounds
     if reason in DISCARDING:  # the federation was stopped, so the answers to its last round were discarded
-        rounds -= 1
-    answers = [key for key in _list_answers(store, settings.name, client) if key.round < rounds]
+        completed_rounds -= 1
+    answers = [key for key in _list_answers(store, settings.name, client) if key.round < completed_rounds]
     rejections = read_rejections(store, settings.name, client)
     return explain_unused_answers(answers, rejections)
 

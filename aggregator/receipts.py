@@ -1,7 +1,8 @@
 """Validate an uploaded update, and return the receipt that accepts or rejects it.
 
-The header is compared with the global model's. One streaming pass over the data then computes the digest, checks that
-every value is finite in the global model's dtype, and measures the distance from the global model.
+The header must list the expected tensors. One streaming pass over the data then computes the digest. Unless the update
+is masked, that pass also checks that every value is finite, and measures the norm. For trained weights, the norm is the
+distance from the global model.
 
 `rounds.record` calls `validate_answer` for each answer, which is an update or a notice that the client skips the round.
 """
@@ -103,7 +104,7 @@ def _validate_update(
     _check_order(update, model, expected)
     _check_origin(update.layout.metadata, key)
     if is_masked:
-        _check_body(update.layout.metadata)
+        _check_body_digest(update.layout.metadata)
     _check_privacy(update.layout.metadata, settings)
     metrics = _shared_metrics(update.layout.metadata, settings)
 
@@ -162,13 +163,13 @@ def _check_tensors(update: WeightFile, expected: Mapping[str, Tensor]) -> None:
     for name, tensor in update.layout.tensors.items():
         if expected[name].floating:
             has_valid_dtype = tensor.floating
-            valid_dtype = "a floating one"
+            expected_dtype_text = "a floating one"
         else:
             has_valid_dtype = tensor.dtype == expected[name].dtype
-            valid_dtype = expected[name].dtype
+            expected_dtype_text = expected[name].dtype
         if not has_valid_dtype:
             raise UpdateRejected(
-                RejectionCode.WRONG_DTYPE, f"tensor {name!r} is {tensor.dtype}, expected {valid_dtype}"
+                RejectionCode.WRONG_DTYPE, f"tensor {name!r} is {tensor.dtype}, expected {expected_dtype_text}"
             )
         if tensor.shape != expected[name].shape:
             raise UpdateRejected(
@@ -214,7 +215,7 @@ def _check_origin(metadata: Mapping[str, str], key: keys.Answer) -> None:
             raise UpdateRejected(code, f"metadata names {field} {actual!r}, the key {expected!r}")
 
 
-def _check_body(metadata: Mapping[str, str]) -> None:
+def _check_body_digest(metadata: Mapping[str, str]) -> None:
     """Reject a masked update that lacks the digest of its masked values and commitments, which unmasking needs."""
     body_sha256 = metadata.get(BODY, "")
     if not re.fullmatch("[0-9a-f]{64}", body_sha256, re.ASCII):
@@ -259,10 +260,10 @@ def _shared_metrics(metadata: Mapping[str, str], settings: FederationSettings) -
 def _are_valid_metrics(metrics: Any) -> bool:
     if not isinstance(metrics, dict) or len(metrics) > MAX_METRICS:
         return False
-    return all(len(name) <= MAX_METRIC_NAME and _is_finite_number(value) for name, value in metrics.items())
+    return all(len(name) <= MAX_METRIC_NAME and _is_valid_metric_value(value) for name, value in metrics.items())
 
 
-def _is_finite_number(value: Any) -> bool:
+def _is_valid_metric_value(value: Any) -> bool:
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         return False
     return abs(value) < LARGEST_METRIC
@@ -313,7 +314,7 @@ def _hash_masked(update: WeightFile) -> str:
 
 
 def _read_head(update: WeightFile) -> bytes:
-    """Return the header's bytes for the digest, after checking that they match the header that was validated."""
+    """Return the header's bytes for the digest. Raise VersionMismatch if it has changed since it was validated."""
     head = update.read_head()
     if update.forgeable:  # in this store, the content can change under the same version
         current_layout = layout.read_layout(lambda offset, count: head[offset : offset + count], update.layout.size)

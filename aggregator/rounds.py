@@ -85,7 +85,7 @@ class Parent:
     models: ModelFinder = field(default_factory=ModelFinder)
 
     def begin_step(self) -> "Parent":
-        """Return a copy for one step, whose store caches reads so that no object is requested twice."""
+        """Return a copy for one step, whose store caches reads to avoid repeated requests."""
         return replace(self, store=StepView(self.store, self.contents))
 
 
@@ -307,7 +307,7 @@ def _publish_rejections(store: Store, cohort: Cohort) -> None:
 
 
 def _advance(parent: Parent, federation: str, event_id: str) -> list[str]:
-    """Close the open round of a federation, or open a waiting study.
+    """Close a federation's open round, or open a waiting study, if either is ready.
 
     Returns:
         The names of the studies to advance next, if `federation` names a consortium. Otherwise, an empty list.
@@ -341,8 +341,8 @@ def _close_open_round(parent: Parent, federation: str, round_: int, event_id: st
     failures: list[Exception] = []
     settings = read_settings(parent.store, federation)
     asked = set(participants(parent.store, settings, round_))
-    recorded = _list_receipts(parent, settings, round_)
-    for client in sorted(asked - recorded.keys()):
+    existing_receipts = _list_receipts(parent, settings, round_)
+    for client in sorted(asked - existing_receipts.keys()):
         with collect_failures(failures):
             _record_missing(parent, federation, client, round_)
     with collect_failures(failures):

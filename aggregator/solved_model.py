@@ -77,7 +77,7 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
         return None
     settings = inputs.settings
     sum_round = find_kind(inputs.settings).plan[round_]
-    declared_rows = [member.record.num_examples for member in inputs.members]
+    declared_row_counts = [member.record.num_examples for member in inputs.members]
     noise_sd_per_client = client_noise_sd(settings, sum_round)
 
     totals_by_client = {}
@@ -93,15 +93,15 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
         # The limit follows from the declared number of rows. `declared_part` omits the elements which that number does
         # not bound, such as the counts of the rows that the study leaves out.
         norm = math.sqrt(float(np.square(values[sum_round.declared_part]).sum()))
-        limit = largest_total(settings, sum_round, declared_rows)
+        limit = largest_total(settings, sum_round, declared_row_counts)
         if norm > limit:
             raise SumNormExceeded(f"the total has an L2 norm of {norm:.6g}, expected at most {limit:.6g}")
 
     noise_sd = noise_sd_per_client * math.sqrt(len(inputs.members))
-    coverage = sum(declared_rows) / sum(entry.examples for entry in settings.client)
+    present_share_of_rows = sum(declared_row_counts) / sum(entry.examples for entry in settings.client)
     present = {member.record.client for member in inputs.members}
     absent = sorted(set(settings.roster) - present)
-    return Total(values, noise_sd, coverage, totals_by_client, tuple(absent))
+    return Total(values, noise_sd, present_share_of_rows, totals_by_client, tuple(absent))
 
 
 def solve(inputs: Inputs, total: Total | None, summary: Summary, metadata: Mapping[str, str]) -> SolvedModel:

@@ -82,9 +82,10 @@ def find_stray_uploads(store: Store, federation: str, names: Iterable[str] | Non
             client = client_folder if client_folder in roster else None
             by_client[client].append(name)
 
+    open_round = newest
     if by_client and exists(store, str(keys.Finished(federation))):
-        newest = None  # no round is open
-    return list(_summarize(by_client, federation, newest))
+        open_round = None
+    return list(_summarize(by_client, federation, open_round))
 
 
 def describe_stray_uploads(strays: list[StrayUploads]) -> Iterator[str]:
@@ -108,7 +109,8 @@ class StrayLog:
 
     def check_object(self, name: str) -> bool:
         """Return whether a new object is misnamed. If so, log it for each federation that it may be meant for."""
-        federations = self._list_candidate_federations(name.partition("/")[0])
+        top_folder, _, _ = name.partition("/")
+        federations = self._list_candidate_federations(top_folder)
         strays = {federation: find_stray_uploads(self._store, federation, [name]) for federation in federations}
         for federation in federations:
             self._log(federation, strays[federation])

@@ -171,19 +171,22 @@ def list_awaited(store: Store, settings: FederationSettings, opening: Opening) -
         return []
     consortium = keys.consortium_of(settings.name) or ""
     now = store.stat(proposal_key(settings.name)).now
-    silent = [client for client in opening.ready if read_presence(store, consortium, client, now).is_silent]
-    round_limits = [decision.rounds for client, decision in opening.ready.items() if client not in silent]
+    offline = [client for client in opening.ready if read_presence(store, consortium, client, now).is_silent]
+    round_limits = [decision.rounds for client, decision in opening.ready.items() if client not in offline]
     if len(round_limits) < settings.needed_to_start or _has_too_few_rounds(settings, round_limits):
-        return silent
+        return offline
     return []
 
 
 def open_study(store: Store, settings: FederationSettings) -> None:
-    """Write the opening and global model 0 of a study, unless it still waits for approvals or for a silent client."""
+    """Write the opening and global model 0 of a study, unless it still waits for approvals or heartbeats."""
     name = settings.name
-    # Only a consortium's study is opened: once, and after its proposal has been published.
-    if settings.study is None or exists(store, str(keys.Model(name, 0))) or not exists(store, proposal_key(name)):
-        return
+    if settings.study is None:
+        return  # not a consortium's study
+    if exists(store, str(keys.Model(name, 0))):
+        return  # already opened
+    if not exists(store, proposal_key(name)):
+        return  # `propose` writes the proposal last, so the study is not fully published yet
 
     if not exists(store, str(keys.Opening(name))):
         require_version(store, name)

@@ -37,17 +37,17 @@ def summarise(
         void_because = "norm"
     void = cohort.void or void_because is not None
     void_rounds = 0
-    forgiven = 0
+    forgiven_rounds = 0
     if void:
         void_rounds = before.void_rounds + 1 if before else 1
-        forgiven = _count_forgiven(before, outcome)
+        forgiven_rounds = _count_forgiven(before, outcome)
 
     metrics = _mean_metrics(cohort)
     stop_metric = None if void else metrics.get(settings.stop.metric)
     best, stale_rounds = _track_progress(stop_metric, before)
     relative_change = change.relative if change else None
 
-    ending = _find_ending(settings, cohort.round, relative_change, stale_rounds, void_rounds - forgiven)
+    ending = _find_ending(settings, cohort.round, relative_change, stale_rounds, void_rounds - forgiven_rounds)
     if cohort.abandoned:
         ending = "abandoned"
     elif cohort.stopped:
@@ -70,7 +70,7 @@ def summarise(
         best=best,
         stale_rounds=stale_rounds,
         void_rounds=void_rounds,
-        forgiven=None if outcome is None else forgiven,
+        forgiven=None if outcome is None else forgiven_rounds,
         void_because=void_because,
         finished=ending,
     )
@@ -82,12 +82,12 @@ def _count_forgiven(previous_summary: Summary | None, outcome: Outcome | None) -
     A void round is forgiven if it revealed a new secure aggregation fault, because the next round may succeed without
     the faulty client.
     """
-    forgiven = 0
+    forgiven_rounds = 0
     if previous_summary is not None and previous_summary.void_rounds:
-        forgiven = previous_summary.forgiven or 0
+        forgiven_rounds = previous_summary.forgiven or 0
     if outcome is not None and outcome.forgiven:
-        forgiven += 1
-    return forgiven
+        forgiven_rounds += 1
+    return forgiven_rounds
 
 
 def _find_ending(

@@ -235,8 +235,8 @@ def outcome_without_quorum(
 ) -> Outcome:
     """Return the outcome of a round without a quorum, as a pure function."""
     if cohort.stopped:  # no client is to blame for its silence
-        return _make_outcome(cohort, before, event_id, answers={}, void_because="stopped")
-    outcome = _make_outcome(cohort, before, event_id, answers={}, void_because="quorum")
+        return _make_outcome(cohort, before, event_id, answer_digests={}, void_because="stopped")
+    outcome = _make_outcome(cohort, before, event_id, answer_digests={}, void_because="quorum")
     silent = {*cohort.rejected, *cohort.withdrawn, *cohort.absent}
     return add_faults(outcome, secure_aggregation(settings).colluding, silent=silent)
 
@@ -320,17 +320,17 @@ def _has_enough_answers(
 
     def download(key: str) -> None:
         """Read an answer, so that the store has it cached for `read_answers`. Raise NotFound if it is missing."""
-        with suppress(Refused, ObjectTooLarge):
+        with suppress(Refused, ObjectTooLarge):  # an unreadable answer still exists
             store.read(key, limit=_answer_limit(settings))
 
-    missing = 0
+    num_missing = 0
     for client in asked:
         key = str(keys.UnmaskAnswer(cohort.federation, client, cohort.round))
         try:
             cache.find(store.url, key, _ANY_VERSION, partial(download, key))
         except NotFound:
-            missing += 1
-        if missing > len(asked) - threshold(settings):
+            num_missing += 1
+        if len(asked) - num_missing < threshold(settings):
             return False
     return True
 
@@ -354,7 +354,7 @@ def _make_outcome(
     cohort: Cohort,
     before: Outcome | None,
     event_id: str,
-    answers: Mapping[str, str],
+    answer_digests: Mapping[str, str],
     void_because: NoSum | None,
     secrets: Mapping[str, Shares] | None = None,
 ) -> Outcome:
@@ -362,7 +362,7 @@ def _make_outcome(
     return Outcome(
         federation=cohort.federation,
         round=cohort.round,
-        answers=dict(answers),
+        answers=dict(answer_digests),
         secrets=dict(secrets or {}),
         void_because=void_because,
         disputes=before.disputes if before else (),

@@ -31,11 +31,11 @@ _NORM_TOLERANCE = 1e-9  # relative tolerance, because machines sum in different 
 
 
 def find_discrepancies(store: Store, settings: FederationSettings, cohort: Cohort) -> Iterator[str]:
-    """Yield each way in which a cohort contradicts the settings, the receipts or the updates."""
+    """Yield how a cohort contradicts the settings, the receipts or the updates. Stop after the first failed check."""
     key = str(keys.Cohort(settings.name, cohort.round))
     asked = participants(store, settings, cohort.round)
-    members = [member.client for member in cohort.members]
-    unasked = {*members, *cohort.rejected, *cohort.withdrawn, *cohort.absent} - set(asked)
+    accepted = [member.client for member in cohort.members]
+    unasked = {*accepted, *cohort.rejected, *cohort.withdrawn, *cohort.absent} - set(asked)
     if unasked:
         yield f"{key} names sites that the round did not ask: {', '.join(sorted(unasked))}"
         return
@@ -107,7 +107,7 @@ def _find_wrong_receipts(
     pruned_record = read_pruned(store, settings.name, cohort.round)
     pruned_keys = {update.key for update in pruned_record.removed} if pruned_record else set()
     departed = []
-    if settings.in_consortium:  # only a consortium has members, who may leave it
+    if settings.in_consortium:  # only a consortium's clients can leave a study
         skipping_clients = [client for client, receipt in receipts.items() if receipt.outcome == "withdrawn"]
         departed = list_departed(store, settings.name, cohort.round, skipping_clients)
 
@@ -146,6 +146,7 @@ def _receipts_agree(receipt: Receipt, other: Receipt) -> bool:
         same_norm = norm == other_norm
     else:
         same_norm = isclose(norm, other_norm, rel_tol=_NORM_TOLERANCE)
+    # Overwrite the two fields that may differ, so that == compares all the others.
     aligned = other.update.model_copy(update={"version": receipt.update.version, "norm": norm})
     return same_norm and receipt.update == aligned
 

@@ -42,7 +42,8 @@ def weighted_mean(inputs: Inputs, weights: str) -> Rule:
     if weights == "uniform":
         return uniform_mean
 
-    # Precision weights need the uniform mean's distance from the model. Measure it in a pass that writes nothing.
+    # Precision (inverse-variance) weights need the uniform mean's distance from the model. Measure that distance in a
+    # pass that writes nothing.
     uniform_change = write_data(inputs.model, uniform_mean, discard, inputs.workers)
     records = [member.record for member in inputs.members]
     num_elements = sum(tensor.count for tensor in inputs.model.layout.floating)

@@ -68,7 +68,7 @@ def select_nearest(
 
     Args:
         model: the round's global model.
-        norms: each member's recorded L2 distance from `model`. Their median sets the precision of the rounding.
+        norms: each member's recorded L2 distance from `model`. Their median sets how finely values are rounded.
         byzantine: the number f of Byzantine updates to tolerate. There must be at least 2f + 3 members.
     """
     # Choose the power of two that scales the median norm to between 2¹⁵ and 2¹⁶, which is `_HEADROOM_BITS` bits below

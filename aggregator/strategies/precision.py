@@ -27,7 +27,8 @@ from fedbucket.protocol.settings import FederationSettings
 # Plain left-to-right addition. The built-in `sum` of floats differs between Python versions, and `math.fsum` raises if
 # a Byzantine client's norm makes the total overflow.
 _sum = partial(reduce, add)
-# The mean takes integer weights (docs/specification/decisions/0003), so precisions are scaled to 1 … this value.
+# The mean takes integer weights (docs/specification/decisions/0003), so the inverse variances ("precisions") are scaled
+# to between 1 and this value.
 _MAX_WEIGHT = 2**20
 _MAX_HETEROGENEITY = 1e300  # Byzantine float64 norms may sum to infinity, which would make all weights 0
 
@@ -41,14 +42,14 @@ def weights(settings: FederationSettings, members: Sequence[StoredUpdate], moved
     """
     noise_variances = [noise_sd(settings, member.num_examples) ** 2 for member in members]
     inverse_sizes = [1 / member.num_examples for member in members]
-    count = len(members)
+    num_clients = len(members)
 
     sum_of_squares = _sum(member.unmasked_norm**2 for member in members)
-    spread = max(0.0, sum_of_squares - count * moved**2)  # Σ_k ‖u_k − ū‖² = Σ_k ‖u_k‖² − K‖ū‖²
+    spread = max(0.0, sum_of_squares - num_clients * moved**2)  # Σ_k ‖u_k − ū‖² = Σ_k ‖u_k‖² − K‖ū‖²
     total_variance = 0.0
-    if count > 1:
+    if num_clients > 1:
         # Σ_k (τ²/n_k + s_k²), by the equation in the module's docstring.
-        total_variance = spread / (max(1, elements) * (1 - 1 / count))
+        total_variance = spread / (max(1, elements) * (1 - 1 / num_clients))
     estimate = max(0.0, (total_variance - _sum(noise_variances)) / _sum(inverse_sizes))
     estimate = min(estimate, _MAX_HETEROGENEITY)
     # Round τ² to six digits, so that machines whose sums differ slightly compute the same weights. The rounding error

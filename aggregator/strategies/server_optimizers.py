@@ -71,7 +71,7 @@ class Optimizer:
             piece_is_buffer = [piece.name in self._buffers for piece in pieces]
             is_buffer = np.repeat(piece_is_buffer, [piece.count for piece in pieces])
             new[is_buffer] = mean[is_buffer]
-            moments[is_buffer] = self.first
+            moments[is_buffer] = self.first  # reset to the initial moments
 
         dtype = self.model.layout.tensors[pieces[0].name].dtype  # all pieces of a stripe have one dtype
         new = _clip_to_dtype(new, dtype)

@@ -65,7 +65,7 @@ class Workspace:
 
     def __init__(self, elements: int) -> None:
         self.values = np.empty(elements)
-        self.incoming = np.empty(elements).data.cast("B")
+        self.incoming = np.empty(elements).data.cast("B")  # raw bytes, eight per element
         self.block = np.empty(BLOCK)
         self.other_block = np.empty(BLOCK)
         self.shift_square = 0.0
@@ -99,7 +99,9 @@ class Change:
         """
         if self.moved == 0:
             return 0.0
-        ratio = self.moved / self.old if 0 < self.old < inf else inf
+        if not 0 < self.old < inf:
+            return None
+        ratio = self.moved / self.old
         return float(f"{ratio:.6g}") if ratio < inf else None
 
 
@@ -189,7 +191,8 @@ def run_in_order(jobs: Iterator[Callable[[], _T]], workers: int, caller_works: b
     """
     first_two = list(islice(jobs, 2))
     jobs = chain(first_two, jobs)
-    if workers == 1 or len(first_two) < 2:  # starting a thread takes longer than reading a small model
+    has_several_jobs = len(first_two) == 2
+    if workers == 1 or not has_several_jobs:  # a small model is one job, which takes less time than starting a thread
         yield from (job() for job in jobs)
         return
 
