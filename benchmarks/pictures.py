@@ -37,7 +37,7 @@ def format_share(value: float, digits: int = 2) -> str:
     """Format a number between 0 and 1 without a leading zero: 0, .89, 1."""
     rounded = f"{value:.{digits}f}"
     if float(rounded) in (0, 1):
-        return rounded[0]
+        return rounded[0]  # "0.00" becomes "0", and "1.00" becomes "1"
     return rounded.removeprefix("0")
 
 

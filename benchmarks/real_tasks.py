@@ -250,7 +250,8 @@ def trained(name: str, client: int, weights: Weights) -> Weights:
 
 def accuracy_of(name: str, weights: Weights) -> float:
     """Return the accuracy on the test set."""
-    inputs, targets = _rows(name, TRAININGS[name].clients)
+    test_set_number = TRAININGS[name].clients  # the test set is numbered after the last client
+    inputs, targets = _rows(name, test_set_number)
     module = _model(name)
     module.load_state_dict(weights, strict=False)
     module.eval()

@@ -33,7 +33,7 @@ from fedbucket.studies.create.templates import DP_SGD, FULL_BATCH, TEMPLATES
 
 EPSILON = 4.0
 _TEST_ROWS = 2000
-_TUNED_ON = 15_000  # FedAdam's settings were tuned on this many images from the start of Fashion-MNIST
+_TUNING_IMAGES = 15_000  # FedAdam's settings were tuned on this many images from the start of Fashion-MNIST
 
 Examples = tuple[NDArray[Any], NDArray[np.int64]]
 
@@ -59,7 +59,7 @@ def load_fashion() -> Examples:
     from examples.pretrained import read_fashion  # needs Pillow
 
     images, labels = read_fashion("train", 60_000)
-    return images[_TUNED_ON:], labels[_TUNED_ON:]
+    return images[_TUNING_IMAGES:], labels[_TUNING_IMAGES:]
 
 
 def load_opinions() -> Examples:

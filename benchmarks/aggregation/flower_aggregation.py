@@ -19,12 +19,12 @@ def flower_aggregate(task: Task) -> Prepared:
     from flwr.compat.common.recorddict_compat import fitins_to_recorddict, fitres_to_recorddict, recorddict_to_fitres
     from flwr.server.strategy import aggregate as functions
 
-    def encode_update(arrays: dict[str, Vector], count: int) -> Bodies:
+    def encode_update(arrays: dict[str, Vector], num_examples: int) -> Bodies:
         parameters = ndarrays_to_parameters(list(arrays.values()))
-        fit_result = FitRes(Status(Code.OK, ""), parameters, count, {})
+        fit_result = FitRes(Status(Code.OK, ""), parameters, num_examples, {})
         return encode_responses(fitres_to_recorddict(fit_result, keep_input=False))
 
-    received = [encode_update(arrays, count) for arrays, count in task.received]
+    received = [encode_update(arrays, num_examples) for arrays, num_examples in task.received]
     clients = task.clients
     byzantine = task.byzantine
 
@@ -55,12 +55,14 @@ def flower_arrayrecords(task: Task) -> Prepared:
 
     weight_key = "num-examples"
 
-    def encode_update(arrays: dict[str, Vector], count: int) -> Bodies:
+    def encode_update(arrays: dict[str, Vector], num_examples: int) -> Bodies:
         record = ArrayRecord({name: Array(array) for name, array in arrays.items()})
-        return encode_responses(RecordDict({"arrays": record, "metrics": MetricRecord({weight_key: count})}))
+        return encode_responses(RecordDict({"arrays": record, "metrics": MetricRecord({weight_key: num_examples})}))
 
     # Only the mean is weighted by examples. The robust rules give every client the weight 1.
-    received = [encode_update(arrays, count if task.rule == "mean" else 1) for arrays, count in task.received]
+    received = [
+        encode_update(arrays, num_examples if task.rule == "mean" else 1) for arrays, num_examples in task.received
+    ]
     clients = task.clients
     byzantine = task.byzantine
 

@@ -33,17 +33,20 @@ def nvflare_in_time(task: Task, downloads: bool) -> Prepared:
     context = FLContext()
     context.set_prop(AppConstants.CURRENT_ROUND, 0)
 
-    def encode_update(client: int, arrays: dict[str, Vector], count: int) -> tuple[bytes, list[bytes]]:
+    def encode_update(client: int, arrays: dict[str, Vector], num_examples: int) -> tuple[bytes, list[bytes]]:
         arrays_in_message = {} if downloads else arrays
         shareable = DXO(
-            DataKind.WEIGHTS, data=arrays_in_message, meta={MetaKey.NUM_STEPS_CURRENT_ROUND: count}
+            DataKind.WEIGHTS, data=arrays_in_message, meta={MetaKey.NUM_STEPS_CURRENT_ROUND: num_examples}
         ).to_shareable()
         shareable.set_peer_props({ReservedKey.IDENTITY_NAME: f"client-{client}"})
         shareable.add_cookie(AppConstants.CONTRIBUTION_ROUND, 0)
         payloads = encode_payloads(arrays) if downloads else []
         return bytes(fobs.dumps(shareable)), payloads
 
-    received = [encode_update(client, arrays, count) for client, (arrays, count) in enumerate(task.received, start=1)]
+    received = [
+        encode_update(client, arrays, num_examples)
+        for client, (arrays, num_examples) in enumerate(task.received, start=1)
+    ]
 
     def aggregate() -> list[bytes]:
         while received:

@@ -26,8 +26,9 @@ def draw(measurements: dict[str, Any]) -> str:
     fedavg_without_attack = accuracy_without_attack["mean"]  # here, "mean" is the name of a strategy
     parts = [text(_TITLE, class_="title", x=28, y=40), *_subtitle(conditions)]
     for number, attack in enumerate(dict.fromkeys(row["lie"] for row in rows)):
-        left = _LEFT + (number % 2) * WIDTH / 2
-        top = _TOP + (number // 2) * _PANEL_HEIGHT
+        grid_row, grid_column = divmod(number, 2)
+        left = _LEFT + grid_column * WIDTH / 2
+        top = _TOP + grid_row * _PANEL_HEIGHT
         attack_rows = [row for row in rows if row["lie"] == attack]
         parts += _panel(left, top, attack, attack_rows, fedavg_without_attack)
     parts += _notes(conditions)

@@ -66,9 +66,9 @@ def main(repeats: int) -> None:
 def _measure_package(cloud: str, variant: str, folder: str, repeats: int) -> list[dict[str, Any]]:
     """Unpack the package of one of `_PACKAGE_VARIANTS`, and return the median time and memory after each import."""
     unpacked = Path(folder) / f"{cloud}-{variant}"
-    tables = variant.endswith("--tables")
-    tasks = [] if tables else [TASK]
-    parent_zip, client_zip = package(cloud, Path(folder), tasks, tables=tables)
+    is_for_tables = variant.endswith("--tables")
+    tasks = [] if is_for_tables else [TASK]
+    parent_zip, client_zip = package(cloud, Path(folder), tasks, tables=is_for_tables)
     zip_file = parent_zip if variant == "parent" else client_zip
     with ZipFile(zip_file) as archive:
         archive.extractall(unpacked)
@@ -79,7 +79,7 @@ def _measure_package(cloud: str, variant: str, folder: str, repeats: int) -> lis
         "first event": f"fedbucket.deployment.runtime.{role}_side",
         "its bucket's SDK": STORES[cloud],
     }
-    if tables:
+    if is_for_tables:
         steps |= {
             "the learner": "fedbucket.learners.additive.learner",
             "the reader": "fedbucket.tables.formats.arrow",

@@ -86,6 +86,7 @@ def readers(address: str) -> dict[str, Read]:
     Each SDK is called through its documented API, on the client object that fedbucket's store has created.
     """
     stores = {scheme: open_store(f"{scheme}://{path}") for scheme, path in PATHS.items()}
+    # `vars` gives access to each store's private SDK client.
     gcs = vars(stores["gs"])
     azure = vars(stores["az"])
     s3 = vars(stores["s3"])

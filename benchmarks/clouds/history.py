@@ -60,6 +60,7 @@ def record_round(state: Store, entries: Entries, number: int) -> None:
     release = layout.dump({"sum": np.zeros(1)}, {ENTRY: charge})
     state.create(str(keys.Release(name, round_)), release)
     ledger.note_released(charge, sha256(release))
+    # A real client unmasks in a later call, which checks the ledger again.
     ledger = Ledger(state, "data", entries, snapshot_checked_ledgers(state, entries))
     ledger.note_unmasked(digest, round_, digest)
 

@@ -186,7 +186,7 @@ def conditions(clients: int, parameters: int, instances: int) -> dict[str, Any]:
         "machine": platform.processor() or platform.machine(),
         "python": platform.python_version(),
         "storage": "an emulator of GCS in memory, on the same cores",
-        "updates": "made by a script; each other than the rest",
+        "updates": "synthetic, and different for each client",
     }
 
 

@@ -40,8 +40,9 @@ def draw(measurements: dict[str, Any], title: str, notes: Sequence[str]) -> str:
     height = _MARGINS + _ROW_HEIGHT * ceil(len(conditions["examples"]) / 2)
     parts = [text(title, class_="title", x=28, y=40), *_subtitle(conditions, rows)]
     for number, (name, sizes) in enumerate(conditions["examples"].items()):
-        left = 62 + 482 * (number % 2)
-        top = 122 + _ROW_HEIGHT * (number // 2)
+        grid_row, grid_column = divmod(number, 2)
+        left = 62 + 482 * grid_column
+        top = 122 + _ROW_HEIGHT * grid_row
         example_rows = [row for row in rows if row["example"] == name]
         parts += _panel(left, top, name, sizes, example_rows, shows_adjacency=number == 0)
     for number, line in enumerate(notes):

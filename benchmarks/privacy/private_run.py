@@ -66,9 +66,13 @@ def main(repeats: int, out: Path | None) -> None:
                 plain_runs.append(seconds(task, steps, Path(folder), private=False, baselines=baselines))
             with TemporaryDirectory() as folder:
                 private_runs.append(seconds(task, steps, Path(folder), private=True, baselines=baselines))
-        plain = statistics.median(plain_runs)
-        private = statistics.median(private_runs)
-        times = {"plain_s": round(plain, 2), "private_s": round(private, 2), "ratio": round(private / plain, 2)}
+        plain_seconds = statistics.median(plain_runs)
+        private_seconds = statistics.median(private_runs)
+        times = {
+            "plain_s": round(plain_seconds, 2),
+            "private_s": round(private_seconds, 2),
+            "ratio": round(private_seconds / plain_seconds, 2),
+        }
         rows.append({"model": model, "steps": steps, "baselines": baselines, **times})
     publish({"rows": rows, "conditions": {"cores": os.cpu_count(), "repeats": repeats}}, out)
 

@@ -59,7 +59,8 @@ def _line(settings: FederationSettings, round_: int) -> dict[str, Any]:
     # Each span is (step, client, start, end), in seconds since the run started.
     spans: list[Span] = [("aggregate", None, training_end, training_end + 0.1)]
     for number, client in enumerate(present):
-        end = start + number // 2 + 1
+        earlier_pairs = number // 2
+        end = start + earlier_pairs + 1
         spans += [("train", client, end - 1, end), ("record", client, end, end + 0.01)]
     summary = Summary(
         federation=settings.name,

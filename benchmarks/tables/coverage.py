@@ -3,7 +3,8 @@
     python -m benchmarks.tables.coverage FOLDER … --runs 40 --json OUT
 
 An evaluation holds a model's metrics on held-out rows. A baseline table describes the study's rows by counts, means and
-quartiles. A figure is any one of these numbers, and a level is one value of a categorical column.
+quartiles. A figure is any one of these numbers, and a level is one value of a categorical column. A trial compares one
+figure from one run with its exact value.
 
 A folder holds one `site-*.csv` per client, with the target in the last column. `fedbucket new --from` proposes the
 schema. The learners run in memory, and each client adds its own noise. Each study is repeated with a narrow inclusion
@@ -78,15 +79,15 @@ def judge_evaluation(evaluation: Evaluation, outputs: Floats, targets: Floats) -
     yield from (judge(name, evaluation.metrics.get(name), value) for name, value in exact.items())
     yield judge("held-out rows", evaluation.row_count, len(targets), unit=max(len(targets), 1))
 
-    classes = outputs.shape[1]
-    if classes > 1:  # this trial only records whether the plot was released or withheld
+    num_classes = outputs.shape[1]
+    if num_classes > 1:  # this trial only records whether the plot was released or withheld
         if len(evaluation.calibration) > 1:
             yield Trial("calibration plot", covers=True, error=0.0)
         else:
             yield Trial("calibration plot")
-    first_class = 1 if classes == 2 else 0  # with two classes, only the second (the event) is plotted
+    first_class = 1 if num_classes == 2 else 0  # with two classes, only the second (the event) is plotted
     risks = outputs[:, first_class:]
-    is_true_class = targets[:, None] == np.arange(first_class, classes)
+    is_true_class = targets[:, None] == np.arange(first_class, num_classes)
     for group in evaluation.calibration:
         low = group.predicted_from or 0.0
         high = group.predicted_below or 1.0

@@ -91,12 +91,12 @@ def _contains(figure: Estimate | str | None, value: float) -> bool | None:
 
 def _format_coverages(events: float, is_survival: bool, epsilon: float | None, runs: int) -> dict[str, str]:
     """Return each figure's coverage, and in brackets the share of its intervals that is not withheld."""
-    trials = defaultdict(list)
+    outcomes_by_figure = defaultdict(list)
     for name, covers in judge_sites(events, is_survival, epsilon, runs):
-        trials[name].append(covers)
+        outcomes_by_figure[name].append(covers)
     prefix = "survival: " if is_survival else ""
     cells = {}
-    for name, outcomes in trials.items():
+    for name, outcomes in outcomes_by_figure.items():
         released = [covers for covers in outcomes if covers is not None]
         if released:
             cells[prefix + name] = f"{np.mean(released):.2f} ({len(released) / len(outcomes):.0%})"

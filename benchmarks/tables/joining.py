@@ -115,11 +115,11 @@ def _summarize(table: Table, runs: list[list[Floats]], tests: list[Columns]) -> 
     Args:
         runs: one model's predictions for the test rows, indexed by run and then by site.
     """
-    quality = "auc" if table.classes else "r2"
-    loss = "log_loss" if table.classes else "mae"
+    quality_name = "auc" if table.classes else "r2"
+    loss_name = "log_loss" if table.classes else "mae"
     if table.has_log_link:
-        quality = "explained_deviance"
-    figures = np.empty((len(runs), len(tests), 3))
+        quality_name = "explained_deviance"
+    figures = np.empty((len(runs), len(tests), 3))  # the last axis holds the quality, the loss and the ratio
     for run, site in np.ndindex(len(runs), len(tests)):
         outputs = runs[run][site]
         targets = tests[site].values[table.target]
@@ -128,13 +128,13 @@ def _summarize(table: Table, runs: list[list[Floats]], tests: list[Columns]) -> 
         if table.classes:
             observed = targets == len(table.classes) - 1  # the ratio refers to the last class
         if table.has_log_link:
-            metrics[quality] = explain_deviance(outputs, targets)
+            metrics[quality_name] = explain_deviance(outputs, targets)
         ratio = outputs[:, -1].mean() / observed.mean()
-        figures[run, site] = metrics[quality], metrics[loss], ratio
+        figures[run, site] = metrics[quality_name], metrics[loss_name], ratio
     qualities, losses, ratios = figures.mean(axis=0).T
     return {
-        quality: round(float(qualities.mean()), 4),
-        loss: round(float(losses.mean()), 4),
+        quality_name: round(float(qualities.mean()), 4),
+        loss_name: round(float(losses.mean()), 4),
         "by_site": qualities.round(4).tolist(),
         "predicted_over_observed": ratios.round(2).tolist(),
     }

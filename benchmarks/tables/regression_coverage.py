@@ -99,7 +99,9 @@ def measure_coverage(table: Table, sites: list[Columns], noise_sd: float, studie
         by_term = {coefficient.term: coefficient for coefficient in results.coefficients}
         for index, (term, exact) in enumerate(truth.items()):
             private = by_term[term]
-            if private.low is not None and private.high is not None and private.standard_error and exact.standard_error:
+            if private.low is None or private.high is None:
+                continue  # the interval was withheld
+            if private.standard_error and exact.standard_error:
                 widths[study, index] = private.standard_error / exact.standard_error
                 covers[study, index] = private.low <= exact.estimate <= private.high
         # The noiseless curve ends once no row is at risk. Beyond that time, its survival is taken as 0.

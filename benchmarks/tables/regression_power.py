@@ -82,7 +82,7 @@ def forecast_width(table: Table, sites: list[Columns], noise_sd: float) -> float
 @click.option("--json", "out", type=click.Path(path_type=Path))
 def main(studies: int, epsilon: float, out: Path | None) -> None:
     """Print the share of effects that stay significant, and the ratio of measured to forecast interval width."""
-    detected_by_model: dict[str, list[bool]] = defaultdict(list)
+    detected_by_kind: dict[str, list[bool]] = defaultdict(list)  # the kinds are "glm" and "survival"
     ratios: dict[str, float | None] = {}
     for name, model in (DEVELOPMENT | HELD_OUT).items():
         with tempfile.TemporaryDirectory() as folder:
@@ -91,11 +91,11 @@ def main(studies: int, epsilon: float, out: Path | None) -> None:
             continue
         noise_sd = total_noise(epsilon, masked=False, clients=len(sites))
         detected, widths = measure_power(table, sites, noise_sd, studies)
-        detected_by_model[table.model] += detected
+        detected_by_kind[table.model] += detected
         ratios[name] = None
         if widths:
             ratios[name] = round(float(np.median(widths)) / forecast_width(table, sites, noise_sd), 2)
-    shares = {model: round(float(np.mean(detected)), 2) for model, detected in detected_by_model.items()}
+    shares = {kind: round(float(np.mean(detected)), 2) for kind, detected in detected_by_kind.items()}
     publish({"kept": shares, "width over forecast": ratios}, out)
 
 

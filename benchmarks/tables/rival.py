@@ -43,7 +43,8 @@ def predict_rival(table: Table, sites: list[Columns], tests: list[Columns]) -> l
 
     best = min((*_PENALTIES, _BOOSTING), key=cross_validate)
     outputs = _fit_and_predict(table, best, inputs, targets, test_inputs)
-    return np.split(outputs, np.cumsum([len(rows) for rows in tests])[:-1])
+    test_set_ends = np.cumsum([len(rows) for rows in tests])
+    return np.split(outputs, test_set_ends[:-1])
 
 
 def _encode(table: Table, rows: Columns, site: int) -> Floats:
@@ -64,7 +65,7 @@ def _fit_and_predict(table: Table, penalty: float | None, inputs: Floats, target
             class_shares = (counts + 0.5) / (counts + 0.5).sum()
             return np.tile(class_shares, (len(test_inputs), 1))
 
-    if penalty is None:
+    if penalty is None:  # `_BOOSTING`
         model = _make_boosting(table, is_category)
     else:
         model = _make_linear(table, is_category, penalty, len(inputs))

@@ -274,8 +274,8 @@ def _summarize(by_table: Mapping[str, list[bool | None]]) -> dict[str, Any]:
     """Return a figure's coverage over all tables and in the worst table, and the share of released intervals."""
     all_released = []
     coverages = []
-    for name, trials in by_table.items():
-        released = [covers for covers in trials if covers is not None]
+    for name, verdicts in by_table.items():
+        released = [covers for covers in verdicts if covers is not None]
         all_released += released
         if len(released) >= _MIN_INTERVALS:
             coverages.append((float(np.mean(released)), name))
@@ -284,7 +284,7 @@ def _summarize(by_table: Mapping[str, list[bool | None]]) -> dict[str, Any]:
         "coverage": np.mean(all_released) if all_released else None,
         "worst": worst,
         "worst table": worst_table,
-        "given": len(all_released) / sum(len(trials) for trials in by_table.values()),
+        "given": len(all_released) / sum(len(verdicts) for verdicts in by_table.values()),
     }
 
 
@@ -294,21 +294,22 @@ def _summarize(by_table: Mapping[str, list[bool | None]]) -> dict[str, Any]:
 @click.option("--json", "out", type=click.Path(path_type=Path))
 def main(folders: tuple[str, ...], runs: int, out: Path | None) -> None:
     """For each kind of figure, print its coverage overall and in the worst table, and the share not withheld."""
-    trials: dict[tuple[float, str], dict[str, list[bool | None]]] = defaultdict(lambda: defaultdict(list))
+    # By (ε, kind of figure) and then by table: whether each interval contained the exact value, or None if withheld.
+    verdicts: dict[tuple[float, str], dict[str, list[bool | None]]] = defaultdict(lambda: defaultdict(list))
     for folder in folders:
         table, sites = read_folder(folder)
         for epsilon in (1.0, 4.0):
             for kind, covers in judge_study(table, sites, epsilon, runs):
-                trials[epsilon, kind][Path(folder).name].append(covers)
+                verdicts[epsilon, kind][Path(folder).name].append(covers)
         for kind, covers in judge_sampling(table, join_columns(list(sites.values())), _SAMPLE_ROWS, runs):
-            trials[math.inf, kind][Path(folder).name].append(covers)  # ε = ∞ stands for no noise
+            verdicts[math.inf, kind][Path(folder).name].append(covers)  # ε = ∞ stands for no noise
     lines = []
-    for (epsilon, kind), by_table in sorted(trials.items()):
+    for (epsilon, kind), by_table in sorted(verdicts.items()):
         lines.append({"ε": f"{epsilon:g}", "figure": kind, **_summarize(by_table)})
-    for count in (2, 3, 5, 10):
-        lowest = min(cover_random_effects(count, spread, _RANDOM_EFFECTS_RUNS) for spread in (0.0, 0.2, 0.6))
+    for num_sites in (2, 3, 5, 10):
+        lowest = min(cover_random_effects(num_sites, spread, _RANDOM_EFFECTS_RUNS) for spread in (0.0, 0.2, 0.6))
         empty_line = dict.fromkeys(lines[0])  # the same fields as the other lines
-        lines.append(empty_line | {"figure": f"random effects, {count} sites", "coverage": lowest})
+        lines.append(empty_line | {"figure": f"random effects, {num_sites} sites", "coverage": lowest})
     publish(lines, out)
 
 

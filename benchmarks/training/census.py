@@ -114,7 +114,7 @@ def compare(name: str) -> dict[str, Any]:
     seconds = np.array([[measure_seconds(way) for way in ways] for _ in range(_REPEATS)])  # shape (repeats, ways)
     loop_seconds, default_seconds, general_seconds = seconds.min(axis=0).tolist()
     # The first repeat of the default sum includes the trial runs by which fedbucket chooses a path.
-    first_default_seconds = seconds.item(0, 1)
+    _, first_default_seconds, _ = seconds[0].tolist()
     with without_draws(model):
         expected = sum_plainly(task, model, examples)
         error = max((way(bind()) - expected).norm() / expected.norm() for way in (sum_privately, sum_generally))

@@ -76,7 +76,8 @@ def main() -> None:
     run_simulation(ServerApp(server_fn=server), ClientApp(client_fn=client), training.clients, backend_config=resources)
     # Flower also evaluates the initial model, so `round_ends[0]` is the start of the first round. Dropping it leaves
     # that round untimed, as for the other systems that `benchmarks.real_models` compares.
-    print(json.dumps({"round_s": statistics.median(np.diff(round_ends[1:])), "accuracy": accuracies[-1]}))
+    round_seconds = np.diff(round_ends[1:])
+    print(json.dumps({"round_s": statistics.median(round_seconds), "accuracy": accuracies[-1]}))
 
 
 if __name__ == "__main__":

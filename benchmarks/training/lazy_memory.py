@@ -34,7 +34,9 @@ class Images(Dataset[tuple[Tensor, Tensor]]):
         return self._rows
 
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
-        return torch.full((3, 128, 128), index % 2 - 0.5), torch.full((128, 128), index % 2)
+        label = index % 2
+        brightness = label - 0.5
+        return torch.full((3, 128, 128), brightness), torch.full((128, 128), label)
 
 
 def train_and_evaluate(system: str, rows: int) -> None:
