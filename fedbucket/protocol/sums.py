@@ -23,7 +23,7 @@ SUM = "sum"  # the name of an update's only tensor, without secure aggregation
 FIT = "fit"  # the kind of the rounds that the setting `rounds` counts
 PAIRS = "pairs"  # further fitting rounds, for interactions
 
-_MAX_GROWTH = 4.0  # the factor by which a table may exceed its declared rows
+_MAX_GROWTH = 4.0  # a client's table may have this many times the number of rows that the settings declare for it
 
 
 @dataclass(frozen=True)

@@ -106,16 +106,19 @@ def _list_folder(folder: Path) -> Iterator[str]:
         yield REQUIREMENTS
     for root, subfolders, files in os.walk(folder):
         # Assigning in place keeps `os.walk` out of the other subfolders.
-        subfolders[:] = [name for name in subfolders if name.isidentifier() and not _is_environment(Path(root, name))]
+        subfolders[:] = [name for name in subfolders if _may_hold_task_code(Path(root, name))]
         for name in files:
             path = Path(root, name)
             if path.suffix == ".py" and path.stem.isidentifier() and path.is_file():
                 yield path.relative_to(folder).as_posix()
 
 
-def _is_environment(folder: Path) -> bool:
-    """Return whether a folder is a virtual environment, or cannot be entered."""
-    return not os.access(folder, os.X_OK) or any((folder / mark).exists() for mark in ("pyvenv.cfg", "conda-meta"))
+def _may_hold_task_code(folder: Path) -> bool:
+    """Return whether a folder has an importable name, can be entered, and is not a virtual environment."""
+    if not folder.name.isidentifier() or not os.access(folder, os.X_OK):
+        return False
+    is_environment = any((folder / marker).exists() for marker in ("pyvenv.cfg", "conda-meta"))
+    return not is_environment
 
 
 def _find_module(folder: Path, module: str) -> Iterator[str]:

@@ -65,9 +65,10 @@ def compute_sampled_epsilon(settings: "FederationSettings", delta: float, *, mas
     privacy = find_sampled_privacy(settings)
     assert privacy is not None, "the rounds are sampled"
     assert privacy.noise_multiplier is not None, "sampled rounds state their noise"
+    sampling_probability = privacy.round_share
     if masks_fail:
-        return _compute_unmasked_epsilon(settings, privacy.round_share, privacy.noise_multiplier, delta)
-    steps = ((privacy.round_share, privacy.noise_multiplier, settings.rounds),)
+        return _compute_unmasked_epsilon(settings, sampling_probability, privacy.noise_multiplier, delta)
+    steps = ((sampling_probability, privacy.noise_multiplier, settings.rounds),)
     return pld_epsilon(0.0, steps, delta)  # μ = 0: there are no unsampled releases
 
 
@@ -93,7 +94,7 @@ def list_false_claims(settings: "FederationSettings") -> Iterator[str]:
     if privacy is None:
         return
     epsilon = compute_sampled_epsilon(settings, privacy.delta)
-    if not epsilon <= privacy.epsilon:
+    if not epsilon <= privacy.epsilon:  # unlike `>`, this also reports NaN
         yield (
             f"privacy.noise_multiplier: gives ε = {epsilon:.4g} ({privacy.in_words}) over {settings.rounds} rounds, "
             f"but privacy.epsilon is {privacy.epsilon:g}"

@@ -1,6 +1,6 @@
 """The `[strategy]` section: how a round's accepted updates are combined.
 
-A strategy has one class here, listed in `Strategy`, and a module of its name in `aggregator/strategies`.
+The classes here, listed in `Strategy`, hold only the settings. `aggregator/strategies` has the algorithms.
 """
 
 from collections.abc import Iterator

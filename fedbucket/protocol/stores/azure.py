@@ -121,7 +121,7 @@ class AzureStore(CloudStore):
 
         status = error.status_code or NO_RESPONSE
         if isinstance(error, ClientAuthenticationError) and status != HTTPStatus.FORBIDDEN:
-            status = 401
+            status = 401  # the login failed, possibly before any request reached the store
         # An authentication error with neither a response nor an error code means that no credentials were found. The
         # errors of our own cross-cloud identities have a code.
         login_command = None
@@ -229,7 +229,7 @@ class AzureStore(CloudStore):
 
 
 class _PutBlob:
-    """An upload in a single Put Blob request, streamed from a spool.
+    """An upload that collects its parts in a temporary file (a spool), and sends them in a single Put Blob request.
 
     Put Blob needs only the "add" permission. A block upload needs "write", which would also allow overwriting.
 
@@ -286,7 +286,7 @@ class _Blocks:
 
     def send(self, part: bytes) -> None:
         block = _new_block_id()
-        with _report_denial_as_existing(self._blob, otherwise="StagedBlocksDenied"):
+        with _report_denial_as_existing(self._blob, code_if_absent="StagedBlocksDenied"):
             self._blob.stage_block(block, part)
         self._block_ids.append(block)
 
@@ -308,21 +308,21 @@ def _new_block_id() -> str:
 
 
 @contextmanager
-def _report_denial_as_existing(blob: Any, otherwise: str | None = None) -> Iterator[None]:
+def _report_denial_as_existing(blob: Any, code_if_absent: str | None = None) -> Iterator[None]:
     """In this context, report a 403 on an existing blob as "already exists".
 
     Azure may check permissions before the precondition. A caller that may only add blobs then gets a 403 for an
     existing blob, because it lacks the permission to replace that blob.
 
     Args:
-        otherwise: the error code to report for a 403 on a blob that does not exist; None keeps Azure's own.
+        code_if_absent: the error code to report for a 403 on a blob that does not exist; None keeps Azure's own.
     """
     try:
         yield
     except HttpResponseError as error:
         denied: Any = error
         if error.status_code == HTTPStatus.FORBIDDEN:
-            code = "BlobAlreadyExists" if blob.exists() else otherwise
+            code = "BlobAlreadyExists" if blob.exists() else code_if_absent
             if code is not None:
                 denied.error_code = code
         raise

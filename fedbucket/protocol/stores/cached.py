@@ -80,7 +80,7 @@ class StepView:
         self.inner: Store = store.inner if isinstance(store, StepView) else store
         self._cache = cache
         self._confirmed: dict[str, ObjectInfo] = {}  # the unforgeable versions that the store reported in this step
-        self._downloaded: set[str] = set()
+        self._downloaded: set[str] = set()  # the keys that `_find_head` has downloaded in this step
         # An object that was read without a version is cached under this token, so that only this step can reuse it.
         self._this_step = object()
 
@@ -124,7 +124,7 @@ class StepView:
             version = info.version
         elif version is None:
             cached_as = self._this_step
-        else:
+        else:  # this step has not confirmed the requested version, so the cache cannot be trusted
             return self.inner.read(key, version, limit)
 
         content = self._cache.get((self.url, key, cached_as))

@@ -235,7 +235,8 @@ class CloudStore(ABC):
         try:
             out = Parts(size, send)
             yield out
-            send(out.finish(f"{key} in {self.url}"))
+            last_part = out.finish(f"{key} in {self.url}")
+            send(last_part)
             self._create_once(key, write_token, upload.finish)
         except BaseException:
             with suppress(StoreError):
@@ -305,11 +306,11 @@ class CloudStore(ABC):
 
     def _read_range(self, key: str, offset: int, buffer: memoryview, version: str | None) -> None:
         try:
-            count = self._retry(key, partial(self._fetch_range, key, offset, buffer, version))
+            received = self._retry(key, partial(self._fetch_range, key, offset, buffer, version))
         except VersionMismatch:
             self._stat_version(key, version)  # raises a more precise error: the current version, or NotFound
             raise
-        if count != len(buffer):
+        if received != len(buffer):
             raise StoreError(f"{key} in {self.url}: ends before byte {offset + len(buffer)}")
 
     def _fetch_whole(self, key: str, version: str | None, limit: int) -> bytes | None:
@@ -356,7 +357,7 @@ class CloudStore(ABC):
         raise store_error  # outside the handler, to drop the SDK's error: its text may hold a signed URL
 
     def _create_once(self, key: str, write_token: str, call: Callable[[], _T]) -> _T | None:
-        """Run the call that creates the object, with retries. Return None if an earlier attempt already created it.
+        """Run a call that may create the object, with retries. Return None if an earlier attempt already created it.
 
         If a retry finds that the key exists, the first attempt may have succeeded and only its response been lost. The
         object then carries our `write_token`.

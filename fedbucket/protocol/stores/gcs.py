@@ -183,7 +183,7 @@ def _infer_status(error: Exception, *, has_error_code: bool) -> int:
     """Return the HTTP status to assume for an error that carries no status."""
     if isinstance(error, _CONNECTION_ERRORS):
         return NO_RESPONSE
-    if isinstance(error, OAuthError) and not has_error_code:
+    if isinstance(error, OAuthError) and not has_error_code:  # a refusal has a code, so assume an outage and retry
         return NO_RESPONSE
     if isinstance(error, GoogleAuthError):
         return 401

@@ -42,7 +42,7 @@ _NO_ROUTE = (
 
 
 def reject_proxy_page(status: int, headers: Mapping[str, str]) -> None:
-    """Raise ConnectionError if a response is an HTML page or a redirect from a proxy or web filter.
+    """Raise ConnectionError if a successful response or a redirect is an HTML page from a proxy or web filter.
 
     An SDK would otherwise mistake that page for the store's answer.
     """

@@ -37,12 +37,12 @@ class Parts:
     def __init__(self, size: int, send: Callable[[bytes], object] | None = None) -> None:
         self._size = size
         self._send = send
-        self._count = 0
+        self._bytes_written = 0
         self._buffer = bytearray()
 
     def write(self, data: bytes | bytearray | memoryview, /) -> None:
-        self._count += len(data)
-        if self._count > self._size:  # finish() will raise, so do not buffer the excess
+        self._bytes_written += len(data)
+        if self._bytes_written > self._size:  # finish() will raise, so do not buffer the excess
             return
         self._buffer += data
         while self._send and len(self._buffer) > PART:
@@ -51,8 +51,8 @@ class Parts:
 
     def finish(self, what: str) -> bytes:
         """Return the last part; raises StoreError, prefixed with `what`, if the size is not the announced one."""
-        if self._count != self._size:
-            raise StoreError(f"{what}: {self._size} bytes announced, {self._count} written")
+        if self._bytes_written != self._size:
+            raise StoreError(f"{what}: {self._size} bytes announced, {self._bytes_written} written")
         return bytes(self._buffer)
 
 
@@ -90,12 +90,12 @@ def fill(buffer: memoryview, offset: int, response: Ranged, what: str) -> int:
 
     unfilled = buffer[:length]
     while len(unfilled) > 0:
-        count = response.body.readinto(unfilled[:_READ_BYTES])
-        if not count:
+        received = response.body.readinto(unfilled[:_READ_BYTES])
+        if not received:
             from urllib3.exceptions import ProtocolError  # imported lazily: only the cloud SDKs install it
 
             raise ProtocolError(f"{what}: {len(unfilled)} bytes were not received")
-        unfilled = unfilled[count:]
+        unfilled = unfilled[received:]
     return length
 
 

@@ -89,8 +89,8 @@ class S3Store(CloudStore):
         if isinstance(error, ClientError):
             code = error.response["Error"]["Code"]
             status = _status(error)
-            # Retry these. 409: another upload of this key is in progress. 400 RequestTimeout: the connection stalled.
-            # 400 BadDigest: the body was damaged in transit.
+            # Report three transient errors as a lost response, so that they are retried: a concurrent upload of this
+            # key (409), a stalled connection (RequestTimeout), and a body that was damaged in transit (BadDigest).
             if status == 409 or code in (_CONFLICT, "RequestTimeout", "BadDigest"):
                 return Fault(NO_RESPONSE, code)
             return Fault(status, code)
@@ -262,10 +262,10 @@ def _md5(data: bytes) -> str:
 
 def _version(response: dict[str, Any]) -> str:
     etag = str(response["ETag"]).strip('"')
-    version = response.get("VersionId", "null")
-    if version == "null":  # created while versioning was off
+    version_id = response.get("VersionId", "null")
+    if version_id == "null":  # created while versioning was off
         return etag
-    return f"{etag}:{version}"
+    return f"{etag}:{version_id}"
 
 
 def _creation_time(response: dict[str, Any]) -> float:

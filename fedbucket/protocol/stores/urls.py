@@ -119,7 +119,7 @@ def whole_bucket() -> str:
 
 
 def describe_url_examples(describe: Callable[[Scheme], str] = lambda scheme: scheme.example) -> str:
-    """Return a phrase with one example per scheme, each formatted by `describe`."""
+    """Return a phrase with an example of each scheme that settings may name, formatted by `describe`."""
     *others, last = [describe(scheme) for scheme in SCHEMES if scheme.shared]
     return f"{', '.join(others)} or {last}"
 

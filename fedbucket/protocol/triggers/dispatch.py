@@ -121,7 +121,8 @@ def _handle(bucket: str, event: ObjectCreated, side: Side) -> None:
     try:
         side.handle(event)
     except NotFound:
-        if not side.report_stray(event.key):  # an update to a study that does not exist can never be handled
+        is_stray = side.report_stray(event.key)  # such as an update to an unknown study, which no retry can fix
+        if not is_stray:
             raise
     except _PERMANENT_ERRORS as error:
         log.error("%s: acknowledged without a retry, because it can never be handled: %s", type(error).__name__, error)
@@ -133,6 +134,7 @@ def _answer_probe(bucket: str, probe: str, side: Side) -> None:
 
 
 def _serves_bucket(bucket: str, side: Side) -> bool:
+    """Return whether the party's functions serve `bucket`, and log an error if they do not."""
     if side.bucket is not None and bucket == side.bucket.rstrip("/"):  # open_store also ignores a final slash
         return True
     log.error("acknowledged and ignored: the object is in %s, but this function serves %s", bucket, side.bucket)

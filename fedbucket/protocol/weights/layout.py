@@ -49,7 +49,7 @@ NUMPY_DTYPES: dict[str, np.dtype[Any]] = {
 FLOATING = frozenset({"F64", "F32", "F16", "BF16"})
 # The largest finite value of each floating-point dtype.
 LARGEST = {"F64": 1.7976931348623157e308, "F32": 3.4028234663852886e38, "F16": 65504.0, "BF16": 3.3895313892515355e38}
-_MEAN_ERROR = 2.0**-40  # a bound on the relative float64 error of a mean of 4,000 updates
+_MEAN_ERROR = 2.0**-40  # bounds the relative error of a float64 mean of 2^12 updates: each adds at most 2^-52
 _DTYPE_NAMES = {dtype: name for name, dtype in NUMPY_DTYPES.items() if name != "BF16"}
 
 

@@ -95,7 +95,7 @@ def _arrange_for_own_rows(run: RunFacts, name: str, by_site: Table) -> tuple[lis
     if run.results.keys() == {name}:  # the test set's only metric is already in the table of means
         test_tables = [table for table in test_tables if table.name != "test-set"]
     split = describe_split(run)
-    if split:  # the table of means will be collapsed, so repeat its caveat about the sites in a visible table
+    if split:  # the table of means will be collapsed, so repeat its note on the data split in a visible table
         by_site = replace(by_site, notes=(split, *by_site.notes))
     return [*curves, by_site], [means, *test_tables]
 
@@ -128,12 +128,12 @@ def _leads_with_own_rows(run: RunFacts) -> bool:
 def _answer_for_own_rows(run: RunFacts, name: str) -> Answer:
     gains = gains_of(run.by_client, name)
     means = average_sites(run, name)
-    better = sum(gain.gain > 0 for gain in gains.values())
+    num_better = sum(gain.gain > 0 for gain in gains.values())
     after = (
         f" with the federated model: its mean {label(name)} was {metric(name, means['federated'])}, against "
         f"{_describe_local_baseline(name, means)}."
     )
-    return Answer("On their own held-out rows, ", f"{better} of {len(gains)} sites did better", after)
+    return Answer("On their own held-out rows, ", f"{num_better} of {len(gains)} sites did better", after)
 
 
 def _describe_local_baseline(name: str, values: Mapping[str, float]) -> str:
@@ -155,9 +155,10 @@ def _describe_ties(run: RunFacts, name: str) -> Iterator[str]:
 def _describe_significant_gains(run: RunFacts, name: str) -> Iterator[str]:
     """Yield a sentence that counts the significant gains and losses, provided that every site has an interval."""
     gains = gains_of(run.by_client, name).values()
-    if all(gain.low is not None and gain.high is not None for gain in gains):
-        won = sum((gain.low or 0.0) > 0 for gain in gains)
-        lost = sum((gain.high or 0.0) < 0 for gain in gains)
+    intervals = _list_intervals(gains)
+    if len(intervals) == len(gains):
+        won = sum(low > 0 for low, _ in intervals)
+        lost = sum(high < 0 for _, high in intervals)
         yield f"The gain was statistically significant at {won or 'none'} of the sites, and a loss at {lost or 'none'}."
 
 
@@ -210,9 +211,14 @@ def _describe_wins_and_losses(run: RunFacts) -> Iterator[str]:
     )
 
 
+def _list_intervals(gains: Iterable[Difference]) -> list[tuple[float, float]]:
+    """Return the confidence interval of each gain that has one."""
+    return [(gain.low, gain.high) for gain in gains if gain.low is not None and gain.high is not None]
+
+
 def _format_significant(gains: Iterable[Difference]) -> str:
     """Return a phrase such as " (2 significantly)"; empty if no gain has an interval."""
-    intervals = [(gain.low, gain.high) for gain in gains if gain.low is not None and gain.high is not None]
+    intervals = _list_intervals(gains)
     if not intervals:
         return ""
     significant = sum(not low <= 0 <= high for low, high in intervals)

@@ -4,8 +4,7 @@ A bucket has no test set, baselines or privacy ledgers. Times are the objects' c
 site's "answer" step therefore lasts from the round's opening to the upload, including any wait. In a copied bucket, the
 times show only when the objects were copied.
 
-`settings.study` is set only for a consortium's study. A report is *limited* if its reader may not read the rounds'
-records, as with a site's credentials.
+A report is *limited* if its reader may not read the rounds' records, as with a site's credentials.
 """
 
 import json
@@ -37,27 +36,27 @@ _Objects = Mapping[keys.Key, ObjectInfo]
 def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """Return the content of summary.json and rounds.jsonl, as far as the bucket records it. Raises NotFound."""
     settings = read_settings(store, federation)
-    study = None
+    consortium_status = None
     newest: int | None
     if settings.in_consortium:  # a consortium's study has a status even before its first model
-        study = study_status(store, settings)
-        newest = study.round
+        consortium_status = study_status(store, settings)
+        newest = consortium_status.round
     else:
         newest = newest_model(store, federation)
     if newest is None:
         raise NotFound(f"{federation} in {store.url} has settings but no model yet: it was not started")
 
-    if study is None:
+    if consortium_status is None:
         is_limited = not can_read_rounds(store, federation)
     else:
-        is_limited = study.limited
+        is_limited = consortium_status.limited
     objects = _list_objects(store, federation, only_public=is_limited)
     rounds = []
     if not is_limited:
         rounds = [_read_round(store, settings, round_, objects) for round_ in range(newest)]
 
     finished = None
-    is_running_study = study is not None and not study.finished
+    is_running_study = consortium_status is not None and not consortium_status.finished
     # If the study finished after its status was read, `newest` may be stale, so still report it as running.
     if keys.Finished(federation) in objects and not is_running_study:
         key = str(keys.Finished(federation))
@@ -68,10 +67,11 @@ def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dic
     if is_limited:
         summary.limited = LIMITED
     # A `copied` status was read from a member's private state, instead of the parent bucket.
-    _add_times(summary, federation, newest, objects, is_copy=bool(study and study.copied))
+    is_copy = bool(consortium_status and consortium_status.copied)
+    _add_times(summary, federation, newest, objects, is_copy=is_copy)
     summary.privacy.noise = _describe_model_noise(store, settings, newest, objects)
-    if study is not None:
-        _add_study_status(summary, settings, study)
+    if consortium_status is not None:
+        _add_study_status(summary, settings, consortium_status)
     elif finished is not None:
         _add_outcome(summary, store, settings, finished)
     summary.privacy.unshown_devices = _list_unverified_devices(store, settings, objects)
@@ -131,16 +131,16 @@ def _add_outcome(summary: RunSummary, store: Store, settings: FederationSettings
     summary.update(ending.in_json)
 
 
-def _add_study_status(summary: RunSummary, settings: FederationSettings, study: Status) -> None:
+def _add_study_status(summary: RunSummary, settings: FederationSettings, status: Status) -> None:
     """Add the outcome, the purpose and the members' decisions of a consortium's study."""
-    if study.outcome:
-        summary.update(study.outcome.in_json)
-    if study.copied:
+    if status.outcome:
+        summary.update(status.outcome.in_json)
+    if status.copied:
         summary.limited = COPIED
     summary.purpose = settings.study.purpose if settings.study else None
-    summary.waiting = study.waiting
-    summary.decisions = [asdict(standing) for standing in study.decisions]
-    summary.not_taking_part = list_exceptions(study.decisions, study.missing)
+    summary.waiting = status.waiting
+    summary.decisions = [asdict(standing) for standing in status.decisions]
+    summary.not_taking_part = list_exceptions(status.decisions, status.missing)
 
 
 def _list_unverified_devices(store: Store, settings: FederationSettings, objects: _Objects) -> dict[str, str]:
@@ -173,8 +173,8 @@ def _read_unverified_device(store: Store, update: str) -> str | None:
 
 
 def _read_round(store: Store, settings: FederationSettings, round_: int, objects: _Objects) -> dict[str, Any]:
-    summary = read_summary(store, settings.name, round_)
-    if summary is None:
+    round_summary = read_summary(store, settings.name, round_)
+    if round_summary is None:
         raise NotFound(
             f"{keys.Summary(settings.name, round_)} in {store.url}: is missing, although model {round_ + 1} exists"
         )
@@ -184,9 +184,9 @@ def _read_round(store: Store, settings: FederationSettings, round_: int, objects
     def created(key: keys.Key) -> float | None:
         return objects[key].created if key in objects else None
 
-    unmasked = summarize_unmasking(store, settings, summary, created)
-    spans = _list_spans(summary, objects)
-    return round_line(summary, metrics={}, bytes_moved=bytes_moved, spans=spans, unmasking=unmasked)
+    unmasked = summarize_unmasking(store, settings, round_summary, created)
+    spans = _list_spans(round_summary, objects)
+    return round_line(round_summary, metrics={}, bytes_moved=bytes_moved, spans=spans, unmasking=unmasked)
 
 
 def _list_update_sizes(store: Store, settings: FederationSettings, round_: int, objects: _Objects) -> list[int]:

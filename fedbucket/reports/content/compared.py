@@ -178,11 +178,11 @@ def _format_metric(entry: ComparedRun, name: str) -> str:
 def _format_spent(cost: Spent | None) -> list[str]:
     if cost is None:
         return ["no guarantee", "", ""]
-    unmasked = ""
+    if_masks_fail = ""
     if cost.epsilon_if_masks_fail:
-        unmasked = f" ({cost.epsilon_if_masks_fail:.4g} if secure aggregation fails)"
+        if_masks_fail = f" ({cost.epsilon_if_masks_fail:.4g} if secure aggregation fails)"
     status = "agreed" if cost.agreed else "spent"  # an agreed ε comes from the settings, not from a ledger
-    return [f"{cost.epsilon:.3g} {status}{unmasked}", cost.unit, format_compact(cost.delta)]
+    return [f"{cost.epsilon:.3g} {status}{if_masks_fail}", cost.unit, format_compact(cost.delta)]
 
 
 def settings_table(found: Compared) -> list[list[str]]:

@@ -1,4 +1,7 @@
-"""The report's phrases for how and when a run ended, and for why it has no result."""
+"""The report's phrases for how and when a run ended, and for why it has no result.
+
+`run.finished` holds the reason why the run ended, such as "stopped". It is None while the run continues.
+"""
 
 from datetime import date
 
@@ -9,24 +12,24 @@ from fedbucket.wording import capitalize_first, count
 
 def ending(run: RunFacts) -> str:
     """Return how the run ended, or how far it has come, as a clause."""
-    done = run.closed_rounds
+    closed = run.closed_rounds
     planned = run.planned_rounds
-    if planned and planned != done:
-        rounds = f"{done} of {planned} rounds"
+    if planned and planned != closed:
+        rounds = f"{closed} of {planned} rounds"
     else:
-        rounds = count(done, "round")
+        rounds = count(closed, "round")
     if run.waiting:
         return "Waiting for approvals"
     if run.finished is not None and never_started(run):
         return capitalize_first(endings.describe_run_end(0, run.finished))
     if run.finished is None:
-        if done:
+        if closed:
             return f"Not finished: {rounds} so far"
         return "Not finished: no round has closed yet"
     if run.finished == "rounds":  # the study ran all its rounds
-        if done == 1:
+        if closed == 1:
             return "Finished: its one round is done"
-        return f"Finished: all {done} rounds are done"
+        return f"Finished: all {closed} rounds are done"
     return f"Stopped after {rounds}: {endings.REASONS.get(run.finished, run.finished)}"
 
 

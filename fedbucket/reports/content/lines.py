@@ -28,7 +28,7 @@ def round_line(
         finite[name] = value if isfinite(value) else None  # JSON has no NaN
     return {
         "round": summary.round,
-        "void": summary.void_rounds > 0,  # it counts the consecutive void rounds that end with this one
+        "void": summary.void_rounds > 0,  # `void_rounds` counts the consecutive void rounds up to this one
         "cohort": list(summary.averaged),
         "left_out": list(summary.left_out),
         "absent": list(summary.absent),

@@ -58,10 +58,10 @@ def summarize_unmasking(
 
 
 def _list_refused(
-    store: Store, settings: FederationSettings, outcome: Outcome, answered: Mapping[str, float]
+    store: Store, settings: FederationSettings, outcome: Outcome, answer_seconds: Mapping[str, float]
 ) -> list[str]:
     """Return the clients whose answers are invalid. A valid answer that came too late is not a fault."""
-    unused = [client for client in answered if client not in outcome.answers]
+    unused = [client for client in answer_seconds if client not in outcome.answers]
     if not unused:
         return []
     from fedbucket.aggregator.unmasking import open_unmasking, read_answers  # lazy: needs an optional library

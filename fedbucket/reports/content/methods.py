@@ -58,11 +58,11 @@ def describe_population(
     exclusions = _list_exclusions(settings, counts, as_mapping(row_flow.get("columns")))
     if exclusions:
         yield f"We excluded rows {', and rows '.join(exclusions)}."
-    share = measure_left_out_share(settings, counts or {})
-    if share is not None:
-        qualifier = "about " if share.error else ""
-        yield f"That left out {qualifier}{format_percent(share.value)} of the included {names.nouns}."
-        lowest_share, _ = share.ends  # of its confidence interval
+    left_out_share = measure_left_out_share(settings, counts or {})
+    if left_out_share is not None:
+        qualifier = "about " if left_out_share.error else ""
+        yield f"That left out {qualifier}{format_percent(left_out_share.value)} of the included {names.nouns}."
+        lowest_share, _ = left_out_share.ends  # of its confidence interval
         has_lost_many_rows = lowest_share > MANY
         if has_lost_many_rows and len(clients) > 1 and not table.per_site:
             yield "The released counts do not show how much each site contributed."
@@ -99,7 +99,8 @@ def _list_exclusions(
 def _list_contributors(run: RunFacts, row_flow: Mapping[str, Any]) -> list[str]:
     """Return the sites that contributed rows to the fit.
 
-    A site is left out if the released figures show that it had no rows, or that it missed every fitting round.
+    A site is left out if the released figures show that it had no rows, or that it missed every fitting round. If
+    that leaves no site, all are returned.
     """
     # "fitting" marks the rounds that determine the result, even in a study that fits no model.
     fitting_rounds = as_mapping(row_flow.get("rounds")).get("fitting")
@@ -138,21 +139,21 @@ def describe_protocol(run: RunFacts, settings: FederationSettings | None, summar
         clause = ending(run)
         yield f"The study {clause[0].lower()}{clause[1:]}."
     if settings is not None and settings.uses_sums:
-        shared = "sums"
+        uploads = "sums"
     else:
-        shared = "model updates"
+        uploads = "model updates"
     if not run.shares_metrics_openly:
-        shared = f"only {shared}"
-    masked = ""
+        uploads = f"only {uploads}"
+    aggregation_clause = ""
     if run.stated_privacy.secure_aggregation:
-        masked = ", by secure aggregation"
+        aggregation_clause = ", by secure aggregation"
     if run.bucket_only:  # read from the parent bucket, not from a local run's folder
-        yield f"Each site kept its records and shared {shared}{masked}."
+        yield f"Each site kept its records and shared {uploads}{aggregation_clause}."
     else:
-        yield f"The study ran on one machine, where each site contributed {shared}{masked}."
+        yield f"The study ran on one machine, where each site contributed {uploads}{aggregation_clause}."
     if run.shares_metrics_openly:
-        outside = ", outside the privacy guarantee" if run.private else ""
-        yield f"The sites also shared their own metrics of each round without noise{outside}."
+        guarantee_clause = ", outside the privacy guarantee" if run.private else ""
+        yield f"The sites also shared their own metrics of each round without noise{guarantee_clause}."
     if run.version:
         yield f"The results were computed with fedbucket {run.version}."
 

@@ -145,7 +145,8 @@ def _list_ledgers(privacy: StatedPrivacy) -> list[SpentBudget]:
 
 
 def _format_ledger(client: str, spent: float, budget: float | None, delta: float) -> SpentBudget:
-    rounded_up = math.ceil(1000 * spent - 1e-6) / 1000  # the margin keeps a floating-point error from rounding up
+    # Round up to three decimals. Subtracting 1e-6 keeps a floating-point error from turning 1.000 into 1.001.
+    rounded_up = math.ceil(1000 * spent - 1e-6) / 1000
     remainder = "not limited"
     if budget is not None:
         remainder = f"{max(0.0, budget - rounded_up):.3f}"
@@ -198,13 +199,13 @@ def _list_uncovered_subjects(run: RunFacts) -> list[tuple[str, str]]:
     """Return the subjects that the guarantee does not cover, each with what happened in this run."""
     privacy = run.stated_privacy
     stated = privacy.outside
-    if not stated:  # older versions did not record the exceptions, so list those that every federation has
+    if not stated:  # older versions did not record these subjects, so list those that every federation has
         stated = {"Metrics shared openly": "", **dict(ALWAYS_OUTSIDE)}
-    observed = _describe_observed_exceptions(run)
-    exceptions = [(subject, observed.get(subject, explanation)) for subject, explanation in stated.items()]
+    observed = _describe_observed_disclosures(run)
+    uncovered = [(subject, observed.get(subject, explanation)) for subject, explanation in stated.items()]
 
     if privacy.ledgers == "scratch":  # a local run that charged ledgers of its own, instead of the sites' real ones
-        exceptions.append(("Other runs on the same data", SCRATCH_LEDGERS))
+        uncovered.append(("Other runs on the same data", SCRATCH_LEDGERS))
     if privacy.secure_aggregation:
         tolerated = int(as_number(privacy.secure_aggregation.get("colluding")) or 0)
         shares_noise = as_number(privacy.epsilon_if_masks_fail) is not None
@@ -212,13 +213,13 @@ def _list_uncovered_subjects(run: RunFacts) -> list[tuple[str, str]]:
             effect = "leaves only the larger ε that holds if secure aggregation fails"
         else:
             effect = "can reveal single updates, at the same ε"
-        exceptions.append((f"More than {count(tolerated, 'site')} colluding, lying or wrong", effect))
+        uncovered.append((f"More than {count(tolerated, 'site')} colluding, lying or wrong", effect))
     if run.by_client or run.tested:
-        exceptions.append(("Exact figures on test and held-out rows", "computed from the data itself, without noise"))
-    return exceptions
+        uncovered.append(("Exact figures on test and held-out rows", "computed from the data itself, without noise"))
+    return uncovered
 
 
-def _describe_observed_exceptions(run: RunFacts) -> dict[str, str]:
+def _describe_observed_disclosures(run: RunFacts) -> dict[str, str]:
     """Return how each disclosure that ε does not cover occurred in this run, keyed by the disclosure's subject."""
     if run.hidden_rounds:
         subjects = ("Metrics shared openly", "Drop-outs and withdrawals", "Rejections and their reasons")

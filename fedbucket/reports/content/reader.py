@@ -57,7 +57,7 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
     if is_finished_local_run and has_two_answers and parse_run_summary(summary).evaluation:
         findings, comparison = _reconcile_answers(run, findings, comparison)
     privacy = _qualify_guarantee(state_privacy(run.privacy, settings), findings.notices)
-    clipped = kind_of(settings).list_clipped_columns() if settings else []
+    clipped_columns = kind_of(settings).list_clipped_columns() if settings else []
 
     run_warnings = _list_run_warnings(run, has_flow=findings.flow is not None)
     notices = (*run_warnings, *findings.notices, *comparison.notices, *privacy.notices)
@@ -76,7 +76,7 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
         details=(*findings.details, *comparison.details),
         methods=(
             *methods.describe_population(run, settings, summary),
-            *methods.describe_clipping(settings, clipped),
+            *methods.describe_clipping(settings, clipped_columns),
             *findings.methods,
             *comparison.methods,
             *methods.describe_protocol(run, settings, summary),
@@ -112,13 +112,13 @@ def read_findings(settings: FederationSettings, fields: Mapping[str, Any], is_fi
 def _read_own_findings(settings: FederationSettings, fields: Mapping[str, Any], is_fitted: bool) -> StudyResult:
     """Return the model kind's result with the flow of rows, the stored tables and the stored notices added."""
     result = kind_of(settings).present(fields)
-    stored = tables_in(fields)
+    stored_tables = tables_in(fields)
     if not is_fitted:
         result = replace(result, answer=None, context=(), methods=())
 
     flow_notes: list[str] = []
     absences: list[Exhibit] = []
-    for table in stored:
+    for table in stored_tables:
         if table.name == "row-flow":
             flow_notes += table.notes
         elif table.name == "missing-sites":
@@ -138,7 +138,7 @@ def _read_own_findings(settings: FederationSettings, fields: Mapping[str, Any], 
         result,
         notices=without_repeats(notices),
         details=(*result.details, *absences),
-        data=(*result.data, *(table.data for table in stored)),
+        data=(*result.data, *(table.data for table in stored_tables)),
         flow=flow,
     )
     return _mark_small_counts(result)
@@ -241,9 +241,9 @@ def state_privacy(stated: Mapping[str, Any], settings: FederationSettings | None
     if settings.table is None or not settings.table.learned or not kind_of(settings).has_model:
         return privacy
     columns = join_first_few(settings.table.learned)
-    learned = f"The ranges and levels of {columns} were taken from the data, outside the guarantee"
-    notices = (*privacy.notices, Notice("learned-schema", f"{learned} (table.learned)."))
-    return replace(privacy, sentence=f"{privacy.sentence} {learned}.", notices=notices)
+    caveat = f"The ranges and levels of {columns} were taken from the data, outside the guarantee"
+    notices = (*privacy.notices, Notice("learned-schema", f"{caveat} (table.learned)."))
+    return replace(privacy, sentence=f"{privacy.sentence} {caveat}.", notices=notices)
 
 
 def _mark_small_counts(result: StudyResult) -> StudyResult:

@@ -87,5 +87,6 @@ def read_spent_privacy(privacy: Mapping[str, Any]) -> Spent | None:
         return Spent(privacy["epsilon"], unit, privacy["delta"], agreed=True, epsilon_if_masks_fail=if_masks_fail)
 
     epsilon, delta = max((ledger["epsilon_spent"], ledger["delta"]) for ledger in ledgers)
+    # A ledger without this figure counts as 0. If none has it, the 0 becomes None again below.
     if_masks_fail = max(ledger.get("epsilon_spent_if_masks_fail") or 0.0 for ledger in ledgers)
     return Spent(epsilon, unit, delta, agreed=False, epsilon_if_masks_fail=if_masks_fail or None)

@@ -11,13 +11,13 @@ from fedbucket.wording import all_of, count, duration, join_first_few, ranges, s
 
 def describe_participation(run: RunFacts) -> str:
     """Return a sentence on how many rounds averaged every site's update, and on what the other rounds lacked."""
-    clients = len(run.clients)
-    complete_rounds = sum(1 for round_ in run.rounds if clients and len(round_.cohort) == clients)
+    num_clients = len(run.clients)
+    complete_rounds = sum(1 for round_ in run.rounds if num_clients and len(round_.cohort) == num_clients)
     subject = "Every round"
     if complete_rounds < len(run.rounds):
         subject = f"{complete_rounds or 'None'} of {count(len(run.rounds), 'round')}"
-    updates = "updates" if clients > 1 else "update"
-    text = f"{subject} averaged the {updates} of {all_of(clients, 'site')}"
+    updates = "updates" if num_clients > 1 else "update"
+    text = f"{subject} averaged the {updates} of {all_of(num_clients, 'site')}"
 
     gaps = _list_gaps(run)
     if gaps:
@@ -48,7 +48,7 @@ def is_incomplete(run: RunFacts) -> bool:
 
 
 def count_incidents(rounds: Sequence[ReportedRound]) -> list[tuple[int, str]]:
-    """Return how often an update was missing, by reason."""
+    """Return (occurrences, reason) for each reason why an update can be missing."""
     return [
         (sum(len(round_.absent) for round_ in rounds), "absence"),
         (sum(len(round_.withdrawn) for round_ in rounds), "skipped round"),

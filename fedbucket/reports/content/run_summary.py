@@ -123,7 +123,7 @@ class RunSummary(_Section):
     # The outcome.
     warning: str | None = None
     exit_status: int | None = None
-    never_averaged: _Object = {}  # for each client that no round averaged, the cause in its last round
+    never_averaged: _Object = {}  # for each client whose updates were never averaged, the most recent reason
     fitted: bool | None = None
 
     # Only in a summary from a bucket.

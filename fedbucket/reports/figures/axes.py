@@ -95,9 +95,9 @@ class FittedAxis:
         labelled = self.list_ticks()
         for index, (value, label) in enumerate(labelled):
             x = self.across(value)
-            crowded = crowding_class(index, len(labelled))
+            extra_class = crowding_class(index, len(labelled))
             parts.append(tag("line", x1=x, x2=x, y1=0, y2=height, class_="grid"))
-            parts.append(text(label, x=x, y=height + TICK_BASELINE, class_=f"tick middle{crowded}"))
+            parts.append(text(label, x=x, y=height + TICK_BASELINE, class_=f"tick middle{extra_class}"))
         if self.axis.reference is not None:
             x = self.across(self.axis.reference)
             parts.append(tag("line", x1=x, x2=x, y1=0, y2=height, class_="zero"))

@@ -174,9 +174,9 @@ def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
 
 
 def _choose_tick_format(name: str, scale: Scale) -> Write:
-    digits = 0 if scale.high - scale.low > _WHOLE_PERCENT_SPAN else 1
+    decimals = 0 if scale.high - scale.low > _WHOLE_PERCENT_SPAN else 1
     if name == "accuracy":
-        return lambda share: f"{100 * share:.{digits}f} %"
+        return lambda share: f"{100 * share:.{decimals}f} %"
     return format_compact
 
 
@@ -236,11 +236,11 @@ def _draw_intervals(result: MetricComparison, y_scale: Scale, height: int) -> li
     return bars
 
 
-def _draw_end_labels(name: str, ends: Mapping[str, float], y_scale: Scale, height: int) -> list[Markup]:
+def _draw_end_labels(name: str, final_values: Mapping[str, float], y_scale: Scale, height: int) -> list[Markup]:
     """Return a label at the right end of each model's line. Labels that would overlap are moved apart."""
-    label_heights = spread_labels([y_scale.down(value, height) for value in ends.values()], _LABEL_GAP)
+    label_heights = spread_labels([y_scale.down(value, height) for value in final_values.values()], _LABEL_GAP)
     labels = []
-    for (model, value), y in zip(ends.items(), label_heights, strict=True):
+    for (model, value), y in zip(final_values.items(), label_heights, strict=True):
         figure = tag("tspan", metric(name, value), class_="strong")
         style = f"label {_css_class(model)}"
         labels.append(text(figure, f" {model_label(model)}", x="100%", dx=20, y=round(y + TEXT_DROP, 1), class_=style))

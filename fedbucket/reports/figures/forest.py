@@ -44,8 +44,9 @@ class ForestPlot:
         reference_index = values.index(reference) if reference in values else 0
         labels = []
         for index, (value, label) in enumerate(ticks):
-            crowded = " crowded" if (index - reference_index) % 2 else ""
-            labels.append(text(label, x=self.axis.across(value), y="75%", class_=f"tick middle{crowded}"))
+            is_hidden_on_phone = (index - reference_index) % 2 == 1
+            style = "tick middle crowded" if is_hidden_on_phone else "tick middle"
+            labels.append(text(label, x=self.axis.across(value), y="75%", class_=style))
         return tag("svg", *labels, aria_hidden="true")
 
     def draw_cell(self, row: Row) -> Markup:

@@ -35,8 +35,8 @@ def draw_heat_map(plot: HeatMap) -> Chart:
             parts.append(_draw_cell(value / plot.limit, tag("title", tooltip), **box))
 
     # Below the cells come the columns' labels, the axis's title and the key. Distances are in px.
-    column_labels, lines = _label_columns(plot, top=height + 16)
-    title_baseline = height + 20 + _LINE_HEIGHT * lines
+    column_labels, num_lines = _label_columns(plot, top=height + 16)
+    title_baseline = height + 20 + _LINE_HEIGHT * num_lines
     key_top = title_baseline + 10
     total_height = title_baseline + 26
     parts += column_labels
@@ -60,13 +60,13 @@ def _label_columns(plot: HeatMap, top: int) -> tuple[list[Markup], int]:
     """Return the columns' labels and their number of lines. Labels that would overlap are staggered over more lines."""
     labels = [shorten_name(column, _LONGEST_LABEL) for column in plot.columns]
     needed_width = max(map(len, labels)) * LETTER * len(labels)
-    lines = 1 + int(needed_width / _MIN_WIDTH)
+    num_lines = 1 + int(needed_width / _MIN_WIDTH)
     ticks = []
     for index, label in enumerate(labels):
         centre = 100 * (index + 0.5) / len(labels)
-        y = top + _LINE_HEIGHT * (index % lines)
+        y = top + _LINE_HEIGHT * (index % num_lines)
         ticks.append(text(label, x=f"{centre:.2f}%", y=y, class_="tick middle"))
-    return ticks, lines
+    return ticks, num_lines
 
 
 def _draw_key(limit: float, top: int) -> list[Markup]:

@@ -118,10 +118,10 @@ def _draw_curve(series: Series, x_axis: FittedAxis, y_axis: FittedAxis, height: 
         return " ".join(f"{100 * x_axis.share(x):.2f},{y_axis.down(y or 0.0, height)}" for x, y in corners)
 
     shapes = []
-    banded = [point for point in series.points if point.low is not None]
-    if banded:
-        upper_edge = [(point.x, point.high) for point in banded]
-        lower_edge = [(point.x, point.low) for point in reversed(banded)]
+    with_interval = [point for point in series.points if point.low is not None]
+    if with_interval:
+        upper_edge = [(point.x, point.high) for point in with_interval]
+        lower_edge = [(point.x, point.low) for point in reversed(with_interval)]
         shapes.append(tag("polygon", points=format_points(upper_edge + lower_edge), class_="band"))
     line = [(point.x, point.y) for point in series.points]
     shapes.append(tag("polyline", points=format_points(line), class_="path"))
@@ -185,8 +185,8 @@ def _draw_footer(plot: LinePlot, x_axis: FittedAxis, top: int, left: int) -> lis
         cells_y = y + _LINE_HEIGHT - 3  # a little closer to their own series' name than to the next
         row = [text(shorten_name(name, _LONGEST_LEGEND), x=TITLE_INSET - left, y=y, class_="key")]
         for column, (x_value, cell) in enumerate(cells):
-            crowded = crowding_class(column, len(cells))
-            row.append(text(cell, x=x_axis.across(x_value), y=cells_y, class_=f"name middle{crowded}"))
+            extra_class = crowding_class(column, len(cells))
+            row.append(text(cell, x=x_axis.across(x_value), y=cells_y, class_=f"name middle{extra_class}"))
         parts.append(tag("g", *row, class_=f"series-{index % COLOURS}"))
     return parts
 

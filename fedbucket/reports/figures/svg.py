@@ -168,9 +168,9 @@ def across_axis(scale: Scale, at: Sequence[float], write: Write, bottom: float, 
     parts = []
     for index, value in enumerate(at):
         x = scale.across(value)
-        crowded = crowding_class(index, len(at))
+        extra_class = crowding_class(index, len(at))
         parts.append(tag("line", x1=x, x2=x, y1=top, y2=bottom, class_="grid"))
-        parts.append(text(write(value), x=x, y=bottom + TICK_BASELINE, class_=f"tick middle{crowded}"))
+        parts.append(text(write(value), x=x, y=bottom + TICK_BASELINE, class_=f"tick middle{extra_class}"))
     return parts
 
 

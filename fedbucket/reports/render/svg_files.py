@@ -159,7 +159,9 @@ def _inline_styles(element: Element, series: int) -> None:
         if name.startswith("series-"):
             series = int(name.removeprefix("series-"))
 
-    styles = _STYLES | _BASELINE_LINES if element.tag == "line" else _STYLES
+    styles = _STYLES
+    if element.tag == "line":  # a baseline's label has the same class as its line, but must not get the line's stroke
+        styles = _STYLES | _BASELINE_LINES
     for name in classes:
         if name not in styles:
             continue

@@ -15,10 +15,10 @@ from fedbucket.protocol.notices import Notice, list_warning_texts
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.wording import count
 
-COLUMNS = 100
+COLUMNS = 100  # the width of the output, in characters
 _NOT_IN_XML = re.compile("[\ud800-\udfff\ufffe\uffff]")
-_NARROWEST_LABEL = 28  # columns
-_GAP = 2  # spaces before each column
+_NARROWEST_LABEL = 28  # characters
+_GAP = 2  # spaces before each column of a table
 _SHORTEST_TABLE = 3  # lines: the heading, one row, and "and N more in the report"
 
 
@@ -35,10 +35,10 @@ def one_line(text: str) -> str:
 def wrap_line(text: str, indent: str = "") -> list[str]:
     """Return text as lines of at most `COLUMNS` columns. Further lines start with `indent`."""
     text = one_line(text)
-    columns = COLUMNS
+    max_characters = COLUMNS
     if _width(text) > len(text):  # `wrap` counts characters, and some take two columns
-        columns = COLUMNS * len(text) // _width(text)
-    return wrap(text, columns, subsequent_indent=indent, break_on_hyphens=False)
+        max_characters = COLUMNS * len(text) // _width(text)
+    return wrap(text, max_characters, subsequent_indent=indent, break_on_hyphens=False)
 
 
 def list_warnings(result: StudyResult) -> list[str]:
@@ -51,10 +51,10 @@ def list_warnings(result: StudyResult) -> list[str]:
 
 def mark_notices(notices: Sequence[Notice]) -> list[str]:
     """Return short remarks for an answer in a list of studies: the number of warnings, then each note in full."""
-    warnings = len(list_warning_texts(notices))
+    num_warnings = len(list_warning_texts(notices))
     marks = []
-    if warnings:
-        marks.append(f"see {count(warnings, 'warning')} in the report")
+    if num_warnings:
+        marks.append(f"see {count(num_warnings, 'warning')} in the report")
     return marks + [notice.sentence.removesuffix(".") for notice in notices if notice.severity == "note"]
 
 
@@ -84,7 +84,7 @@ def describe_table(table: Table) -> list[str]:
         indent = "  " if table_row.is_indented else ""
         rows.append([indent + table_row.label, *table_row.cells])
     lines = ["", one_line(table.caption)]
-    blocks = [slice(1, None)] if table.is_forest else _divide_columns(rows)
+    blocks = [slice(1, None)] if table.is_forest else _group_columns_by_width(rows)
     for number, columns in enumerate(blocks):
         if number:
             lines.append("")
@@ -92,7 +92,7 @@ def describe_table(table: Table) -> list[str]:
     return [*lines, *map(one_line, table.notes)]
 
 
-def _divide_columns(rows: Sequence[Sequence[str]]) -> Iterator[slice]:
+def _group_columns_by_width(rows: Sequence[Sequence[str]]) -> Iterator[slice]:
     """Yield slices of consecutive columns. Each slice fits on a line beside the first column, which has the labels."""
     widths = [width + _GAP for width in _measure_columns(_clean_cells(rows))]
     start = 1
@@ -104,7 +104,7 @@ def _divide_columns(rows: Sequence[Sequence[str]]) -> Iterator[slice]:
 
 
 def abridge_table(table: Table, most: int) -> list[str]:
-    """Return the first rows and columns of a table, in at most `most` lines of `COLUMNS` columns."""
+    """Return the first rows and columns of a table, in at most `most` lines that are no wider than `COLUMNS`."""
     rows = [row for row in table.rows if row.cells and not (row.mark and row.mark.is_reference)]
     if most < _SHORTEST_TABLE or not rows:
         return []
@@ -112,7 +112,7 @@ def abridge_table(table: Table, most: int) -> list[str]:
     if len(rows) >= most:
         visible_rows = rows[: most - 2]  # the heading and "and N more" take a line each
     headings = [heading.partition("\n")[0] for heading in table.head]
-    cells = _clean_cells([headings, *map(_flatten, visible_rows)])
+    cells = _clean_cells([headings, *map(_list_label_and_cells, visible_rows)])
 
     # Drop columns from the right until the others fit beside a shortened label.
     label_width, *value_widths = (width + _GAP for width in _measure_columns(cells))
@@ -151,7 +151,7 @@ def _pad(row: Sequence[str], widths: Sequence[int]) -> Iterator[str]:
         yield cell + padding if index == 0 else padding + cell
 
 
-def _flatten(row: Row) -> list[str]:
+def _list_label_and_cells(row: Row) -> list[str]:
     """Return a row's label and cells. The full label is preferred, because an abridged table has no group headings."""
     return [row.full_label or row.label, *row.cells]
 
@@ -162,10 +162,10 @@ def _width(text: str) -> int:
     return len(text) + wide_characters
 
 
-def _shorten(text: str, columns: int) -> str:
-    if _width(text) <= columns:
+def _shorten(text: str, max_width: int) -> str:
+    if _width(text) <= max_width:
         return text
-    text = text[:columns]
-    while _width(text) >= columns:
+    text = text[:max_width]
+    while _width(text) >= max_width:
         text = text[:-1]
     return f"{text}…"

@@ -154,10 +154,10 @@ def _add_grid(document: WordDocument, table: Table, columns: slice) -> None:
             Run(run_element, grid).text = plain_text(content)
 
 
-def _add_blank_row(grid: Grid, filled: int, is_bold: bool, is_indented: bool, keep_with_next: bool) -> None:
-    """Add a row whose first `filled` cells each have one empty, formatted run (Word's term for a span of text)."""
+def _add_blank_row(grid: Grid, num_cells: int, is_bold: bool, is_indented: bool, keep_with_next: bool) -> None:
+    """Add a row whose first `num_cells` cells each have an empty, formatted run (Word's term for a span of text)."""
     cells = grid.add_row().cells  # type: ignore[no-untyped-call]
-    for index, cell in enumerate(cells[:filled]):
+    for index, cell in enumerate(cells[:num_cells]):
         _format_cell(cell.paragraphs[0], is_number=index > 0, is_bold=is_bold)
         cell.paragraphs[0].paragraph_format.keep_with_next = keep_with_next
     if is_indented:

@@ -18,8 +18,8 @@ _FICLONE = 0x40049409  # the ioctl that makes a reflink, from <linux/fs.h>; `fcn
 class RunBucket(FileStore):
     """A folder store that only the run itself writes to.
 
-    In an ordinary folder, another writer could change a file but not its version, which is therefore *forgeable*. Here
-    nobody does, so readers may reuse cached content for as long as its version stays the same.
+    In an ordinary folder, another writer could change a file while its version stays the same: the version is
+    *forgeable*. This folder has no other writer, so readers may reuse cached content until its version changes.
 
     Objects survive a killed process. Only a power failure can truncate the newest ones, and `recover` removes those.
     """

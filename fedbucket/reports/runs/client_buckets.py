@@ -105,16 +105,17 @@ def open_federation(client: ClientSettings, name: str, source: str) -> PrunableS
     agreement = client.agreement_on(name)
     if membership is not None:
         store = open_studies(client, membership)
-        pinned = None if membership.relayed else _copied_digest(client, name)
+        # At a relayed member, `store` already is the private copy, so there is nothing to compare it with.
+        pinned_digest = None if membership.relayed else _copied_digest(client, name)
     elif agreement is not None and agreement.parent is not None:
         store = open_store(agreement.parent, client.identity)
-        pinned = agreement.settings_sha256
+        pinned_digest = agreement.settings_sha256
     else:
         raise SettingsError(source, [f"agreement on {name}: has no `parent`; for a local run, name the run: {name}"])
     if not exists(store, str(keys.Settings(name))):
         raise NotFound(f"{name} has not started in {store.url}")
-    published = read_settings(store, name).sha256
-    if pinned is not None and pinned != published:
+    published_digest = read_settings(store, name).sha256
+    if pinned_digest is not None and pinned_digest != published_digest:
         if membership:
             expected = f"the settings that {source} was first shown"
         else:

@@ -102,21 +102,21 @@ def to_tensorboard(recorded: Recorded, folder: Path) -> None:
     from tensorboard.plugins.hparams.summary_v2 import hparams_pb
     from tensorboard.summary.writer.record_writer import RecordWriter
 
-    started = _start_of_day(recorded)
+    start_time = _start_of_day(recorded)
     parameters = _list_hyperparameters(recorded)
-    events = [Event(wall_time=started, file_version="brain.Event:2")]
-    events.append(Event(wall_time=started, summary=hparams_pb(parameters, recorded.run.name, started)))
+    events = [Event(wall_time=start_time, file_version="brain.Event:2")]
+    events.append(Event(wall_time=start_time, summary=hparams_pb(parameters, recorded.run.name, start_time)))
 
     def add_scalar(tag: str, value: float, step: int, seconds: float) -> None:
         summary = Summary(value=[Summary.Value(tag=tag, simple_value=value)])
-        events.append(Event(wall_time=started + seconds, step=step, summary=summary))
+        events.append(Event(wall_time=start_time + seconds, step=step, summary=summary))
 
-    ended = 0.0
+    end_seconds = 0.0
     for point in measurements(recorded.run):
         add_scalar(point.path, point.value, point.round, point.ended)
-        ended = point.ended
+        end_seconds = point.ended
     for cost in list_privacy_costs(recorded):
-        add_scalar(cost.path, cost.epsilon_spent, step=len(recorded.rounds), seconds=ended)
+        add_scalar(cost.path, cost.epsilon_spent, step=len(recorded.rounds), seconds=end_seconds)
 
     with (folder / "events.out.tfevents.0.fedbucket").open("wb") as file:
         writer = RecordWriter(file)
@@ -164,11 +164,11 @@ def to_mlflow(recorded: Recorded, folder: Path, server: str | None) -> str:
         client = MlflowClient(tracking_uri)
         run = _open_run(client, recorded)
         if run.info.status == "RUNNING":
-            ended = _log_rounds(client, run, recorded)
+            end_ms = _log_rounds(client, run, recorded)
             client.log_artifacts(run.info.run_id, str(folder))
             if recorded.finished:
                 status = _MLFLOW_STATUSES.get(recorded.run.finished, "FINISHED")
-                client.set_terminated(run.info.run_id, status, ended)
+                client.set_terminated(run.info.run_id, status, end_ms)
     except MlflowException as error:
         first_line = str(error).strip().split("\n")[0]
         raise RunStopped(
@@ -205,13 +205,13 @@ def _log_rounds(client: Any, run: Any, recorded: Recorded) -> int:
     """Log the parameters, the new rounds' metrics and the spent ε. Return the end time, in milliseconds since 1970."""
     from mlflow.entities import Metric, Param, RunTag
 
-    started = _start_of_day(recorded)
+    start_time = _start_of_day(recorded)
     first_new_round = int(run.data.tags[_ROUNDS_TAG])
-    end_ms = round(1000 * started)
+    end_ms = round(1000 * start_time)
     metrics = []
     for point in measurements(recorded.run):
         if point.round >= first_new_round:
-            end_ms = round(1000 * (started + point.ended))
+            end_ms = round(1000 * (start_time + point.ended))
             metrics.append(Metric(point.path, point.value, end_ms, point.round))
     for cost in list_privacy_costs(recorded):
         metrics.append(Metric(cost.path, cost.epsilon_spent, end_ms, len(recorded.rounds)))

@@ -83,7 +83,7 @@ def export_adapter(weights: bytes, task_path: Path, folder: Path) -> list[str]:
 
     task = load_task(task_path)
     header = layout.layout_of(weights)
-    module = task.model(0)
+    module = task.model(seed=0)
     load_into(module, weights)
     personalized_for = header.metadata.get(PERSONALIZED)
     remarks = []

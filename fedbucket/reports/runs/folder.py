@@ -183,7 +183,7 @@ class RunFolder:
     def trial_holdout_key(self, client: str, settings: FederationSettings) -> bytes | None:
         """Return the key that selects a client's held-out rows in a run on scratch ledgers. This key is public.
 
-        Return None for a run on real ledgers, where each client uses its own secret key.
+        Return None if any client uses its real ledger (see `named_state`). Each client then uses its own secret key.
         """
         if self.named_state:
             return None

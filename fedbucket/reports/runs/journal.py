@@ -41,8 +41,8 @@ class Journal:
     _next_round: int = 0
 
     def __post_init__(self) -> None:
-        completed = newest_model(self.store, self.settings.name) or 0  # model n exists once n rounds have closed
-        lines = read_rounds(self.path)[:completed]  # after a power failure, the log may be ahead of the bucket
+        closed_rounds = newest_model(self.store, self.settings.name) or 0  # model n exists once n rounds have closed
+        lines = read_rounds(self.path)[:closed_rounds]  # after a power failure, the log may be ahead of the bucket
         with replacing(self.path) as draft:
             draft.write_text("".join(json.dumps(line) + "\n" for line in lines))  # drops a truncated last line
         self._next_round = len(lines)

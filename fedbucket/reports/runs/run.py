@@ -102,7 +102,8 @@ class Run:
             return "waiting for approvals"
         if summary.finished and summary.finished.reason:
             return describe_run_end(summary.finished.round, summary.finished.reason)
-        return f"{len(self.rounds) or summary.rounds} rounds so far"
+        closed_rounds = len(self.rounds) or summary.rounds  # a site's credentials cannot read the rounds' records
+        return f"{closed_rounds} rounds so far"
 
     @cached_property
     def rounds(self) -> Rows[ReportedRound]:

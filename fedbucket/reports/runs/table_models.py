@@ -170,5 +170,5 @@ def _build_model(data: bytes, source: str, settings: FederationSettings | None, 
     # A file that names no round gives no sign of being unfinished.
     if FINAL in metadata or "round" not in metadata:
         return model
-    unfinished = f"This is model {metadata['round']} of the study and not its final model."
-    return replace(model, notices=(Notice("unfinished", unfinished), *model.notices))
+    warning = f"This is model {metadata['round']} of the study and not its final model."
+    return replace(model, notices=(Notice("unfinished", warning), *model.notices))

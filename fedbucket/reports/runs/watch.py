@@ -103,6 +103,7 @@ class Watch:
         return self._shared_metrics
 
     def _describe_privacy(self, current: Status) -> str | None:
+        """Describe the ε spent by a client that has sent an update in every round so far; None without DP."""
         guarantee = self._settings.guarantee
         if guarantee is None:
             return None

@@ -38,7 +38,7 @@ def parse_lifetime(written: str) -> int:
     try:
         seconds: int = TypeAdapter(Seconds).validate_python(written)
     except ValidationError:
-        seconds = 0
+        seconds = 0  # rejected below, with the same message as a duration that is out of range
     if not 0 < seconds <= LONGEST_LIFETIME:
         raise ValueError(f"expected a duration from 1s to 3650d, such as 12h or 60d, got {written!r}")
     return seconds
@@ -49,7 +49,7 @@ def parse_epsilon(written: str) -> float:
     try:
         epsilon = float(written)
     except ValueError:
-        epsilon = math.nan
+        epsilon = math.nan  # rejected below
     if not 0 < epsilon < math.inf:
         raise ValueError(f"expected a positive number, got {written!r}")
     return epsilon
@@ -112,7 +112,8 @@ def approve(
     require_approvable(review)
     _require_answers(review, confirmed)
     check_fingerprint(review, fingerprint)
-    name = _require_still_undecided(member, review)
+    name = review.settings.name
+    _require_still_undecided(member, name)
     approval = approve_study(member, review, approver, lifetime)
     return replace(review, approval=approval, decision=read_own_decision(member, name))
 
@@ -161,7 +162,8 @@ def _require_answers(review: Review, confirmed: Collection[Topic]) -> None:
 
 def decline(member: Member, review: Review, code: DeclineCode, approver: str, lifetime: int) -> Review:
     """Record a refusal, and return the updated review."""
-    name = _require_still_undecided(member, review)
+    name = review.settings.name
+    _require_still_undecided(member, name)
     refusal = decline_study(member, review.settings, code, approver, lifetime)
     return replace(review, approval=refusal, decision=read_own_decision(member, name))
 
@@ -213,9 +215,7 @@ def is_known_to_be_over(member: Member, study: str) -> bool:
         return False
 
 
-def _require_still_undecided(member: Member, review: Review) -> str:
-    """Return the study's name, after checking again that it awaits a decision, because a review can take hours."""
-    name = review.settings.name
-    refresh_study(member, name)
-    require_undecided(member, name)
-    return name
+def _require_still_undecided(member: Member, study: str) -> None:
+    """Check again that the study awaits a decision, because a review can take hours; raises ConsentRefused."""
+    refresh_study(member, study)
+    require_undecided(member, study)

@@ -1,6 +1,7 @@
 """Check, before an approval, that a member can run a study's task and that its data fit the study.
 
-Only the member's reviewer sees the results. Nothing is sent to the coordinator.
+The *preflight*, which messages call the *trial*, runs the study's task on the local data. Only the member's reviewer
+sees the results. Nothing is sent to the coordinator.
 """
 
 import sys
@@ -81,10 +82,10 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
     if settings.is_external:  # fedbucket sees neither the code nor the data
         return LocalChecks(task_problem=None, data="unchecked", weights=_count_proposed_weights(member, settings))
     task_path = _find_local_task(member, folder, settings)
-    table = find_table_name(member.client.settings, settings)
-    if table is None:  # the review reports a missing table as a refusal
+    table_name = find_table_name(member.client.settings, settings)
+    if table_name is None:  # the review reports a missing table as a refusal
         return LocalChecks(task_problem=_check_task(member, settings), data="unchecked")
-    client = member.client.settings.with_table(table)
+    client = member.client.settings.with_table(table_name)
 
     with private_scratch(choose_download_scratch(client)) as cache:
         checks = _check_data(client, folder, settings, task_path, cache)
@@ -106,9 +107,9 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
     return replace(
         checks,
         task_problem=_check_task(member, settings),
-        details=[place_headings(detail, table) for detail in details],
+        details=[place_headings(detail, table_name) for detail in details],
         preflight=preflight.outcome if preflight else None,
-        notices=[replace(notice, detail=place_headings(notice.detail, table)) for notice in notices],
+        notices=[replace(notice, detail=place_headings(notice.detail, table_name)) for notice in notices],
         weights=weights,
     )
 
@@ -190,15 +191,15 @@ def _check_data(
         return _report_data_problem("unreadable", f"{client.data}: no such file or bucket")
 
     try:
-        key = preview_holdout_key(settings, client)
+        holdout_key = preview_holdout_key(settings, client)
         source = client_source(folder, client, cache)
         size = judge_size(source, settings, client)
         site = None
         # A model that is fitted from sums needs no task file.
         if task_path is not None or settings.uses_sums:
-            site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=key), task_path)
+            site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=holdout_key), task_path)
         judge = judge_table if settings.uses_dp else assess
-        fitness = judge(source, settings.table, holdout_key=key)
+        fitness = judge(source, settings.table, holdout_key=holdout_key)
         findings = check_table(fitness, client, settings, site, size)
         _require_declared_person(client, settings.table, source)
     except (StoreError, OSError) as error:

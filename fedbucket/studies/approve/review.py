@@ -1,4 +1,8 @@
-"""Collect the facts that a person needs to decide on a study, and record the decision."""
+"""Collect the facts that a person needs to decide on a study, and record the decision.
+
+An `Approval` is the record of either decision. Its `answer` is "ready" if the member approved, and otherwise a code for
+the reason for declining. In contrast, `Review.refusals` are not decisions, but obstacles that rule out an approval.
+"""
 
 import os
 from dataclasses import dataclass, field

@@ -57,12 +57,16 @@ def describe_member_changes(review: Review, most: int) -> str:
     """Describe how the member list differs from the last confirmed one, with up to `most` names per kind of change."""
     if review.members is None or review.confirmed is None:
         return ""
-    now = review.members.signing_keys
-    before = review.confirmed.signing_keys
+    current_keys = review.members.signing_keys
+    confirmed_keys = review.confirmed.signing_keys
     groups = {
-        "joined": [client for client in now if client not in before],
-        "left": [client for client in before if client not in now],
-        "another signing key": [client for client in now if client in before and before[client] != now[client]],
+        "joined": [client for client in current_keys if client not in confirmed_keys],
+        "left": [client for client in confirmed_keys if client not in current_keys],
+        "another signing key": [
+            client
+            for client in current_keys
+            if client in confirmed_keys and confirmed_keys[client] != current_keys[client]
+        ],
     }
     return "; ".join(f"{change}: {join_first_few(names, most)}" for change, names in groups.items() if names)
 
@@ -72,14 +76,16 @@ def _list_table_notices(review: Review) -> Iterator[Notice]:
     settings = review.settings
     if table.current is None:
         yield Notice("table-missing", f"The study asks for the table {table.label!r}, which is not offered here.")
-    changed = describe_changes(table, settings.name)
-    if changed:
-        yield Notice("table-changed", changed)
-    person = table.person
-    if not person and settings.table:
-        person = settings.table.person
-    if person and settings.guarantee is not None and settings.guarantee.unit == "example":
-        yield Notice("repeated-identifier", f"ε protects one row, although a person ({person!r}) may have several.")
+    change_text = describe_changes(table, settings.name)
+    if change_text:
+        yield Notice("table-changed", change_text)
+    person_column = table.person
+    if not person_column and settings.table:
+        person_column = settings.table.person
+    if person_column and settings.guarantee is not None and settings.guarantee.unit == "example":
+        yield Notice(
+            "repeated-identifier", f"ε protects one row, although a person ({person_column!r}) may have several."
+        )
 
 
 def _list_budget_notices(review: Review) -> Iterator[Notice]:

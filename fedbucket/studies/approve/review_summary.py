@@ -199,6 +199,7 @@ def _describe_guarantee(settings: FederationSettings, total: TotalEpsilon | None
 
 
 def _describe_table(review: Review) -> SummaryLine:
+    """Return the line on the member's table: the approved one, or the current one if it differs or none is approved."""
     if review.table.changes:
         table = review.table.current
     else:

@@ -115,13 +115,13 @@ def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
         yield f"Not covered by ε: {list_subjects(dict(statement.outside))}."
 
 
-def _explain_epsilon(guarantee: Guarantee, has_both_totals: bool) -> str:
+def _explain_epsilon(guarantee: Guarantee, may_use_row_twice: bool) -> str:
     """Explain ε to a lay reader, by the factor e^ε.
 
     Args:
-        has_both_totals: whether a row may be both trained on and held out, so that a larger ε applies.
+        may_use_row_twice: whether a row may be both trained on and held out, so that a larger ε applies.
     """
-    if has_both_totals:
+    if may_use_row_twice:
         epsilon = epsilon_of_both_totals(guarantee)
     else:
         epsilon = guarantee.epsilon

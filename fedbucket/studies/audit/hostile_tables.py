@@ -66,15 +66,15 @@ def honest_states(learner: SumLearner, rows: Columns) -> Iterator[State]:
 
 def hostile_state(state: State, generator: np.random.Generator) -> State:
     """Return a global model in which some tensors are scaled, shuffled, random or not finite."""
-    spoiled_share = generator.choice([0.15, 0.5, 1.0])
+    corrupted_share = generator.choice([0.15, 0.5, 1.0])
     hostile = dict(state)
     for name, tensor in state.items():
-        if generator.random() < spoiled_share:
-            hostile[name] = _spoil(tensor, generator)
+        if generator.random() < corrupted_share:
+            hostile[name] = _corrupt_tensor(tensor, generator)
     return hostile
 
 
-def _spoil(tensor: Floats, generator: np.random.Generator) -> Floats:
+def _corrupt_tensor(tensor: Floats, generator: np.random.Generator) -> Floats:
     """Return a random one of five variants: scaled, shuffled, random, all hostile values, or some hostile values."""
     sign = generator.choice([-1.0, 1.0])
     scale = sign * 10.0 ** generator.choice(_EXPONENTS)
@@ -86,8 +86,8 @@ def _spoil(tensor: Floats, generator: np.random.Generator) -> Floats:
             np.full(tensor.shape, generator.choice(_HOSTILE_VALUES)),
             _replace_some(tensor, generator),
         ]
-    spoiled: Floats = variants[generator.integers(len(variants))]
-    return spoiled
+    corrupted: Floats = variants[generator.integers(len(variants))]
+    return corrupted
 
 
 def _replace_some(tensor: Floats, generator: np.random.Generator) -> Floats:

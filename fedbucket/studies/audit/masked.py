@@ -3,9 +3,10 @@
 One masked round runs through the production handlers. Only as many clients add noise as every readable sum is
 guaranteed to contain. The others stand for clients that collude with the parent, which could subtract their noise.
 
-A canary is a planted contribution whose presence the attacker tries to detect. If ε protects an example, each weight
-has its own canary, as large as one example's largest effect. The weights' noise is independent, so a round with d
-weights gives d trials. If ε protects a client, the whole update is clipped, and a round gives one trial.
+A *canary* is a planted contribution, and a *trial* is one attempt by the attacker to detect whether it is present. If ε
+protects an example, each weight has its own canary, as large as one example's largest effect. The weights' noise is
+independent, so a round with d weights gives d trials. If ε protects a client, the whole update is clipped, and a round
+gives one trial.
 """
 
 from collections.abc import Mapping
@@ -47,14 +48,14 @@ def audit_sum(mechanism: Mechanism, client: str, trials: int, confidence: float,
 
 
 def _run_round(
-    mechanism: Mechanism, client: str, num_weights: int, present: bool, normals: NoiseSource
+    mechanism: Mechanism, client: str, num_weights: int, has_canary: bool, normals: NoiseSource
 ) -> NDArray[np.float64]:
     """Run one round from a model of `num_weights` zeros, with or without the canary, and return the new model."""
     assert mechanism.canary_norm is not None, "only a mechanism with one release per round is tested with canaries"
     secrets = {name: X25519PrivateKey.generate() for name in mechanism.settings.roster}
     settings = _with_keys(mechanism.settings, secrets)
     parent = _start_parent(settings, num_weights)
-    if present:
+    if has_canary:
         canary = mechanism.canary_norm
     elif mechanism.privacy.adjacency == "replace-one":
         canary = -mechanism.canary_norm
@@ -92,8 +93,8 @@ def _choose_honest_clients(settings: FederationSettings, client: str) -> set[str
     """
     others = [name for name in settings.roster if name != client]
     honest_in_quorum = settings.round.quorum - secure_aggregation(settings).colluding
-    count = min(count_honest_clients(settings), honest_in_quorum)
-    return {client, *others[: count - 1]}
+    num_honest = min(count_honest_clients(settings), honest_in_quorum)
+    return {client, *others[: num_honest - 1]}
 
 
 def _start_parent(settings: FederationSettings, num_weights: int) -> Parent:

@@ -1,6 +1,7 @@
 """The result of auditing one round with `fedbucket privacy audit`.
 
-A *canary* is a planted contribution whose presence the simulated attacker tries to detect.
+A *canary* is a planted contribution whose presence the simulated attacker tries to detect. The *general gradient path*
+is the training code for models whose per-example gradients cannot be vectorised.
 """
 
 import math

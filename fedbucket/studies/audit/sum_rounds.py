@@ -2,10 +2,12 @@
 
 *Canaries*, planted contributions that the attacker tries to detect, test the noise. Every element of a sum equals the
 sensitivity bound in one data set, and zero in its neighbour (under replace-one, minus the bound). Elements have
-independent noise, so each is one trial. With secure aggregation, the attacker sees a total to which as few honest
-clients have added noise as the guarantee allows. Each client's part is rounded to fixed point, like a masked update.
+independent noise, so each gives the attacker one attempt at detection, a *trial*. With secure aggregation, the attacker
+sees a total to which as few honest clients have added noise as the guarantee allows. Each client's part is rounded to
+fixed point, like a masked update.
 
-Synthetic neighbouring data test the sensitivity bound itself, under the global models of a hostile parent.
+Two synthetic data sets that differ in one *unit* (a row or a person) test the sensitivity bound itself, under the
+global models of a hostile parent.
 """
 
 import math
@@ -141,18 +143,23 @@ def _release(mechanism: SumMechanism, values: Floats, normals: NoiseSource) -> F
     fixed_point_total = np.zeros(len(values))  # in multiples of `step`
     for client in range(mechanism.event.shared_by):  # the honest clients that each add a share of the noise
         client_sum = values if client == 0 else np.zeros(len(values))  # the other clients add only their noise
-        share, _ = mechanism.release_share({SUM: client_sum}, normals)
-        fixed_point_total += np.floor(share[SUM] / step + 0.5)  # round to the nearest step, as a client does
+        noised_sum, _ = mechanism.release_share({SUM: client_sum}, normals)
+        fixed_point_total += np.floor(noised_sum[SUM] / step + 0.5)  # round to the nearest step, as a client does
     return step * fixed_point_total
 
 
 def _find_furthest_sums(
-    learner: SumLearner, round_: int, honest: State, rows: Columns, generator: np.random.Generator, per_person: bool
+    learner: SumLearner,
+    round_: int,
+    honest_state: State,
+    rows: Columns,
+    generator: np.random.Generator,
+    per_person: bool,
 ) -> _NeighbouringSums:
     """Try the honest global model and hostile ones, each with an extra unit, and return the sums that differ most."""
-    hostile_states = [hostile_state(honest, generator) for _ in range(_PROBES)]
+    hostile_states = [hostile_state(honest_state, generator) for _ in range(_PROBES)]
     candidates = []
-    for state in [honest, *hostile_states]:
+    for state in [honest_state, *hostile_states]:
         unit_rows = int(generator.choice([1, 5, 100])) if per_person else 1
         unit = generate_rows(learner.study.table, unit_rows, generator, extreme=0.2)
         weights = person_weights(np.zeros(unit_rows, np.int64))  # all its rows belong to one person

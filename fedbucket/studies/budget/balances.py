@@ -157,7 +157,7 @@ class Balance:
         return text
 
     def describe_remainder(self) -> str:
-        """Describe the remaining budget. It is more than budget minus spent, since ε values compose sublinearly."""
+        """Describe what is left. The next study's ε can exceed budget minus spent, because ε composes sublinearly."""
         if self.largest_next is None or self.committed_share is None:
             return f"ε can still grow by {max(0.0, self.budget.epsilon - self.committed):.3g}"
         if not self.largest_next:
@@ -172,7 +172,7 @@ def read_balance(state: Store, dataset: str, budget: Budget, without_dp: Sequenc
         without_dp: the studies that used these data without differential privacy; None reads them from `state`.
     """
     chain = Ledger(state, dataset).chain()
-    refuse_other_unit(chain.genesis, "the budget", budget)
+    refuse_other_unit(chain.genesis, "the budget", budget)  # raises only if the ledger was opened for another unit
     charges = list(chain.charges.values())
     reserved = chain.reserved_charges()
     events = events_of(charges)
@@ -207,7 +207,8 @@ def _list_costs(charges: Sequence[Charge], budget: Budget, has_shares: bool) -> 
     for study, study_charges in by_study.items():
         events = events_of(study_charges)
         share = share_of_events(events, budget)
-        study_epsilon = None if share is None else epsilon(events, budget.delta)
+        has_dp_sgd_steps = share is None  # their ε would take too long to compute
+        study_epsilon = None if has_dp_sgd_steps else epsilon(events, budget.delta)
         yield StudyCost(study, study_epsilon, share if has_shares else None)
 
 

@@ -22,7 +22,7 @@ MAX_INPUTS = 100  # screening all pairs of this many inputs takes an update of u
 # From this many rows on, interactions get twice the rounds, because the number of steps then limits the fit more than
 # the noise does.
 MANY_ROWS = 10_000
-# The minimum number of declared rows for `pairs = "auto"`: in total, and per standard deviation of the noise.
+# The minimum number of declared rows for `pairs = "auto"`: in total, and per standard deviation of the DP noise.
 _MIN_ROWS = 2_500
 _MIN_ROWS_PER_NOISE = {"classification": 150.0, "regression": 50.0}
 
@@ -59,17 +59,17 @@ def find_pair_conflicts(table: Table) -> Iterator[str]:
 def _estimate_noise(settings: FederationSettings) -> float:
     """Return the standard deviation of the noise in one sum over all clients, if that sum spent the whole budget."""
     guarantee = settings.guarantee
-    masks = settings.secure_aggregation
+    secure = settings.secure_aggregation
     if guarantee is None:
         return 0.0
     clients = len(settings.client)
     quorum = settings.round.quorum
-    if masks:
-        shared_by = min_honest_clients(clients, quorum, masks.colluding, masks.best_threshold(clients, quorum))
+    if secure:
+        num_honest = min_honest_clients(clients, quorum, secure.colluding, secure.best_threshold(clients, quorum))
     else:
-        shared_by = 1
+        num_honest = 1  # without secure aggregation, a client can rely only on its own noise
     sensitivity = 2 if guarantee.adjacency == "replace-one" else 1
     mu = float(f"{gaussian_mu(guarantee.epsilon, guarantee.delta):.9g}")  # nine digits are the same on every machine
-    # Each client in a round adds noise with the standard deviation sensitivity/(μ·√shared_by), and the total of the
+    # Each client in a round adds noise with the standard deviation sensitivity/(μ·√num_honest), and the total of the
     # `asked` clients has √asked times that. If these are only a sample, their total is scaled up by clients/asked.
-    return sensitivity / mu * clients / math.sqrt(settings.asked * max(shared_by, 1))
+    return sensitivity / mu * clients / math.sqrt(settings.asked * max(num_honest, 1))

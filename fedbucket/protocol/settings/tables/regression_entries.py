@@ -33,7 +33,8 @@ class RegressionEntry(ModelEntry):
     """The rules and rounds that generalised linear models and survival models share."""
 
     def count_range_rounds(self, table: Table) -> int:
-        return RANGE_ROUNDS if table.unscaled else 0
+        inputs_without_scale = table.unscaled  # the range rounds estimate their centres and scales
+        return RANGE_ROUNDS if inputs_without_scale else 0
 
     def count_extra_rounds(self, table: Table, is_private: bool) -> int:
         if is_private:
