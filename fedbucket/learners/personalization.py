@@ -30,7 +30,7 @@ NOT_COVERED = (
 Indices = NDArray[np.int64]
 
 _MIN_GROUPS = 10
-_GOLDEN_RATIO = 0.6180339887498949  # its multiples spread sorted or periodic rows evenly over the folds
+_INVERSE_GOLDEN_RATIO = 0.6180339887498949  # its multiples spread sorted or periodic rows evenly over the folds
 _PATIENCE = 2  # the search stops after this many consecutive candidates without progress
 _MIN_IMPROVEMENT = 0.01  # the relative fall in the validation loss that counts as progress
 
@@ -66,7 +66,7 @@ def split_folds(groups: Indices, count: int) -> list[tuple[Indices, Indices]]:
             "use the global model"
         )
     # Groups 0, 1, 2, 3, … land at 0, 0.62, 0.24, 0.85, … in [0, 1), and each fold takes an equal part of that interval.
-    positions = group_of_row * _GOLDEN_RATIO % 1
+    positions = group_of_row * _INVERSE_GOLDEN_RATIO % 1
     fold_of_row = (positions * count).astype(np.int64)
     return [(np.flatnonzero(fold_of_row != fold), np.flatnonzero(fold_of_row == fold)) for fold in range(count)]
 

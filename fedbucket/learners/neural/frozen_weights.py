@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 
 def list_frozen(module: Module) -> dict[str, Tensor]:
-    """Return the parameters that are not trained, under each of their names."""
+    """Return the parameters that are not trained. A parameter that several layers share appears under each name."""
     named = module.named_parameters(remove_duplicate=False)
     return {name: parameter.detach() for name, parameter in named if not parameter.requires_grad}
 

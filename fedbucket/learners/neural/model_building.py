@@ -47,7 +47,7 @@ def build_global_model(
 
     Args:
         model: the global model's weight file.
-        verdicts: the cache of verdicts. If it is None, the returned `OwnModel` is None too.
+        verdicts: the cache of verdicts, which only example-level privacy needs. Without it, no `OwnModel` is returned.
         checks_base: whether to verify the digest of the frozen weights.
     """
     module = task.model(seed=0)

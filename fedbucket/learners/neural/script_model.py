@@ -87,8 +87,8 @@ class ScriptModel:
     Args:
         model: a module, or a function that builds one.
         may_hold_global_weights: whether the script may have loaded the parent's weights into the module. If so, the
-            copy gets new random weights. The trainer runs trials to choose how to compute per-example gradients, and
-            the parent must not be able to choose the weights for those trials.
+            copy gets new random weights. The trainer runs this copy on synthetic rows to choose how to compute
+            per-example gradients, and the parent must not be able to influence that choice.
     """
 
     def __init__(

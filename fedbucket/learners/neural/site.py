@@ -192,19 +192,19 @@ class NeuralSite(Site[Module]):
         seed = self.settings.train.seed
         deadline = self.access.clock() + seconds
         modules = []
-        limits = []
+        time_limits = []
         for index, candidate in enumerate(candidates):
             seconds_left = deadline - self.access.clock()
             candidates_left = len(candidates) - index
             limit = TimeLimit(seconds_left / candidates_left, self.access.clock)
             modules.append(train_to_convergence(self._task, datasets, candidate, seed, self._device, limit))
-            limits.append(limit)
+            time_limits.append(limit)
 
         best = 0
         if len(modules) > 1:
             losses = [self._training_loss(module, datasets[0]) for module in modules]
             best = losses.index(min(losses))
-        if limits[best].is_over:
+        if time_limits[best].is_over:
             log.warning(
                 "the baseline of %s was stopped after %d s, before it converged: it could be better",
                 series(ids),

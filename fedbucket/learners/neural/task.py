@@ -40,7 +40,7 @@ from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.visible import escape_invisible
 
-_DEFAULT_LOSS = "cross entropy, the loss of a task without loss(output, target),"
+_DEFAULT_LOSS_DESCRIPTION = "cross entropy, the loss of a task without loss(output, target),"
 _MAX_DESCRIBED_PARTS = 4  # a longer list is described as a whole
 _LARGE_BASE_BYTES = 2**24  # frozen weights above this size count as large
 _large_modules: WeakSet[Module] = WeakSet()
@@ -69,7 +69,7 @@ class Task:
 
     def model(self, seed: int) -> Module:
         """Return the model with initial weights drawn from `seed`."""
-        if _large_modules:
+        if _large_modules:  # an earlier model with large frozen weights is still in memory
             gc.collect()  # hooks and adapters form reference cycles, which would keep old frozen weights in memory
         with self.blamed("model()"):
             model = self._build(seed)
@@ -132,6 +132,7 @@ class Task:
                 )
 
     def _refuse_unsupported_base(self, model: Module) -> None:
+        """Raise TaskError if a frozen weight, or a buffer in `state_dict()`, has an unsupported type."""
         frozen = [(name, weight) for name, weight in model.named_parameters() if not weight.requires_grad]
         stored = model.state_dict(keep_vars=True)
         buffers = [(name, buffer) for name, buffer in model.named_buffers() if name in stored]
@@ -188,7 +189,7 @@ class Task:
         return partial(self._call_loss, getattr(self.module, "loss", default_loss))
 
     def _call_loss(self, function: Loss, output: Any, target: Any) -> torch.Tensor:
-        with self.blamed("loss()" if self.has_own_loss else _DEFAULT_LOSS):
+        with self.blamed("loss()" if self.has_own_loss else _DEFAULT_LOSS_DESCRIPTION):
             loss = function(output, target)
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
             raise TaskError(
@@ -221,8 +222,7 @@ class Task:
             raise TaskError(
                 f"{self.path}: has no metrics(), and accuracy, the default, takes outputs of shape (n, classes) and "
                 f"targets of shape (n,); got {_describe(output)} and {_describe(target)}: add metrics(output, target), "
-                "which "
-                'returns numbers by name, {"mse": 0.25}'
+                'which returns numbers by name, {"mse": 0.25}'
             )
         return aligned
 
@@ -328,7 +328,9 @@ def task_of(functions: Mapping[str, Callable[..., Any]], version: str) -> Task:
     Args:
         version: identifies the code for checkpoints.
     """
-    if not {"model", "data"} <= set(functions) <= {"model", "data", "loss", "metrics", "train", "collate"}:
+    missing_names = {"model", "data"} - set(functions)
+    unknown_names = set(functions) - {"model", "data", "loss", "metrics", "train", "collate"}
+    if missing_names or unknown_names:
         raise TaskError(
             'tasks: expected the functions "model" and "data" and, where the defaults do not fit, "loss", "metrics", '
             f'"collate" or "train", got {sorted(functions)}'

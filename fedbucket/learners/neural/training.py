@@ -78,14 +78,14 @@ def fit(
     rows_per_epoch = size - 1 if drop_last else size
     steps_per_epoch = math.ceil(rows_per_epoch / batch_size)
 
-    order = torch.Generator().manual_seed(seed)
+    shuffle_generator = torch.Generator().manual_seed(seed)
     progress = resume(saves, tensors_of(module), optimizer)
     steps = progress.get("steps", 0)
     loss_sums = progress.get("totals", [0.0] * epochs)
     with task.blamed("training"):
         for epoch in range(epochs):
             finished_batches = max(0, steps - epoch * steps_per_epoch)
-            sampler = _ResumedSampler(dataset, batch_size, order, finished_batches, drop_last)
+            sampler = _ResumedSampler(dataset, batch_size, shuffle_generator, finished_batches, drop_last)
             for loss, rows in _differentiate_batches(task, module, dataset, sampler, settings, initial_weights, device):
                 densify_gradients(module, settings)
                 if settings.gradient_clip is not None:
@@ -170,7 +170,7 @@ def _differentiate_batches(
         module.zero_grad()
         mean_loss = accumulate_gradient(task, module, dataset, rows, settings, device)
         penalty = _proximal_penalty(module, initial_weights, settings.proximal_mu)
-        if isinstance(penalty, torch.Tensor):
+        if isinstance(penalty, torch.Tensor):  # without FedProx, it is the float 0.0
             torch.autograd.backward(penalty)
         yield mean_loss, len(rows)
 

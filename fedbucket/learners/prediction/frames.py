@@ -32,7 +32,8 @@ def frame_blocks(table: Table, frame: Any) -> Iterator[Block]:
     lengths = {len(values) for values in columns.values()}
     if len(lengths) > 1:
         raise TaskError(f"expected columns of one length, got lengths from {min(lengths)} to {max(lengths)}")
-    for start in range(0, lengths.pop(), _BLOCK_ROWS):
+    row_count = lengths.pop()
+    for start in range(0, row_count, _BLOCK_ROWS):
         block = {
             name: _format_cells(table.columns.get(name), values[start : start + _BLOCK_ROWS])
             for name, values in columns.items()

@@ -54,24 +54,24 @@ class InputCheck:
         for name, column in self._table.features.items():
             cells = block[name]
             if isinstance(column, Category):
-                unused = np.flatnonzero(parsed[name] == len(column.levels))  # the index of "none of the levels"
+                unusable_rows = np.flatnonzero(parsed[name] == len(column.levels))  # the index of "none of the levels"
             else:
-                unused = np.flatnonzero(np.isnan(parsed[name]))
+                unusable_rows = np.flatnonzero(np.isnan(parsed[name]))
                 is_later = self._find_later_dates(name, parsed[name])
                 self._counts[name, "later"] += self._count_later_dates(name, parsed[name][is_later])
                 self._counts[name, "outside"] += self._count_outside(name, parsed[name][~is_later])
 
             # A cell that the model cannot use is either missing, or has an unknown text.
             if isinstance(cells, ParsedCells):
-                unknown_rows = unused[~cells.missing[unused]]
+                unknown_rows = unusable_rows[~cells.missing[unusable_rows]]
                 unknown = list(cells.raw.take(unknown_rows).texts())
             else:
-                texts = (cells[row] for row in unused.tolist())
+                texts = (cells[row] for row in unusable_rows.tolist())
                 if isinstance(column, Category):
                     unknown = [text for text in texts if cell_to_level(text)]  # a missing-value marker gives ""
                 else:
                     unknown = [text for text in texts if not is_absent(text)]
-            self._counts[name, "missing"] += len(unused) - len(unknown)
+            self._counts[name, "missing"] += len(unusable_rows) - len(unknown)
             self._counts[name, "unknown"] += len(unknown)
             if unknown:
                 self._unknown_examples.setdefault(name, unknown[0][:_MAX_EXAMPLE_CHARACTERS])

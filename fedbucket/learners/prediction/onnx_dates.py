@@ -89,8 +89,9 @@ def _parse(graph: Graph, texts: str, date_format: str, is_padded: bool = False) 
     matches = graph.op("RegexFullMatch", texts, pattern="".join(_build_regex(piece, is_padded) for piece in pieces))
     # Replace texts that do not match by a valid date, so that every cast below succeeds. They become NaN at the end.
     rest = graph.op("Where", matches, texts, [_PLACEHOLDER_DATE.strftime(date_format)])
-    if pieces[0]:
-        _, rest = graph.partition(rest, pieces[0])
+    leading_literal = pieces[0]
+    if leading_literal:
+        _, rest = graph.partition(rest, leading_literal)
 
     numbers: dict[str, str] = {}
     fields = pieces[1::2]

@@ -207,11 +207,11 @@ def _add_outputs(graph: Graph, model: TableModel, scores: str) -> list[ValueInfo
     If an input has the same name as an output, underscores are appended to the output's name until it is unique.
     """
 
-    def output(name: str, value: str, kind: int, *shape: int) -> ValueInfoProto:
+    def output(name: str, value: str, dtype: int, *shape: int) -> ValueInfoProto:
         while name in model.table.features:
             name += "_"
         graph.nodes.append(helper.make_node("Identity", [value], [name]))
-        return helper.make_tensor_value_info(name, kind, ["rows", *shape])
+        return helper.make_tensor_value_info(name, dtype, ["rows", *shape])
 
     if not model.classes:  # `scores` has the shape (n, 1) here, and (n, classes) otherwise
         # `is_regression` means a GLM or a survival model, and not every model with a numeric target.

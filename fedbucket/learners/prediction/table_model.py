@@ -317,7 +317,8 @@ def list_site_warnings(model: TableModel, how: str) -> list[str]:
     for notice in model.notices:
         if notice.code != "mean-intercept":
             continue
-        if "--client" in notice.remedy:  # the remedy explains how to choose a site; any other advice is kept
+        explains_site_choice = "--client" in notice.remedy
+        if explains_site_choice:
             notice = replace(notice, remedy=f"Choose a site with {how}.")
         texts.append(str(notice))
     return texts

@@ -57,7 +57,9 @@ def describe_changed_units(before: Table, after: Table) -> dict[str, str]:
     """
     remarks = {}
     for name, column in before.columns.items():
-        changed = after.columns[name]
-        if isinstance(column, Numeric) and isinstance(changed, Numeric) and column.unit not in (None, changed.unit):
-            remarks[name] = f"is in {column.unit!r} in the model and in {changed.unit!r} here: no value is converted"
+        new_column = after.columns[name]
+        if not isinstance(column, Numeric) or not isinstance(new_column, Numeric):
+            continue
+        if column.unit is not None and column.unit != new_column.unit:
+            remarks[name] = f"is in {column.unit!r} in the model and in {new_column.unit!r} here: no value is converted"
     return remarks

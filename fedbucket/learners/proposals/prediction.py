@@ -99,7 +99,7 @@ class PredictionRequest(ModelRequest):
 
     def propose_from_files(self, sites: Sites, scope: Scope) -> SchemaProposal:
         """Propose the columns, the model and the link from the sites' files, with notices on those choices."""
-        self._check_privacy(scope)
+        self._check_model(scope)
         categories = [_find_name(sites, "categories", name) for name in self.categories]
         inputs = self.inputs or scope.columns or ()
         requested = set(categories) | {match_name(name, sites.names) for name in inputs}
@@ -130,7 +130,7 @@ class PredictionRequest(ModelRequest):
         return replace(proposal, notices=notices)
 
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:
-        self._check_privacy(scope)
+        self._check_model(scope)
         model = self.model or DEFAULT_MODEL
         if not MODELS[model].uses_sums:
             raise RequestError("model", f"{model} needs ranges and training settings: propose it from data files")
@@ -163,10 +163,13 @@ class PredictionRequest(ModelRequest):
         sentence = f"{target!r} is never negative and {reason}, so effects multiply (log link)."
         return [Notice("proposed-target", sentence, remedy="For effects that add up, pass --link identity.")]
 
-    def _check_privacy(self, scope: Scope) -> None:
-        if self.model is not None and self.model not in MODELS:
+    def _check_model(self, scope: Scope) -> None:
+        """Raise RequestError if the requested model is unknown, or lacks the requested differential privacy."""
+        if self.model is None:
+            return
+        if self.model not in MODELS:
             raise RequestError("model", f"expected one of {', '.join(MODELS)}, got {self.model!r}")
-        if self.model is not None and scope.is_private and not MODELS[self.model].has_privacy:
+        if scope.is_private and not MODELS[self.model].has_privacy:
             problem = f"{self.model} has no differential privacy: turn that off, or use {DEFAULT_MODEL}"
             raise RequestError("model", problem, related=["is_private"])
 

@@ -156,7 +156,10 @@ class Design:
         return " × ".join(map(self._name_factor, term)) or "(intercept)"
 
     def reference_of(self, name: str) -> int:
-        """Return the index of a category's reference level: the agreed one, or else the first that is not empty."""
+        """Return the index of a category's reference level.
+
+        This is the agreed level, or else the first included level. The empty level is a last resort.
+        """
         column = self.inputs[name]
         assert isinstance(column, Category), "only a category has levels"
         if column.reference is not None:

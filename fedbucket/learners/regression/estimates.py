@@ -61,9 +61,9 @@ def estimate(model: RegressionModel) -> Estimates:
         curve_rows = life_table.count_groups(model.state)
 
     coefficients = () if problem else tuple(_list_coefficients(model))
-    withheld = None
+    withheld_reason = None
     if model.is_noised and coefficients and all(coefficient.withheld for coefficient in coefficients):
-        withheld = _REASONS_BY_STATUS.get(model.status, _REASONS_BY_STATUS[FitStatus.TOO_NOISY])
+        withheld_reason = _REASONS_BY_STATUS.get(model.status, _REASONS_BY_STATUS[FitStatus.TOO_NOISY])
     goodness = model.goodness
     goodness_fields = goodness._asdict() if goodness else {}
     return Estimates(
@@ -72,7 +72,7 @@ def estimate(model: RegressionModel) -> Estimates:
         rows=rows,
         cases=None if table.family == "gaussian" else cases,
         problem=problem,
-        withheld=withheld,
+        withheld=withheld_reason,
         coefficients=coefficients,
         grouped_by=table.survival.group if table.survival else None,
         curves=tuple(curve_points),
@@ -128,15 +128,17 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
             continue
         if code == Withheld.NOT_ESTIMABLE:
             continue
-        withheld = _REASONS_BY_STATUS.get(model.status) or _REASONS_BY_CODE.get(code)
+        withheld_reason = _REASONS_BY_STATUS.get(model.status) or _REASONS_BY_CODE.get(code)
         has_ratio = not is_intercept and model.table.family != "gaussian" and code != Withheld.INSEPARABLE
-        yield _make_coefficient(design.name_term(term), value, error, withheld, has_ratio)
+        yield _make_coefficient(design.name_term(term), value, error, withheld_reason, has_ratio)
 
 
-def _make_coefficient(term: str, value: float, error: float, withheld: str | None, has_ratio: bool) -> Coefficient:
+def _make_coefficient(
+    term: str, value: float, error: float, withheld_reason: str | None, has_ratio: bool
+) -> Coefficient:
     """Return a coefficient with its Wald interval and test, unless there is a reason to withhold them."""
     low = high = p_value = None
-    if withheld is None:
+    if withheld_reason is None:
         low = value - Z95 * error
         high = value + Z95 * error
         if error:
@@ -144,14 +146,14 @@ def _make_coefficient(term: str, value: float, error: float, withheld: str | Non
     return Coefficient(
         term=term,
         estimate=value,
-        standard_error=None if withheld else error,
+        standard_error=None if withheld_reason else error,
         low=low,
         high=high,
         p_value=p_value,
         ratio=_exp_or_none(value) if has_ratio else None,
         ratio_low=_exp_or_none(low) if has_ratio else None,
         ratio_high=_exp_or_none(high) if has_ratio else None,
-        withheld=withheld,
+        withheld=withheld_reason,
     )
 
 

@@ -137,9 +137,9 @@ class RegressionKind(SumKind):
         return replace(rows, values={**rows.values, OUTCOME_VARIES: np.ones(len(rows), np.bool_)})
 
     def find_problem(self, store: Store, round_: int) -> str | None:
-        if round_:
-            return self.read_model(store, round_).problem
-        return None
+        if not round_:  # model 0 has not been fitted yet
+            return None
+        return self.read_model(store, round_).problem
 
     @classmethod
     def usable_rows(cls, table: Table, rows: Columns) -> Columns:

@@ -56,7 +56,8 @@ class LifeTable:
     @property
     def size(self) -> int:
         """The number of counts. Each group has the events of each interval, and the exits at each time of `grid`."""
-        return len(self.groups) * (2 * len(self.grid) - 1)
+        intervals = len(self.grid) - 1
+        return len(self.groups) * (intervals + len(self.grid))
 
     def initial_state(self) -> dict[str, Floats]:
         """Return the tensors before the round."""

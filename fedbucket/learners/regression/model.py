@@ -99,8 +99,8 @@ class RegressionModel:
         # Converting to the columns' own units mixes an interaction into its main effects, so withhold those too.
         if inseparable.any():
             # The conversion matrix has the shape (reported terms, fitted terms).
-            depends = (self.design.to_own_units(self.state)[:, inseparable] != 0).any(axis=1)
-            codes = np.where(depends, Withheld.INSEPARABLE, codes)
+            depends_on_inseparable = (self.design.to_own_units(self.state)[:, inseparable] != 0).any(axis=1)
+            codes = np.where(depends_on_inseparable, Withheld.INSEPARABLE, codes)
         # Replace any code that is not a member of `Withheld`.
         codes = np.where(np.isin(codes, list(Withheld)), codes, Withheld.NO_INFORMATION)
         return [Withheld(int(code)) for code in codes]
@@ -180,7 +180,8 @@ class RegressionModel:
         """
         parsed = self._add_site_column(parsed)
         linear = self.design.matrix(self.state, parsed) @ self.tensors.coefficients
-        return np.where(self.design.lacks_logarithm(parsed)[:, None], np.nan, self._apply_inverse_link(linear, parsed))
+        is_undefined = self.design.lacks_logarithm(parsed)
+        return np.where(is_undefined[:, None], np.nan, self._apply_inverse_link(linear, parsed))
 
     def split_linear(self, row: Parsed) -> dict[tuple[str, ...], float]:
         """Return the terms of one row's linear predictor, without the intercept, keyed by the columns they read.

@@ -69,14 +69,14 @@ _NO_GRADIENT = 1e-6  # a sum of gradients, each clipped to 1, counts as 0 below 
 _CLEAR_GRADIENT = 1000 * _NO_GRADIENT  # above this L2 norm, a batch's gradient is not just rounding error
 # Matches torch's errors for a wrong dtype or shape.
 _MISMATCH = re.compile(r"same dtype|scalar type|Input type|cannot be multiplied|to have \d+ channels")
-_NOT_FINITE = "look for NaN in the data, an index beyond its embedding, or BCELoss on numbers outside 0 to 1"
+_NON_FINITE_ADVICE = "look for NaN in the data, an index beyond its embedding, or BCELoss on numbers outside 0 to 1"
 
 
 @restores_loss
 def check_task(task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> list[str]:
     """Return notes on a task, or raise TaskError. Of `dataset`, only the shapes of a row are used."""
     check_order(task, dataset, settings, device)
-    return list(_check_shapes(_Trial.of(task, dataset, settings, device)))
+    return list(_check_on_synthetic_row(_Trial.of(task, dataset, settings, device)))
 
 
 def check_lost_state(task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> list[str]:
@@ -204,7 +204,7 @@ def _depends_on_order(trial: _Trial) -> bool:
 
 
 @lru_cache(maxsize=4)
-def _check_shapes(trial: _Trial) -> tuple[str, ...]:
+def _check_on_synthetic_row(trial: _Trial) -> tuple[str, ...]:
     """Run the checks that need only a synthetic row of the data's shapes, and return their notes."""
     task = trial.task
     guarantee = trial.settings.guarantee
@@ -219,7 +219,7 @@ def _check_shapes(trial: _Trial) -> tuple[str, ...]:
     is_per_example = guarantee is not None and guarantee.unit == "example"
     if is_per_example and trial.device != "mps":  # training itself refuses example-level privacy on "mps"
         with task.blamed("training"):
-            _raise_programming_error(PathChooser(general, own_model).find_constant_error(trial.synthetic_row))
+            _raise_if_programming_error(PathChooser(general, own_model).find_constant_error(trial.synthetic_row))
     can_stack = has_only_tensors((inputs, targets)) and all(tensor.ndim > 0 for tensor in list_tensors(row))
     needs_trial_batch = is_per_example or bool(list_frozen(module))
     if needs_trial_batch and can_stack:
@@ -235,7 +235,7 @@ def _note_lost_state(trial: _Trial, general: GeneralPath) -> list[str]:
         return [*note_changed_buffers(changed), *note_unscaled_inputs(general, trial.synthetic_row)]
 
 
-def _raise_programming_error(error: BaseException | None) -> None:
+def _raise_if_programming_error(error: BaseException | None) -> None:
     """Re-raise an error that every synthetic row caused, if real rows would cause it too.
 
     Every real row would then count as 0, while the budget is charged in full. Errors that may depend on values are
@@ -251,7 +251,7 @@ def _raise_programming_error(error: BaseException | None) -> None:
 def _explain_zeros(task: Task, error: BaseException | None) -> str:
     """Return a clause on why rows count as 0. If a row raised `error`, the clause names the task's failing line."""
     if error is None:
-        return f"as their gradients are not finite: {_NOT_FINITE}"
+        return f"as their gradients are not finite: {_NON_FINITE_ADVICE}"
     try:
         with task.blamed("training"):
             raise error
@@ -266,7 +266,7 @@ def _check_finite_loss(task: Task, module: Module, sample: Subset[Any], device: 
             if not compute_loss(task, module, parts, device).isfinite().all():
                 raise TaskError(
                     f"{task.path}: the loss of the initial model is not finite, so every update would count as 0: "
-                    f"{_NOT_FINITE}; nothing was charged"
+                    f"{_NON_FINITE_ADVICE}; nothing was charged"
                 )
 
 

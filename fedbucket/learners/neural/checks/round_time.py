@@ -34,7 +34,7 @@ from fedbucket.protocol.settings.privacy import count_steps
 
 _FIRST_ROWS = 16  # the size of the first timed sample
 _SAMPLE_GROWTH = 4  # each further sample is this many times as large
-_ENOUGH_SECONDS = 0.3  # after a trial this long, no larger sample is tried
+_ENOUGH_SECONDS = 0.3  # once a sample takes this long, no larger sample is timed
 _NOISE_DRAWS = 2**16
 _LONG_STUDY_SECONDS = 3600  # if all rounds take longer than this, sampling is suggested
 _READING_SHARE = 0.5  # warn if reading all rows takes more than this share of a cloud function's time limit

@@ -76,15 +76,16 @@ def refuse_dependent_rows(task: Task, source: str) -> str | None:
     """
     effect = _find_removal_effect(task, source)
     notice = _describe(task, source, effect)
-    if effect == "values" and Path(source).suffix in _WARNED_FORMATS:
-        return str(notice)
     if effect == "values":
+        if Path(source).suffix in _WARNED_FORMATS:
+            return str(notice)
         raise UnsupportedModel(f"{str(notice).removesuffix('.')}; nothing was charged")
     if effect == "several":
         return f"one row of {source} gives several training examples, so ε holds per example, and not for the row"
-    remedy = "Hold rows out by their content: `fedbucket check` shows how"
     if notice is None:
         return None
+    # The only remaining effect is a split by position.
+    remedy = "Hold rows out by their content: `fedbucket check` shows how"
     return f"{task.path}: {notice.sentence} {notice.detail} {remedy}"
 
 
@@ -145,8 +146,8 @@ def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | No
     not be enough, because a split such as "the first 80 %" may then still fall between the same two rows.
 
     Returns:
-        None if the task holds out no rows of this extract, so that the trial shows nothing. False also if two loads of
-        the same extract differ, so that no comparison is possible.
+        None if the task holds out no rows of this extract, so that the check is inconclusive. If two loads of the same
+        extract differ, no comparison is possible, and the result is False.
     """
     write, row_count = open_extract(source, size)
     splits = _load_if_repeatable(task, write, folder, source.name)

@@ -28,7 +28,7 @@ DEPENDS_ON_ORDER = (
     'which is reset for every example, or use privacy.unit = "client"'
 )
 
-_KEY = b"preflight"  # seeds the random number generators, so that every trial gets the same draws
+_SEED_KEY = b"preflight"  # seeds the random number generators, so that every run of a row gets the same draws
 _SKETCH_SIZE = 4093  # to save memory, a gradient is folded into this many sums
 _ROUNDING_TOLERANCE = 1e-4  # relative; some kernels add in an order that varies
 
@@ -44,9 +44,9 @@ def depends_on_order(general: GeneralPath, rows: Sequence[Row]) -> bool:
         return torch.cat([sums, gradient[folded_length:]])
 
     with keep_generators(), warnings.catch_warnings(action="ignore"):
-        forwards = [general.run(sketch, row, _KEY) for row in rows]
-        backwards = [general.run(sketch, row, _KEY) for row in reversed(rows)]
-    return any(map(_differ, forwards, reversed(backwards)))
+        forwards = [general.run(sketch, row, _SEED_KEY) for row in rows]
+        backwards = [general.run(sketch, row, _SEED_KEY) for row in reversed(rows)]
+    return any(_differ(first, second) for first, second in zip(forwards, reversed(backwards), strict=True))
 
 
 def find_changed_buffers(general: GeneralPath, rows: Iterable[Row]) -> set[str]:
@@ -63,7 +63,7 @@ def find_changed_buffers(general: GeneralPath, rows: Iterable[Row]) -> set[str]:
 
     with keep_generators(), warnings.catch_warnings(action="ignore"):
         for row in rows:
-            general.run(compare, row, _KEY)
+            general.run(compare, row, _SEED_KEY)
     return changed
 
 
@@ -112,7 +112,7 @@ def note_unscaled_inputs(general: GeneralPath, row: Row) -> Iterator[str]:
         call_model(general.model, inputs)
 
     with keep_generators(), torch.enable_grad(), warnings.catch_warnings(action="ignore"):
-        general.run(trace, row, _KEY)
+        general.run(trace, row, _SEED_KEY)
     for name in sorted(names):
         yield (
             f"batch normalisation of the inputs (layer {name!r}) cannot learn the columns' scales under differential "

@@ -143,14 +143,14 @@ def _loses_class_weights(task: Task, output: Any, like: Any, generator: torch.Ge
     batch_gradient = batch_gradient.reshape(len(labels), -1)
     row_gradient = row_gradient.reshape(len(labels), -1)
 
-    weights = batch_gradient.norm(dim=1) / row_gradient.norm(dim=1)
-    is_proportional = torch.allclose(batch_gradient, row_gradient * weights[:, None], rtol=1e-3, atol=1e-6)
-    is_reweighted = weights.isfinite().all() and is_proportional
+    row_factors = batch_gradient.norm(dim=1) / row_gradient.norm(dim=1)  # w_i / Σ w_i, if the loss is a weighted mean
+    is_proportional = torch.allclose(batch_gradient, row_gradient * row_factors[:, None], rtol=1e-3, atol=1e-6)
+    is_reweighted = row_factors.isfinite().all() and is_proportional
     if not is_reweighted:
         return False
-    first_weights, second_weights = weights.reshape(2, classes)  # each class occurs twice, with different outputs
-    depend_on_class = torch.allclose(first_weights, second_weights, rtol=1e-3)
-    return depend_on_class and bool(weights.max() > _UNEVEN_WEIGHT_RATIO * weights.min())
+    first_factors, second_factors = row_factors.reshape(2, classes)  # each class occurs twice, with different outputs
+    depends_only_on_class = torch.allclose(first_factors, second_factors, rtol=1e-3)
+    return depends_only_on_class and bool(row_factors.max() > _UNEVEN_WEIGHT_RATIO * row_factors.min())
 
 
 def _output_gradients(task: Task, output: Any, targets: Any) -> tuple[list[Tensor], list[Tensor]]:

@@ -30,7 +30,7 @@ def walk_objects(root: Any, skip: Callable[[Any], bool] = lambda _: False) -> It
     Args:
         skip: returns True for an object that should be neither yielded nor searched.
     """
-    seen: dict[int, Any] = {}
+    seen: dict[int, Any] = {}  # by id(); holding each object keeps Python from reusing its id
     waiting = [root]
     while waiting:
         value = waiting.pop()

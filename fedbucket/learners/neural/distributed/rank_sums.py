@@ -31,7 +31,7 @@ from fedbucket.protocol.errors import RankLost, RoundClosed, TaskError, Training
 
 log = logging.getLogger(__name__)
 
-_SAME_ROWS = (
+_DIFFERING_ROWS_REMEDY = (
     "data() must give every process the same examples in the same order, and the data must not change while a round "
     "starts. Sort lists of files, seed any shuffle or split, and augment with the global generators of torch, NumPy or "
     "Python"
@@ -114,7 +114,7 @@ class DividedSums:
             RankLost: a rank has ended, or does not reply.
             TaskError: a rank has other rows or code, or the task failed there.
         """
-        rows = slots.copy()
+        rows = slots.copy()  # for each slot, the row's index in the whole data set, which every rank holds
         if sample is not None:
             is_occupied = slots != PADDING_SLOT
             rows[is_occupied] = sample[slots[is_occupied]]
@@ -126,7 +126,7 @@ class DividedSums:
         resumed = resume(saves, checkpointed, optimizer=None)
         progress = {name: resumed.get(name, 0) for name in ("slots", "non_finite")}
         take_snapshot = partial(snapshot, checkpointed, optimizer=None, place=progress)
-        unsent_weights = list_changing_tensors(self._model)
+        unsent_weights = list_changing_tensors(self._model)  # only a sum's first requests carry the weights
         self._row_error = None
         while progress["slots"] < len(rows):
             stop = min(len(rows), progress["slots"] + longest_span * self._ranks.size)
@@ -174,7 +174,7 @@ class DividedSums:
             for name, expected in self._setup.items():
                 if rank_setup.get(name) != expected:
                     if name == "rows":
-                        remedy = _SAME_ROWS
+                        remedy = _DIFFERING_ROWS_REMEDY
                     else:
                         remedy = "Start all ranks again with the same code and settings"
                     raise TaskError(f"ranks 0 and {rank} differ in their {name}, so nothing was charged. {remedy}")

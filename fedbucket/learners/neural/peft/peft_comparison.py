@@ -12,7 +12,7 @@ from fedbucket.protocol.visible import escape_invisible
 
 _TOKENS = 12  # the length of a synthetic text
 _TOLERANCE = 1e-4  # the allowed relative L2 error
-_ROUNDING_STEPS = 4  # the tolerance is at least this many machine epsilons, which matters for half precision
+_MIN_TOLERANCE_EPSILONS = 4  # the tolerance is at least this many machine epsilons, which matters for half precision
 
 
 def find_difference(trained: Adapted, base: nn.Module, folder: Path) -> str | None:
@@ -36,8 +36,8 @@ def find_difference(trained: Adapted, base: nn.Module, folder: Path) -> str | No
 
 def _list_differences(trained: Adapted, loaded: Adapted) -> Iterator[str]:
     """Yield the differences between the two models' outputs, weights and adapted layers, in that order."""
-    resolution = max(torch.finfo(dtype).eps for dtype in _list_dtypes(trained.model))
-    tolerance = max(_TOLERANCE, _ROUNDING_STEPS * resolution)
+    machine_epsilon = max(torch.finfo(dtype).eps for dtype in _list_dtypes(trained.model))
+    tolerance = max(_TOLERANCE, _MIN_TOLERANCE_EPSILONS * machine_epsilon)
     expected = _try_model(trained)
     if expected is not None:
         actual = _try_model(loaded, must_run=True) or {}

@@ -58,8 +58,8 @@ def save_adapter(
     """
     adapted = find_adapted(task, module)
     exported_names = {*list_floating(module), *exchanged}
-    other_weights = {name: tensor for name, tensor in module.state_dict().items() if name in exported_names}
-    other_weights = {name: tensor for name, tensor in other_weights.items() if not name.startswith(adapted.prefix)}
+    exported = {name: tensor for name, tensor in module.state_dict().items() if name in exported_names}
+    other_weights = {name: tensor for name, tensor in exported.items() if not name.startswith(adapted.prefix)}
     folder.mkdir(parents=True, exist_ok=True)
     with staging_folder(folder) as scratch, _quiet():  # only its owner can enter the staging folder
         needs_base = _write_and_compare(task, adapted, scratch)
@@ -132,8 +132,8 @@ def _write_and_compare(task: Task, adapted: Adapted, folder: Path) -> bool:
         return False
     if can_save_base:
         difference = compare(partial(build_trained_base, task, adapted))
-    if difference is None:
-        return True
+        if difference is None:
+            return True
     raise TaskError(
         f"{task.path}: the exported adapter would not reproduce the model: {difference}. {_suggest_remedy(adapted)}. "
         "`fedbucket.load` gives the trained model in any case"

@@ -61,7 +61,7 @@ from fedbucket.protocol.privacy.checks import count, require_positive
 
 log = logging.getLogger(__name__)
 
-_NOT_FINITE = (
+_NON_FINITE_WARNING = (
     "%d of %d examples count as 0: their gradients are not finite. Look for NaN in the data, an index beyond its "
     "embedding, or BCELoss on numbers outside 0 to 1"
 )
@@ -85,7 +85,7 @@ def warn_of_zeros(non_finite: int, examples: int, error: BaseException | None = 
     if error is not None:
         log.warning("%d of %d examples count as 0. The last error was %r", non_finite, examples, error)
     elif non_finite:
-        log.warning(_NOT_FINITE, non_finite, examples)
+        log.warning(_NON_FINITE_WARNING, non_finite, examples)
 
 
 class ClippedGradients:
@@ -194,7 +194,8 @@ class ClippedGradients:
         progress = resume(saves, checkpointed, optimizer=None)
         non_finite: int = progress.get("non_finite", 0)
         slots_done = progress.get("slots", 0)
-        if progress.get("general"):  # the interrupted sum tapped no layer
+        # A checkpoint's key "general" means that the interrupted sum tapped no layer. It does not mean `general_path`.
+        if progress.get("general"):
             self._layers = {}
 
         while slots_done < len(slots):

@@ -171,8 +171,8 @@ class LazyClippedGradients:
     """Sums the clipped gradients of `LazyRows`, with each row on the vectorised or the general path.
 
     Args:
-        own: the model before the global weights are loaded. Trials on it decide which shapes are vectorised. None uses
-            the model's current weights.
+        own: the model before the global weights are loaded. It is run on synthetic rows to decide which shapes are
+            vectorised. None uses the model's current weights.
 
     Attributes:
         singles: how many rows of the last sum took the general path.
@@ -318,16 +318,16 @@ def bind_rows(
     rows have the same shape. If the task fails on every synthetic row of that shape, the error reveals nothing about
     any single row, and is raised here.
     """
-    own = own or copy_trained(model)
-    lazy = LazyClippedGradients(model, loss, clip_norm, own)
+    own_model = own or copy_trained(model)
+    lazy = LazyClippedGradients(model, loss, clip_norm, own_model)
     if isinstance(inputs, LazyRows):
         return RowSums(model, inputs, lazy)
-    chooser = PathChooser(GeneralPath(model, loss, own.load_base), own)
+    chooser = PathChooser(GeneralPath(model, loss, own_model.load_base), own_model)
     rows = split_stacked(inputs, targets)
     zero_row = fill_slots((inputs, targets), np.array([PADDING_SLOT]))
     if chooser.is_vectorised(zero_row):
-        gradients = ClippedGradients(model, loss, clip_norm, micro_batch, load_base=own.load_base)
-        return RowSums(model, rows, lazy, (gradients, inputs, targets))
+        gradients = ClippedGradients(model, loss, clip_norm, micro_batch, load_base=own_model.load_base)
+        return RowSums(model, rows, lazy, stacked=(gradients, inputs, targets))
     error = chooser.find_constant_error(zero_row)
     if error is not None:
         raise error

@@ -30,8 +30,9 @@ _MODEST_WEIGHTS = 2**21
 def usual_micro_batch(model: nn.Module, layers: Mapping[str, Layer], row: int) -> int:
     """Return how many slots to compute together. This depends only on shapes, so no row can affect the others.
 
-    The default is 64. To reduce Python's overhead, a model within the `_MODEST_*` limits gets 128, and a small model
-    with only linear layers gets up to 1024.
+    The default is 64. Larger micro-batches reduce Python's overhead, but are used only if every weight matrix belongs
+    to a tapped layer. A model within the `_MODEST_*` limits then gets 128, and a small model with only linear layers
+    gets up to 1024.
 
     Args:
         layers: the tapped layers, by the name of their weight.

@@ -213,7 +213,9 @@ def _is_outside_loss(value: Any) -> bool:
 
 
 def _evenly_spaced_indices(tensor: Tensor) -> Tensor:
-    return torch.arange(_SAMPLE_SIZE, device=tensor.device) * (tensor.numel() - 1) // (_SAMPLE_SIZE - 1)
+    last_index = tensor.numel() - 1
+    gaps = _SAMPLE_SIZE - 1
+    return torch.arange(_SAMPLE_SIZE, device=tensor.device) * last_index // gaps
 
 
 def _is_large_and_frozen(weight: Tensor) -> bool:

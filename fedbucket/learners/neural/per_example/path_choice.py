@@ -93,7 +93,10 @@ class PathChooser:
         key = (self._is_common, describe_layout(row))
         if key not in self._own_model.verdicts:
             has_rare_shape = self._is_unpadded_bag(row) or self._has_rare_length(row)
-            self._own_model.verdicts[key] = not has_rare_shape and self.passes("vmap", self._paths_agree, row)
+            if has_rare_shape:
+                self._own_model.verdicts[key] = False
+            else:
+                self._own_model.verdicts[key] = self.passes("vmap", trial=self._paths_agree, like=row)
         return self._own_model.verdicts[key]
 
     def passes(self, name: str, trial: Callable[[Row], bool], like: Row) -> bool:
@@ -149,7 +152,7 @@ class PathChooser:
     def _ignores_order(self, row: Row) -> bool:
         """Return whether reversing a bag's vectors leaves the gradient unchanged."""
         bag, targets = row
-        self._general.model.eval()
+        self._general.model.eval()  # with dropout, the two gradients would differ whatever the order
         forwards = self._general.differentiate(bag.clone(), ungroup_rows(targets)).clone()
         self._general.model.zero_grad()
         backwards = self._general.differentiate(bag.flip(1), ungroup_rows(targets))

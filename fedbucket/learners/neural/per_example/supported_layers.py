@@ -20,9 +20,11 @@ _UNBATCHABLE_LAYERS = (nn.GRU, nn.RNN, nn.RNNCellBase)  # in torch 2.13, vmap fa
 _VARIABLE_DRAW_FUNCTIONS = {"poisson", "binomial", "_standard_gamma", "_sample_dirichlet", "rrelu", "rrelu_"}
 _EMBEDDINGS = {"embedding", "embedding_bag"}
 # Reasons that several error messages share.
-_DRAWS = "draws a varying amount of random numbers per example, so one example changes the draws of the others"
-_MIXES = "lets one example change the results of others"
-_SCALES = "scales the weights that an example looks up, and so affects other examples; leave max_norm out"
+_VARIABLE_DRAWS_REASON = (
+    "draws a varying amount of random numbers per example, so one example changes the draws of the others"
+)
+_COUPLING_REASON = "lets one example change the results of others"
+_MAX_NORM_REASON = "scales the weights that an example looks up, and so affects other examples; leave max_norm out"
 
 
 def start_training(model: nn.Module, private: bool) -> None:
@@ -70,9 +72,9 @@ def refuse_unbatchable_layers(model: nn.Module) -> None:
                 f"{type(layer).__name__}; replace it with LSTM"
             )
         if isinstance(layer, nn.RReLU):
-            raise UnsupportedModel(f"layer {name!r}: RReLU {_DRAWS}; replace it with LeakyReLU")
+            raise UnsupportedModel(f"layer {name!r}: RReLU {_VARIABLE_DRAWS_REASON}; replace it with LeakyReLU")
         if getattr(layer, "max_norm", None) is not None:
-            raise UnsupportedModel(f"layer {name!r}: {type(layer).__name__} with max_norm {_SCALES}")
+            raise UnsupportedModel(f"layer {name!r}: {type(layer).__name__} with max_norm {_MAX_NORM_REASON}")
 
 
 def refuse_coupling_call(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
@@ -84,17 +86,23 @@ def refuse_coupling_call(function: Callable[..., Any], args: Sequence[Any], kwar
             "the outputs with a mask"
         )
     if name in _VARIABLE_DRAW_FUNCTIONS:
-        raise UnsupportedModel(f"the model calls torch's {name.strip('_')}, which {_DRAWS}; use normal or uniform")
+        raise UnsupportedModel(
+            f"the model calls torch's {name.strip('_')}, which {_VARIABLE_DRAWS_REASON}; use normal or uniform"
+        )
     if name == "linalg_lstsq":
-        raise UnsupportedModel(f"the model calls torch's lstsq, which {_MIXES}; use linalg.solve_triangular after qr")
+        raise UnsupportedModel(
+            f"the model calls torch's lstsq, which {_COUPLING_REASON}; use linalg.solve_triangular after qr"
+        )
     if name == "roll":
         tensor = args[0] if args else kwargs["input"]
         if tensor.ndim == 0:
-            raise UnsupportedModel(f"the model calls torch's roll on a single number, which {_MIXES}; leave it out")
+            raise UnsupportedModel(
+                f"the model calls torch's roll on a single number, which {_COUPLING_REASON}; leave it out"
+            )
     if name in _EMBEDDINGS:
         positional_max_norm = args[3] if len(args) > 3 else None  # the fourth argument of both functions
         if kwargs.get("max_norm", positional_max_norm) is not None:
-            raise UnsupportedModel(f"the model calls torch's {name} with max_norm, which {_SCALES}")
+            raise UnsupportedModel(f"the model calls torch's {name} with max_norm, which {_MAX_NORM_REASON}")
 
 
 def explain_vmap_error(error: RuntimeError) -> None:

@@ -31,7 +31,7 @@ _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 
 def convert_batch_norms(model: nn.Module, choice: BatchNormChoice) -> None:
     """Prepare an initial model for private training, in place; raises UnsupportedModel if `choice` is impossible."""
-    for layer in _find_untreated(model).values():
+    for layer in _find_layers_using_batch_statistics(model).values():
         if _needs_groups(layer, choice):
             _convert(layer, _count_groups(layer))
     hold_statistics(model, choice)
@@ -48,7 +48,7 @@ def hold_statistics(model: nn.Module, choice: BatchNormChoice) -> None:
             raise UnsupportedModel(
                 f'train.batch_norm: is "stored", but layer {name!r} has no stored statistics: use "auto" or "group"'
             )
-    for name, layer in _find_untreated(model).items():
+    for name, layer in _find_layers_using_batch_statistics(model).items():
         if _needs_groups(layer, choice):
             raise UnsupportedModel(
                 f"layer {name!r}: expected a global model in which this {type(layer).__name__} is converted to "
@@ -78,7 +78,7 @@ def lacks_statistics(layer: nn.Module) -> bool:
     return hasattr(layer, GROUPS) or (is_batch_norm(layer) and _is_untrained(layer))
 
 
-def _find_untreated(model: nn.Module) -> dict[str, Any]:
+def _find_layers_using_batch_statistics(model: nn.Module) -> dict[str, Any]:
     """Put the model in training mode, and return the layers that still use batch statistics, by name."""
     start_training(model, private=True)
     return {name: layer for name, layer in model.named_modules() if uses_batch_statistics(layer)}

@@ -59,8 +59,8 @@ def count_correct(
 
     Args:
         slots: the example in each slot; from `random_slots` in production.
-        own: the model before the global weights are loaded. Trials on it decide which shapes are vectorised. None uses
-            the module's current weights.
+        own: the model before the global weights are loaded. It is run on synthetic rows to decide which shapes are
+            vectorised. None uses the module's current weights.
 
     Raises:
         TaskError: the split is empty, or the task's code failed.
@@ -69,13 +69,13 @@ def count_correct(
     refuse_empty_split(task, dataset)
     pin_threads()
     module.to(device).eval()
-    own = own or copy_trained(module)
-    general = GeneralPath(module, task.loss, own.load_base)
+    own_model = own or copy_trained(module)
+    general = GeneralPath(module, task.loss, own_model.load_base)
     key = draw_key()
-    chooser = PathChooser(general, own)
+    chooser = PathChooser(general, own_model)
 
     def is_vectorised(row: Row) -> bool:
-        return chooser.passes("accuracy", partial(_try_vectorised, general), row)
+        return chooser.passes("accuracy", trial=partial(_try_vectorised, general), like=row)
 
     if stacks_private_rows(task, dataset):
         inputs, targets = to_device(stack_examples(task, dataset), device)

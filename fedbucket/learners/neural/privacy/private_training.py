@@ -54,7 +54,8 @@ class Examples:
         uniforms: uniforms on [0, 1) for secret samples.
         saves: the checkpoints that training resumes from.
         round: the round's number, which sets the learning rate.
-        own: the model before the global weights are loaded. Trials on it choose how per-example gradients are computed.
+        own: the model before the global weights are loaded. It is run on synthetic rows to decide whether per-example
+            gradients are computed in batches or one at a time.
         divide: spreads each clipped sum over torchrun's processes (ranks); None in a single process.
         sha256: the result of `digest_rows`, if it is already known.
     """

@@ -55,15 +55,15 @@ def _count_associations(terms: TermTable) -> Answer:
         # The sentence opens with its emphasised part, so the text before that is "".
         return Answer("", f"No {terms.measure} can be given", f" for {outcome}.")
     intervals = [effect.ends for effect in reported]
-    significant = sum(not low <= no_effect <= high for low, high in intervals)
-    verb = "has" if significant == 1 else "have"
-    withheld = ""
+    significant_count = sum(not low <= no_effect <= high for low, high in intervals)
+    verb = "has" if significant_count == 1 else "have"
+    withheld_remark = ""
     if len(reported) < len(effects):
-        withheld = f" ({len(effects) - len(reported)} more withheld)"
+        withheld_remark = f" ({len(effects) - len(reported)} more withheld)"
     return Answer(
         f"For {outcome}, ",
-        f"{significant} of {len(reported)} {terms.measure}s",
-        f" {verb} a {CI} that excludes {no_effect:g}{withheld}{_describe_adjustment(terms)}",
+        f"{significant_count} of {len(reported)} {terms.measure}s",
+        f" {verb} a {CI} that excludes {no_effect:g}{withheld_remark}{_describe_adjustment(terms)}",
     )
 
 
@@ -89,7 +89,7 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
         # The sentence opens with its emphasised part, so the text before that is "".
         return Answer("", f"No {terms.measure} can be given", f" for {subject}.")
 
-    adjusted = _describe_adjustment(terms, len(design.inputs) - 1)
+    ending = _describe_adjustment(terms, inputs=len(design.inputs) - 1)
     terms_by_effect = sorted(effects, key=lambda term: effects[term].value)
     if len(terms_by_effect) > 1:
         # A main effect is a term with a single factor, which `[0]` selects.
@@ -97,10 +97,10 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
         first = f"{terms.format_effect(effects[lowest], CI)} for {terms.level(lowest[0])}"
         last = f"{terms.format_effect(effects[highest])} for {terms.level(highest[0])}"
         before = f"Against {subject} = {terms.reference(main)}, the {terms.measure}s for {outcome} ranged "
-        withheld = len(terms.main_effects(main)) - len(effects)
-        if withheld:
-            adjusted = f", with {count(withheld, 'more level')} withheld{adjusted}"
-        return Answer(before, f"from {first} to {last}", adjusted)
+        withheld_count = len(terms.main_effects(main)) - len(effects)
+        if withheld_count:
+            ending = f", with {count(withheld_count, 'more level')} withheld{ending}"
+        return Answer(before, f"from {first} to {last}", ending)
 
     (term,) = terms_by_effect
     value, interval = terms.format_effect(effects[term], CI).split(" ", 1)
@@ -108,11 +108,11 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
     if not terms.estimates.ratio:
         unit = names.unit(design.table.target)
         key = f"differed by {value} {unit}" if unit else f"differed by {value}"
-        return Answer(f"{contrast}, the mean of {outcome} ", key, f" {interval}{adjusted}")
+        return Answer(f"{contrast}, the mean of {outcome} ", key, f" {interval}{ending}")
     quantity = terms.measure.removesuffix(" ratio")
     verb = "were" if quantity == "odds" else "was"
     before = f"{contrast}, the {quantity} of {outcome} {verb} "
-    return Answer(before, f"{value} times as high", f" {interval}{adjusted}")
+    return Answer(before, f"{value} times as high", f" {interval}{ending}")
 
 
 def _describe_contrast(terms: TermTable, term: Term, subject: str) -> str:

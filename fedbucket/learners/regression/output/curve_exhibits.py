@@ -23,9 +23,9 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings.tables.regression import Survival
 from fedbucket.wording import SPACE, capitalize_first, format_compact, shorten_name
 
-_MAX_ROWS = 12  # the maximum number of regularly chosen grid times in the table
+_MAX_TIMES = 12  # the maximum number of regularly chosen grid times in the table
 _STRIDES = (1, 2, 4, 6)  # the table lists every k-th time; these values of k divide a year's months evenly
-_MAX_AT_RISK = 8  # the maximum number of at-risk counts below a curve
+_MAX_FOOTER_COUNTS = 8  # the maximum number of at-risk counts below a curve
 _MAX_LABEL_CHARACTERS = 24  # for a group's name beside its at-risk counts
 _MIN_SHARE_AT_RISK = 0.1  # the share of a group that must still be at risk at the time that the answer names
 _MEDIAN_NOTE = (
@@ -101,7 +101,7 @@ class Curves:
         """Return the curves with their bands, above the numbers at risk."""
         series = []
         footer = []
-        stride = math.ceil(len(self.survival.grid) / _MAX_AT_RISK)
+        stride = math.ceil(len(self.survival.grid) / _MAX_FOOTER_COUNTS)
         for group, curve in self.groups.items():
             points = [Point(0, 1, 1, 1)]  # at time 0, the survival and both ends of its band are 1
             numbers_at_risk = []
@@ -121,7 +121,7 @@ class Curves:
         return Figure("survival-curves", caption, (plot,), self._list_notes())
 
     def table(self, notes: tuple[str, ...]) -> Table:
-        """Return survival at each time of the grid, and the number at risk in the interval that ends there."""
+        """Tabulate the survival and the number at risk at selected times of the grid, and each group's median."""
         if self.unit:
             head = [capitalize_first(self.unit)]
         else:
@@ -170,9 +170,9 @@ class Curves:
 
     @property
     def _regular_times(self) -> tuple[float, ...]:
-        """Every k-th time of the grid, with k chosen from `_STRIDES` so that there are at most `_MAX_ROWS` times."""
+        """Every k-th time of the grid, with k chosen from `_STRIDES` so that there are at most `_MAX_TIMES` times."""
         grid = self.survival.grid
-        stride = min(stride for stride in _STRIDES if len(grid) <= stride * _MAX_ROWS)
+        stride = min(stride for stride in _STRIDES if len(grid) <= stride * _MAX_TIMES)
         return grid[stride - 1 :: stride]
 
     def _list_times(self) -> list[float]:

@@ -53,14 +53,14 @@ def _describe_curves(table: Table, names: Names, is_private: bool) -> str:
     unit = names.unit(survival.time) or f"in the unit of {names.phrase(survival.time)}"
     end = f"{format_compact(survival.grid[-1])} {unit}"
     if is_private:
-        intervals = "pointwise confidence intervals that include the privacy noise"
+        bands = "pointwise confidence intervals that include the privacy noise"
     elif table.person:
-        intervals = "pointwise confidence intervals from Greenwood's formula, taking a person's rows as independent"
+        bands = "pointwise confidence intervals from Greenwood's formula, taking a person's rows as independent"
     else:
-        intervals = "pointwise confidence intervals from Greenwood's formula"
+        bands = "pointwise confidence intervals from Greenwood's formula"
     return (
         f"We estimated unadjusted survival without {describe_outcome(table, names)} by the life-table method{by}, in "
-        f"{len(survival.grid)} intervals up to {end}, with {intervals}."
+        f"{len(survival.grid)} intervals up to {end}, with {bands}."
     )
 
 

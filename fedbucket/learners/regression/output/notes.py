@@ -94,7 +94,7 @@ def _warn_of_overdispersion(model: RegressionModel) -> Iterator[Notice]:
 
 
 def _warn_of_counts(model: RegressionModel) -> Iterator[Notice]:
-    """Warn that a private fit's totals round and its fitting rounds saw different numbers of rows or persons."""
+    """Warn that the round that counted the outcome saw another number of rows or persons than the fitting rounds."""
     if not model.table.person:
         yield CHANGED_ROWS
     elif model.table.family != "gaussian":

@@ -145,7 +145,8 @@ class TermTable:
 
     def tabulate(self, caption: str, notes: tuple[str, ...], main: str | None) -> Table:
         """Return the table with its forest plot. The rows of the input `main` come first."""
-        inputs = sorted(self.design.inputs, key=lambda name: name != main)
+        inputs = [name for name in self.design.inputs if name == main]
+        inputs += [name for name in self.design.inputs if name != main]
         rows: list[Row] = []
         for name in inputs:
             rows += self._list_rows(name, self.main_effects(name), is_main=name == main)

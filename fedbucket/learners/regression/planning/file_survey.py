@@ -96,6 +96,7 @@ def find_possible_codes(sites: Sites, table: Table) -> dict[str, list[float]]:
             # A limited number of distinct texts is enough to see whether there are too many codes.
             numbers.update(map(cell_to_number, islice(cells, 10 * _MAX_CODES)))
         values = sorted(filter(np.isfinite, numbers))
+        # With only two values, a slope fits the same model as a category.
         if 2 < len(values) <= _MAX_CODES and all(value.is_integer() for value in values):
             codes[name] = values
     return codes

@@ -24,7 +24,7 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.wording import SPACE, count
 
 ASSUMED_RATE = 0.2
-_MIN_RATE = 1e-6
+_MIN_RESPONSE_VARIANCE = 1e-6
 # The standard error of a category level that occurs in one row in eight, relative to a standardised numeric input's.
 _LEVEL_ERROR_FACTOR = 3.0
 # Intervals need rows ≥ _ROWS_PER_NOISE × noise_sd × parameters^1.5, so that the information matrix exceeds its noise.
@@ -84,7 +84,7 @@ class PlannedFit:
         variance = self.event_rate
         if self.sums.design.table.family == "binomial":
             variance *= 1 - self.event_rate
-        return max(variance, _MIN_RATE)
+        return max(variance, _MIN_RESPONSE_VARIANCE)
 
     @property
     def _noise_error(self) -> float:

@@ -131,7 +131,7 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
             grid = request.grid
             if request.steps:
                 grid = time_grid.divide_grid(grid, unit, request.steps)
-            table = _set_grid(table, grid, request, is_chosen=True)
+            table = _set_grid(table, grid, request, is_given=True)
 
         adjusts_for_site = table.survival is not None or self.site_effects is not False
         is_exact_fit = not request.private and not table.has_only_curves
@@ -237,7 +237,7 @@ def propose_regression(
     if request.chooses_references:
         ordered_categories = [name for name in table.features if sites.list_orders(name)]
         table = choose_references(table, rows.sample(), ordered_categories)
-    doubtful = _find_doubts(sites, table, rows, request)
+    regression_doubts = _find_doubts(sites, table, rows, request)
     table, notices = _adjust_for_site(table, rows.by_site, request)
     schema_doubts = {name: doubt for name, doubt in proposal.doubtful.items() if name in table.columns}
     return replace(
@@ -247,7 +247,7 @@ def propose_regression(
         ignored=ignored | unused,
         rare=proposal.rare if table.family == "binomial" else (),
         rare_levels={name: rare for name, rare in proposal.rare_levels.items() if name in table.columns},
-        doubtful=merge_doubts(schema_doubts, doubtful),
+        doubtful=merge_doubts(schema_doubts, regression_doubts),
     )
 
 
@@ -340,17 +340,17 @@ def _adapt_grid(
     may_refine_grid = request.steps or not request.private
     if not is_given and may_refine_grid:
         grid = time_grid.choose_grid(table, rows.sample(), _find_unit(table, unit), request.steps, request.horizon)
-    return _set_grid(table, grid, request, is_chosen=is_given)
+    return _set_grid(table, grid, request, is_given=is_given)
 
 
-def _set_grid(table: Table, grid: Sequence[float], request: RegressionSpecification, is_chosen: bool) -> Table:
+def _set_grid(table: Table, grid: Sequence[float], request: RegressionSpecification, is_given: bool) -> Table:
     """Return the table with this grid, after inserting the requested horizon into it.
 
     Args:
-        is_chosen: whether the grid comes from the user or from a schema, and was not derived from the data.
+        is_given: whether the grid comes from the user or from a schema, and was not derived from the data.
     """
     # The setting `fine_grid` does not change the grid. It makes reviews warn that a step may hold very few events.
-    may_have_sparse_steps = request.steps is not None or (is_chosen and time_grid.is_fine(grid))
+    may_have_sparse_steps = request.steps is not None or (is_given and time_grid.is_fine(grid))
     needs_warning = not request.private and may_have_sparse_steps
     grid = time_grid.add_horizon(grid, request.horizon, request.steps)
     return change_section(table, grid=grid, horizon=request.horizon, fine_grid=needs_warning)
@@ -364,29 +364,29 @@ def _find_unit(table: Table, requested_unit: str | None) -> str | None:
 
 
 def _adapt_files(
-    sites: Sites, proposed: Table, request: RegressionSpecification, events: list[str] | None
+    sites: Sites, proposed: Table, request: RegressionSpecification, event_levels: list[str] | None
 ) -> dict[str, Any]:
     """Return the content of `proposed`, a table for a prediction model, with its columns adapted to a regression.
 
     Args:
-        events: the two levels of a survival model's target.
+        event_levels: the two levels of a survival model's target.
     """
     content = proposed.model_dump(mode="json")
     target = proposed.target
     columns = content["columns"]
-    numeric_outcomes = {name for name in (request.time, request.exposure) if name and name != target}
+    time_and_exposure = {name for name in (request.time, request.exposure) if name and name != target}
     for name, column in columns.items():
         column.pop("missing", None)  # proposed for a prediction; a regression leaves out rows with missing values
         # A 0/1 column with a rare value is proposed as a number. Fix its centre and scale, which a private study
         # would otherwise have to estimate in extra rounds.
         if column["kind"] == "numeric" and name != target and file_survey.is_flag(sites, name):
             column |= {"centre": 0, "scale": 1}
-    columns |= {name: sites.describe_number(name) for name in numeric_outcomes}
-    content["ignore"] = [name for name in proposed.ignore if name not in numeric_outcomes]
+    columns |= {name: sites.describe_number(name) for name in time_and_exposure}
+    content["ignore"] = [name for name in proposed.ignore if name not in time_and_exposure]
 
     family = request.choose_family(has_classes=bool(proposed.classes))
-    if events is not None:
-        columns[target] = {"kind": "category", "levels": events}
+    if event_levels is not None:
+        columns[target] = {"kind": "category", "levels": event_levels}
     elif family != "binomial":
         if family == "poisson":
             file_survey.require_numbers(sites, target, "counts from 0 on")
