@@ -41,11 +41,11 @@ def begin_attempt(state: Store, federation: str, round_: int) -> None:
 
 def has_failed(state: Store, federation: str, round_: int) -> bool:
     """Return whether the newest attempt at the round ended with an error that a person must fix."""
-    count = _count_markers(state, federation, round_)
-    if count == 0:
+    num_markers = _count_markers(state, federation, round_)
+    if num_markers == 0:
         return False
     try:
-        newest = find(state, str(keys.Attempt(federation, round_, count - 1)), Attempt)
+        newest = find(state, str(keys.Attempt(federation, round_, num_markers - 1)), Attempt)
     except InvalidDocument:  # a damaged marker still shows, by its age, that an attempt started
         return False
     return newest is not None and newest.failed is True
@@ -66,7 +66,8 @@ def _append_marker(state: Store, federation: str, round_: int, failed: bool | No
 def attempting(state: Store, federation: str, round_: int, time_limit: float) -> Iterator[None]:
     """Write a marker when training starts, and another every `time_limit` / 2 seconds while it runs.
 
-    Checkpoints also show that training is still running, but a task's own train() writes no checkpoints.
+    Checkpoints also show that training is still running, but a task's own train() writes no checkpoints. If training
+    raises an error that a person must fix, a last marker records the failure.
 
     Args:
         time_limit: the limit of one attempt, in seconds; 0 if no other process could start the same training.

@@ -48,7 +48,7 @@ class ClientBlocks:
         version = name_blocks(source, plan, data_version)
         lease = Lease(self._root, f"{self._owner}+{study}+{version}")
         if self._is_persistent:
-            self.delete(study, but=lease.path)
+            self.delete(study, but=lease.path)  # the study's blocks from other versions of the data
         rows = BlockRows(source, plan, lease, engine)
         if self._is_persistent:
             lease.keep()

@@ -115,7 +115,7 @@ class BucketImages:
             raise UnreadableInput(f"is larger than {MAX_IMAGE // 2**20} MiB")
         content = bytearray(info.size)
         try:
-            if content:
+            if info.size > 0:
                 self._store.read_into(info.key, 0, memoryview(content), info.version)
         except AccessDenied:
             raise  # permissions cover the whole bucket, so no image could be read

@@ -118,7 +118,7 @@ class Checkpointer(Protocol):
             now: a function that returns the current state of training. It is called only to save a checkpoint.
 
         Raises:
-            TrainingPaused: the time is up, and a checkpoint was saved.
+            TrainingPaused: the time is up or the process is shutting down, and a checkpoint was saved.
             RoundClosed: the round no longer accepts updates.
         """
 
@@ -200,20 +200,20 @@ class Checkpoints:
         return None
 
     def step_done(self, now: Callable[[], Checkpoint]) -> None:
-        time = self._pace.clock()
-        elapsed = time - self._started_at
+        current_time = self._pace.clock()
+        elapsed = current_time - self._started_at
         is_shutting_down = self._pace.is_shutting_down()
         if is_shutting_down or elapsed >= self._pace.stop_after:
-            self._save(now, is_shutting_down=is_shutting_down)
+            self._save(make_checkpoint=now, is_shutting_down=is_shutting_down)
             raise TrainingPaused(
                 f"round {self._round} of {self._federation}: checkpoint saved after {elapsed:.0f} s; the next "
                 "invocation resumes from it"
             )
 
-        if time - self._saved_at < self._pace.save_every:
+        if current_time - self._saved_at < self._pace.save_every:
             return
         try:
-            self._save(now, is_shutting_down=False)
+            self._save(make_checkpoint=now, is_shutting_down=False)
         except StoreError as error:
             log.warning("training continues without a checkpoint: %s", error)
         self._saved_at = self._pace.clock()

@@ -227,10 +227,11 @@ def list_warnings(client: ClientSettings, settings: FederationSettings) -> list[
             f"{settings.name} has {format_promised_epsilon(settings)}: set max_epsilon_if_masks_fail to limit the ε if "
             f"secure aggregation fails"
         )
-    others = [other.federation for other in client.agreement if other is not agreement and other.key == agreement.key]
-    if agreement.key is not None and others:
+    other_agreements = [other for other in client.agreement if other is not agreement]
+    sharing_key = [other.federation for other in other_agreements if other.key == agreement.key]
+    if agreement.key is not None and sharing_key:
         warnings.append(
-            f"the masking key of {settings.name} also serves {', '.join(others)}: whoever obtains it can unmask this "
-            "site's uploads to all of them. Run `fedbucket keygen` for each study"
+            f"the masking key of {settings.name} also serves {', '.join(sharing_key)}: whoever obtains it can unmask "
+            "this site's uploads to all of them. Run `fedbucket keygen` for each study"
         )
     return warnings

@@ -309,6 +309,6 @@ def _download(store: Store, info: ObjectInfo, path: Path) -> None:
     buffer = bytearray(min(_BLOCK, info.size))
     with path.open("xb") as file:
         for offset in range(0, info.size, _BLOCK):
-            part = memoryview(buffer)[: info.size - offset]
+            part = memoryview(buffer)[: info.size - offset]  # the whole buffer, except for a shorter last block
             store.read_into(info.key, offset, part, info.version)
             file.write(part)

@@ -151,11 +151,11 @@ def check_final_deletion(masking_keys: Store) -> Iterator[Finding]:
         "soft delete": protection.soft_delete,
         "retention": protection.retention,
     }
-    enabled = ", ".join(name for name, value in features.items() if value)
+    enabled_features = ", ".join(name for name, value in features.items() if value)
     check = f"final deletion in {masking_keys.url}"
-    if enabled:
+    if enabled_features:
         todo = "turn that off: a restored masking key can unmask past uploads"
-        yield Finding(check=check, sound=False, came=f"deleted keys survive: {enabled}", todo=todo)
+        yield Finding(check=check, sound=False, came=f"deleted keys survive: {enabled_features}", todo=todo)
     else:
         yield Finding(check=check, sound=True, came="no versioning, soft delete or retention was reported")
 
@@ -184,7 +184,7 @@ def _check_ledger(client: Client) -> Iterator[Finding]:
     check = f"privacy ledger of {client.settings.dataset!r} in {client.state.url}"
     try:
         Ledger(client.state, client.settings.dataset).read()
-        uncharged = _find_uncharged(client)
+        problem = _describe_missing_charges(client)
     except FedbucketError as error:
         todo = (
             "restore private state from the bucket's object versions; for data that were never used: `fedbucket "
@@ -192,13 +192,13 @@ def _check_ledger(client: Client) -> Iterator[Finding]:
         )
         yield Finding(check=check, sound=False, came=str(error), todo=todo)
         return
-    if uncharged:
-        yield Finding(check=check, sound=False, came=uncharged, todo="run `fedbucket privacy restore`")
+    if problem:
+        yield Finding(check=check, sound=False, came=problem, todo="run `fedbucket privacy restore`")
     else:
         yield Finding(check=check, sound=True, came="present and intact")
 
 
-def _find_uncharged(client: Client) -> str | None:
+def _describe_missing_charges(client: Client) -> str | None:
     """Describe the studies whose charges are missing from the ledger, or return None if there are none.
 
     An unreachable parent bucket is ignored here, because another check reports it.

@@ -31,7 +31,8 @@ def derive_holdout_key(settings: FederationSettings, client: ClientSettings, sta
     Under differential privacy, the key is derived from the settings' digest and from the random nonce in the first
     entry (the genesis) of the ledger that the study is charged to.
 
-    A client that has no ledger for the study cannot have released anything to it, and gets the public key.
+    A client gets the public key if it has no private state, or if the study needs a ledger for another privacy unit
+    that does not exist yet. In both cases, the client cannot have released anything to the study.
 
     Args:
         client: the client's settings with the study's table selected, which determines the ledger.

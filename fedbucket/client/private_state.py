@@ -102,14 +102,14 @@ class PrivateFolder(FileStore):
 
     def _path(self, key: str) -> Path:
         path = super()._path(key)
-        self._refuse_link(str(path))
+        self._require_no_link(str(path))
         return path
 
     def _entries(self, folder: str) -> Iterator[os.DirEntry[str]]:
-        self._refuse_link(folder)
+        self._require_no_link(folder)
         for entry in super()._entries(folder):
             if entry.is_symlink():
-                self._refuse_link(entry.path)
+                self._require_no_link(entry.path)
             yield entry
 
     def _name(self, temporary: Path, path: Path) -> None:
@@ -120,7 +120,7 @@ class PrivateFolder(FileStore):
         os.fchmod(file.fileno(), _FILE_MODE)
         super()._finish(file)
 
-    def _refuse_link(self, path: str) -> None:
+    def _require_no_link(self, path: str) -> None:
         """Raise StoreError if `path` passes through a symbolic link, whose target others might control."""
         part = str(self.root)
         names_below_root = path[len(part) :].split("/")[1:]

@@ -66,7 +66,7 @@ def refuse_shared_state(client: Client, release: keys.Release, data: bytes) -> N
             owner = Withdrawal.from_bytes(data, str(release)).client
         else:
             owner = layout.layout_of(data).metadata.get("client")
-    if owner not in {None, client.settings.id}:
+    if owner is not None and owner != client.settings.id:
         message = f"state: {client.state.url} holds the releases of {owner}; give each site its own state"
         raise SettingsError(client.settings.id, [message])
 
@@ -101,7 +101,7 @@ def compute_release(
     began_earlier = False  # whether an older version of fedbucket has already sent an update for this federation
     if settings.sends_exact_sums and client.settings.min_rows is not None:
         began_earlier = has_begun_earlier(client.state, client.settings.dataset, settings.name)
-    training = _Training(client, agreement, settings, round_, parent, account, table)
+    training = _Training(client, agreement, settings, round_, parent, account, table_sha256=table)
 
     try:
         if account:  # before training, so that no work is wasted on an impossible release
@@ -193,7 +193,7 @@ class _Training:
             _require_same_table(self.settings, self.table_sha256, self.client.study.fix_table())
 
     def charge_and_protect(self, model: bytes, learned: Learned) -> bytes:
-        """Charge the round, and return the update's file with the noise and masks that the settings require."""
+        """Return the update's file with the noise and masks that the settings require. With DP, charge the round."""
         client = self.client
         if self.account and self.account.mechanism.held_out:
             note_disjoint_sets(client.state, client.settings.dataset, self.settings)

@@ -55,7 +55,7 @@ def update_file(
     learned: Learned,
     masks: Masks | None = None,
 ) -> bytes:
-    """Charge the round, add noise to the difference, and return the weight file to upload.
+    """Return the weight file to upload. With DP, first charge the round and then add noise to the difference.
 
     Args:
         normals: standard normals for the noise.
@@ -74,8 +74,9 @@ def update_file(
             difference, statement = account.mechanism.release_share(difference, normals)
         else:
             difference, statement = account.mechanism.release(difference, normals)
-        if learned.unshown is not None:
-            statement = statement | {"unshown_device": learned.unshown}
+        unverified_device = learned.unshown
+        if unverified_device is not None:
+            statement = statement | {"unshown_device": unverified_device}
         metadata["privacy"] = json.dumps(statement | account.spent(), sort_keys=True)
         if learned.correct is not None:
             metrics = {"accuracy": account.accuracy(learned.correct, normals)}

@@ -120,7 +120,7 @@ def check_approval(member: Member, settings: FederationSettings, approval: Appro
             "nothing was sent"
         )
     if approval.answer != "ready":
-        return
+        return  # a refusal approves no task, member list or mechanism
     if settings.study is None or approval.task_sha256 != settings.study.task_sha256:
         raise ConsentRefused(f"{where} approves different task code than {settings.name} uses; nothing was sent")
     if approval.members is None:
@@ -131,16 +131,17 @@ def check_approval(member: Member, settings: FederationSettings, approval: Appro
 
 def check_mechanism(member: Member, settings: FederationSettings) -> None:
     """Raise ConsentRefused unless the member accepts the study's mechanism, and its ε if secure aggregation fails."""
-    accepted = member.membership(settings.name).mechanisms
+    accepted_mechanisms = member.membership(settings.name).mechanisms
     mechanism = settings.privacy.mechanism
-    if accepted is not None and mechanism not in accepted:
+    if accepted_mechanisms is not None and mechanism not in accepted_mechanisms:
         if settings.uses_dp:
             problem = f"uses the mechanism {mechanism!r}"
         else:
             problem = "has no differential privacy"
         raise ConsentRefused(
-            f"{settings.name} {problem}, and {member.id} accepts only {list(accepted)} (`mechanisms` in [[consortium]] "
-            "of client.toml). Nothing was sent: decline the study with the code `privacy`, or change that setting"
+            f"{settings.name} {problem}, and {member.id} accepts only {list(accepted_mechanisms)} (`mechanisms` in "
+            "[[consortium]] of client.toml). Nothing was sent: decline the study with the code `privacy`, or change "
+            "that setting"
         )
     false_claims = "; ".join(list_false_claims(settings))
     if false_claims:
@@ -164,14 +165,14 @@ def _check_epsilon_if_masks_fail(member: Member, settings: FederationSettings) -
     budget = select_table(member.client.settings, settings).budget
     delta = budget.delta if budget else guarantee.delta
     if settings.samples_rounds:
-        unmasked = compute_sampled_epsilon(settings, delta, masks_fail=True)
+        unmasked_epsilon = compute_sampled_epsilon(settings, delta, masks_fail=True)
     else:
         # Convert ε from the study's δ to the budget's δ, through the μ of the equivalent Gaussian mechanism.
         mu = gaussian_mu(total.if_masks_fail, total.delta)
-        unmasked = gaussian_epsilon(mu, delta)
-    if unmasked > limit:
+        unmasked_epsilon = gaussian_epsilon(mu, delta)
+    if unmasked_epsilon > limit:
         raise ConsentRefused(
-            f"if secure aggregation fails, {settings.name} has ε = {unmasked:.4g} "
+            f"if secure aggregation fails, {settings.name} has ε = {unmasked_epsilon:.4g} "
             f"({format_guarantee(guarantee.unit, guarantee.adjacency, delta)}), and {member.id} accepts at most "
             f"{limit:g} (`max_epsilon_if_masks_fail` in [[consortium]] of client.toml). Nothing was sent: decline the "
             f"study with the code `privacy`, or change that setting"

@@ -151,7 +151,7 @@ def require_bound_table(member: Member, settings: FederationSettings, is_releasi
         bound = _store_final_table(member, settings.name, bound)
         changes = list_changes(bound, current, member.folder)
     if changes:
-        remedy = describe_remedy(settings.name, has_released(member, settings.name))
+        remedy = describe_remedy(settings.name, is_released=has_released(member, settings.name))
         raise TableChanged(f"the table of {settings.name} has changed: {'; '.join(changes)}. Nothing is sent. {remedy}")
     return bound.sha256
 
@@ -234,7 +234,7 @@ def _find_released(member: Member, federation: str) -> BoundTable | None:
     if table is None:
         return None
     declarations = find(member.state, str(keys.ReleasedDeclarations(federation)), Declarations)
-    if declarations is None:
+    if declarations is None:  # they are stored after the table, so a crash in between leaves only the table
         declarations = _find_declarations(member, federation, _newest_record_number(member, federation))
     return _with_declarations(table, declarations)
 

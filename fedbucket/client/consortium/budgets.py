@@ -152,6 +152,7 @@ def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: 
         charges = list(chain.charges.values())
         reserved = [charge for charge in chain.reserved_charges() if charge.settings_sha256 != settings.sha256]
     paid_rounds = {charge.round for charge in charges if charge.settings_sha256 == settings.sha256}
+    # The planned charges are never stored, so any digest will do as `previous`.
     planned = [charge_for(spending, previous=settings.sha256) for spending in plan_spending(client, settings, chain)]
 
     def events_after(rounds: int) -> list[PrivacyEvent]:
@@ -161,11 +162,11 @@ def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: 
     def epsilon_after(rounds: int) -> float:
         return epsilon(events_after(rounds), budget.delta)
 
-    after = epsilon_after(len(planned))
-    affordable = len(planned)
-    if after > budget.epsilon:
+    final_epsilon = epsilon_after(len(planned))
+    affordable_rounds = len(planned)
+    if final_epsilon > budget.epsilon:
         # A further round never lowers ε, so a binary search finds the most rounds that stay within the budget.
-        affordable = bisect_right(range(1, len(planned)), budget.epsilon, key=epsilon_after)
+        affordable_rounds = bisect_right(range(1, len(planned)), budget.epsilon, key=epsilon_after)
     share_after = share_of_events(events_after(len(planned)), budget)
     share = None
     if share_after is not None:
@@ -173,8 +174,8 @@ def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: 
     return Cost(
         spent=epsilon(events_of(charges), budget.delta),
         committed=epsilon_after(0),
-        after=after,
-        affordable_rounds=affordable,
+        after=final_epsilon,
+        affordable_rounds=affordable_rounds,
         share=share,
         share_after=share_after,
     )
@@ -184,7 +185,7 @@ def reserve_cost(member: Member, settings: FederationSettings, approval: Approva
     """Reserve the approved rounds of a study in the ledger that pays; raises BudgetExceeded, LedgerError."""
     payer = paying_settings(member.client.settings, settings, approval.other_budget)
     if settings.uses_dp and payer.budget is not None:  # only a study with DP has a cost
-        planned = plan_spending(member.id, settings)[: approval.rounds]
+        planned = plan_spending(member.id, settings)[: approval.rounds]  # all rounds if that is None
         same_persons = list_same_persons(payer)
         spendings = [replace(spending, same_persons=same_persons) for spending in planned]
         Ledger(member.state, payer.dataset, member.client.entries).reserve(payer.budget, spendings)

@@ -35,7 +35,8 @@ def read_copied_proposal(member: Member, federation: str) -> FederationSettings:
 def copy_proposal(member: Member, federation: str) -> FederationSettings:
     """Copy a study's settings and the member lists, once, and return the copied settings.
 
-    The first call logs the event "approval_waiting", for which the Terraform modules offer an alert.
+    If the study still waits for approvals and the member is on its roster, the first call logs the event
+    "approval_waiting". The Terraform modules offer an alert for that event.
 
     Raises:
         UpgradeNeeded: this version cannot read the settings. They were copied, so that a person can decline them.

@@ -180,8 +180,10 @@ def prepare_study(
     try:
         settings = _read_or_copy_proposal(member, federation)
     except UpgradeNeeded as error:
-        if error.concerns(member.id) and not _relay_refusal(member, federation):
-            raise
+        if error.concerns(member.id):
+            is_out_of_study = _relay_refusal(member, federation)
+            if not is_out_of_study:
+                raise
         return None
     if settings.entry(member.id) is None or exists(member.state, str(keys.Closed(federation))):
         return None
@@ -198,7 +200,8 @@ def prepare_study(
     if approval is not None and opening is None:
         _relay_decision(member, settings, approval, on_ready)
         on_decided()
-    if _send_departure(member, federation, approval):
+    has_left = _send_departure_if_left(member, federation, approval)
+    if has_left:
         return None
     if approval is None or approval.answer != "ready":
         return None
@@ -247,10 +250,10 @@ def _relay_refusal(member: Member, federation: str) -> bool:
         answer = "declined" if approval.answer == "ready" else approval.answer
         _send_decision(member, federation, partial(_sign_decision, member, approval, answer))
         return True
-    return _send_departure(member, federation, approval)
+    return _send_departure_if_left(member, federation, approval)
 
 
-def _send_departure(member: Member, federation: str, approval: Approval | None) -> bool:
+def _send_departure_if_left(member: Member, federation: str, approval: Approval | None) -> bool:
     """Return whether the member has withdrawn or its approval has expired. If so, inform the parent."""
     reason = departure_reason(member, federation, approval)
     if reason is None:

@@ -37,14 +37,14 @@ def study_settings(member: Member, settings: FederationSettings, task: str, othe
         task: the name or path of the installed task, from `find_task`.
         other: the budget that an approver granted, if the study has another unit than the client's own budget.
     """
-    masking_key = None
+    key_location = None
     if settings.secure_aggregation:
-        masking_key = str(keys.MaskingKey(settings.name))
+        key_location = str(keys.MaskingKey(settings.name))
     agreement = Agreement(
         federation=settings.name,
         task=task,
         parent=member.membership(settings.name).parent,
-        key=masking_key,
+        key=key_location,
         settings_sha256=settings.sha256,
         mechanisms=(settings.privacy.mechanism,),
         max_epsilon=_UNLIMITED,
@@ -87,8 +87,8 @@ def study_client(member: Member, settings: FederationSettings, approval: Approva
 
 def _count_approved_rounds(member: Member, settings: FederationSettings, approval: Approval, opening: Opening) -> int:
     """Return how many rounds, from the first, both this member and a quorum have approved."""
-    with_quorum = count_rounds_with_quorum(settings, (decision.rounds for decision in opening.ready.values()))
-    limits = [approval.rounds, with_quorum]
+    rounds_with_quorum = count_rounds_with_quorum(settings, (decision.rounds for decision in opening.ready.values()))
+    limits = [approval.rounds, rounds_with_quorum]
     if member.id in opening.ready:
         # The signed decision is a limit too. After restoring a backup that lacks the first approval, a person may have
         # approved again, for more rounds.

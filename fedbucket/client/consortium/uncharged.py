@@ -101,15 +101,15 @@ def compare_ledger(client: Client, membership: Membership, *, in_round: bool = F
         if not uploads:
             return
     # A round is charged before its upload, so ledgers that are read after the listing must cover every listed upload.
-    recorded = _read_ledgers(client)
+    ledgers = _read_ledgers(client)
     for study, uploaded in uploads.items():
-        is_accounted_for = recorded.covers(study, uploaded) or exists(client.state, str(keys.Uncharged(study)))
+        is_accounted_for = ledgers.covers(study, uploaded) or exists(client.state, str(keys.Uncharged(study)))
         if not is_accounted_for:
-            _record_if_uncharged(client, parent, recorded, study, uploaded)
+            _record_if_uncharged(client, parent, ledgers, study, uploaded)
 
 
 def _record_if_uncharged(
-    client: Client, parent: Store, recorded: _LedgerSummary, study: str, uploaded: tuple[int, ...]
+    client: Client, parent: Store, ledgers: _LedgerSummary, study: str, uploaded: tuple[int, ...]
 ) -> None:
     """Record a study that no ledger covers, unless it cannot have cost any budget."""
     if not uploaded:
@@ -131,7 +131,7 @@ def _record_if_uncharged(
         if not settings.uses_dp:  # without DP, nothing is charged
             client.entries.free_studies[study] = uploaded
         return
-    if recorded.covers(study, uncharged.uploaded_rounds):
+    if ledgers.covers(study, uncharged.uploaded_rounds):
         return
 
     if not has_copy:
@@ -142,7 +142,7 @@ def _record_if_uncharged(
 
 
 def list_uncharged(client: Client) -> list[Uncharged]:
-    """Return the recorded studies whose charges are still missing. Reads only private state."""
+    """Return the `Uncharged` records whose charges are still missing. Reads only private state."""
     records = list(_read_records(client))
     if not records:
         return []
@@ -189,13 +189,13 @@ def _list_uploads(parent: Store, consortium: str, client: str) -> dict[str, tupl
 def _drop_known_studies(client: Client, uploads: dict[str, tuple[int, ...]]) -> dict[str, tuple[int, ...]]:
     """Return the uploads without the studies that cost no budget, or that the cached ledgers already cover."""
     try:
-        recorded = _summarise_chains(list_chains(client.state, LedgerSnapshot(client.entries)))
+        ledgers = _summarise_chains(list_chains(client.state, LedgerSnapshot(client.entries)))
     except LedgerError:  # the cached ledger is damaged, but the stored ledger may have been repaired since
         return uploads
     remaining = {}
     for study, uploaded in uploads.items():
         is_free = client.entries.free_studies.get(study) == uploaded
-        if not is_free and not recorded.covers(study, uploaded):
+        if not is_free and not ledgers.covers(study, uploaded):
             remaining[study] = uploaded
     return remaining
 
@@ -235,9 +235,9 @@ def _make_uncharged_record(
         return None
 
     answers = (keys.Answer(study, client.settings.id, round_) for round_ in uploaded if round_ < settings.total_rounds)
-    uploaded = tuple(answer.round for answer in answers if _names_a_charge(parent, answer))
+    charged_uploads = tuple(answer.round for answer in answers if _names_a_charge(parent, answer))
     # Without uploads, the study still counts if it started with this client, because its updates may have been pruned.
-    if not uploaded:
+    if not charged_uploads:
         if decision is None or decision.answer != "ready":
             return None
         opening = find(parent, str(keys.Opening(study)), Opening)
@@ -245,12 +245,12 @@ def _make_uncharged_record(
             return None
 
     if decision and decision.rounds:
-        approved = decision.rounds
+        approved_rounds = decision.rounds
     else:
-        approved = settings.total_rounds
-    last_uploaded = max(uploaded, default=0)
-    rounds = max(approved, last_uploaded + 1)
-    return Uncharged(federation=study, settings_sha256=digest, approved_rounds=rounds, uploaded_rounds=uploaded)
+        approved_rounds = settings.total_rounds
+    last_uploaded = max(charged_uploads, default=0)
+    rounds = max(approved_rounds, last_uploaded + 1)
+    return Uncharged(federation=study, settings_sha256=digest, approved_rounds=rounds, uploaded_rounds=charged_uploads)
 
 
 def _names_a_charge(parent: Store, answer: keys.Answer) -> bool:

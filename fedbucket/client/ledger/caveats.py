@@ -40,15 +40,15 @@ def describe_caveats(state: Store, snapshot: LedgerSnapshot, chain: Chain, delta
             return True
         return str(keys.DisjointSets(dataset, name)) in note_keys
 
-    open_metrics = {name for name, copy in copies.items() if copy.shares_open_metrics}
+    with_open_metrics = {name for name, copy in copies.items() if copy.shares_open_metrics}
     federations_without_copy = set(chain.federations.values()) - copies.keys()
     if federations_without_copy:
-        open_metrics |= select_open_metrics(chain, releases)
+        with_open_metrics |= select_open_metrics(chain, releases)
     holdout_caveat = compute_true_bound(chain, delta, has_disjoint_sets)
     caveats = [
         holdout_caveat,
         describe_without_dp(select_without_dp(dataset, note_keys, releases)),
-        describe_open_metrics(sorted(open_metrics)),
+        describe_open_metrics(sorted(with_open_metrics)),
     ]
     return [str(caveat) for caveat in caveats if caveat]
 

@@ -265,6 +265,7 @@ class Chain:
                 )
 
     def _list_unpaid(self, settings_sha256: str, rounds: ReservedRounds) -> range:
+        """Return the reserved rounds after the study's last charge. Earlier rounds that it missed are left out."""
         next_round = self.last_rounds.get(settings_sha256, -1) + 1
         return range(max(rounds.first, next_round), rounds.first + rounds.count)
 

@@ -27,14 +27,14 @@ def forecast(
     # Normally, only the larger of the training cost and the evaluation cost counts. Under an outdated hold-out rule, a
     # row can be used for both, so a consortium's study pays their sum.
     adds_both = federation.study is not None and can_cost_both_totals(federation)
-    one_more = _events_after(client, federation, genesis, charges, [next_round], adds_both_totals=adds_both)
-    all_rounds = _events_after(client, federation, genesis, charges, unpaid_rounds, adds_both_totals=adds_both)
+    events_with_one_more = _events_after(client, federation, genesis, charges, [next_round], adds_both_totals=adds_both)
+    events_with_all = _events_after(client, federation, genesis, charges, unpaid_rounds, adds_both_totals=adds_both)
     return {
         "rounds_left": len(unpaid_rounds),
-        "epsilon_with_one_more_round": epsilon(one_more, delta),
-        "epsilon_with_one_more_round_if_masks_fail": epsilon_without_masks(one_more, delta),
-        "epsilon_with_all_rounds": epsilon(all_rounds, delta),
-        "epsilon_with_all_rounds_if_masks_fail": epsilon_without_masks(all_rounds, delta),
+        "epsilon_with_one_more_round": epsilon(events_with_one_more, delta),
+        "epsilon_with_one_more_round_if_masks_fail": epsilon_without_masks(events_with_one_more, delta),
+        "epsilon_with_all_rounds": epsilon(events_with_all, delta),
+        "epsilon_with_all_rounds_if_masks_fail": epsilon_without_masks(events_with_all, delta),
     }
 
 
@@ -47,8 +47,8 @@ def describe_shortfall(
         return None
     rounds = range(first, federation.total_rounds)
 
-    def epsilon_after(count: int) -> float:
-        events = _events_after(client.id, federation, genesis, charges, rounds[:count])
+    def epsilon_after(num_rounds: int) -> float:
+        events = _events_after(client.id, federation, genesis, charges, rounds[:num_rounds])
         return epsilon(events, budget.delta)
 
     needed = epsilon_after(len(rounds))

@@ -185,7 +185,7 @@ class Ledger:
         """
 
         def decide(chain: Chain) -> Entry | str:
-            self._refuse_unknown([charge], chain)
+            self._require_known_charges([charge], chain)
             if charge in chain.pruned:
                 raise LedgerError(f"the release that {charge} paid for was pruned: its round had closed")
             recorded = chain.released.get(charge)
@@ -210,7 +210,7 @@ class Ledger:
         """
 
         def decide(chain: Chain) -> Entry | str:
-            self._refuse_unknown(charges, chain)
+            self._require_known_charges(charges, chain)
             newly_pruned = tuple(charge for charge in charges if charge not in chain.pruned)
             if newly_pruned:
                 return PrunedReleases(previous=chain.last, charges=newly_pruned)
@@ -321,7 +321,7 @@ class Ledger:
         check_reservations(budget, chain, charge)
         return charge
 
-    def _refuse_unknown(self, charges: Collection[str], chain: Chain) -> None:
+    def _require_known_charges(self, charges: Collection[str], chain: Chain) -> None:
         unknown = [charge for charge in charges if charge not in chain.charges]
         if unknown:
             raise LedgerError(

@@ -64,7 +64,10 @@ def list_release_witnesses(state: Store, entries: Entries) -> list[Witness]:
 
 
 def list_newest_headers(state: Store, entries: Entries) -> list[ReleaseHeader]:
-    """Return the header of the newest release of each federation and study. Each header is read once."""
+    """Return the header of the newest release of each federation and study.
+
+    Withdrawals and damaged releases are skipped. Each valid header is read only once.
+    """
     headers = []
     for releases in _list_releases(state):
         for key, version in zip(reversed(releases.keys), reversed(releases.versions), strict=True):
@@ -97,7 +100,7 @@ def require_entries(snapshot: LedgerSnapshot, witnesses: Sequence[Witness]) -> N
 
 
 def list_newest_releases(state: Store) -> list[WeightFile]:
-    """Return the newest release of each federation and study."""
+    """Return the newest release of each federation and study, skipping withdrawals and damaged releases."""
     newest = [next(_open_in_reverse(state, releases.keys), None) for releases in _list_releases(state)]
     return [file for file in newest if file is not None]
 
@@ -159,7 +162,7 @@ def record_release(ledger: Ledger, release: keys.Release, data: bytes) -> None:
 
 
 def refuse_second_release(ledger: Ledger, release: keys.Release, settings_sha256: str) -> None:
-    """Raise LedgerError if the round's release is gone, because recomputing it would be a second release.
+    """Raise LedgerError if the round's release is gone but may have been uploaded, so that it is not recomputed.
 
     A charge without a recorded release digest belongs to an attempt that crashed before any upload, so that round may
     still be released. The exception is a charge from an early version that never recorded digests, recognisable by its

@@ -67,6 +67,7 @@ class RoundAccount:
             last_closed = self.round - 1
 
         self.check_consortiums()
+        # Keep the witnesses for `charge`. The lists are filled in place, because the dataclass is frozen.
         self._release_witnesses[:] = list_release_witnesses(self.state, entries)
         self._upload_witnesses[:] = list_upload_witnesses(parent, self.settings.name, self.client.id, last_closed)
 

@@ -38,7 +38,8 @@ def refuse_other_unit(genesis: Genesis, what: str, other: Budget | Guarantee) ->
 
 def refuse_other_person(chain: Chain, spending: Spending) -> None:
     """Raise LedgerError if earlier charges identified persons by another column: their costs would not add up."""
-    # Later entries have passed this check, so compare only with the first charge or, without one, reservation.
+    # Later entries have passed this check, so compare only with the first charge. If nothing has been charged yet,
+    # compare with the first reservation.
     entries: Mapping[str, Charge | Reservation] = chain.charges or chain.reservations
     if not entries:
         return

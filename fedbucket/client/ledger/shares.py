@@ -2,7 +2,7 @@
 
 Gaussian releases compose by adding μ², where μ is the parameter of Gaussian DP (Dong, Roth and Su, 2019, corollary
 3.3). A cost's share is therefore its μ² divided by the budget's μ², and the budget is spent when the shares reach 1.
-Steps of DP-SGD have no μ, and so no share.
+Steps of DP-SGD and sampled rounds have no μ, and so no share.
 """
 
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ _DECIMALS = 7  # rounding hides the noise calibration's margin of 1e-9, which wo
 
 
 def share_of_events(events: Sequence[PrivacyEvent], budget: Budget) -> float | None:
-    """Return the share of a budget that some events cost; None if they include steps of DP-SGD."""
+    """Return the share of a budget that some events cost; None if they include DP-SGD or sampled rounds."""
     multipliers = [event.noise_multiplier for event in events if isinstance(event, GaussianRelease)]
     if len(multipliers) < len(events):
         return None

@@ -65,13 +65,14 @@ def _reveal_shares(party: Party, dealt: Dealt, absent_clients: Sequence[str]) ->
     shares = _split_bytes(row, SHARE_BYTES)
     commitments = _split_bytes(dealt.commitments, HASH_BYTES)
 
-    own_number = roster.index(party.client) + 1  # clients are numbered from 1
+    recipient_number = roster.index(party.client) + 1  # clients are numbered from 1
     dealer_number = roster.index(dealt.client) + 1
     for secret_number, share in enumerate(shares):
         if secret_number == dealer_number:
             continue  # the dealer has no pair with itself
         # `binding` is the context from which the round's keys are derived.
-        if commitments[secret_number] != party.binding.commitment(dealt.client, secret_number, own_number, share):
+        expected = party.binding.commitment(dealt.client, secret_number, recipient_number, share)
+        if commitments[secret_number] != expected:
             return None
 
     pairs = {client: shares[roster.index(client) + 1].hex() for client in absent_clients}

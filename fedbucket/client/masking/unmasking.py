@@ -52,7 +52,7 @@ def answer(
         SecondCohort: the client has already answered for a different cohort of this round.
         LedgerError: private state was lost or rolled back, so it is unknown what was already revealed.
     """
-    _refuse_lost_state(client, parent, settings, request.round)
+    _require_upload_in_state(client, parent, settings, request.round)
     party = _make_party(client, agreement, settings, request.round, request.model_sha256)
     check_cohort(party, request, _read_own_body_digest(client.state, settings.name, request.round))
     unmask_answer = answer_for(party, request)
@@ -111,7 +111,7 @@ def _read_fresh_ledger(client: Client, settings: FederationSettings) -> Ledger:
     return Ledger(client.state, name, client.entries, snapshot)
 
 
-def _refuse_lost_state(client: Client, parent: Store, settings: FederationSettings, round_: int) -> None:
+def _require_upload_in_state(client: Client, parent: Store, settings: FederationSettings, round_: int) -> None:
     """Raise LedgerError if the client's upload for the round is missing from its private state."""
     update = keys.Answer(settings.name, client.settings.id, round_)
     release = keys.Release(settings.name, round_)

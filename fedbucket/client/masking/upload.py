@@ -116,7 +116,7 @@ def _to_fixed_point(
         if name in difference:
             values = difference[name].reshape(-1)
         else:
-            values = np.empty(0)
+            values = np.empty(0)  # an omitted tensor is unchanged, so its words stay 0
         for first in range(0, len(values), _BLOCK_ELEMENTS):  # in blocks, to avoid model-sized temporaries
             block = values[first : first + _BLOCK_ELEMENTS]
             steps = np.floor(block * (scale / fixed_point.step) + 0.5)  # round to the nearest step

@@ -149,9 +149,9 @@ def epsilon_of_repeated_without_masks(repeated: Sequence[tuple[PrivacyEvent, int
     shared_events = [event for event, _ in repeated if event.shared_by > 1]
     if not shared_events:
         return None
-    own_events = []
+    unmasked_events = []
     for event, times in repeated:
-        own_event = replace(event, noise_multiplier=event.own_multiplier, shared_by=1)
-        own_events.append((own_event, times))
+        unmasked_event = replace(event, noise_multiplier=event.own_multiplier, shared_by=1)
+        unmasked_events.append((unmasked_event, times))
     has_sampled_rounds = any(isinstance(event, SampledSteps) for event in shared_events)
-    return epsilon_of_repeated(own_events, delta, is_coarse=has_sampled_rounds)
+    return epsilon_of_repeated(unmasked_events, delta, is_coarse=has_sampled_rounds)

@@ -107,10 +107,10 @@ def audited_epsilon(
     return AuditResult(epsilon, mu, true_positive, false_positive, threshold, confidence)
 
 
-def _epsilon_from_rates(likely: float, unlikely: float, delta: float) -> float:
-    """Return the least ε ≥ 0 at which `likely` ≤ e^ε·`unlikely` + δ."""
-    if likely > delta:
-        return max(0.0, math.log((likely - delta) / unlikely))
+def _epsilon_from_rates(hit_rate: float, false_alarm_rate: float, delta: float) -> float:
+    """Return the least ε ≥ 0 at which `hit_rate` ≤ e^ε·`false_alarm_rate` + δ."""
+    if hit_rate > delta:
+        return max(0.0, math.log((hit_rate - delta) / false_alarm_rate))
     return 0.0
 
 

@@ -70,11 +70,11 @@ def estimate_noise_level(settings: FederationSettings, dimension: int) -> NoiseL
 
 def describe_noise(settings: FederationSettings, dimension: int) -> str | None:
     """Return the field `privacy.noise` of a summary: the size of the noise, and the texts of its warnings."""
-    size = describe_noise_size(settings, dimension)
-    if size is None:
+    size_sentence = describe_noise_size(settings, dimension)
+    if size_sentence is None:
         return None
     warnings = [str(notice) for notice in list_noise_warnings(settings, dimension)]
-    return " ".join([size, *warnings])
+    return " ".join([size_sentence, *warnings])
 
 
 def describe_noise_size(settings: FederationSettings, dimension: int) -> str | None:
@@ -168,7 +168,7 @@ def refuse_unreachable_tolerance(settings: FederationSettings, model: Mapping[st
     """Raise SettingsError if stop.tolerance is below the change that noise alone causes in every round.
 
     The model's norm cannot exceed ‖w₀‖ + rounds·(signal + noise). A round's relative change is therefore at least the
-    norm of the noise divided by this bound.
+    norm of the noise divided by this bound. If the noise is not known in advance, any tolerance is refused.
 
     Args:
         model: the initial global model, w₀.

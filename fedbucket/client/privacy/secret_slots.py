@@ -51,6 +51,7 @@ def _bound_sample_size(num_examples: int, rate: float) -> int:
     def is_enough(size: int) -> bool:
         return bool(bdtrc(size, num_examples, rate) <= OVERFLOW)
 
+    # `is_enough` is False for small sizes and True from some size on, so a binary search finds the first True.
     return bisect_left(range(num_examples), x=True, key=is_enough)
 
 
@@ -63,6 +64,7 @@ def random_slots(rows: int, slots: int, uniforms: NoiseSource) -> Slots:
     """
     sort_keys = uniforms(2 * slots).reshape(2, slots)
     permutation = np.lexsort(sort_keys)
+    # Slot i gets row `permutation[i]` if there is such a row, and otherwise padding.
     num_assigned = rows if rows <= slots else 0
     return np.where(permutation < num_assigned, permutation, PADDING_SLOT)
 

@@ -49,7 +49,7 @@ class SumMechanism(Mechanism):
         noised = release_tensors(difference, process.debiased_sd, normals)
         statement = self.statement | {
             "sensitivity": self._padded_sensitivity,
-            "share": self.planned.share,
+            "share": self.planned.share,  # the round's share of the budget, not the client's share of the noise
             "theta": process.theta,
             "time": process.time,
             "sigma": process.sigma,

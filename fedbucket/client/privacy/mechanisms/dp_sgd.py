@@ -50,8 +50,8 @@ class DpSgdMechanism(Mechanism):
 
     def release(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         """Return the difference unchanged, because training already added noise, and its privacy statement."""
-        steps = {"sampling_probability": self.event.sampling_probability, "steps": self.event.steps}
-        return difference, self.statement | steps
+        sampling_fields = {"sampling_probability": self.event.sampling_probability, "steps": self.event.steps}
+        return difference, self.statement | sampling_fields
 
     def release_share(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         """Return the difference times the client's weight, clipped to the range that the masked sum can hold.
