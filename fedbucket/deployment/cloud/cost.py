@@ -260,38 +260,38 @@ class _CostTotals:
         self._requests = requests
         self._job = job
         self._price_job = prices.price_job
-        self._parent = parent
-        self._clouds = clouds
-        self._timed = timed
+        self._parent_cloud = parent
+        self._client_clouds = clouds
+        self._is_timed = timed
         self._prices: Mapping[str, Cloud] = {"gcp": prices.gcp, "azure": prices.azure}
         # (payer, resource, unit) → (quantity, dollars)
         self._sums: dict[tuple[str, str, str], tuple[float, float]] = {}
 
     def add(self, line: Mapping[str, Any]) -> None:
         """Add one round, given as a line of rounds.jsonl."""
-        parent_prices = self._prices[self._parent]
-        uploaded = [*line["cohort"], *line["left_out"], *line["rejected"]]
+        parent_prices = self._prices[self._parent_cloud]
+        uploaded = [*line["cohort"], *line["left_out"], *line["rejected"]]  # the clients that sent an update
         answered = [*uploaded, *line["withdrawn"]]
         parent_requests = {
             kind: self._requests.round[kind] + len(answered) * self._requests.answer[kind] for kind in ROUND
         }
         # The unit is "", because requests are a plain count.
         self._add_item("parent", "requests", "", sum(parent_requests.values()), parent_prices.requests(parent_requests))
-        own_requests = self._requests.own
+        client_requests = self._requests.own
         for client in answered:
-            cloud = self._prices[self._clouds[client]]
-            self._add_item("clients", "requests", "", sum(own_requests.values()), cloud.requests(own_requests))
+            cloud = self._prices[self._client_clouds[client]]
+            self._add_item("clients", "requests", "", sum(client_requests.values()), cloud.requests(client_requests))
 
         for client in uploaded:
-            client_cloud = self._clouds[client]
-            if client_cloud != self._parent:
+            client_cloud = self._client_clouds[client]
+            if client_cloud != self._parent_cloud:  # only traffic between clouds is priced
                 down_gb = line["bytes"]["model_down"] / len(uploaded) / _GB
                 up_gb = line["bytes"]["updates_up"] / len(uploaded) / _GB
                 client_prices = self._prices[client_cloud]
                 self._add_item("parent", f"egress to {client_cloud}", "GB", down_gb, down_gb * parent_prices.egress)
-                self._add_item("clients", f"egress to {self._parent}", "GB", up_gb, up_gb * client_prices.egress)
+                self._add_item("clients", f"egress to {self._parent_cloud}", "GB", up_gb, up_gb * client_prices.egress)
 
-        if self._timed:
+        if self._is_timed:
             self._add_compute_time(line["spans"], parent_prices)
             if self._job is not None and line["spans"]:
                 self._add_waiting(line["spans"], self._job)
@@ -303,7 +303,7 @@ class _CostTotals:
         """
         round_start = min(start for _, _, start, _ in spans)
         round_end = max(end for _, _, _, end in spans)
-        for client, cloud in self._clouds.items():
+        for client, cloud in self._client_clouds.items():
             durations = []
             for step, party, start, end in spans:
                 if party == client and step in _STEPS["client"]:
@@ -323,11 +323,11 @@ class _CostTotals:
                 dollars = parent_prices.seconds(parent_prices.parent, end - start)
                 self._add_item("parent", step, "GiB-seconds", memory * (end - start), dollars)
             elif step in _STEPS["client"] and self._job is not None:
-                _, per_second = self._price_job(self._clouds[client], self._job)
+                _, per_second = self._price_job(self._client_clouds[client], self._job)
                 seconds = end - start
                 self._add_item("clients", step, "job-seconds", seconds, seconds * per_second)
             elif step in _STEPS["client"]:
-                cloud = self._prices[self._clouds[client]]
+                cloud = self._prices[self._client_clouds[client]]
                 memory = cloud.client.gib
                 dollars = cloud.seconds(cloud.client, end - start)
                 self._add_item("clients", step, "GiB-seconds", memory * (end - start), dollars)

@@ -204,7 +204,8 @@ def _await_answers(visit: Visit, announce: Callable[[str], None]) -> None:
 
 
 def _list_expected_triggers(visit: Visit) -> list[Trigger]:
-    return ["event", "timer"] if visit.wakes else ["timer"]  # `wakes`: new objects trigger a function
+    has_event_trigger = bool(visit.wakes)
+    return ["event", "timer"] if has_event_trigger else ["timer"]
 
 
 def _check_identity(visit: Visit) -> Iterator[Finding]:
@@ -272,11 +273,12 @@ def _explain_silence(visit: Visit, trigger: Trigger) -> tuple[str, str]:
     silence = f"no answer within {visit.wait} s"
     if trigger != "event":
         return silence, visit.look(trigger)
-    missing = _find_missing_resource(visit)
-    if missing:
-        return f"{silence}: {missing}", "run `terraform apply` to create the missing resources"
-    cause = _UNKNOWN_CAUSE if missing is None else _FUNCTION_FAILS
-    return f"{silence}: {cause}", visit.look(trigger)
+    missing_resource = _find_missing_resource(visit)
+    if missing_resource is None:  # the resources could not be inspected
+        return f"{silence}: {_UNKNOWN_CAUSE}", visit.look(trigger)
+    if missing_resource == "":  # all resources exist
+        return f"{silence}: {_FUNCTION_FAILS}", visit.look(trigger)
+    return f"{silence}: {missing_resource}", "run `terraform apply` to create the missing resources"
 
 
 def _find_missing_resource(visit: Visit) -> str | None:

@@ -21,7 +21,7 @@ from fedbucket.tables.blocks.scratch import staging_folder
 # they install the encoders' libraries in a container job's image. They need no exact versions, because the package's
 # own requirements or the image's constraints pin them.
 _ENCODER_REQUIREMENTS = "pillow>=10.3\ntransformers>=5,<6\n"
-_EARLIER_ENCODER_REQUIREMENTS = "pillow>=10.1\ntransformers>=5,<6\n"
+_EARLIER_ENCODER_REQUIREMENTS = "pillow>=10.1\ntransformers>=5,<6\n"  # in roots that an earlier version wrote
 
 
 @contextmanager
@@ -97,7 +97,7 @@ def add_encoder_requirements(folder: Path) -> None:
 def build_package(
     folder: Path, cloud: Cloud, libraries: Path | None, announce: Callable[[str], None], has_job: bool = False
 ) -> None:
-    """Write the client's zip into a root's dist/. It has PyTorch if the root has a PyTorch task.
+    """Write the client's zip into a root's dist/. It has PyTorch if the root has a PyTorch task or runs encoders.
 
     Args:
         libraries: for Azure, a folder of installed libraries; None installs them with pip.

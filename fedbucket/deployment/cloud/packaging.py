@@ -1,4 +1,7 @@
-"""Build the zip files of the cloud functions. The same source gives the same bytes on every machine."""
+"""Build the zip files of the cloud functions.
+
+The same source gives the same bytes on every machine, except for the compression of any bundled libraries.
+"""
 
 from collections.abc import Iterator, Sequence
 from importlib.util import find_spec
@@ -84,10 +87,10 @@ def package(
     read_tasks(tasks)  # raises for a path that is not a task
     variant = choose_variant(tasks, tables=tables, encoders=encoders)
     given_files = [imported] if imported else []
-    declared = given_files + list_requirements(tasks)
-    refuse_conflicts(cloud, pin_file(cloud, variant), declared)
+    requirement_files = given_files + list_requirements(tasks)
+    refuse_conflicts(cloud, pin_file(cloud, variant), requirement_files)
     # Google Cloud installs the tasks' requirements from the zip's requirements.txt. For Azure, they are bundled.
-    appended_files = declared if cloud == "gcp" else given_files
+    appended_files = requirement_files if cloud == "gcp" else given_files
     extra_requirements = "".join(f"\n{read_requirements(file)}" for file in appended_files).encode()
     if encoders and brought and not all((brought / name).is_dir() for name in ("transformers", "PIL")):
         advice = "fill it with deploy/azure-libraries.sh --encoders"
@@ -101,7 +104,7 @@ def package(
         zips[client_zip] = client_entries
 
     for path, entries in zips.items():
-        _refuse_duplicates(path, [name for name, _ in entries])
+        _require_unique_names(path, [name for name, _ in entries])
     out.mkdir(parents=True, exist_ok=True)
     for path, entries in zips.items():
         _write_zip(path, entries, extra_requirements if path == client_zip else b"")
@@ -172,7 +175,7 @@ def _task_entries(tasks: Sequence[Path]) -> list[tuple[str, bytes]]:
     return main_modules + sorted(other_modules - set(main_modules))
 
 
-def _refuse_duplicates(path: Path, names: list[str]) -> None:
+def _require_unique_names(path: Path, names: list[str]) -> None:
     duplicates = sorted({name for name in names if names.count(name) > 1})
     if duplicates:
         raise SettingsError(str(path), [f"{name}: more than one file of this name" for name in duplicates])

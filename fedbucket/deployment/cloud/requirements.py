@@ -151,8 +151,8 @@ def _applies(requirement: Requirement, cloud: str) -> bool:
 
 def _are_compatible(first: _Line, second: _Line) -> bool:
     """Return whether some version satisfies both lines. A URL has no known version, so it cannot match a pin."""
-    # A line without a path is one of fedbucket's own pins.
-    if first.path is None and second.requirement.url is not None:
+    is_first_pinned_by_fedbucket = first.path is None  # `find_conflicts` lists fedbucket's pins before other lines
+    if is_first_pinned_by_fedbucket and second.requirement.url is not None:
         return False
     both = first.requirement.specifier & second.requirement.specifier
     return any(both.contains(version, prereleases=True) for version in _list_candidates(both))

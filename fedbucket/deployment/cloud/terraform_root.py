@@ -159,11 +159,11 @@ class Root:
             _write_json(self.folder / _VARIABLES, variables)
 
     def may_hold_storage(self) -> bool:
-        """Return False if Terraform's state certainly has no bucket or storage account."""
+        """Return whether Terraform's state may have a bucket or storage account. False means that it has none."""
         has_backend = any(_BACKEND.search(path.read_text(encoding="utf-8")) for path in self.folder.glob("*.tf"))
         state = _read_json(self.folder / "terraform.tfstate") or {}
         try:
-            if self._read_all_outputs():
+            if self._read_all_outputs():  # the root has been applied
                 return True
             if has_backend:
                 state = json.loads(self._run("state", "pull", capture=True) or "{}")
