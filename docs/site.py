@@ -21,8 +21,8 @@ def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
         text, link = match.groups()
         if (folder / link / "README.md").exists():
             return f"[{text}]({link.rstrip('/')}/README.md)"
-        is_published = not (folder / link).resolve().is_relative_to(_SCRIPTS)
-        if Path(link).suffix in _PUBLISHED_SUFFIXES and is_published:
+        is_in_scripts = (folder / link).resolve().is_relative_to(_SCRIPTS)
+        if Path(link).suffix in _PUBLISHED_SUFFIXES and not is_in_scripts:
             return match[0]
         return text
 

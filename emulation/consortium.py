@@ -200,6 +200,7 @@ def _run_concurrently(parties: _Parties, studies: Mapping[str, str], fingerprint
 
 
 def _prepare_folder(root: Path) -> Path:
+    """Create an empty folder for each party, after deleting any earlier run in `root`."""
     if (root / _MARKER_FILE).exists():
         shutil.rmtree(root)
     elif any(root.glob("*")):

@@ -100,11 +100,12 @@ class _Proxy(BaseHTTPRequestHandler):
     def do_CONNECT(self) -> None:
         """Accept an HTTPS tunnel to a known host, and act as that host: further requests are read through TLS."""
         self.host = self.path.partition(":")[0]
-        self.send_response_only(200 if self.host in self.sites else 502)
+        is_known_host = self.host in self.sites
+        self.send_response_only(200 if is_known_host else 502)
         self.end_headers()
         self.wfile.flush()
-        self.close_connection = self.host not in self.sites
-        if not self.close_connection:
+        self.close_connection = not is_known_host
+        if is_known_host:
             self.connection = self.context.wrap_socket(self.connection, server_side=True)
             self.rfile = self.connection.makefile("rb")
             self.wfile = self.connection.makefile("wb")

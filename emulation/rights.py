@@ -45,7 +45,9 @@ class Grant:
             return True
         if action != self.action or not name.startswith(self.prefix):
             return False
-        return action == "list" or name.endswith(self.endings)
+        if action == "list":
+            return True  # a listing names a prefix, to which the suffixes do not apply
+        return name.endswith(self.endings)
 
 
 def viewer(who: str, bucket: str, prefix: str = "") -> list[Grant]:

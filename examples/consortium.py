@@ -215,9 +215,11 @@ def run_second_study(parties: Parties, bucket: str, grant: Grant | None) -> None
     click.echo("   lyon goes offline")
     parties.shut_down("lyon")
     # Find the first round that lyon has not answered. Once basel answers the next round, the missed one has closed.
-    missed = next(round_ for round_ in range(30) if not parties.state("lyon", keys.Release(SECOND, round_)).exists())
-    parties.wait_for(parties.state("basel", keys.Release(SECOND, missed + 1)))
-    click.echo(f"   round {missed} closed without lyon")
+    missed_round = next(
+        round_ for round_ in range(30) if not parties.state("lyon", keys.Release(SECOND, round_)).exists()
+    )
+    parties.wait_for(parties.state("basel", keys.Release(SECOND, missed_round + 1)))
+    click.echo(f"   round {missed_round} closed without lyon")
     parties.serve("lyon", "client run client.toml --every 1")
     parties.run("parent", f"stop --parent {bucket} --study {SECOND} --yes")
     parties.wait_for(*(parties.state(hospital, keys.Closed(SECOND)) for hospital in (*HOSPITALS, NEWCOMER)))

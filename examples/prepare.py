@@ -147,7 +147,7 @@ def _client_toml(name: str, client: str, privacy: Privacy) -> str:
         f'\n[budget]\nunit = "{privacy.unit}"\nadjacency = "{privacy.adjacency}"\n'
         f"epsilon = {privacy.epsilon}\ndelta = {privacy.delta}\n"
     )
-    # Each client adds only a share of the noise, so its ε is larger if secure aggregation fails.
+    # With secure aggregation, each client adds only a share of the noise, so its ε is larger if the masking fails.
     # A limit of ten times ε is high enough for these examples.
     limits = f"max_epsilon = {privacy.epsilon}\nmax_epsilon_if_masks_fail = {10 * privacy.epsilon}\n"
     return head + budget + agreement + limits

@@ -64,7 +64,7 @@ def case_mix(
         shares: for each client, its share of all examples, and the share of its own examples that have class 1.
     """
     # [client, class]: the requested share of all examples
-    demand = np.array([[size * (1 - positive), size * positive] for size, positive in shares])
+    demand = np.array([[size * (1 - case_rate), size * case_rate] for size, case_rate in shares])
     parts: list[list[Indices]] = [[] for _ in shares]
     for label in (0, 1):
         examples = random.permutation(np.flatnonzero(labels == label))

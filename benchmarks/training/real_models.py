@@ -90,9 +90,9 @@ def write_federation(name: str, training: Training, folder: Path) -> None:
     """Write the settings, the task file and the data for `training` into a new folder."""
     (folder / "clients").mkdir(parents=True)
     (folder / "task.py").write_text(_TASK.format(root=str(ROOT), name=name))
-    batch = f"batch_size = {training.batch}\n" if training.batch else ""
+    batch_line = f"batch_size = {training.batch}\n" if training.batch else ""
     settings = f'name = "{name}"\nrounds = {training.rounds}\n[round]\nquorum = {training.clients}\ndeadline = "1h"\n'
-    settings += f'[train]\nlearning_rate = {training.learning_rate}\n{batch}[privacy]\nmechanism = "none"\n'
+    settings += f'[train]\nlearning_rate = {training.learning_rate}\n{batch_line}[privacy]\nmechanism = "none"\n'
     for client in range(training.clients + 1):  # the extra file is the test set
         torch.save(training.data(client), folder / f"{client}.pt")
     for client in range(training.clients):
@@ -179,7 +179,7 @@ def _measure_command(command: Sequence[str], monitors_memory: bool = True) -> tu
         if monitors_memory:
             monitor.start()
         process.wait()
-        total = time.perf_counter() - start
+        wall_seconds = time.perf_counter() - start
         with suppress(ChildProcessError):  # wait for all descendants, which may outlive the command
             while True:
                 os.wait()
@@ -190,7 +190,7 @@ def _measure_command(command: Sequence[str], monitors_memory: bool = True) -> tu
         raise click.ClickException(f"{' '.join(command)}: {output[-2000:]}")
     cpu = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
     written = (after.ru_oublock - before.ru_oublock) * 512 / 1e6  # Linux counts blocks of 512 bytes
-    return output, {"total_s": total, "cpu_s": cpu, "memory_mib": monitor.memory_mib, "written_mb": written}
+    return output, {"total_s": wall_seconds, "cpu_s": cpu, "memory_mib": monitor.memory_mib, "written_mb": written}
 
 
 def _become_subreaper() -> None:

@@ -100,7 +100,7 @@ def generate_database(url: str, persons: int, seed: int) -> None:
     """Create and fill the tables in the empty database with this SQLAlchemy URL."""
     hospital = _Hospital(seed)
     for number in range(persons):
-        hospital.add_person(seed * 1_000_000 + number)
+        hospital.add_person(seed * 1_000_000 + number)  # each site has its own seed, and so its own range of ids
     with create_engine(url, poolclass=NullPool).begin() as connection:
         _SCHEMA.create_all(connection, checkfirst=False)
         for table, rows in hospital.rows.items():
