@@ -46,11 +46,11 @@ def describe_typical_studies(budget: Budget, committed_share: float = 0.0) -> st
     share_left = max(0.0, 1 - committed_share)
     amounts = []
     for kind, epsilon in _TYPICAL_EPSILONS.items():
-        share = share_of_epsilon(epsilon, _TYPICAL_DELTA, budget)
-        number = math.floor(share_left / share) if share else 0
-        if number:
-            noun = kind if number == 1 else f"{kind}s"
-            amounts.append(f"{number:,} {noun} (ε = {epsilon:g})")
+        share_per_study = share_of_epsilon(epsilon, _TYPICAL_DELTA, budget)
+        num_studies = math.floor(share_left / share_per_study) if share_per_study else 0
+        if num_studies:
+            noun = kind if num_studies == 1 else f"{kind}s"
+            amounts.append(f"{num_studies:,} {noun} (ε = {epsilon:g})")
     subject = "The rest" if committed_share else "The whole budget"
     if not amounts:
         return f"{subject} does not pay for a baseline table at its default ε = {STATISTICS_EPSILON:g}."

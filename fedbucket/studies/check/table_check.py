@@ -202,17 +202,17 @@ def _describe_minimum(findings: TableFindings) -> Iterator[str]:
         yield f"min_rows = {min_rows} does not apply: this model sends trained weights, not sums"
     if not findings.cells:
         return
-    covered = f"exact sums would cover {count(findings.usable_rows or 0, 'row')}"
+    coverage_text = f"exact sums would cover {count(findings.usable_rows or 0, 'row')}"
     if findings.summed_persons:
-        covered += f" of {count(findings.summed_persons, 'person')}"
+        coverage_text += f" of {count(findings.summed_persons, 'person')}"
     if findings.smallest_cell is not None:
-        covered += f" (the smallest cell: {findings.smallest_cell})"
+        coverage_text += f" (the smallest cell: {findings.smallest_cell})"
     if findings.small_cells or any(notice.code == "small-crossed-cell" for notice in findings.notices):
-        yield covered
+        yield coverage_text
     elif min_rows is None:
-        yield f"{covered}; min_rows in client.toml sets a minimum"
+        yield f"{coverage_text}; min_rows in client.toml sets a minimum"
     else:
-        yield f"{covered}, which meets min_rows = {min_rows}"
+        yield f"{coverage_text}, which meets min_rows = {min_rows}"
         if 0 < findings.checked.held_out < min_rows:
             yield f"the {findings.checked.held_out} held-out rows are fewer than min_rows, so they are not used"
 
@@ -221,18 +221,18 @@ def _describe_rows(findings: TableFindings) -> Iterator[str]:
     """Yield which rows are left out, the invalid cells, the classes, and how the size compares with the declaration."""
     checked = findings.checked
     guarantee = findings.settings.guarantee
-    included = checked.rows - checked.excluded
+    included_rows = checked.rows - checked.excluded
     criteria = describe_criteria(findings.table.include)
     if criteria:
-        yield f"{included} of {checked.rows} rows meet the inclusion criteria: {criteria}"
+        yield f"{included_rows} of {checked.rows} rows meet the inclusion criteria: {criteria}"
     if checked.without_target:
         yield f"left out: {count(checked.without_target, 'row')} without a known target or person"
     if findings.usable_rows and checked.trained != findings.usable_rows:
-        incomplete = checked.trained - findings.usable_rows
-        yield f"left out: {count(incomplete, 'row')} with an input that is missing, unlisted or not valid"
+        incomplete_rows = checked.trained - findings.usable_rows
+        yield f"left out: {count(incomplete_rows, 'row')} with an input that is missing, unlisted or not valid"
     yield from (f"counts as missing: {path!r} {reason}" for path, reason in findings.unreadable_files.items())
     yield from _describe_invalid_cells(checked)
-    classes = [f"{level} {percent(number / (included or 1))}" for level, number in checked.classes.items()]
+    classes = [f"{level} {percent(number / (included_rows or 1))}" for level, number in checked.classes.items()]
     if classes:
         yield f"classes: {series(classes)}"
     if guarantee is not None and guarantee.unit == "person":
@@ -272,8 +272,8 @@ def _describe_repeated_rows(findings: TableFindings) -> Iterator[str]:
     group_sizes = {f"the same {name}": rows for name, rows in checked.people.items() if rows > 1}
     if checked.indistinguishable > 1:
         group_sizes["the same cells, and no identifier that tells them apart"] = checked.indistinguishable
-    for shared, rows in group_sizes.items():
-        yield f"up to {rows} rows have {shared}: do they belong to one person?"
+    for common_trait, rows in group_sizes.items():
+        yield f"up to {rows} rows have {common_trait}: do they belong to one person?"
     if group_sizes and guarantee and findings.epsilon_of_most_rows:
         rounded = float(f"{findings.epsilon_of_most_rows:.3g}")
         group_epsilon = f"ε = {rounded:g} instead of {guarantee.epsilon:g}"

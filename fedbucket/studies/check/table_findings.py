@@ -20,8 +20,8 @@ from fedbucket.tables.checks.fitness import Fitness
 from fedbucket.tables.detect.file_section import format_declaration
 from fedbucket.wording import capitalize_first, join_first_few
 
-# A table gets a warning above this multiple of the size that the member declared with `fedbucket join`. That size
-# counts only the training rows, four fifths of all rows, so even an unchanged table has 5/4 = 1.25 times as many.
+# A table gets a warning above this multiple of the size that the member declared with `fedbucket join`. That size may
+# count only the training rows, four fifths of all rows, so even an unchanged table can have 5/4 = 1.25 times as many.
 _OUTGROWN_FACTOR = 1.5
 
 
@@ -221,7 +221,8 @@ def _warn_of_growth(findings: TableFindings) -> Iterator[Notice]:
     declared = findings.declared
     if settings.study is None or declared is None:  # only a consortium's study gets this notice
         return
-    size = sum(count_units(findings.checked, settings))
+    training_units, held_out_units = count_units(findings.checked, settings)
+    size = training_units + held_out_units
     if settings.study.table is not None:  # the size was declared by `offer`, instead of `join`
         has_grown = size > declared
         command = f"offer client.toml --table {settings.study.table}"

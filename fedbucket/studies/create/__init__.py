@@ -59,16 +59,16 @@ def new_federation(
         sizes = _divide_examples(sites, scale=1)
         texts = _format_settings(path.name, sizes, template)
     else:
-        private = _find_private_settings(template)
+        private_settings = _find_private_settings(template)
         if mechanism:
-            private = private._replace(mechanism=mechanism)
-        sizes = _divide_examples(sites, private.scale)
+            private_settings = private_settings._replace(mechanism=mechanism)
+        sizes = _divide_examples(sites, private_settings.scale)
         texts = _format_settings(path.name, sizes, template)
         private_keys: dict[str, str] = {}
         public_keys: dict[str, str] = {}
         if sites >= MIN_MASKED_CLIENTS:
             private_keys, public_keys = generate_keys(list(sizes))
-        texts |= protect_task(texts, epsilon, private, public_keys, sampling_probability)
+        texts |= protect_task(texts, epsilon, private_settings, public_keys, sampling_probability)
         write_keys(path / "clients", private_keys)
 
     files = {name: text.encode() for name, text in texts.items()}
@@ -109,11 +109,11 @@ def _format_settings(name: str, sizes: Mapping[str, int], template: TaskTemplate
 
 
 def _find_private_settings(template: TaskTemplate | None) -> PrivateSettings:
-    private = PRIVATE_WITHOUT_TEMPLATE if template is None else template.private
-    if private is None:
+    private_settings = PRIVATE_WITHOUT_TEMPLATE if template is None else template.private
+    if private_settings is None:
         reason = "a NumPy task runs its own training loop, so single examples cannot be protected"
         raise SettingsError("--epsilon", [f"{reason}: use a PyTorch template, or --from with your tables"])
-    return private
+    return private_settings
 
 
 def _make_data(template: TaskTemplate | None, sizes: Mapping[str, int]) -> Iterator[tuple[str, bytes]]:

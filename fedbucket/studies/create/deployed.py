@@ -1,4 +1,7 @@
-"""`fedbucket new --deployed`: write the settings of a federation from its clients' Terraform cards."""
+"""`fedbucket new --deployed`: write the settings of a federation from its clients' Terraform cards.
+
+A *card* is a JSON file from a site's `terraform output`. It names the site's *inbox*, the bucket for its tickets.
+"""
 
 import json
 import tomllib

@@ -170,11 +170,11 @@ def _format_training(request: ExternalRequest) -> list[str]:
         if names:
             tensor_roles += f"{setting} = {json.dumps(names, ensure_ascii=False)}\n"
     if request.unit == "example":
-        clipped = "an example's gradient"
+        clipped_quantity = "an example's gradient"
     else:
-        clipped = "(trained − global weights)"
-    clipping = f"clip_norm = {request.clip_norm}         # the largest L2 norm of {clipped}"
-    privacy = format_privacy(request.epsilon, request.unit).replace("clip_norm = 1.0", clipping)
+        clipped_quantity = "(trained − global weights)"
+    clip_norm_line = f"clip_norm = {request.clip_norm}         # the largest L2 norm of {clipped_quantity}"
+    privacy = format_privacy(request.epsilon, request.unit).replace("clip_norm = 1.0", clip_norm_line)
     if request.unit == "example":
         rate = PRIVATE_WITHOUT_TEMPLATE.server_rate
         return [FULL_BATCH_SECTIONS.format(more_training=tensor_roles, rate=rate, privacy=privacy)]

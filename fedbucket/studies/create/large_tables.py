@@ -19,16 +19,16 @@ def note_sampling(proposal: SchemaProposal, sites: Sites, checked: Mapping[str, 
     If the number of rows without a target came from the sample, it is replaced by the exact count.
     """
     table = proposal.table
-    sampled = [name for name in sites.names if sites.is_sampled(name)]
-    if proposal.unknown and table.target in sampled:
+    sampled_columns = [name for name in sites.names if sites.is_sampled(name)]
+    if proposal.unknown and table.target in sampled_columns:  # `unknown` counts the rows without a target
         missing_targets = sum(site.columns[table.target].missing for site in checked.values())
         proposal = replace(proposal, unknown=missing_targets)
 
     choices = ["the time grid"] if table.survival else []
     if table.is_regression:
         choices.append("the reference levels")
-    if sampled:
-        columns = join_first_few([repr(name) for name in sampled])
+    if sampled_columns:
+        columns = join_first_few([repr(name) for name in sampled_columns])
         choices.append(f"how to read {columns}")
     if not sites.is_large or not choices:
         return proposal

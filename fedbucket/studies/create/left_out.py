@@ -79,12 +79,13 @@ def _warn_of_targets(proposal: SchemaProposal, checked: Mapping[str, Checked], h
     elif unusable_rows and not has_warned:
         needed = " or ".join(repr(name) for name in (table.outcome, table.person) if name)
         yield Notice("rows-left-out", f"The study leaves out {count(unusable_rows, 'row')} without a usable {needed}.")
-    excluded = sum(site.excluded for site in checked.values())
-    if excluded and table.exposure_column is not None:
+    excluded_rows = sum(site.excluded for site in checked.values())
+    if excluded_rows and table.exposure_column is not None:
         has_other_criteria = len(table.include) > 1  # `include` already has the criterion of a positive exposure
         others = ", or outside the criteria" if has_other_criteria else ""
-        sentence = f"The study leaves out {count(excluded, 'row')} without a usable {table.exposure_column!r}{others}."
+        rows = count(excluded_rows, "row")
+        sentence = f"The study leaves out {rows} without a usable {table.exposure_column!r}{others}."
         yield Notice("rows-left-out", sentence, "An exposure must be positive.")
-    negative = sum(site.columns[table.target].negative for site in checked.values() if site.columns)
-    for note in describe_negative_amounts(table, negative):
+    negative_targets = sum(site.columns[table.target].negative for site in checked.values() if site.columns)
+    for note in describe_negative_amounts(table, negative_targets):
         yield Notice("data-doubt", note)

@@ -56,16 +56,16 @@ def protect_task(
     """
     if share is not None:
         private = private._replace(sampling_probability=share)
-    federation = _protect_federation(texts["federation.toml"], epsilon, private, public_keys)
+    federation_text = _protect_federation(texts["federation.toml"], epsilon, private, public_keys)
     if private.mechanism != DP_SGD:
-        federation = add_sampling(federation, share)
-    settings = validate(FederationSettings, tomllib.loads(federation), "federation.toml")
+        federation_text = add_sampling(federation_text, share)
+    settings = validate(FederationSettings, tomllib.loads(federation_text), "federation.toml")
     terms = f'mechanisms = ["{private.mechanism}"]\nmax_epsilon = {epsilon}'
     if epsilon_if_masks_fail(settings) is not None:
         limit = limit_unmasked_epsilon(settings)
         terms += f"\nmax_epsilon_if_masks_fail = {limit}    # the largest accepted ε if secure aggregation fails"
 
-    private_texts = {"federation.toml": federation}
+    private_texts = {"federation.toml": federation_text}
     budget = _BUDGET.format(epsilon=epsilon)
     for client in settings.roster:
         client_terms = terms

@@ -158,7 +158,7 @@ def draft_trial(
         option = "site" if files.site else "sites"
         raise RequestError(option, "images cannot be divided among sites: give one folder per site")
     input_columns = request.only_inputs or scope.columns
-    refuse_wide_table("the inputs", len(input_columns or ()))
+    refuse_wide_table("the inputs", len(input_columns or ()))  # raises only if there are too many
     uses_all_columns = input_columns is None and not request.reads_images
     trial_sites = find_sites(files, scope.person, uses_all_columns)
 
@@ -171,16 +171,16 @@ def draft_trial(
         sites_per_person = 1
         if trial_sites.ids and proposal.persons:  # `ids` is empty if the sites were given as a list of files
             sites_per_person = count_sites_per_person(sites.sources, proposal.persons.column)
-        proposal, federation, private_keys = _draft_federation(
+        proposal, federation_text, private_keys = _draft_federation(
             path, proposal, request, scope, epsilon=epsilon, masked=masked, clients=trial_sites.labels, checked=checked
         )
-        settings = validate(FederationSettings, tomllib.loads(federation), str(path / "federation.toml"))
+        settings = validate(FederationSettings, tomllib.loads(federation_text), str(path / "federation.toml"))
         proposal = note_sampling(proposal, sites, checked)
         proposal = judge_sizes(proposal, settings, sources)
 
     # Format the folder's files.
     texts = {
-        "federation.toml": federation,
+        "federation.toml": federation_text,
         "local.toml": _format_local(proposal.table, trial_sites.rows_without_site, sites_per_person),
     }
     for client, source in sources.items():
@@ -240,16 +240,16 @@ def _draft_federation(
         protection += format_masks(is_optional=masked is None, fallback_quorum=fallback_quorum)
 
     rounds = request.count_rounds(table, scope.is_private)
-    federation = _format_federation(path.name, proposal, rounds, examples, protection, public_keys)
-    settings = validate(FederationSettings, tomllib.loads(federation), str(path / "federation.toml"))
+    federation_text = _format_federation(path.name, proposal, rounds, examples, protection, public_keys)
+    settings = validate(FederationSettings, tomllib.loads(federation_text), str(path / "federation.toml"))
 
     # If the noise would be too large for the proposed model, use a simpler one.
     fallback = request.drop_unaffordable(settings, table.model_dump(), request.expect_event_rate(proposal))
     if fallback is not None:
         table, notice = fallback
         proposal = replace(proposal, table=table, notices=(*proposal.notices, notice))
-        federation = _format_federation(path.name, proposal, rounds, examples, protection, public_keys)
-    return proposal, federation, private_keys
+        federation_text = _format_federation(path.name, proposal, rounds, examples, protection, public_keys)
+    return proposal, federation_text, private_keys
 
 
 def _flag_duplicate_inputs(proposal: SchemaProposal, checked: Mapping[str, Checked]) -> SchemaProposal:
@@ -289,14 +289,17 @@ def _format_local(table: Table, rows_without_site: int, sites_per_person: int) -
 
 
 def _uses_secure_aggregation(masked: bool | None, clients: int, table: Table) -> bool:
+    """Return whether to use secure aggregation. `masked` is the user's choice, and None means wherever possible."""
     is_possible = can_mask(clients, table.per_site)
     if masked and not is_possible:
         raise RequestError("masked", "secure aggregation needs at least three sites, and excludes results per site")
-    return is_possible and masked is not False
+    if masked is False:
+        return False
+    return is_possible
 
 
 def _choose_quorum(table: Table, clients: int) -> int:
-    """Return the quorum without secure aggregation."""
+    """Return the quorum without secure aggregation. A study of all rows, such as a regression, needs every site."""
     if table.holds_out_rows:
         return min(_DEFAULT_QUORUM, clients)
     return clients
@@ -314,7 +317,7 @@ def _write_files(folder: Path, contents: Mapping[str, bytes]) -> list[Path]:
     return [folder / name for name in contents]
 
 
-def _refuse_image_folders(sites: Sites) -> None:
+def _require_no_image_folders(sites: Sites) -> None:
     for file in sites.files:
         path = Path(file)
         if path.is_dir() and has_images(path):
@@ -324,7 +327,7 @@ def _refuse_image_folders(sites: Sites) -> None:
 def _propose(sites: Sites, request: ModelRequest, scope: Scope) -> SchemaProposal:
     """Return the request's proposed schema, with the criteria, the labels and the current method versions added."""
     if not request.reads_images:
-        _refuse_image_folders(sites)
+        _require_no_image_folders(sites)
     narrow_columns(sites, request, scope)
     proposal = request.propose_from_files(sites, scope)
     if scope.task not in (None, proposal.table.task):

@@ -117,7 +117,7 @@ def find_sites(data: SiteData, person: str | None, uses_all_columns: bool = Fals
         uses_all_columns: whether a proposal will consider all columns, in which case a very wide table is refused.
     """
     if isinstance(data, OneTable):
-        return _divide(data, person, uses_all_columns)
+        return _split_into_sites(data, person, uses_all_columns)
     if isinstance(data, Mapping):
         return _name_sites(data)
     return TrialSites(_name_files(data))
@@ -160,10 +160,11 @@ def _make_local(table: TableSource, scratch: Path, name: str) -> str | Path:
     return table
 
 
-def _divide(data: OneTable, person: str | None, uses_all_columns: bool) -> TrialSites:
+def _split_into_sites(data: OneTable, person: str | None, uses_all_columns: bool) -> TrialSites:
     from fedbucket.tables.schema.site_split import deal_at_random, divide_by_column  # imports PyArrow
 
-    if (data.site is None) == (data.sites is None):
+    given_options = [option for option in (data.site, data.sites) if option is not None]
+    if len(given_options) != 1:
         problem = "expected either the column that names each row's site, or a number of random sites"
         raise RequestError("site", problem, related=["sites"])
     with open_tables({"the table": data.table}, uses_all_columns) as whole:
@@ -177,7 +178,7 @@ def _divide(data: OneTable, person: str | None, uses_all_columns: bool) -> Trial
 
 
 def _name_sites(tables: Mapping[str, TableSource], rows_without_site: int = 0) -> TrialSites:
-    _refuse_repeats([table for table in tables.values() if not isinstance(table, HeldTable)])
+    _require_distinct_files([table for table in tables.values() if not isinstance(table, HeldTable)])
     suggested_ids = [make_id(name) for name in tables]
     # "A+" and "A-" both suggest the id "a". Neither gets it, because `TableModel.at_site` derives an id from a site's
     # name in the same way, and would confuse the two sites.
@@ -189,7 +190,7 @@ def _name_sites(tables: Mapping[str, TableSource], rows_without_site: int = 0) -
 
 def _name_files(files: Sequence[Path | str]) -> dict[str, Path | str]:
     """Return the files by client id. An id comes from the file's name or, if several share it, from its folder."""
-    _refuse_repeats(files)
+    _require_distinct_files(files)
     paths = [_resolve(file) for file in files]
     stems = [make_id(_FILE_SUFFIXES.sub("", Path(file).name)) for file in files]
     suggested_ids = []
@@ -225,7 +226,7 @@ def _resolve(file: Path | str) -> PurePosixPath:
     return PurePosixPath(str(file) if in_bucket(str(file)) else Path(file).resolve().as_posix())
 
 
-def _refuse_repeats(files: Sequence[Path | str]) -> None:
+def _require_distinct_files(files: Sequence[Path | str]) -> None:
     paths = [_resolve(file) for file in files]
     for file, path in zip(files, paths, strict=True):
         if paths.count(path) > 1:

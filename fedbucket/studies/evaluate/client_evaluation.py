@@ -60,15 +60,15 @@ def evaluate_global_model(
             federation=federation, round=newest_round, federated=in_sample, alone=None, constant=None, held_out=False
         )
 
-    federated = site.score(model)
+    federated_scores = site.score(model)
     calibration_by_site = {client.id: site.check_calibration(model)}
     notices = warn_of_miscalibration(calibration_by_site, kind.calibration_remedy, with_figures=True)
-    local_only = None
-    if federated:
+    local_scores = None
+    if federated_scores:
         local_model = site.fit_baseline()
         if local_model is not None:
-            local_only = site.score(local_model)
-    if federated is None or local_only is None:
+            local_scores = site.score(local_model)
+    if federated_scores is None or local_scores is None:
         raise TaskError(
             f"{client.data}: expected training rows and held-out rows, which the evaluation needs. A task returns them "
             "for the split 'validation'; for a table, run `fedbucket check` on your client.toml"
@@ -77,8 +77,8 @@ def evaluate_global_model(
     return ClientEvaluation(
         federation=federation,
         round=newest_round,
-        federated=federated,
-        alone=local_only,
+        federated=federated_scores,
+        alone=local_scores,
         alone_boosting=site.score_predictor(local_models.boosting) if local_models else None,
         best_alone=site.score_predictor(local_models.better) if local_models else None,
         constant=site.score_constant(),

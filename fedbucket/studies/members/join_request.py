@@ -46,7 +46,7 @@ def draft_member(path: Path, invitation: Invitation, request: JoinRequest, index
     )
     has_joined = bool(before.consortium) and before.state is not None
     if has_joined and before.list_tables() != draft.settings.list_tables():
-        refuse_ledger_change(open_member(path), draft, index)
+        refuse_ledger_change(open_member(path), draft, index)  # raises only if a used table would get another ledger
     draft = draft.with_table_values({"person": request.person})
     draft = joining.add_budget(draft, invitation, request.budget, request.delta, request.unit)
     options = {"min_rows": request.min_rows, "encoder": request.encoder}

@@ -108,7 +108,7 @@ def draft_client(path: Path, client: str | None, data: str | None) -> Draft:
     if path.exists():
         existing = read_client(path)
         if existing.state is not None:
-            _refuse_change(path, "id", existing.id, client)
+            _require_unchanged(path, "id", existing.id, client)
         draft = Draft(path, path.read_bytes().decode("utf-8-sig"))
     elif client is None or data is None:
         problem = "does not exist: give --id and --data to create it, or name an existing file with --client"
@@ -138,7 +138,7 @@ def add_budget(
     is_budget_in_use = settings.budget is not None and settings.state is not None  # ledgers are kept in `state`
     if is_budget_in_use:
         for name, value in options.items():
-            _refuse_change(draft.path, f"budget.{name}", getattr(settings.budget, name), value)
+            _require_unchanged(draft.path, f"budget.{name}", getattr(settings.budget, name), value)
         return draft
     if epsilon is None and settings.budget is None:
         if guarantee is None and delta is None and unit is None:
@@ -153,7 +153,8 @@ def add_budget(
         budget = defaults.model_dump(include={"unit", "adjacency", "epsilon", "delta"})
     else:
         budget = dict(_DEFAULT_BUDGET)
-    if defaults is None or unit not in (None, defaults.unit):
+    has_new_unit = defaults is None or unit not in (None, defaults.unit)
+    if has_new_unit:
         budget["adjacency"] = "replace-one" if unit == "client" else "add-or-remove"
     budget |= {name: value for name, value in options.items() if value is not None}
     values = {"budget": budget}
@@ -182,7 +183,7 @@ def add_stores(draft: Draft, given: Mapping[str, str | None]) -> Draft:
         urls[name] = url if "://" in url else Path(url).resolve().as_uri()
         current_url = getattr(settings, name)
         if current_url is not None:
-            _refuse_change(draft.path, name, current_url, urls[name])
+            _require_unchanged(draft.path, name, current_url, urls[name])
 
     draft = draft.with_values(urls)
     distinct_urls = {getattr(draft.settings, name).rstrip("/") for name in _STORES}
@@ -194,13 +195,13 @@ def add_stores(draft: Draft, given: Mapping[str, str | None]) -> Draft:
 def add_membership(draft: Draft, invitation: Invitation, *, relayed: bool = False) -> Draft:
     """Return the draft with a `[[consortium]]` section; raises SettingsError if it has another one of that name."""
     name = invitation.consortium
-    joined = draft.settings.membership_of(name)
-    if joined is not None:
-        if (joined.id, joined.parent) != (invitation.id, invitation.parent):
+    existing = draft.settings.membership_of(name)
+    if existing is not None:
+        if (existing.id, existing.parent) != (invitation.id, invitation.parent):
             problem = (
-                f"has joined {name} in {joined.parent}, and this invitation is for another consortium or bucket under "
-                "that name. Ask the coordinator why; to accept it, delete that [[consortium]] section. Nothing was "
-                "changed"
+                f"has joined {name} in {existing.parent}, and this invitation is for another consortium or bucket "
+                "under that name. Ask the coordinator why; to accept it, delete that [[consortium]] section. Nothing "
+                "was changed"
             )
             raise SettingsError(str(draft.path), [problem])
         return draft
@@ -332,10 +333,10 @@ def open_ledger(
     ledger = Ledger(state, settings.dataset)
     data_digests = data_marks(draft.folder, settings.data)
     is_new = not has_ledger(state, settings.dataset)
-    if not is_new:
+    if not is_new:  # the existing ledger must protect the same unit as the budget
         refuse_other_unit(ledger.chain().genesis, "the budget", settings.budget)
     elif not is_disjoint:
-        _refuse_second_budget(state, index.find(data_digests))
+        _require_no_earlier_ledger(state, index.find(data_digests))
     if is_new:
         make_private(index.folder)  # fail before the ledger exists if the index cannot be written
         require_create_only(state, prefix="", name=random_bytes(6).hex())
@@ -381,7 +382,7 @@ def sign_card(
     return card.model_copy(update={"signature": signature.hex()})
 
 
-def _refuse_second_budget(state: Store, indexed: list[IndexedLedger]) -> None:
+def _require_no_earlier_ledger(state: Store, indexed: list[IndexedLedger]) -> None:
     """Raise LedgerError if the user's index or the private state shows an earlier ledger or release.
 
     Args:
@@ -404,7 +405,7 @@ def _refuse_second_budget(state: Store, indexed: list[IndexedLedger]) -> None:
     )
 
 
-def _refuse_change(path: Path, name: str, current: object, requested: object) -> None:
+def _require_unchanged(path: Path, name: str, current: object, requested: object) -> None:
     if requested is not None and requested != current:
         problem = f"{name}: is {current}, got {requested}. `join` keeps it: leave the option out, or edit the file"
         raise SettingsError(str(path), [problem])

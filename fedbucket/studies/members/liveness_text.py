@@ -48,10 +48,10 @@ def list_side_effect_warnings(store: Store, settings: FederationSettings, livene
         unknown = liveness.select_members(lambda party: party.version is None)
         if not unknown:
             return []
-        newer = find_newer_study(store, keys.consortium_of(settings.name) or "")
-        if newer is None:
+        newer_study = find_newer_study(store, keys.consortium_of(settings.name) or "")
+        if newer_study is None:
             return []
-        reason = f"{newer} needs a later version"
+        reason = f"{newer_study} needs a later version"
     if not unknown:
         return []
     detail = f"A member that runs {FIRST_VERSION} must upgrade before it can approve any study here, because {reason}."
@@ -118,16 +118,16 @@ def list_liveness_warnings(liveness: Liveness, is_waiting: bool = True) -> list[
         is_waiting: whether the study has not opened yet.
     """
     parties = [*liveness.members.items(), ("the coordinator", liveness.parent)]
-    needs = f"The study needs fedbucket {liveness.required_version}"
+    requirement = f"The study needs fedbucket {liveness.required_version}"
     outdated = [f"{name} ({party.version})" for name, party in parties if liveness.is_too_old(party)]
     unknown = [name for name, party in parties if liveness.may_be_too_old(party)]
     silent = [f"{name} (last seen {describe_age(party)})" for name, party in parties if party.is_silent]
     notices = []
     if outdated:
-        notices.append(Notice("old-party", f"{needs}.", f"Too old, and must upgrade first: {series(outdated)}."))
+        notices.append(Notice("old-party", f"{requirement}.", f"Too old, and must upgrade first: {series(outdated)}."))
     if unknown:
         detail = f"A party that has sent no sign of life has not started yet, or runs {FIRST_VERSION} and must upgrade."
-        notices.append(Notice("old-party", f"{needs}, and the version of {series(unknown)} is unknown.", detail))
+        notices.append(Notice("old-party", f"{requirement}, and the version of {series(unknown)} is unknown.", detail))
     if silent:
         detail = ""
         if is_waiting:

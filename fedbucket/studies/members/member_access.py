@@ -98,7 +98,7 @@ def refresh_study(member: Member, study: str) -> FederationSettings:
 def read_own_decision(member: Member, study: str) -> str:
     """Return "undecided", "approved", "withdrawn", "expired", "declined" or "declined (CODE)"."""
     approval = find_approval(member, study)
-    if approval is not None and approval.answer != "ready":
+    if approval is not None and approval.answer != "ready":  # the record holds a refusal, and `answer` is its code
         if approval.answer == "declined":
             return "declined"
         return f"declined ({approval.answer})"

@@ -26,7 +26,8 @@ def draft_consortium(store: Store, name: str, random_bytes: Callable[[int], byte
 def create_consortium(store: Store, members: Members) -> None:
     """Publish member list 0, which reserves the name, unless the consortium exists."""
     if not list_member_lists(store, members.consortium):
-        require_create_only(store, prefix=keys.public(members.consortium), name=members.id[:12])
+        probe_name = members.id[:12]  # any random name will do, and the consortium's id is random
+        require_create_only(store, prefix=keys.public(members.consortium), name=probe_name)
         _publish(store, members, number=0)
 
 

@@ -75,7 +75,7 @@ def draft_offer(member: Member, draft: Draft, offer: TableOffer, index: LedgerIn
     if dataset is None and offer.is_disjoint:
         dataset = offer.label
     draft = table_drafts.choose_table(draft, offer.consortium, offer.label, offer.data, dataset)
-    refuse_ledger_change(member, draft, index)
+    refuse_ledger_change(member, draft, index)  # raises only if a used table would get another ledger
     draft = draft.with_table_values({"person": offer.person})
     draft = add_table_budget(draft, offer.budget)
     draft = table_drafts.assign_table(draft, offer.consortium, offer.label)
@@ -114,6 +114,7 @@ def store_offer(
 
 def require_offered(member: Member, consortium: str, label: str) -> None:
     """Raise NotFound unless the member offers a table under this label."""
+    # An offer without a size is a retraction.
     offered = {offer.table for offer in list_own_offers(member, consortium) if offer.examples is not None}
     if label not in offered | member.membership(consortium).tables.keys():
         raise NotFound(f"{member.id} does not offer a table {label!r} to {consortium}")
@@ -239,7 +240,7 @@ def _check_ledger(member: Member, draft: Draft, is_disjoint: bool) -> None:
 def choose_size(draft: Draft, examples: int | None, persons: int | None) -> tuple[Draft, Size, str]:
     """Return the draft with the detected layout, the size to declare, and the table's exact size in words."""
     try:
-        draft, exact = measure_table(draft)
+        draft, exact_size = measure_table(draft)
     except SettingsError:
         raise
     except (FedbucketError, OSError) as error:
@@ -247,5 +248,5 @@ def choose_size(draft: Draft, examples: int | None, persons: int | None) -> tupl
             remedy = "For data that cannot be read from here, or that only a task reads, give --examples"
             raise FedbucketError(f"{draft.own.data} could not be counted: {error}. {remedy}") from error
         return draft, Size(examples, persons), f"not read ({error})"
-    rounded = exact.round_up()
-    return draft, Size(examples or rounded.examples, persons or rounded.persons), str(exact)
+    rounded_size = exact_size.round_up()
+    return draft, Size(examples or rounded_size.examples, persons or rounded_size.persons), str(exact_size)

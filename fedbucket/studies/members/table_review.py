@@ -57,21 +57,21 @@ def review_table(member: Member, settings: FederationSettings, *, with_query: bo
         review = TableReview(label, current)
 
     approval = find_approval(member, settings.name)
-    if approval is None or approval.answer != "ready":
+    if approval is None or approval.answer != "ready":  # undecided, or declined
         return review
-    approved = bindings.find_bound_table(member, settings.name)
+    approved_table = bindings.find_bound_table(member, settings.name)
     if has_ended(member, settings.name):
-        return replace(review, approved=approved)
+        return replace(review, approved=approved_table)
     if current is None:
-        return replace(review, approved=approved, changes=("it is no longer offered",))
-    if approved:
-        changes = bindings.list_changes(approved, current, member.folder)
+        return replace(review, approved=approved_table, changes=("it is no longer offered",))
+    if approved_table:
+        changes = bindings.list_changes(approved_table, current, member.folder)
     else:
         changes = []
     can_confirm = not bindings.has_released(member, settings.name)
     other_person = _find_other_person(member.client.settings.with_table(current.name), settings)
     return replace(
-        review, approved=approved, changes=tuple(changes), can_confirm=can_confirm, other_person=other_person
+        review, approved=approved_table, changes=tuple(changes), can_confirm=can_confirm, other_person=other_person
     )
 
 

@@ -191,9 +191,9 @@ def read_details(store: Store, name: str, client: str | None) -> StudyDetails:
         findings = _read_findings(store, settings, status)
         rejected = _read_rejection_codes(store, name, client) if client else {}
     except FedbucketError as error:
-        upgrade = error if isinstance(error, UpgradeNeeded) else None
+        upgrade_error = error if isinstance(error, UpgradeNeeded) else None
         study = StudyOverview(name, "unreadable", result=str(error))
-        return StudyDetails(study, settings, proposed_at=proposed_at, upgrade=upgrade)
+        return StudyDetails(study, settings, proposed_at=proposed_at, upgrade=upgrade_error)
 
     table = settings.study.table if settings.study else None
     result = _describe_result(status, findings)
@@ -201,7 +201,7 @@ def read_details(store: Store, name: str, client: str | None) -> StudyDetails:
         name, _find_state(status), status.round, status.rounds, result, rejected=rejected, table=table
     )
     if findings is None:
-        study = replace(study, terms_warning=_count_setting_warnings(store, settings))
+        study = replace(study, terms_warning=_summarize_setting_warnings(store, settings))
     return StudyDetails(study, settings, status, findings, proposed_at)
 
 
@@ -227,7 +227,7 @@ def _read_agreed_federation(
         warning = None
         # Only a running federation with DP will spend more of the budget.
         if study.state == "running" and settings is not None and settings.guarantee is not None:
-            refuse_other_unit(genesis, f"the study {name}", settings.guarantee)
+            refuse_other_unit(genesis, f"the study {name}", settings.guarantee)  # raises only if the units differ
             first_unpaid = max(paid_rounds, default=-1) + 1
             next_round = max(study.round or 0, first_unpaid)
             warning = describe_shortfall(client, settings, genesis, charges, next_round)
@@ -304,11 +304,11 @@ def _add_own_part(member: Member, store: Store, details: StudyDetails, balances:
         return study
     try:
         approval = find_approval(member, name)
-        is_open = approval is not None and study.state in {"waiting", "running"}
+        is_decided_and_active = approval is not None and study.state in {"waiting", "running"}
         budget_warning = None
-        if is_open and approval is not None and approval.rounds:
+        if is_decided_and_active and approval is not None and approval.rounds:
             budget_warning = f"only {approval.rounds} rounds are reserved"
-        table = review_table(member, details.settings, with_query=is_open)
+        table = review_table(member, details.settings, with_query=is_decided_and_active)
         used_table = table.approved or table.current
         return replace(
             study,
@@ -316,7 +316,7 @@ def _add_own_part(member: Member, store: Store, details: StudyDetails, balances:
             charged_rounds=sum(balance.charged_rounds.get(name, 0) for balance in balances),
             budget_warning=budget_warning,
             own_table=used_table.name if used_table else None,
-            table_warning=describe_changes(table, name) if is_open else None,
+            table_warning=describe_changes(table, name) if is_decided_and_active else None,
         )
     except FedbucketError as error:
         return StudyOverview(name, "unreadable", result=str(error))
@@ -338,7 +338,7 @@ def _read_rejection_codes(store: Store, name: str, client: str) -> dict[int, str
     return {round_: str(code) for round_, code in read_rejections(store, name, client).items()}
 
 
-def _count_setting_warnings(store: Store, settings: FederationSettings) -> str | None:
+def _summarize_setting_warnings(store: Store, settings: FederationSettings) -> str | None:
     """Return a phrase that counts the warnings about a consortium study's settings, or the error in finding them."""
     if not settings.in_consortium:
         return None

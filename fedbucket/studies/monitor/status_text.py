@@ -83,11 +83,11 @@ def status_table(found: inspection.Status, by_state: bool = False) -> str:
 
 
 def _format_approvals(status: inspection.Status, by_state: bool) -> Iterable[str]:
-    approved = sum(standing.state == "approved" for standing in status.decisions)
+    num_approved = sum(standing.state == "approved" for standing in status.decisions)
     if status.limited:
         tally = f"needs {status.quorum}"
     else:
-        tally = f"{approved} approved, needs {status.quorum}"
+        tally = f"{num_approved} approved, needs {status.quorum}"
     waited = f"for {format_wait(status.age)}, at most {format_wait(status.deadline)}"
     yield f"{status.federation}: waiting for approvals {waited}; {tally}"
     if by_state:

@@ -131,22 +131,22 @@ def _describe_parties_and_protection(
 
 def _describe_analysis(earlier: Table | None, later: Table | None) -> Iterator[tuple[str, str]]:
     """Yield a path and a sentence for each part of the analysis that is turned on or off."""
-    switch = _describe_switch(earlier, later, "validation")
-    if switch:
-        yield "table.validation", f"It {switch} validates given predictions"
+    adverb = _choose_switch_adverb(earlier, later, "validation")
+    if adverb:
+        yield "table.validation", f"It {adverb} validates given predictions"
     was_fitted = earlier is not None and earlier.model not in REPORTS
     is_report = later is not None and later.model in REPORTS  # a study that fits no model
     if was_fitted and is_report:
         yield "rounds", "Nothing is fitted"
-    if _describe_switch(earlier, later, "per_site") == "now":
+    if _choose_switch_adverb(earlier, later, "per_site") == "now":
         yield "table.per_site", "Each site's own figures are now published"
     for setting, part in _MODEL_PARTS.items():
-        switch = _describe_switch(earlier, later, setting)
-        if switch:
-            yield f"table.{setting}", f"It {switch} asks for {part}"
+        adverb = _choose_switch_adverb(earlier, later, setting)
+        if adverb:
+            yield f"table.{setting}", f"It {adverb} asks for {part}"
 
 
-def _describe_switch(earlier: Table | None, later: Table | None, setting: str) -> str | None:
+def _choose_switch_adverb(earlier: Table | None, later: Table | None, setting: str) -> str | None:
     """Return "now" if a table's setting was turned on, "no longer" if it was turned off, and otherwise None."""
     was_on = getattr(earlier, setting, None)
     is_on = getattr(later, setting, None)

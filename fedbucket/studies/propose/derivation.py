@@ -120,7 +120,7 @@ def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettin
         # Gaussian differential privacy. Find the sum's ε at which an unmasked update keeps the earlier fallback.
         mu = gaussian_mu(earlier_fallback, guarantee.delta) / math.sqrt(count_honest_clients(derived))
         epsilon = math.floor(100 * gaussian_epsilon(mu, guarantee.delta)) / 100  # rounded down to two decimals
-        if epsilon:
+        if epsilon:  # it may have been rounded down to 0, which is not a valid setting
             yield f"To keep the earlier fallback, at the cost of more noise, add --set privacy.epsilon={epsilon:g}."
     added = [client for client in derived.roster if client not in earlier.roster]
     if added:

@@ -31,7 +31,7 @@ class OptionalFeature(NamedTuple):
     strip: Callable[[dict[str, Any]], None] | None = None
 
 
-def _fail_on_aliased_terms(content: dict[str, Any]) -> None:
+def _use_earlier_regression_version(content: dict[str, Any]) -> None:
     """Switch a regression to its earlier version, in which a term that is collinear with the sites fails the fit.
 
     From `WITHHOLDING_VERSION` on, the fit continues, and only gives no estimate for that term.
@@ -65,7 +65,7 @@ OPTIONAL: Sequence[OptionalFeature] = (
     OptionalFeature(
         "the ability to continue when a term is collinear with the sites",
         ("table.glm.version", "table.survival.version"),
-        _fail_on_aliased_terms,
+        _use_earlier_regression_version,
     ),
 )
 
@@ -114,11 +114,13 @@ def _delete(content: dict[str, Any], path: str) -> None:
     content.pop(name, None)
 
 
-def _warn_of_dropped_features(features: Sequence[OptionalFeature], outdated: dict[str, str], needed: str) -> Notice:
+def _warn_of_dropped_features(
+    features: Sequence[OptionalFeature], outdated: dict[str, str], needed_version: str
+) -> Notice:
     parties = series([f"{name} ({version})" for name, version in outdated.items()])
     names = series([feature.name for feature in features])
     return Notice(
         "old-party",
         f"The study leaves out {names}, which {parties} cannot run.",
-        remedy=f"To leave nothing out, propose the study once every party has fedbucket {needed}.",
+        remedy=f"To leave nothing out, propose the study once every party has fedbucket {needed_version}.",
     )

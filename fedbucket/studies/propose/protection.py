@@ -24,9 +24,9 @@ def list_weakenings(earlier: FederationSettings, derived: FederationSettings) ->
     model needs a larger ε than the cohort count that preceded it.
     """
     comparable = _align_epsilon(earlier, derived)
-    lines = [*_weaker_masks(earlier, derived), *_weaker_fallback(earlier, comparable, derived)]
+    lines = [*_describe_weaker_masks(earlier, derived), *_describe_weaker_fallback(earlier, comparable, derived)]
     if earlier.guarantee is not None and comparable.guarantee is not None:
-        lines += _weaker_guarantee(earlier.guarantee, derived.guarantee, comparable.guarantee.epsilon)
+        lines += _describe_weaker_guarantee(earlier.guarantee, derived.guarantee, comparable.guarantee.epsilon)
     if can_cost_both_totals(derived) and earlier.guarantee is not None and not can_cost_both_totals(earlier):
         lines.append("an outdated hold-out rule can make one row pay for both training and evaluation")
     if derived.metrics.share == "open" and earlier.metrics.share != "open":
@@ -79,7 +79,7 @@ def _reveals_sites(earlier: FederationSettings, derived: FederationSettings) -> 
     return earlier.guarantee is not None and not follows_report
 
 
-def _weaker_guarantee(before: Guarantee, after: Guarantee | None, accepted_epsilon: float) -> Iterator[str]:
+def _describe_weaker_guarantee(before: Guarantee, after: Guarantee | None, accepted_epsilon: float) -> Iterator[str]:
     """Yield a line if the new guarantee is missing, has a larger ε or δ, a smaller unit or another adjacency.
 
     Args:
@@ -89,6 +89,7 @@ def _weaker_guarantee(before: Guarantee, after: Guarantee | None, accepted_epsil
         yield "differential privacy is off"
         return
     is_narrower = _UNITS.index(after.unit) < _UNITS.index(before.unit)
+    # Replacing a row is a removal and an addition, so the same ε protects a row's content less under add-or-remove.
     is_weaker_adjacency = (before.adjacency, after.adjacency) == ("replace-one", "add-or-remove")
     # The opposite change, to replace-one, also counts as weaker, because replace-one does not hide whether a row or
     # a person is present. It does not count for the unit "client", since the list of sites is public anyway.
@@ -98,7 +99,7 @@ def _weaker_guarantee(before: Guarantee, after: Guarantee | None, accepted_epsil
         yield f"ε = {after.epsilon:g} ({after.in_words}) instead of ε = {before.epsilon:g} ({before.in_words})"
 
 
-def _weaker_masks(earlier: FederationSettings, derived: FederationSettings) -> Iterator[str]:
+def _describe_weaker_masks(earlier: FederationSettings, derived: FederationSettings) -> Iterator[str]:
     """Yield a line if secure aggregation is off, tolerates less collusion, or hides an update among fewer sites."""
     before = earlier.secure_aggregation
     after = derived.secure_aggregation
@@ -117,7 +118,7 @@ def _weaker_masks(earlier: FederationSettings, derived: FederationSettings) -> I
             )
 
 
-def _weaker_fallback(
+def _describe_weaker_fallback(
     earlier: FederationSettings, comparable: FederationSettings, derived: FederationSettings
 ) -> Iterator[str]:
     """Yield a line if the ε that holds when secure aggregation fails has risen.

@@ -51,16 +51,16 @@ def list_draft_quorums(
     if _needs_all_clients(content) and not allows_absences:
         return Quorums([clients], clients)
 
-    unmasked = min(draft_quorum or clients, clients)
+    unmasked_quorum = min(draft_quorum or clients, clients)
     # Choose the smallest quorum to try with secure aggregation. If the draft's quorum was meant for secure aggregation,
     # start there. Otherwise raise it until only a few clients may be absent: a quorum of 2 of 10 becomes 8.
     is_fallback = fallback_quorum is not None and are_masks_optional(draft, request.changes)
     if "secure_aggregation" in content and not is_fallback:
-        smallest = unmasked
+        smallest = unmasked_quorum
     else:
         absences = max(1, int(_ABSENT_SHARE * clients))
-        smallest = max(unmasked, clients - absences)
-    return Quorums(list(range(smallest, clients + 1)), unmasked)
+        smallest = max(unmasked_quorum, clients - absences)
+    return Quorums(list(range(smallest, clients + 1)), unmasked_quorum)
 
 
 def list_derived_quorums(
@@ -75,12 +75,12 @@ def list_derived_quorums(
         return Quorums([clients], clients)
 
     if earlier.secure_aggregation is None:
-        masked = list(range(max(1, clients - 1), clients + 1))  # try to allow one absent client, and then none
+        masked_quorums = list(range(max(1, clients - 1), clients + 1))  # try to allow one absent client, and then none
     elif len(content["client"]) == len(earlier.client) and clients == earlier.asked:  # `asked`: clients per round
-        masked = list(range(earlier.round.quorum, clients + 1))
+        masked_quorums = list(range(earlier.round.quorum, clients + 1))
     else:
-        masked = [_find_closest_quorum(content, source, earlier)]
-    return Quorums(masked, unmasked=min(earlier.round.quorum, clients))
+        masked_quorums = [_find_closest_quorum(content, source, earlier)]
+    return Quorums(masked_quorums, unmasked=min(earlier.round.quorum, clients))
 
 
 def choose_quorum(content: Mapping[str, Any], source: str, quorums: Quorums, *, masked: bool | None) -> StudyPlan:
@@ -92,31 +92,31 @@ def choose_quorum(content: Mapping[str, Any], source: str, quorums: Quorums, *, 
     Raises:
         SettingsError: the settings are invalid, or secure aggregation is required and impossible.
     """
-    refusal = None
+    masking_error = None
     if masked is not False:
         for quorum in quorums.masked:
             try:
                 return _note_changed_quorum(content, _with_quorum(content, source, quorum, masked=True))
             except SettingsError as error:
-                refusal = error
+                masking_error = error
     is_too_small = len(content["client"]) < MIN_MASKED_CLIENTS
     # A study with too few members gets a clearer error below.
-    if refusal is not None and masked and not is_too_small:
-        raise refusal
+    if masking_error is not None and masked and not is_too_small:
+        raise masking_error
 
     plan = _note_changed_quorum(content, _with_quorum(content, source, quorums.unmasked, masked=False))
-    if refusal is None:
+    if masking_error is None:
         return plan
     if masked:
         problem = (
             f"secure aggregation needs at least three members, and this study has {len(content['client'])}: "
             "include more, or start it with --no-secure-aggregation"
         )
-        raise SettingsError(source, [problem]) from refusal
+        raise SettingsError(source, [problem]) from masking_error
     if is_too_small:
         reason = "it needs at least 3 sites"
     else:
-        reason = "; ".join(refusal.problems)
+        reason = "; ".join(masking_error.problems)
     return StudyPlan(plan.settings, (*plan.notes, _NO_MASKS + reason))
 
 

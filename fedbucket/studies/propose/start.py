@@ -69,6 +69,7 @@ def describe_noise_level(settings: FederationSettings, model: bytes) -> str | No
             mechanism_of(settings, largest_client.id, round_)  # raises if the round's noise cannot be calibrated
         return describe_plan(settings)
     weights = layout.load(model)
+    # These two checks raise the errors that are listed above. They do nothing if the settings are feasible.
     for client in settings.roster:
         mechanism = mechanism_of(settings, client)
         if mechanism is not None:
@@ -120,12 +121,12 @@ def describe_absences(settings: FederationSettings) -> str:
     """Describe how many clients may be absent from a round, and what happens if more are."""
     quorum = settings.round.quorum
     asked = settings.asked
-    absent = f"{asked - quorum} of {asked} sites may be absent from a round (quorum {quorum})"
+    tolerance = f"{asked - quorum} of {asked} sites may be absent from a round (quorum {quorum})"
     if settings.study is None:  # not a consortium's study
-        return f"{absent}; otherwise the round is void."
-    approvals = "Every site" if settings.secure_aggregation else "A quorum"
+        return f"{tolerance}; otherwise the round is void."
+    approvers = "Every site" if settings.secure_aggregation else "A quorum"
     return (
-        f"{absent}; otherwise the round waits, for up to {settings.study.wait / DAY:.3g} days. {approvals} must "
+        f"{tolerance}; otherwise the round waits, for up to {settings.study.wait / DAY:.3g} days. {approvers} must "
         "approve before anyone is charged."
     )
 

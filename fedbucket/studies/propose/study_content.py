@@ -73,10 +73,10 @@ def build_content(
         apply_change(content, path, deepcopy(value), source)
 
     content["study"].pop("table", None)
-    table = request.choose_table(base)
-    if table:
-        content["study"]["table"] = table
-        _declare_offered_sizes(content, table, offers, request)
+    table_name = request.choose_table(base)
+    if table_name:
+        content["study"]["table"] = table_name
+        _declare_offered_sizes(content, table_name, offers, request)
     _complete_table(content, changes)
     _choose_epsilon(content, base, request)
     _drop_unused(content, request)
@@ -99,13 +99,15 @@ def find_sum_model(content: Mapping[str, Any]) -> str | None:
     return None
 
 
-def _declare_offered_sizes(content: dict[str, Any], table: str, offers: Sequence[Offer], request: StudyRequest) -> None:
-    """Set each client's `examples` to the size in its offer of `table`, unless the request sets that size.
+def _declare_offered_sizes(
+    content: dict[str, Any], table_name: str, offers: Sequence[Offer], request: StudyRequest
+) -> None:
+    """Set each client's `examples` to the size in its offer of the table, unless the request sets that size.
 
     Raises:
         SettingsError: a client has neither an offer nor a size in the request.
     """
-    offered = select_offers(offers, table)
+    offered = select_offers(offers, table_name)
     privacy = content.get("privacy")
     counts_persons = isinstance(privacy, dict) and privacy.get("unit") == "person"
     clients_without_size = [
@@ -113,11 +115,11 @@ def _declare_offered_sizes(content: dict[str, Any], table: str, offers: Sequence
     ]
     missing = [client for client in clients_without_size if client not in offered]
     if missing:
-        command = f"fedbucket offer client.toml --table {table} --data PATH"
-        problem = f"{table!r} is not offered by {', '.join(missing)}. Each runs `{command}`"
+        command = f"fedbucket offer client.toml --table {table_name} --data PATH"
+        problem = f"{table_name!r} is not offered by {', '.join(missing)}. Each runs `{command}`"
         if offered:
             problem += ", or you leave it out with --without"
-        other_tables = sorted({offer.table for offer in offers} - {table})
+        other_tables = sorted({offer.table for offer in offers} - {table_name})
         if other_tables:
             problem += f". Also offered: {', '.join(other_tables)}"
         raise SettingsError("--table", [problem])

@@ -19,11 +19,11 @@ _MAX_LISTED = 6  # names in a line, and reasons for leaving out columns
 def describe_privacy(settings: FederationSettings) -> str:
     """Describe the study's ε, unit and δ, or its lack of differential privacy, and whether secure aggregation is on."""
     guarantee = settings.guarantee
-    masks = "on" if settings.secure_aggregation else "off"
+    on_or_off = "on" if settings.secure_aggregation else "off"
     if settings.sends_exact_sums:  # a separate warning explains what exact sums disclose
-        return f"exact sums; secure aggregation is {masks}"
+        return f"exact sums; secure aggregation is {on_or_off}"
     if guarantee is None:
-        return f"{NO_PRIVACY} Secure aggregation is {masks}."
+        return f"{NO_PRIVACY} Secure aggregation is {on_or_off}."
 
     if guarantee.unit == "client":
         unit = "site"
@@ -33,7 +33,8 @@ def describe_privacy(settings: FederationSettings) -> str:
         unit = Names(settings).noun
     if guarantee.adjacency == "replace-one":
         unit += " (replace-one)"
-    text = f"ε = {guarantee.epsilon:g} per {unit}, δ = {format_compact(guarantee.delta)}; secure aggregation is {masks}"
+    text = f"ε = {guarantee.epsilon:g} per {unit}, δ = {format_compact(guarantee.delta)}"
+    text += f"; secure aggregation is {on_or_off}"
     if settings.secure_aggregation and not settings.shares_noise:
         return f"{text} (ε is the same if it fails)"
     unmasked_epsilon = epsilon_if_masks_fail(settings)
@@ -77,11 +78,11 @@ def _describe_persons(proposal: SchemaProposal) -> str:
     persons = proposal.persons
     if persons is None:
         return "no column identifies a person; if persons repeat, name their column with --person"
-    identified = f"{persons.column!r} identifies {persons.count} persons"
+    statement = f"{persons.column!r} identifies {persons.count} persons"
     if proposal.table.person is None:
-        return f"{identified} with one row each"
+        return f"{statement} with one row each"
     mean_rows = persons.rows / max(persons.count, 1)
-    return f"{identified}, with {mean_rows:.3g} rows on average and up to {persons.most_rows}"
+    return f"{statement}, with {mean_rows:.3g} rows on average and up to {persons.most_rows}"
 
 
 def _describe_unused_columns(proposal: SchemaProposal) -> Iterator[str]:

@@ -66,11 +66,11 @@ class BlockFile(NamedTuple):
             raise describe_loss(path, str(error.strerror)) from error
         if words.nbytes != info.size or int(words.sum()) != info.checksum:
             raise describe_loss(path, "it is damaged")
-        count = info.training + info.held_out
+        num_rows = info.training + info.held_out
 
         def next_column(dtype: type[Any]) -> NDArray[Any]:
             nonlocal words
-            array: NDArray[Any] = words.view(dtype)[:count]
+            array: NDArray[Any] = words.view(dtype)[:num_rows]
             used_words = math.ceil(array.nbytes / WORD_BYTES)  # each column is padded to whole words
             words = words[used_words:]
             return array

@@ -85,15 +85,15 @@ class Partitioner:
         statuses = find_statuses(self._plan.table, block)
         self.statuses += np.bincount(statuses, minlength=len(self.statuses))
         is_used = statuses == USED
-        used = _make_records(plan, block, is_used)
+        used_records = _make_records(plan, block, is_used)
         if plan.table.person is None:
-            self._append(used, hash_rows_by_key(_list_cells(used), plan.partition_key))
+            self._append(used_records, hash_rows_by_key(_list_cells(used_records), plan.partition_key))
             return
         # Keep unused rows too, without their cells. Their statuses give the reason why a person is left out.
         identifiers = block[plan.table.person]
         assert isinstance(identifiers, ParsedCells), "blocks need a table of version 2"
         records = np.zeros((len(statuses), plan.record_width), np.uint64)
-        records[is_used] = used
+        records[is_used] = used_records
         hashes, pseudonyms = _hash_identifiers(identifiers, plan.partition_key)
         records[:, STATUS] = statuses
         records[:, PERSON] = pseudonyms
@@ -101,7 +101,8 @@ class Partitioner:
 
     def finish(self) -> list[Partition]:
         """Return the partitions that have rows."""
-        if self._plan.table.person is not None or self._plan.own_person is None:
+        has_only_site_person_column = self._plan.table.person is None and self._plan.own_person is not None
+        if not has_only_site_person_column:
             return self._list_partitions()
         # Partition a second time. The first pass grouped identical rows, as the hold-out split requires. This pass
         # groups the rows by the site's own person column, so that the `min_rows` check counts each person once.
@@ -150,7 +151,7 @@ def encode_partition(partition: Partition) -> tuple[list[BlockInfo], LeftOut]:
             distinct, persons = np.unique(records[:, PERSON], return_inverse=True)
             best_statuses = np.zeros(len(distinct), np.int64)
             np.maximum.at(best_statuses, persons, records[:, STATUS].astype(np.int64))
-            left_out = count_left_out(best_statuses)
+            left_out = count_left_out(best_statuses)  # with persons there is only one piece, so nothing is overwritten
     return blocks, left_out
 
 

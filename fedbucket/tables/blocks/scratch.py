@@ -101,7 +101,7 @@ def temporary_folder(root: Path) -> Iterator[Path]:
 def staging_folder(parent: Path) -> Iterator[Path]:
     """Yield a folder as `temporary_folder` does, but in `parent`, so that a file can be renamed into its place."""
     for earlier in parent.glob(f"{_STAGING_PREFIX}*"):
-        _delete_if_own(earlier)
+        _delete_if_private_and_unused(earlier)
     folder = parent / f"{_STAGING_PREFIX}{_random_name()}"
     with ExitStack() as stack:
         stack.callback(_forget_location, folder)
@@ -196,7 +196,7 @@ def _delete_noted_folder(note: Path) -> None:
         folder = Path(os.fsdecode(note.read_bytes()))
         # A note is named after the digest of the path that it holds. A mismatch means that it is not fully written.
         if _locate_note(folder).name == note.name:
-            _delete_if_own(folder)
+            _delete_if_private_and_unused(folder)
             _forget_location(folder)
 
 
@@ -207,7 +207,7 @@ def _forget_location(folder: Path) -> None:
             _locate_note(folder).unlink()
 
 
-def _delete_if_own(folder: Path) -> None:
+def _delete_if_private_and_unused(folder: Path) -> None:
     """Delete an unused folder, but only if it is private to this user. Others may have put a link in its place."""
     with suppress(OSError):
         if _is_private(folder):

@@ -52,7 +52,7 @@ class PooledRows(StoredRows):
     """
 
     def __init__(self, sources: Sequence[str | Path], table: Table) -> None:
-        self._rows = 0
+        self._rows = 0  # the number of rows that have been stored so far
         self._width = len(table.columns)
         self._file: SpillFile | None = None
         self.by_site: list[StoredRows] = []

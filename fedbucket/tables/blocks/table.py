@@ -160,7 +160,8 @@ class BlockRows(TableRows):
             skipped_lines=manifest.skipped_lines,
         )
         max_sample_rows = rows_within(limits.SAMPLE_VALUES, len(plan.table.columns))
-        self.sampled_share = max_sample_rows / max(self.counts.training + self.counts.held_out, max_sample_rows)
+        total_rows = self.counts.training + self.counts.held_out
+        self.sampled_share = max_sample_rows / max(total_rows, max_sample_rows)  # 1 if all rows fit into the sample
 
     def parts(self, with_persons: bool = False) -> Iterator[Split]:
         return self._track(file.read(with_persons) for file in self._files)

@@ -58,7 +58,7 @@ class Tally:
         self.total = 0
         self._source = source
         self._buffered: list[NDArray[Any]] = []
-        self._spilled = 0
+        self._spilled = 0  # how many of the `total` values are on disk; the others are in the buffer
         self._runs: list[_Run] = []
         self._file: SpillFile | None = None
 

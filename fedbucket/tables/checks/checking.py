@@ -182,9 +182,9 @@ class _CellCounts:
         self._raw_durations.update(_find_raw_durations(self._path, self._table, block))
         self._totals.update(_count_rows(self._table, block))
         for name, column in self._table.columns.items():
-            possible = _find_possible_range(self._table, name)
+            possible_range = _find_possible_range(self._table, name)
             counts_negatives = name == self._table.target and (self._table.has_log_link or self._table.never_negative)
-            invalid = _count_invalid_cells(column, block[name], self._strays[name], possible, counts_negatives)
+            invalid = _count_invalid_cells(column, block[name], self._strays[name], possible_range, counts_negatives)
             self._invalid[name].update(invalid)
             if isinstance(column, Category):
                 indices = parse_level_indices(column, block[name])
@@ -270,13 +270,13 @@ def _count_invalid_cells(
     column: Numeric | Category | Date,
     cells: Sequence[str],
     strays: Counter[str],
-    possible: tuple[float, float] | None,
+    possible_range: tuple[float, float] | None,
     counts_negatives: bool,
 ) -> dict[str, int]:
     """Count the missing, outside and unreadable cells, and add the unrecognised texts to `strays`.
 
     Args:
-        possible: the range that the column's role allows, which replaces its plausible or agreed range.
+        possible_range: the range that the column's role allows, which replaces its plausible or agreed range.
         counts_negatives: count negative numbers as "negative" instead of "outside". They then cannot make the table
             fail the check.
     """
@@ -291,7 +291,7 @@ def _count_invalid_cells(
         counts = {"outside": int(is_stray.sum())}
     else:
         numbers = parse_values(column, cells)
-        low, high = possible or _expected_range(column)
+        low, high = possible_range or _expected_range(column)
         is_stray = np.isnan(numbers) & ~missing
         counts = {"unreadable": int(is_stray.sum())}
         if counts_negatives:
@@ -300,7 +300,7 @@ def _count_invalid_cells(
         counts["outside"] = int(((numbers < low) | (numbers > high)).sum())
         wide_low, wide_high = _widen_range(column, low, high)
         counts["far_outside"] = int(((numbers < wide_low) | (numbers > wide_high)).sum())
-        if possible and isinstance(column, Numeric) and column.plausible:
+        if possible_range and isinstance(column, Numeric) and column.plausible:
             allowed = numbers[(numbers >= low) & (numbers <= high)]
             least, most = column.plausible
             counts["implausible"] = int(((allowed < least) | (allowed > most)).sum())

@@ -78,15 +78,15 @@ def assess(source: str | Path, table: Table, is_private: bool = False, *, holdou
         notes += describe_negative_amounts(table, checked.columns[table.target].negative)
 
     losses = dict(list_losses(checked, table))
-    refused = losses
+    blocking_losses = losses
     if is_private:
         unfiltered = _check_without_criteria(detection.source, table, checked)
-        refused = _find_broad_losses(unfiltered, table, losses)
-    for name, loss in (losses | refused).items():
+        blocking_losses = _find_broad_losses(unfiltered, table, losses)
+    for name, loss in (losses | blocking_losses).items():
         if name in detection.ambiguous or declared.column(name).accept:
             continue
         text = _format_loss(name, loss)
-        if name in refused:
+        if name in blocking_losses:
             problems.append(text)
         else:
             notes.append(text)
@@ -176,7 +176,7 @@ def list_implausible(checked: Checked, table: Table, declared: FileFormat) -> It
             continue
         present = checked.rows - counts.missing
         if 2 * counts.implausible > present:
-            yield _format_loss(name, _describe_unfit(column, unreadable=""))
+            yield _format_loss(name, _describe_unfit(column, unreadable_examples=""))
 
 
 def _format_loss(name: str, loss: str) -> str:
@@ -210,8 +210,8 @@ def _describe_loss(checked: Checked, table: Table, name: str) -> str | None:
     if not counts.is_mostly_unfit(checked.rows):
         return None
     if counts.unreadable > counts.outside:
-        return _describe_unfit(column, unreadable=_quote_strays(strays))
-    return _describe_unfit(column, unreadable="")
+        return _describe_unfit(column, unreadable_examples=_quote_strays(strays))
+    return _describe_unfit(column, unreadable_examples="")
 
 
 def _describe_lost_levels(checked: Checked, table: Table, name: str, column: Category) -> str | None:
@@ -292,19 +292,19 @@ def _loses_many_rows(checked: Checked, table: Table, name: str) -> bool:
     return counts.outside >= FREQUENT and is_serious
 
 
-def _describe_unfit(column: Numeric | Date, unreadable: str) -> str:
+def _describe_unfit(column: Numeric | Date, unreadable_examples: str) -> str:
     """Describe a mostly unusable column, with the remedy.
 
     Args:
-        unreadable: quoted examples of cells that cannot be parsed; empty if most bad cells are outside the range.
+        unreadable_examples: quoted cells that cannot be parsed; empty if most bad cells are outside the range.
     """
     if isinstance(column, Date):
         remedy = 'declare `date_format` ("excel" for day numbers)'
-        if unreadable:
-            return f"most values, such as {unreadable}, are not dates: {remedy}"
+        if unreadable_examples:
+            return f"most values, such as {unreadable_examples}, are not dates: {remedy}"
         return f"most values, as they are read, lie outside the range: {remedy}"
-    if unreadable:
-        return f"most values, such as {unreadable}, are not numbers: declare `missing` codes"
+    if unreadable_examples:
+        return f"most values, such as {unreadable_examples}, are not numbers: declare `missing` codes"
     low, high = column.plausible or column.range or (0, 0)
     expected_range = f"{low:g} to {high:g} {column.unit or ''}".strip()
     return f"most values lie outside {expected_range}: declare a unit `factor`"

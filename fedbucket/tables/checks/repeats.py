@@ -53,7 +53,7 @@ _FIRST_YEAR = 1850
 _LAST_YEAR = 2100
 _EVEN_DISPERSION = 0.25  # values repeat evenly if the variance of their repeats is below this share of the mean
 # With the rows sorted by identifier, an attribute must return to an earlier value in at least this share of the steps
-# from one identifier to the next (see `_determine_an_attribute`).
+# from one identifier to the next (see `_has_constant_attribute`).
 _MIN_RETURN_SHARE = 0.25
 
 Codes = NDArray[np.integer]  # a column of the first block, with each cell encoded as the index of its distinct value
@@ -81,12 +81,12 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
     study_columns = [*agreed, person] if person else list(agreed)
     positions = locate_columns(header, study_columns, declared)
     name_in_file = {name: header[indices[0]] for name, indices in positions.items() if indices}
-    unit = name_in_file.get(person) if person else None
+    unit_column = name_in_file.get(person) if person else None
     unique_names = [
         name for name, indices in locate_columns(header, header, source.declared).items() if len(indices) == 1
     ]
     study_variables = {name for name in name_in_file.values() if not _has_identifier_name(name)}
-    candidates = [name for name in unique_names if name != unit and name not in study_variables]
+    candidates = [name for name in unique_names if name != unit_column and name not in study_variables]
     if not candidates:
         return []
 
@@ -96,10 +96,10 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
     if first_block is None:
         return []
     fits_in_memory = not is_large(source, len(header))
-    columns = _read_candidates(source, first_block, candidates, unit, is_whole=fits_in_memory)
-    units = columns.pop(unit, None) if unit else None
+    columns = _read_candidates(source, first_block, candidates, unit_column, reads_all_rows=fits_in_memory)
+    units = columns.pop(unit_column, None) if unit_column else None
     attributes = []
-    if columns and unit is None:
+    if columns and unit_column is None:
         for name in leading:
             _, codes = first_block.columns[name].distinct()
             attributes.append(codes)
@@ -111,7 +111,7 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
     # count every column whose heading suggests a person.
     suspects = [repeat.column for repeat in repeats]
     suspects += [name for name in columns if names_person(name) and name not in suspects]
-    return _count_repeats(source, suspects, unit)
+    return _count_repeats(source, suspects, unit_column)
 
 
 def _find_identifiers(
@@ -184,11 +184,11 @@ def _has_identifier_name(column: str) -> bool:
 
 
 def _read_candidates(
-    source: Source, first: RawBlock, names: Sequence[str], unit: str | None, is_whole: bool
+    source: Source, first: RawBlock, names: Sequence[str], unit: str | None, reads_all_rows: bool
 ) -> dict[str, list[str]]:
     """Read the column `unit`, and the columns whose `first` block could hold identifiers. Missing cells become "".
 
-    If `is_whole` is false, reading stops after a third of `limits.SAMPLE_VALUES` cells.
+    Without `reads_all_rows`, reading stops after a third of `limits.SAMPLE_VALUES` cells.
     """
     candidates = [name for name in names if _may_identify(name, _list_keys(first.columns[name], source))]
     if not candidates:
@@ -199,7 +199,7 @@ def _read_candidates(
     for block in read_raw(source, list(columns)):
         for name, cells in columns.items():
             cells += _list_keys(block.columns[name], source)
-        if not is_whole and sum(map(len, columns.values())) > limits.SAMPLE_VALUES // 3:
+        if not reads_all_rows and sum(map(len, columns.values())) > limits.SAMPLE_VALUES // 3:
             break
     return columns
 
@@ -267,7 +267,7 @@ def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: 
     are_mostly_round = 2 * sum(number % 10 == 0 for number in numbers) > len(numbers)
     if are_years or are_mostly_round:
         return False
-    if len(counts) >= _MANY_VALUES and _determine_an_attribute(cells, attributes):
+    if len(counts) >= _MANY_VALUES and _has_constant_attribute(cells, attributes):
         return True
 
     is_consecutive = len(numbers) >= _MIN_FORM_SHARE * (high - low + 1)
@@ -294,7 +294,7 @@ def _repeat_evenly(counts: Counter[str]) -> bool:
     return bool(repeats.sum() >= _MANY_VALUES and repeats.var() < _EVEN_DISPERSION * repeats.mean())
 
 
-def _determine_an_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
+def _has_constant_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
     """Return whether rows with the same integer always agree in some other column, as a person's rows agree in sex.
 
     An age also determines its age group, but is no identifier. With the rows sorted by the integer, an age group never

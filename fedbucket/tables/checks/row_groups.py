@@ -66,6 +66,7 @@ class RowGroups:
         most_identical = self._row_hashes.summarise().largest
         held_out = self._held_out
         if most_identical > 1 and self._is_streamed and self._splits_identical_rows():
+            # The count by blocks may be wrong, because copies of a row can lie in different blocks. Count again.
             with open_rows(self._source, self._table, holdout_key=self._holdout_key) as rows:
                 held_out = rows.counts.held_out
         trained_persons = None

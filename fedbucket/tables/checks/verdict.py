@@ -44,27 +44,27 @@ def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -
         return Fitness(checked, problems=list(losses.values()), warnings=[])
 
     declared = declaration_of(source)
-    if table.uses_sums:
-        tolerant = skipping_malformed(source)
+    if table.uses_sums:  # read the file as the study's rounds will
+        study_source = skipping_malformed(source)
     else:
-        tolerant = Source.of(source, declared)
-    detection, checked = detect_and_check(tolerant, table, least_cells=FREQUENT, holdout_key=holdout_key)
+        study_source = Source.of(source, declared)
+    detection, checked = detect_and_check(study_source, table, least_cells=FREQUENT, holdout_key=holdout_key)
     losses = _list_refused_losses(checked, table, declared)
     problems = list_format_problems(detection, checked)
     problems += [loss for name, loss in losses.items() if name not in detection.ambiguous]
 
-    strict = _assess_strictly(source, table, checked)
+    strict_fitness = _assess_strictly(source, table, checked)
     # If the table is accepted, the problems that the strict check finds become warnings.
-    warnings = [] if problems else strict.problems
+    warnings = [] if problems else strict_fitness.problems
     if checked.skipped_lines and not declared.skip_malformed:
-        skipped = f"{count(len(checked.skipped_lines), 'malformed line')} would be left out of the study"
+        skipped_message = f"{count(len(checked.skipped_lines), 'malformed line')} would be left out of the study"
         if has_too_many_malformed(len(checked.skipped_lines), checked.rows):
-            problems = [*problems, skipped, *warnings]
+            problems = [*problems, skipped_message, *warnings]
             warnings = []
         else:
-            warnings = [skipped, *warnings]
-    proposed = _propose_format(declared, detection.declared, strict.proposed)
-    return replace(strict, checked=checked, problems=problems, proposed=proposed, warnings=warnings)
+            warnings = [skipped_message, *warnings]
+    proposed = _propose_format(declared, detection.declared, strict_fitness.proposed)
+    return replace(strict_fitness, checked=checked, problems=problems, proposed=proposed, warnings=warnings)
 
 
 def _propose_format(declared: FileFormat, detected: FileFormat, strict: FileFormat | None) -> FileFormat | None:

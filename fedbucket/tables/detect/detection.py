@@ -98,16 +98,16 @@ def detect(
     detection = Detection(proposed, survey, least_cells=least_cells)
     detection.is_needed = proposed.declared.model_dump() != source.declared.model_dump()
     if table is None:
-        numbers = [name for name in survey.values if survey.holds_numbers(name, share=0.5)]
-        dates: dict[str, str | None] = {name: None for name in survey.values if name not in numbers}
+        numeric_columns = [name for name in survey.values if survey.holds_numbers(name, share=0.5)]
+        date_formats: dict[str, str | None] = {name: None for name in survey.values if name not in numeric_columns}
     else:
         _detect_encoding(detection, table)
         columns = {name: table.columns[name] for name in survey.values}
-        numbers = [name for name, column in columns.items() if column.kind == "numeric"]
-        dates = {name: column.format for name, column in columns.items() if column.kind == "date"}
-    _detect_decimal(detection, numbers)
-    _detect_dates(detection, dates, is_agreed=table is not None)
-    for name in numbers:
+        numeric_columns = [name for name, column in columns.items() if column.kind == "numeric"]
+        date_formats = {name: column.format for name, column in columns.items() if column.kind == "date"}
+    _detect_decimal(detection, numeric_columns)
+    _detect_dates(detection, date_formats, are_known_dates=table is not None)
+    for name in numeric_columns:
         _note_sentinel(detection, name)
     return detection
 
@@ -199,17 +199,17 @@ def count_dates(texts: Mapping[str, int], form: str | None) -> int:
     return sum(rows for text, rows in texts.items() if not math.isnan(parse_day(text, form)))
 
 
-def _detect_dates(detection: Detection, agreed: Mapping[str, str | None], is_agreed: bool) -> None:
+def _detect_dates(detection: Detection, study_formats: Mapping[str, str | None], are_known_dates: bool) -> None:
     """Declare the order of day and month for each column that needs it.
 
     Args:
-        agreed: the columns to examine, each with the study's date format, if it has one.
-        is_agreed: whether a schema states that these columns hold dates. If so, only half of their cells must parse.
+        study_formats: the columns to examine, each with the study's date format, if it has one.
+        are_known_dates: whether a schema states that these columns hold dates. If so, only half the cells must parse.
     """
-    required_share = 0.5 if is_agreed else MOSTLY
+    required_share = 0.5 if are_known_dates else MOSTLY
     proven_formats = set()
     undecided = {}
-    for name, form in agreed.items():
+    for name, form in study_formats.items():
         texts = detection.survey.present(name)
         current = detection.date_format(name, form)
         probe = dict(texts.most_common(_PROBED_DATES))

@@ -179,11 +179,11 @@ def open_delimited(path: Path, declared: FileFormat) -> RawTable:
         skipped.clear()
         with path.open("rb") as stored, open_text(path, declared.encoding, stored) as file:
             _, _, header_line = _read_header(path, file, declared)
-            rows = _RowSplitter(path, declared, separator, len(names), header_line, skipped)
+            splitter = _RowSplitter(path, declared, separator, len(names), header_line, skipped)
             for text in _read_chunks(path, file):
-                yield rows.split(text, places)
+                yield splitter.split(text, places)
                 advance(stored.tell() / max(path.stat().st_size, 1))
-            rows.finish()
+            splitter.finish()
 
     return RawTable(names, read, separator, skipped)
 
@@ -271,6 +271,7 @@ class _RowSplitter:
         first_line = self._line - len(self._pending)
         self._pending = []
         self._pending_size = 0
+        # `cells` is a list, or the name of a quoting error. A row of empty cells is accepted whatever its width.
         if isinstance(cells, list) and not any(cells):
             cells = [""] * self._width
         if isinstance(cells, list) and self._fits_header(cells):

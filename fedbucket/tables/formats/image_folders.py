@@ -49,7 +49,7 @@ def _walk_images(folder: Path, on_error: Callable[[OSError], None]) -> Iterator[
 
 
 def has_images(folder: Path) -> bool:
-    """Return whether there is an image below a folder; raises TaskError if an unreadable folder leaves that open."""
+    """Return whether a folder's tree has an image; raises TaskError if only an unreadable folder could hold one."""
     errors: list[OSError] = []
     if any(_walk_images(folder, errors.append)):
         return True

@@ -98,7 +98,7 @@ def list_shards(path: Path) -> list[Path]:
     if has_images(path):
         return [find_manifest(path) or path]
     shards = [file for file in sorted(path.rglob("*")) if _is_shard(path, file)]
-    refuse_stale_parts(path, shards)
+    refuse_stale_parts(path, shards)  # raises only for a versioned table, or an unfinished or overwritten export
     if not shards:
         raise TaskError(f"{path}: expected table files in this folder, got none")
     return shards
@@ -233,13 +233,13 @@ def read_raw(source: str | Path, wanted: Sequence[str], skipped: list[Skipped] |
     sizes = {}
     for shard in list_shards(path):
         sizes[shard] = shard.stat().st_size if shard.is_file() else 0
-    total = sum(sizes.values())
-    done = 0
-    with track_reading(path, total) as advance:
+    total_bytes = sum(sizes.values())
+    bytes_done = 0
+    with track_reading(path, total_bytes) as advance:
         for shard, size in sizes.items():
-            advance_shard = partial(_advance_part, advance, done, size, total)
+            advance_shard = partial(_advance_part, advance, bytes_done, size, total_bytes)
             yield from _read_shard(path, shard, wanted, declaration_of(source), skipped, advance_shard)
-            done += size
+            bytes_done += size
 
 
 def _advance_part(advance: Advance, start: int, size: int, total: int, share: float) -> None:

@@ -98,9 +98,9 @@ def open_statistical(path: Path, declared: FileFormat) -> RawTable:
         wanted = [names[position] for position in positions]
         values, metadata = load(usecols=list(dict.fromkeys(wanted)))
         labels = metadata.variable_value_labels if declared.value_labels else {}
-        rows = len(values[wanted[0]])
-        for start in range(0, rows, BLOCK_ROWS):
-            advance(start / rows)
+        num_rows = len(values[wanted[0]])
+        for start in range(0, num_rows, BLOCK_ROWS):
+            advance(start / num_rows)
             yield [_label_cells(values[name][start : start + BLOCK_ROWS], labels.get(name, {})) for name in wanted]
 
     _, header = load(metadataonly=True)

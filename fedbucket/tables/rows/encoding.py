@@ -216,6 +216,7 @@ class Splitter:
         return []
 
     def _hold_out_by_key(self, key: bytes) -> NDArray[np.bool_]:
+        """Return which rows are held out, by a keyed hash of their person or else of their text or image."""
         if self._table.person is not None:
             identifiers = (identifier.encode(errors="replace") for identifier in self._person_indices)
             return held_out_by_key(identifiers, key)[self.persons()]

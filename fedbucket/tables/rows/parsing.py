@@ -97,7 +97,7 @@ def read_blocks(
         rows_before = rows
         rows += max(map(len, raw.columns.values()), default=0)
         if rows_before <= recount_from < rows:
-            refuse_too_many_rows(source, wanted[0], max_rows)
+            refuse_too_many_rows(source, wanted[0], max_rows)  # counts the rows, and raises only above the limit
         if observe is not None:
             observe(raw)
         yield parse_raw(table.columns, raw, declaration_of(source))
@@ -139,18 +139,18 @@ def parse_raw(columns: Mapping[str, Numeric | Category | Date], raw: RawBlock, d
         column = columns.get(name)
         column_format = declared.column(name)
         written_codes = (*declared.missing, *column_format.missing)
-        codes = {level_key(code) for code in written_codes}
+        missing_codes = {level_key(code) for code in written_codes}
         if isinstance(column, Category):
-            parsed[name] = _parse_levels(cells, column, column_format.levels or {}, codes)
+            parsed[name] = _parse_levels(cells, column, column_format.levels or {}, missing_codes)
         elif isinstance(column, Date):
             date_format = column_format.date_format or declared.date_format or column.format
-            parsed[name] = _parse_dates(cells, date_format, codes)
+            parsed[name] = _parse_dates(cells, date_format, missing_codes)
         elif isinstance(column, Numeric):
             numbers = _parse_numbers(cells, thousands_mark(declared, name, raw.separator), written_codes)
             _convert_unit(numbers, column, column_format.factor, column_format.offset)
             parsed[name] = numbers
         else:
-            parsed[name] = parse_identifiers(cells, codes)
+            parsed[name] = parse_identifiers(cells, missing_codes)
     return parsed
 
 
@@ -219,7 +219,7 @@ def _is_absent(text: str, codes: set[str]) -> bool:
 def _parse_levels(raw: RawColumn, column: Category, renamed: Mapping[str, str], codes: set[str]) -> ParsedCells:
     """Match each cell with an agreed level, after applying the site's `renamed` levels and missing-value `codes`."""
     index_by_text, index_by_key = index_levels(column.levels)
-    unlisted = len(column.levels)  # the index of every text that matches no level
+    unlisted_index = len(column.levels)  # the index of every text that matches no level
     replacement_by_key = dict.fromkeys(codes - {""}, "")  # a missing-value code becomes an empty cell
     replacement_by_key |= {level_key(text): level for text, level in renamed.items()}
 
@@ -234,9 +234,9 @@ def _parse_levels(raw: RawColumn, column: Category, renamed: Mapping[str, str], 
             text = replacement_by_key.get(level_key(text), text)
         index = index_by_text.get(tidy_text(text))
         if index is None:
-            index = index_by_key.get(level_key(text), unlisted)
+            index = index_by_key.get(level_key(text), unlisted_index)
         level_indices.append(index)
-        if index == unlisted:
+        if index == unlisted_index:
             keys.append(level_key(text))
             is_empty.append(keys[-1] == "")
         else:  # an agreed level such as "NA" is not missing, although `level_key` normalises it to ""
