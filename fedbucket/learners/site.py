@@ -72,7 +72,7 @@ class SiteAccess:
 
 
 class Site(ABC, Generic[Model]):
-    """One organisation's data for one study. This class never adds a release's noise, and never charges a budget.
+    """One organisation's data for one study. The caller releases its updates, and charges the privacy budget.
 
     Only `update` computes something that leaves the site. `Model` is the kind's own type for a fitted model. The
     argument `test` names a common test set to use instead of the site's held-out rows. Methods raise TaskError for
@@ -105,7 +105,10 @@ class Site(ABC, Generic[Model]):
 
     @abstractmethod
     def update(self, assignment: Assignment, /) -> Learned:
-        """Return the site's contribution to a round, before differential privacy and secure aggregation."""
+        """Return the site's contribution to a round, before it gets privacy noise and secure aggregation.
+
+        DP-SGD is an exception: it adds its noise in every training step.
+        """
 
     @abstractmethod
     def check(self) -> PreflightResult:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from fedbucket.learners.prediction.onnx_graph import Graph
 
 # The quantity that a coefficient changes, by family. A survival model has the family None.
-_SCALES: dict[str | None, Literal["odds", "hazard", "rate", "value"]] = {
+_EFFECT_SCALES: dict[str | None, Literal["odds", "hazard", "rate", "value"]] = {
     "binomial": "odds",
     "poisson": "rate",
     "gaussian": "value",
@@ -116,11 +116,11 @@ class RegressionTableModel(TableModel):
         else:
             target_scale = 1.0
         terms = {columns: (target_scale * effect,) for columns, effect in self.predictor.split_linear(row).items()}
-        return Explanation(_SCALES[family], "a typical number, or the reference level", terms)
+        return Explanation(_EFFECT_SCALES[family], "a typical number, or the reference level", terms)
 
     def at_horizon(self, horizon: float, own_rows: Any = None) -> TableModel:
         if own_rows is None or not self.needs_own_rows:
-            return self.with_baseline(horizon, None)  # None: without a site's rows
+            return self.with_baseline(horizon, rows=None)
         with open_as_file(own_rows, "own_rows") as path:
             return self.with_baseline(horizon, read_split(path, self.table).training)
 

@@ -125,15 +125,19 @@ def can_occur(settings: FederationSettings, fate: str, count: Estimate) -> bool:
     Malformed lines are shown only if their count clearly exceeds the noise, and rounds to at least one line.
     """
     assert settings.table is not None, "only a table has rows"
-    return {
-        "malformed": count.value > _MALFORMED_SDS * count.error + 0.5,
-        "undeclared": count.value > 0,
-        "unpredicted": count.value > 0,
-        "without_outcome": settings.table.outcome is not None,
-        "excluded": bool(settings.table.include),
-        # A study that protects persons does not count the rows without an identifier.
-        "without_person": settings.table.person is not None and not settings.protects_persons,
-    }.get(fate, True)
+    match fate:
+        case "malformed":
+            return count.value > _MALFORMED_SDS * count.error + 0.5
+        case "undeclared" | "unpredicted":
+            return count.value > 0
+        case "without_outcome":
+            return settings.table.outcome is not None
+        case "excluded":
+            return bool(settings.table.include)
+        case "without_person":
+            # A study that protects persons does not count the rows without an identifier.
+            return settings.table.person is not None and not settings.protects_persons
+    return True
 
 
 def add_counts(counts: Iterable[Estimate]) -> Estimate:

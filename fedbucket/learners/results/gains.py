@@ -48,16 +48,16 @@ def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
     if not federated_text or not gains:
         return federated_text
 
-    losers = [gain for gain in gains if gain.gain < 0]
-    is_tested = any(gain.high is not None for gain in losers)
-    significant = _count_significant_losses(losers)
+    losses = [gain for gain in gains if gain.gain < 0]
+    is_tested = any(loss.high is not None for loss in losses)
+    significant_count = _count_significant_losses(losses)
     significance = ""
-    if significant:
-        significance = f" ({count(significant, 'of them', 'of them')} significantly)"
+    if significant_count:
+        significance = f" ({count(significant_count, 'of them', 'of them')} significantly)"
     elif is_tested:
         significance = " (not significantly)"
-    if losers:
-        sites_do = count(len(losers), "site does", "sites do")
+    if losses:
+        sites_do = count(len(losses), "site does", "sites do")
     else:
         sites_do = "no site does"
     if len(gains) == len(clients):
@@ -82,8 +82,8 @@ def _describe_losers(gains: Mapping[str, Gain], metric: str) -> str:
         return ""
     has_intervals = any(gain.low is not None for gain in gains.values())
     if has_intervals:
-        winners = sum(1 for gain in gains.values() if gain.low is not None and gain.low > 0)
-        sites_gain = capitalize_first(count(winners, "site gains", "sites gain"))
+        winner_count = sum(1 for gain in gains.values() if gain.low is not None and gain.low > 0)
+        sites_gain = capitalize_first(count(winner_count, "site gains", "sites gain"))
         conclusion = f"{sites_gain} significantly from the federated model."
     else:
         conclusion = "Significance was not tested."
@@ -93,13 +93,13 @@ def _describe_losers(gains: Mapping[str, Gain], metric: str) -> str:
     if not losers:
         return f"No site does better with its local-only model. {conclusion}"
 
-    significant = _count_significant_losses([gains[client] for client in losers])
+    significant_count = _count_significant_losses([gains[client] for client in losers])
     if not has_intervals:
         significance = ""
-    elif significant == len(losers):
+    elif significant_count == len(losers):
         significance = " (significantly)"
-    elif significant:
-        significance = f" ({count(significant, 'of them', 'of them')} significantly)"
+    elif significant_count:
+        significance = f" ({count(significant_count, 'of them', 'of them')} significantly)"
     else:
         significance = " (not significantly)"
 

@@ -57,10 +57,10 @@ def pool(figures: Sequence[Estimate], scale: Scale) -> Pooled | None:
     effective_weight = float(weights.sum() - weights @ (weights / weights.sum()))
     tau_squared = max(0.0, (cochran_q - degrees_of_freedom) / max(effective_weight, _TINY))
 
-    weights = 1 / (variances + tau_squared)
-    mean = float(np.average(effects, weights=weights))
-    hartung_knapp = max(1.0, float(weights @ np.square(effects - mean)) / degrees_of_freedom)
-    half_width = students_t(degrees_of_freedom) * math.sqrt(hartung_knapp / weights.sum())
+    random_effect_weights = 1 / (variances + tau_squared)
+    mean = float(np.average(effects, weights=random_effect_weights))
+    hartung_knapp = max(1.0, float(random_effect_weights @ np.square(effects - mean)) / degrees_of_freedom)
+    half_width = students_t(degrees_of_freedom) * math.sqrt(hartung_knapp / random_effect_weights.sum())
     estimate = estimate_from_bounds(
         _invert(mean, scale), _invert(mean - half_width, scale), _invert(mean + half_width, scale)
     )

@@ -197,8 +197,8 @@ def format_by_margin(estimate: Estimate) -> str:
     if abs(value) < margin / 1000:  # the value is negligible beside its margin
         return "0"
     most_decimals = max(decimals_for(value, 4), 0)
-    by_margin = min(decimals_for(round_margin(margin)), most_decimals)
-    decimals = max(by_margin, decimals_for(value, 2))
+    decimals_by_margin = min(decimals_for(round_margin(margin)), most_decimals)
+    decimals = max(decimals_by_margin, decimals_for(value, 2))
     max_error = margin / 4
     while abs(round(value, decimals) - value) > max_error and decimals < decimals_for(value, _MAX_DIGITS):
         decimals += 1
@@ -208,8 +208,8 @@ def format_by_margin(estimate: Estimate) -> str:
 def describe_count(count: Estimate, nouns: str) -> str:
     """Return a count for a sentence: "about 11,140 patients" if it is noised."""
     text = format_count(count)
-    is_rounded = margin_of(count) > 0 and " to " not in text
-    if is_rounded:
+    is_range = " to " in text  # such as "0 to 12", which already shows the uncertainty
+    if margin_of(count) > 0 and not is_range:
         return f"about {text} {nouns}"
     return f"{text} {nouns}"
 

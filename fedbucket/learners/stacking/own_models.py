@@ -102,7 +102,7 @@ def fit_own_models(table: Table, rows: Columns, persons: Indices, is_final: bool
 
     additive = None
     schema = table.model_copy(update={"model": "additive"})
-    if _fits_additive(schema):
+    if _is_narrow_enough(schema):
         additive = fit_without_noise(schema, rows)
         fold_scores = []
         for training, validation in folds:
@@ -142,7 +142,7 @@ def _choose_folds(persons: Indices) -> list[tuple[Indices, Indices]]:
     return folds[:needed_folds]
 
 
-def _fits_additive(table: Table) -> bool:
+def _is_narrow_enough(table: Table) -> bool:
     """Return whether the table is narrow enough for the additive model."""
     try:
         refuse_too_wide(table)

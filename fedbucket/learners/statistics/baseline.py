@@ -109,13 +109,13 @@ def _list_lines(
         else:
             # A numeric or date column has one line of counts, for its missing values. That line has an empty label.
             levels[name] = {"": [_MISSING_BIN]}
-    # The z-score from which a level counts as present. It is unrelated to the privacy threshold in `_level_bins`.
-    threshold = find_threshold(cells=len(all_groups) * sum(map(len, levels.values())))
+    # The z-score from which a level counts as present.
+    presence_z_score = find_threshold(cells=len(all_groups) * sum(map(len, levels.values())))
 
     unlisted_group = _find_unlisted_line(study, by, levels[by]) if by else None
     sizes = []
     for groups in parts:
-        sizes.append(reconcile_sizes([group.size for group in groups], unlisted_group, threshold))
+        sizes.append(reconcile_sizes([group.size for group in groups], unlisted_group, presence_z_score))
     lines = [_make_line("", "count", list(chain(*sizes)))]  # "": the group sizes belong to no column
 
     for name, column in study.table.columns.items():
@@ -125,7 +125,7 @@ def _list_lines(
             continue
         counts = []
         for groups, group_sizes in zip(parts, sizes, strict=True):
-            counts.append(_count_levels(study, name, levels[name], groups, group_sizes, threshold))
+            counts.append(_count_levels(study, name, levels[name], groups, group_sizes, presence_z_score))
         for index, level in enumerate(levels[name]):
             level_counts = [count for part in counts for count in part[index]]
             lines.append(_describe_count(name, level, level_counts))
@@ -136,13 +136,15 @@ def _read_groups(study: Counting, state: State, overall: Histograms) -> dict[str
     """Return the sums of all rows and of each level of `baseline.by`, keyed by the group's heading."""
     learner = study.learner
     baseline = study.learner.study.table.baseline
-    members = {"all": list(range(len(learner.groups)))}
+    indices_by_heading = {"all": list(range(len(learner.groups)))}
     if baseline is not None and baseline.by is not None:
         for level, bins in _level_bins(study, baseline.by, overall).items():
-            members[f"{baseline.by}: {level}"] = [index for index, group in enumerate(learner.groups) if group in bins]
+            indices_by_heading[f"{baseline.by}: {level}"] = [
+                index for index, group in enumerate(learner.groups) if group in bins
+            ]
 
     groups = {}
-    for name, indices in members.items():
+    for name, indices in indices_by_heading.items():
         if indices:
             groups[name] = _Group(
                 histograms=learner.histograms(state, indices),
@@ -196,7 +198,7 @@ def _count_levels(
     levels: Mapping[str, list[int]],
     groups: list[_Group],
     sizes: list[Estimate],
-    threshold: float,
+    presence_z_score: float,
 ) -> list[list[Count]]:
     """Return a column's consistent counts by level and group. A numeric column has two levels: missing and present."""
     bins = list(levels.values())
@@ -213,7 +215,7 @@ def _count_levels(
             estimate_count(group.histograms[name].counts, level_bins, group.noise, group.size) for group in groups
         ]
         counts.append(by_group)
-    return reconcile_counts(counts, sizes, residual, threshold)
+    return reconcile_counts(counts, sizes, residual, threshold=presence_z_score)
 
 
 def _describe_count(name: str, level: str, counts: Sequence[Count]) -> dict[str, Any]:
@@ -222,7 +224,7 @@ def _describe_count(name: str, level: str, counts: Sequence[Count]) -> dict[str,
     line = _make_line(name, statistic, [count.rows for count in counts], level=level)
     for cell, count in zip(line["cells"], counts, strict=True):
         if count.share is not None:
-            # An exact share, which has no error, is clipped to the range from 0 to 1.
+            # `reconcile_counts` has already clipped a noised share to [0, 1], but leaves an exact share unchanged.
             share = count.share if count.share.error else count.share.within(0, 1)
             cell |= _share_fields("share", share)
     return line
@@ -243,11 +245,13 @@ def _describe_numbers(name: str, is_date: bool, groups: list[_Group]) -> Iterato
     sds = [summary.sd for summary in summaries if summary.sd is not None]
     if sds:  # only a study without noise has standard deviations, and its quartiles are not read from bins
         yield _make_line(name, "standard deviation", sds)
-        width = None
+        bin_width = None
     else:
-        width = float(np.diff(groups[0].histograms[name].edges).max(initial=0.0))
+        bin_width = float(np.diff(groups[0].histograms[name].edges).max(initial=0.0))
     for statistic, share in _QUARTILES.items():
-        yield _make_line(name, statistic, [summary.quantiles[share] for summary in summaries], is_date, bin_width=width)
+        yield _make_line(
+            name, statistic, [summary.quantiles[share] for summary in summaries], is_date, bin_width=bin_width
+        )
 
 
 def _share_fields(name: str, share: Estimate) -> dict[str, float | None]:

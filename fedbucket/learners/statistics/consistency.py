@@ -20,7 +20,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 _FALSE_PRESENCE_RATE = 0.025  # the chance that noise makes any empty level of a table look occupied
 _MAX_ITERATIONS = 2000
-_MARGIN_TOLERANCE = 1e-7  # in rows
+_TOTALS_TOLERANCE = 1e-7  # in rows
 
 
 class Count(NamedTuple):
@@ -122,7 +122,7 @@ def _project_table(values: Floats, sizes: Floats, is_used: NDArray[np.bool_]) ->
 
 
 def _project_cells(cells: Floats, level_totals: Floats, group_totals: Floats) -> Floats:
-    """Return the nearest non-negative cells with these margins, by coordinate ascent on the dual problem.
+    """Return the nearest non-negative cells with these totals, by coordinate ascent on the dual problem.
 
     The solution has the form max(cell + its level's shift + its group's shift, 0). The two sets of shifts are fitted in
     turn, each to match its own totals.
@@ -133,20 +133,20 @@ def _project_cells(cells: Floats, level_totals: Floats, group_totals: Floats) ->
         shifted = cells + level_shifts[:, None]  # shape (levels, groups)
         group_shifts = _find_shifts(shifted.T, group_totals)
         projected: Floats = np.maximum(shifted + group_shifts, 0)
-        if np.abs(projected.sum(axis=1) - level_totals).max() < _MARGIN_TOLERANCE:
+        if np.abs(projected.sum(axis=1) - level_totals).max() < _TOTALS_TOLERANCE:
             break
     return projected
 
 
-def _find_shifts(rows: Floats, totals: Floats) -> Floats:
-    """Return for each row the shift after which its positive values add up to its total.
+def _find_shifts(matrix: Floats, totals: Floats) -> Floats:
+    """Return for each row of the matrix the shift after which its positive values add up to its total.
 
     For example, [5, 3, −2] with the total 6 gets the shift −1, because 4 + 2 = 6.
     """
-    descending = -np.sort(-rows, axis=1)
+    descending = -np.sort(-matrix, axis=1)
     # Column k − 1 has the shift at which the k largest values add up to the total. The positive values add up to at
     # least as much, so no such shift is too small, and the smallest one is the answer.
-    shifts = (totals[:, None] - np.cumsum(descending, axis=1)) / np.arange(1, rows.shape[1] + 1)
+    shifts = (totals[:, None] - np.cumsum(descending, axis=1)) / np.arange(1, matrix.shape[1] + 1)
     return np.asarray(shifts.min(axis=1))
 
 

@@ -60,10 +60,10 @@ class HistogramLearner(SumLearner):
 
     @abstractmethod
     def summarise(self, state: State, members: list[int]) -> dict[str, NumberSummary]:
-        """Return the mean and quantiles of each numeric column, over the groups with these indices."""
+        """Return the mean and quantiles of each numeric column. `members` has the indices of the groups to pool."""
 
     def histograms(self, state: State, members: list[int] | None = None) -> Histograms:
-        """Return each column's edges and counts, over the groups with these indices or over all."""
+        """Return each column's edges and counts. `members` has the indices of the groups to pool; None pools all."""
         stored = StatisticsState(state)
         all_counts = stored.counts
         if members is not None and len(members) < len(self.groups):
@@ -89,7 +89,7 @@ class HistogramLearner(SumLearner):
         return {name: np.unique(padded) for name, padded in zip(self._numeric, edges, strict=True)}
 
     def noise_sd(self, state: State, members: list[int]) -> float:
-        """Return the standard deviation of the noise in a count over the groups with these indices."""
+        """Return the standard deviation of the noise in a count over the groups whose indices are `members`."""
         # The stored noise is that of a count over all groups. Each group contributes an equal part of its variance.
         return StatisticsState(state).noise_sd * math.sqrt(len(members) / len(self.groups))
 

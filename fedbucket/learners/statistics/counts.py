@@ -35,7 +35,7 @@ class CountsLearner(SumLearner):
         return (SumRound(FIT, size, share=1.0),)
 
     def initial_state(self) -> State:
-        return {_COUNTED: np.zeros(3)}
+        return {_COUNTED: np.zeros(3)}  # the fields of `_CountsState`
 
     def divide(self, rows: Columns) -> Iterator[Columns]:
         if self.study.is_private:

@@ -318,7 +318,7 @@ def apply_private_ranges(of: Counting, counts: State | Floats) -> Table:
     """Replace the ranges and levels that were learned from raw data by private estimates from the noised counts.
 
     A column with too few rows for the noise is left unchanged, and stays in `learned`. Without differential privacy,
-    the whole table is returned unchanged.
+    the whole table is returned unchanged. The arguments are those of `read_histograms`.
     """
     if of.guarantee is None:
         return of.table
@@ -365,7 +365,9 @@ def _find_occupied_edges(counts: Floats, sd: float) -> range | None:
     Returns None if noise could explain all the counts.
     """
     inner = counts[1:-2]  # without the bins below the first edge, above the last edge, and for missing values
-    if inner.sum() < _SIGNIFICANT_SDS * sd * math.sqrt(len(inner)) and inner.max() < _SIGNIFICANT_SDS * sd:
+    could_total_be_noise = inner.sum() < _SIGNIFICANT_SDS * sd * math.sqrt(len(inner))
+    could_each_bin_be_noise = inner.max() < _SIGNIFICANT_SDS * sd
+    if could_total_be_noise and could_each_bin_be_noise:
         return None
     # From each end, drop the bins whose running total could be noise, but no more than 2 % of the rows.
     negligible = min(_EDGE_SDS * sd, inner.sum() / 50)

@@ -122,12 +122,12 @@ class StatisticsLearner(HistogramLearner):
             summaries[name] = without_missing.summarise(measured.get(name), is_agreed=column.range is not None)
         return summaries
 
-    def _measured_sums(self, state: State, members: list[int], histograms: Histograms) -> dict[str, MeasuredSum]:
+    def _measured_sums(self, state: State, group_indices: list[int], histograms: Histograms) -> dict[str, MeasuredSum]:
         """Return each numeric column's sum of clipped and scaled values, over the groups with these indices."""
         # `group_sums` has one row per group: its histogram counts, and then these sums.
-        sums = StatisticsState(state).group_sums[members].sum(axis=0)[sum(self._histogram_sizes) :]
+        sums = StatisticsState(state).group_sums[group_indices].sum(axis=0)[sum(self._histogram_sizes) :]
         limits = self.mean_limits(state)
-        rows = count_rows([counts for _, counts in histograms.values()], self.noise_sd(state, members))
+        rows = count_rows([counts for _, counts in histograms.values()], self.noise_sd(state, group_indices))
         measured = {}
         for name, total in zip(self._averaged_columns, sums.tolist(), strict=True):
             centre, radius = limits[name]

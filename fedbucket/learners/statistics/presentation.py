@@ -33,7 +33,7 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.wording import SPACE, capitalize_first, count, join_first_few, series
 
 # A histogram with at least this many bins omits the counts that are at most twice the noise's standard deviation.
-_MAX_BINS = 20
+_LONG_HISTOGRAM_BINS = 20
 _NOTABLE_CLIPPING = 0.01  # the share of clipped values from which a mean gets a warning
 _PRECISE_MARGIN = 0.25  # the headline gives a group's share only if the total's relative margin is below this
 
@@ -281,7 +281,7 @@ def _list_histograms(
         counts = _list_bins(name, column, baseline, noise_sd)
         for label, size in counts.items():
             # A long table omits the counts that are within two standard deviations of 0.
-            if len(counts) < _MAX_BINS or size.value > 2 * noise_sd:
+            if len(counts) < _LONG_HISTOGRAM_BINS or size.value > 2 * noise_sd:
                 rows.append(_make_bin_row(label, size, is_exact=not noise_sd))
         notes = []
         if column["quantiles"]:

@@ -85,9 +85,9 @@ def count_rows(histograms: Sequence[Floats], noise_sd: float) -> Estimate:
     """Return the number of rows: the totals of all columns' histograms, weighted by their inverse variances."""
     # Each histogram's total estimates the same number. With k bins, it has the variance k × noise_sd², and so gets the
     # weight 1/k. That weight times the total is `counts.mean()`.
-    precision = sum(1 / len(counts) for counts in histograms)
-    rows = sum(float(counts.mean()) for counts in histograms) / precision
-    return estimate_from_sd(rows, noise_sd / math.sqrt(precision))
+    total_weight = sum(1 / len(counts) for counts in histograms)
+    rows = sum(float(counts.mean()) for counts in histograms) / total_weight
+    return estimate_from_sd(rows, noise_sd / math.sqrt(total_weight))
 
 
 def exceeds_noise(count: Estimate) -> bool:
@@ -118,7 +118,7 @@ class BinnedColumn:
                 outside that range.
         """
         is_outer = np.isin(np.arange(len(self.counts)), [0, len(self.edges)])
-        outside = self._average(is_outer.astype(np.float64))
+        outside = self._average(is_outer.astype(np.float64))  # the share of the rows beyond the outer edges
         rows = estimate_from_sd(float(self.counts.sum()), self.noise_sd * len(self.counts) ** 0.5)
         if outside is None or not exceeds_noise(rows):
             reason = TOO_FEW if self.noise_sd else NO_ROWS

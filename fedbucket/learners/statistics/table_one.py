@@ -60,7 +60,7 @@ class TableOne:
 
     @cached_property
     def columns(self) -> dict[str, list[BaselineLine]]:
-        """The lines of each column. A line for missing or other values is omitted if all its counts are 0."""
+        """The lines of each column. A line for missing or other values is omitted unless a group has such rows."""
         columns: dict[str, list[BaselineLine]] = {}
         for line in self.baseline.lines[1:]:
             is_missing_or_other = line.statistic == "missing" or line.level in (*UNNAMED, "(missing)")

@@ -1,9 +1,9 @@
 """Count the persons behind a client's sums, to enforce its setting `min_rows`.
 
-`min_rows` is the minimum number of persons that an exact sum (a sum without noise) must cover. It also applies to each
-*cell*: a group of rows that has its own sum, such as the rows with one level (value) of a categorical column. If any
-cell is too small, the client refuses the whole study. Leaving out only that cell would give a wrong total, and would
-show that the cell exists.
+`min_rows` is the minimum number of persons that an exact sum (a sum without noise) must cover, unless it is empty. It
+also applies to each *cell*: a group of rows that has its own sum, such as the rows with one level (value) of a
+categorical column. If any cell is too small, the client refuses the whole study. Leaving out only that cell would give
+a wrong total, and would show that the cell exists.
 """
 
 from collections import Counter

@@ -67,12 +67,12 @@ def unused_settings(settings: FederationSettings) -> list[str]:
 
 
 def _warn_of_unused_training(settings: FederationSettings) -> list[str]:
-    overrides = settings.train.model_dump(exclude={"untrained", "tied"}, exclude_defaults=True)
+    changed_settings = settings.train.model_dump(exclude={"untrained", "tied"}, exclude_defaults=True)
     if settings.train.learning_rate == DEFAULT_LEARNING_RATE:  # the field is required, so `exclude_defaults` keeps it
-        del overrides["learning_rate"]
-    if not overrides:
+        del changed_settings["learning_rate"]
+    if not changed_settings:
         return []
-    names = series([f"train.{name}" for name in overrides])
+    names = series([f"train.{name}" for name in changed_settings])
     return [f"Each site's script does its own training, and ignores {names}. Set that in the scripts instead."]
 
 

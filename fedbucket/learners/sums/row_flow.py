@@ -36,7 +36,7 @@ FLOW = "flow.counts"  # shape (2, fates): the counts, and the standard deviation
 FLOW_COVERAGE = "flow.coverage"
 _USED_SHARE_LIMITS = (0.005, 0.03)  # the range of w²
 # The intended noise (standard deviation) in the count of used rows, as a share of the declared rows.
-_USED_PRECISION = 0.02
+_USED_RELATIVE_NOISE = 0.02
 _LEFT_OUT_SHARE = 0.1  # the squared weight of a left-out row under the secret hold-out rule
 _MAX_COUNT = 1e30  # keeps the counts finite, whatever a client sends
 
@@ -88,7 +88,7 @@ class FlowCountingLearner(SumLearner):
         used_share = 0.0
         if counts_used:
             # With the weight √share, the count's noise is about noise_sd / √share. Solve for the intended noise.
-            needed_share = (self.study.noise_sd / (_USED_PRECISION * self.study.rows)) ** 2
+            needed_share = (self.study.noise_sd / (_USED_RELATIVE_NOISE * self.study.rows)) ** 2
             used_share = float(np.clip(needed_share, *_USED_SHARE_LIMITS))
         self._count_weights[FATES.index("used")] = math.sqrt(used_share)
         self._fit_weight = math.sqrt(1 - used_share)

@@ -1,7 +1,7 @@
 """A client's side of a table model that is fitted from bounded sums: it reads its file and sums over the rows.
 
 A table is summed in *parts*: a single part if it is held in memory, and otherwise *blocks* of parsed rows on disk. An
-*exact* sum has no noise, so the client sends it only if it covers at least `min_rows` persons.
+*exact* sum has no noise, so the client sends it only if it is empty, or covers at least `min_rows` persons.
 """
 
 import logging
@@ -140,7 +140,7 @@ class TableSums:
         self._shares_memory = shares_memory
         local_folder = None if is_deployed else (cache or folder)
         self._blocks = ClientBlocks(settings, local_folder)
-        self._settings = settings
+        self._client = settings
         self._find_source = find_source or partial(client_source, folder, settings, cache)
         self._state = state
         self._given_key = holdout_key
@@ -158,7 +158,7 @@ class TableSums:
         """
         settings = assignment.settings
         round_ = assignment.round
-        client = self._settings.id
+        client = self._client.id
         learner = learner_of(settings)
         if assignment.agreement.task not in BUILT_IN:
             raise task_mismatch(settings, f"task = {assignment.agreement.task!r}")
@@ -196,28 +196,28 @@ class TableSums:
     def find_holdout_key(self, settings: FederationSettings) -> bytes:
         """Return the key of the hash that decides which rows a study holds out."""
         if settings.sha256 not in self._derived_keys:
-            key = self._given_key or derive_holdout_key(settings, self._settings, self._state)
+            key = self._given_key or derive_holdout_key(settings, self._client, self._state)
             self._derived_keys = {settings.sha256: key}
         return self._derived_keys[settings.sha256]
 
     def _list_notes(self, rows: TableRows, settings: FederationSettings) -> list[str]:
         """Return remarks on the rows for the client's operators. They are never sent."""
-        entry = settings.declared(self._settings.id)
-        trained = rows.counts.training_units
+        entry = settings.declared(self._client.id)
+        actual = rows.counts.training_units
         if not any(sum_kind_of(settings).count_summed_rows(part.training) for part in rows.parts()):
             return [str(NO_USABLE_ROWS)]
-        counted = divide_as_declared(settings, trained, rows.counts.held_out_units)
-        if entry.fits(*counted) or settings.is_within_offer(entry.id, trained):
+        comparable_sizes = divide_as_declared(settings, trained=actual, held_out=rows.counts.held_out_units)
+        if entry.fits(*comparable_sizes) or settings.is_within_offer(entry.id, actual):
             return []
-        if abs(trained - entry.examples) < _NOTABLE_ROW_GAP:
+        if abs(actual - entry.examples) < _NOTABLE_ROW_GAP:
             return []
-        if _is_counted_differently(settings, entry.examples, trained):
+        if _is_counted_differently(settings, entry.examples, actual):
             return []
-        return [f"{entry.examples} examples are declared, and there are {trained} to train on; all of them are used"]
+        return [f"{entry.examples} examples are declared, and there are {actual} to train on; all of them are used"]
 
     def _apply_min_rows(self, assignment: Assignment, facts: SiteFacts) -> bool:
         """Return whether there are enough held-out rows to sum; raises TaskError for too few training rows."""
-        required = required_rows(self._settings, assignment.settings)
+        required = required_rows(self._client, assignment.settings)
         if not required:
             return True
         for cell in facts.cells:
@@ -225,10 +225,10 @@ class TableSums:
             # A study that started before fedbucket applied `min_rows` to subgroups finishes under the old rule.
             is_exempt = is_subgroup and assignment.began_earlier
             if cell.is_too_small(required) and not is_exempt:
-                raise TaskError(_describe_refusal(self._settings, cell))
+                raise TaskError(_describe_refusal(self._client, cell))
         has_too_few = 0 < facts.held_out_persons < required
         if has_too_few and learner_of(assignment.settings).plan[assignment.round].held_out:
-            log.warning("%s: fewer held-out rows than min_rows: they are left out of the evaluation", self._settings.id)
+            log.warning("%s: fewer held-out rows than min_rows: they are left out of the evaluation", self._client.id)
         return not has_too_few
 
     def read_located(self, path: str, settings: FederationSettings) -> SiteFacts:
@@ -257,15 +257,15 @@ class TableSums:
         rows = self._open(source, settings)
         skipped = rows.counts.skipped_lines
         if is_tolerant and skipped:
-            malformed = f"{count(skipped, 'malformed line')} in {path}: `fedbucket check` shows the first"
+            problem = f"{count(skipped, 'malformed line')} in {path}: `fedbucket check` shows the first"
             if has_too_many_malformed(skipped, rows.counts.parsed_rows):
-                raise TaskError(f"nothing is sent, because there are {malformed}")
-            log.warning("%s: left out %s", self._settings.id, malformed)
+                raise TaskError(f"nothing is sent, because there are {problem}")
+            log.warning("%s: left out %s", self._client.id, problem)
         return SiteFacts(settings, rows)
 
     def _open(self, source: str, settings: FederationSettings) -> TableRows:
         """Open the table in blocks if it is large and the study allows that, and otherwise read it into memory."""
-        client = self._settings
+        client = self._client
         table = learner_of(settings).study.table
         is_exact = settings.sends_exact_sums
         # `min_rows` counts persons. If the study has no person column, it uses the one in the client's own settings.
@@ -299,7 +299,7 @@ class TableSums:
         For a download, this is its path relative to the cache. That path encodes the versions of the bucket's objects,
         and is the same in every job.
         """
-        if self._cache is not None and in_bucket(self._settings.data) and path.is_relative_to(self._cache):
+        if self._cache is not None and in_bucket(self._client.data) and path.is_relative_to(self._cache):
             return path.relative_to(self._cache)
         return fingerprint(path)
 
@@ -316,7 +316,7 @@ def _note_negative_amounts(rows: TableRows, settings: FederationSettings) -> lis
     return describe_negative_amounts(table, negative_rows)
 
 
-def _is_counted_differently(settings: FederationSettings, declared: int, trained: int) -> bool:
+def _is_counted_differently(settings: FederationSettings, declared: int, actual: int) -> bool:
     """Return whether the study's design explains a gap between the declared and the actual training rows.
 
     Sites declare only the rows that have an outcome, so a study without an outcome can use more rows. A member of a
@@ -324,7 +324,7 @@ def _is_counted_differently(settings: FederationSettings, declared: int, trained
     """
     if settings.table is None:
         return False
-    if trained > declared:
+    if actual > declared:
         return settings.table.outcome is None  # the study keeps the rows without a target
     return settings.in_consortium and bool(settings.table.include)
 

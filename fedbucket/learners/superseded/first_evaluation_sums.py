@@ -95,7 +95,7 @@ class FirstEvaluationSums:
             "evaluation.noise_sd": np.array([scale * total.noise_sd]),
             "evaluation.completed": np.ones(1),
         }
-        if index:  # no round follows the second
+        if index:  # the second round is the last, so it needs to place no further bins
             return updates
         return updates | {"evaluation.edges": _next_edges(counts, scale * total.noise_sd)}
 

@@ -122,15 +122,15 @@ class PrivateSums(BoundedResponses):
         terms = len(self.design.terms)
         fit = WeightedState(state)
         whitening = np.clip(fit.whitening, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
-        weights = np.clip(fit.weights, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
+        coefficients = np.clip(fit.weights, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
         inputs = _multiply(self.design.matrix(state, rows.values), whitening)  # shape (n, terms)
-        linear_predictors = _multiply(inputs, weights[:terms, None])[:, 0]
+        linear_predictors = _multiply(inputs, coefficients[:terms, None])[:, 0]
         norms = _norms(inputs)
         squared_norms = np.square(norms)
         floored_norms = np.maximum(norms, 1)
         if self.pieces:
             squared_norms += PIECE_SCALE**2
-            evaluated = self._evaluate_hazards(rows, linear_predictors, weights[terms:], floored_norms)
+            evaluated = self._evaluate_hazards(rows, linear_predictors, coefficients[terms:], floored_norms)
         else:
             evaluated = self._evaluate_glm(rows, linear_predictors, floored_norms)
         # The residuals and variances have the shape (n, intervals), or (n, 1) for a GLM.
@@ -180,7 +180,7 @@ class PrivateSums(BoundedResponses):
         return residuals[:, None], variances[:, None], variances, norms * self.largest_residual(mean)
 
     def _evaluate_hazards(
-        self, rows: Columns, linear: Floats, piece_weights: Floats, norms: Floats
+        self, rows: Columns, linear: Floats, piece_coefficients: Floats, norms: Floats
     ) -> tuple[Floats, ...]:
         """Return the arrays of `_evaluate_glm`, with one column per interval. Time is in units of the whole grid.
 
@@ -192,7 +192,7 @@ class PrivateSums(BoundedResponses):
         ends = np.array([0.0, *survival.grid])
         times = rows.values[survival.time][:, None]
         widths = np.diff(ends)
-        rates = families.mean_of("poisson", linear[:, None] + PIECE_SCALE * piece_weights)
+        rates = families.mean_of("poisson", linear[:, None] + PIECE_SCALE * piece_coefficients)
         expected = rates * (np.clip(times - ends[:-1], 0, widths) / ends[-1])
         last_piece = np.maximum(np.searchsorted(ends, times) - 1, 0)
         events = np.where(last_piece == np.arange(self.pieces), self.response(rows)[:, None], 0.0)

@@ -103,7 +103,7 @@ def derive_seed(*parts: str | int) -> int:
 
 @contextmanager
 def blame_task(path: Path, call: str) -> Iterator[None]:
-    """Turn whatever the code in `path` raises into a TaskError that names its line.
+    """Turn an error of the code in `path` into a TaskError that names its line. A FedbucketError passes unchanged.
 
     The task's printed output goes to standard error, so that it cannot corrupt a command's JSON output.
     """

@@ -85,16 +85,16 @@ class Forest:
         def integers(name: str, low: int, high: int | Indices) -> Indices:
             return np.clip(state[f"model.{name}"][trees], low, high).astype(np.intp)
 
-        made_in = integers("steps", 0, schedule.rounds)
+        split_steps = integers("steps", 0, schedule.rounds)
         columns = integers("columns", UNUSED, len(schedule.bins) - 1)  # shape (trees, SPLITS)
         # A split counts only if all earlier splits of its tree count too.
-        is_made = np.logical_and.accumulate((columns != UNUSED) & (made_in < steps), axis=1)
+        is_made = np.logical_and.accumulate((columns != UNUSED) & (split_steps < steps), axis=1)
         stored = TreesState(state)
         return cls(
             bins=schedule.bins,
             columns=np.where(is_made, columns, UNUSED),
             leaves=integers("leaves", 0, np.arange(SPLITS)),  # before split s, a tree has the leaves 0 to s
-            steps=made_in,
+            steps=split_steps,
             sides=integers("sides", 0, 2**_WORD_BITS - 1).astype(np.uint64),
             increments=round_increments(stored.increments[trees]) * is_made[:, :, None, None],
             intercept=round_increments(stored.intercept),

@@ -20,7 +20,7 @@ from fedbucket.tables.rows.encoding import Floats
 _SPLIT_TENSORS = ("columns", "leaves", "steps", "sides", "increments", "weights", "gains")
 # The learning rate is adapted so that the loss falls by this share of the decrease that the gradient predicts for a
 # step. With a perfect line search on a quadratic loss, the share would be ½.
-_AIMED_SHARE = 0.55
+_TARGET_DECREASE_SHARE = 0.55
 _MAX_RATE_FACTOR = 1.5  # the rate grows by at most this factor per step
 _MAX_SLOWDOWN = 64  # the rate never falls below the scheduled rate divided by this
 _MIN_HELD_OUT = 20  # early stopping needs at least this many held-out rows
@@ -114,9 +114,10 @@ def _adapt_rate(schedule: Schedule, state: State, training: _Losses, is_squared:
         return rate
     actual_decrease = (training.earlier_loss - training.loss) / training.rows
     # A quadratic loss falls by a × rate − b × rate², and the gradient predicts only the first term. The share of the
-    # prediction that is lost, b × rate / a, is proportional to the rate. Rescale the rate to lose 1 − `_AIMED_SHARE`.
+    # prediction that is lost, b × rate / a, is proportional to the rate. Rescale the rate so that this share becomes
+    # 1 − `_TARGET_DECREASE_SHARE`.
     lost_share = 1 - actual_decrease / predicted_decrease
-    factor = min(_MAX_RATE_FACTOR, (1 - _AIMED_SHARE) / max(lost_share, 1e-9))
+    factor = min(_MAX_RATE_FACTOR, (1 - _TARGET_DECREASE_SHARE) / max(lost_share, 1e-9))
     return float(np.clip(rate * factor, schedule.rate / _MAX_SLOWDOWN, schedule.rate))
 
 
@@ -127,14 +128,14 @@ def _record_losses(state: State, step: int, training: _Losses, held_out: _Losses
     the same round, on the same rows, so a client that misses a round causes no jump in the curve.
     """
     losses = TreesState(state).losses.copy()  # shape (rounds, 2), with the columns TRAINING and HELD_OUT
-    measured = TreesState(state).measured_steps.copy()
+    measured_steps = TreesState(state).measured_steps.copy()
 
     def extend_curve(column: int, sums: _Losses) -> None:
-        if not measured[column]:
+        if not measured_steps[column]:
             losses[:, column] = sums.earlier_loss / sums.rows
         # Entry k is the loss after k steps. Move the later entries too, so that the next point starts from this one.
         losses[step:, column] += (sums.loss - sums.earlier_loss) / sums.rows
-        measured[column] = step + 1
+        measured_steps[column] = step + 1
 
     if training.rows >= 1:
         extend_curve(TRAINING, training)
@@ -142,14 +143,14 @@ def _record_losses(state: State, step: int, training: _Losses, held_out: _Losses
         extend_curve(HELD_OUT, held_out)
 
     best = step
-    if step and measured[HELD_OUT]:
+    if step and measured_steps[HELD_OUT]:
         newest_first = losses[1 : step + 1, HELD_OUT][::-1]  # of equal losses, the latest wins
         best -= int(newest_first.argmin())
     # The step just taken has no measured loss yet. Keep it too, if the latest measured step is the best.
     kept_steps = step + 1 if best == step else best
     return {
         "model.losses": losses,
-        "model.measured": measured,
+        "model.measured": measured_steps,
         "model.fitted_rounds": np.array([step + 1.0]),
         "model.kept_steps": np.array([float(kept_steps)]),
     }

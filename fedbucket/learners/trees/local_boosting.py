@@ -137,7 +137,11 @@ def _sum_losses(table: Table, scores: Floats, targets: Floats) -> float:
 
 
 def _has_stalled(losses: Sequence[float], patience: int) -> bool:
-    return len(losses) > patience and min(losses) >= (1 - _MIN_PROGRESS) * min(losses[:-patience])
+    """Return whether the last `patience` trees have failed to lower the best loss by the share `_MIN_PROGRESS`."""
+    if len(losses) <= patience:
+        return False
+    earlier_best = min(losses[:-patience])
+    return min(losses) >= (1 - _MIN_PROGRESS) * earlier_best
 
 
 def _place_cuts(table: Table, rows: Columns, rows_per_cut: int) -> Floats:

@@ -1,4 +1,4 @@
-"""Grows one tree for each of several fits on the same rows, level by level, from histograms in memory.
+"""Grows one tree for each of several fits on the same rows, in passes of splits, from histograms in memory.
 
 `local_boosting` calls this. A *fit* is one model, such as the model of one cross-validation fold. All fits share every
 NumPy call, which makes small tables fast. For that, the leaves of all fits are numbered consecutively, and are then
@@ -18,7 +18,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 L2_PENALTY = 3.0  # the ridge penalty on a leaf's value, in units of curvature
 
-_SPLITS_BY_LEVEL = (1, 2, 4, 6, 6, 6, 6)  # the maximum number of leaves that each pass splits
+_SPLITS_BY_PASS = (1, 2, 4, 6, 6, 6, 6)  # the maximum number of leaves that each pass splits
 _COLUMN_SHARE = 0.5  # each pass of splits chooses among this random share of the inputs
 _MIN_COLUMNS = 3
 _MAX_COLUMNS = 32
@@ -89,7 +89,7 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
     column_count = int(np.clip(round(_COLUMN_SHARE * inputs), _MIN_COLUMNS, _MAX_COLUMNS))
     sample_indices = sample.fits * rows + sample.rows  # flat indices into an array of shape (fits, n)
     sampled_bins = binned.bins.take(sample.rows, axis=1)
-    for max_splits in _SPLITS_BY_LEVEL:
+    for max_splits in _SPLITS_BY_PASS:
         nodes_per_fit = int(leaf_counts.max())
         columns = random.permutation(inputs)[:column_count]
         nodes = leaves + nodes_per_fit * np.arange(fits)[:, None]

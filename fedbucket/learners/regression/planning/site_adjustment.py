@@ -68,9 +68,9 @@ def find_inseparable_inputs(table: Table, sites: Sequence[StoredRows]) -> list[s
             within_scatter += scatter([site])
 
     variances = np.diag(pooled_scatter)
-    is_lost = _find_aliased(within_scatter, variances) & ~_find_aliased(pooled_scatter, variances)
-    lost_factors = chain.from_iterable(design.terms[index] for index in np.flatnonzero(is_lost))
-    return sorted({design.source(factor.column) for factor in lost_factors})
+    is_inseparable = _find_aliased(within_scatter, variances) & ~_find_aliased(pooled_scatter, variances)
+    inseparable_factors = chain.from_iterable(design.terms[index] for index in np.flatnonzero(is_inseparable))
+    return sorted({design.source(factor.column) for factor in inseparable_factors})
 
 
 def _read_chunks(design: Design, sites: Sequence[StoredRows]) -> Iterator[Columns]:
@@ -82,7 +82,8 @@ def _read_chunks(design: Design, sites: Sequence[StoredRows]) -> Iterator[Column
 def _has_varying_outcome(design: Design, state: State, site: StoredRows, rows: int) -> bool:
     """Return whether a site's rows carry information on the slopes.
 
-    They do not if the site has no events, or only events, because its own intercept would fit them perfectly.
+    They do not if the site has no events or, in a logistic regression, only events. Its own intercept would then fit
+    them perfectly. In a linear regression, every site counts as informative.
     """
     if design.table.family == "gaussian":
         return True

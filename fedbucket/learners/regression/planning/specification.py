@@ -204,10 +204,10 @@ def _select_inputs(
     sources = sources - single_level_inputs
 
     if include is None:
-        criteria = content.get("include", {})
+        criteria_columns = content.get("include", {})
     else:
-        criteria = _parse_criteria(content, include)
-    needed = {*outcomes, *sources, *criteria, request.group}
+        criteria_columns = _list_criteria_columns(content, include)
+    needed = {*outcomes, *sources, *criteria_columns, request.group}
     unused = [name for name in columns if name not in needed]
     for name in unused:
         del columns[name]
@@ -220,7 +220,7 @@ def _select_inputs(
     return reasons | {name: _SINGLE_LEVEL_REASON for name in unused if name in single_level_inputs}
 
 
-def _parse_criteria(content: Mapping[str, Any], include: Sequence[str]) -> Collection[str]:
+def _list_criteria_columns(content: Mapping[str, Any], include: Sequence[str]) -> Collection[str]:
     """Return the columns that the inclusion criteria name. The section is still incomplete, so it is not validated."""
     without_section = {name: value for name, value in content.items() if name != content["model"]}
     return parse_criteria(validate(Table, without_section, "the proposed [table]"), include)

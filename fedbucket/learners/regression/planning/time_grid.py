@@ -119,7 +119,11 @@ def is_fine(grid: Sequence[float]) -> bool:
 
 
 def _has_enough_events(grid: Sequence[float], events: Sequence[Floats]) -> bool:
-    """Return whether each group with events has enough of them per step. `events` has each group's event times."""
+    """Return whether each group with events has enough of them per step; False if there are no events at all.
+
+    Args:
+        events: each group's event times.
+    """
     groups = [times for times in events if len(times)]
     for times in groups:
         counts = np.diff(np.searchsorted(np.sort(times), [0, *grid], "right"))
@@ -137,7 +141,7 @@ def _list_grids(end: float, unit: str | None, is_whole: bool) -> Iterator[list[f
     """
     power = math.floor(math.log10(end))
     step_lengths = []
-    for exponent in range(power - 2, power + 2):
+    for exponent in range(power - 2, power + 2):  # from at least 100 steps to a single step
         step_lengths += [factor * 10.0**exponent for factor in (1, 2, 5)]
     calendar = _CALENDAR_STEPS.get(unit or "")
     if calendar:

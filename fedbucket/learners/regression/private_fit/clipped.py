@@ -133,9 +133,9 @@ class ClippedLearner(SumLearner):
         compact_groups = groups.astype(np.min_scalar_type(groups.max()))  # NumPy radix-sorts small integer types
         order = np.argsort(compact_groups, kind="stable")
         group_ends = np.cumsum(np.bincount(groups))
-        for members in np.split(order, group_ends[:-1]):
-            if len(members):
-                yield rows.take(members)
+        for row_indices in np.split(order, group_ends[:-1]):
+            if len(row_indices):
+                yield rows.take(row_indices)
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         stage, _ = self._stages[round_]
@@ -258,11 +258,12 @@ def _choose_centre_and_scale(quantiles: Floats) -> tuple[float, float]:
     When in doubt, the scale is chosen small. A scale that is too small makes many values look like outliers, and is
     widened once the totals round has counted those. Nothing repairs a scale that is far too large.
     """
-    least, low, median, high, most = quantiles
+    low_tail, low, median, high, high_tail = quantiles
     central_spread = max((high - low) / 2, _MIN_SPREAD * abs(median))
     if central_spread > _NO_SPREAD:
         return median, central_spread
-    outer_spread = min((most - least) / 6, 1.0)  # deliberately small: these quantiles of a normal are 4 SD apart
+    # These quantiles of a normal are 4 SD apart, so dividing by 6 gives a deliberately small scale.
+    outer_spread = min((high_tail - low_tail) / 6, 1.0)
     if outer_spread > _NO_SPREAD:
         return median, outer_spread
     return median, 1.0

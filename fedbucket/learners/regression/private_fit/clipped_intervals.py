@@ -58,7 +58,7 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     fit = ClippedState(state)
     is_gaussian = design.table.family == "gaussian"
     to_terms = _to_terms(sums)
-    standardise = design.from_balanced()
+    from_balanced = design.from_balanced()
 
     # The sampling covariance is the sandwich bread·meat·breadᵀ, with the meat's negative eigenvalues set to 0.
     bread = to_terms @ solution.bread  # shape (terms, parameters): maps a whitened score to a step in the terms
@@ -69,12 +69,12 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     noise = bread @ solution.noise @ bread.T * numeric_inflation
     step = to_terms @ solution.step
     # Half the square of the last step allows for incomplete convergence.
-    covariance = standardise @ (sampling + noise + np.outer(step, step) / 2) @ standardise.T
-    withheld = _judge_terms(design, covariance, standardise @ step, standardise @ bread, solution.unmeasured)
+    covariance = from_balanced @ (sampling + noise + np.outer(step, step) / 2) @ from_balanced.T
+    withheld = _judge_terms(design, covariance, from_balanced @ step, from_balanced @ bread, solution.unmeasured)
 
     # Allow for a long tail of the response. `unseen` is the covariance of the score that clipping may have removed.
     tail_covariance = bread @ solution.unseen @ bread.T * numeric_inflation
-    covariance = covariance + standardise @ tail_covariance @ standardise.T
+    covariance = covariance + from_balanced @ tail_covariance @ from_balanced.T
     if sums.allows_for_tail and not is_gaussian:
         is_precise = np.diag(covariance) < _LARGEST_TAIL_ERROR**2
         withheld[(withheld == Withheld.GIVEN) & ~is_precise] = Withheld.LONG_TAIL
@@ -85,11 +85,11 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     if (fit.reach > _LARGEST_REACH).any():  # many rows are clipped away, which can bias every term
         withheld[:] = Withheld.OUTLIERS
     if not is_gaussian:
-        is_rare = _has_clipped_events(design, fit, standardise @ bread, standardise @ to_terms)
+        is_rare = _has_clipped_events(design, fit, from_balanced @ bread, from_balanced @ to_terms)
         withheld[is_rare & (withheld == Withheld.GIVEN)] = Withheld.NO_INFORMATION
-        covariance = _widen(covariance, standardise @ noise @ standardise.T)
+        covariance = _widen(covariance, from_balanced @ noise @ from_balanced.T)
 
-    withheld_slopes = np.flatnonzero(withheld[1:])
+    withheld_slopes = np.flatnonzero(withheld[1:] != Withheld.GIVEN)  # term 0 is the intercept
     slope_covariance = (sampling + noise)[1:, 1:]
     point = _shrink(sums, solution, withheld_slopes, slope_covariance)
     withheld = _withhold_dependents(design, state, withheld)

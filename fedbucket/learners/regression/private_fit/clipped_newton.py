@@ -199,8 +199,8 @@ class ClippedNewton:
         unclipped = Total(np.append(histogram.values[:-1], 0), histogram.noise_sd)
         _, squared_norms = _read_histogram(unclipped)
         rows = ClippedState(state).scale.rows
-        clipped = histogram.values[-1]
-        tail = LongTail(self.sums, state, rows, squared_norms, clipped=clipped, noise_sd=histogram.noise_sd)
+        clipped_count = histogram.values[-1]
+        tail = LongTail(self.sums, state, rows, squared_norms, clipped=clipped_count, noise_sd=histogram.noise_sd)
         threshold = max(self._choose_threshold(state, unclipped, next_sd, is_late), tail.least_threshold)
         return {"fit.caps": self._complete_caps(state, threshold, next_sd), "fit.excess": tail.find_excess(threshold)}
 
@@ -491,6 +491,7 @@ def _read_histogram(histogram: Total) -> tuple[float, float]:
     counts = histogram.values
     sd = histogram.noise_sd
     is_plausible = counts > _PLAUSIBLE_SDS * sd
+    # Among many empty bins, noise may make one look occupied. So a bin counts only if the bin below it is plausible.
     follows_plausible = np.append([True], is_plausible[:-1])
     is_clear = (counts > _CLEAR_SDS * sd) & follows_plausible
     if is_clear.any():

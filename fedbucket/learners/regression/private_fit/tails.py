@@ -68,16 +68,17 @@ def _find_clear(counts: Floats, noise_sd: float) -> NDArray[np.bool_]:
 
 def _extrapolate(counts: Floats, noise_sd: float, beyond: float) -> float:
     """Return `estimate_reach` for one term's histogram."""
-    clear = np.flatnonzero(_find_clear(counts, noise_sd))
-    if len(counts) - 1 in clear:
+    clear_bins = np.flatnonzero(_find_clear(counts, noise_sd))
+    open_ended_bin = len(counts) - 1
+    if open_ended_bin in clear_bins:
         return np.inf
-    next_counts = np.maximum(counts[clear + 1], 0)
+    next_counts = np.maximum(counts[clear_bins + 1], 0)
     # Noise may hide rows in the next bin, so add 1.5 standard deviations to its count.
     # `least_fall` is then a lower bound on the ratio (rows beyond this edge) / (rows beyond the next edge).
-    least_fall = 1 + counts[clear] / (next_counts + 1.5 * noise_sd)
-    log_widths = np.log(TAIL_EDGES[clear + 1] / TAIL_EDGES[clear])
+    least_fall = 1 + counts[clear_bins] / (next_counts + 1.5 * noise_sd)
+    log_widths = np.log(TAIL_EDGES[clear_bins + 1] / TAIL_EDGES[clear_bins])
     pareto_indices = np.clip(np.log(least_fall) / log_widths, *_PARETO_INDEX_LIMITS)
-    tail_rows = counts[clear] + next_counts
+    tail_rows = counts[clear_bins] + next_counts
     # In a Pareto tail, tail_rows × (edge / x)^index rows exceed x. Solve for the x that `beyond` rows exceed.
-    reaches = TAIL_EDGES[clear] * np.maximum(tail_rows / beyond, 1) ** (1 / pareto_indices)
+    reaches = TAIL_EDGES[clear_bins] * np.maximum(tail_rows / beyond, 1) ** (1 / pareto_indices)
     return float(reaches.max(initial=0.0))
