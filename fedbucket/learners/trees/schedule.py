@@ -132,9 +132,9 @@ class Schedule:
 
         If even the minimum is too many, `_draw_columns` drops columns from the draws that are too wide.
         """
-        all_bins = count_input_bins(table, numeric_bins=0)
+        fixed_widths = count_input_bins(table, numeric_bins=0)  # 0 marks a numeric column, whose width is chosen here
         for bins in range(_MAX_BINS, _MIN_BINS, -1):
-            widths = [category_bins or bins for category_bins in all_bins]  # `all_bins` has 0 for a numeric column
+            widths = [bins if width == 0 else width for width in fixed_widths]
             widest = sorted(widths, reverse=True)[: self._columns_per_draw]
             if sum(widest) <= self._bins_per_node:
                 return bins

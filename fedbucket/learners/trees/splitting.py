@@ -120,11 +120,11 @@ def _assign_sides(order: Indices, cut: int, rows: Floats, side_rows: Floats, is_
     if is_category:
         return np.where(rows > 0, goes_right, larger_is_right)
     # A numeric split is a threshold, so the empty bins below it must go left too, although `order` may omit them.
-    missing = len(rows) - 1  # the bin of missing values
-    last_left = left[left < missing].max(initial=-1)  # −1 if only the missing values go left
+    missing_bin = len(rows) - 1  # the last bin holds the missing values
+    last_left = left[left < missing_bin].max(initial=-1)  # −1 if only the missing values go left
     goes_right[: last_left + 1] = False
-    if not rows[missing]:
-        goes_right[missing] = larger_is_right
+    if not rows[missing_bin]:
+        goes_right[missing_bin] = larger_is_right
     return goes_right
 
 

@@ -17,7 +17,7 @@ _VERSION = (2, 0, 0)  # the release of XGBoost that defines this format
 _NO_PARENT = 2**31 - 1
 _NO_CHILD = -1
 _MIN_LEAF_WEIGHT = 1e-6  # SHAP divides by the nodes' weights, so none may be 0
-_FORBIDDEN = str.maketrans("[]<", "()_")  # XGBoost rejects these characters in feature names
+_NAME_REPLACEMENTS = str.maketrans("[]<", "()_")  # XGBoost rejects [, ] and < in feature names
 
 
 def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str]) -> bytes:
@@ -51,7 +51,7 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
     }
     learner = {
         "attributes": {**attributes, "levels": json.dumps(levels), "classes": json.dumps(table.output_classes)},
-        "feature_names": [name.translate(_FORBIDDEN) for name in inputs],
+        "feature_names": [name.translate(_NAME_REPLACEMENTS) for name in inputs],
         "feature_types": ["c" if name in levels else "float" for name in inputs],
         "gradient_booster": {"name": "gbtree", "model": booster},
         "learner_model_param": {

@@ -30,7 +30,7 @@ _CELLS_WEIGHT = math.sqrt(0.28)
 _BRIER_WEIGHT = math.sqrt(0.12)
 
 _WIDEST_BRIER = 0.3  # a Brier score with a wider interval is withheld
-_BRIER_SUMS = 2  # the rows' Brier scores, and their squares (0 with differential privacy)
+_BRIER_SUM_COUNT = 2  # the rows' Brier scores, and their squares (0 with differential privacy)
 
 _LOCATING_ROUND = 0  # the indices of the two rounds of `RiskSums`
 _MEASURING_ROUND = 1
@@ -53,7 +53,7 @@ class ClassSums(OutcomeSums):
         self._cells_shape = (outcomes, len(self._thresholds) + 1)  # k thresholds make k + 1 bands of risk
         self.locating_size = self._evaluation.size
         self._fine_size = fine_auc.SIZE if self._is_binary and not is_noised else 0
-        self.size = self._evaluation.size + math.prod(self._cells_shape) + _BRIER_SUMS + self._fine_size
+        self.size = self._evaluation.size + math.prod(self._cells_shape) + _BRIER_SUM_COUNT + self._fine_size
 
     def initial_state(self) -> State:
         return self._evaluation.initial_state()
@@ -93,7 +93,7 @@ class ClassSums(OutcomeSums):
         With two classes, the findings also have the ratio of observed to expected events, and the sensitivity and
         specificity at each threshold.
         """
-        ends = np.cumsum([self._evaluation.size, math.prod(self._cells_shape), _BRIER_SUMS])
+        ends = np.cumsum([self._evaluation.size, math.prod(self._cells_shape), _BRIER_SUM_COUNT])
         evaluation_sums, cells, (errors, squares), fine = np.split(total.values, ends)
         evaluation_total = Total(evaluation_sums / _EVALUATION_WEIGHT, total.noise_sd / _EVALUATION_WEIGHT)
         binned = read_risk_counts(self._evaluation.step(_MEASURING_ROUND, state, evaluation_total))

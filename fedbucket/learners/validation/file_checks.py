@@ -84,14 +84,14 @@ class ExclusionCounts:
 
     def list_remarks(self) -> Iterator[Remark]:
         """Yield the remarks on the rows so far."""
-        for name, invalid in self._invalid.items():
-            if invalid:
-                yield Remark(name, f"is missing, unlisted or not valid in {self._describe_left_out(invalid)}")
+        for name, invalid_count in self._invalid.items():
+            if invalid_count:
+                yield Remark(name, f"is missing, unlisted or not valid in {self._describe_left_out(invalid_count)}")
         if self._invalid_risks:
             yield _describe_invalid_risks(self._table, self._describe_left_out(self._invalid_risks))
-        for name, unfamiliar in self._unfamiliar.items():
-            if unfamiliar > MAX_UNFAMILIAR * self.complete:
-                where = f"{unfamiliar:,} of {count(self.complete, 'row')}"
+        for name, unfamiliar_count in self._unfamiliar.items():
+            if unfamiliar_count > MAX_UNFAMILIAR * self.complete:
+                where = f"{unfamiliar_count:,} of {count(self.complete, 'row')}"
                 yield Remark(name, f"is missing, unlisted or far outside the model's range in {where}: check its unit")
         yield from _compare_events(self._table, self._observed_events, self._expected_events)
         yield from self._check_outcome_scale()

@@ -183,8 +183,8 @@ class ValidationLearner(SumLearner):
         totals = np.zeros((len(self.groups), self._size))
         if len(rows):
             hazards = score_rows(self._open_model(state), rows, is_private=False)[:, 0]
-            for group, members in enumerate(self._list_group_masks(rows)):
-                pairs = sums.count_pairs(hazards[members], rows.take(members))
+            for group, in_group in enumerate(self._list_group_masks(rows)):
+                pairs = sums.count_pairs(hazards[in_group], rows.take(in_group))
                 # The counts of pairs are the last elements of a survival sum.
                 totals[group, sums.size - len(pairs) : sums.size] = _MEASURED_WEIGHT * pairs
         return totals.ravel()

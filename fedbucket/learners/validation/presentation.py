@@ -38,7 +38,7 @@ from fedbucket.wording import SPACE, capitalize_first, format_compact, join_firs
 
 # The result's opening sentence reports the first two of these figures that are available.
 _LEADING_FIGURES = ("auc", "concordance", "observed_over_expected", "r2", "mean_error")
-_RATIOS = ("auc", "concordance", "observed_over_expected", "r2")
+_FORMATTED_AS_RATIOS = ("auc", "concordance", "observed_over_expected", "r2")
 _IDEAL_VALUES = {"observed_over_expected": 1.0, "mean_error": 0.0}
 # A site gets a warning if its observed and expected events significantly differ by more than this factor.
 _MISCALIBRATION_FACTOR = 2.0
@@ -219,8 +219,9 @@ class _ValidationView:
     def _tabulate(self, name: str, caption: str, parts: Mapping[str, Part | None]) -> Table:
         """Return a table with a row per figure and a column per part."""
         overall = self.findings.overall
-        # The leading figures come first.
-        figures = sorted([*overall.metrics, *overall.withheld], key=lambda figure: figure not in _LEADING_FIGURES)
+        all_figures = [*overall.metrics, *overall.withheld]
+        figures = [figure for figure in all_figures if figure in _LEADING_FIGURES]
+        figures += [figure for figure in all_figures if figure not in _LEADING_FIGURES]
         rows = []
         for figure in figures:
             cells = tuple(_format_cell(figure, part) for part in parts.values())
@@ -314,7 +315,7 @@ def _phrase(name: str) -> str:
 
 
 def _format(name: str, estimate: Estimate, interval_name: str = "") -> str:
-    if name in _RATIOS:
+    if name in _FORMATTED_AS_RATIOS:
         return format_ratio(estimate, interval_name)
     if name.startswith(("sensitivity", "specificity")) or name.endswith("_risk"):
         return format_share(estimate, interval_name)
@@ -323,7 +324,7 @@ def _format(name: str, estimate: Estimate, interval_name: str = "") -> str:
 
 def _format_extremes(name: str, lowest: Estimate, highest: Estimate) -> tuple[str, str]:
     """Format two estimates without their intervals, so that rounding does not reverse their order."""
-    if name in _RATIOS:
+    if name in _FORMATTED_AS_RATIOS:
         decimals = max(decimals_for_ratio(lowest), decimals_for_ratio(highest))
         lower_bound, _ = lowest.ends
         if lower_bound > 0:  # a positive ratio must not print as 0

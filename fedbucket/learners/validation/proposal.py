@@ -32,6 +32,7 @@ from fedbucket.tables.formats.normalising import match_name
 from fedbucket.tables.schema.proposal import SchemaProposal, merge_doubts, propose
 from fedbucket.tables.schema.sites import Sites
 
+_MAX_LISTED_COLUMNS = 12  # in the error about a missing column
 _FIGURE_OPTIONS = (
     Option("--horizon", "horizon", "Survival: the time up to which the risk is predicted.", "TIME", float, above=0),
     Option(
@@ -117,8 +118,8 @@ class ValidationRequest(ValidationSpecification, ModelRequest):
                 if value:
                     raise RequestError(field, "leave it out: a model file names its outcome")
         elif self.time or self.horizon:
-            for field, is_given in {"time": self.time, "event": self.event, "horizon": bool(self.horizon)}.items():
-                if not is_given:
+            for field, setting in {"time": self.time, "event": self.event, "horizon": self.horizon}.items():
+                if not setting:
                     raise RequestError(field, "is missing: a survival prediction needs a time, an event and a horizon")
 
     @property
@@ -217,7 +218,7 @@ def _require_columns(sites: Sites, request: ValidationSpecification) -> None:
         required += load_model(request.model).table.columns
     for name in required:
         if match_name(name, sites.names) not in sites.names:
-            examples = ", ".join(sites.names[:12])
+            examples = ", ".join(sites.names[:_MAX_LISTED_COLUMNS])
             raise TaskError(f"{sites.files[0]}: expected a column {name!r} in every file, got {examples}")
 
 

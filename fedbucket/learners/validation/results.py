@@ -57,10 +57,10 @@ class ValidationResults:
     def list_warnings(self) -> Iterator[Notice]:
         """Warn of each site with many unfamiliar inputs. If no single site has many, check all rows together."""
         # Each key is the phrase that names the place in the warning, such as " at north". It is empty for all rows.
-        doubtful = _find_often_unfamiliar({f" at {site}": findings for site, findings in self.sites.items()})
-        if not doubtful:
-            doubtful = _find_often_unfamiliar({"": self.overall})
-        for place, share in doubtful.items():
+        shares_by_place = _find_often_unfamiliar({f" at {site}": findings for site, findings in self.sites.items()})
+        if not shares_by_place:
+            shares_by_place = _find_often_unfamiliar({"": self.overall})
+        for place, share in shares_by_place.items():
             yield Notice(
                 "unfamiliar-inputs",
                 f"About {100 * share.value:.0f} % of the {self.unit}{place} have an input that is missing, "

@@ -88,13 +88,13 @@ class SurvivalSums(OutcomeSums):
         risks = np.clip(np.nan_to_num(predictions[:, 0]), 0, 1)
         horizon = float(self.section.horizon or 1)
         times = rows.values[str(self.section.time)]
-        events = rows.values[self.table.target] == event_of(self.table)
+        has_event = rows.values[self.table.target] == event_of(self.table)
 
         groups = np.searchsorted(self._group_edges[1:-1], risks, "right")
         intervals = np.searchsorted(np.linspace(0, horizon, self._intervals + 1)[1:-1], times)
-        reaches_horizon = (times > horizon) | ((times == horizon) & ~events)
+        reaches_horizon = (times > horizon) | ((times == horizon) & ~has_event)
         # A group's cells are its events by interval, its censored rows by interval, and the rows at the horizon.
-        cells_before_horizon = np.where(events, intervals, self._intervals + intervals)
+        cells_before_horizon = np.where(has_event, intervals, self._intervals + intervals)
         cells = np.where(reaches_horizon, 2 * self._intervals, cells_before_horizon)
         cells_per_group = self._shape[1]
         counts = np.bincount(groups * cells_per_group + cells, weights=rows.weights, minlength=math.prod(self._shape))
@@ -111,8 +111,8 @@ class SurvivalSums(OutcomeSums):
 
     def count_pairs(self, risks: Floats, rows: Columns) -> Floats:
         """Return the concordance part of a sum without noise. It depends only on the ranking of `risks`."""
-        events = rows.values[self.table.target] == event_of(self.table)
-        concordant, pairs, variance = count_concordant(risks, rows.values[str(self.section.time)], events)
+        has_event = rows.values[self.table.target] == event_of(self.table)
+        concordant, pairs, variance = count_concordant(risks, rows.values[str(self.section.time)], has_event)
         return np.array([concordant / _PAIR_UNIT, pairs / _PAIR_UNIT, variance / _VARIANCE_UNIT])
 
     def report(self, state: State, total: Total) -> Findings:

@@ -42,7 +42,7 @@ _LOCATING_ROUND = 0
 _MEASURING_ROUND = 1
 
 _EXTRA_SUMS = 3  # after the `ErrorSums`: the signed errors, the absolute errors and their fourth powers
-_MAX_CLIPPED = 0.05  # the mean errors are withheld if a significantly larger share of the rows is clipped
+_MAX_CLIPPED_SHARE = 0.05  # the mean errors are withheld if a significantly larger share of the rows is clipped
 _MAX_CLIPPED_SQUARES = 0.15  # the RMSE is withheld if clipped rows make up a larger share of the sum of squares
 _SKEW = 2.0  # how far `_allow_for_skew` widens an interval; chosen for its coverage on counts with long tails
 
@@ -161,7 +161,7 @@ def _estimate_mean(
     mean = divide_sums(total, moments.rows, offset=estimate_from_sd(0.0, extra_sd))
     if mean is None or rows < 2:
         return TOO_FEW
-    if clipped.value > _MAX_CLIPPED * rows + 2 * clipped.error:  # too many, by more than two standard errors
+    if clipped.value > _MAX_CLIPPED_SHARE * rows + 2 * clipped.error:  # too many, by more than two standard errors
         return CLIPPED
     if mean.width <= widest:
         return mean
