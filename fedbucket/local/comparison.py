@@ -68,7 +68,8 @@ def compare(
 
     Args:
         last: the number of the final model.
-        baselines: the total training time of all baselines, in seconds; None trains none.
+        baselines: the seconds for training the pooled and the single-site baselines; None trains no baseline.
+            Boosted trees and personalised models take additional time.
 
     Raises:
         RunStopped: a model could not be evaluated, or a baseline could not be trained.
@@ -78,12 +79,12 @@ def compare(
         lacks_baselines = baselines is not None and stored.federated and not stored.alone
         if not lacks_baselines:
             return stored
-    constant = pool.submit("constant")
-    federated = pool.submit("last_model", last)
-    by_set: ScoresBySet = value_of(federated)
-    comparison = Comparison(constant=value_of(constant), federated=dict(by_set), pooled={}, alone={})
+    constant_job = pool.submit("constant")
+    federated_job = pool.submit("last_model", last)
+    by_set: ScoresBySet = value_of(federated_job)
+    comparison = Comparison(constant=value_of(constant_job), federated=dict(by_set), pooled={}, alone={})
     if baselines is not None and by_set:
-        pooled_boosting = pool.submit("pooled_boosting")
+        pooled_boosting_job = pool.submit("pooled_boosting")
         trained = _train_baselines(pool, roster, show, baselines)
         own_models, personalized = _fit_own_models(pool, roster, last, show, baselines)
         comparison = Comparison(
@@ -93,7 +94,7 @@ def compare(
             alone=trained,
             personalized=personalized,
             own=own_models,
-            pooled_boosting=value_of(pooled_boosting),
+            pooled_boosting=value_of(pooled_boosting_job),
         )
     run.comparison.write_bytes(comparison.to_bytes())
     return comparison

@@ -15,7 +15,7 @@ from fedbucket.reports.runs.table_models import read_file_model
 from fedbucket.tables.rows.columns import join_columns
 from fedbucket.tables.rows.encoding import Floats
 
-_THRESHOLDS = 100  # the ROC curve is evaluated at this many quantiles of the predictions
+_THRESHOLD_COUNT = 100  # the ROC curve is evaluated at this many quantiles of the predictions
 _ROWS_PER_BIN = 20  # the calibration curve gets one bin for this many predictions, up to `_MAX_BINS`
 _MAX_BINS = 10
 
@@ -61,7 +61,7 @@ def measure_curves(federation: FederationFolder, run: RunFolder) -> Evaluation |
 
 def _compute_roc(predicted: Floats, is_event: NDArray[np.bool_]) -> tuple[tuple[float, float], ...]:
     """Return (false positive rate, true positive rate) at falling thresholds."""
-    quantiles = np.quantile(predicted, np.linspace(0, 1, _THRESHOLDS), method="lower")
+    quantiles = np.quantile(predicted, np.linspace(0, 1, _THRESHOLD_COUNT), method="lower")
     negatives = predicted[~is_event]
     positives = predicted[is_event]
     points = [(0.0, 0.0)]

@@ -84,7 +84,7 @@ class LocalFederation:
         # Maps each running job to the event that triggered it, or to the client's id if a timer triggered it.
         self._client_jobs: dict[Future[JobResult], Delivery[ObjectCreated] | str] = {}
         self._evaluation_jobs: dict[Future[JobResult], int] = {}  # the round that each job evaluates
-        self._answers: defaultdict[int, set[str]] = defaultdict(set)  # by round, the clients that have a receipt
+        self._answered_clients: defaultdict[int, set[str]] = defaultdict(set)  # by round: who has a receipt
         self._timer_due = 0.0
         self._timer_failures: Counter[str] = Counter()  # consecutive failures
         self._deaths = 0  # how often a worker process has died since a job last returned
@@ -181,14 +181,14 @@ class LocalFederation:
 
     def _deliver(self, delivery: Delivery[ObjectCreated]) -> None:
         event = delivery.event
-        failing = self._queue.failure(delivery)
-        if failing == "before":  # an injected failure comes "before" or "after" the handler runs
+        injected_failure = self._queue.failure(delivery)  # "before" or "after" the handler runs, or None
+        if injected_failure == "before":
             self._queue.retry(delivery, time.monotonic())
         elif event.bucket == _PARENT:
-            self._run_parent_step(delivery, fails_afterwards=failing == "after")
+            self._run_parent_step(delivery, fails_afterwards=injected_failure == "after")
         else:
             job = self._pool.submit("answer", event.bucket, event)
-            self._client_jobs[job] = replace(delivery, failing=failing)
+            self._client_jobs[job] = replace(delivery, failing=injected_failure)
 
     def _run_parent_step(self, delivery: Delivery[ObjectCreated], fails_afterwards: bool) -> None:
         started = time.time()
@@ -222,10 +222,10 @@ class LocalFederation:
                 if round_ > 0:
                     self._on_round_completed(round_ - 1)
             case keys.Receipt(_, round_, client):
-                self._answers[round_].add(client)
+                self._answered_clients[round_].add(client)
                 asked = participants(self._store, self._settings, round_)
-                self._progress.answered(round_, self._answers[round_], asked)
-                if self._queue.is_ordered and len(self._answers[round_]) < len(asked):
+                self._progress.answered(round_, self._answered_clients[round_], asked)
+                if self._queue.is_ordered and len(self._answered_clients[round_]) < len(asked):
                     # Post no event, to save time: its handler would read all receipts, only to find that the round
                     # still waits for other clients.
                     return

@@ -108,7 +108,7 @@ class Pool(Executor):
     ) -> None:
         if self._executor is None:
             return
-        if kind is None:
+        if kind is None:  # no exception, so let the workers finish
             self._executor.shutdown()
             return
         with deferring_interrupts():  # otherwise a second Ctrl-C would leave some workers running

@@ -41,8 +41,8 @@ def check_clients(pool: Executor, roster: Sequence[str]) -> int:
         mistakes = _compare_models(models)
     if mistakes:
         raise RunStopped("\n".join([*mistakes, "The run did not start. Fix the errors above and rerun."]))
-    weights = sum(prod(shape) for shape in models[roster[0]].shapes.values())
-    return _FLOAT32_BYTES * weights
+    weight_count = sum(prod(shape) for shape in models[roster[0]].shapes.values())
+    return _FLOAT32_BYTES * weight_count
 
 
 def refuse_differing_copies(tasks: Mapping[str, Path]) -> None:
@@ -66,14 +66,14 @@ def refuse_differing_copies(tasks: Mapping[str, Path]) -> None:
 def _compare_models(models: Mapping[str, PreflightResult]) -> list[str]:
     """Describe each client whose model differs from the first client's model, which becomes global model 0."""
     first, *others = models
-    _, expected, expected_frozen = models[first]
+    _, expected_shapes, expected_frozen = models[first]
     problems = []
     for client in others:
         _, shapes, frozen = models[client]
-        names = [name for name in sorted({*expected, *shapes}) if expected.get(name) != shapes.get(name)]
+        names = [name for name in sorted({*expected_shapes, *shapes}) if expected_shapes.get(name) != shapes.get(name)]
         if names:
             details = ", ".join(
-                f"{name}: {shapes.get(name, 'absent')}, not {expected.get(name, 'absent')}" for name in names
+                f"{name}: {shapes.get(name, 'absent')}, not {expected_shapes.get(name, 'absent')}" for name in names
             )
             problems.append(f"{client}: its task's model() is not that of {first}: {details}")
         elif frozen != expected_frozen:

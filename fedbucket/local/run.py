@@ -178,9 +178,9 @@ def _print_launch_notes(
     settings = folder.settings
     for notice in folder.notices:
         progress.note(notice.line)
-    learned = describe_learned_columns(settings)
-    if learned:
-        progress.note(learned)
+    learned_columns_note = describe_learned_columns(settings)
+    if learned_columns_note:
+        progress.note(learned_columns_note)
     for notice in list_launch_notices(settings, with_terms=is_charged):
         # This notice says that a setting has no effect. Show it even in a quiet or resumed run.
         if notice.code == "unused-settings":
@@ -234,7 +234,7 @@ def _require_usable_folder(run: RunFolder, has_started: bool) -> None:
 
 
 def _precompute_epsilons(settings: FederationSettings, clients: Mapping[str, ClientSettings]) -> None:
-    """Cache the ε after each round in `run.accounting`, while another process imports torch."""
+    """Fill the accountant's shared cache with the ε after each round, while another process imports torch."""
     if settings.uses_sums:
         return
     mechanism = mechanism_of(settings, settings.roster[0])
@@ -261,7 +261,7 @@ def _create_executor(
 
 
 def _name_run_folder(federation: str, changes: Mapping[str, Any]) -> str:
-    """Return a folder name that is unique to these changes of the federation's settings."""
+    """Return a folder name made of the federation's name and the changed settings. A long name ends in a digest."""
     assignments = [f"{setting}={value}" for setting, value in changes.items()]
     name = "-".join([federation, *assignments])
     if len(name) > _MAX_NAME_LENGTH:

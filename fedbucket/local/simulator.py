@@ -40,7 +40,7 @@ class Simulator(Executor):
         self._forkable_run: MemoryRun | None = None
         if isinstance(run, MemoryRun) and tasks is None and can_fork(federation):
             self._forkable_run = run
-        self._processes = count_useful_workers(len(federation.clients), most)
+        self._max_processes = count_useful_workers(len(federation.clients), most)
         self._learner = LocalSites(federation, run, tasks)
         self._worker = Worker(federation, run, self._learner)
         self._jobs: list[Job] = []
@@ -60,7 +60,7 @@ class Simulator(Executor):
     def fit(self, model: int, base: int = 0) -> None:
         """Limit the processes to what fits into memory, given the bytes of a global model and of its frozen base."""
         if self._forkable_run is not None:
-            self._processes = count_fitting_workers(self._processes, model, base)
+            self._max_processes = count_fitting_workers(self._max_processes, model, base)
 
     def submit(self, method: str, *arguments: Any) -> Future[JobResult]:
         future: Future[JobResult] = Future()
@@ -79,7 +79,7 @@ class Simulator(Executor):
         jobs = self._jobs
         self._jobs = []
         self._forkable_run.created.clear()  # empty the log of new bucket objects, which only forks read
-        own_jobs, *other_jobs = self._divide(jobs)
+        own_jobs, *other_jobs = self._assign_to_processes(jobs)
         forks: list[Fork] = []
         try:
             with forking():
@@ -99,7 +99,7 @@ class Simulator(Executor):
         self._learner.close()
         gc.unfreeze()
 
-    def _divide(self, jobs: list[Job]) -> list[list[Job]]:
+    def _assign_to_processes(self, jobs: list[Job]) -> list[list[Job]]:
         """Return the jobs of this process, and then those of each fork."""
         predicted_seconds = len(jobs) * self._seconds_per_client[0]  # [0]: the same batch of the previous round
         is_short = predicted_seconds < _MIN_FORK_SECONDS
@@ -107,7 +107,7 @@ class Simulator(Executor):
         has_threads = self._learner.kind.get_threads() > 1
         if is_short or has_threads:
             return [jobs]
-        parts = [part for part in _split_by_client(jobs, self._processes) if part]
+        parts = [part for part in _split_by_client(jobs, self._max_processes) if part]
         # Rotate which part runs in this process. A fork's caches are lost when it ends, so a client that always ran in
         # a fork would parse its whole ledger in every round.
         turn = self._forked_batches % len(parts)
@@ -122,12 +122,12 @@ class Simulator(Executor):
 
     def _evaluate(self, method: str, *arguments: Any) -> JobResult:
         """Run an evaluation on several threads: no client trains meanwhile."""
-        before = self._learner.kind.get_threads()
-        self._learner.kind.set_threads(max(before, min(cores(), _MAX_THREADS)))
+        previous_threads = self._learner.kind.get_threads()
+        self._learner.kind.set_threads(max(previous_threads, min(cores(), _MAX_THREADS)))
         try:
             return self._worker.attempt(method, *arguments)
         finally:
-            self._learner.kind.set_threads(before)
+            self._learner.kind.set_threads(previous_threads)
 
 
 def _user_seconds() -> float:
@@ -142,11 +142,11 @@ def _user_seconds() -> float:
 def _split_by_client(jobs: Sequence[Job], parts: int) -> list[list[Job]]:
     """Return `parts` lists of jobs. All jobs of one client are in the same list, in their order."""
     part_of: dict[str, int] = {}
-    batches: list[list[Job]] = [[] for _ in range(parts)]
+    jobs_by_part: list[list[Job]] = [[] for _ in range(parts)]
     for job in jobs:
         _, arguments = job
         client = arguments[0]
         if client not in part_of:
             part_of[client] = len(part_of) % parts
-        batches[part_of[client]].append(job)
-    return batches
+        jobs_by_part[part_of[client]].append(job)
+    return jobs_by_part

@@ -143,10 +143,10 @@ def describe(
     counted = count(folder, home, study.settings, show)
     table = study.table if only_counts else apply_private_ranges(study, counted.state)
     # With DP, a client without its own private state is charged to a throwaway ledger.
-    scratch = [name for name, client in folder.clients.items() if client.state is None and study.guarantee]
+    scratch_ledgers = [name for name, client in folder.clients.items() if client.state is None and study.guarantee]
     run = RunFolder(home / study.settings.name)
     content = _build_content(run.parent, study, table)
-    content |= {"federation": f"{folder.settings.name}-counts", "scratch_ledgers": scratch}
+    content |= {"federation": f"{folder.settings.name}-counts", "scratch_ledgers": scratch_ledgers}
     recorded = _record_local_run(run, study, content, folder.local)
     page = _write_result(recorded, home)
     if table != study.table:

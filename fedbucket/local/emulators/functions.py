@@ -60,7 +60,7 @@ class Functions:
         self._folder = folder
         self._logs = logs
         self._router = router
-        self._timer = timer
+        self._timer_seconds = timer
 
     @contextmanager
     def running(self, published: FederationSettings) -> Iterator[None]:
@@ -91,7 +91,7 @@ class Functions:
         log = self._logs / f"{party}.log"
         instances = _PARENT_INSTANCES if party == "parent" else 1
         self.processes[party] = start_functions(
-            source, cloud, bucket, environment, log, self._router, self._timer, running, instances
+            source, cloud, bucket, environment, log, self._router, self._timer_seconds, running, instances
         )
 
     def _unpack(self, cloud: Cloud, party: str) -> Path:

@@ -53,7 +53,7 @@ class Caller:
         with self._lock:
             self._is_aborted = True
             for connection in self._open_sockets:
-                _shut(connection)
+                _shut_down(connection)
 
     @contextmanager
     def _connected(self, host: Host, timeout: float) -> Iterator[HTTPConnection]:
@@ -63,7 +63,7 @@ class Caller:
         with self._lock:
             self._open_sockets.add(sock)
             if self._is_aborted:
-                _shut(sock)
+                _shut_down(sock)
         try:
             yield connection
         finally:
@@ -72,6 +72,6 @@ class Caller:
             connection.close()
 
 
-def _shut(connection: socket.socket) -> None:
+def _shut_down(connection: socket.socket) -> None:
     with suppress(OSError):  # the call has just ended, or its host is gone
         connection.shutdown(socket.SHUT_RDWR)

@@ -178,10 +178,10 @@ class Router:
         try:
             started = time.time()
             monotonic_start = time.monotonic()
-            status, failed = self._call_function(delivery)
+            status, failure = self._call_function(delivery)
             if not self._stopping.is_set():
                 seconds = time.monotonic() - monotonic_start
-                self._settle(delivery, started, seconds, status, failed)
+                self._settle(delivery, started, seconds, status, failure)
         except Exception:
             logging.exception("delivery of %s", delivery.event.notification.created)
         finally:
@@ -195,26 +195,26 @@ class Router:
             return 0, "raised"
         posted = delivery.event
         request = posted.subscription.request(posted.notification, delivery.copy, delivery.attempt)
-        status, failed = self._caller.post(posted.subscription.host, request)
+        status, failure = self._caller.post(posted.subscription.host, request)
         if delivery.failing == "after":
             return status, "raised"
-        return status, failed
+        return status, failure
 
     def _settle(
-        self, delivery: Delivery[_Posted], started: float, seconds: float, status: int, failed: Failed | None
+        self, delivery: Delivery[_Posted], started: float, seconds: float, status: int, failure: Failed | None
     ) -> None:
         """Report an attempt, and schedule the notification's next delivery if it needs one."""
         posted = delivery.event
         now = time.monotonic()
         wait = None
-        if failed:
-            wait = posted.subscription.wait(delivery.attempt, now - posted.at, failed)
+        if failure:
+            wait = posted.subscription.wait(delivery.attempt, now - posted.at, failure)
         # A subscription is `pulled` if the function's host fetches the messages itself.
-        put_back = posted.subscription.pulled and not failed and status == PUT_BACK
+        is_put_back = posted.subscription.pulled and not failure and status == PUT_BACK
         outcome: _Outcome
-        if put_back or wait is not None:
+        if is_put_back or wait is not None:
             outcome = "again"
-        elif failed:
+        elif failure:
             outcome = "dead"
         else:
             outcome = "done"
@@ -228,9 +228,9 @@ class Router:
             with self._changed:
                 if outcome == "dead":
                     self._dead_letter(delivery)
-                elif put_back:
+                elif is_put_back:
                     self._queue.post(posted, now)
-                elif wait is not None and failed == "nobody" and posted.subscription.pulled:
+                elif wait is not None and failure == "nobody" and posted.subscription.pulled:
                     # "nobody" means a refused connection. A stopped host fetches no message, so no attempt is counted.
                     self._queue.postpone(delivery, now + wait)
                 elif wait is not None:

@@ -126,8 +126,8 @@ class App:
                 if binding["type"] == "queue":
                     queues[binding["name"]] = _expand_settings(binding["queueName"])
             return [(queues[output.name], output.data.string) for output in response.output_data]
-        failed = f"Executed 'Functions.{name}' (Failed, Id={invocation})"
-        logging.getLogger(f"Function.{name}").error("%s\n%s", failed, response.result.exception.stack_trace)
+        headline = f"Executed 'Functions.{name}' (Failed, Id={invocation})"
+        logging.getLogger(f"Function.{name}").error("%s\n%s", headline, response.result.exception.stack_trace)
         return None
 
     def _call_runtime(self, handler: Any, properties: Mapping[str, Any], **request: Message) -> Any:

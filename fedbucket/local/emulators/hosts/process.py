@@ -54,7 +54,7 @@ class Process:
 
     @property
     def pid(self) -> int | None:
-        """The process's id, which is also its group's; None if it is not running."""
+        """The process's id, which is also its group's; None before the start and after `kill`."""
         if self._process is not None:
             return self._process.pid
         return None

@@ -44,7 +44,7 @@ from fedbucket.loopback import FOREIGN_REQUEST, LoopbackServer, is_local_request
 
 PAGE = 1000  # the most objects per page of a listing, as in Cloud Storage
 _LISTING = re.compile(r"(?:/storage/v1)?/b/([^/]+)/o")
-_SERVED = "/emulator/served"
+_COUNTERS_PATH = "/emulator/served"
 _END_OF_HEADERS = b"\r\n\r\n"
 _RESUME_INCOMPLETE = 308  # Cloud Storage's status for an upload that needs more bytes
 _HTTP_CANCELLED = 499
@@ -76,29 +76,29 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         return False
 
     def do_GET(self) -> None:
-        self._guard(super().do_GET)
+        self._serve_under_lock(super().do_GET)
 
     def do_HEAD(self) -> None:
         self.command = "GET"
-        self._guard(super().do_GET, headers_only=True)
+        self._serve_under_lock(super().do_GET, headers_only=True)
 
     def do_POST(self) -> None:
-        self._guard(super().do_POST)
+        self._serve_under_lock(super().do_POST)
 
     def do_PUT(self) -> None:
         is_metadata_update = OBJECT.fullmatch(urlsplit(self.path).path) is not None
         if is_metadata_update:
-            self._guard(super().do_PATCH)
+            self._serve_under_lock(super().do_PATCH)
         else:
-            self._guard(super().do_PUT)
+            self._serve_under_lock(super().do_PUT)
 
     def do_PATCH(self) -> None:
-        self._guard(super().do_PATCH)
+        self._serve_under_lock(super().do_PATCH)
 
     def do_DELETE(self) -> None:
-        self._guard(super().do_DELETE)
+        self._serve_under_lock(super().do_DELETE)
 
-    def _guard(self, serve: Any, headers_only: bool = False) -> None:
+    def _serve_under_lock(self, serve: Any, headers_only: bool = False) -> None:
         """Read the whole request, build the response in memory under the lock, and send it after releasing the lock."""
         length = int(self.headers.get("Content-Length") or 0)
         in_chunks = self.headers.get("Transfer-Encoding") == "chunked"
@@ -134,7 +134,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         url = urlsplit(self.path)
         query = dict(parse_qsl(url.query))
         listing = _LISTING.fullmatch(url.path)
-        if url.path == _SERVED:
+        if url.path == _COUNTERS_PATH:
             self._respond(200, dict(self.served))
         elif self.command == "GET" and listing:
             self._list(listing[1], query)
@@ -161,7 +161,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         if error_status:
             self._refuse(error_status)
             return
-        if not self._has_range(target):
+        if not self._try_resolve_range(target):
             self._refuse(HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE)
             return
 
@@ -229,8 +229,8 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
             return HTTPStatus.PRECONDITION_FAILED
         return None
 
-    def _has_range(self, target: Target) -> bool:
-        """Return whether the requested range overlaps the object, and make both of its ends explicit."""
+    def _try_resolve_range(self, target: Target) -> bool:
+        """Make both ends of a download's Range header explicit. Return False if that range lies outside the object."""
         bucket, name, query = target
         is_range_download = "Range" in self.headers and query.get("alt") == "media"
         if not is_range_download or not self._find_resource(bucket, name):

@@ -46,12 +46,12 @@ class Emulator(Process):
     ) -> None:
         super().__init__(f"the emulator for {name}", command, more or {}, port)
         self.environment = environment
-        self._notify = tell
+        self._on_line = tell
 
     def start(self) -> None:
         super().start()
         assert self._process is not None
-        _follow_output(self._process.stdout, self._notify)
+        _follow_output(self._process.stdout, self._on_line)
 
 
 def s3_emulator() -> Emulator:
