@@ -92,9 +92,9 @@ class Message(Document):
     @classmethod
     def from_bytes(cls, data: bytes, source: str) -> Self:
         """Parse like `Document.from_bytes`, but also raise InvalidDocument if there are too many values."""
-        values = data.count(b",") + data.count(b"[") + data.count(b"{")  # each value follows one of these
-        if values > _MAX_VALUES:
-            raise InvalidDocument(f"{source}: expected at most {_MAX_VALUES:,} values, got about {values:,}")
+        value_count = data.count(b",") + data.count(b"[") + data.count(b"{")  # each value follows one of these
+        if value_count > _MAX_VALUES:
+            raise InvalidDocument(f"{source}: expected at most {_MAX_VALUES:,} values, got about {value_count:,}")
         return super().from_bytes(data, source)
 
 

@@ -110,7 +110,7 @@ class RunOutcome:
         return " ".join(sentences) or None
 
     def _describe_model_problems(self) -> Iterator[str]:
-        """Yield the problems of the last model, unless no update was averaged at all."""
+        """Yield the problems of the last model. If no update was averaged, report only a study that did not start."""
         if not self.rounds:
             yield "The study did not start, so there is no model and no budget was spent."
         if not self.learned:

@@ -219,10 +219,12 @@ def _check_bucket(permissions: Sequence[Permission], name: str) -> list[Finding]
 
 def _check_create_only(permissions: Sequence[Permission], name: str) -> Iterator[Finding]:
     """Test that a cloud bucket refuses to overwrite an object, under a prefix where the party may create objects."""
-    may_create = [permission for permission in permissions if permission.act == "create in" and permission.granted]
-    if not may_create:
+    create_permissions = [
+        permission for permission in permissions if permission.act == "create in" and permission.granted
+    ]
+    if not create_permissions:
         return
-    permission = may_create[0]
+    permission = create_permissions[0]
     if not isinstance(permission.store, CloudStore):
         return
 

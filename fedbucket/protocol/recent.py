@@ -25,16 +25,16 @@ def list_models_near(store: Store, federation: str, round_: int) -> dict[int, Ob
 
 def find_newest_model_from(store: Store, federation: str, round_: int) -> int | None:
     """Return the number of the newest model, which is probably `round_` or a little higher; None without models."""
-    numbers = list_models_near(store, federation, round_)
-    if not numbers:
+    models = list_models_near(store, federation, round_)
+    if not models:
         return newest_model(store, federation)
-    newest = max(numbers)
+    newest = max(models)
     if newest % 10 != 9:  # not the last of the ten rounds, so the listing would have included a newer model
         return newest
-    numbers = list_models_near(store, federation, newest + 1)
-    if newest + 10 in numbers:  # the next ten models exist too: one full listing is cheaper than many short ones
+    models = list_models_near(store, federation, newest + 1)
+    if newest + 10 in models:  # the next ten models exist too: one full listing is cheaper than many short ones
         return newest_model(store, federation)
-    return max(numbers, default=newest)
+    return max(models, default=newest)
 
 
 class ModelFinder:

@@ -60,7 +60,7 @@ class Presence:
 
 
 class HeartbeatSender:
-    """Sends one party's heartbeats. It remembers when the next one is due, so that most calls make no request."""
+    """Sends one party's heartbeats. It remembers when it sent the last one, so that most calls make no request."""
 
     def __init__(self) -> None:
         self._last_sent: dict[str, float] = {}

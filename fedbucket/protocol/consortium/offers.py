@@ -87,8 +87,8 @@ def read_offers(store: Store, members: Members) -> list[Offer]:
             offer = Offer.read(store, str(key))
             if offer is None or offer.examples is None:
                 continue
-            matches_key = (offer.id, offer.client, offer.table) == (members.id, client, table)
-            if matches_key and _is_signed(offer, signing_key):
+            matches_location = (offer.id, offer.client, offer.table) == (members.id, client, table)
+            if matches_location and _is_signed(offer, signing_key):
                 offers.append(offer)
     return offers
 

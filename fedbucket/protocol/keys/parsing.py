@@ -56,7 +56,8 @@ def _parse_fields(match: re.Match[str]) -> dict[str, Any]:
     fields: dict[str, Any] = match.groupdict()
     for name, text in fields.items():
         if name == "withdrawn":
-            fields[name] = text == ANSWER_SUFFIXES[True]
+            withdrawal_suffix = ANSWER_SUFFIXES[True]
+            fields[name] = text == withdrawal_suffix
         elif name not in _FIELD_PATTERNS:  # every field without a text pattern is a number
             fields[name] = int(text)
     return fields

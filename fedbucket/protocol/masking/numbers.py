@@ -41,11 +41,11 @@ _FALSE_ALARM_BITS = 40  # an honest sum is mistaken for a corrupt sum with proba
 # A client multiplies its noise by a factor slightly above 1, to allow for rounding. The factor stays below this limit
 # as long as z√d ≤ 5·10⁶, for the noise multiplier z and d elements.
 _MAX_NOISE_PADDING = 1.01
-_NOISELESS_EXPONENT = -32  # without DP, the step is 2⁻³², and sums up to 2³¹ fit into 64 bits
+_NOISELESS_EXPONENT = -32  # the finest step without DP is 2⁻³², at which sums up to 2³¹ fit into 64 bits
 # If the noise is not shared, the step is chosen so that the largest honest sum takes this many of a word's 64 bits. The
 # spare bits expose a corrupt sum: a mask that does not cancel leaves random 64-bit words, which are far larger.
-_FULL_NOISE_BITS = 44
-_NOISELESS_ROW_BOUND = 1e5  # without DP: a bound on what one row adds to any element of a sum
+_SUM_BITS_WITHOUT_SHARED_NOISE = 44
+_NOISELESS_ROW_BOUND = 1e5  # without DP: an assumed bound on what one row adds to any element of a sum
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,7 @@ def fixed_point_of(settings: FederationSettings) -> FixedPoint:
         return FixedPoint("U64", _NOISELESS_EXPONENT)
     if not settings.shares_noise:
         sum_bound = _bound_sum(settings, [entry.examples for entry in settings.client], elements=1)
-        return FixedPoint("U64", _exponent_above(sum_bound) - _FULL_NOISE_BITS)
+        return FixedPoint("U64", _exponent_above(sum_bound) - _SUM_BITS_WITHOUT_SHARED_NOISE)
 
     sd = share_sd(settings)
     coarsest = _coarsest_exponent(sd)

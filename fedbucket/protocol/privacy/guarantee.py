@@ -89,6 +89,7 @@ def release_multiplier(mu: float, rounds: int, metric_multiplier: float | None =
     multiplier_without_metric = math.sqrt(count("rounds", rounds)) / require_positive("mu", mu)
     if metric_multiplier is None:
         return multiplier_without_metric
+    # One release with multiplier z costs μ² = 1/z². Subtract the metric's cost from what one round may spend.
     remaining_mu_squared = (1 / multiplier_without_metric) ** 2 - (1 / metric_multiplier) ** 2
     if remaining_mu_squared <= 0:
         raise ValueError(

@@ -145,14 +145,14 @@ def _sum_conflicts(settings: FederationSettings) -> Iterator[str]:
     yield from settings.table.contradictions()
     guarantee = settings.guarantee
     model = f'table.model = "{settings.table.model}"'
-    instead = "or propose another model with `fedbucket new --model`"
+    alternative = "or propose another model with `fedbucket new --model`"
     if guarantee is not None and not settings.table.entry.has_privacy:
-        yield f'privacy: {model} has no differential privacy: set mechanism = "none", {instead}'
+        yield f'privacy: {model} has no differential privacy: set mechanism = "none", {alternative}'
     elif guarantee is not None and not guarantee.noises_sums:
         needed = 'mechanism = "ornstein-uhlenbeck" and unit = "example" or "person"'
-        yield f"privacy: {model} needs {needed}: set these, {instead}"
+        yield f"privacy: {model} needs {needed}: set these, {alternative}"
     if not settings.strategy.takes_sums:
-        yield f"strategy: {model} adds up sums and cannot use {settings.strategy.name}: remove it, {instead}"
+        yield f"strategy: {model} adds up sums and cannot use {settings.strategy.name}: remove it, {alternative}"
     yield from _model_conflicts(settings, settings.table)
     if settings.table.per_site and settings.secure_aggregation is not None:
         yield "table.per_site: publishes each site's own figures, which secure aggregation would hide"

@@ -76,7 +76,7 @@ class ClientEntry(Document):
     examples: Count
     """The declared number of examples. It sets the client's weight, its sensitivity and the divisor of its gradient.
 
-    Training ignores any further examples; see `FederationSettings.may_train_on`.
+    For a table with more examples, see `FederationSettings.may_train_on`.
     """
     validation_examples: Count | None = None
     """Declared number of validation examples, by which a noised accuracy is divided."""

@@ -90,14 +90,15 @@ def apply_change(content: dict[str, Any], name: str, value: Any, source: str) ->
     """
     if (name, value) == ("privacy.mechanism", "none"):
         content.pop("privacy", None)
-    key, rest = _split_path(name, content)
+    section = content
+    key, rest = _split_path(name, section)
     while rest is not None:
-        content = content.setdefault(key, {})
-        if not isinstance(content, dict):
+        section = section.setdefault(key, {})
+        if not isinstance(section, dict):
             problem = f"{name}: expected a setting such as train.learning_rate; {key} is not a section"
             raise SettingsError(source, [problem])
-        key, rest = _split_path(rest, content)
-    content[key] = value
+        key, rest = _split_path(rest, section)
+    section[key] = value
 
 
 def _split_path(path: str, section: Mapping[str, Any]) -> tuple[str, str | None]:

@@ -112,7 +112,7 @@ def _satisfies(value: Any, schema: Schema | bool, definitions: Mapping[str, Sche
         _, _, name = schema["$ref"].rpartition("/")
         return _satisfies(value, definitions[name], definitions)
 
-    options = schema.get("anyOf", schema.get("oneOf", [True]))
+    options = schema.get("anyOf", schema.get("oneOf", [True]))  # without a union, the only option is True
     if not any(_satisfies(value, option, definitions) for option in options):
         return False
     if not all(holds(value, schema[keyword]) for keyword, holds in CONSTRAINTS.items() if keyword in schema):
