@@ -53,9 +53,9 @@ def check_folder(folder: Path, name: str, environment: Mapping[str, str]) -> Res
     if not any(folder.glob("tests/*.tftest.hcl")):
         return Result(name, "passed", "valid")
     ok, output = run_tool(["terraform", "test", "-no-color"], folder, environment)
-    passed = re.search(r"([1-9]\d*) passed, 0 failed", output)
-    if ok and passed:
-        return Result(name, "passed", f"valid, {passed[1]} tests")
+    success_summary = re.search(r"([1-9]\d*) passed, 0 failed", output)
+    if ok and success_summary:
+        return Result(name, "passed", f"valid, {success_summary[1]} tests")
     return Result(name, "FAILED", output)
 
 

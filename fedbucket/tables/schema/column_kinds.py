@@ -87,8 +87,8 @@ def propose_target(file: Path, name: str, counts: ValueCounts, task: str | None 
         )
     # The two largest classes define the study's question, so they are published with fewer persons than other levels.
     # `holders` counts the persons who have a value, and `common` lists the values that enough persons share.
-    largest = {text for text, _ in counts.words.most_common(2) if counts.holders(text) >= MIN_EVIDENCE}
-    common = sorted({*counts.common(), *largest} - {""})  # an empty cell is a missing value, and not a class
+    largest_classes = {text for text, _ in counts.words.most_common(2) if counts.holders(text) >= MIN_EVIDENCE}
+    common = sorted({*counts.common(), *largest_classes} - {""})  # an empty cell is a missing value, and not a class
     if len(common) < 2:
         raise RequestError(
             "target",
@@ -126,16 +126,16 @@ def propose_input(
         return "is an identifier, by its name"
     if not is_measured and holds_identifiers(name, list(counts.words)):
         return "is an identifier"
-    missing = {"missing": "column"} if counts.absent else {}  # adds an indicator column for missing values
+    missing_setting = {"missing": "column"} if counts.absent else {}  # adds an indicator column for missing values
     if _is_row_number(counts, files, sampled_from):
         return ROW_NUMBER
     if not is_coded:
         number_range = find_number_range(counts)
         if number_range:
-            return {"kind": "numeric", "range": number_range} | missing
+            return {"kind": "numeric", "range": number_range} | missing_setting
         date_settings = propose_date(counts)
         if date_settings:
-            return date_settings | missing
+            return date_settings | missing_setting
     return _propose_category(counts, is_requested=is_requested)
 
 
@@ -154,7 +154,8 @@ def _propose_category(counts: ValueCounts, *, is_requested: bool) -> dict[str, A
     common = [text for text in counts.common() if not text or text in frequent]
     persons_with_other_values = sum(counts.holders(text) for text in counts.words.keys() - common)
     is_nearly_constant = len(common) == 1 and persons_with_other_values < MIN_PERSONS
-    if not any(common) or is_nearly_constant:
+    has_common_value = any(text != "" for text in common)  # "" stands for missing cells
+    if not has_common_value or is_nearly_constant:
         return f"has fewer than two values that {MIN_PERSONS} persons share"
     return {"kind": "category", "levels": common}
 
@@ -269,6 +270,6 @@ def is_measurement(name: str, counts: ValueCounts, files: int) -> bool:
     low, lower_quartile, upper_quartile, high = find_quantiles(values, list(rows.values()), [0.01, 0.25, 0.75, 0.99])
     if COUNTED.search(name):
         return bool(high < _MIN_PHONE_NUMBER)  # a "cell number" may be a telephone number
-    repeats = max(counts.words.values()) > files  # each file may number its rows from 1
+    has_repeats = max(counts.words.values()) > files  # each file may number its rows from 1
     is_clustered = upper_quartile - lower_quartile < _CLUSTERED_SHARE * (high - low)
-    return bool(high < _MAX_UNNAMED_COUNT and (repeats or is_clustered))
+    return bool(high < _MAX_UNNAMED_COUNT and (has_repeats or is_clustered))

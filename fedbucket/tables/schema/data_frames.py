@@ -29,7 +29,7 @@ def format_frame(frame: Any, argument: str) -> bytes:
     elif hasattr(frame, "__arrow_c_stream__") and hasattr(frame, "schema"):
         require_readable_width(argument, len(frame.schema))
         table = pa.table(frame)
-        _refuse_repeated_names(table.column_names, argument)
+        _require_unique_names(table.column_names, argument)
         table = _order_enums(table, frame)
     else:
         hint = ": call its collect()" if hasattr(frame, "collect") else ""
@@ -41,7 +41,7 @@ def format_frame(frame: Any, argument: str) -> bytes:
     return format_parquet(pa.table(columns, table.column_names, metadata=table.schema.metadata))
 
 
-def _refuse_repeated_names(names: list[str], argument: str) -> None:
+def _require_unique_names(names: list[str], argument: str) -> None:
     for name, times in Counter(names).items():
         if times > 1:
             raise RequestError(argument, f"expected the column {name!r} once, got it {times} times: rename them")
@@ -65,7 +65,7 @@ def _convert_pandas(frame: Any, argument: str) -> Any:
     index_names = [name for name in frame.index.names if name is not None and name not in frame.columns]
     frame = frame.reset_index(index_names).reset_index(drop=True)
     frame.columns = [str(name) for name in frame.columns]
-    _refuse_repeated_names(list(frame.columns), argument)
+    _require_unique_names(list(frame.columns), argument)
     for name in frame.columns:
         column = frame[name]
         convertible = _make_convertible(column)

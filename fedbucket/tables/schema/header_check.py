@@ -43,8 +43,8 @@ def _are_named_after_levels(suspicious_names: Sequence[str], counts: Mapping[str
     if any(name[:1].isdigit() or not _is_frequent_level(name, counts[name]) for name in suspicious_names):
         return False
     others = [name for name in counts if name not in suspicious_names]
-    headings = sum(_looks_like_heading(name, counts[name]) for name in others)
-    return headings > 0 and 2 * headings >= len(others)
+    num_headings = sum(_looks_like_heading(name, counts[name]) for name in others)
+    return num_headings > 0 and 2 * num_headings >= len(others)
 
 
 def _looks_like_heading(name: str, counts: ValueCounts) -> bool:

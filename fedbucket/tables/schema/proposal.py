@@ -141,7 +141,7 @@ def propose(
         person_column = persons.column
 
     counts = count_values(sites, target, person_column, requested)
-    refuse_data_as_header(first_file, counts)
+    refuse_data_as_header(first_file, counts)  # raises only if the column names look like a row of data
     target_counts = counts[target]
     input_counts = {name: value_counts for name, value_counts in counts.items() if name not in (target, person_column)}
     target_column, target_is_count = _propose_target_column(
@@ -173,7 +173,7 @@ def propose(
     rare_levels, surplus_levels = _count_unused_levels(features, input_counts)
     return SchemaProposal(
         table=validate(Table, content, str(first_file)),
-        ignored=ignored | sites.partial,
+        ignored=ignored | sites.partial,  # `partial` has the columns that were set aside before this function
         rare=sorted(target_counts.words.keys() - classes) if classes else (),  # `words` counts rows by value
         unknown=target_counts.absent,
         doubtful=doubtful,

@@ -98,7 +98,7 @@ def divide_by_column(whole: Sites, column: str) -> Division:
     names = [spellings[key] for key in keys]
     if whole.is_large:
         return _divide_on_disk(whole, names, column, assign_sites)
-    return _divide(whole, names, assign_sites(_read_column(whole.sources[0], column)))
+    return _divide_in_memory(whole, names, assign_sites(_read_column(whole.sources[0], column)))
 
 
 def _list_site_names(whole: Sites, column: str) -> list[str]:
@@ -112,7 +112,7 @@ def _list_site_names(whole: Sites, column: str) -> list[str]:
 
 
 def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callable[[int], Indices]) -> Division:
-    """Divide a table at random into sites with equally many rows or persons.
+    """Divide a table at random into sites with about equally many rows or persons.
 
     Args:
         person: the column that identifies persons, whose rows go to the same site. With "" there is no such column,
@@ -140,7 +140,7 @@ def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callab
     distinct_units, unit_of_row = np.unique(units, return_inverse=True)
     names = _number_sites(sites, len(distinct_units))
     site_of_unit = permute(len(distinct_units)) % sites
-    return _divide(whole, names, site_of_unit[unit_of_row])
+    return _divide_in_memory(whole, names, site_of_unit[unit_of_row])
 
 
 def _deal_block(cells: RawColumn, *, sites: int, permute: Callable[[int], Indices], has_persons: bool) -> Indices:
@@ -181,7 +181,7 @@ def _read_column(source: Source, name: str) -> RawColumn:
     return RawColumn(texts)
 
 
-def _divide(whole: Sites, names: Sequence[str], site_of_row: Indices) -> Division:
+def _divide_in_memory(whole: Sites, names: Sequence[str], site_of_row: Indices) -> Division:
     """Divide a table in memory. `site_of_row` has each row's index in `names`, or `_NO_SITE`."""
     detection = whole.detections[0]
     table = _load(detection.source, whole.names)

@@ -88,9 +88,12 @@ class ValueCounts:
 
     def as_category(self) -> "ValueCounts":
         """Return the counts with the markers as levels, for a column that holds neither numbers nor dates."""
-        marked = self.markers.total()
+        marker_cells = self.markers.total()
         return ValueCounts(
-            self.words + self.markers, present=self.present + marked, absent=self.absent - marked, persons=self.persons
+            self.words + self.markers,
+            present=self.present + marker_cells,
+            absent=self.absent - marker_cells,
+            persons=self.persons,
         )
 
 

@@ -64,7 +64,7 @@ class Database:
 
     @contextmanager
     def connect(self) -> Iterator[Connection]:
-        """Yield a read-only connection, whose transaction is always rolled back.
+        """Yield a connection whose transaction is rolled back. It is read-only if `has_read_only_transactions`.
 
         Raises:
             FedbucketError: the driver is missing, or the database reports an error, also inside the block.

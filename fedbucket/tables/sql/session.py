@@ -1,7 +1,7 @@
 """Set up the database session of `fedbucket extract`, for each SQL dialect.
 
-The session is read-only, does not silently truncate results, and returns the same values whatever the server's time
-zone and date style.
+As far as `SETUP` covers its dialect, the session is read-only, does not silently truncate results, and returns the same
+values whatever the server's time zone and date style.
 """
 
 from collections.abc import Iterator, Mapping

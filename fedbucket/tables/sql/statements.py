@@ -93,7 +93,9 @@ def require_one_query(text: str, backend: str, quoting: Mapping[str, list[str]])
 
 
 def _require_reading_statement(words: Sequence[_Word], backend: str) -> None:
-    query_keywords = _QUERIES | _DUCKDB_QUERIES if backend == "duckdb" else _QUERIES
+    query_keywords = _QUERIES
+    if backend == "duckdb":
+        query_keywords = _QUERIES | _DUCKDB_QUERIES
     first = _skip_parentheses(words, 0)
     if first.text not in query_keywords:
         _refuse(first.line, first.text[:30])

@@ -61,9 +61,9 @@ def stop(name: str) -> str:
 def derive(name: str) -> str | tuple[str, int]:
     """Ask how a new study should differ from the study `name`, and preview the changes. Nothing is published."""
     store, members = _open_consortium(name)
-    form = {"name": name, "earlier": read_settings(store, name), "members": members}
+    template_values = {"name": name, "earlier": read_settings(store, name), "members": members}
     if request.method != "POST" or read_field("edit"):
-        return render("derive.html", **form, error=None)
+        return render("derive.html", **template_values, error=None)
     try:
         prepared = prepare_study(FromStudy(store, members, name), _read_request(members))
         changes = prepared.derivation.changes if prepared.derivation else None
@@ -73,7 +73,7 @@ def derive(name: str) -> str | tuple[str, int]:
     except StoreError:
         raise
     except (FedbucketError, ValueError) as error:
-        return render("derive.html", **form, error=proposals.describe_mistake(error)), 422
+        return render("derive.html", **template_values, error=proposals.describe_mistake(error)), 422
 
 
 @pages.post("/studies/<name>/propose")
@@ -99,7 +99,7 @@ def _read_request(members: Members) -> StudyRequest:
         raise RequestError("name", "is missing")
     field_settings = [f"{path}={read_field(path)}" for path in ("privacy.epsilon", "rounds") if read_field(path)]
     changes = proposals.read_other_settings([*field_settings, *read_field("settings").splitlines()])
-    _refuse_overridden_fields(changes)
+    _require_consistent_fields(changes)
     included = proposals.read_included()
     without = [client for client in members.signing_keys if client not in included]
     return StudyRequest(
@@ -111,7 +111,7 @@ def _read_request(members: Members) -> StudyRequest:
     )
 
 
-def _refuse_overridden_fields(changes: dict[str, Any]) -> None:
+def _require_consistent_fields(changes: dict[str, Any]) -> None:
     """Raise RequestError if a line under "other settings" contradicts one of the form's own fields."""
     # The roster is not validated yet, and flattening a malformed one could fail.
     without_roster = {path: value for path, value in changes.items() if path != "client"}

@@ -167,10 +167,10 @@ def _fill_drafted_analysis(form: MultiDict[str, str], source: DraftSource, posit
 
 def suggest_epsilon(source: DraftSource, kind: str) -> float:
     """Return the default ε of a kind of study. An uploaded draft of that kind keeps its own ε."""
-    inherited = (source.draft.get("privacy") or {}).get("epsilon")
-    if inherited is not None and kind == find_drafted_kind(source):
-        return float(inherited)
-    return choose_epsilon(list_kinds(source)[kind].model, source.schema.model, inherited)
+    inherited_epsilon = (source.draft.get("privacy") or {}).get("epsilon")
+    if inherited_epsilon is not None and kind == find_drafted_kind(source):
+        return float(inherited_epsilon)
+    return choose_epsilon(list_kinds(source)[kind].model, source.schema.model, inherited_epsilon)
 
 
 def list_events(schema: Table) -> dict[str, tuple[str, str]]:

@@ -227,8 +227,8 @@ def _render_review(member: Member, study_review: Review, error: str | None = Non
     """Return the review page. `error` says why the last attempt to decide was refused."""
     name = study_review.settings.name
     sections = list_sections(study_review)
-    is_open = study_review.approval is None and is_waiting(member.state, name)
-    if is_open and study_review.needs_fingerprint and study_review.members:
+    can_decide = study_review.approval is None and is_waiting(member.state, name)
+    if can_decide and study_review.needs_fingerprint and study_review.members:
         # Hide the fingerprint, or people would copy it from this page instead of asking another member.
         expected = study_review.members.fingerprint
         sections["Parties"] = [paragraph.replace(f" {expected}", "") for paragraph in sections["Parties"]]
@@ -241,8 +241,8 @@ def _render_review(member: Member, study_review: Review, error: str | None = Non
         summary=summarize_review(study_review),
         sections=sections,
         decision=describe_decision(study_review),
-        deadline=_find_deadline(member, study_review.settings) if is_open else None,
-        is_open=is_open,
+        deadline=_find_deadline(member, study_review.settings) if can_decide else None,
+        is_open=can_decide,
         questions=questions,
         default_days=decisions.DEFAULT_DAYS,
         error=error,

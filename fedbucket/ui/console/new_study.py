@@ -77,7 +77,7 @@ def check() -> str | tuple[str, int]:
         if "upload" in request.files:
             return _render_form(consortium, study_source.from_upload(request.files["upload"], consortium.members))
         source = _require_source(consortium)
-        if _is_other_table(source):
+        if _may_have_other_columns(source):
             page = _render_other_table(consortium)
             if page is not None:
                 return page, 422
@@ -233,12 +233,12 @@ def _read_purpose() -> str:
 def _read_table(consortium: _Consortium, source: DraftSource, included: list[str]) -> str:
     """Return the chosen table's label; raises RequestError if a member lacks the table, or its columns may differ."""
     label = read_field("table")
-    offered = select_offers(consortium.offers, label)
-    missing = [client for client in included if label and client not in offered]
+    offer_by_client = select_offers(consortium.offers, label)
+    missing = [client for client in included if label and client not in offer_by_client]
     if missing:
         problem = f"{label!r} is not offered by {series(missing)}: ask for an offer, or untick them"
         raise RequestError("table", problem, related=["included"])
-    if _is_other_table(source):
+    if _may_have_other_columns(source):
         problem = (
             f"these are the columns of {_name_table(source.table_label)}, not of {_name_table(label)}. Upload a draft "
             "with that table's columns, or tick that both tables have the same columns"
@@ -247,7 +247,7 @@ def _read_table(consortium: _Consortium, source: DraftSource, included: list[str
     return label
 
 
-def _is_other_table(source: DraftSource) -> bool:
+def _may_have_other_columns(source: DraftSource) -> bool:
     """Return whether the chosen table is not the source's table, unless the user has ticked "same columns"."""
     return not source.is_about(read_field("table")) and not read_field("same_columns")
 

@@ -68,7 +68,7 @@ def read_other_settings(lines: Sequence[str]) -> dict[str, Any]:
             raise RequestError("other_settings", f"expected SETTING=VALUE, such as round.deadline=2h, got {line!r}")
         path = path.strip()
         parsed = parse_value(value.strip())
-        if changes.get(path, parsed) != parsed:
+        if changes.get(path, parsed) != parsed:  # a setting may be repeated only with the same value
             raise RequestError("other_settings", f"{path} is given twice, as {changes[path]} and as {parsed}")
         changes[path] = parsed
     return changes

@@ -70,7 +70,7 @@ def score_table(name: str) -> str | tuple[str, int]:
     upload = request.files.get("table")
     if upload is None or not upload.filename:
         return _render_forms(name, model, "Choose a file."), 422
-    keep = [read_field("keep")] if read_field("keep") else []  # a column to copy into the predictions, such as an id
+    copied_columns = [read_field("keep")] if read_field("keep") else []  # such as an id, beside each prediction
     file_name = "upload" + _read_suffixes(upload.filename)
     with private_scratch(_find_scratch()) as scratch, open_scratch_file(scratch, file_name) as path:
         upload.save(path)
@@ -78,7 +78,7 @@ def score_table(name: str) -> str | tuple[str, int]:
             abort(413)
         try:
             rows, notes = _open_upload(path, model)
-            predictions, check = _score(_at_horizon(model, scratch), rows, keep)
+            predictions, check = _score(_at_horizon(model, scratch), rows, copied_columns)
             if not read_field("allow_out_of_range"):
                 check.refuse_mismatch(str(path), _OUT_OF_RANGE_BOX)
         except (FedbucketError, ValueError) as error:
@@ -140,25 +140,27 @@ def _open_own_model(name: str, store: Store) -> TableModel:
         raise NotFound(f"There is no personalised model of {name} yet. Choose Personalise on the study's page.")
     model = read_file_model(file)
     newest_key = keys.Model(name, require_newest_model(store, name))
-    newest = store.read(str(newest_key), limit=ANY_SIZE)
+    newest_content = store.read(str(newest_key), limit=ANY_SIZE)
     base_digest = layout.layout_of(file.read_bytes()).metadata.get("global_sha256")
-    is_current = base_digest == sha256(newest)
-    if is_current and FINAL in layout.layout_of(newest).metadata:
+    is_current = base_digest == sha256(newest_content)
+    if is_current and FINAL in layout.layout_of(newest_content).metadata:
         return model
     return replace(model, notices=(_OUTDATED, *model.notices))
 
 
 def _describe_early_end(store: Store, settings: FederationSettings) -> str | None:
     """Return a warning about the model of a study that was cut short; None if it runs, or ended as agreed."""
-    newest = require_newest_model(store, settings.name)
-    reason = final_reason(open_model(store, settings.name, newest))
+    newest_round = require_newest_model(store, settings.name)
+    reason = final_reason(open_model(store, settings.name, newest_round))
     if reason is None or reason not in (*DISCARDING, "void"):
         return None
 
-    completed_rounds = newest - 1 if reason in DISCARDING else newest  # these endings discard the last round
+    completed_rounds = newest_round
+    if reason in DISCARDING:  # these endings discard the last round
+        completed_rounds -= 1
     plan = kind_of(settings).plan
-    # The rounds on held-out rows only evaluate. The model is complete if no other kind of round was left.
     defects = []
+    # The rounds on held-out rows only evaluate. The model is complete if no other kind of round was left.
     is_training_complete = plan and all(planned.held_out for planned in plan[completed_rounds:])
     if not is_training_complete:
         defects.append("is unfinished")
@@ -277,11 +279,11 @@ def _render_scores(name: str, model: TableModel, predictions: str, check: InputC
     """Return a page with the first rows of the CSV text `predictions`, and all of it embedded as a download."""
     reader = csv.reader(io.StringIO(predictions, newline=""))
     head = next(reader)
-    number_columns = len(model.classes) or 1  # each row ends with the classes' probabilities, or with one value
+    output_count = len(model.classes) or 1  # each row ends with the classes' probabilities, or with one value
     preview = []
     for row in islice(reader, _PREVIEW_ROWS):
-        numbers = [f"{float(cell):.6g}" if cell else "" for cell in row[-number_columns:]]
-        preview.append(row[:-number_columns] + numbers)
+        numbers = [f"{float(cell):.6g}" if cell else "" for cell in row[-output_count:]]
+        preview.append(row[:-output_count] + numbers)
     return render(
         "scores.html",
         name=name,

@@ -17,8 +17,8 @@ _LARGEST_CACHED = 2**18  # bytes: a schema or a header, but no model
 
 _Listing = list[ObjectInfo]
 # A cache key: the bucket, the object's key, its version, the offset (None for the whole object) and the length.
-_Part = tuple[str, str, str, int | None, int]
-Contents = dict[_Part, bytes]
+_CacheKey = tuple[str, str, str, int | None, int]
+Contents = dict[_CacheKey, bytes]
 
 
 class Snapshot:
@@ -62,26 +62,26 @@ class Snapshot:
         info = self._find_listed(key)
         if info is None or version not in (None, info.version) or info.size > min(limit, _LARGEST_CACHED):
             return self._store.read(key, version, limit)
-        part = (self.url, key, info.version, None, info.size)
+        cache_key = (self.url, key, info.version, None, info.size)
         if isinstance(keys.parse(key), keys.SigningKey):
             cache = self._private_keys  # never kept beyond this page
         else:
             cache = self._current
-        if part not in cache:
-            cache[part] = self._earlier.get(part) or self._store.read(key, info.version, limit)
-        return cache[part]
+        if cache_key not in cache:
+            cache[cache_key] = self._earlier.get(cache_key) or self._store.read(key, info.version, limit)
+        return cache[cache_key]
 
     def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
         if version is None or buffer.nbytes > _LARGEST_CACHED:
             self._store.read_into(key, offset, buffer, version)
             return
-        part = (self.url, key, version, offset, buffer.nbytes)
-        content = self._current.get(part) or self._earlier.get(part)
+        cache_key = (self.url, key, version, offset, buffer.nbytes)
+        content = self._current.get(cache_key) or self._earlier.get(cache_key)
         if content is None:
             self._store.read_into(key, offset, buffer, version)
         else:
             buffer[:] = content
-        self._current[part] = content or bytes(buffer)
+        self._current[cache_key] = content or bytes(buffer)
 
     def create(self, key: str, data: bytes) -> str:
         self._clear_listings()

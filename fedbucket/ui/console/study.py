@@ -118,9 +118,9 @@ def _read_progress(name: str) -> dict[str, Any]:
     status = view.status
     details = read_details(store, name, client=None)
     if party.is_member:
-        rejected = read_own_part(party.client_file, store, name).rejected
+        rejected_updates = read_own_part(party.client_file, store, name).rejected
     else:
-        rejected = {}
+        rejected_updates = {}
     notices = [
         *list_study_notices(settings, weights=count_initial_weights(store, settings)),
         *warn_of_custom_code(settings),
@@ -137,7 +137,7 @@ def _read_progress(name: str) -> dict[str, Any]:
         "status": status,
         "entry": details.study,
         "client_state": client_state,
-        "notes": [*list_notes(status), *describe_rejections(rejected), *_describe_progress(view)],
+        "notes": [*list_notes(status), *describe_rejections(rejected_updates), *_describe_progress(view)],
         "standings": {standing.client: describe_standing(standing) for standing in status.decisions},
         "answers": {answer.client: answer for answer in status.answers},
         "name_state": name_state,
@@ -162,10 +162,12 @@ def _describe_own_client(details: StudyDetails) -> ClientState:
 def _describe_progress(view: View) -> list[str]:
     if view.status.finished or view.status.waiting:
         return []
-    newest: dict[str, float] = {}
+    latest_metrics: dict[str, float] = {}
     for round_metrics in view.metrics.values():
-        newest.update(round_metrics)
-    lines = [f"Latest {label(name)}: {metric(name, newest[name])}." for name in metric_order(set(newest))]
+        latest_metrics.update(round_metrics)
+    lines = [
+        f"Latest {label(name)}: {metric(name, latest_metrics[name])}." for name in metric_order(set(latest_metrics))
+    ]
     if view.status.last_void:
         lines.append(f"The last round was void: {view.status.last_void}")
     if view.privacy:

@@ -324,19 +324,19 @@ class StudyForm:
             raise RequestError("inputs", "tick at least one besides the outcome")
         if self.kind == "prediction":
             return inputs
-        logged = self._read_columns("logged")
-        return [f"log({name})" if name in logged else name for name in inputs]
+        log_scale_columns = self._read_columns("logged")
+        return [f"log({name})" if name in log_scale_columns else name for name in inputs]
 
     def _read_validation(self) -> dict[str, Any]:
         """Return the options for validating an earlier study's model, a published score or a column of predictions."""
-        validated = self._read("validated")
+        subject = self._read("validated")  # SCORE, COLUMN or an earlier study's name
         horizon = self._read_number("horizon")
         values: dict[str, Any] = {"by": self._read_column("by"), "per_site": self.is_per_site, "horizon": horizon}
-        if validated not in (SCORE, COLUMN):
-            return values | {"study": validated}
+        if subject not in (SCORE, COLUMN):
+            return values | {"study": subject}
         values["event"] = "=".join(self._read_event())
         values["time"] = self._read_column("time") if horizon else None
-        if validated == SCORE:
+        if subject == SCORE:
             return values | {"score": _parse_score(self._read("score"), self.source.schema)}
         if self._read_column("predictions") is None:
             raise RequestError("column", "choose the column with the predictions")

@@ -131,8 +131,8 @@ def _find_answer(details: StudyDetails) -> Answer:
     if status.waiting and status.limited:  # this party can read only part of the study's records
         return Answer(f"It needs the approval of {count(status.quorum, 'member')}.")
     if status.waiting:
-        approved = sum(standing.state == "approved" for standing in status.decisions)
-        return Answer(f"{approved} of {len(status.decisions)} approved.")
+        approval_count = sum(standing.state == "approved" for standing in status.decisions)
+        return Answer(f"{approval_count} of {len(status.decisions)} approved.")
     progress = f"Round {status.round + 1} of {status.rounds}"
     if status.blocking:
         return Answer(f"{progress} waits for {join_first_few(status.blocking.clients)}.")

@@ -185,10 +185,10 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         # One check covers all sites' rows, so that a single unusual site does not trigger it.
         check = InputCheck(self.model_.table, self.model_.ranges)
         outputs = np.empty((len(frame), len(self.model_.classes) or 1))
-        for model, rows in self._choose_models(sites, len(frame)):
-            blocks = [model.score_block(block, check) for block in frame_blocks(model.table, frame[rows])]
+        for model, is_at_site in self._choose_models(sites, len(frame)):
+            blocks = [model.score_block(block, check) for block in frame_blocks(model.table, frame[is_at_site])]
             if blocks:
-                outputs[rows] = np.concatenate(blocks)
+                outputs[is_at_site] = np.concatenate(blocks)
 
         notices = (self.result_ or self.model_).notices
         has_noisy_ranges = any(notice.code == "excess-noise" for notice in notices)
@@ -202,30 +202,31 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             warn_caller(UserWarning("\n".join(notes)))
         return outputs
 
-    def _choose_models(self, sites: Any, rows: int) -> Iterator[tuple[TableModel, NDArray[np.bool_]]]:
+    def _choose_models(self, sites: Any, row_count: int) -> Iterator[tuple[TableModel, NDArray[np.bool_]]]:
         """Yield each site's model with a mask of that site's rows, and warn of sites that the model does not know."""
         if sites is None:
-            yield self.model_, np.ones(rows, bool)
+            yield self.model_, np.ones(row_count, bool)
             return
         labels = np.asarray(sites, object).astype(str)
         # A single name has no dimensions, and applies to all rows.
-        if labels.ndim and labels.size != rows:
-            raise UnusableInput(f"sites: expected one name, or one for each of {count(rows, 'row')}, got {labels.size}")
-        names = np.broadcast_to(labels.ravel(), rows)
+        if labels.ndim and labels.size != row_count:
+            raise UnusableInput(
+                f"sites: expected one name, or one for each of {count(row_count, 'row')}, got {labels.size}"
+            )
+        names = np.broadcast_to(labels.ravel(), row_count)
 
-        unknown = []
+        unknown_sites = []
         for name in np.unique(names).tolist():
             client = self._find_client(name)
             if self.model_.sites and client not in self.model_.sites:
-                unknown.append(repr(name))
+                unknown_sites.append(repr(name))
             model = self.model_.at_site(client)
             if not model.sites:  # a personalised model has a notice if it is used at another site than its own
                 warn_of(notice for notice in model.notices if notice.code == "mean-intercept")
             yield model, names == name
-        if unknown:
-            sentence = (
-                f"The model has no effect for the site {join_first_few(unknown, 10)}, and predicts for the average one."
-            )
+        if unknown_sites:
+            site_list = join_first_few(unknown_sites, 10)
+            sentence = f"The model has no effect for the site {site_list}, and predicts for the average one."
             warn_of([Notice("mean-intercept", sentence, remedy="Check the spelling, or validate it there first.")])
 
     def _find_client(self, site: str) -> str:
@@ -279,7 +280,7 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
 
     def fit(self, X: Any, y: Any, sites: Any = None, persons: Any = None, **unsupported: Any) -> Self:
         """Run the study. `sites` and `persons` give each row's site and person; with `persons`, ε protects a person."""
-        _refuse_arguments(unsupported)
+        _require_no_extra_arguments(unsupported)
         y = _check_target(y)
         check_classification_targets(y)
         classes, codes = np.unique(y, return_inverse=True)
@@ -346,9 +347,9 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         keys = [level_key(level) for level in levels]
         self.classes_ = classes
         self._class_places = [keys.index(level_key(level)) for level in self.model_.classes]
-        rare = np.delete(classes, self._class_places).tolist()
-        if rare:
-            sentence = f"The classes {rare} are left out, and get the probability 0: too few persons have them."
+        rare_classes = np.delete(classes, self._class_places).tolist()
+        if rare_classes:
+            sentence = f"The classes {rare_classes} are left out, and get the probability 0: too few persons have them."
             warn_of([Notice("rows-left-out", sentence)])
 
 
@@ -363,7 +364,7 @@ class FederatedRegressor(RegressorMixin, _FederatedEstimator):  # type: ignore[m
 
     def fit(self, X: Any, y: Any, sites: Any = None, persons: Any = None, **unsupported: Any) -> Self:
         """Run the study. `sites` and `persons` give each row's site and person; with `persons`, ε protects a person."""
-        _refuse_arguments(unsupported)
+        _require_no_extra_arguments(unsupported)
         self._fit(X, _check_target(y).astype(np.float64), sites, persons, "regression")
         return self
 
@@ -383,7 +384,7 @@ class FederatedRegressor(RegressorMixin, _FederatedEstimator):  # type: ignore[m
         return cls._wrap(model)
 
 
-def _refuse_arguments(arguments: Mapping[str, Any]) -> None:
+def _require_no_extra_arguments(arguments: Mapping[str, Any]) -> None:
     """Raise TypeError for the first of fit()'s unknown arguments, and suggest an alternative if there is one."""
     for name in arguments:
         try:

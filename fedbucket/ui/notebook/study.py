@@ -100,11 +100,11 @@ class Study:
         alternatives = "|".join(re.escape(name) for name in files)
         file_name = re.compile(rf"(?<![\w'-])({alternatives})\b")
 
-        def remove_files(text: str) -> str:
+        def reword_for_frames(text: str) -> str:
             text = _DECLARATION.sub("recode the column in the data frame", text)
             return file_name.sub(lambda match: Path(match[0]).stem, text)
 
-        return notice.reworded(remove_files)
+        return notice.reworded(reword_for_frames)
 
     def __repr__(self) -> str:
         headline, *notes = self._request.describe(self.settings)
@@ -138,7 +138,7 @@ class Study:
 
         if out is not None and Path(out).exists():  # the run there would resume, and it may have used other data
             raise RequestError("out", f"expected a new folder, but {out} exists")
-        show = None if quiet else DelayedStream(sys.stderr, time.monotonic)
+        progress_stream = None if quiet else DelayedStream(sys.stderr, time.monotonic)
         # `naming_arguments` gets {}, because a run has no model-specific options to rename in errors.
         with wrap_user_errors(), naming_arguments({}), ExitStack() as cleanup, private_scratch() as scratch:
             if out is None:
@@ -159,7 +159,13 @@ class Study:
 
             is_kept = out is not None  # a temporary run writes no report, and `Run.export` renders one on request
             run_federation(
-                file, run_folder, show=show, baselines=baselines, simulate=not is_kept, changes=changes, report=is_kept
+                file,
+                run_folder,
+                show=progress_stream,
+                baselines=baselines,
+                simulate=not is_kept,
+                changes=changes,
+                report=is_kept,
             )
             run = Run(str(run_folder.resolve()), reword=reword_flags)
             require_learning(run)

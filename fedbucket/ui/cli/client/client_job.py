@@ -44,7 +44,7 @@ def command() -> None:
     with plain_errors():
         launch = find_launch(os.environ)
     if launch is None:
-        _answer_rounds(heed_sigterm())
+        _answer_rounds(is_shutting_down=heed_sigterm())
     else:
         _run_rank(launch)
 

@@ -80,7 +80,7 @@ def command(client: Path, federation: str | None, run: str | None, out: Path | N
         cache = stack.enter_context(private_scratch(client_settings.scratch))
         folder = client.resolve().parent
         out = out or locate_model(folder, settings.name, client_settings.id)
-        refuse_overwriting(out, "name another file with --out")
+        refuse_overwriting(out, remedy="name another file with --out")  # an earlier personalised model may be replaced
         if FINAL not in layout.layout_of(model).metadata:
             echo_notice(Notice("unfinished", f"this is not the final model of {settings.name}"))
         personalized = personalize(client_settings, settings, model, folder, cache, holdout_key)

@@ -51,7 +51,7 @@ def command(client: Path, yes: bool) -> None:
             click.echo(f"{name}: {len(releases)} removed")
 
 
-def _prune_working_files(path: Path, client: ClientSettings, state: PrunableStore, yes: bool) -> None:
+def _prune_working_files(path: Path, client: ClientSettings, state: PrunableStore, skip_confirmation: bool) -> None:
     """Delete the embeddings and checkpoints of each study in which the client no longer takes part."""
     for folder in list(state.folders()):
         for name, files in retention.list_working_files(state, folder).items():
@@ -59,7 +59,7 @@ def _prune_working_files(path: Path, client: ClientSettings, state: PrunableStor
                 continue
             total_size = size(sum(info.size for info in files))
             click.echo(f"{name}: its embeddings and checkpoints ({total_size}) would be removed")
-            if not yes:
+            if not skip_confirmation:
                 click.confirm("Remove them?", abort=True)
             retention.remove_files(state, files)
             click.echo(f"{name}: embeddings and checkpoints removed")

@@ -126,16 +126,16 @@ def _run(
     watched: WatchedFile, downloads: Path, once: bool, every: int | None, out: Path, until: str | None
 ) -> int | None:
     """Take part under the current settings, and return the exit status. Return None as soon as the settings change."""
-    client = watched.path
-    settings = read_client(client)
-    folder = client.resolve().parent
+    client_file = watched.path
+    settings = read_client(client_file)
+    folder = client_file.resolve().parent
     if not settings.agreement and not settings.consortium:
-        raise SettingsError(str(client), ["agreement: expected at least one: a study to take part in"])
+        raise SettingsError(str(client_file), ["agreement: expected at least one: a study to take part in"])
     tasks = {agreement.task for agreement in settings.agreement} - {*BUILT_IN, EXTERNAL}
     if any(task_needs_torch(folder / task) for task in tasks):
         require_extra("client")
     study = _full_study_name(settings, until) if until else None
-    deployed_client = deployed(settings, folder, downloads, str(client), is_function=False, environment=os.environ)
+    deployed_client = deployed(settings, folder, downloads, str(client_file), is_function=False, environment=os.environ)
     if once:
         # `pace` decides when training saves a checkpoint or pauses.
         pace = replace(deployed_client.pace, is_shutting_down=heed_sigterm())
@@ -151,13 +151,13 @@ def _run(
         )
 
     participation = participate(deployed_client)
-    pauses = Pauses(_open_health(client), list_watched_files(settings, folder))
+    pauses = Pauses(_open_health(client_file), list_watched_files(settings, folder))
     if not settings.consortium:
         delete_unused_blocks(deployed_client, member=None)
         return _run_stand_alone(participation, pauses, watched, once, every)
     from fedbucket.studies.members.member_loop import MemberLoop  # needs the extra "secure"
 
-    member = member_of(deployed_client, folder, str(client), downloads)
+    member = member_of(deployed_client, folder, str(client_file), downloads)
     loop = MemberLoop(member, participate)
     pacing = Pacing(every)
     while not watched.has_changed():
@@ -172,10 +172,12 @@ def _run(
         if once or study_status is not None:
             pauses.report(problems)
             if study_status is None:
-                return stand_alone_status or consortium_status
+                return stand_alone_status or consortium_status  # the first exit status that is not 0, if any
             return study_status
-        # Each call resets a flag, so both must run: use `|`, which does not short-circuit.
-        has_progress = participation.take_progress() | loop.take_progress()
+        # Each call resets a flag, so both must run.
+        has_stand_alone_progress = participation.take_progress()
+        has_consortium_progress = loop.take_progress()
+        has_progress = has_stand_alone_progress or has_consortium_progress
         should_retry = pauses.wait(problems, pacing.next_pause(has_progress))
         if should_retry:
             participation.retry()

@@ -164,7 +164,8 @@ def command(
                 sheet_path = _save_sheet(client, member, review, default_path=sheet_path)  # now with the decision
         finally:
             if as_json:  # also after a refusal, so that a script can read the reasons
-                is_sent = None if review.approval is None else relay_error is None
+                has_decision = review.approval is not None  # without one, there is nothing to send
+                is_sent = (relay_error is None) if has_decision else None
                 _print_json(review, sheet_path, is_sent=is_sent)
         if not as_json:
             outcome = "The approval now covers this table." if confirm_table else describe_relay(relay_error)
@@ -204,13 +205,13 @@ def _print_json(review: Review, sheet: Path | None, *, is_sent: bool | None) -> 
 
 
 def _decide(
-    member: Member, review: Review, decline: DeclineCode | None, answers: _Answers, approver: str, lifetime: int
+    member: Member, review: Review, decline_code: DeclineCode | None, answers: _Answers, approver: str, lifetime: int
 ) -> Review:
     """Ask the questions that no flag has answered, record the decision, and return the updated review."""
-    last_question = questions.ask_to_decide(review.settings.name, is_approval=decline is None)
-    if decline is not None:
+    last_question = questions.ask_to_decide(review.settings.name, is_approval=decline_code is None)
+    if decline_code is not None:
         confirm(last_question, "--yes", answers.yes, answers.can_ask)
-        return decisions.decline(member, review, decline, approver, lifetime)
+        return decisions.decline(member, review, decline_code, approver, lifetime)
     if review.needs_budget and not review.refusals and answers.can_ask:
         epsilon = click.prompt(questions.ASK_FOR_BUDGET, value_proc=_parse_epsilon)
         review = review_study(member, review.settings, review.checks, epsilon)

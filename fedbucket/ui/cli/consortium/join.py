@@ -171,7 +171,7 @@ def command(
 
         if any(stores.values()):
             raise click.UsageError("Terraform creates the buckets: leave out --state, --approvals and --masking-keys")
-        cloud_member.refuse_other_client(root, client)
+        cloud_member.refuse_other_client(root, client)  # raises only for a client.toml without a Terraform root
         if client.exists():
             draft_from(client)  # called only to refuse a changed id or budget
         if not deployment.finish:
@@ -279,10 +279,10 @@ def create_private_state(draft: Draft, new_ledger: bool) -> Store:
     else:
         is_new = joining.open_ledger(draft, state, LedgerIndex.of_user(os.environ), os.urandom, new_ledger)
         if is_new:
-            ledger = "Opened the privacy ledger"
+            action = "Opened the privacy ledger"
         else:
-            ledger = "Kept the privacy ledger and its charges"
-        click.echo(f"{ledger} in {state.url}. Budget for all studies: ε = {budget.epsilon:g} ({budget.in_words}).")
+            action = "Kept the privacy ledger and its charges"
+        click.echo(f"{action} in {state.url}. Budget for all studies: ε = {budget.epsilon:g} ({budget.in_words}).")
         click.echo(describe_typical_studies(budget))
     joining.create_folders(settings)
     return state

@@ -42,10 +42,10 @@ def command(source: str, port: int, no_browser: bool, origin: str | None, until_
         else:
             read_client(Path(source))
         with serve_console(source, port, origin) as console, suppress(KeyboardInterrupt):
-            proxied = ""
+            proxy_hint = ""
             if origin:
-                proxied = f" (through the proxy: {console.guard.origin}/?secret={console.guard.secret} )"
-            click.echo(f"The console is at {console.link}{proxied}")
+                proxy_hint = f" (through the proxy: {console.guard.origin}/?secret={console.guard.secret} )"
+            click.echo(f"The console is at {console.link}{proxy_hint}")
             if until_eof:  # started by `run_beside`, whose process holds standard input open until it ends
                 sys.stdin.read()
                 return

@@ -80,12 +80,12 @@ def _prune(store: PrunableStore, name: str | None, before: int, consortiums: Seq
         click.confirm("Remove them?", abort=True)
 
     for round_, updates in updates_by_round.items():
-        removed = retention.prune(store, name or "", round_, updates)
-        click.echo(f"round {round_:>3}  {removed} removed")
+        num_removed = retention.prune(store, name or "", round_, updates)
+        click.echo(f"round {round_:>3}  {num_removed} removed")
     if heartbeats:
-        removed = retention.remove_heartbeats(store, heartbeats)
-        click.echo(f"heartbeats  {removed} removed")
-        if removed < len(heartbeats):
+        num_removed = retention.remove_heartbeats(store, heartbeats)
+        click.echo(f"heartbeats  {num_removed} removed")
+        if num_removed < len(heartbeats):
             echo_notice(Notice("cloud-setup", "the bucket refuses to delete the others: check your permissions"))
 
 

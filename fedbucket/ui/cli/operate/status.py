@@ -43,6 +43,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
         outcome = status.outcome
         settings = read_settings(store, name)
         assessment = read_assessment(store, settings, outcome.rounds) if outcome else {}
+        # A status leaves out the additive model's effect curves, which `fedbucket report` draws.
         assessment.pop("effects", None)
         assessment.pop("pair_effects", None)
         # With `status.copied`, `store` is only a member's own copy of the study's records, and has no uploads to check.

@@ -76,7 +76,7 @@ def command(
     """
     with plain_errors(after="no predictions were written"), show_reading(sys.stderr), ExitStack() as stack:
         try:
-            _refuse_overwriting(out, [Path(table), Path(model), settings, client])
+            _require_safe_output(out, [Path(table), Path(model), settings, client])
             table_model = find_table_model(model, federation, settings)
             table_model.require_fitted(model)
             study = table_model.federation
@@ -89,7 +89,7 @@ def command(
             if encoder is not None:
                 table_model = table_model.with_encoder(encoder)
             if horizon is not None:
-                baseline_rows = _find_own_rows(table_model, client_file, study, scratch)
+                baseline_rows = _find_baseline_hazard_rows(table_model, client_file, study, scratch)
                 table_model = table_model.at_horizon(horizon, baseline_rows)
             read_for_study = partial(read_client_for, federation=study)
             for warning in list_unapplied(model, client, table_model.table, read_for_study):
@@ -125,14 +125,15 @@ def _adapt_to_site(model: TableModel, client_file: Path) -> TableModel:
     return model
 
 
-def _find_own_rows(model: TableModel, client: Path | None, study: str | None, scratch: Path) -> str | None:
+def _find_baseline_hazard_rows(model: TableModel, client: Path | None, study: str | None, scratch: Path) -> str | None:
     """Return the source of the client's rows if a Cox model needs them for its baseline hazard, and otherwise None."""
     if client is None or not model.needs_own_rows:
         return None
     return client_source(client.resolve().parent, read_client_for(client, study), scratch / "own")
 
 
-def _refuse_overwriting(out: Path | None, inputs: Iterable[Path | None]) -> None:
+def _require_safe_output(out: Path | None, inputs: Iterable[Path | None]) -> None:
+    """Raise FedbucketError if `out` would overwrite one of the `inputs`, or a model file."""
     if out is None or not out.is_file():
         return
     input_files = [path for path in inputs if path is not None and path.is_file()]

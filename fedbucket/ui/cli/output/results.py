@@ -73,7 +73,7 @@ def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool =
 
 def _describe_ending(recorded: Recorded) -> str:
     run = recorded.run
-    has_ended_early = run.finished != "rounds"
+    has_ended_early = run.finished != "rounds"  # `finished` holds the reason, and "rounds" means that all were run
     if has_ended_early or has_failed(run):
         rounds = recorded.fields.rounds or 0
         return f"{run.name} {describe_run_end(rounds, str(run.finished))}"
@@ -108,10 +108,10 @@ def describe_privacy(recorded: Recorded, verbose: bool = False) -> Iterator[str]
     privacy = recorded.result.privacy
     assert privacy is not None, "a run's result states its privacy"
     is_scratch = stated_privacy.ledgers == "scratch"  # the run charged throwaway ledgers in its own folder
-    uncharged = ""
+    ledger_remark = ""
     if is_scratch and not verbose:
-        uncharged = "; real budgets were not charged"
-    yield from wrap_line(f"Privacy  {privacy.brief}{uncharged}", _INDENT)
+        ledger_remark = "; real budgets were not charged"
+    yield from wrap_line(f"Privacy  {privacy.brief}{ledger_remark}", _INDENT)
 
     subjects = list(stated_privacy.outside)
     if subjects and verbose:

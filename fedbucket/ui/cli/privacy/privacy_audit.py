@@ -98,13 +98,13 @@ def _to_json(audit: "Audited") -> dict[str, Any]:
 
 def _describe_audit(audit: "Audited", trials: int) -> str:
     """Return one round's claimed ε, and the lower bound from each attack, for a terminal."""
-    unit = format_guarantee(audit.unit, audit.adjacency, audit.delta)
+    guarantee_terms = format_guarantee(audit.unit, audit.adjacency, audit.delta)
     if audit.round:
         number, kind = audit.round
         title = f"round {number}, {kind}"
     else:
         title = "one round"
-    lines = [f"{title} ({unit})", f"  claimed  ε = {audit.claimed:.4f}"]
+    lines = [f"{title} ({guarantee_terms})", f"  claimed  ε = {audit.claimed:.4f}"]
     if audit.if_masks_fail is not None:
         lines.append(f"           ε = {audit.if_masks_fail:.4f} if secure aggregation fails")
     attacks = [

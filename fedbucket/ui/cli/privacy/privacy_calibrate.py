@@ -207,10 +207,10 @@ def _list_noise_shares(
 
 def _describe_calibration(calibration: dict[str, Any], notices: list[Notice]) -> str:
     """Return the fields of the --json output as text, with warnings of a weak guarantee."""
-    unit = format_guarantee(calibration["unit"], calibration["adjacency"], calibration["delta"])
+    guarantee_terms = format_guarantee(calibration["unit"], calibration["adjacency"], calibration["delta"])
     epsilon_by_round = calibration["epsilon_by_round"]
     lines = [
-        f"ε = {calibration['epsilon']:.6g} after {len(epsilon_by_round)} rounds ({unit})",
+        f"ε = {calibration['epsilon']:.6g} after {len(epsilon_by_round)} rounds ({guarantee_terms})",
         f"  z  noise multiplier     {calibration['noise_multiplier']:.6g}",
         f"  Δ  L2 sensitivity       {calibration['sensitivity']:.6g}",
         f"  σ  diffusion            {calibration['sigma']:.6g}",
@@ -218,7 +218,7 @@ def _describe_calibration(calibration: dict[str, Any], notices: list[Notice]) ->
         f"  s  noise per coordinate {calibration['noise_sd']:.6g}",
         "  ε after each round      " + " ".join(f"{value:.3g}" for value in epsilon_by_round),
     ]
-    lines += [_describe_share(share, unit) for share in calibration.get("shares", ())]
+    lines += [_describe_share(share, guarantee_terms) for share in calibration.get("shares", ())]
     lines += [f"  {notice.line}" for notice in notices]
     return "\n".join(lines)
 
@@ -234,11 +234,11 @@ def _warn_of_weakness(total_epsilon: float, delta: float, examples: int | None) 
     return notices
 
 
-def _describe_share(share: dict[str, Any], unit: str) -> str:
+def _describe_share(share: dict[str, Any], guarantee_terms: str) -> str:
     sites_add = "site adds" if share["noises"] == 1 else "sites add"
     return (
         f"  {share['quorum']} of {share['clients']} sites, {share['colluding']} colluding: "
         f"at least {share['noises']} honest {sites_add} noise to every sum, "
         f"each with {share['share']:.3g} times the required standard deviation; threshold {share['threshold']}; "
-        f"if secure aggregation fails, ε = {share['epsilon_if_masks_fail']:.4g} ({unit})"
+        f"if secure aggregation fails, ε = {share['epsilon_if_masks_fail']:.4g} ({guarantee_terms})"
     )

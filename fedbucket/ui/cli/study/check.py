@@ -81,7 +81,7 @@ def _is_federation(path: Path) -> bool:
     return "id" not in content and not content.keys().isdisjoint({"rounds", "round", "client"})
 
 
-def _refuse_script_study(settings: FederationSettings) -> None:
+def _require_checkable_study(settings: FederationSettings) -> None:
     if settings.is_external:
         problem = 'has trainer = "external": only your own code can check its data and model'
         raise SettingsError(settings.name, [f"{problem}. Try your script with `fedbucket emulate`"])
@@ -90,7 +90,7 @@ def _refuse_script_study(settings: FederationSettings) -> None:
 def _check_federation(path: Path, fix: bool) -> tuple[dict[str, Any], list[str]]:
     """Return the findings of every client on the roster. One client's error does not hide the others'."""
     settings = read_federation(path)
-    _refuse_script_study(settings)
+    _require_checkable_study(settings)
     if not (path.resolve().parent / "clients").is_dir():
         advice = "expected the sites' files in clients/ beside it. To check your own: fedbucket check client.toml"
         raise SettingsError(str(path), [f"{advice} --study {path}"])
@@ -119,7 +119,7 @@ def _check_client(
     """Check the table or the task of the client.toml at `path`; return the findings for JSON and for the terminal."""
     client = read_client(path)
     settings = find_agreed_settings(path, client, federation)
-    _refuse_script_study(settings)
+    _require_checkable_study(settings)
     if table:
         client = select_named_table(client, table)
     else:

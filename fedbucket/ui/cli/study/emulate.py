@@ -57,7 +57,7 @@ def command(
         from fedbucket.local.emulators.local_cloud import LocalCloud  # imports the clouds' SDKs
 
         run = EmulatedRun((out or Path("runs") / folder.settings.name).resolve())
-        with claim_folder(run, keep_earlier=True) as earlier:
+        with claim_folder(run, keep_earlier=True) as earlier_run_folder:
             echo_lines([f"Emulating {folder.settings.name} in {_CLOUDS[cloud]}"])
             if folder.settings.is_external:
                 warning = "Other users of this machine can read the models and updates, and any rows in its buckets."
@@ -65,8 +65,8 @@ def command(
                 warning = "Other users of this machine can read the sites' rows in its buckets."
             exposure = Notice("open-emulator", warning)
             echo_lines([exposure.line])
-            if earlier is not None:
-                echo_lines([f"The earlier run is now in {_format_path(earlier)}"])
+            if earlier_run_folder is not None:
+                echo_lines([f"The earlier run is now in {_format_path(earlier_run_folder)}"])
 
             local = LocalCloud(folder, cloud, run, init, lambda line: echo_lines([line]))
             with local.running():

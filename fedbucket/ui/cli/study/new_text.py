@@ -48,8 +48,8 @@ def format_table_study(file: Path, request: ModelRequest, trial: Trial, prepared
         )
         yield from format_command("  ", ["fedbucket", "statistics", str(file)])
     else:
-        uncovered = ", and ε does not cover them" if settings.uses_dp else ""
-        yield from wrap(f"Review {file}: every party will see its column names and categories{uncovered}.")
+        caveat = ", and ε does not cover them" if settings.uses_dp else ""
+        yield from wrap(f"Review {file}: every party will see its column names and categories{caveat}.")
     yield from format_command("next: ", ["fedbucket", "run", str(file)])
 
 

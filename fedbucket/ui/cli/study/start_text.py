@@ -32,8 +32,8 @@ _LAST_SEEN_WIDTH = 87  # characters: the field "Last seen" is cut to one line, a
 
 def format_disclosures(settings: FederationSettings, facts: Sequence[str]) -> Iterator[str]:
     """Yield what becomes public, and what ε does not cover."""
-    uncovered = ", and ε does not cover it" if settings.uses_dp else ""
-    yield from format_list(f"Every party will see the following{uncovered}:", facts)
+    caveat = ", and ε does not cover it" if settings.uses_dp else ""
+    yield from format_list(f"Every party will see the following{caveat}:", facts)
     yield from format_list("What the study shares:", kind_of(settings).describe().disclosures)
     outside = privacy_statement(settings).outside
     if outside:
