@@ -180,7 +180,7 @@ class Connection:
         metrics: Mapping[str, Any] | None = None,
     ) -> bool:
         """Upload weights that were trained from the global model with this digest. See `Round.submit`."""
-        refuse_finished_weights(self.settings)
+        refuse_finished_weights(self.settings)  # raises only if the study protects single examples
         return self._release(number, model_sha256, partial(make_update, weights), metrics)
 
     def submit_step(self, round_: Round, learn: Learn, metrics: Mapping[str, Any] | None) -> bool:
@@ -258,9 +258,9 @@ class Connection:
         """Return the client for the study's rounds, from the current client.toml; None if there is no round yet."""
         if self._file.has_changed():
             # Record the change only after loading has succeeded, so that an invalid file is read again next time.
-            changed = WatchedFile(self._file.path)
-            self._participant = Participant(changed.path)
-            self._file = changed
+            current_file = WatchedFile(self._file.path)
+            self._participant = Participant(current_file.path)
+            self._file = current_file
         if self._participant.find_settings(self.study) is None:
             return None
         client = self._participant.prepare(self.study)
@@ -290,7 +290,7 @@ class Connection:
         while time.monotonic() < deadline:
             if is_first:
                 self._report(f"waiting for {awaited}")
-            pause = pacing.next_pause(has_progressed=is_first)
+            pause = pacing.next_pause(has_progressed=is_first)  # so that the pauses start at their shortest
             seconds_left = max(0.0, deadline - time.monotonic())
             time.sleep(min(pause, seconds_left))
             is_first = False
@@ -375,14 +375,14 @@ class Connection:
 
     def _report_ending(self) -> None:
         assert self._finished is not None, "the wait has ended with the study"
-        last = self._finished.round
+        num_rounds = self._finished.round
         reason = self._finished.reason
-        outcome = public_outcome(self._parent, self.settings, last, reason, [self.id])
+        outcome = public_outcome(self._parent, self.settings, num_rounds, reason, [self.id])
         if outcome.exit_status != AS_INTENDED:
-            raise RunStopped(f"{self.study}: {describe_run_end(last, reason)}. {outcome.warning or ''}".strip())
+            raise RunStopped(f"{self.study}: {describe_run_end(num_rounds, reason)}. {outcome.warning or ''}".strip())
         if outcome.warning:
             self._warn("abnormal-ending", outcome.warning)
-        self._report(describe_run_end(last, reason))
+        self._report(describe_run_end(num_rounds, reason))
 
     def _name_round(self, number: int) -> str:
         return f"round {number + 1}/{self.settings.total_rounds}"

@@ -52,7 +52,7 @@ def submit_file(
     Args:
         skip_closed: warn and return False if the round has closed. A stale file still raises RoundClosed.
     """
-    refuse_finished_weights(connection.settings)
+    refuse_finished_weights(connection.settings)  # raises only if the study protects single examples
     records = list(connection.state.list(keys.Fetched.prefix(federation=connection.study)))
     if not records:
         raise NotFound(f"no round of {connection.study} was fetched: run `fedbucket client fetch`, and train its model")
@@ -66,7 +66,7 @@ def submit_file(
             raise InvalidTensorFile(
                 f"{path}: expected a safetensors or .npz file: {error}. Nothing was sent"
             ) from error
-        _refuse_stale_file(path, weights.metadata, fetched, records)
+        _require_fresh_file(path, weights.metadata, fetched, records)
         try:
             return connection.submit(fetched.round, fetched.model_sha256, weights, metrics=metrics)
         except RoundClosed as error:
@@ -76,7 +76,7 @@ def submit_file(
             return False
 
 
-def _refuse_stale_file(
+def _require_fresh_file(
     path: Path, metadata: Mapping[str, str], fetched: FetchedModel, records: list[ObjectInfo]
 ) -> None:
     """Raise RoundClosed if the weight file seems to be left over from an earlier round.

@@ -63,6 +63,7 @@ def _draw_weights(function: GradientFunction, weights: Arrays, random: np.random
     for name, array in weights.items():
         if array.dtype.kind != "f":
             continue
+        # Scale as a usual initialisation does, so that wide layers do not saturate.
         longest_axis = max([1, *array.shape])
         values = random.normal(size=array.shape) / math.sqrt(longest_axis)
         if name not in function.trained and array.ndim <= 1:

@@ -49,9 +49,9 @@ def take_step(
         raise TaskError(f"batch_size: expected a whole number of at least 1, got {batch_size!r}")
     declared = mechanism.entry.examples
     columns = read_examples(examples)
-    count = count_examples(columns, declared)
-    if assignment.is_first and not mechanism.entry.fits(count):
-        notice = Notice("data-doubt", f"{declared} examples are declared, but there are only {count}")
+    num_examples = count_examples(columns, declared)
+    if assignment.is_first and not mechanism.entry.fits(num_examples):
+        notice = Notice("data-doubt", f"{declared} examples are declared, but there are only {num_examples}")
         log.warning("%s", notice.line)
 
     weights = {name: array.copy() for name, array in layout.load(assignment.model).items()}
@@ -59,7 +59,7 @@ def take_step(
     tied = map_tied_names(settings, weights)
     function = GradientFunction(gradients, like, examples, trained, tied, batch_size)
     sampling_probability = mechanism.privacy.round_share
-    slots = draw_round_slots(count, declared, sampling_probability, uniforms)
+    slots = draw_round_slots(num_examples, declared, sampling_probability, uniforms)
     with probing(function, weights, columns):
         total = sum_clipped(function, weights, columns, slots, mechanism.privacy.clip_norm, uniforms)
     total *= -settings.train.learning_rate / (sampling_probability * declared)
@@ -109,7 +109,7 @@ def sum_clipped(
     # Clip slightly below the agreed norm, so that rounding errors cannot exceed the sensitivity.
     max_norm = clip_norm * (1 - rounding_margin(len(slots), dimension))
     total = np.zeros(dimension)
-    non_finite = 0
+    num_non_finite = 0
     for rows in slots.reshape(-1, batch_size):
         seeds = (uniforms(batch_size) * _NUM_SEEDS).astype(np.uint32)
         gradients = function(weights, _fill_batch(columns, rows), seeds)
@@ -117,15 +117,15 @@ def sum_clipped(
             norms = np.sqrt(np.einsum("ij,ij->i", gradients, gradients))
         is_example = rows != PADDING_SLOT
         is_counted = is_example & np.isfinite(norms)
-        non_finite += int(np.count_nonzero(is_example & ~is_counted))
+        num_non_finite += int(np.count_nonzero(is_example & ~is_counted))
         gradients[~is_counted] = 0
         norms[~is_counted] = 0
         with np.errstate(all="ignore"):  # a script's np.seterr must not turn an underflow into a failure
             clipping_factors = max_norm / np.maximum(norms, max_norm)
             total += clipping_factors @ gradients
 
-    if non_finite:
-        message = f"{non_finite} examples were left out, because their gradients are not finite: look for NaN"
+    if num_non_finite:
+        message = f"{num_non_finite} examples were left out, because their gradients are not finite: look for NaN"
         log.warning("%s", Notice("rows-left-out", message).line)
     return total
 

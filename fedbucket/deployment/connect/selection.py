@@ -27,7 +27,8 @@ class Participant:
     def __init__(self, path: Path) -> None:
         self._source = str(path)
         folder = path.resolve().parent
-        if {"trainer", "client"} <= read_toml(path).keys():
+        is_federation_file = {"trainer", "client"} <= read_toml(path).keys()
+        if is_federation_file:
             problem = (
                 "is the study's federation.toml: expected one site's settings file, as `emulate` or `join` writes it"
             )

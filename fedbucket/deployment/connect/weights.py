@@ -121,7 +121,7 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
             finite.
     """
     settings = assignment.settings
-    refuse_finished_weights(settings)
+    refuse_finished_weights(settings)  # raises only if the study protects single examples
     global_weights = {name: array for name, array in layout.load(assignment.model).items() if array.dtype.kind == "f"}
     tied = map_tied_names(settings, global_weights)
     if isinstance(tensors, LazyTensors):
@@ -237,13 +237,14 @@ def _list_differences(submitted: Arrays, expected: Arrays) -> Iterator[str]:
 
 def _check_values(local_weights: Arrays, global_weights: Arrays, is_private: bool) -> None:
     """Warn of weights that are unchanged or not finite. Without DP, weights that are not finite raise TaskError."""
-    not_finite = join_first_few([repr(name) for name, array in local_weights.items() if not np.isfinite(array).all()])
-    if not_finite and not is_private:
+    non_finite_names = [repr(name) for name, array in local_weights.items() if not np.isfinite(array).all()]
+    listing = join_first_few(non_finite_names)
+    if non_finite_names and not is_private:
         raise TaskError(
-            f"expected finite weights, got NaN or infinity in {not_finite}: check the data and the learning rate, and "
+            f"expected finite weights, got NaN or infinity in {listing}: check the data and the learning rate, and "
             "submit again. Nothing was sent"
         )
-    if not_finite:
-        _warn(f"NaN or infinity in {not_finite}", detail="The round is charged, and only noise is uploaded")
+    if non_finite_names:
+        _warn(f"NaN or infinity in {listing}", detail="The round is charged, and only noise is uploaded")
     elif all(np.array_equal(local_weights[name], array) for name, array in global_weights.items()):
         _warn("the submitted weights equal the global model, so they add no training")

@@ -107,7 +107,7 @@ class JobPolling:
             waits_until = self._start_expected_until
         if now + pause > min(self._ends_at, waits_until):
             return False
-        for _ in range(pause):
+        for _ in range(pause):  # one second at a time, to notice a shutdown soon
             self._sleep(1)
             if is_shutting_down():
                 return False

@@ -56,8 +56,8 @@ def _check_table(
             return  # there is no header, and each file is a row
     else:
         source = client_source(folder, client, cache)
-    has_own_task = settings.study is not None and settings.study.task_sha256 is not None
-    if has_own_task and not os.path.exists(source):  # noqa: PTH110 - Path.exists raises if the text is too long
+    has_custom_task = settings.study is not None and settings.study.task_sha256 is not None
+    if has_custom_task and not os.path.exists(source):  # noqa: PTH110 - Path.exists raises if the text is too long
         return  # for a custom task, `data` need not be a path
     if table.version != 1:  # version 1 of the [table] settings uses the older reader, below
         require_header(source, table.read_columns)

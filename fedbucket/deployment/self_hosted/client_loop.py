@@ -155,7 +155,7 @@ class Participation:
         self._problems.clear()
 
     def evaluate_ended(self) -> None:
-        """Log the evaluation of each finished federation's model on this client's data."""
+        """Log the evaluation on this client's data of each finished federation that holds out rows."""
         for name in self._ended:
             parent = self._client.open_parent(require_agreement(self.settings, name))
             settings = read_settings(parent, name)
@@ -189,7 +189,8 @@ class Participation:
                 self._status = PAUSED
                 break
             try:
-                if self._answer_newest(agreement):
+                has_finished = self._answer_newest(agreement)
+                if has_finished:
                     del self._active[name]
                 self._clear_solved_problem(name)
             except TableChanged as error:  # not permanent: the study resumes once the approved table is restored
@@ -237,8 +238,9 @@ class Participation:
         problem = self._problems.get(name)
         if problem is None:
             return
-        is_waiting = name in self._active and name in self._failed and time.time() < (problem.retry_at or 0.0)
-        if not is_waiting:
+        will_be_retried = name in self._active and name in self._failed
+        is_waiting_for_retry = will_be_retried and time.time() < (problem.retry_at or 0.0)
+        if not is_waiting_for_retry:
             del self._problems[name]
 
     def _answer_newest(self, agreement: Agreement) -> bool:

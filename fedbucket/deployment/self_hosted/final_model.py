@@ -31,7 +31,7 @@ def save_final_model(client: ClientSettings, folder: Path, parent: Store, finish
     Raises:
         StoreUnavailable: a later attempt may succeed.
     """
-    # `model_name` and `key` follow the object that is being saved, so that a failure can name it.
+    # `model_name` and `key` are updated before each step, so that the warning below names the object that failed.
     model_name = "final model"
     key = str(keys.Model(federation, finished.round))
     try:

@@ -98,25 +98,25 @@ def run_parent(
     pacing = Pacing(every)
     strays = _StrayScan(parent.store)
     while True:
-        before = cache.progress
+        earlier_progress = cache.progress
         try:
             unfinished = _poll(parent, cache)
             all_finished = bool(cache.newest) and not unfinished
             is_done = _is_done(parent.store, until, all_finished)
         except StoreUnavailable as error:
             log.warning("%s; retrying at the next poll", error)
-            is_clean = False
+            nothing_failed = False
         else:
             strays.run_if_due(unfinished)
             if not is_done:
                 _raise_if_all_blocked(unfinished)
             _log_failures(unfinished)
-            is_clean = not any(unfinished.values())
+            nothing_failed = not any(unfinished.values())
             if is_done:
                 return True
         if once:
-            return is_clean
-        has_progressed = cache.progress != before
+            return nothing_failed
+        has_progressed = cache.progress != earlier_progress
         sleep(pacing.next_pause(has_progressed))
 
 
@@ -192,7 +192,7 @@ def report_federations(store: Store, names: Collection[str]) -> int:
 def _describe_failure(outcome: RunOutcome) -> str:
     if not outcome.warning:
         return describe_run_end(outcome.rounds, outcome.reason)
-    if outcome.rounds:
+    if outcome.rounds > 0:
         return outcome.warning
     return f"{describe_run_end(outcome.rounds, outcome.reason)}. {outcome.warning}"
 

@@ -177,24 +177,24 @@ def _select_recorded(store: Store, federation: str, round_: int, updates: Sequen
 def _build_pruned_record(store: Store, federation: str, round_: int, updates: Sequence[ObjectInfo]) -> Pruned:
     key = str(keys.Cohort(federation, round_))
     cohort = Cohort.from_bytes(store.read(key), key)
-    members = {member.key: member for member in cohort.members}
+    cohort_updates = {update.key: update for update in cohort.members}
     removed = []
     for update in updates:
         try:
-            digest = _digest_update(store, update, members)
+            digest = _digest_update(store, update, cohort_updates)
             removed.append(RemovedUpdate(key=update.key, size=update.size, sha256=digest))
         except Refused as error:  # an unreadable update cannot have been averaged
-            if update.key in members:
+            if update.key in cohort_updates:
                 raise
             log.warning("%s is kept: it cannot be read, so its removal cannot be recorded: %s", update.key, error)
     return Pruned(federation=federation, round=round_, removed=tuple(removed))
 
 
-def _digest_update(store: Store, update: ObjectInfo, members: Mapping[str, StoredUpdate]) -> str:
-    """Return an update's SHA-256. `members` are the updates that the round's `cohort.json` lists, by key."""
-    member = members.get(update.key)
+def _digest_update(store: Store, update: ObjectInfo, cohort_updates: Mapping[str, StoredUpdate]) -> str:
+    """Return an update's SHA-256. `cohort_updates` are the updates that the round's `cohort.json` lists, by key."""
+    recorded = cohort_updates.get(update.key)
     # The cohort's digest saves a download if the bytes cannot have changed since. An equal version proves that, unless
     # the object is `forgeable`: its bytes can be changed without changing its version.
-    if member is not None and member.version == update.version and not update.forgeable:
-        return member.sha256
+    if recorded is not None and recorded.version == update.version and not update.forgeable:
+        return recorded.sha256
     return digest_object(store, update.key, update.version, update.size)
