@@ -68,7 +68,7 @@ def describe_flow(
         if site_warning:
             site_warnings.append(site_warning)
         used_rows = site_counts["used"]
-        if not used_rows.error and not used_rows.value:  # an exact count of 0
+        if used_rows.value == 0 and used_rows.error == 0:  # a noised count of 0 would prove nothing
             empty_sites.append(site)
 
     stored_counts = None
@@ -183,8 +183,8 @@ def _warn_of_left_out_rows(
     """Return a warning if a site has left out many of its included rows, beyond what noise explains."""
     left_out = {}
     for fate, count in counts.items():
-        is_left_out = fate in AFTER_INCLUSION and can_occur(settings, fate, count)
-        if is_left_out and count.value > _SIGNIFICANT_SDS * count.error:
+        is_reason_to_leave_out = fate in AFTER_INCLUSION and can_occur(settings, fate, count)
+        if is_reason_to_leave_out and count.value > _SIGNIFICANT_SDS * count.error:
             left_out[fate] = count
     left_out_rows = sum(count.value for count in left_out.values())
     noise_sd = math.hypot(*(count.error for count in left_out.values()))

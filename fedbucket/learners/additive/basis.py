@@ -46,7 +46,7 @@ class Block:
 def blocks_of(table: Table, waves: int) -> list[Block]:
     """Return the blocks of all inputs, with `waves` cosines for each numeric column."""
     blocks = []
-    feature_start = 1
+    feature_start = 1  # feature 0 is the constant
     stored_start = 0
     for term in terms_of(table)[:-1]:  # the last term is the target
         if isinstance(term.column, Category):
@@ -93,8 +93,9 @@ def build_matrix(block: Block, knots: Floats, ends: Floats, mass: Floats, noise_
     # The small constant ignores rounding error if there is no noise.
     uses_last_node = mass[-1] > _SIGNIFICANT_SDS * noise_sd + 0.01
     if isinstance(term.column, Category):
-        levels = term.size if uses_last_node else term.size - 1  # the last node is for unlisted values
-        matrix[:levels, : levels - 1] = _INDICATOR_SCALE * _centre(_contrasts(levels), mass[:levels])
+        used_nodes = term.size if uses_last_node else term.size - 1  # the last node is for unlisted values
+        contrasts = _centre(_contrasts(used_nodes), mass[:used_nodes])  # shape (used nodes, used nodes − 1)
+        matrix[:used_nodes, : used_nodes - 1] = _INDICATOR_SCALE * contrasts
         return matrix
 
     frequencies = np.arange(1, matrix.shape[1])

@@ -115,13 +115,13 @@ def _central_knots(model: AdditiveModel, term: Term) -> Floats:
     ranks = (np.cumsum(mass) - mass / 2) / mass.sum()  # half of a knot's own rows count as below it
     doubtful_share = np.clip(_DOUBTFUL_ROWS / mass.sum(), _TAIL_SHARE, _MAX_DOUBTFUL_SHARE)
     outer_low, outer_high = np.interp([_TAIL_SHARE, 1 - _TAIL_SHARE], ranks, knots)
-    sure_low, sure_high = np.interp([doubtful_share, 1 - doubtful_share], ranks, knots)
+    inner_low, inner_high = np.interp([doubtful_share, 1 - doubtful_share], ranks, knots)
     lower_quartile, upper_quartile = np.interp([0.25, 0.75], ranks, knots)
 
-    # End the plot at the fences, but always include the `sure` range, and never go beyond the `outer` range.
+    # End the plot at the fences, but always include the `inner` range, and never go beyond the `outer` range.
     fence = _TUKEY_FENCE * (upper_quartile - lower_quartile)
-    low = np.clip(lower_quartile - fence, outer_low, sure_low)
-    high = np.clip(upper_quartile + fence, sure_high, outer_high)
+    low = np.clip(lower_quartile - fence, outer_low, inner_low)
+    high = np.clip(upper_quartile + fence, inner_high, outer_high)
     if high - low <= 1e-6 * (outer_high - outer_low):
         # Most rows have one value, so the range has collapsed. Ignore the fences, and plot the tails too.
         low = outer_low

@@ -49,7 +49,7 @@ def list_notices(table: Table, state: State) -> list[Notice]:
 
 
 def _compare_with_constant(score: Estimate | None, constant_score: float) -> list[Notice]:
-    """Warn unless the model scores significantly better than a constant prediction."""
+    """Warn if the model has a score that is not significantly better than that of a constant prediction."""
     if score is None:
         return []
     low, high = score.ends
@@ -67,8 +67,8 @@ def list_warnings(table: Table, state: State) -> list[str]:
 def _warn_of_convergence(table: Table, state: State) -> list[Notice]:
     increase = find_loss_increase(state)
     if increase is not None:
-        lowest, last = increase
-        detail = f"Its log loss on the training rows rose from about {lowest:.2f} to {last:.2f}."
+        earlier_loss, last_loss = increase
+        detail = f"Its log loss on the training rows rose from about {earlier_loss:.2f} to {last_loss:.2f}."
         remedy = "More rounds may not help. Check that no table changed during the study, or merge rare classes."
         return [Notice("not-converged", "The fit ended worse than it was in an earlier round.", detail, remedy)]
     if AdditiveState(state).remaining_loss <= CONVERGED:

@@ -72,7 +72,7 @@ class ExactNewton(Newton):
                 curvature = curvature * fit.output_shares[:, None, None]
 
         penalties = fit.penalties
-        if fit.fitted_rounds:
+        if fit.fitted_rounds:  # the first step keeps the initial penalties
             for _ in range(_PENALTY_UPDATES):
                 next_weights, freedom = _solve(curvature, gradient, fit.weights, penalties)
                 residual_variance = self._estimate_residual_variance(fit, loss, freedom)
@@ -87,7 +87,7 @@ class ExactNewton(Newton):
             "fit.average": next_weights,
             "fit.penalties": penalties,
             "fit.accepted": fit.weights,
-            "fit.accepted_loss": np.array([loss if has_all_rows else 0.0]),
+            "fit.accepted_loss": np.array([loss if has_all_rows else 0.0]),  # 0 means unknown
             "model.remaining": np.array([predicted_decrease / fit.rows]),
         }
 

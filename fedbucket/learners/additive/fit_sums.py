@@ -112,7 +112,7 @@ class NodeDesign:
     def scores(self, weights: Floats) -> Floats:
         """Return X·weights, shape (n, outputs)."""
         weights = np.clip(weights, -_LARGEST_WEIGHT, _LARGEST_WEIGHT)
-        total = weights[:1]
+        total = weights[:1]  # the weights of the constant feature
         for block, matrix, position in self._parts:
             total = total + position.interpolate(matrix @ weights[block.features])
         return total
@@ -137,7 +137,7 @@ class NodeDesign:
 
     def gradient(self, residuals: Floats) -> Floats:
         """Return Xᵀ·residuals, shape (features, outputs)."""
-        parts = [residuals.sum(axis=0, keepdims=True)]
+        parts = [residuals.sum(axis=0, keepdims=True)]  # the constant feature comes first
         for block, matrix, position in self._parts:
             node_sums = [position.accumulate(column, block.term.size) for column in residuals.T]
             parts.append(matrix.T @ np.column_stack(node_sums))
@@ -146,7 +146,7 @@ class NodeDesign:
     def curvature(self, weights: Floats) -> Floats:
         """Return Xᵀ·diag(w)·X for each column w of `weights`, shape (columns, features, features)."""
         total = np.zeros((weights.shape[1], self._features, self._features))
-        if not len(total):
+        if len(total) == 0:  # this round measures no curvature
             return total
         batch_size = max(1, min(_DENSE_ROWS, _DENSE_ELEMENTS // self._features))
         for start in range(0, self._rows, batch_size):
@@ -219,20 +219,20 @@ def fit_sum(
 
     # Keep one column of second derivatives for each curvature matrix of this round.
     curvatures = derivatives.curvatures  # shape (n, outputs)
-    if layout.matrices <= 1:
+    if layout.matrices <= 1:  # the outputs share one matrix, or the round has none
         curvatures = curvatures.sum(axis=1, keepdims=True)
     curvatures = curvatures[:, : layout.matrices]
 
-    weights = rows.weights[:, None]
+    row_weights = rows.weights[:, None]
     if not private:
-        gradient = design.gradient(weights * derivatives.residuals)
+        gradient = design.gradient(row_weights * derivatives.residuals)
         loss = float(rows.weights @ derivatives.loss)
-        return layout.pack(gradient, loss, design.curvature(weights * curvatures))
+        return layout.pack(gradient, loss, design.curvature(row_weights * curvatures))
 
     # A row's gradient has a norm of at most 1, because ‖x‖ = length and ‖residuals‖ ≤ bound.
     lengths = design.lengths[:, None]
     bounds = derivatives.bound[:, None]
-    gradient = design.gradient(weights * derivatives.residuals / (lengths * bounds))
+    gradient = design.gradient(row_weights * derivatives.residuals / (lengths * bounds))
 
     # To match its scaled gradient, a row's curvature matrix is c·x·xᵀ / length, where c is its second derivative (in a
     # classifier, divided by its bound). That is the number c·length times the matrix x·xᵀ / length², whose norm is 1.
@@ -241,7 +241,7 @@ def fit_sum(
     if has_classes:
         curvatures = curvatures / bounds
     capped_curvatures = np.minimum(curvatures * lengths / cap, 1.0)
-    curvature = design.curvature(weights * capped_curvatures / lengths**2)
+    curvature = design.curvature(row_weights * capped_curvatures / lengths**2)
 
     # A `statistic_weight` of 0 means that the solver does not use the statistic.
     if has_classes and layout.statistic_weight:

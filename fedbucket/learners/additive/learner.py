@@ -208,15 +208,16 @@ class AdditiveLearner(SumLearner):
     def _step_ranges(self, round_: int, state: State, total: Total | None) -> State:
         if total:
             state = {**state, **self._ranges.step(state, total)}
-        if self.plan[round_ + 1].kind == "ranges":
+        is_last_range_round = self.plan[round_ + 1].kind != "ranges"
+        if not is_last_range_round:
             return state
         distributions = self._ranges.distributions(state)
         return {**state, **self._marginals.prepare(distributions)}
 
     def _step_marginals(self, state: State, total: Total | None) -> State:
         if total and self._sites:
-            counts, total = self._sites.take_counts(total)
-            state = {**state, **counts}
+            site_tensors, total = self._sites.take_counts(total)  # `total` now holds only the columns' histograms
+            state = {**state, **site_tensors}
         if total:
             state = {**state, **self._marginals.step(state, total)}
         return {**state, **self._start_fit(state, total)}

@@ -100,7 +100,8 @@ def _learned_range(knots: Floats, mass: Floats, noise_sd: float) -> Floats:
     doubtful_rows = max(_SIGNIFICANT_SDS * noise_sd, _TAIL_SHARE * mass.sum())
     negligible = min(doubtful_rows, mass.sum() / 10)  # at most a tenth of the rows is left out at each end
     first = int(np.searchsorted(np.cumsum(mass), negligible))
-    last = len(mass) - 1 - int(np.searchsorted(np.cumsum(mass[::-1]), negligible))
+    knots_in_upper_tail = int(np.searchsorted(np.cumsum(mass[::-1]), negligible))
+    last = len(mass) - 1 - knots_in_upper_tail
     margin = _RANGE_MARGIN * (knots[last] - knots[first])
     if margin == 0:
         # Nearly all rows have one value, and the others may be anywhere. Keep the whole span of the knots.

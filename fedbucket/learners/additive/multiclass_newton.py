@@ -52,7 +52,7 @@ class MulticlassNewton(NoisyNewton):
         # The clients divided each row's loss by its cap. `unpack` divided the statistic, and its noise, by its weight.
         to_mean_loss = LARGEST_LOG_LOSS / AdditiveState(state).rows
         loss_and_sd = to_mean_loss * np.array([statistic, total.noise_sd / layout.statistic_weight])
-        return {_LOSSES: np.vstack([state[_LOSSES][1:], loss_and_sd])}
+        return {_LOSSES: np.vstack([state[_LOSSES][1:], loss_and_sd])}  # dropping the first row keeps the shape
 
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
         """Correct the last step by the line search, and then take a limited Newton step with momentum."""
@@ -64,7 +64,7 @@ class MulticlassNewton(NoisyNewton):
             curvature_sd = total.noise_sd / layout.curvature_weight
             state = {**state, **self._update_curvature(AdditiveState(state), curvature[0], curvature_sd)}
         fit = AdditiveState(state)
-        gradient = self._penalize(fit, gradient, threshold=1.0)
+        gradient = self._penalize(fit, gradient, threshold=1.0)  # only a regression has a clipping threshold
         # Centre the gradient over the classes, because a common shift of all logits changes no probability.
         gradient -= gradient.mean(axis=1, keepdims=True)
 

@@ -80,7 +80,7 @@ class Newton(ABC):
 
         counts = marginals.mass[self.target.nodes][:-1]  # the estimated rows at each class or knot of the target
         weights = np.zeros((self.features, self.outputs))
-        scaling = np.array([0.0, 1.0])  # the target's centre and scale
+        centre_and_scale = np.array([0.0, 1.0])  # a classifier's target is not standardised
         output_shares = np.ones(1)
         if self.study.table.classes:
             shares = (counts + _PSEUDO_COUNT) / (counts + _PSEUDO_COUNT).sum()
@@ -90,14 +90,14 @@ class Newton(ABC):
             else:
                 weights[0] = np.log(shares[1] / shares[0])
         else:
-            scaling = _centre_and_scale(self.target.knots(marginals.knots), counts, noise_sds[-1])
+            centre_and_scale = _centre_and_scale(self.target.knots(marginals.knots), counts, noise_sds[-1])
 
         start = {
             "fit.basis": np.concatenate([matrix.ravel() for matrix in matrices]),
             "fit.active": np.concatenate([[1.0], *is_active]),
             "fit.length": np.array([feature_norm]),
             "fit.rows": np.array([self._estimate_rows(counts, noise_sds[-1])]),
-            "fit.target": scaling,
+            "fit.target": centre_and_scale,
             "fit.output_shares": output_shares,
             "fit.weights": weights,
             "fit.average": weights,

@@ -44,7 +44,7 @@ _SMALLEST_THRESHOLD = 0.01
 
 
 class NoisyNewton(Newton):
-    """Fits from noised sums. Three rounds also release the curvature."""
+    """Fits from noised sums. Up to three rounds also release the curvature."""
 
     @property
     def statistic_share(self) -> float:
@@ -111,10 +111,10 @@ class NoisyNewton(Newton):
         return updates | self._apply_step(fit, fit.weights, velocity, remaining_loss)
 
     def _choose_curvature_cap(self, fit: AdditiveState) -> float:
-        classes = len(self.study.table.classes)
-        if classes == 0:
+        num_classes = len(self.study.table.classes)
+        if num_classes == 0:
             return _REGRESSION_CAP
-        if classes == 2:  # rows of a rare outcome have little curvature, and a lower cap means less noise
+        if num_classes == 2:  # rows of a rare outcome have little curvature, and a lower cap means less noise
             intercept = fit.weights[0, 0]
             rare_class_odds = np.exp(-abs(intercept))
             return float(np.clip(_BINARY_CAP_PER_ODDS * rare_class_odds, *_BINARY_CAP_LIMITS))

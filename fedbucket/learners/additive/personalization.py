@@ -22,8 +22,8 @@ from fedbucket.tables.rows.training_rows import read_training_rows
 
 # The prior mean of the weights, in the order of `_MODEL_NAMES`. With few rows, the stack stays near this mean.
 _PRIOR_WEIGHTS = np.array([1.0, 0.0, 0.0])
-_WEIGHT_PENALTY = 4.0  # the precision of a weight's normal prior
-_INTERCEPT_PENALTY = 0.25  # the precision of the intercept's normal prior
+_WEIGHT_PENALTY = 4.0  # the inverse variance of a weight's normal prior
+_INTERCEPT_PENALTY = 0.25  # the inverse variance of the intercept's normal prior
 _MODEL_NAMES = ("federated", "own additive", "own boosted trees")
 
 
@@ -118,7 +118,8 @@ def _weigh_scores(scores: Floats, measure: Callable[[Floats], tuple[float, Float
     penalties = np.repeat([_WEIGHT_PENALTY, _INTERCEPT_PENALTY], [models, outputs])
 
     def objective(parameters: Floats) -> tuple[float, Floats]:
-        stacked = np.tensordot(parameters[:models], centred, 1) + base_score + parameters[models:]
+        model_weights, score_shift = np.split(parameters, [models])
+        stacked = np.tensordot(model_weights, centred, 1) + base_score + score_shift
         loss, residuals = measure(stacked)
         gradient = np.append(np.tensordot(centred, residuals), residuals.sum(axis=0))
         from_prior = parameters - prior

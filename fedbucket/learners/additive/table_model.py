@@ -111,7 +111,7 @@ class AdditiveTableModel(TableModel):
             return self
         notices = self._list_study_notices()
         if client not in self.sites and make_id(str(client)) in self.sites:
-            client = make_id(str(client))
+            client = make_id(str(client))  # the caller gave the site's name instead of its id
         if client not in self.sites:
             sentence = f"The model was fitted without rows of {client} and predicts for the average site."
             notices.append(Notice("mean-intercept", sentence, remedy="Validate it on that site's rows first."))
@@ -145,20 +145,20 @@ class AdditiveTableModel(TableModel):
     def explain_row(self, row: Parsed) -> Explanation:
         """Return the contributions of each column, each pair and the site to one row's scores."""
         model = self.predictor
-        terms: dict[tuple[str, ...], tuple[float, ...]] = {}
+        contributions: dict[tuple[str, ...], tuple[float, ...]] = {}
         for term in model.terms:
             if term.is_offset:
                 continue
             effects = term.locate(model.knots, row).interpolate(model.effects[term.nodes])
-            terms[(term.name,)] = tuple(effects[0].tolist())
+            contributions[(term.name,)] = tuple(effects[0].tolist())
         for pair in model.pairs:
             pair_scores = model.score_pair(pair, row)
-            terms[pair.first.name, pair.second.name] = (float(pair_scores[0]),)
+            contributions[pair.first.name, pair.second.name] = (float(pair_scores[0]),)
         if model.site is not None:
-            terms[()] = tuple(model.site_effects[model.site].tolist())  # the site's effect reads no column
+            contributions[()] = tuple(model.site_effects[model.site].tolist())  # the site's effect reads no column
         if self.table.has_log_link:
-            return Explanation("rate", "the average for that input", terms)
-        return Explanation("odds" if self.classes else "value", "the average for that input", terms)
+            return Explanation("rate", "the average for that input", contributions)
+        return Explanation("odds" if self.classes else "value", "the average for that input", contributions)
 
     def add_onnx_scores(self, graph: "Graph", parsed: dict[str, str]) -> str:
         from fedbucket.learners.additive.onnx_scores import additive_scores, apply_log_link  # imports onnx

@@ -66,7 +66,7 @@ class ArrayTraining:
 
         source = client_source(self._folder, self._client, self._cache)
         try:
-            metrics = self._share_metrics(task, before, source, settings)
+            metrics = self._compute_shared_metrics(task, before, source, settings)
         except FedbucketError as error:
             self._log_or_raise(error, assignment, source, "no metrics are shared")
             metrics = {}
@@ -80,7 +80,7 @@ class ArrayTraining:
 
         # Differential privacy and secure aggregation need the change in the weights. Other studies send the weights.
         if assignment.mechanism is None and settings.secure_aggregation is None:
-            return Learned({}, metrics, weights=select_floating(after))  # {}: no difference
+            return Learned(difference={}, metrics=metrics, weights=select_floating(after))
         with np.errstate(all="ignore"):  # the mechanism replaces a difference that is not finite by 0
             difference = {
                 name: np.asarray(np.subtract(array, before[name], dtype=np.float64))
@@ -115,14 +115,16 @@ class ArrayTraining:
             )
 
         task.evaluate(after, source, "validation")  # it must work even if no metrics are shared
-        shared_metrics = self._share_metrics(task, after, source, settings)
+        shared_metrics = self._compute_shared_metrics(task, after, source, settings)
         notes = []
         if not shared_metrics and settings.stop.patience is not None:
             notes.append("evaluate() gives no validation metrics, so this site does not count in early stopping")
         shapes = {name: array.shape for name, array in before.items()}
         return PreflightResult(notes, shapes, frozen=None)
 
-    def _share_metrics(self, task: ArrayTask, weights: Weights, source: str, settings: FederationSettings) -> Metrics:
+    def _compute_shared_metrics(
+        self, task: ArrayTask, weights: Weights, source: str, settings: FederationSettings
+    ) -> Metrics:
         if settings.metrics.share == "none":
             return {}
         evaluation = task.evaluate(weights, source, "validation")

@@ -68,5 +68,5 @@ def _describe_differences(weights: Weights, like: Weights) -> Iterator[str]:
         expected = like[name].shape if name in like else "absent"
         if got != expected:
             yield f"  {escape_invisible(name)}: expected {expected}, got {got}"
-        elif (weights[name].dtype.kind == "f") != (like[name].dtype.kind == "f"):
+        elif (weights[name].dtype.kind == "f") != (like[name].dtype.kind == "f"):  # only one is floating-point
             yield f"  {escape_invisible(name)}: expected {like[name].dtype}, got {weights[name].dtype}"

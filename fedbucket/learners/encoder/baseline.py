@@ -42,7 +42,7 @@ def fit_baseline(table: Table, rows: Columns) -> Head | None:
     for ridge in _RIDGES:
         weights = _minimize(features[~is_validation], targets[~is_validation], ridge, weights)
         loss, _ = _compute_loss_and_gradient(weights, features[is_validation], targets[is_validation], ridge=0.0)
-        if loss >= best_loss:
+        if loss >= best_loss:  # the ridges descend, so the remaining ones are expected to overfit even more
             break
         best_loss = loss
         best_ridge = ridge
@@ -80,14 +80,14 @@ def _compute_loss_and_gradient(
 ) -> tuple[float, Floats]:
     """Return the summed log loss with its penalty, and the gradient. The intercept is hardly penalised."""
     scores = features @ weights  # (n, features) @ (features, classes)
-    rows = np.arange(len(targets))
+    row_indices = np.arange(len(targets))
     scores -= scores.max(axis=1, keepdims=True)
     log_probabilities = scores - np.log(np.exp(scores).sum(axis=1, keepdims=True))
     residuals = np.exp(log_probabilities)
-    residuals[rows, targets] -= 1
+    residuals[row_indices, targets] -= 1
 
     penalty_factors = np.append(np.ones(len(weights) - 1), _INTERCEPT_PENALTY)
     penalty_gradient = ridge * weights * penalty_factors[:, None]
     penalty = (penalty_gradient * weights).sum() / 2  # ½·ridge·weight², summed over the weights
-    loss = float(penalty - log_probabilities[rows, targets].sum())
+    loss = float(penalty - log_probabilities[row_indices, targets].sum())
     return loss, features.T @ residuals + penalty_gradient

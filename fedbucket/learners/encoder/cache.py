@@ -14,7 +14,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.weights import layout
 
-_PART_ROWS = 2000
+_PART_ROWS = 2000  # new embeddings are saved once there are this many
 _KEY_BYTES = 32
 _ENCODER = "encoder_sha256"  # a part's metadata hold the digest of the encoder's settings under this key
 

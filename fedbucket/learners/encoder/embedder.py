@@ -88,18 +88,18 @@ class Embedder:
         """
         self.prepare()
         embeddings = np.empty((len(cells), self._encoder.width), np.float32)
-        computed = 0
+        num_computed = 0
         try:
             for row, cell in enumerate(cells):
                 embeddings[row], is_new = self._embed_cell(cell, base)
                 if is_new:
-                    computed += 1
-                    if computed % REPORTED_ROWS == 0 and row + 1 < len(cells):
+                    num_computed += 1
+                    if num_computed % REPORTED_ROWS == 0 and row + 1 < len(cells):
                         self._log_progress(row + 1, len(cells))
                     after_row()
         finally:
             self._cache.save()
-        if computed >= REPORTED_ROWS:
+        if num_computed >= REPORTED_ROWS:
             self._log_progress(len(cells), len(cells))
         return embeddings
 

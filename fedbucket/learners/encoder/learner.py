@@ -6,7 +6,8 @@ In every round a row adds a vector of norm at most 1: a unit vector, or the oute
 tune nothing: the step size follows from the noise and the number of rows, and stopping after few steps is the only
 regularisation.
 
-A class's *misfit* is the sum of its rows' squared clipped residuals. Only a study without noise releases it.
+A class's *misfit* is the sum of its rows' squared clipped residuals. Only a study without noise releases it, because
+it is not covered by the bound on a row's norm.
 """
 
 import math
@@ -180,13 +181,14 @@ class HeadLearner(SumLearner):
 
     def _evaluation_index(self, round_: int) -> int:
         """Return a round's position among the evaluation rounds, which end the plan."""
-        return round_ - (len(self.plan) - len(SHARES))
+        first_evaluation_round = len(self.plan) - len(SHARES)  # `SHARES` has one entry per evaluation round
+        return round_ - first_evaluation_round
 
     def _centre(self, total: Total) -> State:
         """Estimate the number of rows and the mean embedding.
 
-        The row count is a precision-weighted mean of the declared and the noised count. The mean embedding is shrunk
-        towards zero by the share of it that is noise (the James-Stein estimator).
+        The row count is the inverse-variance weighted mean of the declared and the noised count. The mean embedding is
+        shrunk towards zero by the share of it that is noise (the James-Stein estimator).
         """
         declared = self.study.rows
         noised_rows = total.values[-1] / _COUNT_WEIGHT

@@ -171,7 +171,8 @@ def _find_image_column(sites: Sites) -> str:
         cells = []
         for counts in sites.values(name):
             cells += [cell.strip() for cell in counts if cell.strip()]
-        return 2 * sum(map(is_image_name, cells)) > len(cells)
+        image_names = [cell for cell in cells if is_image_name(cell)]
+        return len(image_names) > len(cells) / 2
 
     columns = [name for name in sites.names if holds_paths(name)]
     if len(columns) != 1:
@@ -186,8 +187,8 @@ def _choose_classes(sites: Sites, target: str, counts: ValueCounts) -> list[str]
     """Return the classes that occur in enough persons for their names to appear in the shared schema."""
     rows_by_value = counts.words
     # `holders` counts the persons with a value. `common` lists the values that enough persons share to be published.
-    largest = {text for text, _ in rows_by_value.most_common(2) if counts.holders(text) >= _MIN_CLASS_PERSONS}
-    levels = sorted({*counts.common(), *largest} - {""})  # an empty cell is a missing value, and not a class
+    largest_classes = {text for text, _ in rows_by_value.most_common(2) if counts.holders(text) >= _MIN_CLASS_PERSONS}
+    levels = sorted({*counts.common(), *largest_classes} - {""})  # an empty cell is a missing value, and not a class
     covers_most_rows = 2 * sum(rows_by_value[level] for level in levels) >= rows_by_value.total()
     # Accept a target with few classes even if most rows are in rare classes. Such a data set is small, and the warning
     # about excess noise then asks the user for more rows.

@@ -55,9 +55,9 @@ class EncoderSite(SumSite):
         self._folder = locate_own_copy(access.client, access.folder)
         self._cache = EmbeddingCache(access.state, self.settings.name, sha256(self._encoder.to_bytes()))
         self._embedder = Embedder(self._encoder, self._folder, self._cache, self.id, access.client.device)
-        self._table_rows = self._sums  # the base class's reader, which gives texts and paths
+        self._table_reader = self._sums  # the base class's reader, which gives texts and paths
         self._sums = _EmbeddedSums(access, self._find_source, self._embed_split)
-        self._downloads = 0
+        self._num_downloads = 0
         self._test_sets: dict[str, Columns] = {}
 
     def load_pretrained(self) -> None:
@@ -73,7 +73,7 @@ class EncoderSite(SumSite):
                 f"left out: {count(len(unreadable), 'image')}, such as {path!r}, which {reason}. "
                 "`fedbucket check` lists all unreadable images"
             )
-        return PreflightResult(notes, {}, frozen=None)  # {}: no tensor shapes
+        return PreflightResult(notes, shapes={}, frozen=None)
 
     def count_unusable_held_out(self) -> int:
         cells = self._read_split().held_out.values[self._encoder.column]
@@ -140,7 +140,7 @@ class EncoderSite(SumSite):
         is_emptied = is_image_folder and not (has_images(folder) or find_manifest(folder))
         if is_emptied:
             return _make_empty_split(self.table)
-        return self._table_rows.read_located(source, self.settings).rows.sample()
+        return self._table_reader.read_located(source, self.settings).rows.sample()
 
     def _embed_split(self) -> Split:
         """Return the training and held-out rows with their embeddings.
@@ -174,9 +174,9 @@ class EncoderSite(SumSite):
 
     def _after_download(self, stamp: bytes, content: bytes) -> None:
         self._embedder.add_downloaded(stamp, content)
-        self._downloads += 1
-        if self._downloads % REPORTED_ROWS == 0:
-            log.warning("%s: downloaded and embedded %d images", self.id, self._downloads)
+        self._num_downloads += 1
+        if self._num_downloads % REPORTED_ROWS == 0:
+            log.warning("%s: downloaded and embedded %d images", self.id, self._num_downloads)
         super()._after_download(stamp, content)
 
     def _save_caches(self) -> None:

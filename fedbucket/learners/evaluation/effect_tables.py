@@ -22,7 +22,7 @@ def tabulate_effects(
     by_pair = [row for pair in pairs for row in _list_pair_rows(table, pair)]
     by_site = []
     for site in sites:
-        by_site += [(site.site, *cells) for cells in _list_outputs(table, site.values)]
+        by_site += [(site.site, *cells) for cells in _list_score_cells(table, site.values)]
     effect_columns = ("outcome", "effect", "scale")
     tables = [
         DataTable("importance", ("column", "importance"), importances),
@@ -41,13 +41,14 @@ def _list_effect_rows(table: Table, effect: Effect) -> Iterator[tuple[Any, ...]]
     points = [
         (_format_point(table, effect.column, at), values) for at, values in zip(effect.at, effect.values, strict=True)
     ]
-    if effect.otherwise and effect.kind == "category":  # the effect of an unlisted category or a missing number
+    # `effect.otherwise` is the effect of an unlisted category, or of a missing number.
+    if effect.otherwise and effect.kind == "category":
         points.append(("(any other)", effect.otherwise))
     elif effect.otherwise and any(effect.otherwise):
         points.append(("(missing)", effect.otherwise))
     for point, values in points:
         value_and_level = (None, point) if isinstance(point, str) else (point, None)
-        for cells in _list_outputs(table, values):
+        for cells in _list_score_cells(table, values):
             yield effect.column, *value_and_level, *cells
 
 
@@ -56,7 +57,7 @@ def _list_pair_rows(table: Table, pair: PairEffect) -> Iterator[tuple[Any, ...]]
     first_points, second_points = pair.at
     for first_at, values in zip(first_points, pair.values, strict=True):
         for second_at, value in zip(second_points, values, strict=True):
-            (cells,) = _list_outputs(table, [value])
+            (cells,) = _list_score_cells(table, [value])  # a pair has an effect on a single score
             yield first, _format_point(table, first, first_at), second, _format_point(table, second, second_at), *cells
 
 
@@ -67,7 +68,7 @@ def _format_point(table: Table, name: str, point: Any) -> Any:
     return point
 
 
-def _list_outputs(table: Table, values: Sequence[float]) -> list[tuple[str, float, str]]:
+def _list_score_cells(table: Table, values: Sequence[float]) -> list[tuple[str, float, str]]:
     """Return the cells (outcome, effect, scale) for each score. `values` has the effect on each score."""
     if len(table.classes) > 2:
         return [(name, value, "logit") for name, value in zip(table.classes, values, strict=True)]

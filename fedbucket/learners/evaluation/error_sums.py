@@ -65,7 +65,7 @@ class ErrorMoments:
 class ErrorSums:
     """The sums of both rounds. One row adds a vector of L2 norm at most 1, for any state and any predictions."""
 
-    size = len(_ERROR_EDGES) + 1
+    size = len(_ERROR_EDGES) + 1  # the number of bins in the first round
 
     def initial_state(self) -> State:
         """Return the tensors before the first round."""
@@ -93,8 +93,9 @@ class ErrorSums:
         limit = max(EvaluationState(state).threshold, MIN_LIMIT)
         deviations = np.clip(deviations / limit, -1, 1)
         errors = np.clip(errors / limit, -1, 1)
-        sums = np.array([np.ones(len(sizes)), deviations, deviations**2, errors**2, sizes > limit]) @ weights
-        return np.pad(sums * _WEIGHTS, (0, self.size - len(sums)))
+        is_clipped = sizes > limit
+        sums = np.array([np.ones(len(sizes)), deviations, deviations**2, errors**2, is_clipped]) @ weights
+        return np.pad(sums * _WEIGHTS, (0, self.size - len(sums)))  # both rounds' vectors have the same length
 
     def step(self, index: int, state: State, total: Total) -> State:
         """Return the limit after the first round, and the result after the second."""
@@ -130,7 +131,8 @@ def _find_limit(counts: Floats, noise_sd: float) -> float:
     rows = cumulative[-1]
     # Bin i ends at edge i. `covering_bin` has the lowest edge that clips few enough rows. `affordable_bin` has the
     # highest edge with noise_sd × edge² / rows ≤ `_AFFORDABLE_NOISE`.
-    covering_bin = occupied[0] + int(np.argmax(cumulative >= (1 - _FEW_CLIPPED) * rows))
+    covers_enough = cumulative >= (1 - _FEW_CLIPPED) * rows  # for each bin, starting at the first occupied one
+    covering_bin = occupied[0] + int(np.argmax(covers_enough))
     affordable_bin = int(np.searchsorted(noise_sd * _ERROR_EDGES**2, _AFFORDABLE_NOISE * rows, "right")) - 1
     # Take the higher of the two, but never go beyond the last occupied bin, or the last edge.
     limit_bin = min(max(covering_bin, affordable_bin), last, len(_ERROR_EDGES) - 1)

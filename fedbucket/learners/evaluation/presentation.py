@@ -115,15 +115,16 @@ def _state_answer(evaluation: Evaluation, table: Table, names: Names) -> Answer:
         return Answer(f"The model of {outcome} predicts ", _format_metric(evaluation, RATIO), rest)
     if main_metric not in evaluation.metrics:
         return Answer(f"A model of {outcome} was fitted, but ", "its quality is not known", ".")
+    # The formatted estimate is its value, a space, and its interval.
     value, interval = format_ratio(evaluation.metrics[main_metric], CI).split(" ", 1)
     if len(table.classes) > 2:
-        figure = f"a mean AUC of {value}"
+        metric_text = f"a mean AUC of {value}"
     else:
-        figure = f"an {label(main_metric)} of {value}"
+        metric_text = f"an {label(main_metric)} of {value}"
     rows = _describe_rows(evaluation, names)
     if _has_site_effects(names):
         rows += ", including the effect of the site"
-    return Answer(f"The model predicts {outcome} with ", figure, f" {interval} on {rows}.")
+    return Answer(f"The model predicts {outcome} with ", metric_text, f" {interval} on {rows}.")
 
 
 def _is_ratio_upper_bound(evaluation: Evaluation) -> bool:
@@ -180,11 +181,11 @@ def _tabulate(evaluation: Evaluation, names: Names) -> exhibits.Table:
         f"Performance on {_describe_rows(evaluation, names)}",
         ("Measure", f"Estimate ({CI})", "Standard error"),
         tuple(rows),
-        (note, *_describe_clipping(evaluation)),
+        (note, *_describe_capping_and_clipping(evaluation)),
     )
 
 
-def _describe_clipping(evaluation: Evaluation) -> Iterator[str]:
+def _describe_capping_and_clipping(evaluation: Evaluation) -> Iterator[str]:
     if evaluation.capping is not None:
         yield (
             f"For predicted over observed, amounts were capped at {format_significant(evaluation.capping.cap)}. "
@@ -269,4 +270,4 @@ def _describe_methods(evaluation: Evaluation, settings: FederationSettings, name
         f"About a fifth of the {names.nouns} at each site were held out from fitting, and used to evaluate the model. "
         f"{interval_note}"
     )
-    yield from _describe_clipping(evaluation)
+    yield from _describe_capping_and_clipping(evaluation)

@@ -84,7 +84,7 @@ class RiskBins:
         They are uniform in an inner bin. In the outer bins they are exponential, with the given scales.
         """
         logits = logit(self.edges)
-        tail = -np.log(_BIN_QUANTILES)
+        tail = -np.log(_BIN_QUANTILES)  # quantiles of the exponential distribution with scale 1
         inner = logits[:-1, None] + np.diff(logits)[:, None] * _BIN_QUANTILES
         return np.vstack([logits[0] - lower_tail * tail, inner, logits[-1] + upper_tail * tail])
 
@@ -121,8 +121,9 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, most: in
     balanced_rows = 4 * positives.sum() * (1 - positives.sum() / rows.sum())
     rows_per_noise = balanced_rows / len(counts) / max(later_noise_sd, _TINY)  # for one output
     # The upper limit is the number of bins that `most` edges delimit.
-    bins = int(np.clip(round(_BINS_FACTOR * rows_per_noise ** (1 / 3)), _MIN_BINS, most + 1))
-    edge_logits = np.interp(np.arange(1, bins) / bins, np.append(0.0, balanced_cdf), cell_edges)
+    num_bins = int(np.clip(round(_BINS_FACTOR * rows_per_noise ** (1 / 3)), _MIN_BINS, most + 1))
+    edge_quantiles = np.arange(1, num_bins) / num_bins
+    edge_logits = np.interp(edge_quantiles, np.append(0.0, balanced_cdf), cell_edges)
     return expit(edge_logits)
 
 
@@ -148,6 +149,7 @@ def _fit_normal(cell_middles: Floats, counts: Floats, noise_sd: float) -> Floats
 
 
 def _log_losses_by_outcome(logits: Floats) -> Floats:
+    """Return −log(1 − p) and −log(p), stacked along a new first axis, where p = expit(logits)."""
     return np.array([np.logaddexp(0, logits), np.logaddexp(0, -logits)])
 
 

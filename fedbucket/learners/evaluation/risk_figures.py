@@ -57,13 +57,13 @@ def evaluate_risks(total: RiskCounts, largest_error: float = LARGEST_ERROR) -> E
     is_binary = len(total.counts) == 1
     pooled = total.counts.sum(axis=0)  # from shape (outputs, 2, bins) to (2, bins): negative rows, then positive rows
     noise_variance = len(total.counts) * total.noise_sd**2
-    is_row = np.ones(pooled.shape)  # 1 for the cells that together count each row once
+    row_cells = np.ones(pooled.shape)  # 1 for the cells that together count each row once
     if not is_binary:
-        is_row[0] = 0.0  # a row is negative for several classes, but positive for only one
-    rows = estimate_from_sd(float((is_row * pooled).sum()), math.sqrt(is_row.sum() * noise_variance))
+        row_cells[0] = 0.0  # a row is negative for several classes, but positive for only one
+    rows = estimate_from_sd(float((row_cells * pooled).sum()), math.sqrt(row_cells.sum() * noise_variance))
 
     auc = _estimate_mean_auc(total, largest_error)
-    metrics = {"auc": auc, "log_loss": _estimate_log_loss(total, is_row, pooled, noise_variance)}
+    metrics = {"auc": auc, "log_loss": _estimate_log_loss(total, row_cells, pooled, noise_variance)}
     if is_binary:
         metrics["predicted_over_observed"] = _predicted_over_observed(total, pooled, noise_variance)
     evaluation = gather_metrics(metrics, rows)
@@ -109,7 +109,8 @@ def _estimate_mean_auc(total: RiskCounts, largest_error: float) -> Estimate | st
     is_visible = (total.counts.sum(axis=2) > max(min_rows, _EMPTY_COUNT)).all(axis=1)
     if is_visible.sum() <= len(is_visible) / 2:
         return TOO_FEW
-    aucs, variances, binning_sds = np.array([_estimate_auc(counts, total) for counts in total.counts[is_visible]]).T
+    estimates_by_output = [_estimate_auc(counts, total) for counts in total.counts[is_visible]]
+    aucs, variances, binning_sds = np.array(estimates_by_output).T
     # The outputs' random errors are treated as independent, but their binning errors may all have the same sign.
     mean_error = math.hypot(math.sqrt(variances.sum()), binning_sds.sum()) / len(aucs)
     mean = estimate_from_sd(float(aucs.mean()), mean_error).within(0, 1)
@@ -178,12 +179,12 @@ def _correct_for_ties(binned_auc: float, negatives: Floats, positives: Floats, w
     return auc, binning_sd
 
 
-def _estimate_log_loss(total: RiskCounts, is_row: Floats, counts: Floats, noise_variance: float) -> Estimate | str:
-    """Return the mean log loss, or why it is withheld. `is_row` selects the cells that count each row once."""
-    binning_sds = is_row * total.bins.loss_sds * np.maximum(counts, 0)
+def _estimate_log_loss(total: RiskCounts, row_cells: Floats, counts: Floats, noise_variance: float) -> Estimate | str:
+    """Return the mean log loss, or why it is withheld. `row_cells` selects the cells that count each row once."""
+    binning_sds = row_cells * total.bins.loss_sds * np.maximum(counts, 0)
     offset = _shrink_offset(total.loss_offset, float(np.linalg.norm(binning_sds)))
     loss = estimate_ratio(
-        is_row * total.bins.losses, is_row, counts, np.full(counts.shape, noise_variance), offset, sampled=True
+        row_cells * total.bins.losses, row_cells, counts, np.full(counts.shape, noise_variance), offset, sampled=True
     )
     if loss is None:
         return TOO_FEW
@@ -231,6 +232,7 @@ def _compute_roc_curve(counts: Floats) -> tuple[tuple[float, float], ...]:
     # Noised counts can be negative, so force the rates to lie in [0, 1] and never to decrease.
     rates = np.maximum.accumulate(np.clip(shares_above, 0, 1), axis=1)
     stride = math.ceil(counts.shape[1] / _ROC_POINTS)
+    # Thin the points out. The last bin is skipped, because the end point (1, 1) stands for it.
     false_positive_rates, true_positive_rates = rates[:, :-1:stride].tolist()
     return ((0.0, 0.0), *zip(false_positive_rates, true_positive_rates, strict=True), (1.0, 1.0))
 
@@ -238,7 +240,8 @@ def _compute_roc_curve(counts: Floats) -> tuple[tuple[float, float], ...]:
 def _list_calibration_bins(total: RiskCounts, counts: Floats, noise_variance: float) -> Iterator[CalibrationBin]:
     """Yield up to ten groups of neighbouring bins. A group is skipped if its observed share is too uncertain."""
     ends = np.concatenate([[0.0], total.bins.edges, [1.0]])
-    for group in np.array_split(np.arange(counts.shape[1]), min(counts.shape[1], _CALIBRATION_GROUPS)):
+    bin_count = counts.shape[1]
+    for group in np.array_split(np.arange(bin_count), min(bin_count, _CALIBRATION_GROUPS)):
         non_events, events = counts[:, group].sum(axis=1).tolist()  # `counts` has the shape (2, bins)
         noise_sd = math.sqrt(len(group) * noise_variance)
         share = estimate_share(estimate_from_sd(events, noise_sd), estimate_from_sd(non_events, noise_sd))

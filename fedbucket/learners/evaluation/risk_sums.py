@@ -64,15 +64,15 @@ class RiskSums:
     """
 
     def __init__(self, classes: int, is_noised: bool) -> None:
-        self._outputs = 1 if classes == 2 else classes
-        self._edges = _NOISED_EDGES if is_noised else _EXACT_EDGES
-        self._least_reach = _MIN_REACH if is_noised else _LARGEST_LOSS
-        self._shape = (self._outputs, 2, self._edges + 1)  # (outputs, outcomes, bins)
+        self._num_outputs = 1 if classes == 2 else classes
+        self._max_edges = _NOISED_EDGES if is_noised else _EXACT_EDGES
+        self._min_reach = _MIN_REACH if is_noised else _LARGEST_LOSS
+        self._shape = (self._num_outputs, 2, self._max_edges + 1)  # (outputs, outcomes, bins)
         self.size = math.prod(self._shape) + len(_OFFSET_WEIGHTS)
 
     def initial_state(self) -> State:
-        """Return the tensors before the first round. `counted_at`, `counts` and `offsets` hold the newest result."""
-        edges = pad(expit(GRID), self._edges)
+        """Return the tensors before the first round. `EvaluationState` describes each of them."""
+        edges = pad(expit(GRID), self._max_edges)
         return {
             "evaluation.edges": edges,
             "evaluation.reach": np.array([_LARGEST_LOSS]),
@@ -95,16 +95,16 @@ class RiskSums:
         risks = np.clip(np.nan_to_num(risks), 0, 1)
         risk_bins = np.searchsorted(bins.edges, risks, "right")
         is_binary = risks.shape[1] == 2
-        scored_classes = [1] if is_binary else range(self._outputs)
+        scored_classes = [1] if is_binary else range(self._num_outputs)
 
-        width = self._edges + 1
+        width = self._max_edges + 1
         histograms = []
         for scored_class in scored_classes:
             # The first `width` cells count the other rows, and the next `width` cells count the rows of this class.
             cells = risk_bins[:, scored_class] + np.where(outcomes == scored_class, width, 0)
             histograms.append(np.bincount(cells, weights, 2 * width))
         # A row is counted once per output, so dividing by √outputs keeps its norm within `_HISTOGRAM_WEIGHT`.
-        counts = np.concatenate(histograms) * _HISTOGRAM_WEIGHT / math.sqrt(self._outputs)
+        counts = np.concatenate(histograms) * _HISTOGRAM_WEIGHT / math.sqrt(self._num_outputs)
 
         rows = np.arange(len(risks))
         losses = -np.log(np.maximum(risks[rows, outcomes], MIN_PROBABILITY))
@@ -125,7 +125,7 @@ class RiskSums:
         histogram_sums = total.values[: -len(_OFFSET_WEIGHTS)]
         offset_sums = total.values[-len(_OFFSET_WEIGHTS) :]
         # The scales undo the weights and divisions of `sum_rows`.
-        scale = math.sqrt(self._outputs) / _HISTOGRAM_WEIGHT
+        scale = math.sqrt(self._num_outputs) / _HISTOGRAM_WEIGHT
         counts = scale * histogram_sums.reshape(self._shape)  # shape (outputs, 2, bins)
         noise_sd = scale * total.noise_sd
         counted_edges = EvaluationState(state).edges
@@ -142,9 +142,9 @@ class RiskSums:
 
         on_grid = counts[..., : len(GRID) + 1]  # the first round's bins, without the padding
         second_noise_sd = noise_sd * math.sqrt(SHARES[0] / SHARES[1])  # noise is proportional to 1 / √(budget share)
-        edges = place_edges(on_grid, noise_sd, second_noise_sd, self._edges)
-        reach = max(self._least_reach, _find_reach(on_grid, noise_sd, RiskBins(edges)))
-        return updates | {"evaluation.edges": pad(edges, self._edges), "evaluation.reach": np.array([reach])}
+        edges = place_edges(on_grid, noise_sd, second_noise_sd, self._max_edges)
+        reach = max(self._min_reach, _find_reach(on_grid, noise_sd, RiskBins(edges)))
+        return updates | {"evaluation.edges": pad(edges, self._max_edges), "evaluation.reach": np.array([reach])}
 
 
 def read_risk_counts(state: State) -> RiskCounts:

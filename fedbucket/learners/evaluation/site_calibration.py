@@ -66,6 +66,7 @@ def find_miscalibration(table: Table, parts: Iterable[tuple[Floats, Columns]]) -
     log_odds_ratios = 2 * np.log(np.tan(predicted_angles) / np.tan(observed_angles))  # the odds are tan²(angle)
     z_scores[np.abs(log_odds_ratios) <= math.log(_NOTABLE_RATIO)] = 0.0  # too small to matter
 
+    # Of two classes, judge the positive one. Of more, judge the class with the clearest gap.
     index = 1 if len(table.classes) == 2 else int(z_scores.argmax())
     if z_scores[index] <= _SIGNIFICANT_Z:
         return None
@@ -82,7 +83,7 @@ def _pool_deviations(parts: list[tuple[int, float, float]]) -> float:
 def _check_mean(parts: Iterable[tuple[Floats, Floats, Floats]]) -> Miscalibration | None:
     """Compare a regression's mean prediction with its mean outcome. Each part is (predictions, targets, weights)."""
     total_weight = 0.0
-    sums = np.zeros(2)
+    sums = np.zeros(2)  # of the predictions, and of the targets
     lowest_target = math.inf
     error_moments = []
     target_moments = []
@@ -104,7 +105,7 @@ def _check_mean(parts: Iterable[tuple[Floats, Floats, Floats]]) -> Miscalibratio
     is_ratio_large = lowest_target >= 0 and not is_ratio_near_one
     is_large = is_ratio_large or gap > _NOTABLE_DEVIATIONS * _pool_deviations(target_moments)
     if is_large and gap > _SIGNIFICANT_Z * standard_error:
-        return Miscalibration(None, predicted, observed)  # None: a numeric target has no class
+        return Miscalibration(level=None, predicted=predicted, observed=observed)
     return None
 
 

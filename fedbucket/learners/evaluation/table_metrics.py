@@ -106,6 +106,7 @@ def score_constant(table: Table, trained: Iterable[Columns], rows: Columns) -> C
 
 
 def _calibration_error(risks: Floats, outcomes: NDArray[np.bool_]) -> float:
+    """Return the mean gap between observed and predicted risk over quantile bins, weighted by the bins' rows."""
     edges = np.quantile(risks, np.linspace(0, 1, _CALIBRATION_BINS + 1)[1:-1])
     residual_sums = np.bincount(np.searchsorted(edges, risks), outcomes - risks)
     return float(np.abs(residual_sums).sum() / len(risks))

@@ -29,7 +29,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 LEVEL = "level"
 _LEVEL_SHARES = (0.2, 0.8)  # how the two level rounds divide their budget
-_WEIGHTS = np.sqrt([0.9, 0.1])  # the weights of a row's residual and of its prediction
+_WEIGHTS = np.sqrt([0.9, 0.1])  # for a row's residual and its prediction; the squares add up to the norm bound of 1
 _NOISE_LIMITS = (0.015, 0.07)  # the acceptable noise of a level round, relative to the total amount
 _PREDICTION_CAP = 20.0  # as a multiple of the mean amount
 _MIN_PREDICTED = 0.05  # the floor of the predicted total, as a share of the expected total
@@ -132,7 +132,7 @@ class AmountRounds:
             "level.completed": np.array([fit.level_rounds + 1]),
             "level.last_factor": np.array([factor]),
         }
-        if index == 0:
+        if index == 0:  # prepare the second level round
             updates["level.caps"] = self._choose_caps({**state, **updates}, self.after_fit[1])
         return updates
 

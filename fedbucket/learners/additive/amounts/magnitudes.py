@@ -102,7 +102,7 @@ class Amounts(NamedTuple):
 
 
 def count_magnitudes(amounts: Floats, weights: Floats) -> Floats:
-    """Return a client's histogram. A row adds 1 to one bin, or nothing if its amount is 0."""
+    """Return a client's histogram. A row adds its weight to one bin, or nothing if its amount is 0."""
     bins = np.searchsorted(_EDGES, amounts)
     positive_weights = np.where(amounts > 0, weights, 0.0)
     return np.asarray(np.bincount(bins, positive_weights, minlength=len(CENTRES)), np.float64)

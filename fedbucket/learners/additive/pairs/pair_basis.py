@@ -56,7 +56,7 @@ def build_basis(terms: list[Term], state: State, waves: Waves) -> Floats:
     frequencies = np.arange(1.0, waves.number + 1)
     amplitudes = frequencies**-waves.decay
     amplitudes *= math.sqrt(_SQUARED_NORM / (amplitudes @ amplitudes))
-    for term, learned_range in zip(terms, marginals.ranges, strict=False):
+    for term, learned_range in zip(terms, marginals.ranges, strict=False):  # the extra last range is the target's
         if term.is_offset:  # an exposure, such as the time under observation, takes part in no interaction
             continue
         shares = term.shares(marginals.mass)  # each node's share of the estimated rows

@@ -95,7 +95,7 @@ def _estimate_gains(
         variances[in_term] = eigenvalues
         rotation[np.ix_(in_term, in_term)] = eigenvectors
     gradient = np.zeros(sums.is_screened.shape)
-    gradient[sums.is_screened] = total.values[:-2]
+    gradient[sums.is_screened] = total.values[:-2]  # without the sums of the squared residuals and of the slopes
     gradient = rotation.T @ gradient @ rotation
 
     product_variances = np.outer(variances, variances) * fit.candidates[np.ix_(sums.owners, sums.owners)]

@@ -74,7 +74,7 @@ class PairSums:
         self._table = table  # only the log link needs it
         self.pairs = count_pairs(len(terms))
         self.owners = np.repeat(np.arange(len(terms)), [count_features(term, SCREENED) for term in terms])
-        self.is_screened = self.owners[:, None] < self.owners
+        self.is_screened = self.owners[:, None] < self.owners  # each pair of different inputs, once
         self.screening_size = int(self.is_screened.sum()) + 2  # with the sums of squared residuals and of slopes
         self.fitting_size = self.pairs * WIDTH**2 + len(terms) * WIDTH + self._levels
 
@@ -145,7 +145,7 @@ class PairSums:
         residuals, _ = _differentiate(self._table, self._target, scores, rows, state, THRESHOLD_FACTOR)
         # A row's squared norm must not exceed 1. The site's feature takes LEVEL², and pairs and curves take the rest.
         residuals *= math.sqrt(1 - LEVEL**2) * rows.weights / lengths
-        level_residuals, _ = _differentiate(self._table, self._target, scores, rows, state, clipping=1.0)
+        level_residuals, _ = _differentiate(self._table, self._target, scores, rows, state, threshold_factor=1.0)
         gradient = PairWeights(
             pairs=np.array([features[first].T @ (residuals[:, None] * features[second]) for first, second in pairs]),
             curves=np.array([residuals @ matrix for matrix in features]),
@@ -168,15 +168,16 @@ def _square_lengths(features: list[Floats]) -> Floats:
 
 
 def _differentiate(
-    table: Table | None, target: str, scores: Floats, rows: Columns, state: State, clipping: float
+    table: Table | None, target: str, scores: Floats, rows: Columns, state: State, threshold_factor: float
 ) -> tuple[Floats, Floats]:
     """Return each row's residual, from −1 to 1, and its slope, scaled to 0…1.
 
     Args:
-        clipping: multiplies the additive model's clipping threshold. A classification ignores it.
+        threshold_factor: multiplies the additive model's clipping threshold. A classification ignores it.
     """
     targets = rows.values[target]
-    if np.issubdtype(targets.dtype, np.integer):
+    has_classes = np.issubdtype(targets.dtype, np.integer)
+    if has_classes:
         risks = class_probabilities(scores[:, None])[:, 1]
         # Divide by the largest residual that either class could give. That divisor does not depend on the row's class,
         # so the expected residual is still 0 at the true risk, and the fitted risks stay calibrated.
@@ -185,11 +186,12 @@ def _differentiate(
         # The slope is risks × (1 − risks) / bound, which equals 1 − bound. Doubling scales it to 0…1.
         return (outcomes - risks) / bound, 2 * (1 - bound)
 
-    threshold = clipping * np.clip(PairState(state).threshold, SMALLEST_BOUND, LARGEST_RESIDUAL)
+    threshold = threshold_factor * np.clip(PairState(state).threshold, SMALLEST_BOUND, LARGEST_RESIDUAL)
     if table is not None and table.has_log_link:
         scores, amounts = scale_amounts(scores + centre_offsets(table, rows, state)[:, 0], targets, state)
         _, residuals, _ = measure_tweedie_loss(scores, amounts)
         errors = -residuals / threshold
     else:
         errors = (standardize(targets, state) - scores) / threshold
-    return np.clip(errors, -1, 1), (np.abs(errors) < 1).astype(np.float64)
+    slopes = (np.abs(errors) < 1).astype(np.float64)  # 0 for a clipped residual, which the score no longer changes
+    return np.clip(errors, -1, 1), slopes

@@ -60,7 +60,9 @@ def evaluate_checked(task: Task, module: Module, dataset: Dataset[Any], device: 
         tally = tally_split(task, module, dataset, device)
         return metrics_of_tally(tally.rows), tally.is_finite
     output, target = predictions(task, module, dataset, device)
-    return task.metrics(output, target), any(tensor.isfinite().any() for tensor in list_tensors(output))
+    metrics = task.metrics(output, target)
+    has_finite_output = any(tensor.isfinite().any() for tensor in list_tensors(output))
+    return metrics, has_finite_output
 
 
 def predictions(task: Task, module: Module, dataset: Dataset[Any], device: str) -> tuple[Any, Any]:
@@ -120,7 +122,7 @@ def tally_split(
         constant: scores of shape (classes,) that replace every output.
     """
     rows = []
-    is_finite = False
+    has_finite_output = False
     for batch, output in run_batches(task, module, dataset, device):
         scores, labels = task.align_classes(
             output, to_device(batch.targets, device), predicts_next_token(module, batch.inputs)
@@ -133,8 +135,8 @@ def tally_split(
             losses = functional.cross_entropy(scores.float(), labels, reduction="none")
             columns.append(losses.reshape(len(labels), -1).sum(dim=1, keepdim=True).double())
         rows.append(torch.cat(columns, dim=1).cpu())
-        is_finite = is_finite or bool(scores.isfinite().any())
-    return MetricCounts(torch.cat(rows), is_finite)
+        has_finite_output = has_finite_output or bool(scores.isfinite().any())
+    return MetricCounts(torch.cat(rows), has_finite_output)
 
 
 def metrics_of_tally(rows: Tensor) -> Metrics:

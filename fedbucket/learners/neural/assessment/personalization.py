@@ -88,8 +88,9 @@ def personalize_module(
     def losses() -> Iterator[float]:
         """Yield each candidate's validation loss, and keep the best candidate so far in `weights` and `description`."""
         nonlocal best_loss, description, weights
-        traces = [tuner.trace(scale, training_rows) for training_rows, _ in folds]
-        for steps, *fold_weights in zip(tuner.list_steps(), *traces, strict=True):
+        # The folds are fine-tuned side by side: each run yields its weights once per candidate.
+        fold_runs = [tuner.fine_tune(scale, training_rows) for training_rows, _ in folds]
+        for steps, *fold_weights in zip(tuner.list_steps(), *fold_runs, strict=True):
             loss = validate(fold_weights)
             if loss < best_loss:  # only the best candidate stays in memory
                 best_loss = loss
@@ -134,7 +135,7 @@ class _FineTuner:
         self._random = torch.Generator().manual_seed(0)
         self.start = _flatten([weight.detach() for weight in self._parameters])
 
-    def trace(self, scale: int, rows: Indices) -> Iterator[Tensor]:
+    def fine_tune(self, scale: int, rows: Indices) -> Iterator[Tensor]:
         """Fine-tune on `rows` with DoG, and yield the averaged weights at each step count of `list_steps`.
 
         The same tensor is yielded each time, and is updated in place.
@@ -145,8 +146,9 @@ class _FineTuner:
         step = 0
         max_distance = _FIRST_MOVE * (float(start.norm()) or 1.0)
         squared_gradient_sum = 0.0
-        for steps in self.list_steps():
-            for gradient in self._gradients(weights, rows, steps - step):
+        for candidate_steps in self.list_steps():
+            remaining_steps = candidate_steps - step
+            for gradient in self._gradients(weights, rows, remaining_steps):
                 step += 1
                 norm = float(gradient.norm())
                 if isfinite(norm) and norm > 0:

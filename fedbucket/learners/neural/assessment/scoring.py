@@ -115,6 +115,7 @@ def _best_constant(
         return log_shares.reshape(1, -1, *trailing_axes)
     mean = training_targets.to(output.dtype).mean(dim=0, keepdim=True)
     if not task.has_own_loss:
+        # An output outside [0, 1] cannot be a probability.
         are_logits = _are_classes(training_targets) and ((output < 0) | (output > 1)).any()
         return mean.logit(eps=_MIN_PROBABILITY) if are_logits else mean
 
@@ -128,7 +129,7 @@ def _best_constant(
 
 
 def _log_shares(training_targets: torch.Tensor, classes: int) -> torch.Tensor:
-    labels = training_targets[training_targets >= 0].long()
+    labels = training_targets[training_targets >= 0].long()  # the ignored label is negative
     counts = torch.bincount(labels, minlength=classes)[:classes]
     return (counts / len(labels)).clamp(min=_MIN_PROBABILITY).log()
 
@@ -145,7 +146,7 @@ def _score_with_own_metrics(task: Task, dataset: Dataset[Any], output: Any, targ
             return task.metrics(*select_rows((_without_batch_means(output), target), mask))
 
     if not count_rows(target):  # the targets cannot be divided into rows, so there is no jackknife
-        return Scores(rows=len(cast(Sized, dataset)), metrics=_finite(measure(None)), partial=())
+        return Scores(rows=len(cast(Sized, dataset)), metrics=_drop_non_finite(measure(None)), partial=())
     return _jackknife(_find_examples(task, dataset, count_rows(target)), measure)
 
 
@@ -183,14 +184,14 @@ def _jackknife(examples: torch.Tensor, measure: Callable[[torch.Tensor | None], 
     row_groups = (order % _JACKKNIFE_GROUPS)[examples]
     group_count = min(example_count, _JACKKNIFE_GROUPS) if example_count > 1 else 0
 
-    metrics = _finite(measure(None))
+    metrics = _drop_non_finite(measure(None))
     try:
         with warnings.catch_warnings(action="ignore"):  # a task's AUC may warn if the remaining rows lack a class
-            replicates = [_finite(measure(row_groups != group)) for group in range(group_count)]
+            replicates = [_drop_non_finite(measure(row_groups != group)) for group in range(group_count)]
     except TaskError:
         replicates = []  # the metrics then have no interval
     return Scores(rows=example_count, metrics=metrics, partial=tuple(replicates))
 
 
-def _finite(metrics: Metrics) -> Metrics:
+def _drop_non_finite(metrics: Metrics) -> Metrics:
     return {name: value for name, value in metrics.items() if math.isfinite(value)}

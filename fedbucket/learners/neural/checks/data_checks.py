@@ -76,7 +76,7 @@ def describe_mismatch(
     if not isinstance(inputs, Tensor) or not isinstance(targets, Tensor):
         return _describe_nested_failure(task, module, to_device((inputs, targets), device))
 
-    all_inputs, all_targets = tensors or (None, targets)
+    all_inputs, all_targets = tensors or (None, targets)  # if the data is not in memory, only this batch is checked
     tried_inputs = inputs
     try:
         with torch.no_grad():

@@ -87,7 +87,8 @@ def list_data_warnings(
     if tensors:
         warnings.append(describe_non_finite(tensors))
     if guarantee is not None and guarantee.unit == "example":
-        warnings.append(refuse_dependent_rows(task, source))
+        dependence_warning = refuse_dependent_rows(task, source)  # raises, or returns a warning or None
+        warnings.append(dependence_warning)
     return [note for note in warnings if note]
 
 
