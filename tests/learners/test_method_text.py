@@ -26,3 +26,13 @@ def test_paragraph_describes_the_steps_and_the_noise(tmp_path, mechanism, sites,
     new_federation(tmp_path / "study", epsilon=4.0, mechanism=mechanism, sites=sites)
     text = " ".join(describe_training(read_federation(tmp_path / "study/federation.toml")))
     assert {fact for fact in (ONE_STEP, SERVER, SHARED, POISSON, FULL) if fact in text} == facts
+
+
+def test_paragraph_names_the_options_of_the_local_optimizer(tmp_path):
+    new_federation(tmp_path / "study", epsilon=4.0, mechanism="dp-sgd", sites=2)
+    settings = read_federation(tmp_path / "study/federation.toml")
+    options = {"momentum": 0.5, "weight_decay": 0.02, "proximal_mu": 0.1, "schedule": "cosine", "warmup_rounds": 2}
+    settings = settings.model_copy(update={"train": settings.train.model_copy(update=options)})
+    text = " ".join(describe_training(settings))
+    for fact in ("momentum of 0.5", "weight decay of 0.02", "μ = 0.1", "cosine decay", "warm-up of two"):
+        assert fact in text

@@ -38,6 +38,8 @@ def describe_training(settings: FederationSettings) -> Iterator[str]:
     yield f"We trained {model} by {strategy}, in up to {count(settings.rounds, 'round')}{sample}."
     yield from _describe_server_optimizer(settings)
     yield _describe_local_training(settings)
+    if not settings.is_external:
+        yield from _describe_optimizer_options(train)
     if settings.is_external and settings.protects_examples:
         yield "Each site supplied the model and its examples from its own script, which the study did not record."
     if train.gradient_clip is not None and not settings.is_external:
@@ -79,6 +81,23 @@ def _describe_server_optimizer(settings: FederationSettings) -> Iterator[str]:
         others = [f"{symbol} = {format_compact(values[name])}" for name, symbol in symbols.items() if name in values]
         learning_rate = format_compact(values["learning_rate"])
         yield f"The server optimizer had a learning rate of {learning_rate}, with {series(others)}."
+
+
+def _describe_optimizer_options(train: TrainSettings) -> Iterator[str]:
+    """Yield a sentence on the options of the local optimizer, if any is set."""
+    options = []
+    if train.momentum:
+        options.append(f"a momentum of {format_compact(train.momentum)}")
+    if train.weight_decay:
+        options.append(f"a weight decay of {format_compact(train.weight_decay)}")
+    if train.proximal_mu:
+        options.append(f"a FedProx penalty with μ = {format_compact(train.proximal_mu)}")
+    if train.schedule != "constant":
+        options.append(f"a {train.schedule} decay of the learning rate")
+    if train.warmup_rounds:
+        options.append(f"a warm-up of {count(train.warmup_rounds, 'round')}")
+    if options:
+        yield f"The local optimizer was configured with {series(options)}."
 
 
 def _describe_local_training(settings: FederationSettings) -> str:
