@@ -57,7 +57,7 @@ def test_files_created_since_boot_are_not_removed(tmp_path: Path, monkeypatch: p
     cut = BUCKET / "public/models/000002.safetensors"
     os.truncate(cut, 0)
     fedbucket.run("clinic", functions, changes=CHANGES, out="runs/clinic", baselines=False, quiet=True)
-    assert cut.exists()
+    assert cut.stat().st_size == 0
 
 
 def test_foreign_file_in_a_bucket_costs_no_round(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

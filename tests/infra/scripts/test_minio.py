@@ -102,7 +102,7 @@ def test_minio_passes_the_store_conformance_suite(minio):
     command = [sys.executable, "-m", "tests.protocol.stores.conformance", "s3://conformance"]
     process = subprocess.run(command, cwd=ROOT, env=os.environ | minio.environment(), capture_output=True, text=True)
     assert process.returncode == 0, process.stdout[-5000:] + process.stderr
-    assert int(re.search(r"(\d+) of \1 promises kept", process.stdout)[1]) > 30
+    assert int(re.search(r"(\d+) of \1 checks passed", process.stdout)[1]) > 30
 
 
 def test_client_cannot_access_updates_of_another(parties):

@@ -171,7 +171,7 @@ def test_keys_sort_as_their_rounds_do(one: int, other: int) -> None:
 
 
 @given(any_key)
-def test_prefixes_begin_the_keys_that_they_are_for(key: Key) -> None:
+def test_keys_start_with_their_listing_prefix(key: Key) -> None:
     text = str(key)
     match key:
         case keys.Model(federation, _):

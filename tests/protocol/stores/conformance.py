@@ -45,8 +45,8 @@ def main(url: str, options: Sequence[str] = ()) -> int:
     pytest.main([str(CONTRACT), *quiet, *options], plugins=[findings])
 
     for sentence, passed in findings.passed.items():
-        print("kept  " if passed else "BROKEN", sentence)
-    print(f"{sum(findings.passed.values())} of {len(findings.passed)} promises kept by {url}")
+        print("passed" if passed else "BROKEN", sentence)
+    print(f"{sum(findings.passed.values())} of {len(findings.passed)} checks passed by {url}")
     conforms = bool(findings.passed) and all(findings.passed.values())
     if conforms:
         print(describe_read_cost(scratch_url))
@@ -63,9 +63,9 @@ def describe_read_cost(url: str) -> str:
     store = open_store(url)
     store.create("version", b"")
     if not store.stat("version").forgeable:
-        return "versions cannot be forged: the mean reads every update once"
-    cost = "the mean hashes what it reads, and reads every update once more"
-    return f"versions can be forged: {cost}; let the bucket keep versions (object versioning), and it need not"
+        return "versions cannot be forged: the aggregator reads every update once"
+    cost = "the aggregator hashes what it reads, and reads every update once more"
+    return f"versions can be forged: {cost}. Turn on object versioning to avoid that."
 
 
 def remove(url: str) -> bool:
@@ -76,9 +76,9 @@ def remove(url: str) -> bool:
         open_with_sdk(url).clear()
         left = [info.key for info in open_store(url).list("")]
     except StoreError as error:
-        print(f"nobody knows what is left: {error}")
+        print(f"could not confirm that the test objects were removed: {error}")
         return False
-    print(f"left behind: {len(left)} objects under {url}" if left else f"nothing is left of it under {url}")
+    print(f"left behind: {len(left)} objects under {url}" if left else f"no test objects remain under {url}")
     return not left
 
 

@@ -33,7 +33,7 @@ def abandon_upload(bucket: Bucket, name: str) -> None:
 
 
 def test_racing_block_uploads_do_not_mix(bucket: Bucket) -> None:
-    contract.check_of_two_large_streams_one_wins_and_its_bytes_are_whole(bucket)
+    contract.check_one_of_two_large_streams_is_stored_intact(bucket)
 
 
 def test_of_many_streams_in_blocks_one_wins(bucket: Bucket) -> None:

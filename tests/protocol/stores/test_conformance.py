@@ -30,8 +30,8 @@ def test_conforming_bucket_passes_and_is_cleaned_up() -> None:
         process = run_conformance(f"{url}/mine", "-k", "not fifty and not eight")
         assert process.returncode == 0, process.stdout
         assert "BROKEN" not in process.stdout
-        assert "kept   a replaced object cannot be read at its old version [other]" in process.stdout
-        assert f"promises kept by {url}/mine" in process.stdout
+        assert "passed a replaced object cannot be read at its old version [other]" in process.stdout
+        assert f"checks passed by {url}/mine" in process.stdout
         assert "versions cannot be forged" in process.stdout
         assert [info.key for info in store.list("")] == ["mine/a"]
 
@@ -42,7 +42,7 @@ def test_cost_of_forgeable_versions_is_reported() -> None:
         open_with_sdk(url).make()
         process = run_conformance(url, "-k", "read_back")
         assert process.returncode == 0, process.stdout
-        assert "the mean hashes what it reads, and reads every update once more" in process.stdout
+        assert "the aggregator hashes what it reads, and reads every update once more" in process.stdout
 
 
 @pytest.mark.slow
@@ -59,5 +59,5 @@ def test_failed_check_is_named() -> None:
         # The bucket was never created, so the selected check fails.
         process = run_conformance(f"{url}/mine", "-k", "read_back")
         assert process.returncode == 1
-        assert "BROKEN what was created is read back" in process.stdout
-        assert "0 of 1 promises kept" in process.stdout
+        assert "BROKEN an object is read back" in process.stdout
+        assert "0 of 1 checks passed" in process.stdout

@@ -32,12 +32,12 @@ from tests.support.stores.contract import (
     NOT_KEYS,
     assert_absent,
     check_a_streamed_object_is_invisible_until_it_is_complete,
-    check_a_taken_key_stays_as_it_is,
-    check_create_stat_and_list_tell_the_same_version,
-    check_of_two_large_streams_one_wins_and_its_bytes_are_whole,
+    check_an_existing_object_is_not_overwritten,
+    check_an_object_is_read_back,
+    check_create_stat_and_list_agree_on_the_version,
+    check_one_of_two_large_streams_is_stored_intact,
+    check_only_the_given_object_is_removed,
     check_ranges_are_read_from_first_middle_and_last_byte,
-    check_what_was_created_is_read_back,
-    check_what_was_removed_is_gone_and_nothing_else,
     contents,
     race,
     read_range,
@@ -52,8 +52,8 @@ PAGE = 1000  # objects that GCS and S3 list at a time
 # Creation
 
 
-def test_what_was_created_is_read_back(bucket: Bucket) -> None:
-    check_what_was_created_is_read_back(bucket)
+def test_an_object_is_read_back(bucket: Bucket) -> None:
+    check_an_object_is_read_back(bucket)
 
 
 def test_an_object_may_be_empty(bucket: Bucket) -> None:
@@ -64,15 +64,15 @@ def test_an_object_may_be_empty(bucket: Bucket) -> None:
         assert bucket.store.stat(bucket.key(name)).size == 0
 
 
-def test_create_stat_and_list_tell_the_same_version(bucket: Bucket) -> None:
-    check_create_stat_and_list_tell_the_same_version(bucket)
+def test_create_stat_and_list_agree_on_the_version(bucket: Bucket) -> None:
+    check_create_stat_and_list_agree_on_the_version(bucket)
 
 
-def test_a_taken_key_stays_as_it_is(bucket: Bucket) -> None:
-    check_a_taken_key_stays_as_it_is(bucket)
+def test_an_existing_object_is_not_overwritten(bucket: Bucket) -> None:
+    check_an_existing_object_is_not_overwritten(bucket)
 
 
-def test_of_fifty_threads_exactly_one_creates_a_key(bucket: Bucket) -> None:
+def test_only_one_of_fifty_threads_creates_a_key(bucket: Bucket) -> None:
     for attempt in range(6):
         key = bucket.key(f"race-{attempt}")
         winners = race(50, lambda racer, key=key: bucket.store.create(key, contents[racer]))
@@ -81,7 +81,7 @@ def test_of_fifty_threads_exactly_one_creates_a_key(bucket: Bucket) -> None:
 
 
 @pytest.mark.lengthy
-def test_of_eight_processes_exactly_one_creates_each_key(shared_bucket: Bucket) -> None:
+def test_only_one_of_eight_processes_creates_each_key(shared_bucket: Bucket) -> None:
     count = 24
     racers = [f"p{number}" for number in range(8)]
     won = race_processes(shared_bucket, racers, count)
@@ -131,11 +131,11 @@ def test_a_streamed_object_is_invisible_until_it_is_complete(bucket: Bucket) -> 
     check_a_streamed_object_is_invisible_until_it_is_complete(bucket)
 
 
-def test_of_two_large_streams_one_wins_and_its_bytes_are_whole(bucket: Bucket) -> None:
-    check_of_two_large_streams_one_wins_and_its_bytes_are_whole(bucket)
+def test_one_of_two_large_streams_is_stored_intact(bucket: Bucket) -> None:
+    check_one_of_two_large_streams_is_stored_intact(bucket)
 
 
-def test_of_many_streams_one_wins(bucket: Bucket) -> None:
+def test_only_one_of_many_streams_succeeds(bucket: Bucket) -> None:
     for attempt in range(3):
         key = bucket.key(f"race-{attempt}")
         winners = race(20, lambda racer, key=key: stream(bucket.store, key, contents[racer], chunk=5000))
@@ -151,7 +151,7 @@ def test_an_exception_in_a_stream_leaves_nothing(bucket: Bucket) -> None:
 
 
 @pytest.mark.parametrize("written", [b"", b"abc", b"abcde", b"abcd" * 100_000])
-def test_a_stream_of_another_length_than_announced_leaves_nothing(bucket: Bucket, written: bytes) -> None:
+def test_a_stream_of_the_wrong_length_leaves_nothing(bucket: Bucket, written: bytes) -> None:
     with pytest.raises(StoreError) as caught, bucket.store.writer(bucket.key("a"), 4) as out:
         out.write(written)
     assert not isinstance(caught.value, AlreadyExists)
@@ -185,7 +185,7 @@ def test_a_process_killed_half_way_through_a_large_stream_leaves_nothing(shared_
 # Reading
 
 
-def test_what_is_missing_is_not_found(bucket: Bucket) -> None:
+def test_a_missing_object_raises_not_found(bucket: Bucket) -> None:
     bucket.store.create(bucket.key("folder/a"), b"data")
     for name in ("absent", "folder", "folder/b", "folder/a/b", "folder/a.json"):
         assert not exists(bucket.store, bucket.key(name))
@@ -245,7 +245,7 @@ def test_an_object_larger_than_the_limit_is_not_read(bucket: Bucket) -> None:
 # Listing
 
 
-def test_a_listing_is_by_beginning_of_the_key_and_sorted(bucket: Bucket) -> None:
+def test_a_listing_is_filtered_by_prefix_and_sorted(bucket: Bucket) -> None:
     names = ["b", "a/2", "a/1", "ab/1", "a-b/1", "A/1", "a_b", "a.b", "a/10", "0"]
     for name in names:
         bucket.store.create(bucket.key(name), name.encode())
@@ -256,7 +256,7 @@ def test_a_listing_is_by_beginning_of_the_key_and_sorted(bucket: Bucket) -> None
     assert bucket.listed("ab/1") == ["ab/1"]
 
 
-def test_a_listing_tells_sizes(bucket: Bucket) -> None:
+def test_a_listing_includes_sizes(bucket: Bucket) -> None:
     for size in (0, 1, 1000):
         bucket.store.create(bucket.key(f"{size:04d}"), bytes(size))
     assert [info.size for info in bucket.store.list(bucket.key(""))] == [0, 1, 1000]
@@ -278,7 +278,7 @@ def test_an_absent_prefix_lists_nothing(bucket: Bucket) -> None:
 
 
 @pytest.mark.lengthy
-def test_a_listing_goes_on_over_the_end_of_a_page(bucket: Bucket) -> None:
+def test_a_listing_spans_several_pages(bucket: Bucket) -> None:
     names = [f"many/{number:05d}" for number in range(PAGE + 200)]
     with ThreadPoolExecutor(16) as pool:
         list(pool.map(lambda name: bucket.store.create(bucket.key(name), b"x"), names))
@@ -286,7 +286,7 @@ def test_a_listing_goes_on_over_the_end_of_a_page(bucket: Bucket) -> None:
     assert bucket.listed("many/01") == names[1000:]
 
 
-def test_folders_are_the_first_names_of_longer_keys(bucket: Bucket) -> None:
+def test_folders_are_the_first_segments_of_nested_keys(bucket: Bucket) -> None:
     first = bucket.prefix
     second = f"{bucket.prefix}-2"
     top = f"{bucket.prefix}-top"
@@ -297,8 +297,7 @@ def test_folders_are_the_first_names_of_longer_keys(bucket: Bucket) -> None:
     assert [folder for folder in folders if folder.startswith(bucket.prefix)] == [first, second]
 
 
-def test_what_is_under_no_key_of_ours_is_not_listed(bucket: Bucket) -> None:
-    """Listings skip objects whose names are not valid keys."""
+def test_a_listing_skips_invalid_keys(bucket: Bucket) -> None:
     for name in ("my notes.txt", ".DS_Store", "a/.hidden", "ключ"):
         bucket.replace(bucket.key(name), b"not ours")
     bucket.replace(f"{bucket.prefix} of somebody else/a", b"not ours")
@@ -312,18 +311,18 @@ def test_what_is_under_no_key_of_ours_is_not_listed(bucket: Bucket) -> None:
 # Removal, which only the retention command uses
 
 
-def test_what_was_removed_is_gone_and_nothing_else(bucket: Bucket) -> None:
-    check_what_was_removed_is_gone_and_nothing_else(bucket)
+def test_only_the_given_object_is_removed(bucket: Bucket) -> None:
+    check_only_the_given_object_is_removed(bucket)
 
 
-def test_what_is_not_there_may_be_removed(bucket: Bucket) -> None:
+def test_removing_a_missing_object_succeeds(bucket: Bucket) -> None:
     bucket.store.create(bucket.key("folder/a"), b"data")
     for name in ("absent", "folder", "folder/b", "folder/a/b"):
         bucket.store.remove(bucket.key(name))
     assert bucket.listed() == ["folder/a"]
 
 
-def test_a_bucket_of_which_all_was_removed_has_no_folder(bucket: Bucket) -> None:
+def test_an_emptied_bucket_has_no_folders(bucket: Bucket) -> None:
     bucket.store.create(bucket.key("a/b"), b"data")
     bucket.store.remove(bucket.key("a/b"))
     assert bucket.prefix not in bucket.store.folders()
@@ -333,14 +332,14 @@ def test_a_bucket_of_which_all_was_removed_has_no_folder(bucket: Bucket) -> None
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_what_is_no_key_is_refused(bucket: Bucket, method: str) -> None:
+def test_an_invalid_key_is_refused(bucket: Bucket, method: str) -> None:
     for key in ["", "a/", "a/b/", *NOT_KEYS]:
         with pytest.raises(ValueError, match="not a key"):
             METHODS[method](bucket.store, key)
     assert not [info.key for info in bucket.store.list("") if info.key in NOT_KEYS]
 
 
-def test_what_begins_no_key_is_refused(bucket: Bucket) -> None:
+def test_an_invalid_prefix_is_refused(bucket: Bucket) -> None:
     for prefix in NOT_KEYS:
         with pytest.raises(ValueError, match="not a key prefix"):
             list(bucket.store.list(prefix))
@@ -359,7 +358,7 @@ def test_a_key_may_be_long(bucket: Bucket) -> None:
 # The clock
 
 
-def test_ages_are_by_the_stores_own_clock(ticking_bucket: Bucket) -> None:
+def test_ages_use_the_clock_of_the_store(ticking_bucket: Bucket) -> None:
     assert ticking_bucket.tick is not None
     ticking_bucket.store.create(ticking_bucket.key("a"), b"")
     ticking_bucket.tick(90.0)
@@ -371,8 +370,7 @@ def test_ages_are_by_the_stores_own_clock(ticking_bucket: Bucket) -> None:
     assert [ticking_bucket.store.stat(info.key) for info in infos] == infos
 
 
-def test_a_new_object_is_as_good_as_ageless(bucket: Bucket) -> None:
-    """A new object's age is close to zero."""
+def test_a_new_object_has_an_age_near_zero(bucket: Bucket) -> None:
     bucket.store.create(bucket.key("a"), b"")
     status = bucket.store.stat(bucket.key("a"))
     assert abs(status.now - status.created) < 60
@@ -383,7 +381,7 @@ def test_a_new_object_is_as_good_as_ageless(bucket: Bucket) -> None:
 # Helpers
 
 
-def test_put_takes_the_same_bytes_for_done_and_others_for_an_error(bucket: Bucket) -> None:
+def test_put_can_be_repeated_only_with_the_same_bytes(bucket: Bucket) -> None:
     """Repeating `put` with the same bytes changes nothing, and different bytes raise an error."""
     put(bucket.store, bucket.key("a"), b"data")
     version = bucket.store.stat(bucket.key("a")).version
@@ -393,7 +391,7 @@ def test_put_takes_the_same_bytes_for_done_and_others_for_an_error(bucket: Bucke
     assert bucket.store.read(bucket.key("a"), version) == b"data"
 
 
-def test_exists_tells_an_object_from_a_folder(bucket: Bucket) -> None:
+def test_exists_is_false_for_a_folder(bucket: Bucket) -> None:
     bucket.store.create(bucket.key("folder/a"), b"")
     assert exists(bucket.store, bucket.key("folder/a"))
     assert not exists(bucket.store, bucket.key("folder"))

@@ -61,12 +61,12 @@ def test_replacement_with_the_same_etag_is_detected(versioned: Bucket) -> None:
 @pytest.mark.parametrize(
     "promise",
     [
-        contract.check_what_was_created_is_read_back,
-        contract.check_create_stat_and_list_tell_the_same_version,
-        contract.check_a_taken_key_stays_as_it_is,
+        contract.check_an_object_is_read_back,
+        contract.check_create_stat_and_list_agree_on_the_version,
+        contract.check_an_existing_object_is_not_overwritten,
         contract.check_a_streamed_object_is_invisible_until_it_is_complete,
         contract.check_ranges_are_read_from_first_middle_and_last_byte,
-        contract.check_what_was_removed_is_gone_and_nothing_else,
+        contract.check_only_the_given_object_is_removed,
     ],
     ids=lambda promise: promise.__name__,
 )

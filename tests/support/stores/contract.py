@@ -75,14 +75,14 @@ def assert_absent(bucket: Bucket, name: str) -> None:
     assert bucket.store.read(key) == b"free"
 
 
-def check_what_was_created_is_read_back(bucket: Bucket) -> None:
+def check_an_object_is_read_back(bucket: Bucket) -> None:
     data = bytes(range(256)) * 40
     version = bucket.store.create(bucket.key("a/b/c.bin"), data)
     assert bucket.store.read(bucket.key("a/b/c.bin")) == data
     assert bucket.store.read(bucket.key("a/b/c.bin"), version) == data
 
 
-def check_create_stat_and_list_tell_the_same_version(bucket: Bucket) -> None:
+def check_create_stat_and_list_agree_on_the_version(bucket: Bucket) -> None:
     version = bucket.store.create(bucket.key("a"), b"data")
     stream(bucket.store, bucket.key("b"), b"data")
     from_stat = [bucket.store.stat(bucket.key(name)) for name in ("a", "b")]
@@ -98,7 +98,7 @@ def facts(info: ObjectInfo) -> tuple[str, int, str, float]:
     return info.key, info.size, info.version.partition(":")[0], info.created
 
 
-def check_a_taken_key_stays_as_it_is(bucket: Bucket) -> None:
+def check_an_existing_object_is_not_overwritten(bucket: Bucket) -> None:
     version = bucket.store.create(bucket.key("a"), b"first")
     with pytest.raises(AlreadyExists):
         bucket.store.create(bucket.key("a"), b"other")
@@ -125,7 +125,7 @@ def check_a_streamed_object_is_invisible_until_it_is_complete(bucket: Bucket) ->
     assert bucket.listed() == ["deep/a"]
 
 
-def check_of_two_large_streams_one_wins_and_its_bytes_are_whole(bucket: Bucket) -> None:
+def check_one_of_two_large_streams_is_stored_intact(bucket: Bucket) -> None:
     data = [b"left" * (LARGE // 4), b"right" * (LARGE // 5)]
     both_written = Barrier(2)
 
@@ -154,7 +154,7 @@ def check_ranges_are_read_from_first_middle_and_last_byte(bucket: Bucket) -> Non
         assert read_range(bucket.store, bucket.key("a"), offset, count, version) == data[offset : offset + count]
 
 
-def check_what_was_removed_is_gone_and_nothing_else(bucket: Bucket) -> None:
+def check_only_the_given_object_is_removed(bucket: Bucket) -> None:
     for name in ("a/b", "a/bc", "a/b.json", "a/c/d"):
         bucket.store.create(bucket.key(name), b"data")
     bucket.store.remove(bucket.key("a/bc"))

@@ -192,7 +192,7 @@ def test_statistics_take_any_name_of_a_column(run_cli: RunCli) -> None:
     assert read_federation(Path("loans/federation.toml")).table is not None
 
 
-def test_a_level_that_one_row_has_is_not_published(run_cli: RunCli) -> None:
+def test_statistics_remove_a_level_without_rows(run_cli: RunCli) -> None:
     rare = write("north", 900)
     run_cli("new", "loans", "--model", "logistic", "--from", rare, write("south", 900, 1))
     path = Path("loans/federation.toml")
