@@ -190,7 +190,7 @@ def _copied_outcome(
 ) -> RunOutcome:
     """Return a finished study's result from a member's copies. Only that member can be listed as never averaged."""
     rounds = finished.round
-    if finished.reason in DISCARDING:  # the study was stopped, so the answers to its last round were discarded
+    if finished.reason in DISCARDING:  # stopped or abandoned, so the answers to the last round were discarded
         rounds -= 1
     answers = [key for key in releases if key.round < rounds]
     # Old releases can be deleted. If that of round 0 is missing, an answer that was averaged may be missing too.

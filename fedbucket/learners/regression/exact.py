@@ -73,6 +73,7 @@ class _LikelihoodSums(NamedTuple):
 class ExactLearner(SumLearner):
     """Fits a generalised linear model, or a Cox model stratified by site."""
 
+    # The reason that a site is given if its table is too large for a Cox model. A GLM can be summed block by block.
     needs_all_rows = "the risk sets of an exact Cox model do not add up over blocks, unlike a private survival model"
 
     def __init__(self, study: StudyParameters) -> None:
@@ -124,7 +125,7 @@ class ExactLearner(SumLearner):
             return self.sanitize({**state, **updates})
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
-        """Return the sum over all of a site's rows at once, because chunks would split risk sets and persons."""
+        """Sum `rows` without the base class's division into chunks, which would split risk sets and persons."""
         kind = self.plan[round_].kind
         if kind == "curves":
             return LifeTable(self._table).sum_rows(rows)
@@ -303,24 +304,27 @@ class ExactLearner(SumLearner):
         if counts.rows <= parameters or lacks_events:
             return updates | _status_tensor(FitStatus.TOO_FEW_ROWS)
 
-        # An aliased term whose interval is withheld does not stop the fit.
+        # An aliased term blocks the fit, unless its interval is withheld.
         has_aliased_slope = (aliased & ~self._design.is_intercept).any()
         if self._withholds_aliased:
             updates["model.withheld"] = self._withhold(fit, aliased, counts)
-            aliased &= updates["model.withheld"] == Withheld.GIVEN
+            is_withheld = updates["model.withheld"] != Withheld.GIVEN
+            blocking_terms = aliased & ~is_withheld
         elif self._design.sites and not has_aliased_slope:
             # Older versions withhold only aliased intercepts, such as that of a site without rows.
             updates["model.withheld"] = np.where(aliased, float(Withheld.NOT_ESTIMABLE), float(Withheld.GIVEN))
-            aliased = np.zeros_like(aliased)
+            blocking_terms = np.zeros_like(aliased)
+        else:
+            blocking_terms = aliased
         if self._goodness_size:
             updates["model.goodness"] = sums.goodness
 
         # Terms that are aliased from the start are collinear. If they become aliased later, the cause is separation:
         # the information weights each row by its fitted variance, which tends to 0 if the row is predicted perfectly.
-        is_collinear = aliased.any() and (not fit.fitted_rounds or fit.status == FitStatus.COLLINEAR)
+        is_collinear = blocking_terms.any() and (not fit.fitted_rounds or fit.status == FitStatus.COLLINEAR)
         if is_collinear:
-            return updates | _status_tensor(FitStatus.COLLINEAR) | {"model.flagged": aliased.astype(np.float64)}
-        return updates | self._newton_step(fit, sums, inverse, aliased, parameters)
+            return updates | _status_tensor(FitStatus.COLLINEAR) | {"model.flagged": blocking_terms.astype(np.float64)}
+        return updates | self._newton_step(fit, sums, inverse, blocking_terms, parameters)
 
     def _newton_step(
         self, fit: ExactState, sums: _LikelihoodSums, inverse: Floats, aliased: NDArray[np.bool_], parameters: int
@@ -367,13 +371,13 @@ class ExactLearner(SumLearner):
     def _withhold(self, fit: ExactState, aliased: NDArray[np.bool_], counts: FitCounts) -> Floats:
         """Return each term's `Withheld` code: why it gets no confidence interval, or `GIVEN` if it gets one.
 
-        The codes are kept while the number of rows stays the same. If a term loses its information in a later round,
-        the cause is separation, which `_newton_step` reports.
+        The codes are chosen in the first round, and again if the number of rows changes, as when other sites answer.
+        If a term becomes aliased on the same rows, it predicts the outcome perfectly, which `_newton_step` reports.
         """
         if fit.fitted_rounds and fit.counts.rows == counts.rows:
             return fit.withheld
         if (aliased & ~self._design.is_intercept).any():
-            reason = Withheld.INSEPARABLE
+            reason = Withheld.INSEPARABLE  # collinear with the site effects or with other inputs
         else:
             reason = Withheld.NOT_ESTIMABLE
         return np.where(aliased, float(reason), float(Withheld.GIVEN))

@@ -37,7 +37,8 @@ _MAX_EXPONENT = 700.0  # exp overflows slightly above this
 # The next two constants are for the ε if secure aggregation fails. Only the client's own share of the noise then
 # protects it, so z is small and the privacy losses are large enough for a coarse interval.
 _COARSE_INTERVAL = 1e-2
-_INTERVAL_PER_PRECISION = 4e-4  # times 1/z²: keeps a step's PLD to a few thousand points, however small z is
+# An interval of this value divided by z² keeps a step's PLD to a few thousand points, however small z is.
+_INTERVAL_AT_UNIT_NOISE = 4e-4
 
 
 def calibrate_multiplier(epsilon: float, delta: float, rounds: int) -> float:
@@ -54,8 +55,8 @@ def calibrate_sampled(epsilon: float, delta: float, sampling_probability: float,
 
     The function bisects with the ledger's accountant: first at a coarse discretisation, and then at the ledger's own
     discretisation, so that the ledger later computes the same ε. It starts at the central-limit approximation, μ =
-    √steps·`_step_loss_sd` (Bu, Dong, Long, Su, "Deep Learning with Gaussian Differential Privacy", 2020). It never
-    returns less than `_SMALLEST_MULTIPLIER`.
+    √steps·`_step_loss_sd` (Bu, Dong, Long, Su, "Deep Learning with Gaussian Differential Privacy", 2020). The search
+    does not go below `_SMALLEST_MULTIPLIER`.
 
     Raises:
         ValueError: a number is out of range, or ε is too small for the accountant to certify over so many steps.
@@ -122,7 +123,7 @@ def _bracket_upwards(is_enough: Callable[[float], bool], lower: float, stride: f
 
 
 def _step_loss_sd(sampling_probability: float, noise_multiplier: float) -> float:
-    """Return the standard deviation of a sampled step's privacy loss."""
+    """Return the central-limit approximation of the standard deviation of a sampled step's privacy loss."""
     exponent = min(noise_multiplier**-2, _MAX_EXPONENT)
     return sampling_probability * math.sqrt(math.expm1(exponent))
 
@@ -136,7 +137,7 @@ def choose_coarse_interval(mu: float, sampled: tuple[tuple[float, float, int], .
     """
     accurate_interval = min(_accurate_interval(mu, sampled), _COARSE_INTERVAL)
     smallest_multiplier = min(multiplier for _, multiplier, _ in sampled)
-    affordable_interval = _INTERVAL_PER_PRECISION / smallest_multiplier**2
+    affordable_interval = _INTERVAL_AT_UNIT_NOISE / smallest_multiplier**2
     return max(accurate_interval, affordable_interval)
 
 

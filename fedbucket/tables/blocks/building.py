@@ -80,7 +80,8 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
     first_fingerprint = fingerprint(Path(source))
     rows = count_rows(source)
     if rows > limits.MAX_ROWS:
-        refuse_too_many_rows(source, plan.wanted[0], limits.MAX_ROWS)  # `wanted` lists the columns to read
+        # `rows` is only an upper bound. This call counts one column exactly, and raises only if the limit is exceeded.
+        refuse_too_many_rows(source, column=plan.wanted[0], most=limits.MAX_ROWS)
     require_space(folder.parent, plan.disk_per_row * rows)
     log.info("dividing about %s rows into blocks in %s", f"{rows:,}", folder.parent)
 

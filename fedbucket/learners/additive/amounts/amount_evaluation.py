@@ -97,7 +97,8 @@ def read_amount_figures(state: State) -> Evaluation:
     fit = AmountState(state)
     # Estimate the share of the observed total that the cap removes.
     if not fit.evaluation_noise_sd:
-        lost_share = 0.0  # no estimate is needed: without noise, `add_totals` sees every row above the cap in its count
+        # Without noise, the totals include the exact number of rows above the cap, so `add_totals` needs no estimate.
+        lost_share = 0.0
     elif fit.magnitudes.any():
         lost_share = amounts.estimate_lost_share(fit.evaluation_cap)
     else:
@@ -124,7 +125,7 @@ def warn_of_total(table: Table, state: State, evaluation: Evaluation) -> Iterato
         detail = "The rounds that calibrate their mean are missing, or ended with a large correction."
         yield Notice("clipped-values", f"{subject} can be far off on average.", detail, _REMEDY)
     elif Amounts.from_state(state).estimate_lost_share(fit.residual_cap) > _NOTABLE_LOSS:
-        detail = "Its largest amounts exceed what a bounded sum can count, and noise can move their total either way."
+        detail = "The largest amounts were clipped, which lowers the predicted total. Noise can move it either way."
         yield Notice("clipped-values", f"{subject} may be too low on average.", detail, _REMEDY)
     elif low <= 0:
         # The held-out ratio is missing, or its interval reaches 0. Warn, because the histogram alone cannot rule out a

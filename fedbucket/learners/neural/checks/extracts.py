@@ -30,7 +30,10 @@ Extract = Callable[[Path, Collection[int]], None]
 
 
 def open_extract(source: Path, size: int) -> tuple[Extract, int]:
-    """Return a function that writes an extract of a table or a folder, and the extract's number of rows."""
+    """Return a function that writes an extract of a table or a folder, and the extract's number of rows.
+
+    `size` limits the rows of a table. It does not apply to a folder.
+    """
     if source.is_dir():
         return _extract_folder(source)
     write, order = open_table_extract(source, size)

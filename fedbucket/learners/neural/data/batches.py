@@ -9,7 +9,10 @@ from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, Dataset, S
 
 
 def batches(dataset: Dataset[Any], **options: Any) -> Iterable[Sequence[Tensor]]:
-    """Return the same batches as `DataLoader(dataset, **options)`, but faster for tensors in memory."""
+    """Return the same batches as `DataLoader(dataset, **options)`, but faster for tensors in memory.
+
+    `options` may hold only the arguments that `_index_batches` accepts.
+    """
     tensors = in_memory(dataset)
     if tensors is None:
         return DataLoader(dataset, **options)

@@ -120,8 +120,8 @@ def dp_sgd(
             its slots secret. If a sample has more examples than there are slots, its step uses noise only.
             `client.privacy.accounting` includes the tiny probability of that in δ.
         saves: the checkpoints that training resumes from.
-        own: the task's initial weights, at which trials decide whether gradients can be vectorised. None uses the
-            model's current weights.
+        own: the task's initial weights, which are used to test whether per-example gradients can be vectorised.
+            None uses the model's current weights.
         divide: spreads each sum over torchrun's processes. The sample, the noise and the step stay in this process.
 
     Raises:

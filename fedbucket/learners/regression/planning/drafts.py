@@ -18,7 +18,7 @@ from fedbucket.protocol.settings.tables.regression import (
 
 
 def complete_study(content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
-    """Update the draft `content` in place: select the newest method, and match its site effects to the roster.
+    """Update the draft `content` in place: choose the method's version, and match its site effects to the roster.
 
     Args:
         examples: the number of rows that each client declares.
