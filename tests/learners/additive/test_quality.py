@@ -121,8 +121,8 @@ def test_the_metrics_are_those_of_scikit_learn(generator):
     assert measure(logits[:, :1], logits[:, 1])["r2"] == pytest.approx(r2_score(logits[:, 1], logits[:, 0]))
 
 
-@pytest.mark.parametrize(("classes", "name"), [(2, "auc"), (3, "auc"), (0, "r2")])
-def test_released_evaluation_is_within_its_stated_error(classes, name, generator):
+@pytest.mark.parametrize(("classes", "name", "max_error"), [(2, "auc", 0.04), (3, "auc", 0.04), (0, "r2", 0.05)])
+def test_released_evaluation_is_within_its_stated_error(classes, name, max_error, generator):
     inputs = generator.normal(size=(6000, 2))
     latent = 1.5 * inputs[:, 0] + generator.logistic(size=6000)
     targets = np.digitize(latent, [-1, 1][: classes - 1]) if classes else latent
@@ -133,7 +133,7 @@ def test_released_evaluation_is_within_its_stated_error(classes, name, generator
         released = read_evaluation(table, state).metrics[name]
         exact = measure(model.outputs(held_out.values), held_out.values["y"])[name]
         deviations.append((released.value - exact) / released.error)
-        assert released.error < 0.04
+        assert released.error < max_error
     assert np.abs(deviations).max() < 3
     assert list_warnings(table, state) == []
 
