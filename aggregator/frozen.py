@@ -34,7 +34,7 @@ class Frozen(Generic[_Record]):
         """Return whether the record was created within the last `seconds`."""
         return self.info is None or self.info.is_younger_than(seconds)
 
-    def falls_to(self, event_id: str, time_limit: float) -> bool:
+    def is_responsibility_of(self, event_id: str, time_limit: float) -> bool:
         """Return whether the call that handles `event_id` is responsible for acting on the record.
 
         It is responsible if the same event froze the record. No call may run for more than `time_limit` seconds. Once

@@ -37,7 +37,7 @@ from fedbucket.protocol.public import BASE, BEFORE, BUFFERS, DISPUTED, FINAL, fi
 from fedbucket.protocol.records import Cohort, Finished, Outcome, Pruned, StoredUpdate, Summary
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store, exists
-from fedbucket.protocol.stores.together import request_together
+from fedbucket.protocol.stores.together import request_concurrently
 from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import WeightFile, digest, open_weights
 
@@ -197,7 +197,7 @@ def plan(
     model = open_model(store, settings.name, cohort.round, tensor_cache)
     previous_summary = _read_previous_summary(store, settings.name, cohort.round)
     open_update = partial(open_member, store, alike=tensor_cache, by_digest=by_digest)
-    files = request_together(store, open_update, cohort.members)
+    files = request_concurrently(store, open_update, cohort.members)
     members = [CohortMember(record, file) for record, file in zip(cohort.members, files, strict=True)]
     optimizer_state = _open_last_state(store, settings, cohort.round, previous_summary)
 
@@ -326,9 +326,9 @@ def _masks(outcome: Outcome | None) -> "Sequence[Mask] | None":
     """Return the masks that remain in the cohort's sum; None without secure aggregation."""
     if outcome is None:
         return None
-    from fedbucket.aggregator.unmasking import masks_left  # imported lazily: needs the extra "secure"
+    from fedbucket.aggregator.unmasking import list_remaining_masks  # imported lazily: needs the extra "secure"
 
-    return masks_left(outcome)
+    return list_remaining_masks(outcome)
 
 
 def _read_previous_summary(store: Store, federation: str, round_: int) -> Summary | None:

@@ -22,7 +22,7 @@ from fedbucket.aggregator.strategies.stripes import BLOCK, run_in_order
 from fedbucket.protocol import keys, strict_json
 from fedbucket.protocol.errors import InvalidTensorFile, UpdateRejected, VersionMismatch
 from fedbucket.protocol.kinds import planned_round
-from fedbucket.protocol.masking.numbers import BODY, largest_total, masked_tensors
+from fedbucket.protocol.masking.numbers import BODY, masked_tensors, max_sum_round_norm
 from fedbucket.protocol.records import (
     LARGEST_METRIC,
     MAX_METRIC_NAME,
@@ -112,7 +112,7 @@ def _validate_update(
         digest = _hash_masked(update)
         norm = None
     elif sum_round:
-        norm_limit = largest_total(settings, sum_round, [entry.examples])
+        norm_limit = max_sum_round_norm(settings, sum_round, [entry.examples])
         digest, norm = _scan_sum(update, sum_round, norm_limit)
     else:
         digest, norm = _scan_weights(update, model, workers)

@@ -214,7 +214,9 @@ def aggregate(parent: Parent, federation: str, round_: int, event_id: str) -> No
 
     cohort = frozen.record
     if settings.secure_aggregation is None:
-        must_aggregate = frozen.falls_to(event_id, parent.time_limit)  # false while another call is responsible
+        must_aggregate = frozen.is_responsibility_of(
+            event_id, parent.time_limit
+        )  # false while another call is responsible
     else:
         must_aggregate = _unmask(parent, settings, frozen, event_id)
     if must_aggregate:
@@ -445,10 +447,10 @@ def _unmask(parent: Parent, settings: FederationSettings, frozen: Frozen[Cohort]
             silent_clients = sorted(set(settings.roster) - set(outcome.record.answers))
             abandon_if_blocked(parent.store, settings, cohort.round, silent_clients)
     if outcome is not None:
-        return outcome.falls_to(event_id, parent.time_limit)
+        return outcome.is_responsibility_of(event_id, parent.time_limit)
 
     # Send the requests only after trying to decide the outcome, so that a failing inbox cannot keep the round open.
-    if frozen.falls_to(event_id, parent.time_limit):
+    if frozen.is_responsibility_of(event_id, parent.time_limit):
         send_requests(
             parent.store, parent.open_inbox, settings, cohort, parent.cache, parent.tickets, is_first=frozen.is_new
         )

@@ -20,7 +20,7 @@ from fedbucket.protocol.absences import ABSENCES, Absences, purpose_of
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import SumNormExceeded
 from fedbucket.protocol.kinds import find_kind
-from fedbucket.protocol.masking.numbers import client_noise_sd, largest_total, sum_fixed_point
+from fedbucket.protocol.masking.numbers import client_noise_sd, max_sum_round_norm, sum_fixed_point
 from fedbucket.protocol.model_file import PRIVACY, SUM_DIGEST, TABLE, model_file
 from fedbucket.protocol.records import Summary
 from fedbucket.protocol.sums import SUM, State, SumRound, Total
@@ -93,7 +93,7 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
         # The limit follows from the declared number of rows. `declared_part` omits the elements which that number does
         # not bound, such as the counts of the rows that the study leaves out.
         norm = math.sqrt(float(np.square(values[sum_round.declared_part]).sum()))
-        limit = largest_total(settings, sum_round, declared_row_counts)
+        limit = max_sum_round_norm(settings, sum_round, declared_row_counts)
         if norm > limit:
             raise SumNormExceeded(f"the total has an L2 norm of {norm:.6g}, expected at most {limit:.6g}")
 

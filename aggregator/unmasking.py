@@ -30,7 +30,7 @@ from fedbucket.protocol.public import is_stopped, masking_context, open_model
 from fedbucket.protocol.records import Cohort, NoSum, Outcome, Shares, UnmaskAnswer, UnmaskRequest, UnmaskTicket
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store, put
-from fedbucket.protocol.stores.together import AT_ONCE, request_together
+from fedbucket.protocol.stores.together import AT_ONCE, request_concurrently
 
 _SHARE_CHARACTERS = 256  # upper bound per share in an answer: an id, 64 digits and JSON syntax
 _ANY_VERSION = ""  # the version under which the read cache records only that an object exists
@@ -102,7 +102,7 @@ def _publish_requests(store: Store, requests: Iterator[UnmaskRequest]) -> None:
         put(store, str(key), request.to_bytes())
 
     while batch := list(islice(requests, AT_ONCE)):
-        request_together(store, publish, batch)
+        request_concurrently(store, publish, batch)
 
 
 def decide_outcome(
@@ -247,7 +247,7 @@ def clients_to_ask(settings: FederationSettings, before: Outcome | None) -> list
     return [client for client in settings.roster if client not in left_out]
 
 
-def masks_left(outcome: Outcome) -> list[Mask]:
+def list_remaining_masks(outcome: Outcome) -> list[Mask]:
     """Return all masks that remain in the sum of the outcome's cohort."""
     masks = [Mask(OWN, int(secrets.own, 16), sign=1) for secrets in outcome.secrets.values()]
     for dealer, secrets in outcome.secrets.items():
@@ -302,7 +302,7 @@ def open_unmasking(
         cache: caches the model's digest.
         by_digest: whether to hash each update even if the store's version already identifies its content.
     """
-    files = request_together(store, partial(open_member, store, by_digest=by_digest), cohort.members)
+    files = request_concurrently(store, partial(open_member, store, by_digest=by_digest), cohort.members)
     model_sha256 = cache.digest(open_model(store, settings.name, cohort.round))
     return Unmasking(settings, cohort, files, model_sha256, masking_context(store, settings))
 

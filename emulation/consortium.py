@@ -184,7 +184,7 @@ def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: Sub
         outcome.endings |= _run_concurrently(parties, drafted_studies, fingerprint)
         outcome.endings |= _run_concurrently(parties, derived_studies, fingerprint)
 
-        outcome.processes = sum(host.ended is None for host in hosts)
+        outcome.processes = sum(host.exit_status is None for host in hosts)
         for client in MEMBERS:
             key_store = open_store(bucket_of(client, "masking_keys"))
             outcome.masking_keys_left += len(list(key_store.list("")))

@@ -15,7 +15,7 @@ import numpy as np
 
 from fedbucket.aggregator.strategies.decision import Inputs
 from fedbucket.aggregator.strategies.stripes import Rule, Values, Workspace, in_order
-from fedbucket.protocol.masking.numbers import FixedPoint, fixed_point_of, largest_sum, weight_of
+from fedbucket.protocol.masking.numbers import FixedPoint, fixed_point_of, max_update_sum_norm, weight_of
 from fedbucket.protocol.masking.streams import add_mask
 from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import Piece
@@ -35,7 +35,7 @@ def unmasked_mean(inputs: Inputs) -> Rule:
     examples = [member.record.num_examples for member in inputs.members]
     total_weight = sum(weight_of(inputs.settings, num_examples) for num_examples in examples)
     mean = partial(_unmask_stripe, inputs, fixed_point_of(inputs.settings), total_weight, offsets)
-    max_distance = largest_sum(inputs.settings, examples, num_elements) / total_weight
+    max_distance = max_update_sum_norm(inputs.settings, examples, num_elements) / total_weight
     return Rule(mean, _STRIPE_ELEMENTS, reach=max_distance)
 
 

@@ -86,7 +86,7 @@ def measure(case: Case, scratch: Path) -> dict[str, Any]:
     with claim_folder(run, keep_earlier=False), ExitStack() as stack:
         _, model = prepare_run(placement, run, None, print)
         router = stack.enter_context(Router())
-        emulators = stack.enter_context(running_storage(placement, run, router, recorder.saw))
+        emulators = stack.enter_context(running_storage(placement, run, router, recorder.record_event))
         emulator_variables = list_variables(emulators)
         parent_variables = stack.enter_context(delaying_proxy(emulator_variables, case.delay, parent_requests))
         placement.client_variables.update(

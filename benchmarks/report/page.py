@@ -15,7 +15,7 @@ import click
 from benchmarks import require_modules
 from benchmarks.printing import publish
 from fedbucket.learners.results.scores import ConstantScores, Scores
-from fedbucket.local.comparison import Comparison, in_summary
+from fedbucket.local.comparison import Comparison, to_summary_entries
 from fedbucket.protocol.records import Summary
 from fedbucket.protocol.settings import FederationSettings, validate
 from fedbucket.reports.content.lines import Span, count_transferred_bytes, privacy_of, round_line
@@ -102,7 +102,7 @@ def _summary(settings: FederationSettings) -> dict[str, Any]:
         "name": settings.name,
         "planned_rounds": settings.rounds,
         "clients": settings.roster,
-        **in_summary(comparison, settings.roster),
+        **to_summary_entries(comparison, settings.roster),
         "privacy": privacy_of(settings) | {"by_client": dict.fromkeys(settings.roster, spending)},
         "declared_examples": {entry.id: entry.examples for entry in settings.client},
         "finished": {"reason": "rounds", "round": settings.rounds},

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import ClusterError
 from fedbucket.protocol.settings import ClientSettings
-from fedbucket.tables.blocks.building import Engine, Item, Result, map_here
+from fedbucket.tables.blocks.building import Engine, Item, Result, map_in_process
 from fedbucket.tables.blocks.plan import RowPlan
 from fedbucket.tables.blocks.scratch import Lease, delete_abandoned, empty_folder, list_folders, scratch_root
 from fedbucket.tables.blocks.table import BlockRows, name_blocks
@@ -73,7 +73,7 @@ class ClientBlocks:
 def choose_engine(settings: ClientSettings, folder: Path) -> Engine:
     """Return the engine that client.toml asks for; raises ClusterError if it is not installed."""
     if settings.dask is None:
-        return map_here
+        return map_in_process
     if find_spec("distributed") is None:
         raise ClusterError("client.toml has [dask], but distributed is missing: pip install 'fedbucket[dask]'")
     return partial(_map_on_dask, settings, folder)

@@ -18,7 +18,7 @@ from fedbucket.client.ledger.holdout_rules import note_disjoint_sets
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.ledger.releases import record_release, snapshot_checked_ledgers
 from fedbucket.client.ledger.round_account import RoundAccount
-from fedbucket.client.ledger.without_dp import has_begun_earlier, record_without_dp
+from fedbucket.client.ledger.without_dp import predates_without_dp_records, record_without_dp
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.round_status import is_round_open
 from fedbucket.client.update import Learned, Masks, update_file
@@ -58,7 +58,7 @@ def find_release(client: Client, settings: FederationSettings, round_: int) -> t
     return None
 
 
-def refuse_shared_state(client: Client, release: keys.Release, data: bytes) -> None:
+def require_own_release(client: Client, release: keys.Release, data: bytes) -> None:
     """Raise SettingsError if the stored release belongs to another client that uses the same state bucket."""
     owner: str | None = None
     with suppress(FedbucketError):  # a damaged release is reported by the parent
@@ -100,7 +100,7 @@ def compute_release(
         is_trainer = not client.has_external_weights
     began_earlier = False  # whether an older version of fedbucket has already sent an update for this federation
     if settings.sends_exact_sums and client.settings.min_rows is not None:
-        began_earlier = has_begun_earlier(client.state, client.settings.dataset, settings.name)
+        began_earlier = predates_without_dp_records(client.state, client.settings.dataset, settings.name)
     training = _Training(client, agreement, settings, round_, parent, account, table_sha256=table)
 
     try:

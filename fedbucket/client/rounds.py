@@ -20,7 +20,7 @@ from contextlib import suppress
 from fedbucket.client import consent
 from fedbucket.client.attempts import has_failed, is_attempt_running
 from fedbucket.client.context import Client, StudyTerms
-from fedbucket.client.release import compute_release, find_release, refuse_shared_state, store_withdrawal
+from fedbucket.client.release import compute_release, find_release, require_own_release, store_withdrawal
 from fedbucket.client.round_status import (
     has_answered,
     is_asked_to_unmask,
@@ -105,7 +105,7 @@ def train(
         return None
 
     release, data = stored_release
-    refuse_shared_state(client, release, data)
+    require_own_release(client, release, data)
     update = keys.Answer(federation, client.settings.id, round_, release.withdrawn)
     put(parent, str(update), data)
     return update

@@ -25,7 +25,7 @@ def open_test_source(federation: FederationFolder, run: RunFolder) -> str | None
     return source
 
 
-def refuse_unfit_test(federation: FederationFolder, run: RunFolder, table: Table) -> None:
+def require_readable_test_set(federation: FederationFolder, run: RunFolder, table: Table) -> None:
     """Raise TaskError if the test set would be misread. The message suggests lines to add to local.toml."""
     where = federation.path / "local.toml"
     if table.version == 1:

@@ -136,7 +136,7 @@ def _fit_own_models(
     return own_models, personalized
 
 
-def in_summary(comparison: Comparison, roster: Sequence[str]) -> dict[str, Any]:
+def to_summary_entries(comparison: Comparison, roster: Sequence[str]) -> dict[str, Any]:
     """Return the comparison's entries of summary.json: on the test set, and per client.
 
     A client without held-out rows is evaluated on the test set.

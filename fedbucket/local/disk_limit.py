@@ -33,7 +33,7 @@ class DiskLimit:
         models = settings.total_rounds + 1
         # One round more than allowed, because old rounds are pruned only after a new round has closed.
         stored_rounds = min(settings.total_rounds, self._count_allowed_rounds(model_bytes) + 1)
-        updates = settings.asked * stored_rounds  # `asked` is the number of clients per round
+        updates = settings.clients_per_round * stored_rounds
         return model_bytes * (models + updates)
 
     def enforce(self, newest: int) -> str | None:

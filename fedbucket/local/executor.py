@@ -100,7 +100,7 @@ def value_of(future: Future[JobResult]) -> Any:
     return outcome.value
 
 
-def count_fitting_workers(workers: int, model: int, base: int) -> int:
+def count_workers_within_memory(workers: int, model: int, base: int) -> int:
     """Return how many workers are estimated to fit into memory, at least one; warn if fewer than `workers` do.
 
     Args:

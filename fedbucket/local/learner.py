@@ -15,7 +15,7 @@ from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.scores import Scores, ScoresBySet
 from fedbucket.learners.site import Site, SiteAccess
 from fedbucket.learners.sums.scale import warn_of_samples
-from fedbucket.local.common_test_set import open_test_source, refuse_unfit_test
+from fedbucket.local.common_test_set import open_test_source, require_readable_test_set
 from fedbucket.local.own_baselines import OwnScores, score_own_models, score_pooled_boosting
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import NotFound, TaskError, TooFewRows
@@ -70,7 +70,7 @@ class LocalSites:
     def check_test_set(self) -> None:
         """Check before the run starts that the test set, if there is one, can be evaluated."""
         if self._first_site.schema is not None:
-            refuse_unfit_test(self._federation, self._run, self._first_site.schema)
+            require_readable_test_set(self._federation, self._run, self._first_site.schema)
         if self._test_source is None:
             return
         try:

@@ -22,8 +22,8 @@ from fedbucket.local import workers
 from fedbucket.local.executor import (
     Executor,
     JobResult,
-    count_fitting_workers,
     count_useful_workers,
+    count_workers_within_memory,
     deferring_interrupts,
 )
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
@@ -74,7 +74,7 @@ class Pool(Executor):
             meanwhile()
 
     def fit(self, model: int, base: int = 0) -> None:
-        size = count_fitting_workers(self.size, model, base)
+        size = count_workers_within_memory(self.size, model, base)
         if size < self.size:
             if self._executor is not None:
                 self._executor.shutdown()

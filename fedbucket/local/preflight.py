@@ -45,7 +45,7 @@ def check_clients(pool: Executor, roster: Sequence[str]) -> int:
     return _FLOAT32_BYTES * weight_count
 
 
-def refuse_differing_copies(tasks: Mapping[str, Path]) -> None:
+def require_identical_task_copies(tasks: Mapping[str, Path]) -> None:
     """Raise RunStopped if two clients have the same main module but different versions of a supporting file."""
     copies = {path: read_task_files(path) for path in set(tasks.values()) if is_task(path)}
     first_client_by_code: dict[bytes, str] = {}

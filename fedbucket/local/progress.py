@@ -18,7 +18,7 @@ _MAX_DOTS = 20  # the line shows one dot per client, unless there are more clien
 _LOGGED_ROUNDS = 5  # without a terminal, this many rounds get a line
 
 
-def log_beside_the_line() -> None:
+def log_above_progress_line() -> None:
     """Log this process's warnings so that each one erases the live progress line, instead of being appended to it."""
     handler = logging.StreamHandler()
     prefix = _CLEAR if sys.stderr.isatty() else ""

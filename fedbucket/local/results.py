@@ -17,7 +17,7 @@ from fedbucket.client.ledger.without_dp import describe_without_dp, list_without
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.client.privacy.noise_level import describe_noise
 from fedbucket.learners.built_in import BUILT_IN, task_file
-from fedbucket.local.comparison import NOTHING, Comparison, compare, in_summary
+from fedbucket.local.comparison import NOTHING, Comparison, compare, to_summary_entries
 from fedbucket.local.exact_curves import measure_curves
 from fedbucket.local.executor import Executor
 from fedbucket.local.progress import Progress
@@ -230,7 +230,7 @@ def _describe_run(federation: FederationFolder, run: RunFolder, finished: Finish
 
 def _add_comparison(summary: RunSummary, comparison: Comparison, roster: Sequence[str]) -> None:
     """Add every model's scores, and repeat the accuracies in their own fields."""
-    summary.update(in_summary(comparison, roster))
+    summary.update(to_summary_entries(comparison, roster))
     federated_metrics = summary.metrics["federated"] or {}
     pooled_metrics = summary.metrics["pooled"] or {}
     local_metrics = summary.metrics["alone"]

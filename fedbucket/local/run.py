@@ -21,7 +21,7 @@ from fedbucket.local.executor import Executor
 from fedbucket.local.federation import LocalFederation
 from fedbucket.local.forked_clients import ask_for_huge_pages
 from fedbucket.local.pool import Pool
-from fedbucket.local.preflight import refuse_differing_copies
+from fedbucket.local.preflight import require_identical_task_copies
 from fedbucket.local.progress import Progress
 from fedbucket.local.results import Announce, write_results
 from fedbucket.local.simulation import MemoryRun
@@ -97,7 +97,7 @@ def run_federation(
     if settings.is_external:
         folder.kind.load_task()  # there is no task, so this raises an error that names the commands to use instead
     if tasks is None:
-        refuse_differing_copies({client: folder.task_path(client) for client in settings.roster})
+        require_identical_task_copies({client: folder.task_path(client) for client in settings.roster})
 
     if out is None:
         out = Path("runs") / _name_run_folder(settings.name, changes or {})

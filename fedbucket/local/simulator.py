@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any
 
 from fedbucket.learners.kind import Functions
-from fedbucket.local.executor import Executor, JobResult, cores, count_fitting_workers, count_useful_workers
+from fedbucket.local.executor import Executor, JobResult, cores, count_useful_workers, count_workers_within_memory
 from fedbucket.local.forked_clients import Fork, Job, can_fork, forking
 from fedbucket.local.learner import LocalSites
 from fedbucket.local.simulation import MemoryRun
@@ -60,7 +60,7 @@ class Simulator(Executor):
     def fit(self, model: int, base: int = 0) -> None:
         """Limit the processes to what fits into memory, given the bytes of a global model and of its frozen base."""
         if self._forkable_run is not None:
-            self._max_processes = count_fitting_workers(self._max_processes, model, base)
+            self._max_processes = count_workers_within_memory(self._max_processes, model, base)
 
     def submit(self, method: str, *arguments: Any) -> Future[JobResult]:
         future: Future[JobResult] = Future()

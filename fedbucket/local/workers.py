@@ -20,7 +20,7 @@ from fedbucket.extras import OUT_OF_MEMORY
 from fedbucket.local.executor import JobResult, die_with_parent
 from fedbucket.local.learner import LocalSites
 from fedbucket.local.notifying_store import NotifyingStore
-from fedbucket.local.progress import log_beside_the_line
+from fedbucket.local.progress import log_above_progress_line
 from fedbucket.protocol.errors import (
     ConsentRefused,
     FedbucketError,
@@ -118,7 +118,7 @@ def initialize(federation: FederationFolder, run: RunFolder, environment: dict[s
     os.dup2(2, 1)  # a task's output goes to standard error, so that `fedbucket run --json` prints only JSON
     np.random.seed()  # otherwise the tasks of all workers, which are forks of one process, would draw the same numbers
     share_accountant_cache(run.accounting)
-    log_beside_the_line()
+    log_above_progress_line()
     _worker = Worker(federation, run, LocalSites(federation, run))
     # Clients run in parallel already, and one thread gives the same order of additions on every machine.
     _worker.learner.kind.set_threads(1)

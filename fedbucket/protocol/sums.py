@@ -97,7 +97,7 @@ def sum_noise_sd(guarantee: Guarantee, share: float) -> float:
     return float(f"{noise_sd:.9g}")
 
 
-def longest_sum(declared_rows: int) -> float:
+def max_noiseless_sum_norm(declared_rows: int) -> float:
     """Return the largest L2 norm, before noise, that the parent accepts for a sum over this many declared rows.
 
     A sum over n rows has a norm of at most n. A client sums all of its rows, even if it has more than it declared:

@@ -30,7 +30,7 @@ def cli(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
     monkeypatch.setattr("fedbucket.local.statistics.Pool", Simulator)
-    monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
+    monkeypatch.setattr("fedbucket.local.progress.log_above_progress_line", lambda: None)
 
     def run(line, status=0):
         result = CliRunner().invoke(main, line.split())

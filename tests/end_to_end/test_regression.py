@@ -28,7 +28,7 @@ def cli(tmp_path, monkeypatch):
     """Run a command in an empty folder, and return its output."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
-    monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
+    monkeypatch.setattr("fedbucket.local.progress.log_above_progress_line", lambda: None)
 
     def run(*arguments, status=0):
         result = CliRunner().invoke(main, [str(argument) for argument in arguments])

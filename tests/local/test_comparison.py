@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from fedbucket.aggregator import rounds
-from fedbucket.local.comparison import Comparison, in_summary
+from fedbucket.local.comparison import Comparison, to_summary_entries
 from fedbucket.local.learner import LocalSites
 from fedbucket.local.run import run_federation
 from fedbucket.protocol.errors import TaskError
@@ -49,7 +49,7 @@ def test_each_client_is_scored_on_its_held_out_rows(tmp_path: Path) -> None:
     comparison = Comparison(
         constant=sites.constant(), federated=sites.last_model(0), pooled={}, alone={"hospital-b": alone}
     )
-    summary = in_summary(comparison, ROSTER)
+    summary = to_summary_entries(comparison, ROSTER)
     assert summary["test_examples"] == 400
     assert summary["constant"] == "majority class"
     assert list(summary["by_client"]) == ROSTER
@@ -67,7 +67,7 @@ def test_clients_without_held_out_rows_use_the_test_set(tmp_path: Path) -> None:
     )
     sites = start_sites(tmp_path, no_validation_split)
     comparison = Comparison(constant=sites.constant(), federated=sites.last_model(0), pooled={}, alone={})
-    scores = in_summary(comparison, ROSTER)["by_client"]["hospital-b"]
+    scores = to_summary_entries(comparison, ROSTER)["by_client"]["hospital-b"]
     assert scores["own"] is False
     assert scores["rows"] == 400
     assert scores["gains"] == {}

@@ -113,7 +113,7 @@ def test_a_large_model_or_base_leaves_room_for_fewer_workers(monkeypatch: pytest
     # In bytes: the global model, and the task's frozen weights (its "base").
     sizes = ((10**6, 0), (4 * 10**8, 0), (10**6, 3 * 10**9), (10**11, 0))
     # A worker is assumed to need 256 MiB, 12 copies of the model and 2 of the base. At least one worker always runs.
-    assert [executor.count_fitting_workers(16, model, base) for model, base in sizes] == [16, 3, 2, 1]
+    assert [executor.count_workers_within_memory(16, model, base) for model, base in sizes] == [16, 3, 2, 1]
 
 
 @pytest.mark.lengthy

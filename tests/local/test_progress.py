@@ -55,7 +55,9 @@ def test_log_gets_a_few_lines_and_the_last_round(rounds: int) -> None:
     assert stage.startswith("baselines")
 
 
-WARNS = "import logging; from fedbucket.local.progress import *; log_beside_the_line(); logging.warning('a withdrawal')"
+WARNS = (
+    "import logging; from fedbucket.local.progress import *; log_above_progress_line(); logging.warning('a withdrawal')"
+)
 
 
 def test_warning_replaces_the_live_line() -> None:

@@ -20,7 +20,7 @@ from fedbucket.client.masking import unmasking
 from fedbucket.client.masking.party import Party
 from fedbucket.client.masking.upload import masked_file
 from fedbucket.protocol.masking.binding import Binding
-from fedbucket.protocol.masking.numbers import SEAL_BYTES, fixed_point_of, largest_sum, weight_of
+from fedbucket.protocol.masking.numbers import SEAL_BYTES, fixed_point_of, max_update_sum_norm, weight_of
 from fedbucket.protocol.masking.shamir import RandomBytes
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
@@ -123,7 +123,7 @@ class Masking:
 
         flat_total = np.concatenate([np.ravel(total) for total in totals.values()])
         norm = step * np.linalg.norm(flat_total.astype(float))
-        if norm > largest_sum(self._settings, examples, flat_total.size):
+        if norm > max_update_sum_norm(self._settings, examples, flat_total.size):
             return None
 
         next_model = dict(model)

@@ -86,7 +86,7 @@ _CLOSE = "fedbucket.aggregator.cohort:close"
 _LEDGER = "fedbucket.client.ledger.ledger:Ledger"
 _ACCOUNT = "fedbucket.client.ledger.round_account:RoundAccount"
 _RELEASE = "fedbucket.client.release"
-_FALLS_TO = "fedbucket.aggregator.frozen:Frozen.falls_to"
+_IS_RESPONSIBILITY_OF = "fedbucket.aggregator.frozen:Frozen.is_responsibility_of"
 _VIEW = "fedbucket.protocol.stores.cached:StepView"
 _COMMIT = "fedbucket.aggregator.next_model:commit"
 
@@ -334,7 +334,7 @@ MUTANTS = (
     ),
     _mutant(
         "a lost release is recomputed with new noise",
-        (f"{_ACCOUNT}._check_history", "refuse_second_release(", "(lambda *_: None)("),
+        (f"{_ACCOUNT}._check_history", "require_first_release(", "(lambda *_: None)("),
         (f"{_LEDGER}.note_released", "if recorded != sha256:", "if False:"),
     ),
     _mutant(
@@ -435,7 +435,7 @@ MUTANTS = (
     ),
     _mutant(
         "no other task completes an abandoned cohort",
-        (_FALLS_TO, " or not self.is_younger_than(time_limit)", ""),
+        (_IS_RESPONSIBILITY_OF, " or not self.is_younger_than(time_limit)", ""),
     ),
     _mutant(
         "the parent's sweep does nothing",
@@ -455,7 +455,7 @@ MUTANTS = (
     ),
     _mutant(
         "the loser of the race aggregates too",
-        (_FALLS_TO, "not self.is_younger_than(time_limit)", "True"),
+        (_IS_RESPONSIBILITY_OF, "not self.is_younger_than(time_limit)", "True"),
     ),
     _mutant(
         "the deadline uses the function's clock instead of the store's",

@@ -91,7 +91,7 @@ class World:
 
     def find_dead(self, names: Iterable[str]) -> None:
         """Record the processes that have exited with an error. A client exits with 0 when the run finishes."""
-        exit_statuses = {name: self._process(name).ended for name in names}
+        exit_statuses = {name: self._process(name).exit_status for name in names}
         self.died += [f"{name} ended by itself with {status}" for name, status in exit_statuses.items() if status]
 
     def _begin(self, disturbance: Disturbance) -> None:

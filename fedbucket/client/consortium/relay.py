@@ -34,7 +34,7 @@ from fedbucket.client.consortium.copies import copy_ending, copy_proposal, copy_
 from fedbucket.client.consortium.member import Member
 from fedbucket.client.consortium.offers import send_offers
 from fedbucket.client.consortium.private_keys import create_masking_key, read_signing_key
-from fedbucket.client.consortium.tasks import find_task, installed_here, record_installed, runs_encoder
+from fedbucket.client.consortium.tasks import detect_installed, find_task, record_installed, runs_encoder
 from fedbucket.client.consortium.terms import study_client, study_settings
 from fedbucket.client.consortium.uncharged import compare_ledger, require_complete_ledger
 from fedbucket.client.rounds import Client
@@ -343,7 +343,7 @@ def _decide(member: Member, settings: FederationSettings, approval: Approval) ->
     # Check that the table exists before binding it. A missing table would be recorded as having no SQL query.
     member.check_header(settings)
     require_bound_table(member, settings)
-    task = find_task(installed_here(member), settings)
+    task = find_task(detect_installed(member), settings)
     study_settings(member, settings, task, approval.other_budget)  # runs the consent checks
     if settings.uses_dp:  # only a study with DP is charged to the ledger
         require_complete_ledger(member.client, settings.name)

@@ -66,7 +66,7 @@ def _list_tasks(folder: Path, paths: Iterable[Path]) -> dict[str, str]:
     return tasks
 
 
-def installed_here(member: Member) -> Installed:
+def detect_installed(member: Member) -> Installed:
     """Return the tasks and libraries that this process has."""
     tasks = dict(member.list_tasks())
     array_tasks = tuple(sorted(digest for digest, path in tasks.items() if member.is_array_task(path)))
@@ -115,7 +115,7 @@ def find_task(installed: Installed, settings: FederationSettings) -> str:
 def record_installed(member: Member, consortium: str) -> None:
     """Record this deployment's tasks and libraries in private state, if they have changed."""
     next_number, recorded = _read_last(member.state, consortium)
-    current = installed_here(member)
+    current = detect_installed(member)
     if current != recorded:
         with suppress(AlreadyExists):  # another instance wrote first; the next sweep compares again
             member.state.create(str(keys.Installed(consortium, next_number)), current.to_bytes())

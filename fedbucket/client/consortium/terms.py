@@ -14,7 +14,7 @@ from fedbucket.client.consortium.bindings import require_bound_table
 from fedbucket.client.consortium.budgets import paying_settings
 from fedbucket.client.consortium.member import Member
 from fedbucket.client.consortium.private_keys import read_masking_key
-from fedbucket.client.consortium.tasks import find_task, installed_here
+from fedbucket.client.consortium.tasks import detect_installed, find_task
 from fedbucket.client.consortium.uncharged import require_complete_ledger
 from fedbucket.client.context import Client, StudyTerms
 from fedbucket.protocol import keys
@@ -65,7 +65,7 @@ def study_client(member: Member, settings: FederationSettings, approval: Approva
     """
     check_approval(member, settings, approval)
     _check_opening(settings, approval, opening)
-    task = find_task(installed_here(member), settings)
+    task = find_task(detect_installed(member), settings)
     # `fix_table` checks the table, and also records it as final.
     terms = StudyTerms(
         opening.masking_keys,

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from fedbucket.client.ledger.chain import Charge, Genesis
-from fedbucket.client.ledger.ledger import charge_for, events_of, refuse_other_unit
+from fedbucket.client.ledger.ledger import charge_for, events_of, require_same_unit
 from fedbucket.client.ledger.round_account import spending_of
 from fedbucket.client.privacy.accounting import PrivacyEvent, epsilon, epsilon_without_masks
 from fedbucket.client.privacy.mechanisms import mechanism_of
@@ -19,7 +19,7 @@ def forecast(
     """Return the number of unpaid rounds, and the ledger's ε after one more round and after all of them."""
     mechanism = mechanism_of(federation, client)
     if mechanism is not None:
-        refuse_other_unit(genesis, f"the study {federation.name}", mechanism.privacy)
+        require_same_unit(genesis, f"the study {federation.name}", mechanism.privacy)
     paid_rounds = {charge.round for charge in charges if charge.settings_sha256 == federation.sha256}
     unpaid_rounds = [round_ for round_ in range(federation.total_rounds) if round_ not in paid_rounds]
     next_round = min(unpaid_rounds, default=0)

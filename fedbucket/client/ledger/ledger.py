@@ -27,9 +27,9 @@ from fedbucket.client.ledger.rules import (
     check_budget,
     check_next_charge,
     check_reservations,
-    refuse_other_person,
-    refuse_other_release,
-    refuse_other_unit,
+    require_same_person_column,
+    require_same_release,
+    require_same_unit,
 )
 from fedbucket.client.ledger.shared_noise import apply_shared_noise, note_shared_noise
 from fedbucket.protocol import keys
@@ -44,7 +44,7 @@ __all__ = [
     "charge_for",
     "events_of",
     "read_chains",
-    "refuse_other_unit",
+    "require_same_unit",
     "to_stored_event",
 ]
 
@@ -251,8 +251,8 @@ class Ledger:
         def decide(chain: Chain) -> Entry | str:
             if not spendings or spendings[0].settings_sha256 in chain.reservations:
                 return chain.last
-            refuse_other_unit(chain.genesis, "the budget", budget)
-            refuse_other_person(chain, spendings[0])
+            require_same_unit(chain.genesis, "the budget", budget)
+            require_same_person_column(chain, spendings[0])
             planned = [charge_for(spending, chain.last) for spending in spendings]
             unpaid = [charge for charge in planned if chain.charge_of(charge.settings_sha256, charge.round) is None]
             check_budget(budget, [*chain.charges.values(), *chain.reserved_charges(), *unpaid])
@@ -304,12 +304,12 @@ class Ledger:
 
     def _plan_charge(self, chain: Chain, budget: Budget, spending: Spending) -> Charge | str:
         """Return the new entry that would charge `spending`, or the digest of the entry that already charges it."""
-        refuse_other_unit(chain.genesis, "the budget", budget)
-        refuse_other_person(chain, spending)
+        require_same_unit(chain.genesis, "the budget", budget)
+        require_same_person_column(chain, spending)
         events = tuple(map(to_stored_event, spending.events))
         charge_sha256 = chain.charge_of(spending.settings_sha256, spending.round)
         if charge_sha256 is not None:
-            refuse_other_release(chain.charges[charge_sha256], spending, events)
+            require_same_release(chain.charges[charge_sha256], spending, events)
             return charge_sha256
 
         if spending.held_out and chain.reserves_both_totals(spending.settings_sha256):

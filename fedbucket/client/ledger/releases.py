@@ -22,7 +22,7 @@ from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import InvalidTensorFile, LedgerError
 from fedbucket.protocol.recent import list_ten_rounds
 from fedbucket.protocol.stores import Store, exists
-from fedbucket.protocol.stores.together import request_together
+from fedbucket.protocol.stores.together import request_concurrently
 from fedbucket.protocol.stores.versions import Listing, list_versions
 from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import WeightFile, open_weights
@@ -161,7 +161,7 @@ def record_release(ledger: Ledger, release: keys.Release, data: bytes) -> None:
     ledger.entries.newest_releases[_folder_of(header.key)] = header
 
 
-def refuse_second_release(ledger: Ledger, release: keys.Release, settings_sha256: str) -> None:
+def require_first_release(ledger: Ledger, release: keys.Release, settings_sha256: str) -> None:
     """Raise LedgerError if the round's release is gone but may have been uploaded, so that it is not recomputed.
 
     A charge without a recorded release digest belongs to an attempt that crashed before any upload, so that round may
@@ -201,7 +201,7 @@ def _list_restored(state: Store, snapshot: LedgerSnapshot) -> set[str]:
 def _list_releases(state: Store) -> Iterator[Listing]:
     """Yield the releases of each federation, and of each study of a consortium."""
     prefixes = [keys.releases(folder) for folder in state.folders() if f"{folder}/" != keys.LEDGERS]
-    for listing in request_together(state, partial(list_versions, state), prefixes):
+    for listing in request_concurrently(state, partial(list_versions, state), prefixes):
         start = 0
         for _, in_folder in groupby(listing.keys, key=_folder_of):
             end = start + len(list(in_folder))

@@ -13,9 +13,9 @@ from fedbucket.client.ledger.releases import (
     list_release_witnesses,
     list_upload_witnesses,
     record_release,
-    refuse_second_release,
     require_charged_releases,
     require_entries,
+    require_first_release,
 )
 from fedbucket.client.ledger.totals import NO_COST, compose_costs
 from fedbucket.client.privacy.accounting import epsilon
@@ -123,7 +123,7 @@ class RoundAccount:
         """Raise LedgerError if the ledger lacks an earlier release's charge, or this round's release is lost."""
         require_charged_releases(self.state, self._snapshot, self._release_witnesses)
         require_entries(self._snapshot, self._upload_witnesses)
-        refuse_second_release(self._ledger, keys.Release(self.settings.name, self.round), self.settings.sha256)
+        require_first_release(self._ledger, keys.Release(self.settings.name, self.round), self.settings.sha256)
 
     @cached_property
     def _snapshot(self) -> LedgerSnapshot:

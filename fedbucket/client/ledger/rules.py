@@ -24,7 +24,7 @@ from fedbucket.tables.formats.normalising import name_key
 _MULTIPLIER_TOLERANCE = 1e-11  # relative tolerance when two noise multipliers are compared
 
 
-def refuse_other_unit(genesis: Genesis, what: str, other: Budget | Guarantee) -> None:
+def require_same_unit(genesis: Genesis, what: str, other: Budget | Guarantee) -> None:
     """Raise LedgerError unless `other` has the ledger's unit and adjacency: the ε of different units do not add up.
 
     `what` names `other` in the message.
@@ -36,7 +36,7 @@ def refuse_other_unit(genesis: Genesis, what: str, other: Budget | Guarantee) ->
         )
 
 
-def refuse_other_person(chain: Chain, spending: Spending) -> None:
+def require_same_person_column(chain: Chain, spending: Spending) -> None:
     """Raise LedgerError if earlier charges identified persons by another column: their costs would not add up."""
     # Later entries have passed this check, so compare only with the first charge. If nothing has been charged yet,
     # compare with the first reservation.
@@ -55,7 +55,7 @@ def refuse_other_person(chain: Chain, spending: Spending) -> None:
     )
 
 
-def refuse_other_release(earlier: Charge, spending: Spending, events: Sequence[Charged]) -> None:
+def require_same_release(earlier: Charge, spending: Spending, events: Sequence[Charged]) -> None:
     """Raise LedgerError if the planned release differs from the one that `earlier` paid for."""
     subject = f"round {spending.round} of {spending.federation}"
     if not _same_events(earlier.events, events):  # another version of fedbucket calibrated differently

@@ -28,7 +28,7 @@ class WithoutDp(Document):
     began_earlier: bool = False
 
 
-def has_begun_earlier(state: Store, dataset: str, federation: str) -> bool:
+def predates_without_dp_records(state: Store, dataset: str, federation: str) -> bool:
     """Return whether the client first answered a federation with a version that did not store `WithoutDp` records."""
     record = find(state, str(keys.WithoutDp(dataset, federation)), WithoutDp)
     if record is None:

@@ -83,7 +83,7 @@ def _open_ledger(client: Client, settings: FederationSettings) -> str:
     """
     if settings.uses_dp:
         return client.settings.dataset
-    name = keys.masks_account(settings.name)
+    name = keys.masking_ledger_name(settings.name)
     if exists(client.state, str(keys.LedgerEntry(name, 0))):
         return name
     for prefix in (keys.releases(settings.name), keys.unmasked(settings.name)):

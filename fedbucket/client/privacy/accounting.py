@@ -12,7 +12,12 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from fedbucket.protocol.privacy.checks import count, inside_unit_interval, require_positive, require_probability
+from fedbucket.protocol.privacy.checks import (
+    require_inside_unit_interval,
+    require_positive,
+    require_positive_integer,
+    require_probability,
+)
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon
 from fedbucket.protocol.privacy.sampled_loss import OVERFLOW as OVERFLOW
 from fedbucket.protocol.privacy.sampled_loss import SAFETY_FACTOR as SAFETY_FACTOR
@@ -39,7 +44,7 @@ class GaussianRelease:
 
     def __post_init__(self) -> None:
         require_positive("noise_multiplier", self.noise_multiplier)
-        count("shared_by", self.shared_by)
+        require_positive_integer("shared_by", self.shared_by)
 
     @property
     def own_multiplier(self) -> float:
@@ -73,8 +78,8 @@ class SampledSteps:
     def __post_init__(self) -> None:
         require_probability("sampling_probability", self.sampling_probability)
         require_positive("noise_multiplier", self.noise_multiplier)
-        count("steps", self.steps)
-        count("shared_by", self.shared_by)
+        require_positive_integer("steps", self.steps)
+        require_positive_integer("shared_by", self.shared_by)
 
     @property
     def own_multiplier(self) -> float:
@@ -113,7 +118,7 @@ def epsilon_of_repeated(
     Args:
         is_coarse: whether a coarser discretisation is enough, which is faster and rounds up further.
     """
-    inside_unit_interval("delta", delta)
+    require_inside_unit_interval("delta", delta)
     mus = [0.0]
     step_counts = Counter[tuple[float, float]]()  # by sampling probability and noise multiplier
     for event, times in repeated:

@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.stats import beta, norm
 
-from fedbucket.protocol.privacy.checks import count, inside_unit_interval
+from fedbucket.protocol.privacy.checks import require_inside_unit_interval, require_positive_integer
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon
 
 # The error probability of the bounds that choose the threshold. It is far smaller than in the final test, so that one
@@ -55,7 +55,7 @@ def audit(
     """Run `release(canary_present)` `trials` times with and without the canary, and return `audited_epsilon`."""
 
     def run_trials(*, canary_present: bool) -> NDArray[np.float64]:
-        return np.array([release(canary_present) for _ in range(count("trials", trials))])
+        return np.array([release(canary_present) for _ in range(require_positive_integer("trials", trials))])
 
     scores_in = run_trials(canary_present=True)
     scores_out = run_trials(canary_present=False)
@@ -85,8 +85,8 @@ def audited_epsilon(
     Raises:
         ValueError: there are too few scores, a score is NaN, or a number is out of range.
     """
-    tail = (1 - inside_unit_interval("confidence", confidence)) / 2
-    inside_unit_interval("delta", delta)
+    tail = (1 - require_inside_unit_interval("confidence", confidence)) / 2
+    require_inside_unit_interval("delta", delta)
     tuning_in, test_in = _split_in_half("scores_in", scores_in)
     tuning_out, test_out = _split_in_half("scores_out", scores_out)
     threshold = _best_threshold(tuning_in, tuning_out)

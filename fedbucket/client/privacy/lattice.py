@@ -24,7 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.client.privacy.noise import NoiseSource
-from fedbucket.protocol.privacy.checks import count, require_positive
+from fedbucket.protocol.privacy.checks import require_positive, require_positive_integer
 
 # The step g is about 2⁻³⁰ of the noise's sd. The rounding error g√d then stays far below that sd up to d = 10⁹
 # parameters. With 10 bits, it would be as large as the sd at d = 10⁶.
@@ -100,7 +100,7 @@ def rounding_slack(dimension: int, noise_sd: float) -> float:
 
     Rounding moves each coordinate by less than g, and so each of the two differences by less than g√d.
     """
-    return 2 * lattice_step(noise_sd) * math.sqrt(count("dimension", dimension))
+    return 2 * lattice_step(noise_sd) * math.sqrt(require_positive_integer("dimension", dimension))
 
 
 def padded_sensitivity(sensitivity: float, noise_multiplier: float, dimension: int) -> float:
@@ -114,7 +114,7 @@ def padded_sensitivity(sensitivity: float, noise_multiplier: float, dimension: i
         ValueError: a number is out of range, or z and d are so large that 2z√d reaches 2³⁰.
     """
     multiplier = require_positive("noise_multiplier", noise_multiplier)
-    root_dimension = math.sqrt(count("dimension", dimension))
+    root_dimension = math.sqrt(require_positive_integer("dimension", dimension))
     relative_slack = 2 * multiplier * root_dimension / 2.0**_BITS
     if relative_slack >= 1:
         raise ValueError(

@@ -62,10 +62,12 @@ def estimate_noise_level(settings: FederationSettings, dimension: int) -> NoiseL
         total_weight += weight
         signal = bound  # the same for every client
 
-    sampling_factor = len(settings.client) / settings.asked  # K/N: all clients, divided by the clients per round
+    sampling_factor = (
+        len(settings.client) / settings.clients_per_round
+    )  # K/N: all clients, divided by the clients per round
     # The norm of the noise in the weighted mean. Averaging only N clients multiplies its variance by about K/N.
     noise = math.sqrt(sampling_factor * dimension * weighted_variance) / total_weight
-    return NoiseLevel(noise, signal * settings.guarantee.round_share)
+    return NoiseLevel(noise, signal * settings.guarantee.round_sampling_rate)
 
 
 def describe_noise(settings: FederationSettings, dimension: int) -> str | None:
@@ -86,8 +88,8 @@ def describe_noise_size(settings: FederationSettings, dimension: int) -> str | N
     if level is None:
         return None
     return (
-        f"On {dimension:,} weights the noise in the average of all {settings.asked} sites has an L2 norm of about "
-        f"{level.noise:.2g} per round; a site's update has a norm of at most {level.signal:.2g}."
+        f"On {dimension:,} weights the noise in the average of all {settings.clients_per_round} sites has an L2 "
+        f"norm of about {level.noise:.2g} per round; a site's update has a norm of at most {level.signal:.2g}."
     )
 
 
@@ -98,7 +100,7 @@ def describe_site_noise(settings: FederationSettings, dimension: int) -> str:
     ratio = float(f"{level.noise / level.signal:.2g}")  # two significant digits
     noise_per_weight = level.noise / math.sqrt(dimension)
     return (
-        f"Hiding one whole site among {settings.asked} adds noise of about {noise_per_weight:.2g} to "
+        f"Hiding one whole site among {settings.clients_per_round} adds noise of about {noise_per_weight:.2g} to "
         f"every weight in every round: {ratio:,g} times the norm of the largest update. Protecting single "
         "examples (`new --protect example`) needs far less noise."
     )
@@ -164,7 +166,7 @@ def _describe_excess_noise(settings: FederationSettings, dimension: int) -> Noti
     return Notice("excess-noise", "Nothing will be learned.")
 
 
-def refuse_unreachable_tolerance(settings: FederationSettings, model: Mapping[str, NDArray[Any]]) -> None:
+def require_reachable_tolerance(settings: FederationSettings, model: Mapping[str, NDArray[Any]]) -> None:
     """Raise SettingsError if stop.tolerance is below the change that noise alone causes in every round.
 
     The model's norm cannot exceed ‖w₀‖ + rounds·(signal + noise). A round's relative change is therefore at least the

@@ -19,7 +19,12 @@ import math
 from dataclasses import dataclass
 from typing import Literal
 
-from fedbucket.protocol.privacy.checks import count, non_negative, one_of, require_positive
+from fedbucket.protocol.privacy.checks import (
+    require_non_negative,
+    require_one_of,
+    require_positive,
+    require_positive_integer,
+)
 
 Debias = Literal["exact", "none", "optimal"]
 
@@ -115,16 +120,16 @@ def release_scale(
     Raises:
         ValueError: an unknown choice, or a number out of its range.
     """
-    one_of("debias", debias, ("exact", "none", "optimal"))
-    signal = require_positive("update_bound", update_bound) * math.sqrt(count("clients", clients))
-    noise = mechanism.debiased_sd * math.sqrt(count("dimension", dimension))
+    require_one_of("debias", debias, ("exact", "none", "optimal"))
+    signal = require_positive("update_bound", update_bound) * math.sqrt(require_positive_integer("clients", clients))
+    noise = mechanism.debiased_sd * math.sqrt(require_positive_integer("dimension", dimension))
     factors = {"exact": 1.0, "none": mechanism.contraction, "optimal": 1 / (1 + (noise / signal) ** 2)}
     return factors[debias]
 
 
 def _checked_exponent(theta: float, time: float) -> float:
     """Validate θ and t, and return 2θt; raises ValueError."""
-    exponent = 2 * non_negative("theta", theta) * require_positive("time", time)
+    exponent = 2 * require_non_negative("theta", theta) * require_positive("time", time)
     if exponent > _MAX_EXPONENT:
         raise ValueError(f"theta and time: expected 2·theta·time of at most {_MAX_EXPONENT:g}, got {exponent:g}")
     return exponent

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from fedbucket.client.privacy.accounting import OVERFLOW
 from fedbucket.client.privacy.noise import NoiseSource
-from fedbucket.protocol.privacy.checks import count, require_probability
+from fedbucket.protocol.privacy.checks import require_positive_integer, require_probability
 
 PADDING_SLOT = -1  # marks a slot that is padding
 # Vectorised kernels process this many rows together. A remainder could take another code path, with other rounding.
@@ -35,7 +35,7 @@ def count_slots(declared_examples: int, sampling_probability: float = 1.0) -> in
 
     A sample has more rows than slots with a probability of at most `accounting.OVERFLOW`, and never without sampling.
     """
-    num_examples = count("declared_examples", declared_examples)
+    num_examples = require_positive_integer("declared_examples", declared_examples)
     rate = require_probability("sampling_probability", sampling_probability)
     num_rows = num_examples
     if rate < 1:

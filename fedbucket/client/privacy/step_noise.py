@@ -99,8 +99,9 @@ def find_step_noise(settings: FederationSettings) -> StepNoise | None:
 
     event = mechanism.event
     train = settings.train
-    # `asked` is the number of clients per round.
-    examples_per_round = sum(entry.examples for entry in settings.client) * settings.asked / len(settings.client)
+    examples_per_round = (
+        sum(entry.examples for entry in settings.client) * settings.clients_per_round / len(settings.client)
+    )
     rates = [train.for_round(round_, settings.rounds).learning_rate for round_ in range(settings.rounds)]
     typical_rate = math.hypot(*rates) / math.sqrt(len(rates))  # root mean square, as the steps' variances add up
     step_size = None
@@ -110,7 +111,7 @@ def find_step_noise(settings: FederationSettings) -> StepNoise | None:
         multiplier=event.noise_multiplier,
         clip_norm=mechanism.privacy.clip_norm,
         steps=event.steps * settings.rounds,
-        clients=settings.asked,
+        clients=settings.clients_per_round,
         batch=event.sampling_probability * examples_per_round,
         step_size=step_size,
     )

@@ -76,11 +76,13 @@ class Visit:
     probe: str = field(default_factory=lambda: secrets.token_hex(6))
     answers: dict[Trigger, ProbeAnswer] = field(default_factory=dict)
 
-    def look(self, check: str) -> str:
+    def advice_for(self, check: str) -> str:
         """Return the advice for investigating a failed check in this cloud."""
         scheme = scheme_of(self.home.url)
         guide = _GUIDE.get(scheme.name, {}) if scheme else {}
         return guide.get(check, "check the functions and their logs")
+
+    look = advice_for  # the released name
 
 
 def diagnose(path: Path | None, *, here: bool, wait: int, announce: Callable[[str], None]) -> list[Finding]:
@@ -232,7 +234,7 @@ def _check_versioning(visit: Visit) -> Iterator[Finding]:
     if not isinstance(visit.home, CloudStore):
         return
     check = f"versioning in {visit.home.url}"
-    todo = visit.look("versions")
+    todo = visit.advice_for("versions")
     try:
         protection = visit.home.protection(keys.probe("", visit.probe))  # "": at the bucket's top level
     except AccessDenied as error:
@@ -272,12 +274,12 @@ def _explain_silence(visit: Visit, trigger: Trigger) -> tuple[str, str]:
     """Return why a trigger gave no answer, and what to do."""
     silence = f"no answer within {visit.wait} s"
     if trigger != "event":
-        return silence, visit.look(trigger)
+        return silence, visit.advice_for(trigger)
     missing_resource = _find_missing_resource(visit)
     if missing_resource is None:  # the resources could not be inspected
-        return f"{silence}: {_UNKNOWN_CAUSE}", visit.look(trigger)
+        return f"{silence}: {_UNKNOWN_CAUSE}", visit.advice_for(trigger)
     if missing_resource == "":  # all resources exist
-        return f"{silence}: {_FUNCTION_FAILS}", visit.look(trigger)
+        return f"{silence}: {_FUNCTION_FAILS}", visit.advice_for(trigger)
     return f"{silence}: {missing_resource}", "run `terraform apply` to create the missing resources"
 
 
@@ -307,7 +309,7 @@ def _check_alerts(visit: Visit) -> Iterator[Finding]:
     has_alerts = next(iter(visit.answers.values())).alerts
     if has_alerts is None:
         status = "not checked"
-        todo = visit.look("alerts")
+        todo = visit.advice_for("alerts")
     elif has_alerts:
         status = "created by the deployment; email delivery is not checked"
         todo = ""

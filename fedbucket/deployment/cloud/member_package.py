@@ -11,7 +11,7 @@ from pathlib import Path
 from fedbucket.deployment.cloud.azure_pip import AZURE_PIP_OPTIONS as AZURE_PIP_OPTIONS
 from fedbucket.deployment.cloud.azure_pip import install_libraries
 from fedbucket.deployment.cloud.packaging import choose_variant, describe_excess, package, read_tasks
-from fedbucket.deployment.cloud.requirements import list_requirements, pin_file, read_requirements, refuse_conflicts
+from fedbucket.deployment.cloud.requirements import list_requirements, pin_file, read_requirements, require_no_conflicts
 from fedbucket.deployment.cloud.terraform_root import Cloud
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.task_files import MAIN_MODULE, is_task
@@ -119,7 +119,7 @@ def build_package(
     constraints = folder.with_name("constraints.txt")
     if not (has_job and constraints.is_file()):
         constraints = pin_file(cloud, variant)
-    refuse_conflicts(cloud, constraints, all_requirements)
+    require_no_conflicts(cloud, constraints, all_requirements)
 
     if has_job and cloud == "azure":
         tasks = []

@@ -20,7 +20,7 @@ from fedbucket.deployment.cloud.requirements import (
     list_requirements,
     pin_file,
     read_requirements,
-    refuse_conflicts,
+    require_no_conflicts,
 )
 from fedbucket.learners.kinds import task_needs_torch
 from fedbucket.protocol.errors import SettingsError
@@ -88,7 +88,7 @@ def package(
     variant = choose_variant(tasks, tables=tables, encoders=encoders)
     given_files = [imported] if imported else []
     requirement_files = given_files + list_requirements(tasks)
-    refuse_conflicts(cloud, pin_file(cloud, variant), requirement_files)
+    require_no_conflicts(cloud, pin_file(cloud, variant), requirement_files)
     # Google Cloud installs the tasks' requirements from the zip's requirements.txt. For Azure, they are bundled.
     appended_files = requirement_files if cloud == "gcp" else given_files
     extra_requirements = "".join(f"\n{read_requirements(file)}" for file in appended_files).encode()

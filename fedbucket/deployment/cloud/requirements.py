@@ -93,7 +93,7 @@ def find_conflicts(cloud: str, pins: Path, declared: Sequence[Path]) -> list[str
     return problems
 
 
-def refuse_conflicts(cloud: str, pins: Path, declared: Sequence[Path]) -> None:
+def require_no_conflicts(cloud: str, pins: Path, declared: Sequence[Path]) -> None:
     """Raise TaskError if `find_conflicts` finds any."""
     conflicts = find_conflicts(cloud, pins, declared)
     if conflicts:

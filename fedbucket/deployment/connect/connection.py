@@ -27,7 +27,7 @@ from fedbucket.deployment.connect.metrics import select_shared_metrics
 from fedbucket.deployment.connect.pytorch import ModuleTrainer
 from fedbucket.deployment.connect.round import Round as Round
 from fedbucket.deployment.connect.selection import Participant
-from fedbucket.deployment.connect.weights import GlobalModel, make_update, refuse_finished_weights
+from fedbucket.deployment.connect.weights import GlobalModel, check_trained_weights_allowed, make_update
 from fedbucket.deployment.self_hosted.client_loop import describe_spending
 from fedbucket.deployment.self_hosted.polling import SHORTEST_PAUSE, Pacing, WatchedFile
 from fedbucket.learners.tasks.tensor_roles import list_variances
@@ -180,7 +180,7 @@ class Connection:
         metrics: Mapping[str, Any] | None = None,
     ) -> bool:
         """Upload weights that were trained from the global model with this digest. See `Round.submit`."""
-        refuse_finished_weights(self.settings)  # raises only if the study protects single examples
+        check_trained_weights_allowed(self.settings)  # raises only if the study protects single examples
         return self._release(number, model_sha256, partial(make_update, weights), metrics)
 
     def submit_step(self, round_: Round, learn: Learn, metrics: Mapping[str, Any] | None) -> bool:

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from fedbucket.deployment.connect.connection import Connection, Round
-from fedbucket.deployment.connect.weights import refuse_finished_weights
+from fedbucket.deployment.connect.weights import check_trained_weights_allowed
 from fedbucket.learners.tasks.weight_file import open_weight_file
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import Document, sha256
@@ -52,7 +52,7 @@ def submit_file(
     Args:
         skip_closed: warn and return False if the round has closed. A stale file still raises RoundClosed.
     """
-    refuse_finished_weights(connection.settings)  # raises only if the study protects single examples
+    check_trained_weights_allowed(connection.settings)  # raises only if the study protects single examples
     records = list(connection.state.list(keys.Fetched.prefix(federation=connection.study)))
     if not records:
         raise NotFound(f"no round of {connection.study} was fetched: run `fedbucket client fetch`, and train its model")

@@ -58,7 +58,7 @@ def take_step(
     trained = list_trained(settings, weights)
     tied = map_tied_names(settings, weights)
     function = GradientFunction(gradients, like, examples, trained, tied, batch_size)
-    sampling_probability = mechanism.privacy.round_share
+    sampling_probability = mechanism.privacy.round_sampling_rate
     slots = draw_round_slots(num_examples, declared, sampling_probability, uniforms)
     with probing(function, weights, columns):
         total = sum_clipped(function, weights, columns, slots, mechanism.privacy.clip_norm, uniforms)

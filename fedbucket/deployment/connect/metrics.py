@@ -5,7 +5,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from fedbucket.learners.tasks.code import drop_undefined_metrics, refuse_unfit_metrics
+from fedbucket.learners.tasks.code import drop_undefined_metrics, require_usable_metrics
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.settings import FederationSettings
@@ -31,5 +31,5 @@ def select_shared_metrics(
     except (AttributeError, TypeError, ValueError, RuntimeError) as error:
         raise TaskError('metrics: expected numbers by name, such as {"accuracy": 0.9}; nothing was sent') from error
     placeholder_task = SimpleNamespace(path=Path("metrics"))  # a script has no task file to name in an error
-    refuse_unfit_metrics(placeholder_task, numbers, settings.stop, "the script")
+    require_usable_metrics(placeholder_task, numbers, settings.stop, "the script")
     return drop_undefined_metrics(numbers, client)

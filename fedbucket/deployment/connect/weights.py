@@ -98,7 +98,7 @@ class GlobalModel:
                         np.save(file, array, allow_pickle=False)
 
 
-def refuse_finished_weights(settings: FederationSettings) -> None:
+def check_trained_weights_allowed(settings: FederationSettings) -> None:
     """Raise TaskError if the study protects single examples, and so cannot accept weights that a script has trained.
 
     Such a study must clip each example's gradient during training.
@@ -121,7 +121,7 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
             finite.
     """
     settings = assignment.settings
-    refuse_finished_weights(settings)  # raises only if the study protects single examples
+    check_trained_weights_allowed(settings)  # raises only if the study protects single examples
     global_weights = {name: array for name, array in layout.load(assignment.model).items() if array.dtype.kind == "f"}
     tied = map_tied_names(settings, global_weights)
     if isinstance(tensors, LazyTensors):

@@ -98,7 +98,7 @@ def count_features(table: Table, waves: int = _MIN_WAVES) -> int:
     return features
 
 
-def refuse_too_wide(table: Table) -> None:
+def check_feature_count(table: Table) -> None:
     """Raise SettingsError for a table with too many columns and levels."""
     features = count_features(table)
     if features > MAX_FEATURES:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import numpy as np
 
 from fedbucket.learners.additive.baseline import fit_without_noise
-from fedbucket.learners.additive.defaults import refuse_too_wide
+from fedbucket.learners.additive.defaults import check_feature_count
 from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.additive.methods import choose_learner
 from fedbucket.learners.additive.model import AdditiveModel
@@ -66,7 +66,7 @@ class AdditiveKind(SumKind):
 
     @classmethod
     def refuse_too_wide(cls, table: Table) -> None:
-        refuse_too_wide(table)
+        check_feature_count(table)
 
     @property
     def has_site_effects(self) -> bool:

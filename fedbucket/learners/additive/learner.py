@@ -21,7 +21,7 @@ from fedbucket.learners.additive.amounts.amount_evaluation import AmountEvaluati
 from fedbucket.learners.additive.amounts.amount_rounds import LEVEL, AmountRounds
 from fedbucket.learners.additive.amounts.magnitudes import MAGNITUDES, count_magnitudes
 from fedbucket.learners.additive.basis import blocks_of
-from fedbucket.learners.additive.defaults import choose_waves, divide_budget, refuse_too_wide
+from fedbucket.learners.additive.defaults import check_feature_count, choose_waves, divide_budget
 from fedbucket.learners.additive.evaluation_sums import EvaluationSums
 from fedbucket.learners.additive.exact_newton import ExactNewton
 from fedbucket.learners.additive.fit_sums import NodeDesign, fit_sum
@@ -70,7 +70,7 @@ class AdditiveLearner(SumLearner):
 
     def __init__(self, study: StudyParameters, evaluation: EvaluationRounds | None = None) -> None:
         super().__init__(study)
-        refuse_too_wide(study.table)
+        check_feature_count(study.table)
         terms = terms_of(study.table)
         numeric = {term.name: term.column for term in terms if not isinstance(term.column, Category)}
         self._budget = divide_budget(study)

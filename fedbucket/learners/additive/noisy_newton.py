@@ -66,16 +66,16 @@ class NoisyNewton(Newton):
         gradient_share = (1 - _CURVATURE_SHARE - self.statistic_share) / rounds
         statistic_share = self.statistic_share / rounds
         round_curvature_share = _CURVATURE_SHARE / len(curvature_rounds) if has_curvature else 0.0
-        round_share = math.fsum([gradient_share, statistic_share, round_curvature_share])
+        round_sampling_rate = math.fsum([gradient_share, statistic_share, round_curvature_share])
         layout = FitLayout(
             self.features,
             self.outputs,
             matrices=1 if has_curvature else 0,
-            gradient_weight=math.sqrt(gradient_share / round_share),
-            statistic_weight=math.sqrt(statistic_share / round_share),
-            curvature_weight=math.sqrt(round_curvature_share / round_share),
+            gradient_weight=math.sqrt(gradient_share / round_sampling_rate),
+            statistic_weight=math.sqrt(statistic_share / round_sampling_rate),
+            curvature_weight=math.sqrt(round_curvature_share / round_sampling_rate),
         )
-        return layout, round_share
+        return layout, round_sampling_rate
 
     def own_state(self, start: State) -> State:
         fit = AdditiveState(start)

@@ -16,7 +16,7 @@ from fedbucket.learners.prediction.frames import open_as_file
 from fedbucket.learners.stacking.own_models import OwnModels, fit_own_models
 from fedbucket.learners.stacking.stack import Stack, StackedTableModel
 from fedbucket.learners.sums.link import find_balancing_shift, measure_tweedie_loss, read_offsets
-from fedbucket.tables.checks.fitness import refuse_unfit
+from fedbucket.tables.checks.fitness import require_trainable_table
 from fedbucket.tables.rows.encoding import Floats
 from fedbucket.tables.rows.training_rows import read_training_rows
 
@@ -56,7 +56,7 @@ def personalize_on_table(
     """Return the stack that `client personalize` would save, from all rows of a frame or a file."""
     table = federated.table
     with open_as_file(own_rows, "own_rows") as path:
-        refuse_unfit(path, table)
+        require_trainable_table(path, table)
         any_key = public_holdout_key("")  # the split does not matter, because held-out rows are used too
         rows, persons = read_training_rows(path, table, any_key, person, with_held_out=True)
     _, stack = personalize_additive(federated, fit_own_models(table, rows, persons, is_final=True))

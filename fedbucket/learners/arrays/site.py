@@ -44,7 +44,7 @@ class ArraySite(Site[Weights]):
         return self._training(assignment)
 
     def check(self) -> PreflightResult:
-        return self._training.look(self.settings)  # runs the preflight checks
+        return self._training.run_preflight(self.settings)
 
     def check_test_set(self, test: str) -> None:
         self.measure(self._task.initial_weights(self.settings.train.seed), test)

@@ -129,7 +129,7 @@ class ArrayTask:
                 return self.module.load_model(weights)
             return weights
 
-    def refuse_unsupported(self, settings: FederationSettings) -> None:
+    def check_privacy_settings(self, settings: FederationSettings) -> None:
         """Raise UnsupportedModel for settings that need a bound on the effect of one row."""
         if settings.guarantee is not None and settings.guarantee.unit != "client":
             raise UnsupportedModel(
@@ -137,6 +137,8 @@ class ArrayTask:
                 'impossible in a NumPy task\'s own train(): set mechanism = "ornstein-uhlenbeck" and unit = "client", '
                 "which protects the update as a whole, or use a PyTorch task or a table model"
             )
+
+    refuse_unsupported = check_privacy_settings  # the released name
 
     @contextmanager
     def running(self, call: str) -> Iterator[None]:
@@ -185,7 +187,7 @@ def dump_initial_model(task: ArrayTask, settings: FederationSettings, given: Wei
         TaskError: the task failed, or the given weights are another model's.
         UnsupportedModel: clients would refuse these settings.
     """
-    task.refuse_unsupported(settings)
+    task.check_privacy_settings(settings)
     weights = task.initial_weights(settings.train.seed)
     if given is not None:
         numbered = {f"arr_{index}": name for index, name in enumerate(weights)}

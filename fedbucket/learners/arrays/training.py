@@ -14,7 +14,7 @@ from fedbucket.client.update import Learned
 from fedbucket.learners.arrays.task import ArrayTask, load_array_task
 from fedbucket.learners.arrays.weights import Weights, is_unchanged, list_non_finite, select_floating
 from fedbucket.learners.built_in import task_file
-from fedbucket.learners.tasks.code import drop_undefined_metrics, refuse_unfit_metrics
+from fedbucket.learners.tasks.code import drop_undefined_metrics, require_usable_metrics
 from fedbucket.protocol.errors import FedbucketError, InvalidTensorFile, TaskError
 from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings, Table
@@ -56,7 +56,7 @@ class ArrayTraining:
         """
         settings = assignment.settings
         task = self._get_task(assignment.agreement, settings)
-        task.refuse_unsupported(settings)
+        task.check_privacy_settings(settings)
         before = task.read_weights(assignment.model)
         non_finite = list_non_finite(before)
         if non_finite:
@@ -88,7 +88,7 @@ class ArrayTraining:
             }
         return Learned(difference, metrics)
 
-    def look(self, settings: FederationSettings) -> PreflightResult:
+    def run_preflight(self, settings: FederationSettings) -> PreflightResult:
         """Run the preflight: train once from the task's initial weights.
 
         The outcome depends on private data, so only a person at the site may start this check, and never the parent.
@@ -98,7 +98,7 @@ class ArrayTraining:
             UnsupportedModel: the settings ask for privacy per row or person, which a NumPy task cannot provide.
         """
         task = self._get_task(require_agreement(self._client, settings.name), settings)
-        task.refuse_unsupported(settings)
+        task.check_privacy_settings(settings)
         source = client_source(self._folder, self._client, self._cache)
         before = task.initial_weights(settings.train.seed)
         after = task.train(before, source, settings, self._client.id, round_=0)
@@ -122,6 +122,8 @@ class ArrayTraining:
         shapes = {name: array.shape for name, array in before.items()}
         return PreflightResult(notes, shapes, frozen=None)
 
+    look = run_preflight  # the released name
+
     def _compute_shared_metrics(
         self, task: ArrayTask, weights: Weights, source: str, settings: FederationSettings
     ) -> Metrics:
@@ -131,7 +133,7 @@ class ArrayTraining:
         if evaluation is None:
             return {}
         metrics, _ = evaluation
-        refuse_unfit_metrics(task, metrics, settings.stop, "evaluate()")
+        require_usable_metrics(task, metrics, settings.stop, "evaluate()")
         return drop_undefined_metrics(metrics, self._client.id)
 
     def _log_or_raise(self, error: FedbucketError, assignment: Assignment, source: str, consequence: str) -> None:

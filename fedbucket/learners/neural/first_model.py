@@ -12,22 +12,22 @@ from numpy.typing import NDArray
 from torch.nn import Module
 
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.learners.neural.checks.model_checks import refuse_non_finite_weights
+from fedbucket.learners.neural.checks.model_checks import require_finite_weights
 from fedbucket.learners.neural.frozen_weights import base_of, digest_of, list_frozen
 from fedbucket.learners.neural.peft.peft_adapters import is_personalized, load_adapter
 from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.privacy.derived_buffers import list_spectral_vectors
-from fedbucket.learners.neural.privacy.private_training import refuse_unfit_model
+from fedbucket.learners.neural.privacy.private_training import check_model_for_privacy
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.tensor_digests import checksum_of
 from fedbucket.learners.neural.training import derive_seed
 from fedbucket.learners.neural.weights import (
     list_floating,
     load_given_weights,
-    refuse_changed_base,
+    require_unchanged_base,
     views_of,
 )
-from fedbucket.learners.tasks.initial_weights import find_adapter, given_weights, refuse_other_base
+from fedbucket.learners.tasks.initial_weights import find_adapter, given_weights, require_same_base
 from fedbucket.learners.tasks.normalisation import count_treatments, describe_treatments
 from fedbucket.learners.tasks.tensor_roles import list_declared_untrained
 from fedbucket.protocol.errors import InvalidTensorFile
@@ -67,7 +67,7 @@ def initial_model(
         load(module)
         loaded_base = list_frozen(module)
         changed_names = [name for name in base if checksum_of(loaded_base[name]) != checksums[name]]
-        refuse_changed_base(task.path, changed_names)
+        require_unchanged_base(task.path, changed_names)
     if given is not None:
         load_given_weights(module, given, task.path, base)
 
@@ -75,11 +75,11 @@ def initial_model(
     mechanism = mechanism_of(settings, settings.roster[0])
     if mechanism is not None:
         convert_batch_norms(module, settings.train.batch_norm)
-        refuse_unfit_model(task, module, mechanism)
+        check_model_for_privacy(task, module, mechanism)
         # Omit the power-iteration vectors of spectral normalisation. No private round would update them, and stale
         # vectors give a wrong model.
         omitted_names |= list_spectral_vectors(module)
-    refuse_non_finite_weights(module)
+    require_finite_weights(module)
 
     weights = views_of({name: tensor for name, tensor in module.state_dict().items() if name not in omitted_names})
     parameter_names = {name for name, _ in module.named_parameters(remove_duplicate=False)}
@@ -119,5 +119,5 @@ def _build_first_model(task: Task, settings: FederationSettings, given: Path | N
             )
         return model
     model = initial_model(task, settings, given_weights(given))
-    refuse_other_base(given, model)
+    require_same_base(given, model)
     return model

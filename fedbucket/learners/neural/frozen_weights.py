@@ -47,7 +47,7 @@ def base_of(task: Task, module: Module, other_seed: int) -> dict[str, Tensor]:
     return {name: tensor for name, tensor in weights.items() if name in rebuilt and torch.equal(tensor, rebuilt[name])}
 
 
-def refuse_other_base(base: Mapping[str, Tensor], expected: str, where: Path | str) -> None:
+def check_base_digest(base: Mapping[str, Tensor], expected: str, where: Path | str) -> None:
     """Raise TaskError unless `base` has the `expected` digest. `where` names its origin in the message."""
     digest = digest_of(base)
     if digest != expected:
@@ -57,7 +57,7 @@ def refuse_other_base(base: Mapping[str, Tensor], expected: str, where: Path | s
         )
 
 
-def refuse_replaced_base(task: Task, module: Module, model: bytes) -> None:
+def require_model_without_base(task: Task, module: Module, model: bytes) -> None:
     """Raise TaskError if a global model would replace weights of the base.
 
     An honest global model contains none of the base. A parent that substituted its own encoder could make the adapter's

@@ -19,7 +19,7 @@ from fedbucket.learners.built_in import task_file
 from fedbucket.learners.neural.assessment.shared_metrics import evaluate_global_model
 from fedbucket.learners.neural.checks.data_checks import describe_mismatch
 from fedbucket.learners.neural.checks.examples import list_data_warnings
-from fedbucket.learners.neural.checks.model_checks import refuse_custom_training, refuse_undeclared_rows
+from fedbucket.learners.neural.checks.model_checks import check_custom_training_allowed, check_declared_rows
 from fedbucket.learners.neural.checks.preflight import check_task
 from fedbucket.learners.neural.checks.site_checks import check_site
 from fedbucket.learners.neural.distributed.rank_sums import open_round
@@ -91,7 +91,7 @@ class LocalTraining:
         with open_round(self._ranks, assignment, self._client.table_name, source):
             return self._learn_from_examples(task, source, assignment)
 
-    def look(self, settings: FederationSettings) -> PreflightResult:
+    def run_preflight(self, settings: FederationSettings) -> PreflightResult:
         """Run the preflight checks.
 
         Raises:
@@ -101,17 +101,19 @@ class LocalTraining:
         check_device(self._client.device, self._client.id)
         task = self._get_task(require_agreement(self._client, settings.name), settings)
         source = self._data.find_source()
-        refuse_custom_training(task, settings)
+        check_custom_training_allowed(task, settings)
         examples = None
         if not task.trains_itself:
             examples = self._data.load_examples(task, source, settings)
         return check_site(task, source, examples, settings, self._client)
 
+    look = run_preflight  # the released name
+
     def _learn_from_examples(self, task: Task, source: str, assignment: Assignment) -> Learned:
         """Load the examples and train on them. If training fails, add a diagnosis of the data to the error."""
         examples = self._data.load_examples(task, source, assignment.settings)
         declared = assignment.settings.declared(self._client.id)
-        refuse_undeclared_rows(task, len(cast(Sized, examples)), assignment.settings, self._client.id)
+        check_declared_rows(task, len(cast(Sized, examples)), assignment.settings, self._client.id)
         if self._logs_data_warnings:
             self._log_data_warnings(task, source, examples, assignment)
 
@@ -141,7 +143,7 @@ class LocalTraining:
     def _evaluate_and_train(
         self, task: Task, source: str, dataset: Dataset[Any] | None, assignment: Assignment
     ) -> Learned:
-        refuse_custom_training(task, assignment.settings)
+        check_custom_training_allowed(task, assignment.settings)
         # Evaluation and training each build and drop their own module, so the frozen weights are in memory only once.
         metrics, correct = evaluate_global_model(task, source, assignment, self._client, self._models, self._uniforms)
         learned = self._trainer.train(task, source, dataset, assignment)

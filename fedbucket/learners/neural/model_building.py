@@ -11,8 +11,8 @@ from collections.abc import Hashable
 from torch import Tensor
 from torch.nn import Module
 
-from fedbucket.learners.neural.checks.model_checks import refuse_non_finite_weights
-from fedbucket.learners.neural.frozen_weights import list_frozen, refuse_replaced_base
+from fedbucket.learners.neural.checks.model_checks import require_finite_weights
+from fedbucket.learners.neural.frozen_weights import list_frozen, require_model_without_base
 from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.per_example.model_state import LoadBase
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
@@ -52,13 +52,13 @@ def build_global_model(
     """
     module = task.model(seed=0)
     own_model = None
-    refuse_replaced_base(task, module, model)
+    require_model_without_base(task, module, model)
     if verdicts is not None:
         overwritten_names = {*layout.layout_of(model).tensors, *list_derived_buffers(module)}
         tensors = {name: tensor.clone() for name, tensor in module.state_dict().items() if name in overwritten_names}
         own_model = OwnModel(tensors, bind_base(task, seed=0, model=model), verdicts)
     load_into(module, model, checks_base)
-    refuse_non_finite_weights(module)
+    require_finite_weights(module)
     return module, own_model
 
 

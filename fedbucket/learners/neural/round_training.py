@@ -33,9 +33,9 @@ from fedbucket.learners.neural.per_example.supported_layers import start_trainin
 from fedbucket.learners.neural.privacy.batch_norm import hold_statistics
 from fedbucket.learners.neural.privacy.private_training import (
     Examples,
+    check_model_for_privacy,
     digest_rows,
     private_rows,
-    refuse_unfit_model,
     train_privately,
 )
 from fedbucket.learners.neural.task import Task, seed_torch
@@ -88,7 +88,7 @@ class RoundTrainer:
         saves = assignment.saves.with_identity(task_sha256=task.version, examples=str(row_count))
         if mechanism is not None:
             hold_statistics(module, settings.train.batch_norm)
-            refuse_unfit_model(task, module, mechanism)
+            check_model_for_privacy(task, module, mechanism)
 
         if dataset is not None and mechanism is not None and mechanism.privacy.unit == "example":
             with watch_frozen(task, module):

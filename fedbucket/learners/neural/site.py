@@ -18,7 +18,12 @@ from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.client.update import Learned
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.neural.accumulation import limit_micro_batch
-from fedbucket.learners.neural.assessment.baseline import ADAM, TimeLimit, as_federated, train_to_convergence
+from fedbucket.learners.neural.assessment.baseline import (
+    ADAM,
+    TimeLimit,
+    baseline_training_settings,
+    train_to_convergence,
+)
 from fedbucket.learners.neural.assessment.evaluation import evaluate_checked, mean_loss, predictions
 from fedbucket.learners.neural.assessment.personalization import find_persons, personalize_module
 from fedbucket.learners.neural.assessment.scoring import score, score_constant, score_output
@@ -41,7 +46,7 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.settings import Table, TrainSettings
-from fedbucket.tables.checks.fitness import refuse_unfit
+from fedbucket.tables.checks.fitness import require_trainable_table
 from fedbucket.tables.rows.columns import read_split
 from fedbucket.tables.rows.encoding import range_ends
 from fedbucket.tables.rows.training_rows import read_all_rows
@@ -91,8 +96,8 @@ class NeuralSite(Site[Module]):
 
     def check(self) -> PreflightResult:
         if self.schema is not None and not self.access.is_table_judged:
-            refuse_unfit(self.source, self.schema)
-        return self._training.look(self.settings)  # runs the preflight checks
+            require_trainable_table(self.source, self.schema)
+        return self._training.run_preflight(self.settings)
 
     def estimate_round(self) -> RoundTime | None:
         if self._task.trains_itself:
@@ -182,7 +187,7 @@ class NeuralSite(Site[Module]):
         """
         sites = (self, *others)
         ids = [site.id for site in sites]
-        candidates = [train or as_federated(self.settings, ids)]
+        candidates = [train or baseline_training_settings(self.settings, ids)]
         if train is None and not others:
             memory_settings = candidates[0].model_dump(include={"micro_batch", "precision"})
             candidates.append(ADAM.model_copy(update=memory_settings))

@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch.nn import Module
 
-from fedbucket.learners.neural.frozen_weights import list_frozen, refuse_other_base
+from fedbucket.learners.neural.frozen_weights import check_base_digest, list_frozen
 from fedbucket.learners.neural.privacy.batch_norm import apply_recorded_conversion
 from fedbucket.learners.neural.privacy.derived_buffers import list_spectral_vectors, refresh_buffers
 from fedbucket.learners.neural.tensor_digests import has_values
@@ -69,7 +69,7 @@ def load_given_weights(
     given = _with_spectral_vectors(module, given)
 
     changed_names = [name for name in base.keys() & given.keys() if not has_values(base[name], given[name])]
-    refuse_changed_base(task, changed_names)
+    require_unchanged_base(task, changed_names)
     given = {name: array for name, array in given.items() if name not in base}
     state = {name: tensor for name, tensor in module.state_dict().items() if name not in base}
     arrays = _with_tied_names(given, state, find_ties(module), task)
@@ -109,7 +109,7 @@ def _with_tied_names(
     return completed
 
 
-def refuse_changed_base(task: Path, changed: Collection[str]) -> None:
+def require_unchanged_base(task: Path, changed: Collection[str]) -> None:
     """Raise TaskError if `changed` is not empty. It names the given weights that differ from the task's base."""
     if changed:
         raise TaskError(
@@ -141,7 +141,7 @@ def load_into(module: Module, data: bytes, checks_base: bool = True) -> None:
     if base_digest is not None:
         local_base = {name: tensor for name, tensor in list_frozen(module).items() if name not in arrays}
         if checks_base:
-            refuse_other_base(local_base, base_digest, "the task's model()")
+            check_base_digest(local_base, base_digest, "the task's model()")
         state = {name: tensor for name, tensor in state.items() if name not in local_base}
     differences = _describe_differences(arrays, state)
     if differences:

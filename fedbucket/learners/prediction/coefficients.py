@@ -113,7 +113,7 @@ class Estimates(Document):
         return tuple(remarks), warnings
 
 
-def list_some(names: list[str]) -> str:
+def format_first_names(names: list[str]) -> str:
     """Return the first few names, and how many more there are."""
     text = ", ".join(names[:_MAX_NAMES])
     if len(names) > _MAX_NAMES:

@@ -95,7 +95,7 @@ class InputCheck:
             notes.append(f"{problem}: the model was not fitted on such rows")
         return notes
 
-    def refuse_mismatch(self, source: str, override: str, remedy: str = "Convert the column") -> None:
+    def require_matching_values(self, source: str, override: str, remedy: str = "Convert the column") -> None:
         """Raise TaskError if most values of a numeric or date column are out of range or unreadable.
 
         Args:
@@ -119,6 +119,8 @@ class InputCheck:
         if problems:
             heading = f"{source}: most values of a column do not fit the model, probably another unit or format:"
             raise TaskError("\n".join([heading, *problems, f"{remedy}, or score it as it is with {override}."]))
+
+    refuse_mismatch = require_matching_values  # the released name
 
     def _find_later_dates(self, name: str, values: Floats) -> np.ndarray:
         """Return a mask of the dates or calendar years that lie after the model's range.

@@ -292,7 +292,7 @@ class TableModel:
         check = InputCheck(self.table, self.ranges)
         outputs = [self.score_block(block, check) for block in frame_blocks(self.table, frame)]
         if not allow_out_of_range:
-            check.refuse_mismatch(source="the data frame", override="allow_out_of_range=True")
+            check.require_matching_values(source="the data frame", override="allow_out_of_range=True")
         notes = [*check.list_notes(), *list_site_warnings(self, "at_site")]
         notes += [reword_commands(str(notice)) for notice in self.notices if notice.code in self._warned_codes]
         if notes:

@@ -23,7 +23,7 @@ _SPLINE = re.compile(r"\b(s|bs|ns|cr|cc|te|rcs|p?splines?|poly)\(|(\^|\*\*) ?\d"
 _FORMULA = re.compile(r"[~+*]|\b(C|I|factor)\(")  # such as "y ~ age + sex" or "factor(stage)"
 
 
-def refuse_formula(field: str, text: str, names: Collection[str]) -> None:
+def require_no_formula(field: str, text: str, names: Collection[str]) -> None:
     """Raise RequestError for `field` if `text` looks like a formula or a spline, and is not a column's name."""
     if match_name(text, names) in names:
         return

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from fedbucket.learners.prediction.coefficients import Coefficient, CurvePoint, Estimates, Ratio, list_some
+from fedbucket.learners.prediction.coefficients import Coefficient, CurvePoint, Estimates, Ratio, format_first_names
 from fedbucket.learners.regression.life_table import Z95, LifeTable
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.output.notes import list_notes
@@ -93,7 +93,7 @@ def describe_problem(model: RegressionModel) -> str | None:
     flags = RegressionState(model.state).flagged
     flagged_terms = [term for term, flag in zip(model.design.terms, flags, strict=True) if flag]
     term_names = [model.design.name_term(term) for term in flagged_terms if term]  # the empty term is the intercept
-    culprits = list_some(term_names or ["the intercept"])
+    culprits = format_first_names(term_names or ["the intercept"])
     noun = "round" if model.fitted_rounds == 1 else "rounds"
     problems = {
         FitStatus.COLLINEAR: (

@@ -38,7 +38,7 @@ def _count_significant_losses(losses: Sequence[Gain]) -> int:
     return sum(1 for gain in losses if gain.high is not None and gain.high < 0)
 
 
-def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
+def describe_worse_off_clients(clients: Sequence[ClientResult], metric: str) -> str:
     """Describe which clients do better with a local-only model, before and after personalisation.
 
     Returns "" if no local-only models were measured.

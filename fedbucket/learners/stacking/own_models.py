@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from fedbucket.learners.additive.baseline import fit_without_noise
-from fedbucket.learners.additive.defaults import refuse_too_wide
+from fedbucket.learners.additive.defaults import check_feature_count
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.personalization import Indices, measure_loss, split_folds
 from fedbucket.learners.results.comparison import LocalModel
@@ -145,7 +145,7 @@ def _choose_folds(persons: Indices) -> list[tuple[Indices, Indices]]:
 def _is_narrow_enough(table: Table) -> bool:
     """Return whether the table is narrow enough for the additive model."""
     try:
-        refuse_too_wide(table)
+        check_feature_count(table)
     except SettingsError:
         return False
     return True

@@ -75,8 +75,8 @@ def study_of(settings: FederationSettings) -> StudyParameters:
     whole_budget = SumRound(kind="", size=1, share=1.0)
     # A round may ask only a sample of the clients. Only they add noise, and their total is then scaled up to represent
     # all clients.
-    coverage = settings.asked / len(settings.client)
-    noise_sd = client_noise_sd(settings, whole_budget) * math.sqrt(settings.asked) / coverage
+    coverage = settings.clients_per_round / len(settings.client)
+    noise_sd = client_noise_sd(settings, whole_budget) * math.sqrt(settings.clients_per_round) / coverage
     rows = sum(entry.examples for entry in settings.client)
     return StudyParameters(
         settings.table, settings.rounds, rows, noise_sd, tuple(settings.roster), count_pair_rounds(settings)

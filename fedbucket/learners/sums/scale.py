@@ -13,7 +13,7 @@ from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.tables.blocks.size import count_rows, is_large
 from fedbucket.tables.checks.verdict import skipping_malformed
 from fedbucket.tables.formats import limits
-from fedbucket.tables.rows.parsing import count_rows_in_memory, refuse_too_many_rows
+from fedbucket.tables.rows.parsing import check_row_limit, count_rows_in_memory
 from fedbucket.wording import SPACE, series
 
 _IN_FUNCTION = "a cloud function has no disk for blocks; run the site as a job (`fedbucket client job`) instead"
@@ -65,10 +65,10 @@ def judge_size(
         max_rows = count_rows_in_memory(len(columns))
     else:
         max_rows = limits.MAX_ROWS
-    # `rows` is only an upper bound. `refuse_too_many_rows` counts exactly, and raises only if there are too many.
+    # `rows` is only an upper bound. `check_row_limit` counts exactly, and raises only if there are too many.
     if rows > max_rows:
         remedy = f"this study holds all rows in memory, because {obstacle}"
-        refuse_too_many_rows(skipping_malformed(source), columns[0], max_rows, remedy)
+        check_row_limit(skipping_malformed(source), columns[0], max_rows, remedy)
     if obstacle is None:
         return None
     return Notice("in-memory", "This study holds the whole table in memory.", f"That is because {obstacle}.")

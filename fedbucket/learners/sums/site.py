@@ -35,7 +35,7 @@ from fedbucket.protocol.weights import layout
 from fedbucket.tables.blocks.size import rows_within
 from fedbucket.tables.blocks.table import BlockRows, TableRows, open_rows
 from fedbucket.tables.checks.exclusions import OutcomeLosses
-from fedbucket.tables.checks.fitness import refuse_unfit
+from fedbucket.tables.checks.fitness import require_trainable_table
 from fedbucket.tables.formats import limits
 from fedbucket.tables.rows.columns import Columns, Split, join_columns
 from fedbucket.tables.rows.encoding import Floats
@@ -105,7 +105,7 @@ class SumSite(Site[Predictor]):
             self._save_caches()
 
     def check(self) -> PreflightResult:
-        refuse_unfit(self.source, self.table)
+        require_trainable_table(self.source, self.table)
         notes = [] if self.count_summed_rows() else [str(NO_USABLE_ROWS)]
         return PreflightResult(notes, shapes={}, frozen=None)
 

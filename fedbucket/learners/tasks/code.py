@@ -130,7 +130,7 @@ def drop_undefined_metrics(metrics: Metrics, client: str) -> Metrics:
     return {name: value for name, value in metrics.items() if name not in undefined}
 
 
-def refuse_unfit_metrics(task: HasPath, metrics: Metrics, stop: StopSettings, call: str = "metrics()") -> None:
+def require_usable_metrics(task: HasPath, metrics: Metrics, stop: StopSettings, call: str = "metrics()") -> None:
     """Raise TaskError if the metrics are unusable, so that a client fails before its budget is charged.
 
     Metrics are unusable if the parent would reject them, or if they lack the metric that early stopping needs.

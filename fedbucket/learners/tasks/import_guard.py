@@ -50,7 +50,7 @@ def is_guarded(path: str | os.PathLike[str]) -> bool:
     return any(locate(path, folder) is not None for folder in _GUARD.folders)
 
 
-def refuse_import(path: str | os.PathLike[str]) -> ImportError:
+def make_import_error(path: str | os.PathLike[str]) -> ImportError:
     """Return the error for a file that the approved digest does not cover."""
     return ImportError(
         f"{path} lies in the task's folder, and is not imported from there: only the task's own code can import its "
@@ -89,7 +89,7 @@ class _FolderGuard(MetaPathFinder, Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None, "find_spec made it"
-        raise refuse_import(str(module.__spec__.origin))
+        raise make_import_error(str(module.__spec__.origin))
 
 
 def _belongs_to_program(name: str, origin: str) -> bool:

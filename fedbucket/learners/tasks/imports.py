@@ -19,7 +19,7 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
-from fedbucket.learners.tasks.import_guard import PREFIX, is_guarded, locate, refuse_import
+from fedbucket.learners.tasks.import_guard import PREFIX, is_guarded, locate, make_import_error
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.task_files import MAIN_MODULE, TaskFiles
 
@@ -112,7 +112,7 @@ class _TaskImporter(MetaPathFinder, Loader):
         if file is not None and file in self._sources:
             return _CheckedLoader(fullname, path, self._compile(file), self.globals)
         if is_guarded(path):
-            raise refuse_import(path)
+            raise make_import_error(path)
         return SourceFileLoader(fullname, path)
 
     def _find_spec_by_path(self, name: str, location: Any = None, **options: Any) -> ModuleSpec | None:

@@ -67,7 +67,7 @@ def find_adapter(path: Path) -> Path | None:
     return None
 
 
-def refuse_other_base(given: Path, model: bytes) -> None:
+def require_same_base(given: Path, model: bytes) -> None:
     """Raise TaskError if the weight file `given` and the weight file `model` record different frozen weights."""
     expected = read_base(model)
     actual = read_base(given.read_bytes())

@@ -84,7 +84,9 @@ class ClassSums(OutcomeSums):
             np.array([_BRIER_WEIGHT * (errors @ rows.weights), squares]),
         ]
         if self._fine_size:
-            parts.append(fine_auc.count_finely(EvaluationState(state).edges, risks[:, 1], outcomes, rows.weights))
+            parts.append(
+                fine_auc.count_fine_risk_bins(EvaluationState(state).edges, risks[:, 1], outcomes, rows.weights)
+            )
         return np.concatenate(parts)
 
     def report(self, state: State, total: Total) -> Findings:

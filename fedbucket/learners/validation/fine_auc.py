@@ -20,7 +20,7 @@ _LOCATED_EDGES = 4096  # the number of further edges, placed where the study's f
 SIZE = 2 * (len(_FIXED_EDGES) + _LOCATED_EDGES + 1)  # one histogram for each outcome
 
 
-def count_finely(located: Floats, risks: Floats, outcomes: NDArray[np.intp], weights: Floats) -> Floats:
+def count_fine_risk_bins(located: Floats, risks: Floats, outcomes: NDArray[np.intp], weights: Floats) -> Floats:
     """Return the histograms of the risks for outcome 0 and outcome 1, concatenated to shape (SIZE,).
 
     The bins combine the fixed edges with a subdivision of `located`, the edges that the study's first round has placed.

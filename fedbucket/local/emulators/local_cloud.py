@@ -115,7 +115,7 @@ class LocalCloud:
             if stops_on_failure and is_stalled:
                 raise RunStopped(f"the error above has halted the study; the logs are in {self._run.logs}")
             for process in self._processes:
-                if process.ended is not None:
+                if process.exit_status is not None:
                     raise RunStopped(f"the process of {process.name} has died; the logs are in {self._run.logs}")
 
     def save_results(self) -> dict[str, Any]:
@@ -144,7 +144,7 @@ class LocalCloud:
         return summary.to_dict()
 
     def _copy_buckets(self, emulator: Process) -> None:
-        if emulator.ended is None:  # the buckets of a dead emulator are lost
+        if emulator.exit_status is None:  # the buckets of a dead emulator are lost
             results.copy_buckets(self._placement, self._run)
 
     def _write_user_files(self) -> None:

@@ -66,7 +66,7 @@ class Narrator:
                 return self._describe_receipt(receipt)
             case keys.Summary():
                 summary = Summary.from_bytes(self._parent.read(str(key)), str(key))
-                return _describe_summary(summary, self._settings.asked)  # `asked` is the number of clients per round
+                return _describe_summary(summary, self._settings.clients_per_round)
         return None
 
     def _describe_ignored(self, key: keys.Answer) -> str | None:
@@ -86,7 +86,7 @@ class Narrator:
         if receipt.outcome == "rejected":
             return f"upload of {receipt.client} rejected, {receipt.code}: {receipt.detail}"
         recorded = self._increment("update", receipt.round)
-        return f"upload of {receipt.client} recorded ({recorded} of {self._settings.asked})"
+        return f"upload of {receipt.client} recorded ({recorded} of {self._settings.clients_per_round})"
 
     def _increment(self, kind: str, round_: int) -> int:
         """Count one more event of this kind in a round, and return the new count."""

@@ -8,7 +8,7 @@ from fedbucket.extras import require_extra
 from fedbucket.local.emulators.placement import Placement
 from fedbucket.local.federation import create_ledgers
 from fedbucket.local.pool import Pool
-from fedbucket.local.preflight import check_clients, refuse_differing_copies
+from fedbucket.local.preflight import check_clients, require_identical_task_copies
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.stores.urls import in_bucket
 from fedbucket.reports.content.study_notices import list_launch_notices
@@ -42,7 +42,7 @@ def prepare_run(
         model = kind.initial_model(init or kind.find_init(federation.path))
     else:
         _refuse_real_buckets(federation)
-        refuse_differing_copies({client: federation.task_path(client) for client in settings.roster})
+        require_identical_task_copies({client: federation.task_path(client) for client in settings.roster})
         with Pool(federation, run) as pool:
             check_clients(pool, settings.roster)
             if federation.local.test is not None:

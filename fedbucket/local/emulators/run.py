@@ -101,7 +101,7 @@ def _run_to_end(placement: Placement, run: EmulatedRun, model: bytes, watch: Buc
     faults = None if chaos is None else Chaos(chaos)
     with (
         Router(faults, dead_letters=run.dead_letters) as router,
-        running_storage(placement, run, router, watch.saw) as emulators,  # `saw` records each new object
+        running_storage(placement, run, router, watch.record_event) as emulators,
     ):
         functions = Functions(placement, list_variables(emulators), run.path / "functions", run.logs, router)
         with functions.running(settings):

@@ -30,7 +30,7 @@ class BucketRecorder:
         self._answers: defaultdict[int, set[str]] = defaultdict(set)
         self._changed = Condition()
 
-    def saw(self, event: ObjectCreated) -> None:
+    def record_event(self, event: ObjectCreated) -> None:
         """Record a new object."""
         if event.bucket != self._bucket:
             return
@@ -38,6 +38,8 @@ class BucketRecorder:
             self.created.setdefault(event.key, time.monotonic())
             self._show(keys.parse(event.key))
             self._changed.notify_all()
+
+    saw = record_event  # the released name
 
     def wait_for(self, key: str, patience: float) -> bool:
         """Wait until `key` was created; return False if no object is created for `patience` seconds."""

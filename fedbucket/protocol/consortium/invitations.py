@@ -54,7 +54,7 @@ class Invitation(Message):
 
     def with_checksum(self) -> Self:
         """Return the invitation with the checksum of its content."""
-        checksum = sha256(covered_bytes(self.to_bytes(), "checksum"))
+        checksum = sha256(canonical_json_bytes(self.to_bytes(), "checksum"))
         return self.model_copy(update={"checksum": checksum})
 
 
@@ -75,7 +75,7 @@ class Card(Message):
     signature: Signature = "0" * 128
 
 
-def covered_bytes(data: bytes, seal: str) -> bytes:
+def canonical_json_bytes(data: bytes, seal: str) -> bytes:
     """Return the canonical encoding of a JSON object, for a checksum or a signature.
 
     Args:
@@ -90,7 +90,7 @@ def read_invitation(path: Path) -> Invitation:
     remedy = "Ask the coordinator for the file that `fedbucket invite` wrote. Nothing was changed"
     invitation: Invitation
     invitation, data = _read(path, Invitation, "an invitation", remedy)
-    if invitation.checksum != sha256(covered_bytes(data, "checksum")):
+    if invitation.checksum != sha256(canonical_json_bytes(data, "checksum")):
         raise InvalidDocument(f"{path}: the checksum does not match, so the invitation was damaged or edited. {remedy}")
     return invitation
 
@@ -102,7 +102,7 @@ def read_card(path: Path) -> Card:
     remedy = "Ask the member for the file that `fedbucket join` wrote. Nothing was changed"
     card: Card
     card, data = _read(path, Card, "a member's card", remedy)
-    if not is_signed(card.member.signing_key, covered_bytes(data, "signature"), card.signature):
+    if not is_signed(card.member.signing_key, canonical_json_bytes(data, "signature"), card.signature):
         raise InvalidDocument(f"{path}: the signature does not match, so the card was damaged or edited. {remedy}")
     return card
 

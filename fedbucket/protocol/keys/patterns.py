@@ -9,7 +9,7 @@ IDENTIFIER = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 # "ledger" is reserved, so that a ledger's entry cannot be mistaken for a federation's object.
 FEDERATION = rf"(?!ledger(?:[/.]|\Z)){IDENTIFIER}"
 FEDERATION_OR_STUDY = rf"{FEDERATION}(?:\.{IDENTIFIER})?"
-# A ledger is named after its data set or, for secure aggregation without DP, its federation (`masks_account`).
+# A ledger is named after its data set or, for secure aggregation without DP, its federation (`masking_ledger_name`).
 ACCOUNT = rf"{IDENTIFIER}(?:(?:\.{IDENTIFIER})?\.masks)?"
 MAX_ROUND = 999_999
 MAX_NUMBER = 9999  # the highest number of an attempt or a checkpoint

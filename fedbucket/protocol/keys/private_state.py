@@ -85,7 +85,7 @@ class ImageDigests(BaseKey):
 class LedgerEntry(BaseKey):
     """The `number`-th entry of a data set's privacy ledger, which all federations share.
 
-    `dataset` may also be the name that `masks_account` returns.
+    `dataset` may also be the name that `masking_ledger_name` returns.
     """
 
     pattern = "ledger/{dataset}/{number:06d}.json"
@@ -169,6 +169,6 @@ def ledger(dataset: str) -> str:
     return LedgerEntry.prefix(dataset=dataset)
 
 
-def masks_account(federation: str) -> str:
+def masking_ledger_name(federation: str) -> str:
     """Return the ledger name for a federation with secure aggregation but no DP. No data set can have this name."""
     return f"{federation}.masks"

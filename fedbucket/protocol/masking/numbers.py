@@ -22,7 +22,7 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.privacy.noise import noise_sd
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.secure_aggregation import SecureAggregation, min_honest_clients
-from fedbucket.protocol.sums import SumRound, longest_sum, sum_noise_sd
+from fedbucket.protocol.sums import SumRound, max_noiseless_sum_norm, sum_noise_sd
 from fedbucket.protocol.weights.file import WeightFile
 from fedbucket.protocol.weights.layout import Tensor
 
@@ -88,7 +88,7 @@ def fixed_point_of(settings: FederationSettings) -> FixedPoint:
         sum_bound = _bound_sum(settings, [entry.examples for entry in settings.client], elements=1)
         return FixedPoint("U64", _exponent_above(sum_bound) - _SUM_BITS_WITHOUT_SHARED_NOISE)
 
-    sd = share_sd(settings)
+    sd = noise_share_sd(settings)
     coarsest = _coarsest_exponent(sd)
     configured_exponent = secure_aggregation(settings).lattice
     exponent = coarsest if configured_exponent is None else configured_exponent
@@ -140,23 +140,23 @@ def client_noise_sd(settings: FederationSettings, planned: SumRound) -> float:
     return sum_noise_sd(settings.guarantee, planned.share) / math.sqrt(shared_by)
 
 
-def largest_total(settings: FederationSettings, planned: SumRound, num_examples: Sequence[int]) -> float:
+def max_sum_round_norm(settings: FederationSettings, planned: SumRound, num_examples: Sequence[int]) -> float:
     """Return the L2 norm that honest clients' total in a `SumRound` exceeds with probability at most 2⁻⁴⁰.
 
-    `largest_sum` is the corresponding bound for model updates, and explains the formula.
+    `max_update_sum_norm` is the corresponding bound for model updates, and explains the formula.
     """
     if not settings.uses_dp:
         return math.inf
     num_clients = len(num_examples)
     sd = client_noise_sd(settings, planned)
-    signal = longest_sum(sum(num_examples))
+    signal = max_noiseless_sum_norm(sum(num_examples))
     noise = _bound_noise_norm(sd, num_clients, planned.size)
     largest_step = math.ldexp(sd, -_LOG2_STEPS_PER_SD)
     rounding = num_clients * largest_step * math.sqrt(planned.size)
     return _MAX_NOISE_PADDING * (signal + noise + rounding)
 
 
-def largest_sum(settings: FederationSettings, num_examples: Sequence[int], elements: int) -> float:
+def max_update_sum_norm(settings: FederationSettings, num_examples: Sequence[int], elements: int) -> float:
     """Return the L2 norm that the sum of honest clients' x_k exceeds with probability ≤ 2⁻⁴⁰; infinite without DP.
 
     The norm of Σ n_k·u_k is at most Σ n_k·B, where B bounds a client's difference. The noise of m clients is N(0, mσ²)
@@ -176,12 +176,15 @@ def largest_sum(settings: FederationSettings, num_examples: Sequence[int], eleme
         return _MAX_NOISE_PADDING * (_bound_sum(settings, num_examples, elements) + rounding)
     total_weight = sum(weight_of(settings, examples) for examples in num_examples)
     signal = total_weight * settings.guarantee.update_bound(settings.train)
-    noise = _bound_noise_norm(share_sd(settings), num_clients, elements)
+    noise = _bound_noise_norm(noise_share_sd(settings), num_clients, elements)
     return _MAX_NOISE_PADDING * (signal + noise + rounding)
 
 
 def _bound_noise_norm(sd: float, num_clients: int, elements: int) -> float:
-    """Return the L2 norm that the clients' summed noise exceeds with probability at most 2⁻⁴⁰; see `largest_sum`."""
+    """Return the L2 norm that the clients' summed noise exceeds with probability at most 2⁻⁴⁰.
+
+    `max_update_sum_norm` explains the formula.
+    """
     margin = math.sqrt(2 * _FALSE_ALARM_BITS * math.log(2))  # √(2 ln 1/p)
     return sd * math.sqrt(num_clients) * (math.sqrt(elements) + margin)
 
@@ -202,7 +205,7 @@ def _bound_sum(settings: FederationSettings, num_examples: Sequence[int], elemen
     return math.fsum(bounds)
 
 
-def share_sd(settings: FederationSettings) -> float:
+def noise_share_sd(settings: FederationSettings) -> float:
     """Return σ = zΔ/√h, the sd of the noise that each client adds to its x_k.
 
     Here z is the noise multiplier, Δ the sensitivity, and h the result of `count_honest_clients`. The noise of any h

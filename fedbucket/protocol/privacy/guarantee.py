@@ -14,7 +14,12 @@ import math
 from collections.abc import Callable
 from functools import lru_cache
 
-from fedbucket.protocol.privacy.checks import count, inside_unit_interval, non_negative, require_positive
+from fedbucket.protocol.privacy.checks import (
+    require_inside_unit_interval,
+    require_non_negative,
+    require_positive,
+    require_positive_integer,
+)
 
 # The supported range of ε. Outside it, rounding errors could take ε above its target, and neither extreme is useful.
 _MIN_EPSILON = 1e-3
@@ -43,13 +48,13 @@ def if_masks_fail(epsilon: float | None, words: str) -> str:
 
 def gaussian_delta(mu: float, epsilon: float) -> float:
     """Return δ(ε) of μ-GDP; raises ValueError unless μ > 0 and ε ≥ 0 are finite."""
-    return math.exp(_log_delta(require_positive("mu", mu), non_negative("epsilon", epsilon)))
+    return math.exp(_log_delta(require_positive("mu", mu), require_non_negative("epsilon", epsilon)))
 
 
 @lru_cache(maxsize=4096)  # every charge to a ledger repeats the same few calls, each of about fifty bisection steps
 def gaussian_epsilon(mu: float, delta: float) -> float:
     """Return the smallest ε ≥ 0 at which μ-GDP is (ε, δ)-DP; raises ValueError unless μ > 0 is finite and 0 < δ < 1."""
-    log_delta = math.log(inside_unit_interval("delta", delta))
+    log_delta = math.log(require_inside_unit_interval("delta", delta))
     if _log_delta(require_positive("mu", mu), 0.0) <= log_delta:
         return 0.0
     # The search ends at ε = μ²/2 + μ·tail, which is enough: there, δ(ε) ≤ Φ(μ/2 − ε/μ) = Φ(−tail) ≤ e^(−tail²/2) = δ.
@@ -66,7 +71,7 @@ def gaussian_mu(epsilon: float, delta: float) -> float:
     """
     if not _MIN_EPSILON <= require_positive("epsilon", epsilon) <= _MAX_EPSILON:
         raise ValueError(f"epsilon: expected a number from {_MIN_EPSILON:g} to {_MAX_EPSILON:g}, got {epsilon!r}")
-    log_delta = math.log(inside_unit_interval("delta", delta))
+    log_delta = math.log(require_inside_unit_interval("delta", delta))
     # As shown in `gaussian_epsilon`, μ-GDP is (ε, δ)-DP if ε = μ²/2 + μ·tail. The search starts at that μ.
     tail = math.sqrt(-2 * log_delta)
     lower = 2 * epsilon / (tail + math.sqrt(tail * tail + 2 * epsilon))  # solves ε = μ²/2 + μ·tail for μ
@@ -86,7 +91,7 @@ def release_multiplier(mu: float, rounds: int, metric_multiplier: float | None =
     Raises:
         ValueError: the metrics alone would use all of μ, or a number is out of range.
     """
-    multiplier_without_metric = math.sqrt(count("rounds", rounds)) / require_positive("mu", mu)
+    multiplier_without_metric = math.sqrt(require_positive_integer("rounds", rounds)) / require_positive("mu", mu)
     if metric_multiplier is None:
         return multiplier_without_metric
     # One release with multiplier z costs μ² = 1/z². Subtract the metric's cost from what one round may spend.

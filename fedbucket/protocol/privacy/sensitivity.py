@@ -10,7 +10,7 @@ example i.
 
 from typing import Literal
 
-from fedbucket.protocol.privacy.checks import count, one_of, require_positive
+from fedbucket.protocol.privacy.checks import require_one_of, require_positive, require_positive_integer
 
 # Softmax regression on rows ‖x‖ ≤ 1 with a bias, which is one more input of 1: ‖(x, 1)‖² ≤ 2. A row's gradient is
 # (p − y)(x, 1)ᵀ, where the predicted probabilities p and the one-hot label y satisfy ‖p − y‖ ≤ √2. The norm of its
@@ -33,7 +33,7 @@ def example_sensitivity(clip_norm: float, adjacency: Adjacency) -> float:
 
     It is C where one example is added or removed, and 2C where one is replaced.
     """
-    one_of("adjacency", adjacency, ("add-or-remove", "replace-one"))
+    require_one_of("adjacency", adjacency, ("add-or-remove", "replace-one"))
     bound = require_positive("clip_norm", clip_norm)
     if adjacency == "replace-one":
         return 2 * bound
@@ -46,7 +46,9 @@ def one_step_sensitivity(learning_rate: float, clip_norm: float, declared_exampl
     It holds for any model, because each example's gradient is computed separately and clipped. n is the declared number
     of examples: a public constant, which reveals nothing about who is in the data.
     """
-    rate = require_positive("learning_rate", learning_rate) / count("declared_examples", declared_examples)
+    rate = require_positive("learning_rate", learning_rate) / require_positive_integer(
+        "declared_examples", declared_examples
+    )
     return rate * example_sensitivity(clip_norm, adjacency)
 
 
@@ -82,7 +84,7 @@ def output_perturbation_sensitivity(
     per_step = one_step_sensitivity(
         learning_rate, require_positive("lipschitz", lipschitz), declared_examples, adjacency
     )
-    return count("steps", steps) * per_step
+    return require_positive_integer("steps", steps) * per_step
 
 
 def softmax_sensitivity(learning_rate: float, steps: int, declared_examples: int, adjacency: Adjacency) -> float:

@@ -209,9 +209,14 @@ class FederationSettings(Message):
         return list(self._entries)
 
     @property
-    def asked(self) -> int:
+    def clients_per_round(self) -> int:
         """How many clients are asked for an update in each round."""
         return self.round.sample or len(self.client)
+
+    @property
+    def asked(self) -> int:
+        """The released name of `clients_per_round`."""
+        return self.clients_per_round
 
     def entry(self, client: str) -> ClientEntry | None:
         """Return the roster's entry for `client`; None if the client is not on the roster."""

@@ -58,7 +58,7 @@ class Guarantee(Document, ABC):
     clip_norm: Positive
 
     @property
-    def round_share(self) -> float:
+    def round_sampling_rate(self) -> float:
         """The probability that an example takes part in a round of one step; 1 unless rounds are sampled."""
         return 1.0
 
@@ -188,7 +188,7 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
         return values | {"adjacency": "add-or-remove"}
 
     @property
-    def round_share(self) -> float:
+    def round_sampling_rate(self) -> float:
         return self.sampling_probability or 1.0
 
     @property
@@ -268,7 +268,7 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
             return client_sensitivity(self.clip_norm)
         if train.local_epochs == 1:
             full_batch = one_step_sensitivity(train.learning_rate, self.clip_norm, num_examples, self.adjacency)
-            return full_batch / self.round_share
+            return full_batch / self.round_sampling_rate
         return softmax_sensitivity(train.learning_rate, train.local_epochs, num_examples, self.adjacency)
 
 

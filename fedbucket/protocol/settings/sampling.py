@@ -65,7 +65,7 @@ def compute_sampled_epsilon(settings: "FederationSettings", delta: float, *, mas
     privacy = find_sampled_privacy(settings)
     assert privacy is not None, "the rounds are sampled"
     assert privacy.noise_multiplier is not None, "sampled rounds state their noise"
-    sampling_probability = privacy.round_share
+    sampling_probability = privacy.round_sampling_rate
     if masks_fail:
         return _compute_unmasked_epsilon(settings, sampling_probability, privacy.noise_multiplier, delta)
     steps = ((sampling_probability, privacy.noise_multiplier, settings.rounds),)
@@ -116,7 +116,7 @@ def list_stale_figures(settings: "FederationSettings") -> Iterator[str]:
     needed = {}
     has_excess_noise = _STALE_FACTOR * compute_sampled_epsilon(settings, privacy.delta) < privacy.epsilon
     if has_excess_noise:
-        needed = calibrate_rounds(settings, privacy.round_share)
+        needed = calibrate_rounds(settings, privacy.round_sampling_rate)
     elif settings.shares_noise:
         needed["epsilon_if_masks_fail"] = compute_sampled_epsilon(settings, privacy.delta, masks_fail=True)
     for name, value in needed.items():

@@ -18,7 +18,7 @@ from fedbucket.protocol.stores.protocol import (
     Writer,
     is_key,
 )
-from fedbucket.protocol.stores.together import is_remote, request_together
+from fedbucket.protocol.stores.together import is_remote, request_concurrently
 
 if TYPE_CHECKING:
     from fedbucket.protocol.settings import Identity  # not at run time: the settings import this package
@@ -110,4 +110,4 @@ def any_exists(store: Store, keys: Sequence[str]) -> bool:
     """Return whether an object has one of these keys."""
     if not is_remote(store):
         return any(exists(store, key) for key in keys)
-    return any(request_together(store, partial(exists, store), keys))
+    return any(request_concurrently(store, partial(exists, store), keys))

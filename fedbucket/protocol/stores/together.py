@@ -20,7 +20,9 @@ def is_remote(store: Store) -> bool:
     return isinstance(backend, CloudStore)
 
 
-def request_together(store: Store, request: Callable[[_Item], _Response], items: Sequence[_Item]) -> list[_Response]:
+def request_concurrently(
+    store: Store, request: Callable[[_Item], _Response], items: Sequence[_Item]
+) -> list[_Response]:
     """Return `request(item)` for each item, in order, or raise the error of the first item that fails.
 
     Requests to a folder or to memory stay in this thread, which is faster and lets a simulation control their order.

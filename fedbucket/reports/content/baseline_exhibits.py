@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from fedbucket.learners.results.comparison import BEST_ALONE, LOCAL_MODELS, MODEL_ORDER, MetricComparison, metric_order
 from fedbucket.learners.results.exhibits import CI, Axis, Figure, Mark, RoundsPlot, Row, Table
-from fedbucket.learners.results.gains import PERSONALIZED_NOTE, gains_of, who_loses, worst_first
+from fedbucket.learners.results.gains import PERSONALIZED_NOTE, describe_worse_off_clients, gains_of, worst_first
 from fedbucket.learners.results.rounding import NOT_GIVEN
 from fedbucket.reports.content.facts import RunFacts
 from fedbucket.reports.content.run_summary import GradientNorms
@@ -160,7 +160,7 @@ def tabulate_sites(run: RunFacts, name: str) -> Table:
 
 def _list_site_notes(run: RunFacts, name: str, models: list[str], *, has_gains: bool) -> Iterator[str]:
     """Yield the notes below the table of the metric `name` at each site."""
-    losing_sites_note = who_loses(run.by_client, name)
+    losing_sites_note = describe_worse_off_clients(run.by_client, name)
     if losing_sites_note:
         yield losing_sites_note
     if all(client.own for client in run.by_client if name in client.results):

@@ -18,8 +18,8 @@ from fedbucket.reports.figures.svg import (
     TICK_BASELINE,
     Scale,
     clamp,
+    constant_axis_margin,
     crowding_class,
-    room_around,
     tag,
     text,
     ticks,
@@ -129,7 +129,7 @@ def fit_axis(axis: Axis, values: Iterable[float | None]) -> FittedAxis:
     high = max(finite, default=1.0)
     is_one_value = high - low <= max(10 * SMALLEST, _SMALLEST_RELATIVE_SPAN * abs(high))
     if is_one_value:
-        margin = room_around(high)
+        margin = constant_axis_margin(high)
         return FittedAxis(axis, low - margin, high + margin)
     margin = 0.0 if axis.limits else _MARGIN * (high - low)
     starts_at_zero = low == 0 and axis.reference == 0

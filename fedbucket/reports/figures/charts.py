@@ -19,9 +19,9 @@ from fedbucket.reports.figures.svg import (
     Write,
     canvas,
     clamp,
+    constant_axis_margin,
     gutter_width,
     level_axis,
-    room_around,
     round_axis,
     round_tick,
     spread_labels,
@@ -51,7 +51,7 @@ def choose_axis(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
     high = max(finite, default=0.0)
     room = high - low
     if _is_one_value(low, high):
-        room = room_around(high)
+        room = constant_axis_margin(high)
     near = [value for value in welcome if low - room <= value <= high + room]
     low = min([low, *near])
     high = max([high, *near])

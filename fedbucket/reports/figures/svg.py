@@ -70,7 +70,7 @@ class Scale:
         return round(height * (1 - self.share(value)), 1)
 
 
-def room_around(value: float) -> float:
+def constant_axis_margin(value: float) -> float:
     """Return the margin for an axis whose data all equal `value`: a tenth of its magnitude, or 1 if it is near zero."""
     if abs(value) > 1000 * SMALLEST:
         return 0.1 * abs(value)

@@ -29,7 +29,7 @@ class Download(NamedTuple):
         return f"data:{self.media_type};base64,{base64.b64encode(self.content).decode()}"
 
 
-def has_word() -> bool:
+def has_docx_extra() -> bool:
     """Return whether the extra `docx` is installed."""
     return find_spec("docx") is not None
 
@@ -52,7 +52,7 @@ def list_downloads(result: StudyResult, name: str, title: str, data: Iterable[Da
     """
     from fedbucket.reports.render.svg_files import list_files  # imports MarkupSafe, which CSV files do not need
 
-    if has_word():
+    if has_docx_extra():
         from fedbucket.reports.render.word import write_document
 
         yield Download(

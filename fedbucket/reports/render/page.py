@@ -19,7 +19,7 @@ from fedbucket.reports.content.round_table import LONG_LIST, format_round, list_
 from fedbucket.reports.figures.forest import ForestPlot
 from fedbucket.reports.figures.plots import draw_figure
 from fedbucket.reports.figures.timeline import describe_slowest_clients, find_typical_round, timeline_chart
-from fedbucket.reports.render.downloads import has_word, list_downloads
+from fedbucket.reports.render.downloads import has_docx_extra, list_downloads
 from fedbucket.reports.render.html import fill
 
 # Matches "ε = 4" and "δ = 1e-5", or an interval in brackets such as "(95 % CI 0.8 to 1.2)".
@@ -48,7 +48,7 @@ def describe_page(recorded: Recorded, pause: int | None = None) -> dict[str, Any
         "result": result,
         "title": recorded.title,
         "downloads": downloads,
-        "has_word": has_word(),
+        "has_docx_extra": has_docx_extra(),
         "words": wording,
         "ending": ending,
         "draw_figure": draw_figure,

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from fedbucket.client.consortium.member import Member
-from fedbucket.client.consortium.tasks import find_task, installed_here, list_task_files, read_installed
+from fedbucket.client.consortium.tasks import detect_installed, find_task, list_task_files, read_installed
 from fedbucket.client.data import choose_download_scratch, client_source
 from fedbucket.client.holdout_key import preview_holdout_key
 from fedbucket.client.input_checks import check_data
@@ -119,7 +119,7 @@ def _find_local_task(member: Member, folder: Path, settings: FederationSettings)
     if settings.uses_sums:
         return None
     try:
-        installed = installed_here(member).model_copy(update={"tasks": list_task_files(folder)})
+        installed = detect_installed(member).model_copy(update={"tasks": list_task_files(folder)})
         return task_file(folder, find_task(installed, settings))
     except ConsentRefused:  # an approver's machine needs neither PyTorch nor the task
         return None
@@ -168,7 +168,7 @@ def _check_task(member: Member, settings: FederationSettings) -> str | None:
     if installed is None and membership.relayed and not settings.uses_sums:
         return "your site's cloud function has not yet recorded which tasks it has: wait for its next sweep"
     try:
-        find_task(installed or installed_here(member), settings)
+        find_task(installed or detect_installed(member), settings)
     except ConsentRefused as error:
         return str(error)
     return None

@@ -18,7 +18,7 @@ from fedbucket.client.consortium.budgets import dataset_for, plan_spending
 from fedbucket.client.consortium.member import Member
 from fedbucket.client.ledger.chain import Charge
 from fedbucket.client.ledger.holdout_rules import TrueBound, find_true_bound
-from fedbucket.client.ledger.ledger import Ledger, charge_for, events_of, refuse_other_unit
+from fedbucket.client.ledger.ledger import Ledger, charge_for, events_of, require_same_unit
 from fedbucket.client.ledger.open_metrics import describe_open_metrics, list_open_metrics
 from fedbucket.client.ledger.shares import share_of_events
 from fedbucket.client.ledger.without_dp import describe_without_dp, list_without_dp
@@ -172,7 +172,7 @@ def read_balance(state: Store, dataset: str, budget: Budget, without_dp: Sequenc
         without_dp: the studies that used these data without differential privacy; None reads them from `state`.
     """
     chain = Ledger(state, dataset).chain()
-    refuse_other_unit(chain.genesis, "the budget", budget)  # raises only if the ledger was opened for another unit
+    require_same_unit(chain.genesis, "the budget", budget)  # raises only if the ledger was opened for another unit
     charges = list(chain.charges.values())
     reserved = chain.reserved_charges()
     events = events_of(charges)

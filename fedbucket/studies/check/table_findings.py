@@ -15,7 +15,7 @@ from fedbucket.protocol.privacy.statement import NOT_NOISED
 from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
 from fedbucket.tables.checks.checking import Checked
-from fedbucket.tables.checks.exclusions import warn_of_many
+from fedbucket.tables.checks.exclusions import warn_of_many_exclusions
 from fedbucket.tables.checks.fitness import Fitness
 from fedbucket.tables.detect.file_section import format_declaration
 from fedbucket.wording import capitalize_first, join_first_few
@@ -137,7 +137,7 @@ class TableFindings:
         incomplete_rows = 0
         if self.usable_rows is not None:
             incomplete_rows = max(self.checked.trained - self.usable_rows, 0)
-        notices += warn_of_many(self.table, [self.checked], incomplete_rows)
+        notices += warn_of_many_exclusions(self.table, [self.checked], incomplete_rows)
         if self._adds_no_rows():
             notices.append(NO_USABLE_ROWS)
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Collection
 
 from fedbucket.learners.proposals.request import ModelRequest, Scope
-from fedbucket.learners.proposals.unsupported import refuse_formula
+from fedbucket.learners.proposals.unsupported import require_no_formula
 from fedbucket.protocol.errors import RequestError
 from fedbucket.tables.formats.normalising import match_name
 from fedbucket.tables.schema.persons import find_persons
@@ -25,7 +25,9 @@ def narrow_columns(sites: Sites, request: ModelRequest, scope: Scope) -> None:
     site_columns = [name for name in sites.names if name not in referenced and sites.names_site(name)]
     for name in site_columns:
         sites.leave_out(name, "only names the site")
-    refuse_formula("target", scope.target or "", sites.names)  # raises only for a formula in place of a column's name
+    require_no_formula(
+        "target", scope.target or "", sites.names
+    )  # raises only for a formula in place of a column's name
 
     columns = request.only_inputs or scope.columns
     if columns is None:
@@ -33,7 +35,7 @@ def narrow_columns(sites: Sites, request: ModelRequest, scope: Scope) -> None:
     inputs = {match_name(name, sites.names) for name in columns}
     unknown = sorted(inputs - set(sites.names))
     if unknown:
-        refuse_formula("columns", unknown[0], sites.names)
+        require_no_formula("columns", unknown[0], sites.names)
         raise RequestError(
             "columns", f"expected some of the columns {join_first_few(sites.names, 10)}, got {unknown[0]!r}"
         )

@@ -12,7 +12,7 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.tables.blocks.streaming import stream_rows
 from fedbucket.tables.checks.checking import Checked
-from fedbucket.tables.checks.exclusions import OutcomeLosses, warn_of_many
+from fedbucket.tables.checks.exclusions import OutcomeLosses, warn_of_many_exclusions
 from fedbucket.tables.checks.fitness import describe_negative_amounts
 from fedbucket.tables.formats.sources import Source
 from fedbucket.tables.schema.proposal import SchemaProposal
@@ -51,11 +51,14 @@ def note_left_out_rows(
         files = ", ".join(str(source) for source in sources.values())
         raise TaskError(f"{files}: expected {expected}, got none to train on")
 
-    notices = [*pooled.warn(), *warn_of_many(table, list(checked.values()), pooled.lost)]
+    notices = [*pooled.warn(), *warn_of_many_exclusions(table, list(checked.values()), pooled.lost)]
     if not notices:
         for client, site_losses in losses.items():
             where = f" at {client}"
-            notices += [*site_losses.warn(where), *warn_of_many(table, [checked[client]], site_losses.lost, where)]
+            notices += [
+                *site_losses.warn(where),
+                *warn_of_many_exclusions(table, [checked[client]], site_losses.lost, where),
+            ]
     notices += _warn_of_targets(proposal, checked, has_warned=bool(notices))
     return replace(proposal, without_rows=empty_sites, notices=(*proposal.notices, *notices))
 

@@ -35,7 +35,7 @@ from fedbucket.studies.create.protection import (
 from fedbucket.studies.create.section import format_table_section
 from fedbucket.studies.create.trial_sites import OneTable, SiteData, TrialSites, find_sites, open_tables
 from fedbucket.tables.checks.checking import Checked, check
-from fedbucket.tables.checks.fitness import list_losses
+from fedbucket.tables.checks.fitness import list_value_losses
 from fedbucket.tables.detect.file_section import format_declaration, toml_value
 from fedbucket.tables.formats.image_folders import has_images
 from fedbucket.tables.formats.sources import Source
@@ -43,7 +43,7 @@ from fedbucket.tables.rows.inclusion import with_criteria
 from fedbucket.tables.schema.persons import count_sites_per_person
 from fedbucket.tables.schema.proposal import SchemaProposal, merge_doubts
 from fedbucket.tables.schema.sites import Sites
-from fedbucket.tables.schema.width import refuse_wide_table
+from fedbucket.tables.schema.width import check_column_count
 from fedbucket.wording import count
 
 _DEFAULT_QUORUM = 2
@@ -158,7 +158,7 @@ def draft_trial(
         option = "site" if files.site else "sites"
         raise RequestError(option, "images cannot be divided among sites: give one folder per site")
     input_columns = request.only_inputs or scope.columns
-    refuse_wide_table("the inputs", len(input_columns or ()))  # raises only if there are too many
+    check_column_count("the inputs", len(input_columns or ()))  # raises only if there are too many
     uses_all_columns = input_columns is None and not request.reads_images
     trial_sites = find_sites(files, scope.person, uses_all_columns)
 
@@ -268,7 +268,7 @@ def _declare_file(
     table = proposal.table
     # Never accept lost values in a column of predicted risks, which must lie from 0 to 1. Many values outside suggest
     # percentages. Accepting that would not only lose 35 (%), but also misread 0.8 (%) as a risk of 80 %.
-    lost_columns = [name for name, _ in list_losses(checked, table) if name != table.risk_column]
+    lost_columns = [name for name, _ in list_value_losses(checked, table) if name != table.risk_column]
     doubt = f"loses a class or most of its values at {client}, whose client.toml accepts that"
     doubtful = merge_doubts(proposal.doubtful, dict.fromkeys(lost_columns, doubt))
     declaration = format_declaration(_complete_declaration(source, table, lost_columns))

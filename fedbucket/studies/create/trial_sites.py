@@ -17,7 +17,7 @@ from fedbucket.protocol.stores.urls import in_bucket
 from fedbucket.tables.blocks.spill import ScratchTable
 from fedbucket.tables.formats.sources import Source
 from fedbucket.tables.schema.sites import Sites
-from fedbucket.tables.schema.width import refuse_wide_headers
+from fedbucket.tables.schema.width import check_shared_column_count
 from fedbucket.wording import make_id
 
 DATA_FOLDER = "data"
@@ -136,7 +136,7 @@ def open_tables(tables: Mapping[str, TableSource], uses_all_columns: bool = Fals
         try:
             files = [_make_local(table, scratch, name) for name, table in tables.items()]
             if uses_all_columns:
-                refuse_wide_headers(files)
+                check_shared_column_count(files)
             yield Sites(files)
         except FedbucketError as error:
             scratch_file = re.compile(re.escape(f"{scratch}{os.sep}") + r"([\w -]+)\.(?:csv|parquet)")

@@ -89,7 +89,7 @@ def personalize(
         ConsentRefused: the client has no agreement on this federation.
         TaskError: this kind of model cannot be personalised, the task failed, or there are too few rows.
     """
-    refuse_unless_personalizable(settings)
+    require_personalizable(settings)
     site = open_agreed_site(settings, SiteAccess(client, folder, cache, holdout_key=holdout_key))
     personalized, model = site.personalize(global_model)
     personalized_scores = site.score(model)
@@ -117,7 +117,7 @@ def _compare_models(site: Site[Any], global_model: bytes, personalized_scores: S
     return scores
 
 
-def refuse_unless_personalizable(settings: FederationSettings) -> None:
+def require_personalizable(settings: FederationSettings) -> None:
     """Raise TaskError if the federation's table model cannot be personalised."""
     if settings.table is None or kind_of(settings).can_personalize:
         return
@@ -131,7 +131,7 @@ def refuse_unless_personalizable(settings: FederationSettings) -> None:
 def read_newest_model(client: ClientSettings, store: Store, name: str) -> tuple[FederationSettings, bytes]:
     """Return a federation's settings and newest global model; raises FedbucketError unless the client can adapt it."""
     settings = read_settings(store, name)
-    refuse_unless_personalizable(settings)
+    require_personalizable(settings)
     newest = require_newest_model(store, name)
     require_usable(client, settings, kind_of(settings).is_fitted(store, newest))
     return settings, store.read(str(keys.Model(name, newest)), limit=ANY_SIZE)
@@ -150,7 +150,7 @@ def locate_model(folder: Path, federation: str, client: str) -> Path:
     return folder / "models" / federation / f"personalized-{client}.safetensors"
 
 
-def refuse_overwriting(out: Path, remedy: str) -> None:
+def check_output_path(out: Path, remedy: str) -> None:
     """Raise FedbucketError unless `out` is new or an earlier personalised model."""
     if not out.exists():
         return

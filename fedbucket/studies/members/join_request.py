@@ -14,7 +14,7 @@ from fedbucket.studies.members.joining import Draft
 from fedbucket.studies.members.ledger_index import LedgerIndex
 from fedbucket.studies.members.member_access import open_member
 from fedbucket.studies.members.table_overview import list_stopped_studies
-from fedbucket.studies.members.used_tables import refuse_ledger_change
+from fedbucket.studies.members.used_tables import check_ledger_change
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.fitness import Fitness
 from fedbucket.tables.detect.file_section import place_headings
@@ -46,14 +46,14 @@ def draft_member(path: Path, invitation: Invitation, request: JoinRequest, index
     )
     has_joined = bool(before.consortium) and before.state is not None
     if has_joined and before.list_tables() != draft.settings.list_tables():
-        refuse_ledger_change(open_member(path), draft, index)  # raises only if a used table would get another ledger
+        check_ledger_change(open_member(path), draft, index)  # raises only if a used table would get another ledger
     draft = draft.with_table_values({"person": request.person})
     draft = joining.add_budget(draft, invitation, request.budget, request.delta, request.unit)
     options = {"min_rows": request.min_rows, "encoder": request.encoder}
     return draft.with_values({name: value for name, value in options.items() if value})
 
 
-def require_fit(draft: Draft, fitness: Fitness) -> None:
+def require_matching_table(draft: Draft, fitness: Fitness) -> None:
     """Raise SettingsError if the table does not fit. A new table's settings are written first, for the user to edit."""
     problems = fitness.problems or [f"{name!r} is missing" for name in fitness.checked.missing_columns]
     if not problems:

@@ -15,12 +15,12 @@ import tomlkit
 from tomlkit.exceptions import TOMLKitError
 
 from fedbucket.client.data import choose_download_scratch, client_source
-from fedbucket.client.ledger.ledger import Ledger, refuse_other_unit
+from fedbucket.client.ledger.ledger import Ledger, require_same_unit
 from fedbucket.client.privacy.mechanisms import MECHANISMS
 from fedbucket.client.private_state import make_private, open_state
 from fedbucket.files import private_scratch, replacing
 from fedbucket.protocol import keys
-from fedbucket.protocol.consortium.invitations import Card, Invitation, covered_bytes
+from fedbucket.protocol.consortium.invitations import Card, Invitation, canonical_json_bytes
 from fedbucket.protocol.consortium.records import MemberEntry
 from fedbucket.protocol.errors import LedgerError, SettingsError
 from fedbucket.protocol.settings import ClientSettings, Table, read_client, validate
@@ -29,7 +29,7 @@ from fedbucket.protocol.stores import Store
 from fedbucket.protocol.stores.create_only import require_create_only
 from fedbucket.protocol.stores.file import FileStore
 from fedbucket.protocol.stores.urls import in_bucket
-from fedbucket.studies.members.ledger_index import IndexedLedger, LedgerIndex, data_marks
+from fedbucket.studies.members.ledger_index import IndexedLedger, LedgerIndex, identifying_digests
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.fitness import FREQUENT, Fitness, assess
 from fedbucket.tables.checks.verdict import judge_table
@@ -331,10 +331,10 @@ def open_ledger(
     assert settings.budget is not None, "only a budget needs a ledger"
     assert settings.state is not None, "the draft has its buckets"
     ledger = Ledger(state, settings.dataset)
-    data_digests = data_marks(draft.folder, settings.data)
+    data_digests = identifying_digests(draft.folder, settings.data)
     is_new = not has_ledger(state, settings.dataset)
     if not is_new:  # the existing ledger must protect the same unit as the budget
-        refuse_other_unit(ledger.chain().genesis, "the budget", settings.budget)
+        require_same_unit(ledger.chain().genesis, "the budget", settings.budget)
     elif not is_disjoint:
         _require_no_earlier_ledger(state, index.find(data_digests))
     if is_new:
@@ -378,7 +378,7 @@ def sign_card(
     key = create_signing_key(state, invitation.consortium, random_bytes)
     member = MemberEntry(id=settings.id, signing_key=verifying_key(key), examples=examples, inbox=settings.inbox)
     card = Card(consortium=invitation.consortium, id=invitation.id, member=member, cloud=cloud)
-    signature = key.sign(covered_bytes(card.to_bytes(), "signature"))
+    signature = key.sign(canonical_json_bytes(card.to_bytes(), "signature"))
     return card.model_copy(update={"signature": signature.hex()})
 
 

@@ -31,7 +31,7 @@ class IndexedLedger(Document):
 
 @dataclass(frozen=True)
 class LedgerIndex:
-    """The index: one file in `folder` per mark of a data set. A mark is a digest from `data_marks`."""
+    """The index: one file in `folder` per mark of a data set. A mark is a digest from `identifying_digests`."""
 
     folder: Path
 
@@ -61,7 +61,7 @@ class LedgerIndex:
                 draft.write_bytes(ledger.to_bytes())
 
 
-def data_marks(folder: Path, data: str) -> list[str]:
+def identifying_digests(folder: Path, data: str) -> list[str]:
     """Return the digests by which a data set is recognised.
 
     There are up to two. The digest of the location recognises a table that has grown since. The digest of a file's

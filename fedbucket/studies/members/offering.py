@@ -20,8 +20,8 @@ from fedbucket.protocol.settings import ClientSettings
 from fedbucket.protocol.stores.urls import in_bucket
 from fedbucket.studies.members import joining, table_drafts
 from fedbucket.studies.members.joining import Draft
-from fedbucket.studies.members.ledger_index import LedgerIndex, data_marks
-from fedbucket.studies.members.used_tables import refuse_ledger_change
+from fedbucket.studies.members.ledger_index import LedgerIndex, identifying_digests
+from fedbucket.studies.members.used_tables import check_ledger_change
 from fedbucket.tables.detect.file_section import update_declaration
 from fedbucket.tables.detect.layout import detect_header, survey_rows
 from fedbucket.tables.formats.normalising import name_key
@@ -75,7 +75,7 @@ def draft_offer(member: Member, draft: Draft, offer: TableOffer, index: LedgerIn
     if dataset is None and offer.is_disjoint:
         dataset = offer.label
     draft = table_drafts.choose_table(draft, offer.consortium, offer.label, offer.data, dataset)
-    refuse_ledger_change(member, draft, index)  # raises only if a used table would get another ledger
+    check_ledger_change(member, draft, index)  # raises only if a used table would get another ledger
     draft = draft.with_table_values({"person": offer.person})
     draft = add_table_budget(draft, offer.budget)
     draft = table_drafts.assign_table(draft, offer.consortium, offer.label)
@@ -86,7 +86,7 @@ def draft_offer(member: Member, draft: Draft, offer: TableOffer, index: LedgerIn
 def list_offer_notices(member: Member, draft: Draft, index: LedgerIndex) -> Iterator[Notice]:
     """Yield the warnings about the table's ledger that a person should see before confirming."""
     settings = draft.own  # the client's settings with the offered table selected
-    for other in index.find(data_marks(draft.folder, settings.data)):
+    for other in index.find(identifying_digests(draft.folder, settings.data)):
         if (other.state, other.dataset) != (member.client.settings.state, settings.dataset):
             yield Notice("other-ledger", f"These data also have the ledger {other.dataset!r} of {other.client}.")
     if joining.has_ledger(member.state, settings.dataset):

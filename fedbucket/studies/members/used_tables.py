@@ -18,7 +18,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.errors import LedgerError
 from fedbucket.protocol.settings.client import DEFAULT_TABLE
 from fedbucket.studies.members.joining import Draft
-from fedbucket.studies.members.ledger_index import LedgerIndex, data_marks
+from fedbucket.studies.members.ledger_index import LedgerIndex, identifying_digests
 
 
 class _Use(NamedTuple):
@@ -30,7 +30,7 @@ class _Use(NamedTuple):
     ledger: str
 
 
-def refuse_ledger_change(member: Member, draft: Draft, index: LedgerIndex) -> None:
+def check_ledger_change(member: Member, draft: Draft, index: LedgerIndex) -> None:
     """Raise LedgerError if the draft puts a used table, or a copy of it, under a ledger that lacks its studies.
 
     Args:
@@ -44,7 +44,7 @@ def refuse_ledger_change(member: Member, draft: Draft, index: LedgerIndex) -> No
 
     # The index recognises a file by its content, so it finds the file's ledgers even after the file was moved.
     indexed_ledgers: set[str] = set()
-    for entry in index.find(data_marks(draft.folder, table.data)):
+    for entry in index.find(identifying_digests(draft.folder, table.data)):
         if entry.state == member.client.settings.state:
             indexed_ledgers.update(list_unit_ledgers(entry.dataset))
 

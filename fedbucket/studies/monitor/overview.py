@@ -14,7 +14,7 @@ from fedbucket.client.consortium.approvals import find_approval
 from fedbucket.client.consortium.member import Member
 from fedbucket.client.ledger.chain import Charge, Genesis
 from fedbucket.client.ledger.forecast import describe_shortfall
-from fedbucket.client.ledger.ledger import Ledger, refuse_other_unit
+from fedbucket.client.ledger.ledger import Ledger, require_same_unit
 from fedbucket.client.ledger.without_dp import list_without_dp
 from fedbucket.client.private_state import require_state
 from fedbucket.learners.results.study import StudyResult
@@ -227,7 +227,7 @@ def _read_agreed_federation(
         warning = None
         # Only a running federation with DP will spend more of the budget.
         if study.state == "running" and settings is not None and settings.guarantee is not None:
-            refuse_other_unit(genesis, f"the study {name}", settings.guarantee)  # raises only if the units differ
+            require_same_unit(genesis, f"the study {name}", settings.guarantee)  # raises only if the units differ
             first_unpaid = max(paid_rounds, default=-1) + 1
             next_round = max(study.round or 0, first_unpaid)
             warning = describe_shortfall(client, settings, genesis, charges, next_round)

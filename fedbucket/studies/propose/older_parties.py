@@ -70,7 +70,7 @@ OPTIONAL: Sequence[OptionalFeature] = (
 )
 
 
-def suit_older_parties(
+def adapt_to_older_parties(
     settings: FederationSettings, liveness: Liveness, chosen: Collection[str]
 ) -> tuple[FederationSettings, list[Notice]]:
     """Remove the fewest optional features so that the oldest party can run the study; return settings and a notice.

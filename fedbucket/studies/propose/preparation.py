@@ -35,7 +35,7 @@ from fedbucket.studies.members.liveness_text import (
 from fedbucket.studies.propose import proposing
 from fedbucket.studies.propose import start as starting
 from fedbucket.studies.propose.derivation import Derivation, derive_study
-from fedbucket.studies.propose.older_parties import suit_older_parties
+from fedbucket.studies.propose.older_parties import adapt_to_older_parties
 from fedbucket.studies.propose.study_plan import StudyRequest, plan_first_study
 from fedbucket.tables.schema.proposal import SchemaProposal
 from fedbucket.wording import join_first_few
@@ -241,7 +241,7 @@ def _prepare_for_members(basis: FromDraft | FromStudy, request: StudyRequest) ->
         file = basis.file
 
     liveness = read_liveness(basis.store, plan.settings, required_version(plan.settings))
-    settings, version_notices = suit_older_parties(plan.settings, liveness, request.changes)
+    settings, version_notices = adapt_to_older_parties(plan.settings, liveness, request.changes)
     plan = replace(plan, settings=settings)
     if derivation is not None:
         derivation = replace(derivation, plan=plan)

@@ -76,7 +76,7 @@ def list_derived_quorums(
 
     if earlier.secure_aggregation is None:
         masked_quorums = list(range(max(1, clients - 1), clients + 1))  # try to allow one absent client, and then none
-    elif len(content["client"]) == len(earlier.client) and clients == earlier.asked:  # `asked`: clients per round
+    elif len(content["client"]) == len(earlier.client) and clients == earlier.clients_per_round:
         masked_quorums = list(range(earlier.round.quorum, clients + 1))
     else:
         masked_quorums = [_find_closest_quorum(content, source, earlier)]

@@ -43,7 +43,7 @@ def list_script_fields(
     if settings.protects_examples and untrained:
         fields["Fixed"] = join_first_few([repr(name) for name in sorted(untrained)])
     if settings.guarantee is not None and settings.samples_rounds:
-        fields["Sample"] = f"each round secretly samples {settings.guarantee.round_share:g} of the examples"
+        fields["Sample"] = f"each round secretly samples {settings.guarantee.round_sampling_rate:g} of the examples"
     fields["Privacy"] = describe_privacy(settings)
     if settings.protects_examples:
         fields["Script"] = SCRIPT_DUTIES

@@ -6,7 +6,7 @@ from pathlib import Path
 from fedbucket.aggregator import rounds
 from fedbucket.aggregator.studies import propose
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.client.privacy.noise_level import describe_noise_size, list_noise_warnings, refuse_unreachable_tolerance
+from fedbucket.client.privacy.noise_level import describe_noise_size, list_noise_warnings, require_reachable_tolerance
 from fedbucket.files import private_scratch
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.scores import is_error
@@ -74,7 +74,7 @@ def describe_noise_level(settings: FederationSettings, model: bytes) -> str | No
         mechanism = mechanism_of(settings, client)
         if mechanism is not None:
             mechanism.refuse_impossible_release(weights)
-    refuse_unreachable_tolerance(settings, weights)
+    require_reachable_tolerance(settings, weights)
     return describe_noise_size(settings, layout.count_floating(weights))
 
 
@@ -120,7 +120,7 @@ def count_initial_weights(store: Store, settings: FederationSettings) -> int | N
 def describe_absences(settings: FederationSettings) -> str:
     """Describe how many clients may be absent from a round, and what happens if more are."""
     quorum = settings.round.quorum
-    asked = settings.asked
+    asked = settings.clients_per_round
     tolerance = f"{asked - quorum} of {asked} sites may be absent from a round (quorum {quorum})"
     if settings.study is None:  # not a consortium's study
         return f"{tolerance}; otherwise the round is void."

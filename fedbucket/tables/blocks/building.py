@@ -24,7 +24,7 @@ from fedbucket.tables.formats.progress import track_reading
 from fedbucket.tables.formats.raw import Skipped
 from fedbucket.tables.formats.sources import fingerprint
 from fedbucket.tables.rows.left_out import USED, LeftOut
-from fedbucket.tables.rows.parsing import read_blocks, refuse_too_many_rows
+from fedbucket.tables.rows.parsing import check_row_limit, read_blocks
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ class Engine(Protocol):
     def __call__(self, function: Callable[[Item], Result], items: Sequence[Item], /) -> Iterator[Result]: ...
 
 
-def map_here(function: Callable[[Item], Result], items: Sequence[Item], /) -> Iterator[Result]:
+def map_in_process(function: Callable[[Item], Result], items: Sequence[Item], /) -> Iterator[Result]:
     """The default engine, which runs every call in this process."""
     return map(function, items)
 
@@ -81,7 +81,7 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
     rows = count_rows(source)
     if rows > limits.MAX_ROWS:
         # `rows` is only an upper bound. This call counts one column exactly, and raises only if the limit is exceeded.
-        refuse_too_many_rows(source, column=plan.wanted[0], most=limits.MAX_ROWS)
+        check_row_limit(source, column=plan.wanted[0], most=limits.MAX_ROWS)
     require_space(folder.parent, plan.disk_per_row * rows)
     log.info("dividing about %s rows into blocks in %s", f"{rows:,}", folder.parent)
 

@@ -17,7 +17,7 @@ from fedbucket._version import __version__
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import BlockLost
 from fedbucket.protocol.settings import Table
-from fedbucket.tables.blocks.building import Engine, Result, build_blocks, map_here, read_manifest, with_progress
+from fedbucket.tables.blocks.building import Engine, Result, build_blocks, map_in_process, read_manifest, with_progress
 from fedbucket.tables.blocks.files import BlockFile
 from fedbucket.tables.blocks.plan import RowPlan
 from fedbucket.tables.blocks.scratch import Lease, empty_folder, scratch_root
@@ -133,7 +133,7 @@ class MemoryRows(TableRows):
 class BlockRows(TableRows):
     """Rows stored as blocks in a leased folder. Missing blocks are built first, which may raise TaskError."""
 
-    def __init__(self, source: str | Path, plan: RowPlan, lease: Lease, engine: Engine = map_here) -> None:
+    def __init__(self, source: str | Path, plan: RowPlan, lease: Lease, engine: Engine = map_in_process) -> None:
         self._source = source
         self._lease = lease
         self._engine = engine

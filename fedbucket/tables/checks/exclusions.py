@@ -25,7 +25,9 @@ _MIN_CAUSE_SHARE = 0.1  # a warning names each column whose unusable cells excee
 _REMEDY = "Fill in or declare these cells, or choose other columns."
 
 
-def warn_of_many(table: Table, checked: Sequence[Checked], incomplete: int, where: str = "") -> Iterator[Notice]:
+def warn_of_many_exclusions(
+    table: Table, checked: Sequence[Checked], incomplete: int, where: str = ""
+) -> Iterator[Notice]:
     """Yield a notice if the files together lose more than the share `MANY` of their included rows, but not all.
 
     Args:

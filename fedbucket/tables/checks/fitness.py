@@ -77,7 +77,7 @@ def assess(source: str | Path, table: Table, is_private: bool = False, *, holdou
     if table.target in checked.columns:
         notes += describe_negative_amounts(table, checked.columns[table.target].negative)
 
-    losses = dict(list_losses(checked, table))
+    losses = dict(list_value_losses(checked, table))
     blocking_losses = losses
     if is_private:
         unfiltered = _check_without_criteria(detection.source, table, checked)
@@ -155,7 +155,7 @@ def detect_and_check(
     return detection, checked
 
 
-def refuse_unfit(source: str | Path, table: Table) -> None:
+def require_trainable_table(source: str | Path, table: Table) -> None:
     """Raise TaskError if a table of version 2 is not fit to train on."""
     if table.version == 1:
         return
@@ -183,7 +183,7 @@ def _format_loss(name: str, loss: str) -> str:
     return f"{name!r}: {loss} in {column_heading(name)}, or `accept = true` to use it as it is"
 
 
-def list_losses(checked: Checked, table: Table) -> Iterator[tuple[str, str]]:
+def list_value_losses(checked: Checked, table: Table) -> Iterator[tuple[str, str]]:
     """Yield each column that loses a class or most of its values, with the cause and the setting that corrects it."""
     for name in checked.columns:
         loss = _describe_loss(checked, table, name)
@@ -254,11 +254,11 @@ def _count_frequent(strays: dict[str, int]) -> int:
 
 
 def _find_broad_losses(checked: Checked, table: Table, losses: dict[str, str]) -> dict[str, str]:
-    """Describe the columns that lose many rows. Unlike in `list_losses`, one stray cell is never enough.
+    """Describe the columns that lose many rows. Unlike in `list_value_losses`, one stray cell is never enough.
 
     Args:
         checked: the counts without inclusion criteria.
-        losses: the descriptions of `list_losses`, by column.
+        losses: the descriptions of `list_value_losses`, by column.
     """
     broad_losses = {}
     for name, counts in checked.columns.items():

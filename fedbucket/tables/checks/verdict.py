@@ -26,7 +26,7 @@ from fedbucket.tables.checks.fitness import (
     assess,
     detect_and_check,
     list_format_problems,
-    list_losses,
+    list_value_losses,
 )
 from fedbucket.tables.detect.file_section import column_heading
 from fedbucket.tables.formats.sources import Source, declaration_of
@@ -108,7 +108,7 @@ def _assess_strictly(source: str | Path, table: Table, checked: Checked) -> Fitn
 
 def _list_refused_losses(checked: Checked, table: Table, declared: FileFormat) -> dict[str, str]:
     """Return a message for each column that causes a refusal. Columns with `accept = true` never do."""
-    described = dict(list_losses(checked, table))
+    described = dict(list_value_losses(checked, table))
     generic = "many values are not as agreed: correct or declare them"
     remedy = ""
     if table.version > 1:

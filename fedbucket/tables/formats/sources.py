@@ -21,7 +21,7 @@ from fedbucket.tables.formats.normalising import name_key, tidy_text
 from fedbucket.tables.formats.progress import Advance, track_reading
 from fedbucket.tables.formats.raw import RawColumn, RawTable, Skipped, require_library
 from fedbucket.tables.formats.reading import default_column_name, describe_missing
-from fedbucket.tables.formats.stale_parts import refuse_stale_parts
+from fedbucket.tables.formats.stale_parts import require_committed_parts
 
 _NOT_TABLES = {".crc", ".json", ".md", ".pdf", ".log", ".toml", ".yaml", ".yml"}
 _HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
@@ -98,7 +98,7 @@ def list_shards(path: Path) -> list[Path]:
     if has_images(path):
         return [find_manifest(path) or path]
     shards = [file for file in sorted(path.rglob("*")) if _is_shard(path, file)]
-    refuse_stale_parts(path, shards)  # raises only for a versioned table, or an unfinished or overwritten export
+    require_committed_parts(path, shards)  # raises only for a versioned table, or an unfinished or overwritten export
     if not shards:
         raise TaskError(f"{path}: expected table files in this folder, got none")
     return shards

@@ -19,7 +19,7 @@ _JOB = re.compile(r"-tid-(-?\d+)-")  # matches the job's id in the name of each 
 _EXPORT_AGAIN = "export the table again into an empty folder"
 
 
-def refuse_stale_parts(folder: Path, shards: Sequence[Path]) -> None:
+def require_committed_parts(folder: Path, shards: Sequence[Path]) -> None:
     """Raise TaskError unless the shards below a folder are exactly the committed parts of a plain export."""
     by_folder: dict[Path, set[str]] = {}
     for shard in shards:

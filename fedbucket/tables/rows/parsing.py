@@ -97,7 +97,7 @@ def read_blocks(
         rows_before = rows
         rows += max(map(len, raw.columns.values()), default=0)
         if rows_before <= recount_from < rows:
-            refuse_too_many_rows(source, wanted[0], max_rows)  # counts the rows, and raises only above the limit
+            check_row_limit(source, wanted[0], max_rows)  # counts the rows, and raises only above the limit
         if observe is not None:
             observe(raw)
         yield parse_raw(table.columns, raw, declaration_of(source))
@@ -108,7 +108,7 @@ def count_rows_in_memory(columns: int) -> int:
     return min(limits.MAX_ROWS, MAX_VALUES // max(columns, 1))
 
 
-def refuse_too_many_rows(source: str | Path, column: str, most: int, remedy: str = "export fewer") -> None:
+def check_row_limit(source: str | Path, column: str, most: int, remedy: str = "export fewer") -> None:
     """Count the rows without storing them; raises LimitExceeded as soon as there are more than `most`."""
     rows = 0
     for raw in read_raw(source, [column]):

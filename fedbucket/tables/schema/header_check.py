@@ -16,7 +16,7 @@ from fedbucket.tables.formats.cells import cell_to_level, cell_to_number, is_abs
 from fedbucket.tables.schema.value_counts import MIN_EVIDENCE, ValueCounts
 
 
-def refuse_data_as_header(file: Path, counts: Mapping[str, ValueCounts]) -> None:
+def require_header_of_names(file: Path, counts: Mapping[str, ValueCounts]) -> None:
     """Raise TaskError if at least half of the column names look like cells of their columns.
 
     Two kinds of name are accepted anyway: consecutive numbers, and those that `_are_named_after_levels` recognises.

@@ -28,7 +28,7 @@ from fedbucket.tables.schema.column_kinds import (
     propose_target,
     without_range,
 )
-from fedbucket.tables.schema.header_check import refuse_data_as_header
+from fedbucket.tables.schema.header_check import require_header_of_names
 from fedbucket.tables.schema.levels import arrange_levels, find_event, put_last
 from fedbucket.tables.schema.persons import (
     Persons,
@@ -38,7 +38,7 @@ from fedbucket.tables.schema.persons import (
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.target_shapes import find_rare_class, is_count
 from fedbucket.tables.schema.value_counts import MAX_LEVELS, MIN_PERSONS, ValueCounts, count_values
-from fedbucket.tables.schema.width import MAX_COLUMNS, refuse_wide_table
+from fedbucket.tables.schema.width import MAX_COLUMNS, check_column_count
 
 __all__ = [
     "MAX_COLUMNS",
@@ -141,7 +141,7 @@ def propose(
         person_column = persons.column
 
     counts = count_values(sites, target, person_column, requested)
-    refuse_data_as_header(first_file, counts)  # raises only if the column names look like a row of data
+    require_header_of_names(first_file, counts)  # raises only if the column names look like a row of data
     target_counts = counts[target]
     input_counts = {name: value_counts for name, value_counts in counts.items() if name not in (target, person_column)}
     target_column, target_is_count = _propose_target_column(
@@ -345,7 +345,7 @@ def _order_levels(sites: Sites, columns: Mapping[str, dict[str, Any]], target: s
 def _require_common_columns(sites: Sites) -> list[str]:
     """Return the columns that all files have, in the first file's order. Too few or too many columns are an error."""
     first_file = sites.files[0]
-    refuse_wide_table(first_file, len(sites.names))
+    check_column_count(first_file, len(sites.names))
     if len(sites.names) < 2 and len(sites.files) == 1:
         raise TaskError(
             f"{first_file}: expected a table: names in the first line, with one of , ; | or a tab between them, got "

@@ -14,7 +14,7 @@ MAX_COLUMNS = 2000  # noise grows with √columns, and a longer schema cannot be
 _SITE_COLUMNS = 20
 
 
-def refuse_wide_table(file: str | Path, columns: int) -> None:
+def check_column_count(file: str | Path, columns: int) -> None:
     """Raise TaskError if a proposal would have to consider more than `MAX_COLUMNS`."""
     if columns > MAX_COLUMNS:
         raise TaskError(
@@ -23,7 +23,7 @@ def refuse_wide_table(file: str | Path, columns: int) -> None:
         )
 
 
-def refuse_wide_headers(files: Sequence[str | Path]) -> None:
+def check_shared_column_count(files: Sequence[str | Path]) -> None:
     """Raise TaskError if the files clearly have too many columns in common."""
     headers: list[set[str]] = []
     for file in files:
@@ -31,4 +31,4 @@ def refuse_wide_headers(files: Sequence[str | Path]) -> None:
         headers.append({name_key(name) for name in read_names(source)})
         if len(set.intersection(*headers)) <= MAX_COLUMNS + _SITE_COLUMNS:
             return
-    refuse_wide_table(files[0], len(set.intersection(*headers)))
+    check_column_count(files[0], len(set.intersection(*headers)))

@@ -74,7 +74,7 @@ def plain_errors(extra: str | None = None, after: str = "rerun the command to re
         raise SystemExit(_EXIT_INTERRUPTED) from None
 
 
-def heed_sigterm() -> Callable[[], bool]:
+def watch_for_shutdown() -> Callable[[], bool]:
     """Return a function that reports whether SIGTERM or SIGHUP has arrived, so that training can save a checkpoint.
 
     A second SIGTERM goes to the earlier handler. A second SIGHUP does nothing, because a closing terminal sends two.

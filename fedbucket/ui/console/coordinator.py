@@ -82,7 +82,7 @@ def propose(name: str) -> str:
     store, members = _open_consortium(name)
     with current_party().changing:
         prepared = prepare_study(FromStudy(store, members, name), _read_request(members))
-        return proposals.publish_shown(store, prepared)
+        return proposals.publish_previewed(store, prepared)
 
 
 def _open_consortium(name: str) -> tuple[Store, Members]:

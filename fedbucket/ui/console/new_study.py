@@ -105,7 +105,7 @@ def propose() -> str:
     source = _require_source(consortium)
     with current_party().changing:  # a lock, so that the two requests of a double click run in turn
         prepared = _prepare(consortium, source, read_field("chosen_name"))
-        return proposals.publish_shown(consortium.store, prepared)
+        return proposals.publish_previewed(consortium.store, prepared)
 
 
 def _open_consortium() -> _Consortium:
@@ -123,7 +123,7 @@ def _require_source(consortium: _Consortium) -> DraftSource:
 def _read_source(consortium: _Consortium) -> DraftSource | None:
     """Return the uploaded draft in the form's hidden field, or the earlier study that the request names, or None."""
     if read_field("draft"):
-        return study_source.read_carried(read_field("draft"))
+        return study_source.parse_uploaded_draft(read_field("draft"))
     study = request.values.get("source")
     if study:
         return study_source.from_study(read_study(consortium.store, consortium.members, study))

@@ -36,7 +36,7 @@ def fit(name: str) -> str:
     file = locate_own_model(name)
     store, client = open_agreed_study(client_file, name)
     settings, model = personalization.read_newest_model(client, store, name)
-    personalization.refuse_overwriting(file, "move it away")
+    personalization.check_output_path(file, "move it away")
     with private_scratch(client.scratch) as cache:
         personalized = personalization.personalize(client, settings, model, client_file.resolve().parent, cache)
     with current_party().changing:  # a lock, so that two requests do not write the file at once
@@ -60,7 +60,7 @@ def locate_own_model(name: str) -> Path:
 
 def _require_table_model(name: str) -> None:
     settings = read_settings(current_party().open_study(name), name)
-    personalization.refuse_unless_personalizable(settings)
+    personalization.require_personalizable(settings)
     reason = explain_no_scoring(settings)
     if reason:
         raise TaskError(reason)

@@ -127,7 +127,7 @@ def render_preview(
     )
 
 
-def publish_shown(store: Store, prepared: PreparedStudy) -> str:
+def publish_previewed(store: Store, prepared: PreparedStudy) -> str:
     """Publish a study if it matches the preview and the required boxes are ticked. A repeat changes nothing."""
     settings = prepared.settings
     require_shown(settings.name, settings.sha256)

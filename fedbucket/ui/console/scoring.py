@@ -80,7 +80,7 @@ def score_table(name: str) -> str | tuple[str, int]:
             rows, notes = _open_upload(path, model)
             predictions, check = _score(_at_horizon(model, scratch), rows, copied_columns)
             if not read_field("allow_out_of_range"):
-                check.refuse_mismatch(str(path), _OUT_OF_RANGE_BOX)
+                check.require_matching_values(str(path), _OUT_OF_RANGE_BOX)
         except (FedbucketError, ValueError) as error:
             return _render_forms(name, model, str(error).replace(str(path), upload.filename)), 422
     return _render_scores(name, model, predictions, check, notes)

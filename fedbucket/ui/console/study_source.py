@@ -105,7 +105,7 @@ def from_upload(upload: FileStorage, members: Members) -> DraftSource:
     return DraftSource(draft)
 
 
-def read_carried(text: str) -> DraftSource:
+def parse_uploaded_draft(text: str) -> DraftSource:
     """Return the uploaded draft from the JSON text in the form's hidden field; raises ValueError."""
     draft = json.loads(text)
     if not isinstance(draft, dict):

@@ -166,7 +166,7 @@ def _check_bounds(name: str, option: Option, value: float) -> None:
             raise RequestError(name, f"expected a number {condition}, got {value}")
 
 
-def refuse_unsupported(function: str, name: str) -> None:
+def require_supported_argument(function: str, name: str) -> None:
     """Raise TypeError, with an alternative, if the argument `name` asks for an unsupported feature such as weights."""
     for word, problem in _UNSUPPORTED.items():
         if word in name:
@@ -175,7 +175,7 @@ def refuse_unsupported(function: str, name: str) -> None:
 
 def _refuse_inapplicable(name: str) -> None:
     """Raise the error for an argument that is unsupported, belongs to another kind of study, or is unknown."""
-    refuse_unsupported("new", name)
+    require_supported_argument("new", name)
     models = [repr(model) for model in MODELS if name in list_options(request_named(model))]
     if models:
         raise RequestError(name, f"applies only with model={' or '.join(models)}")

@@ -25,7 +25,7 @@ from fedbucket.reports.runs.result import Result, remove_exact_figures
 from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.sources import tidy_names
 from fedbucket.tables.rows.parsing import BOOLEAN_BY_SPELLING
-from fedbucket.ui.notebook.arguments import refuse_unsupported, reword_flags
+from fedbucket.ui.notebook.arguments import require_supported_argument, reword_flags
 from fedbucket.ui.notebook.creation import new
 from fedbucket.ui.notebook.study import warn_caller, warn_of
 from fedbucket.wording import count, join_first_few, make_id
@@ -194,7 +194,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         has_noisy_ranges = any(notice.code == "excess-noise" for notice in notices)
         # Excess noise can make the learned ranges wrong, so they are then no reason to refuse the input.
         if not self.allow_out_of_range and not has_noisy_ranges:
-            check.refuse_mismatch("X", "set_params(allow_out_of_range=True)")
+            check.require_matching_values("X", "set_params(allow_out_of_range=True)")
         notes = check.list_notes()
         if sites is None:
             notes = notes + list_site_warnings(self.model_, _HOW_TO_PASS_SITES)
@@ -388,7 +388,7 @@ def _require_no_extra_arguments(arguments: Mapping[str, Any]) -> None:
     """Raise TypeError for the first of fit()'s unknown arguments, and suggest an alternative if there is one."""
     for name in arguments:
         try:
-            refuse_unsupported("fit", name)
+            require_supported_argument("fit", name)
         except TypeError as error:
             problem = str(error).replace("exposure=", 'options={"exposure": COLUMN}').replace("person=", "persons=")
             raise TypeError(problem) from None

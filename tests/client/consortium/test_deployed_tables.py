@@ -55,7 +55,7 @@ def test_one_execution_of_a_job_answers_every_round(network, monkeypatch):
     instance().sweep("timer")
     network.approve("model")
     monkeypatch.setattr("fedbucket.ui.cli.client.client_job.logs.log_as_json", lambda: None)
-    monkeypatch.setattr("fedbucket.ui.cli.client.client_job.heed_sigterm", lambda: lambda: False)
+    monkeypatch.setattr("fedbucket.ui.cli.client.client_job.watch_for_shutdown", lambda: lambda: False)
     clock = SimpleNamespace(monotonic=count().__next__, sleep=lambda _: network.sweep_parent())
     monkeypatch.setattr("fedbucket.ui.cli.client.client_job.time", clock)
     environment = {"FEDBUCKET_CLIENT": Path("client.toml").read_text(), "CLOUD_RUN_JOB": "job"}

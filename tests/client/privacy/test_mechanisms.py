@@ -16,7 +16,7 @@ from fedbucket.client.privacy.mechanisms import Mechanism, dp_sgd, mechanism_of
 from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 from fedbucket.client.privacy.mechanisms.ornstein_uhlenbeck import OrnsteinUhlenbeckMechanism
 from fedbucket.client.privacy.noise_level import estimate_noise_level
-from fedbucket.learners.neural.privacy.convex import full_batch_steps, refuse_unknown_convexity
+from fedbucket.learners.neural.privacy.convex import full_batch_steps, require_convex_loss
 from fedbucket.protocol.errors import InvalidTensorFile, PrivacyError, SettingsError, UnsupportedModel
 from fedbucket.protocol.settings import FederationSettings
 from tests.support.federations.private import DELTA, EPSILON, gaussian_epsilon, oracle_epsilon
@@ -235,14 +235,14 @@ def test_possibly_non_convex_model_is_refused(model: Any):
     with pytest.raises(
         UnsupportedModel, match=r'supported only for one torch.nn.Linear .* local_epochs = 1, or .*"dp-sgd"'
     ):
-        refuse_unknown_convexity(model(), own_loss=False)
+        require_convex_loss(model(), own_loss=False)
 
 
 def test_convexity_requires_the_default_loss():
-    refuse_unknown_convexity(nn.Linear(2, 3), own_loss=False)
-    refuse_unknown_convexity(nn.Linear(2, 3, bias=False), own_loss=False)
+    require_convex_loss(nn.Linear(2, 3), own_loss=False)
+    require_convex_loss(nn.Linear(2, 3, bias=False), own_loss=False)
     with pytest.raises(UnsupportedModel, match="with cross entropy"):
-        refuse_unknown_convexity(nn.Linear(2, 3), own_loss=True)
+        require_convex_loss(nn.Linear(2, 3), own_loss=True)
 
 
 Rows = tuple[torch.Tensor, torch.Tensor]

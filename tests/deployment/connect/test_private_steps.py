@@ -73,7 +73,7 @@ def test_finished_weights_are_refused_before_any_charge(tmp_path, monkeypatch, e
     with pytest.raises(TaskError, match="submit_gradients"):
         poll(federation.connect()).submit(ZEROS)
     # A dishonest parent could get past the first check by showing it different settings. A later check must refuse too.
-    monkeypatch.setattr(connection, "refuse_finished_weights", lambda settings: None)
+    monkeypatch.setattr(connection, "check_trained_weights_allowed", lambda settings: None)
     with pytest.raises(TaskError, match="submit_gradients"):
         poll(federation.connect()).submit(ZEROS)
     assert federation.count_charges() == 0

@@ -10,7 +10,7 @@ import pytest
 from fedbucket.client import consent
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.protocol.errors import ConsentRefused, LedgerError, SettingsError
-from fedbucket.protocol.masking.numbers import largest_sum
+from fedbucket.protocol.masking.numbers import max_update_sum_norm
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import read_client, read_federation
 from fedbucket.protocol.weights import layout
@@ -54,7 +54,7 @@ def test_masked_total_has_the_calibrated_noise(tmp_path):
     total_examples = sum(EXAMPLES.values())
     expected = federation.settings.privacy.noise_multiplier * excess_noise / (0.25 * total_examples)
     assert federation.model(1)["weight"].std() == pytest.approx(expected, rel=0.03)
-    assert largest_sum(federation.settings, list(EXAMPLES.values()), 1) > total_examples / 0.25
+    assert max_update_sum_norm(federation.settings, list(EXAMPLES.values()), 1) > total_examples / 0.25
 
 
 def test_ledger_records_both_epsilons(tmp_path):
@@ -134,7 +134,7 @@ def test_epsilon_if_masks_fail(tmp_path, sites, share, expected):
 @pytest.mark.parametrize(("sites", "examples", "share"), [(3, 3000, 1), (2, 5000, 0.1), (3, 4000, 0.1), (20, 500, 0.3)])
 def test_proposed_share(tmp_path, sites, examples, share):
     """`share` is the sampling probability that `new` chooses by default."""
-    assert propose(tmp_path, sites, examples).privacy.round_share == share
+    assert propose(tmp_path, sites, examples).privacy.round_sampling_rate == share
 
 
 @pytest.mark.parametrize(("old", "new"), [("rounds = 2", "rounds = 4"), ("epsilon = 4.0", "epsilon = 8.0")])

@@ -189,7 +189,9 @@ def test_failing_rows_are_reported_and_fail_no_round(caplog):
     task = task_with(forward)
     settings = study("example")
     training = trainer(task, settings)
-    assert "1 of 32 rows that were tried count as 0, as training raised ValueError" in str(training.look(settings))
+    assert "1 of 32 rows that were tried count as 0, as training raised ValueError" in str(
+        training.run_preflight(settings)
+    )
     assert training(assignment(settings, initial_model(task, settings))).difference["layer.weight"].any()
     assert "1 of 96 examples count as 0. The last error was ValueError('an empty scan')" in caplog.text
 
@@ -281,4 +283,4 @@ def test_keras_dropout_follows_torch_seed_and_mode(keras_task):
 def test_preflight_notes_keras_batch_norm_statistics(keras_task):
     task = keras_task(lambda layers: layers.BatchNormalization())
     settings = study("example")
-    assert "keeps its initial statistics" in str(trainer(task, settings).look(settings))
+    assert "keeps its initial statistics" in str(trainer(task, settings).run_preflight(settings))

@@ -91,7 +91,7 @@ def test_frozen_digest_is_independent_of_the_rows(tmp_path: Path):
     digests = set()
     for token in "12":  # data() fills all rows with this token
         client = client_settings("birch", settings).model_copy(update={"data": token})
-        digests.add(LocalTraining(client, tmp_path, no_noise, no_noise).look(settings).frozen)
+        digests.add(LocalTraining(client, tmp_path, no_noise, no_noise).run_preflight(settings).frozen)
     assert len(digests) == 1
 
 
@@ -345,7 +345,7 @@ def test_preflight_reports_errors_that_dp_would_hide(tmp_path: Path, code: str, 
     write_data(tmp_path / "own.npz", examples=EXAMPLES)
     settings = federation_settings(privacy=PRIVATE)
     with pytest.raises(TaskError, match=message):
-        learning(tmp_path, settings).look(settings)
+        learning(tmp_path, settings).run_preflight(settings)
 
 
 FROZEN = """

@@ -13,7 +13,7 @@ from torch.nn.functional import cross_entropy
 
 from fedbucket.learners.neural import torch_internals
 from fedbucket.learners.neural.per_example import layer_hooks
-from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_statistics
+from fedbucket.learners.neural.per_example.supported_layers import require_no_batch_statistics
 from fedbucket.protocol.errors import UnsupportedModel
 from tests.repository.imports import ROOT, production
 from tests.support.neural.clipped import clipped_gradient_sum
@@ -52,7 +52,7 @@ def test_batch_norm_is_refused_without_private_classes(layer, monkeypatch):
     monkeypatch.delattr(nn.modules.batchnorm, "_BatchNorm")
     monkeypatch.delattr(nn.modules.instancenorm, "_InstanceNorm")
     with pytest.raises(UnsupportedModel, match="GroupNorm"):
-        refuse_batch_statistics(nn.Sequential(layer))
+        require_no_batch_statistics(nn.Sequential(layer))
 
 
 def test_sum_is_unchanged_without_the_write_counter(monkeypatch):

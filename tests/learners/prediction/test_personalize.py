@@ -11,13 +11,13 @@ import torch
 import fedbucket
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.results.comparison import client_result
-from fedbucket.learners.results.gains import who_loses
+from fedbucket.learners.results.gains import describe_worse_off_clients
 from fedbucket.learners.tasks.initial_weights import given_weights
 from fedbucket.local.simulator import Simulator
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.settings import read_federation
 from fedbucket.reports.runs.folder import RunFolder
-from fedbucket.studies.evaluate.personalization import refuse_unless_personalizable
+from fedbucket.studies.evaluate.personalization import require_personalizable
 from fedbucket.ui.cli.output.results import results_in_words
 from tests.support.deployment.finished_client import deploy, without_torch
 from tests.support.learners.table_studies import cli, outputs, rows, run_predict, write_study, write_table
@@ -126,7 +126,7 @@ def test_too_few_rows_and_other_table_models_are_refused(trained, tmp_path):
     settings = read_federation(trained().parents[1] / "study/federation.toml")
     table = settings.table.model_copy(update={"model": "statistics"})
     with pytest.raises(TaskError, match="cannot be personalised"):
-        refuse_unless_personalizable(settings.model_copy(update={"table": table}))
+        require_personalizable(settings.model_copy(update={"table": table}))
 
 
 @pytest.mark.parametrize(("model", "has_baselines"), [("additive", True), ("logistic", False)])
@@ -157,7 +157,7 @@ def test_losers_are_counted_before_and_after_personalisation():
         gains = {"gains": {"accuracy": {"gain": -0.1}}, "personalized_gains": {"accuracy": interval}}
         return client_result(name, {"metrics": {"federated": {"accuracy": 0.8}}, **gains})
 
-    text = who_loses([client("a", -0.05), client("b", -0.01), client("c", 0.09)], "accuracy")
+    text = describe_worse_off_clients([client("a", -0.05), client("b", -0.01), client("c", 0.09)], "accuracy")
     before, after = " ".join(text.split()).split("With ")
     assert "three sites do better" in before
     # Sites a and b still lose, and only a's interval excludes 0. The mean gain is (-5 - 1 + 9) / 3 = 1 point.

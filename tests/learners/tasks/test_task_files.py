@@ -15,7 +15,7 @@ from fedbucket.deployment.cloud.member_package import add_tasks, build_package
 from fedbucket.deployment.cloud.packaging import package
 from fedbucket.learners.arrays.task import load_array_task
 from fedbucket.learners.kinds import task_needs_torch
-from fedbucket.local.preflight import refuse_differing_copies
+from fedbucket.local.preflight import require_identical_task_copies
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import RunStopped, SettingsError, TaskError
 from tests.support.learners.task_projects import PROJECT, digest, write
@@ -114,6 +114,6 @@ def test_a_package_refuses_two_versions_of_a_helper(tmp_path):
 
 def test_a_local_run_refuses_clients_whose_helpers_differ(tmp_path):
     tasks = {"a": write(tmp_path / "a"), "b": write(tmp_path / "b") / "task.py"}
-    refuse_differing_copies(tasks)
+    require_identical_task_copies(tasks)
     with pytest.raises(RunStopped, match=r"c: .* that of a in nets\.py"):
-        refuse_differing_copies(tasks | {"c": write(tmp_path / "c", nets="SCALE = -1")})
+        require_identical_task_copies(tasks | {"c": write(tmp_path / "c", nets="SCALE = -1")})

@@ -15,8 +15,8 @@ from fedbucket.protocol.masking.numbers import (
     FixedPoint,
     count_honest_clients,
     fixed_point_of,
-    largest_sum,
-    share_sd,
+    max_update_sum_norm,
+    noise_share_sd,
     threshold,
 )
 from fedbucket.protocol.privacy.noise import noise_sd
@@ -80,9 +80,9 @@ def test_noise_share_and_lattice_step() -> None:
     settings = masked_settings(TEN, quorum=9, privacy=EXAMPLE)
     assert count_honest_clients(settings) == 8
     assert threshold(settings) == 8
-    assert share_sd(settings) == pytest.approx(noise_sd(settings, 1) / 8**0.5)
+    assert noise_share_sd(settings) == pytest.approx(noise_sd(settings, 1) / 8**0.5)
     # The default step is the power of two in (σ/128, σ/64], where σ is the standard deviation of one client's noise.
-    assert 64 <= share_sd(settings) / fixed_point_of(settings).step < 128
+    assert 64 <= noise_share_sd(settings) / fixed_point_of(settings).step < 128
     assert fixed_point_of(settings).dtype == "U32"
 
 
@@ -163,11 +163,11 @@ def test_the_bound_on_a_sum_holds_for_the_worst_honest_clients() -> None:
     settings = masked_settings(privacy=PRIVATE, strategy=UNIFORM)
     generator = np.random.default_rng(0)
     elements = 500
-    bound = largest_sum(settings, [1] * 5, elements)
+    bound = max_update_sum_norm(settings, [1] * 5, elements)
     norms = []
     for _ in range(2000):
         # The five clients' independent noise adds up to √5 times the standard deviation of one.
-        total = generator.standard_normal(elements) * share_sd(settings) * np.sqrt(5)
+        total = generator.standard_normal(elements) * noise_share_sd(settings) * np.sqrt(5)
         total[0] += 5 * PRIVATE["clip_norm"]
         norms.append(np.linalg.norm(total))
     assert max(norms) < bound < 1.7 * np.mean(norms)
@@ -178,4 +178,4 @@ def test_the_bound_on_a_sum_holds_for_the_worst_honest_clients() -> None:
 
 
 def test_without_noise_no_sum_is_refused() -> None:
-    assert largest_sum(masked_settings(), [1] * 5, 500) == float("inf")
+    assert max_update_sum_norm(masked_settings(), [1] * 5, 500) == float("inf")

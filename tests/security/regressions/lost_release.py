@@ -30,7 +30,7 @@ REPEATED_REQUESTS = 3
 def main() -> None:
     """Run the case and its control, and print the report."""
     claimed, seen, refused_by = ask_again("example", lose)
-    with patch.object(account, "refuse_second_release"), patch.object(account, "record_release"):
+    with patch.object(account, "require_first_release"), patch.object(account, "record_release"):
         _, control, _ = ask_again("example", lose, new_models=False)
     report = {"claimed": claimed, "seen": seen, "control": control, "refused_by": refused_by}
     print(json.dumps({"case": "lost_release", **report}))

@@ -56,7 +56,7 @@ def train_rounds(task, settings):
     """Return the module after the preflight and all rounds. Only DP-SGD's own noise is added."""
     training = trainer(task, settings)
     model = initial_model(task, settings)
-    training.look(settings)  # the preflight
+    training.run_preflight(settings)
     for round_ in range(settings.rounds):
         update = training(assignment(settings, model, round_))
         weights = layout.load(model)

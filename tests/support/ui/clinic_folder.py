@@ -28,7 +28,7 @@ def clinic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def run_cli(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> RunCli:
     """A function that runs a command and returns its log and output on one line. By default, the command must fail."""
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
-    monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
+    monkeypatch.setattr("fedbucket.local.progress.log_above_progress_line", lambda: None)
 
     def run(*arguments: object, status: int = 1) -> str:
         caplog.clear()

@@ -21,7 +21,7 @@ def run_cli(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RunCli]
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
     monkeypatch.setattr("fedbucket.local.statistics.Pool", Simulator)
-    monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
+    monkeypatch.setattr("fedbucket.local.progress.log_above_progress_line", lambda: None)
 
     def run(*arguments: object, status: int = 0) -> str:
         result = CliRunner().invoke(main, [str(argument) for argument in arguments])

@@ -125,7 +125,7 @@ def draw_patients(rows):
 @pytest.mark.lengthy
 def test_extract_and_csv_give_the_same_study(extract, database, monkeypatch):
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
-    monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
+    monkeypatch.setattr("fedbucket.local.progress.log_above_progress_line", lambda: None)
     kinds = {"patient_id": "BIGINT", "dose": "NUMERIC(6, 3)", "weight": "DOUBLE PRECISION", "smokes": "BOOLEAN"}
     kinds |= {"seen": "DATE", "arrived": "TIMESTAMP", "recorded": "TIMESTAMPTZ", "relapse": "TEXT"}
     rows = list(draw_patients(600))

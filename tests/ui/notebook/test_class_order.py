@@ -15,7 +15,7 @@ import pytest
 import fedbucket
 from fedbucket.learners.prediction.onnx_export import to_onnx
 from fedbucket.protocol.consortium.liveness import Liveness
-from fedbucket.studies.propose.older_parties import suit_older_parties
+from fedbucket.studies.propose.older_parties import adapt_to_older_parties
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 RATES = np.random.default_rng(0).uniform(0, 10, 600)
@@ -53,6 +53,6 @@ def test_every_output_lists_the_classes_by_name(kind):
 def test_an_older_party_changes_the_event_and_not_the_order():
     settings = fedbucket.new(LOANS, sites=2, target="loan").settings
     liveness = Liveness(required_version="0.5.0", parent=SimpleNamespace(version="0.4.0"), members={})
-    reduced, (notice,) = suit_older_parties(settings, liveness, ())
+    reduced, (notice,) = adapt_to_older_parties(settings, liveness, ())
     assert reduced.table.classes == reduced.table.output_classes == ("bad", "good")
     assert "rarer class" in notice.line

@@ -12,7 +12,7 @@ from fedbucket.client.privacy.ou import OrnsteinUhlenbeck, calibrate
 from fedbucket.protocol.masking.numbers import count_honest_clients
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import FederationSettings, Guarantee, OrnsteinUhlenbeckPrivacy
-from fedbucket.protocol.sums import SumRound, longest_sum, sum_multiplier, sum_sensitivity
+from fedbucket.protocol.sums import SumRound, max_noiseless_sum_norm, sum_multiplier, sum_sensitivity
 
 
 def make_sum_mechanism(
@@ -42,7 +42,7 @@ class SumMechanism(Mechanism):
 
         Both arguments are ignored: they describe a model's weights, and this mechanism releases a sum.
         """
-        check_fits_lattice(longest_sum(self.entry.examples), self._process.debiased_sd)
+        check_fits_lattice(max_noiseless_sum_norm(self.entry.examples), self._process.debiased_sd)
 
     def release(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         process = self._process

@@ -28,9 +28,9 @@ def make_ornstein_uhlenbeck(
     shared_by = count_honest_clients(settings) if settings.secure_aggregation else 1
     event: PrivacyEvent
     # If rounds sample the rows, the settings state the multiplier, and `client.consent` checks that it gives the
-    # stated ε. `round_share` is the sampling probability.
+    # stated ε. `round_sampling_rate` is the sampling probability.
     if privacy.noise_multiplier is not None:
-        event = SampledSteps(privacy.round_share, privacy.noise_multiplier, steps=1, shared_by=shared_by)
+        event = SampledSteps(privacy.round_sampling_rate, privacy.noise_multiplier, steps=1, shared_by=shared_by)
     else:
         mu = gaussian_mu(privacy.epsilon, privacy.delta) / SAFETY_FACTOR
         multiplier = release_multiplier(mu, settings.rounds, settings.metrics.noise_multiplier)
@@ -163,6 +163,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
             self.privacy.debias,
             process,
             dimension=dimension,
-            clients=self.settings.asked,  # the number of clients per round
-            update_bound=self.update_bound * self.privacy.round_share,  # the bound for a sample of the expected size
+            clients=self.settings.clients_per_round,
+            update_bound=self.update_bound
+            * self.privacy.round_sampling_rate,  # the bound for a sample of the expected size
         )

@@ -48,7 +48,7 @@ class TimeLimit:
             raise TrainingPaused("the time is up")
 
 
-def as_federated(settings: FederationSettings, clients: list[str]) -> TrainSettings:
+def baseline_training_settings(settings: FederationSettings, clients: list[str]) -> TrainSettings:
     """Return the federation's training settings, adapted for training without privacy.
 
     DP-SGD's expected sample size becomes the batch size. If a round is one full-batch step and the server optimizer is

@@ -160,7 +160,7 @@ def mean_loss(task: Task, module: Module, dataset: Dataset[Any], device: str) ->
 
 def run_batches(task: Task, module: Module, dataset: Dataset[Any], device: str) -> Iterator[tuple[Batch, Any]]:
     """Yield each batch with the model's output, in evaluation mode; raises TaskError."""
-    refuse_empty_split(task, dataset)
+    require_non_empty_split(task, dataset)
     module.to(device).eval()
 
     def run(batch: Batch) -> Any:
@@ -195,7 +195,7 @@ def _choose_batch_size(row_inputs: Any, row_output: Any) -> int:
     return min(_MAX_BATCH, input_limit, output_limit)
 
 
-def refuse_empty_split(task: Task, dataset: Dataset[Any]) -> None:
+def require_non_empty_split(task: Task, dataset: Dataset[Any]) -> None:
     """Raise TaskError if there is nothing to evaluate on."""
     if not len(cast(Sized, dataset)):
         raise TaskError(

@@ -5,7 +5,7 @@ from typing import cast
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.privacy.noise import NoiseSource
-from fedbucket.learners.neural.checks.model_checks import drop_undefined_metrics, refuse_unfit_metrics
+from fedbucket.learners.neural.checks.model_checks import drop_undefined_metrics, require_usable_metrics
 from fedbucket.learners.neural.model_building import GlobalModels
 from fedbucket.learners.neural.per_example.slots import count_slots, random_slots
 from fedbucket.learners.neural.privacy.correct_count import count_correct
@@ -47,5 +47,5 @@ def evaluate_global_model(
         return {}, count_correct(task, module, held_out, client.device, slots, own_model)
 
     metrics = evaluate(task, module, held_out, client.device)
-    refuse_unfit_metrics(task, metrics, settings.stop)
+    require_usable_metrics(task, metrics, settings.stop)
     return drop_undefined_metrics(metrics, client.id), None

@@ -10,14 +10,14 @@ from torch import Tensor
 from torch.utils.data import Dataset, TensorDataset
 
 from fedbucket.learners.neural.checks.data_checks import describe_missing_rows, describe_non_finite
-from fedbucket.learners.neural.checks.row_independence import refuse_dependent_rows
+from fedbucket.learners.neural.checks.row_independence import check_row_independence
 from fedbucket.learners.neural.data.batches import in_memory
 from fedbucket.learners.neural.data.collation import tensors_of_task
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import ClientEntry, FederationSettings
 
-_MAX_RELOAD_BYTES = 2**28  # `refuse_leaking_split` skips larger data, which would take too long to load again
+_MAX_RELOAD_BYTES = 2**28  # `require_stable_split` skips larger data, which would take too long to load again
 _NO_CLASS = -100  # the label that cross entropy ignores
 
 
@@ -87,12 +87,12 @@ def list_data_warnings(
     if tensors:
         warnings.append(describe_non_finite(tensors))
     if guarantee is not None and guarantee.unit == "example":
-        dependence_warning = refuse_dependent_rows(task, source)  # raises, or returns a warning or None
+        dependence_warning = check_row_independence(task, source)  # raises, or returns a warning or None
         warnings.append(dependence_warning)
     return [note for note in warnings if note]
 
 
-def refuse_leaking_split(task: Task, source: str, dataset: Dataset[Any]) -> None:
+def require_stable_split(task: Task, source: str, dataset: Dataset[Any]) -> None:
     """Raise TaskError if data() draws a new split at each call, so that held-out rows leak into training.
 
     This loads the data twice more, which is too slow for the start of a cloud function. So only the preflight runs it.

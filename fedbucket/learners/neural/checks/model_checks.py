@@ -7,19 +7,19 @@ from torch.nn import Module
 
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.tasks.code import drop_undefined_metrics as drop_undefined_metrics
-from fedbucket.learners.tasks.code import refuse_unfit_metrics as refuse_unfit_metrics
+from fedbucket.learners.tasks.code import require_usable_metrics as require_usable_metrics
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError, UnsupportedModel
 from fedbucket.protocol.settings import FederationSettings
 
 
-def refuse_non_finite_weights(module: Module) -> None:
+def require_finite_weights(module: Module) -> None:
     """Raise InvalidTensorFile, before anything is charged, for a model with weights that are not finite."""
     names = [name for name, tensor in module.state_dict().items() if not is_finite(tensor)]
     if names:
         raise InvalidTensorFile(f"the global model holds values that are not finite, in {names}; nothing was learned")
 
 
-def refuse_custom_training(task: Task, settings: FederationSettings) -> None:
+def check_custom_training_allowed(task: Task, settings: FederationSettings) -> None:
     """Raise UnsupportedModel if the study asks for example-level privacy, and the task has its own train()."""
     if task.trains_itself and settings.guarantee is not None and settings.guarantee.unit == "example":
         raise UnsupportedModel(
@@ -28,7 +28,7 @@ def refuse_custom_training(task: Task, settings: FederationSettings) -> None:
         )
 
 
-def refuse_undeclared_rows(task: Task, present: int, settings: FederationSettings, client: str) -> None:
+def check_declared_rows(task: Task, present: int, settings: FederationSettings, client: str) -> None:
     """Raise TaskError if a client has more examples than its declaration and the privacy guarantee allow."""
     if settings.guarantee is not None and not settings.may_train_on(client, present):
         declared = settings.declared(client).examples

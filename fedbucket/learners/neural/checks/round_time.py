@@ -72,7 +72,7 @@ class RoundTimer:
         # Batched computation also spends time on padding (empty slots). The general path computes only real rows.
         uses_general_path = sum_rows(_sample_evenly(rows, min(_FIRST_ROWS, declared)))
         if isinstance(privacy, DpSgdPrivacy) or self.settings.samples_rounds:
-            sampling_probability = privacy.round_share
+            sampling_probability = privacy.round_sampling_rate
             steps = 1
             if isinstance(privacy, DpSgdPrivacy):
                 sampling_probability = privacy.sampling_probability

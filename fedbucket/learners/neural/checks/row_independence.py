@@ -66,7 +66,7 @@ def find_dependence(task: Task, source: str) -> Notice | None:
     return _describe(task, source, _find_removal_effect(task, source))
 
 
-def refuse_dependent_rows(task: Task, source: str) -> str | None:
+def check_row_independence(task: Task, source: str) -> str | None:
     """Refuse dependent rows before a round, or return a warning about them. None means that nothing was found.
 
     A split by position only warns, because a refusal would stop a study that has already started.

@@ -13,14 +13,14 @@ from torch.utils.data import Dataset
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.learners.neural.checks.data_checks import describe_mismatch
-from fedbucket.learners.neural.checks.examples import NoExamples, list_data_warnings, refuse_leaking_split
-from fedbucket.learners.neural.checks.model_checks import refuse_undeclared_rows
+from fedbucket.learners.neural.checks.examples import NoExamples, list_data_warnings, require_stable_split
+from fedbucket.learners.neural.checks.model_checks import check_declared_rows
 from fedbucket.learners.neural.checks.preflight import check_order, check_own_training, check_rows, check_task
 from fedbucket.learners.neural.frozen_weights import digest_of, list_frozen
 from fedbucket.learners.neural.peft.peft_export import warn_of_failing_export
 from fedbucket.learners.neural.peft.peft_models import has_adapter
 from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
-from fedbucket.learners.neural.privacy.private_training import refuse_unfit_model
+from fedbucket.learners.neural.privacy.private_training import check_model_for_privacy
 from fedbucket.learners.neural.task import Task, take_first
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
@@ -76,14 +76,14 @@ def _check_examples(
     if mismatch:
         raise TaskError(mismatch)
     if not isinstance(examples, NoExamples):
-        refuse_leaking_split(task, source, examples)
-    refuse_undeclared_rows(task, len(cast(Sized, examples)), settings, client.id)
+        require_stable_split(task, source, examples)
+    check_declared_rows(task, len(cast(Sized, examples)), settings, client.id)
     notes = list_data_warnings(task, source, examples, settings, settings.declared(client.id))
 
     mechanism = mechanism_of(settings, client.id)
     if mechanism is not None:
         convert_batch_norms(module, settings.train.batch_norm)
-        refuse_unfit_model(task, module, mechanism)
+        check_model_for_privacy(task, module, mechanism)
     return notes
 
 

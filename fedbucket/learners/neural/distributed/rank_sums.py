@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import Checkpoint, Checkpointer
 from fedbucket.learners.neural.distributed.rank_messages import RankReply, RankRequest, list_changing_tensors, pack
-from fedbucket.learners.neural.per_example.clipped_sum import SLOTS, ClippedSum, warn_of_zeros
+from fedbucket.learners.neural.per_example.clipped_sum import SLOTS, ClippedSum, warn_of_zeroed_examples
 from fedbucket.learners.neural.per_example.general_path import allocate_sums
 from fedbucket.learners.neural.per_example.lazy_rows import RowSums
 from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, Slots
@@ -140,7 +140,7 @@ class DividedSums:
             unsent_weights = []
             saves.step_done(take_snapshot)
         num_examples = int((rows != PADDING_SLOT).sum())
-        warn_of_zeros(progress["non_finite"], num_examples, self._row_error)
+        warn_of_zeroed_examples(progress["non_finite"], num_examples, self._row_error)
         return ClippedSum(sums, progress["non_finite"])
 
     def _sum_spans(self, rows: Slots, spans: list[slice], weights: list[Tensor]) -> tuple[Tensor, int]:

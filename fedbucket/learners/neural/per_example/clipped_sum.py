@@ -54,10 +54,10 @@ from fedbucket.learners.neural.per_example.slots import (
     micro_batches,
     pin_threads,
 )
-from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_statistics, refuse_unbatchable_layers
+from fedbucket.learners.neural.per_example.supported_layers import require_batchable_layers, require_no_batch_statistics
 from fedbucket.learners.neural.snapshots import resume, snapshot
 from fedbucket.protocol.errors import UnsupportedModel
-from fedbucket.protocol.privacy.checks import count, require_positive
+from fedbucket.protocol.privacy.checks import require_positive, require_positive_integer
 
 log = logging.getLogger(__name__)
 
@@ -80,7 +80,7 @@ class ClippedSum(NamedTuple):
     non_finite: int
 
 
-def warn_of_zeros(non_finite: int, examples: int, error: BaseException | None = None) -> None:
+def warn_of_zeroed_examples(non_finite: int, examples: int, error: BaseException | None = None) -> None:
     """Log locally how many examples counted as 0, and the last error that one of them raised."""
     if error is not None:
         log.warning("%d of %d examples count as 0. The last error was %r", non_finite, examples, error)
@@ -117,8 +117,8 @@ class ClippedGradients:
         in_float64: bool = False,
         load_base: LoadBase | None = None,
     ) -> None:
-        refuse_batch_statistics(model)
-        refuse_unbatchable_layers(model)
+        require_no_batch_statistics(model)
+        require_batchable_layers(model)
         if not any(parameter.requires_grad for parameter in model.parameters()):
             raise UnsupportedModel("model: expected a parameter with requires_grad, got none")
         self._model = model
@@ -126,7 +126,7 @@ class ClippedGradients:
         self._in_float64 = in_float64
         self._load_base = load_base
         self._clip_norm = require_positive("clip_norm", clip_norm)
-        self._micro_batch = None if micro_batch is None else count("micro_batch", micro_batch)
+        self._micro_batch = None if micro_batch is None else require_positive_integer("micro_batch", micro_batch)
         self._layers: dict[str, Layer] | None = None  # the tapped layers, found on first use
         self._functions: set[str] = set()  # the torch functions that the model and the loss have called
 
@@ -156,7 +156,7 @@ class ClippedGradients:
             for name, weight in trained.items()
         }
         non_finite = self.add_to(sums, inputs, targets, slots, saves)
-        warn_of_zeros(non_finite, int((slots != PADDING_SLOT).sum()))
+        warn_of_zeroed_examples(non_finite, int((slots != PADDING_SLOT).sum()))
         return ClippedSum(sums, non_finite)
 
     def add_to(

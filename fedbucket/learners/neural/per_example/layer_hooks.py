@@ -32,7 +32,7 @@ from fedbucket.learners.neural.per_example.gradients import (
 )
 from fedbucket.learners.neural.per_example.lstm import lstm
 from fedbucket.learners.neural.per_example.non_raising import nan_instead_of_errors
-from fedbucket.learners.neural.per_example.supported_layers import explain_vmap_error, refuse_coupling_call
+from fedbucket.learners.neural.per_example.supported_layers import check_call_independence, explain_vmap_error
 from fedbucket.learners.neural.torch_internals import count_writes, find_tensor_registries, pretend_to_compile
 from fedbucket.protocol.errors import TaskError
 
@@ -104,7 +104,7 @@ class Taps(TorchFunctionMode):
         self, function: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
         """Handle one call of a torch function; raises UnsupportedModel if the privacy proof does not cover the call."""
-        refuse_coupling_call(function, args, kwargs or {})
+        check_call_independence(function, args, kwargs or {})
         self.functions.add(getattr(function, "__name__", ""))
         implementation: Callable[..., Any] = self._replacements.get(function) or function
         for device_type in _AUTOCAST_DEVICES:
@@ -112,13 +112,15 @@ class Taps(TorchFunctionMode):
                 torch.set_autocast_enabled(device_type, enabled=False)
         return implementation(*args, **(kwargs or {}))
 
-    def cut(self, weight: Tensor, bias: Tensor | None) -> tuple[Tensor, Tensor | None]:
+    def detach_parameters(self, weight: Tensor, bias: Tensor | None) -> tuple[Tensor, Tensor | None]:
         """Return a layer's weight and bias, detached from autograd if they are watched."""
         if id(weight) not in self._names:
             return weight, bias
         if bias is not None and id(bias) in self._names:
             bias = bias.detach()
         return weight.detach(), bias
+
+    cut = detach_parameters  # the released name
 
     def tap(self, output: Tensor, weight: Tensor, bias: Tensor | None, seen: Tensor, gradient: Any) -> Tensor:
         """Record a layer's input `seen` and its `Layer.gradient`, and return its output with the tap added."""
@@ -132,7 +134,7 @@ class Taps(TorchFunctionMode):
         name = self._names.get(id(weight))
         if name is None:
             return None
-        self.saw(weight, seen)
+        self.record_input(weight, seen)
         bias_name = self._names.get(id(bias))
         self.layers[name] = Layer(bias_name, shape, gradient)
         self.calls[name] += 1
@@ -147,7 +149,7 @@ class Taps(TorchFunctionMode):
             return None
         return zeros
 
-    def saw(self, weight: Tensor, seen: Tensor) -> None:
+    def record_input(self, weight: Tensor, seen: Tensor) -> None:
         """Record the input `seen` of the layer with this weight.
 
         A later call replaces the record. An LSTM needs that: it adds its tap before it computes its recurrent inputs.
@@ -156,6 +158,8 @@ class Taps(TorchFunctionMode):
         if name is not None:
             self.seen[name] = seen
             self._write_counts[name] = count_writes(seen)
+
+    saw = record_input  # the released name
 
     def overwritten(self) -> set[str]:
         """Return the names of the weights whose recorded input the model may since have changed in place."""
@@ -169,7 +173,7 @@ class Taps(TorchFunctionMode):
         """Compute `torch.nn.functional.linear`, with a tap."""
         are_both_watched = id(weight) in self._names and id(bias) in self._names
         if bias is None or not are_both_watched or weight.ndim != 2 or bias.ndim != 1:
-            output = functional.linear(input, *self.cut(weight, bias))
+            output = functional.linear(input, *self.detach_parameters(weight, bias))
             return self.tap(output, weight, bias, input, linear_gradient)
 
         # The bias and the tap are the same for all examples. Adding them to each other first, and then to the output in
@@ -198,7 +202,7 @@ class Taps(TorchFunctionMode):
         """Compute `torch.nn.functional.conv2d`, with a tap if the convolution is supported."""
         if isinstance(padding, str) or groups != 1 or input.ndim != 4:  # `unfold` cannot express these convolutions
             return functional.conv2d(input, weight, bias, stride, padding, dilation, groups)
-        output = functional.conv2d(input, *self.cut(weight, bias), stride, padding, dilation)
+        output = functional.conv2d(input, *self.detach_parameters(weight, bias), stride, padding, dilation)
         patches = partial(
             functional.unfold, kernel_size=weight.shape[2:], stride=stride, padding=padding, dilation=dilation
         )
@@ -214,10 +218,10 @@ class Taps(TorchFunctionMode):
         scale_grad_by_freq: bool = False,
         sparse: bool = False,
     ) -> Tensor:
-        """Compute `torch.nn.functional.embedding`, with a tap. `refuse_coupling_call` has ruled out `max_norm`."""
+        """Compute `torch.nn.functional.embedding`, with a tap. `check_call_independence` has ruled out `max_norm`."""
         if scale_grad_by_freq:  # `embedding_gradient` does not compute this gradient
             return functional.embedding(input, weight, padding_idx, scale_grad_by_freq=True)
-        table, _ = self.cut(weight, bias=None)
+        table, _ = self.detach_parameters(weight, bias=None)
         output = functional.embedding(input, table, padding_idx)
         padding = None if padding_idx is None else padding_idx % len(weight)  # the index may be negative
         return self.tap(output, weight, bias=None, seen=input, gradient=partial(embedding_gradient, padding))

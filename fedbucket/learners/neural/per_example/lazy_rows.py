@@ -33,13 +33,13 @@ from fedbucket.learners.neural.per_example.clipped_sum import (
     ClippedGradients,
     ClippedSum,
     rounding_margin,
-    warn_of_zeros,
+    warn_of_zeroed_examples,
 )
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, allocate_sums, draw_key
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser, copy_trained
 from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, Slots, fill_slots, micro_batches
-from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_statistics
+from fedbucket.learners.neural.per_example.supported_layers import require_no_batch_statistics
 from fedbucket.learners.neural.snapshots import resume, snapshot
 from fedbucket.protocol.errors import UnsupportedModel
 from fedbucket.protocol.privacy.checks import require_positive
@@ -180,7 +180,7 @@ class LazyClippedGradients:
     """
 
     def __init__(self, model: nn.Module, loss: Loss, clip_norm: float, own: OwnModel | None = None) -> None:
-        refuse_batch_statistics(model)  # check now, so that a refusal cannot depend on which rows are sampled
+        require_no_batch_statistics(model)  # check now, so that a refusal cannot depend on which rows are sampled
         if not any(parameter.requires_grad for parameter in model.parameters()):
             raise UnsupportedModel("model: expected a parameter with requires_grad, got none")
         self._model = model
@@ -195,7 +195,7 @@ class LazyClippedGradients:
         """Return the sum over the rows that have a slot."""
         total, sums = allocate_sums(self._model)
         non_finite = self.add_to(total, sums, rows, slots, len(slots), saves)
-        warn_of_zeros(non_finite, int((slots != PADDING_SLOT).sum()), self.error)
+        warn_of_zeroed_examples(non_finite, int((slots != PADDING_SLOT).sum()), self.error)
         return ClippedSum(sums, non_finite)
 
     def add_to(

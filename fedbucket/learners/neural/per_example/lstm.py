@@ -75,10 +75,10 @@ def _run_direction(
     # that step's entry of `input_terms`, and the two terms of a sum have the same gradient δ. So a single tap on
     # `input_terms` gives that layer's δ for all time steps.
     input_terms = taps.linear(sequence, input_weight, input_bias)
-    detached_weight, detached_bias = taps.cut(hidden_weight, hidden_bias)
+    detached_weight, detached_bias = taps.detach_parameters(hidden_weight, hidden_bias)
     if detached_bias is not None:
         input_terms = input_terms + detached_bias
-    # `seen` is only a placeholder, which `taps.saw` replaces below.
+    # `seen` is only a placeholder, which `taps.record_input` replaces below.
     input_terms = taps.tap(input_terms, hidden_weight, hidden_bias, seen=input_terms, gradient=linear_gradient)
 
     hidden, cell = state
@@ -93,5 +93,5 @@ def _run_direction(
         if projection is not None:
             hidden = functional.linear(hidden, projection)
 
-    taps.saw(hidden_weight, torch.stack(previous_hidden))  # the recurrent layer's inputs are known only now
+    taps.record_input(hidden_weight, torch.stack(previous_hidden))  # the recurrent layer's inputs are known only now
     return torch.stack([*previous_hidden[1:], hidden]), hidden, cell

@@ -17,7 +17,7 @@ from fedbucket.client.privacy.secret_slots import Slots as Slots
 from fedbucket.client.privacy.secret_slots import count_slots as count_slots
 from fedbucket.client.privacy.secret_slots import random_slots as random_slots
 from fedbucket.learners.neural.data.structures import map_tensors
-from fedbucket.protocol.privacy.checks import count
+from fedbucket.protocol.privacy.checks import require_positive_integer
 
 DEFAULT_MICRO_BATCH = 64  # for most networks, more slots would exceed the CPU cache, and fewer add Python overhead
 _ALIGNMENT = 64  # bytes; torch guarantees this alignment for the memory that it allocates
@@ -29,7 +29,7 @@ def micro_batches(slots: int, micro_batch: int, done: int = 0) -> Iterator[slice
     Each slice has `micro_batch` slots, rounded down to a multiple of `LANES` (16). If `micro_batch` is below 16, each
     slice has a single slot.
     """
-    whole_lanes = count("micro_batch", micro_batch) // LANES
+    whole_lanes = require_positive_integer("micro_batch", micro_batch) // LANES
     size = max(whole_lanes * LANES, 1)
     return (slice(start, min(start + size, slots)) for start in range(done, slots, size))
 

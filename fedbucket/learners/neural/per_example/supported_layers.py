@@ -1,7 +1,7 @@
 """Refuse the layers and operations for which per-example gradients cannot be computed independently.
 
-`refuse_batch_statistics` applies to all private training. The other checks apply only to the *vectorised path*, which
-computes many examples at once under `vmap`. A model that fails them can still be computed one example at a time.
+`require_no_batch_statistics` applies to all private training. The other checks apply only to the *vectorised path*,
+which computes many examples at once under `vmap`. A model that fails them can still be computed one example at a time.
 """
 
 import traceback
@@ -49,7 +49,7 @@ def uses_batch_statistics(layer: nn.Module) -> bool:
     return layer.training or not layer.track_running_stats
 
 
-def refuse_batch_statistics(model: nn.Module) -> None:
+def require_no_batch_statistics(model: nn.Module) -> None:
     """Raise UnsupportedModel if a layer mixes the examples of a batch, or keeps statistics of them.
 
     A layer in evaluation mode with stored statistics is a fixed affine map of each row, and passes.
@@ -63,7 +63,7 @@ def refuse_batch_statistics(model: nn.Module) -> None:
             )
 
 
-def refuse_unbatchable_layers(model: nn.Module) -> None:
+def require_batchable_layers(model: nn.Module) -> None:
     """Raise UnsupportedModel for a layer that `vmap` cannot run, or that lets one example affect another."""
     for name, layer in model.named_modules():
         if isinstance(layer, _UNBATCHABLE_LAYERS):
@@ -77,7 +77,7 @@ def refuse_unbatchable_layers(model: nn.Module) -> None:
             raise UnsupportedModel(f"layer {name!r}: {type(layer).__name__} with max_norm {_MAX_NORM_REASON}")
 
 
-def refuse_coupling_call(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+def check_call_independence(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     """Raise UnsupportedModel for a torch call through which one example could change another example's result."""
     name = getattr(function, "__name__", "")
     if name == "_pack_padded_sequence":

@@ -24,7 +24,7 @@ from fedbucket.protocol.privacy.sensitivity import ROUNDING_ALLOWANCE, SOFTMAX_L
 _UNIT_ROUNDOFF = 2.0**-53  # of float64
 
 
-def refuse_unknown_convexity(model: nn.Module, own_loss: bool) -> None:
+def require_convex_loss(model: nn.Module, own_loss: bool) -> None:
     """Raise UnsupportedModel unless the loss is known to be convex in the weights.
 
     Args:
@@ -57,7 +57,7 @@ def full_batch_steps(
     not changed.
 
     Args:
-        model: a model that passes `refuse_unknown_convexity`.
+        model: a model that passes `require_convex_loss`.
         inputs: shape (n, d), with n at most `declared`.
         targets: the rows' classes, shape (n,).
         declared: the site's public, declared number of examples.

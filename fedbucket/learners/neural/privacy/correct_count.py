@@ -16,7 +16,7 @@ from torch.func import vmap
 from torch.nn import Module
 from torch.utils.data import Dataset
 
-from fedbucket.learners.neural.assessment.evaluation import refuse_empty_split
+from fedbucket.learners.neural.assessment.evaluation import require_non_empty_split
 from fedbucket.learners.neural.data.collation import stacks_private_rows
 from fedbucket.learners.neural.data.row_loading import lazy_rows, stack_examples
 from fedbucket.learners.neural.data.structures import (
@@ -66,7 +66,7 @@ def count_correct(
         TaskError: the split is empty, or the task's code failed.
         UnsupportedModel: the shapes are not (n, classes) and (n,), so one example could move the count by more than 1.
     """
-    refuse_empty_split(task, dataset)
+    require_non_empty_split(task, dataset)
     pin_threads()
     module.to(device).eval()
     own_model = own or copy_trained(module)

@@ -29,11 +29,11 @@ from fedbucket.learners.neural.per_example.slots import Slots, count_slots, rand
 from fedbucket.learners.neural.privacy.derived_buffers import refresh_buffers
 from fedbucket.learners.neural.snapshots import resume, snapshot
 from fedbucket.protocol.privacy.checks import (
-    count,
-    inside_unit_interval,
-    non_negative,
-    one_of,
+    require_inside_unit_interval,
+    require_non_negative,
+    require_one_of,
     require_positive,
+    require_positive_integer,
     require_probability,
 )
 from fedbucket.protocol.settings.train import OptimizerName
@@ -77,14 +77,14 @@ class DpSgd:
         require_positive("noise_multiplier", self.noise_multiplier)
         require_probability("sampling_probability", self.sampling_probability)
         require_positive("learning_rate", self.learning_rate)
-        non_negative("proximal_mu", self.proximal_mu)
-        one_of("optimizer", self.optimizer, ("sgd", "adam", "adamw"))
-        non_negative("weight_decay", self.weight_decay)
+        require_non_negative("proximal_mu", self.proximal_mu)
+        require_one_of("optimizer", self.optimizer, ("sgd", "adam", "adamw"))
+        require_non_negative("weight_decay", self.weight_decay)
         if self.momentum != 0:
-            inside_unit_interval("momentum", self.momentum)
-            one_of("optimizer with momentum", self.optimizer, ("sgd",))
-        count("steps", self.steps)
-        count("declared_examples", self.declared_examples)
+            require_inside_unit_interval("momentum", self.momentum)
+            require_one_of("optimizer with momentum", self.optimizer, ("sgd",))
+        require_positive_integer("steps", self.steps)
+        require_positive_integer("declared_examples", self.declared_examples)
 
 
 def dp_sgd(
@@ -190,7 +190,9 @@ def one_step(
         UnsupportedModel: a layer keeps statistics of the batch, or nothing is to be trained.
         ValueError: more examples than were declared, or a number out of its range.
     """
-    rate = require_positive("learning_rate", learning_rate) / count("declared_examples", declared_examples)
+    rate = require_positive("learning_rate", learning_rate) / require_positive_integer(
+        "declared_examples", declared_examples
+    )
     _refuse_undeclared(inputs, declared_examples)
     local_sums = bind_rows(model, loss, clip_norm, micro_batch, inputs, targets, own)
     sum_clipped = divide(local_sums) if divide else local_sums

@@ -31,10 +31,10 @@ from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.lazy_rows import Divide, LazyRows
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.per_example.supported_layers import (
-    refuse_batch_statistics,
+    require_no_batch_statistics,
     start_training,
 )
-from fedbucket.learners.neural.privacy.convex import full_batch_steps, refuse_unknown_convexity
+from fedbucket.learners.neural.privacy.convex import full_batch_steps, require_convex_loss
 from fedbucket.learners.neural.privacy.private_steps import DpSgd, dp_sgd, one_step
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.training import digest, lazy_rows, stack_examples
@@ -105,15 +105,15 @@ def private_rows(
     return inputs.to(device), targets.to(device)
 
 
-def refuse_unfit_model(task: Task, module: Module, mechanism: Mechanism) -> None:
+def check_model_for_privacy(task: Task, module: Module, mechanism: Mechanism) -> None:
     """Raise UnsupportedModel for a model that the mechanism's privacy proof does not cover."""
     with task.blamed("model()"):
         start_training(module, private=True)
-        refuse_batch_statistics(module)
+        require_no_batch_statistics(module)
         if mechanism.privacy.unit != "example":
             return
         if _find_method(mechanism) is _train_ornstein_uhlenbeck and mechanism.settings.train.local_epochs > 1:
-            refuse_unknown_convexity(module, task.has_own_loss)
+            require_convex_loss(module, task.has_own_loss)
 
 
 def _find_method(mechanism: Mechanism) -> Method:
@@ -176,7 +176,7 @@ def _train_ornstein_uhlenbeck(mechanism: OrnsteinUhlenbeckMechanism, module: Mod
             saves=examples.saves,
         )
 
-    sampling_probability = mechanism.privacy.round_share
+    sampling_probability = mechanism.privacy.round_sampling_rate
     slots = draw_round_slots(len(examples.inputs), declared, sampling_probability, examples.uniforms)
     return one_step(
         module,

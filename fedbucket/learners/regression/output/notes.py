@@ -7,7 +7,7 @@ that selects the fitting method.
 import math
 from collections.abc import Iterator
 
-from fedbucket.learners.prediction.coefficients import WARNING, WEIGHTED_ROWS, list_some
+from fedbucket.learners.prediction.coefficients import WARNING, WEIGHTED_ROWS, format_first_names
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.private_fit.clipped import counts_disagree
 from fedbucket.learners.regression.private_fit.long_tails import IGNORED_TAIL, ignores_tail
@@ -131,10 +131,10 @@ def _describe_terms(model: RegressionModel) -> Iterator[str]:
     yield from _describe_missing(model)
     log_columns = [design.source(name) for name in design.inputs if name not in table.columns]
     if log_columns:
-        yield f"Logarithms are natural. Rows with 0 or less in {list_some(log_columns)} are left out."
+        yield f"Logarithms are natural. Rows with 0 or less in {format_first_names(log_columns)} are left out."
     clipped = [name for name, column in table.columns.items() if getattr(column, "range", None)]
     if clipped:
-        yield f"Values outside the agreed range count as its nearer end, in {list_some(clipped)}."
+        yield f"Values outside the agreed range count as its nearer end, in {format_first_names(clipped)}."
     if table.regression.ridge:
         yield f"A ridge penalty of {table.regression.ridge:g} shrinks the estimates; the intervals ignore that bias."
 
@@ -155,7 +155,7 @@ def _describe_missing(model: RegressionModel) -> Iterator[str]:
     inputs = model.design.inputs.items()
     with_empty_level = [name for name, column in inputs if "" in getattr(column, "levels", ())]
     if with_empty_level:
-        yield f"As an exception, an empty cell is a level of its own in {list_some(with_empty_level)}."
+        yield f"As an exception, an empty cell is a level of its own in {format_first_names(with_empty_level)}."
     for (name, column), centre in zip(model.design.numbers.items(), model.tensors.centres, strict=True):
         if column.missing == "column":
             yield f"A missing {name} counts as {centre:.6g}, and has a term of its own."
@@ -173,8 +173,8 @@ def _describe_sites(model: RegressionModel) -> Iterator[str]:
     lacking = [design.name_term(term) for term, reason in reasons if reason == Withheld.NOT_ESTIMABLE]
     if lacking:
         yield (
-            f"No estimate exists for {list_some(lacking)}: that site or the reference has no rows, no events or only "
-            "events. The other coefficients are unaffected."
+            f"No estimate exists for {format_first_names(lacking)}: that site or the reference has no rows, no "
+            "events or only events. The other coefficients are unaffected."
         )
 
 

@@ -8,14 +8,14 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fedbucket.learners.prediction.coefficients import WEIGHTED_ROWS, Estimates, list_some
+from fedbucket.learners.prediction.coefficients import WEIGHTED_ROWS, Estimates, format_first_names
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.output.answers import find_answers
 from fedbucket.learners.regression.output.curve_exhibits import Curves
 from fedbucket.learners.regression.output.method_text import describe_methods, describe_outcome
 from fedbucket.learners.regression.output.site_forest import SiteForest
 from fedbucket.learners.regression.output.term_table import TermTable, tabulate_coefficients
-from fedbucket.learners.regression.private_fit.clipped import noise_in_cases
+from fedbucket.learners.regression.private_fit.clipped import event_count_noise_sd
 from fedbucket.learners.results.exhibits import Exhibit
 from fedbucket.learners.results.flow import read_counts
 from fedbucket.learners.results.intervals import estimate_from_sd
@@ -144,11 +144,11 @@ def _format_cases(cases: float, settings: FederationSettings) -> str:
     if not settings.uses_dp:
         return format_count(estimate_from_sd(cases, 0.0))
     study = study_of(settings)
-    # `noise_in_cases` does not apply to the method of version 1 or to curves alone, so these counts get no margin.
+    # `event_count_noise_sd` does not apply to version 1's method or to curves alone, so these counts get no margin.
     if study.table.regression.version == 1 or study.table.has_only_curves:
         rounded_cases = float(f"{cases:.2g}")
         return f"about {format_significant(rounded_cases, 1)}"
-    return format_count(estimate_from_sd(cases, noise_in_cases(study)), with_margin=True)
+    return format_count(estimate_from_sd(cases, event_count_noise_sd(study)), with_margin=True)
 
 
 def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:
@@ -165,7 +165,9 @@ def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:
         yield Notice("withheld", f"No standard errors or intervals: {estimates.withheld}.", remedy=_UNRELIABLE)
     else:
         for reason, term_names in _group_withheld_terms(terms).items():
-            yield Notice("withheld", f"No interval for {list_some(term_names)}.", capitalize_first(reason), _UNRELIABLE)
+            yield Notice(
+                "withheld", f"No interval for {format_first_names(term_names)}.", capitalize_first(reason), _UNRELIABLE
+            )
     if table.survival is not None and not estimates.problem:
         yield from _list_missing_curves(table, curves, names)
     if curves is not None:
@@ -202,7 +204,8 @@ def _list_missing_curves(table: Table, curves: Curves | None, names: Names) -> I
         missing = [name_level(level) for level in levels if level not in curves.groups]
         if missing:
             yield Notice(
-                "withheld", f"There is no survival curve for {list_some(missing)}: too few {names.nouns} are at risk."
+                "withheld",
+                f"There is no survival curve for {format_first_names(missing)}: too few {names.nouns} are at risk.",
             )
 
 

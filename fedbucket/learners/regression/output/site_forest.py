@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from fedbucket.learners.prediction.coefficients import SiteEstimate, list_some
+from fedbucket.learners.prediction.coefficients import SiteEstimate, format_first_names
 from fedbucket.learners.regression.design import Term
 from fedbucket.learners.regression.output.term_table import TermTable
 from fedbucket.learners.results.exhibits import CI, Mark, Row, Table
@@ -79,7 +79,7 @@ class SiteForest:
             if estimate.problem:
                 unfitted[estimate.site] = f"{estimate.site} ({estimate.problem})"
         if unfitted:
-            warning = f"There is no per-site estimate for {list_some(list(unfitted.values()))}."
+            warning = f"There is no per-site estimate for {format_first_names(list(unfitted.values()))}."
             yield Notice("withheld", warning, "The random-effects summary leaves such sites out.")
 
     def list_data(self) -> Iterator[DataTable]:

@@ -16,7 +16,7 @@ from fedbucket.learners.proposals.options import Option
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import find_column, retarget, with_event
-from fedbucket.learners.proposals.unsupported import refuse_formula
+from fedbucket.learners.proposals.unsupported import require_no_formula
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.output.notes import METHOD_NAMES
 from fedbucket.learners.regression.planning import drafts, file_survey, site_adjustment, time_grid
@@ -104,7 +104,7 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
         request = self._resolve(scope, sites.names)
         valid_terms = [*sites.names, *(f"log({name})" for name in sites.names)]
         for term in request.inputs or ():
-            refuse_formula("inputs", term, valid_terms)
+            require_no_formula("inputs", term, valid_terms)
         return propose_regression(
             sites,
             scope.target,

@@ -11,7 +11,7 @@ from itertools import chain
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.learners.prediction.coefficients import list_some
+from fedbucket.learners.prediction.coefficients import format_first_names
 from fedbucket.learners.regression.design import MAX_TERMS, Design
 from fedbucket.learners.regression.families import response_of
 from fedbucket.learners.regression.planning.forecast import forecast_regression
@@ -108,7 +108,7 @@ def warn_of_inseparable(inputs: Sequence[str], is_adjusted: bool) -> Notice:
     Args:
         is_adjusted: whether the model adjusts for site nevertheless.
     """
-    names = list_some([repr(name) for name in inputs])
+    names = format_first_names([repr(name) for name in inputs])
     cause = f"{names} cannot be separated from site, as when an input is constant within sites."
     if is_adjusted:
         return Notice("withheld", cause, "Such terms will have no estimate.")

@@ -67,7 +67,7 @@ def fit_share(table: Table) -> float:
     return share
 
 
-def noise_in_cases(study: StudyParameters) -> float:
+def event_count_noise_sd(study: StudyParameters) -> float:
     """Return the standard deviation of the noise in the number of events, or in the total of a count."""
     sums = ClippedSums(Design(study.table))
     share_per_total = fit_share(study.table) * _TOTALS_SHARE / _TOTALS_PARTS

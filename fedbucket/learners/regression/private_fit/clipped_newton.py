@@ -31,7 +31,7 @@ import numpy as np
 
 from fedbucket.learners.regression.design import packed_size, unpack_symmetric
 from fedbucket.learners.regression.private_fit.clipped_sums import EDGES, OUTLIER_SHARE, ClippedSums, Moments
-from fedbucket.learners.regression.private_fit.long_tails import LongTail, estimate_unseen
+from fedbucket.learners.regression.private_fit.long_tails import LongTail, estimate_clipped_covariance
 from fedbucket.learners.regression.private_fit.state import Caps, ClippedState, FitScale, LateTally
 from fedbucket.learners.regression.private_fit.tails import estimate_reach, estimate_spread
 from fedbucket.learners.regression.state import FitCounts
@@ -324,7 +324,7 @@ class ClippedNewton:
         meat = fit.late_meat / rounds / fit.tally.coverage
         unsqueeze = np.linalg.inv(fit.squeeze)
         if self.sums.allows_for_tail:
-            clipped_tail_covariance = estimate_unseen(self.sums, state, meat, sd)
+            clipped_tail_covariance = estimate_clipped_covariance(self.sums, state, meat, sd)
         else:
             clipped_tail_covariance = np.zeros((size, size))
         return Solution(

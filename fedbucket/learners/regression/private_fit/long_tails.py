@@ -191,7 +191,7 @@ class LongTail(_FittedResponse):
         return max(predicted, _MIN_RANGE_SHARE * self._distance_to_bound)
 
 
-def estimate_unseen(sums: ClippedSums, state: State, meat: Floats, noise_sd: float) -> Floats:
+def estimate_clipped_covariance(sums: ClippedSums, state: State, meat: Floats, noise_sd: float) -> Floats:
     """Return the covariance of the whitened score that clipping may have removed.
 
     Args:

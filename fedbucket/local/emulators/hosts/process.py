@@ -60,11 +60,13 @@ class Process:
         return None
 
     @property
-    def ended(self) -> int | None:
+    def exit_status(self) -> int | None:
         """The exit status of a process that has ended by itself; None if it is running, or was killed here."""
         if self._process is not None:
             return self._process.poll()
         return None
+
+    ended = exit_status  # the released name
 
     def start(self) -> None:
         """Start the process; return when it listens.

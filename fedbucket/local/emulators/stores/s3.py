@@ -36,7 +36,7 @@ def one_at_a_time(application: _Application) -> _Application:
     return locked
 
 
-def refuse_other_sites(application: _Application) -> _Application:
+def with_origin_check(application: _Application) -> _Application:
     """Wrap the application so that it refuses requests from other web sites, judged by their Host and Origin."""
 
     def checked(environment: dict[str, Any], start_response: Any) -> Iterable[bytes]:
@@ -51,7 +51,7 @@ def refuse_other_sites(application: _Application) -> _Application:
 def main() -> None:
     logging.getLogger("werkzeug").setLevel(logging.CRITICAL)
     application = one_at_a_time(DomainDispatcherApplication(create_backend_app))
-    serve(make_server("127.0.0.1", int(sys.argv[1]), refuse_other_sites(application), threaded=True))
+    serve(make_server("127.0.0.1", int(sys.argv[1]), with_origin_check(application), threaded=True))
 
 
 if __name__ == "__main__":

@@ -71,5 +71,5 @@ def _estimate_noise(settings: FederationSettings) -> float:
     sensitivity = 2 if guarantee.adjacency == "replace-one" else 1
     mu = float(f"{gaussian_mu(guarantee.epsilon, guarantee.delta):.9g}")  # nine digits are the same on every machine
     # Each client in a round adds noise with the standard deviation sensitivity/(μ·√num_honest), and the total of the
-    # `asked` clients has √asked times that. If these are only a sample, their total is scaled up by clients/asked.
-    return sensitivity / mu * clients / math.sqrt(settings.asked * max(num_honest, 1))
+    # round's n clients has √n times that. If these are only a sample, their total is scaled up by clients/n.
+    return sensitivity / mu * clients / math.sqrt(settings.clients_per_round * max(num_honest, 1))

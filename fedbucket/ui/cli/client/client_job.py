@@ -22,7 +22,7 @@ from fedbucket.protocol.triggers import logs
 from fedbucket.protocol.triggers.dispatch import Side, on_timer
 from fedbucket.tables.blocks.scratch import scratch_root, temporary_folder
 from fedbucket.ui.cli.signals import handle_signal
-from fedbucket.ui.cli.terminal import heed_sigterm, plain_errors
+from fedbucket.ui.cli.terminal import plain_errors, watch_for_shutdown
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +44,7 @@ def command() -> None:
     with plain_errors():
         launch = find_launch(os.environ)
     if launch is None:
-        _answer_rounds(is_shutting_down=heed_sigterm())
+        _answer_rounds(is_shutting_down=watch_for_shutdown())
     else:
         _run_rank(launch)
 
@@ -65,7 +65,7 @@ def _run_rank(launch: Launch) -> None:
         fields = {"outcome": "failed"}
         log.error("rank %d failed: %s: %s", launch.rank, type(error).__name__, error, extra={"fields": fields})
         raise SystemExit(1) from None
-    has_sigterm = heed_sigterm()
+    has_sigterm = watch_for_shutdown()
     try:
         _answer_rounds(lambda: has_sigterm() or group.is_broken, group)
     finally:

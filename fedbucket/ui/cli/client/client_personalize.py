@@ -28,10 +28,10 @@ from fedbucket.reports.runs.lookup import parent_bucket, read_recorded_run, run_
 from fedbucket.studies.evaluate.own_study import open_agreed_study
 from fedbucket.studies.evaluate.personalization import (
     Personalization,
+    check_output_path,
     locate_model,
     personalize,
     read_newest_model,
-    refuse_overwriting,
     require_usable,
 )
 from fedbucket.tables.formats.progress import show_reading
@@ -80,7 +80,7 @@ def command(client: Path, federation: str | None, run: str | None, out: Path | N
         cache = stack.enter_context(private_scratch(client_settings.scratch))
         folder = client.resolve().parent
         out = out or locate_model(folder, settings.name, client_settings.id)
-        refuse_overwriting(out, remedy="name another file with --out")  # an earlier personalised model may be replaced
+        check_output_path(out, remedy="name another file with --out")  # an earlier personalised model may be replaced
         if FINAL not in layout.layout_of(model).metadata:
             echo_notice(Notice("unfinished", f"this is not the final model of {settings.name}"))
         personalized = personalize(client_settings, settings, model, folder, cache, holdout_key)

@@ -35,10 +35,10 @@ from fedbucket.protocol.settings.external import EXTERNAL
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.tables.blocks.scratch import scratch_root, temporary_folder
 from fedbucket.ui.cli.client.client_evaluate import evaluate, format_evaluation
-from fedbucket.ui.cli.operate.console import PORT, run_beside
+from fedbucket.ui.cli.operate.console import PORT, serve_in_child_process
 from fedbucket.ui.cli.polling import EVERY
 from fedbucket.ui.cli.signals import handle_signal
-from fedbucket.ui.cli.terminal import FILE, UNTIL, heed_sigterm, log_to_terminal, plain_errors
+from fedbucket.ui.cli.terminal import FILE, UNTIL, log_to_terminal, plain_errors, watch_for_shutdown
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +90,7 @@ def command(
     handle_signal(signal.SIGTERM, _handle_sigterm)
     console_server: AbstractContextManager[None] = nullcontext()
     if console:
-        console_server = run_beside(client, console_port, console_origin)
+        console_server = serve_in_child_process(client, console_port, console_origin)
     out = out or client.resolve().parent / "models"
 
     with plain_errors():
@@ -138,7 +138,7 @@ def _run(
     deployed_client = deployed(settings, folder, downloads, str(client_file), is_function=False, environment=os.environ)
     if once:
         # `pace` decides when training saves a checkpoint or pauses.
-        pace = replace(deployed_client.pace, is_shutting_down=heed_sigterm())
+        pace = replace(deployed_client.pace, is_shutting_down=watch_for_shutdown())
         deployed_client = replace(deployed_client, pace=pace)
 
     def participate(participant: Client) -> Participation:

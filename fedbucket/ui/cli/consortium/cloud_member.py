@@ -93,7 +93,7 @@ def read_deployment(root: Root, record: Record, client: Path) -> tuple[Draft, di
     return Draft(client, _HEADING.format(source=source) + settings), cards[record.consortium]
 
 
-def refuse_other_client(root: Root, client: Path) -> None:
+def check_existing_client_file(root: Root, client: Path) -> None:
     """Raise SettingsError if the file `client` exists without a Terraform root.
 
     A new deployment would get a new privacy ledger, and so forget the charges in the ledger that this file names.

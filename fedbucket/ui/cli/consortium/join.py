@@ -30,7 +30,7 @@ from fedbucket.studies.members.join_request import (
     count_for_card,
     draft_member,
     list_table_changes,
-    require_fit,
+    require_matching_table,
 )
 from fedbucket.studies.members.joining import Draft
 from fedbucket.studies.members.ledger_index import LedgerIndex
@@ -171,7 +171,7 @@ def command(
 
         if any(stores.values()):
             raise click.UsageError("Terraform creates the buckets: leave out --state, --approvals and --masking-keys")
-        cloud_member.refuse_other_client(root, client)  # raises only for a client.toml without a Terraform root
+        cloud_member.check_existing_client_file(root, client)  # raises only for a client.toml without a Terraform root
         if client.exists():
             draft_from(client)  # called only to refuse a changed id or budget
         if not deployment.finish:
@@ -262,7 +262,7 @@ def check_data(draft: Draft, invitation: Invitation, examples: int | None) -> tu
         notices.append(Notice("data-doubt", place_headings(warning, draft.table)))
     echo_lines(notice.line for notice in notices)
 
-    require_fit(draft, fitness)
+    require_matching_table(draft, fitness)
     counted = count_for_card(settings.data, fitness.checked, table, invitation.guarantee)
     click.echo(escape_invisible(f"{settings.data} fits the draft schema: {fitness.checked.rows} rows"))
     return draft, examples or counted

@@ -46,7 +46,7 @@ def command(source: str, port: int, no_browser: bool, origin: str | None, until_
             if origin:
                 proxy_hint = f" (through the proxy: {console.guard.origin}/?secret={console.guard.secret} )"
             click.echo(f"The console is at {console.link}{proxy_hint}")
-            if until_eof:  # started by `run_beside`, whose process holds standard input open until it ends
+            if until_eof:  # started by `serve_in_child_process`, whose process holds standard input open until it ends
                 sys.stdin.read()
                 return
             click.echo("Keep this link to yourself. Ctrl-C stops the console. Studies keep running.")
@@ -56,7 +56,7 @@ def command(source: str, port: int, no_browser: bool, origin: str | None, until_
 
 
 @contextmanager
-def run_beside(client: Path, port: int, origin: str | None) -> Iterator[None]:
+def serve_in_child_process(client: Path, port: int, origin: str | None) -> Iterator[None]:
     """Serve a member's console from a child process. The child exits when this process ends, even if it is killed.
 
     A thread would not do: a review's preflight would share PyTorch's global state with the round being trained.

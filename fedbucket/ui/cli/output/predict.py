@@ -108,7 +108,7 @@ def command(
                     remedy = "Convert the column"
                     if table_model.table.version > 1:  # version 1 does not apply a [file] section
                         remedy += _DECLARATION_ADVICE
-                    check.refuse_mismatch(str(table), _ALLOW_OUT_OF_RANGE, remedy)
+                    check.require_matching_values(str(table), _ALLOW_OUT_OF_RANGE, remedy)
         except FedbucketError as error:
             raise FedbucketError(escape_invisible(str(error))) from error
         if out is None:

@@ -23,9 +23,9 @@ def run_on_emulators(
     """
     with plain_errors("emulators", after="an emulated run cannot resume"):
         from fedbucket.local.emulators.run import run_emulated  # imports the clouds' SDKs
-        from fedbucket.local.progress import log_beside_the_line
+        from fedbucket.local.progress import log_above_progress_line
 
-        log_beside_the_line()
+        log_above_progress_line()
         progress_stream = None if as_json else sys.stderr
         cloud: Literal["gcp", "azure"] = "azure" if parent == "azure" else "gcp"
         folder, summary = run_emulated(federation, cloud, out, init, chaos, progress_stream)

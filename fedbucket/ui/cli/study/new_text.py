@@ -78,7 +78,7 @@ def _name_method(settings: FederationSettings) -> str:
     if settings.guarantee is None:  # no differential privacy
         return "training"
     if settings.samples_rounds:
-        return f"one private step (a share of {settings.guarantee.round_share:g} of the examples)"
+        return f"one private step (a share of {settings.guarantee.round_sampling_rate:g} of the examples)"
     if settings.guarantee.mechanism == DP_SGD:
         return "DP-SGD"
     return "one private full-batch step"

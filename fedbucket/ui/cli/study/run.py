@@ -94,14 +94,14 @@ def command(
         if rounds:
             changes["rounds"] = rounds
         require_extra(read_folder(federation, changes).kind.run_extra)
-        from fedbucket.local.progress import log_beside_the_line  # lazy: keeps --help fast
+        from fedbucket.local.progress import log_above_progress_line  # lazy: keeps --help fast
         from fedbucket.local.run import run_federation
 
         if seeds and "train.seed" in changes:
             raise click.UsageError("expected --seeds or --set train.seed, not both")
         if changes:
             click.echo(_TUNING_WARNING, err=True)
-        log_beside_the_line()
+        log_above_progress_line()
 
         start = partial(
             run_federation,

@@ -1,4 +1,4 @@
-"""The preflight (`look`) refuses tasks that would waste their privacy budget, and passes sound tasks."""
+"""The preflight refuses tasks that would waste their privacy budget, and passes sound tasks."""
 
 import pytest
 import torch
@@ -95,7 +95,7 @@ REFUSED = {
 def test_task_faults_fail_the_check_and_the_first_round(fault):
     task, privacy, message = REFUSED[fault]
     with pytest.raises(TaskError, match=message):
-        trainer(task, study(privacy)).look(study(privacy))
+        trainer(task, study(privacy)).run_preflight(study(privacy))
     with pytest.raises(TaskError, match=message):
         first_round(task, study(privacy))
 
@@ -119,13 +119,13 @@ SOUND = {
 @pytest.mark.parametrize("loss", SOUND)
 def test_a_loss_that_is_a_sum_over_rows_passes(loss):
     targets, function = SOUND[loss]
-    assert trainer(linear_task(targets, loss=function), study("dp-sgd")).look(study("dp-sgd")).notes == []
+    assert trainer(linear_task(targets, loss=function), study("dp-sgd")).run_preflight(study("dp-sgd")).notes == []
 
 
 @pytest.mark.parametrize("privacy", ["none", "client"])
 @pytest.mark.parametrize("fault", ["cox", "class weights"])
 def test_batch_losses_pass_without_example_level_dp(fault, privacy):
-    assert trainer(REFUSED[fault][0], study(privacy)).look(study(privacy)).notes == []
+    assert trainer(REFUSED[fault][0], study(privacy)).run_preflight(study(privacy)).notes == []
 
 
 @pytest.mark.parametrize("value", [0.0, 1e30])
@@ -162,19 +162,19 @@ ROW_FAULTS = {
 def test_data_faults_fail_the_check_but_no_round(fault):
     task, privacy, message = ROW_FAULTS[fault]
     with pytest.raises(TaskError, match=message):
-        trainer(task, study(privacy)).look(study(privacy))
+        trainer(task, study(privacy)).run_preflight(study(privacy))
     assert first_round(task, study(privacy)).difference
 
 
 def test_a_train_function_that_changes_frozen_weights_is_refused():
     task = linear_task(model=Centre, train=lambda model, *_: model.train()(X))
     with pytest.raises(TaskError, match="frozen weight mean"):
-        trainer(task, study("none")).look(study("none"))
+        trainer(task, study("none")).run_preflight(study("none"))
 
 
 def test_training_step_with_a_custom_loss_gets_a_note():
     task = linear_task(model=lambda: Lightning(4, 2), loss=nn.CrossEntropyLoss())
-    (note,) = trainer(task, study("none")).look(study("none")).notes
+    (note,) = trainer(task, study("none")).run_preflight(study("none")).notes
     assert "training_step" in note
 
 

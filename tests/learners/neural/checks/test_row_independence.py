@@ -12,8 +12,8 @@ import pytest
 
 from fedbucket.learners.neural.checks.row_independence import (
     POSITIONAL_SPLIT,
+    check_row_independence,
     find_dependence,
-    refuse_dependent_rows,
 )
 from fedbucket.learners.neural.task import load_task
 from tests.support.studies.member_folders import run, text
@@ -55,7 +55,7 @@ def prepare(folder, rule):
 )
 def test_a_split_by_position_is_found_and_a_round_only_warns(tmp_path, rule):
     assert find_dependence(*prepare(tmp_path, rule)) == POSITIONAL_SPLIT
-    assert POSITIONAL_SPLIT.sentence in refuse_dependent_rows(*prepare(tmp_path, rule))
+    assert POSITIONAL_SPLIT.sentence in check_row_independence(*prepare(tmp_path, rule))
 
 
 @pytest.mark.parametrize("rule", [FIXED, f"random.Random(0).shuffle(rows)\n{FIXED}", f"{FIXED}\nrows *= 2", "pass"])
@@ -95,7 +95,7 @@ def test_arrays_and_parquet_are_tried_and_a_round_only_warns(tmp_path, name, rea
     data = str(tmp_path / name)
     notice = find_dependence(task, data)
     assert (notice and notice.code) == code
-    warning = refuse_dependent_rows(task, data)
+    warning = check_row_independence(task, data)
     if code:
         assert notice.sentence in warning
     else:

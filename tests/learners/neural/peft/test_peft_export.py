@@ -109,7 +109,7 @@ def train_and_export(folder, base, body, label=None):
     (folder / "model.safetensors").write_bytes(layout.dump(weights, layout.layout_of(initial_file).metadata))
     arguments = ["export", str(folder / "model.safetensors"), "--to", "peft", "--task", str(task.path)]
     result = CliRunner().invoke(main, [*arguments, "--out", str(folder / "adapter")])
-    notes = [note for note in trainer(task, settings).look(settings).notes if "export" in note]
+    notes = [note for note in trainer(task, settings).run_preflight(settings).notes if "export" in note]
     return task, module.eval(), notes, result
 
 

@@ -278,7 +278,7 @@ def test_unrestorable_state_is_refused_on_every_attempt(remember, deployed):
         if deployed:
             training(first)
         else:
-            training.look(settings)
+            training.run_preflight(settings)
 
     for _ in range(2):
         with pytest.raises(UnsupportedModel, match="depends on the example before it"):

@@ -175,7 +175,7 @@ def make_linear_task(loss):
 def test_the_checks_leave_no_real_row_in_a_loss():
     loss = CountingLoss()
     settings = study("example")
-    trainer(make_linear_task(loss), settings).look(settings)
+    trainer(make_linear_task(loss), settings).run_preflight(settings)
     assert loss.calls == 0
 
 

@@ -126,7 +126,7 @@ def test_adapter_with_a_converted_layer_is_refused(tmp_path):
 
     task = make_task(model=model, data=lambda *_: TensorDataset(X, Y))
     settings = study("example", rounds=1)
-    assert "cannot record" in str(trainer(task, settings).look(settings))
+    assert "cannot record" in str(trainer(task, settings).run_preflight(settings))
     with pytest.raises(TaskError, match="cannot record"):
         save_adapter(task, train_rounds(task, settings), tmp_path)
 
@@ -186,7 +186,7 @@ class Centred(nn.Module):
 
 @pytest.mark.parametrize("privacy", ["example", "client", "none"])
 def test_the_preflight_names_the_buffers_whose_changes_are_lost(privacy):
-    notes = str(trainer(task_with(Centred), study(privacy)).look(study(privacy)))
+    notes = str(trainer(task_with(Centred), study(privacy)).run_preflight(study(privacy)))
     assert ("privacy: 1.centre." in notes) == (privacy != "none")
 
 
@@ -208,7 +208,7 @@ def test_the_preflight_warns_of_inputs_that_stay_unscaled(position, privacy, cho
 
     task = make_task(model=model, data=lambda *_: TensorDataset(X, Y))
     settings = study(privacy, batch_norm=choice)
-    assert ("normalisation of the inputs" in str(trainer(task, settings).look(settings))) == warns
+    assert ("normalisation of the inputs" in str(trainer(task, settings).run_preflight(settings))) == warns
 
 
 COUNTING_MODEL = """

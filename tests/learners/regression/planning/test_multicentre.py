@@ -58,7 +58,7 @@ def simulate(rows=1500):
 def in_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
-    monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
+    monkeypatch.setattr("fedbucket.local.progress.log_above_progress_line", lambda: None)
 
 
 def prepare(frame, target="died", **fields):

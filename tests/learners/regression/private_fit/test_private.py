@@ -16,7 +16,7 @@ from fedbucket.learners.regression.estimates import estimate
 from fedbucket.learners.regression.methods import choose_method
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.planning.forecast import PlannedFit
-from fedbucket.learners.regression.private_fit.clipped import noise_in_cases
+from fedbucket.learners.regression.private_fit.clipped import event_count_noise_sd
 from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.sums.plans import learner_for
@@ -204,4 +204,4 @@ def test_the_stated_noise_of_the_cases_is_their_spread(kind):
     totals = (Total(exact + sd * random.standard_normal(len(exact)), sd) for _ in range(400))
     # Element 1 of the counts is the number of events, or the total of a count outcome.
     cases = [learner.advance(0, state, total)["model.counts"][1] for total in totals]
-    assert np.std(cases) == pytest.approx(noise_in_cases(study), rel=0.1)
+    assert np.std(cases) == pytest.approx(event_count_noise_sd(study), rel=0.1)

@@ -169,5 +169,5 @@ def test_a_bug_keeps_its_traceback(monkeypatch):
 
     monkeypatch.setattr("fedbucket.ui.cli.client.client_job.on_timer", fail)
     monkeypatch.setattr("fedbucket.ui.cli.client.client_job.logs.log_as_json", lambda: None)
-    monkeypatch.setattr("fedbucket.ui.cli.client.client_job.heed_sigterm", lambda: lambda: False)
+    monkeypatch.setattr("fedbucket.ui.cli.client.client_job.watch_for_shutdown", lambda: lambda: False)
     assert isinstance(CliRunner().invoke(main, ["client", "job"]).exception, ExceptionGroup)

@@ -39,7 +39,7 @@ def invoke(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
     monkeypatch.setattr("fedbucket.local.statistics.Pool", Simulator)
-    monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)
+    monkeypatch.setattr("fedbucket.local.progress.log_above_progress_line", lambda: None)
     for name, frame in SITES.items():
         frame.to_csv(f"{name}.csv", index=False)
 

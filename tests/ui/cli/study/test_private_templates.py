@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from fedbucket.client.privacy.noise_level import describe_noise
 from fedbucket.client.privacy.step_noise import find_step_noise
-from fedbucket.learners.neural.assessment.baseline import as_federated
+from fedbucket.learners.neural.assessment.baseline import baseline_training_settings
 from fedbucket.learners.neural.privacy.gradient_norms import measure_gradient_norms
 from fedbucket.learners.neural.privacy.private_steps import DpSgd, dp_sgd
 from fedbucket.learners.neural.task import load_task
@@ -83,7 +83,10 @@ def test_the_default_takes_100_masked_full_batch_steps_and_learns(tmp_path):
     assert settings["privacy"]["mechanism"] == "ornstein-uhlenbeck"
     assert settings["secure_aggregation"] is not None
     assert summary["federated_accuracy"] > 0.8
-    assert as_federated(read_federation(tmp_path / "own/federation.toml"), ["hospital-a"]).optimizer == "adam"
+    assert (
+        baseline_training_settings(read_federation(tmp_path / "own/federation.toml"), ["hospital-a"]).optimizer
+        == "adam"
+    )
 
 
 def test_the_numpy_template_refuses_epsilon_and_writes_nothing(tmp_path):
