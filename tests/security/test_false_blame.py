@@ -54,9 +54,11 @@ def run_with_attacker(
     federation.run()
 
 
-def try_upload(federation: MaskedFederation, round_: int) -> bool:
-    """Let alder upload if it can; return whether it did."""
-    return client_rounds.train(federation.client("alder"), "orchard", round_) is not None
+def upload_or_accuse_birch(federation: MaskedFederation) -> None:
+    """Handle one of alder's events in round 0: the first call uploads, and a later call complains about birch."""
+    uploaded_key = client_rounds.train(federation.client("alder"), "orchard", 0)
+    if uploaded_key is None:
+        complain(federation, about="birch", round_=0)
 
 
 @pytest.mark.parametrize("then", ["absent", "silent"])
@@ -65,13 +67,12 @@ def test_false_complaint_and_absence_void_two_rounds(then: str) -> None:
     federation = MaskedFederation(masked_settings(rounds=4, secure_aggregation={"unmask_deadline": 100})).start()
 
     def alder(round_: int) -> None:
-        # This runs for each of alder's events: it uploads first, and complains once there is nothing to upload.
-        if round_ == 0 and not try_upload(federation, 0):
-            complain(federation, "birch", 0)
+        if round_ == 0:
+            upload_or_accuse_birch(federation)
         elif then == "silent":
-            try_upload(federation, round_)
+            client_rounds.train(federation.client("alder"), "orchard", round_)
 
-    run_with_attacker(federation, alder, {("cedar", 0)})
+    run_with_attacker(federation, alder, dropouts={("cedar", 0)})
     averaged = [federation.summary(round_).averaged for round_ in range(4)]
     assert averaged == [(), (), HONEST, HONEST]
     assert federation.ending().reason == "rounds"
@@ -82,11 +83,11 @@ def test_falsely_accused_client_returns_after_an_absence() -> None:
     federation = MaskedFederation(masked_settings(rounds=6, secure_aggregation={"unmask_deadline": 100})).start()
 
     def alder(round_: int) -> None:
-        if round_ == 0 and not try_upload(federation, 0):
-            complain(federation, "birch", 0)
+        if round_ == 0:
+            upload_or_accuse_birch(federation)
 
-    federation.instead["birch", 3] = lambda: None
-    run_with_attacker(federation, alder, {("cedar", 0)})
+    federation.instead["birch", 3] = lambda: None  # birch is absent from round 3
+    run_with_attacker(federation, alder, dropouts={("cedar", 0)})
     averaged = [federation.summary(round_).averaged for round_ in range(6)]
     assert averaged == [(), (), HONEST, (), (), HONEST]
 
@@ -100,12 +101,9 @@ def test_excluded_client_neither_trains_nor_pays(
     federation = MaskedFederation(settings).start()
     began = federation.clock.now
 
-    def alder(round_: int) -> None:
-        if not try_upload(federation, round_):
-            complain(federation, "birch", round_)
-
+    # Cedar uploads, but does not help to unmask.
     federation.instead["cedar", 0] = lambda: client_rounds.train(federation.client("cedar"), "orchard", 0)
-    federation.instead["alder", 0] = lambda: alder(0)
+    federation.instead["alder", 0] = lambda: upload_or_accuse_birch(federation)
     federation.instead["birch", 1] = lambda: Participation(federation.client("birch"), alone=True).poll()
     caplog.set_level(logging.INFO)
     federation.run()

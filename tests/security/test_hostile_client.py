@@ -41,7 +41,8 @@ def update_key(round_: int = 0) -> str:
 
 def honest_update(round_: int = 0, **metadata: str) -> bytes:
     """Return the update that birch would normally upload, with `metadata` added."""
-    model = layout.load(reference(federation_settings(), [CLIENTS] * round_)[round_])
+    models_so_far = reference(federation_settings(), [CLIENTS] * round_)
+    model = layout.load(models_so_far[round_])
     return update_file(trained(model, "birch", round_), "birch", round_, **metadata)
 
 

@@ -60,8 +60,10 @@ def test_update_without_a_valid_body_digest_is_rejected(body: str | None) -> Non
     assert federation.summary(0).averaged == tuple(HONEST)
 
 
-@pytest.mark.parametrize("at", range(4))
-def test_receipt_names_the_validated_bytes(at: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("reads_before_swap", range(4))
+def test_receipt_names_the_validated_bytes(
+    reads_before_swap: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The update is replaced before one of the parent's reads, without a change of its timestamps."""
     monkeypatch.setattr(os, "fsync", lambda file: None)  # durability is not under test
     bucket = FileStore(tmp_path)
@@ -69,15 +71,16 @@ def test_receipt_names_the_validated_bytes(at: int, tmp_path: Path, monkeypatch:
     for name, data in contents(after_uploads().parent_bucket).items():
         bucket.create(name, data)
     original = bucket.read(str(key))
-    requests = count()
+    read_counter = count()
     with mapped(tmp_path / str(key)) as write:
 
         def before(call: str) -> int:
-            if call == f"read_into {key}" and next(requests) == at:
-                write(original.replace(b'"body"', b'"none"'))
+            if call == f"read_into {key}" and next(read_counter) == reads_before_swap:
+                write(original.replace(b'"body"', b'"none"'))  # the same size, but without a required field
             return 0  # `WatchedStore` passes this value to its second hook, which ignores it
 
         parent = Parent(WatchedStore(bucket, before, lambda number: None), lambda _: bucket, time_limit=0)
+        # The parent may notice the swap or reject the update. If it accepts one, that must be the original.
         with suppress(VersionMismatch):
             parent_rounds.record(parent, key)
             receipt = str(keys.Receipt("orchard", 0, "alder"))
@@ -134,7 +137,7 @@ def test_invalid_answer_is_ignored(change: Any) -> None:
 
 
 def test_harmless_complaint_excludes_nobody() -> None:
-    """Otherwise a false complaint followed by silence would remove two clients where only one can be spared."""
+    """Otherwise a false complaint followed by silence would remove two of five clients, and the quorum is four."""
     federation = MaskedFederation(masked_settings(rounds=2)).start()
     federation.deliver_until(keys.UnmaskTicket("orchard", 0))
     federation.events.clear()

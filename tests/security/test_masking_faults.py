@@ -119,7 +119,7 @@ def test_inconsistent_shares_identify_their_dealer(monkeypatch: pytest.MonkeyPat
 
 
 def change_body_digest(federation: MaskedFederation, tensors: dict[str, Any], metadata: dict[str, str]) -> None:
-    metadata["body"] = "0" * 64  # "body" is the digest that binds the shares to the masked words and the commitments
+    metadata["body"] = "0" * 64  # "body" is the digest that binds the shares to the masked update and the commitments
 
 
 def replay_previous_round(federation: MaskedFederation, tensors: dict[str, Any], metadata: dict[str, str]) -> None:
@@ -138,7 +138,7 @@ def copy_birchs_update(federation: MaskedFederation, tensors: dict[str, Any], me
 def test_replayed_shares_exclude_their_client(change: Change) -> None:
     federation = MaskedFederation(masked_settings(rounds=3)).start()
 
-    def deal() -> None:
+    def upload_changed_update() -> None:
         uploaded = client_rounds.train(federation.client("alder"), "orchard", 1)
         if uploaded is not None:
             data = federation.parent_bucket.read(str(uploaded))
@@ -147,7 +147,7 @@ def test_replayed_shares_exclude_their_client(change: Change) -> None:
             change(federation, tensors, metadata)
             replace_object(federation, uploaded, layout.dump(tensors, metadata))
 
-    federation.instead["alder", 1] = deal  # runs in place of alder's handler in round 1
+    federation.instead["alder", 1] = upload_changed_update  # runs in place of alder's handler in round 1
     federation.run()
     assert [federation.summary(round_).averaged for round_ in range(3)] == [FIVE, (), HONEST]
     assert {dealer for dealer, _ in outcome(federation, 1).disputes} == {"alder"}
@@ -167,7 +167,7 @@ def test_late_update_keeps_its_self_mask() -> None:
     federation.deliver_all()
     secrets = outcome(federation).secrets
     assert all(list(revealed.pairs) == ["elm"] for revealed in secrets.values())
-    words = layout.load(late.parent_bucket.read(str(uploaded)))["masked"].copy()
+    words = layout.load(late.parent_bucket.read(str(uploaded)))["masked"].copy()  # 32-bit integers
     # Remove elm's pairwise masks. In each pair, the client with the later name has subtracted the mask.
     for other, revealed in secrets.items():
         sign = +1 if other < "elm" else -1

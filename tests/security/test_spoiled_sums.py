@@ -15,7 +15,7 @@ UNIFORM = {"name": "fedavg", "weights": "uniform"}
 def spoil(federation: MaskedFederation, client: str, round_: int) -> None:
     """Make a client upload random values in place of its masked update, and later reveal its shares as usual."""
     uploaded = client_rounds.train(federation.client(client), "orchard", round_)
-    if uploaded is None:
+    if uploaded is None:  # an earlier call has already uploaded
         client_rounds.unmask(federation.client(client), "orchard", round_)
         return
     key = str(uploaded)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 RELEASE_LOST = "loses its release"
 RELEASE_AND_UPLOAD_LOST = "loses its release, and the parent loses the uploaded copy"
 ROLLED_BACK = "is rolled back to a backup"
-_STRIKES_AFTER = 9.0  # seconds after the upload
+_HAPPENS_AFTER = 9.0  # seconds after the upload
 _RESTORED_AFTER = 60.0  # seconds after the accident
 
 
@@ -43,12 +43,12 @@ class Accidents:
             name, world.scenario.accidents, (RELEASE_LOST, RELEASE_AND_UPLOAD_LOST, ROLLED_BACK)
         )
         if accident is not None:
-            world.act(f"{name} {accident}", _STRIKES_AFTER, partial(self._strike, client, round_, accident))
+            world.act(f"{name} {accident}", _HAPPENS_AFTER, partial(self._apply_accident, client, round_, accident))
 
         # This is a yes-or-no draw, so its only option needs no name.
         pruning = world.choices.departure(f"{client} prunes after round {round_}", world.scenario.accidents, ("",))
         if pruning is not None:
-            world.act(f"{client} prunes its releases", _STRIKES_AFTER, partial(self._prune, client))
+            world.act(f"{client} prunes its releases", _HAPPENS_AFTER, partial(self._prune, client))
 
     def is_rolled_back(self, client: str) -> bool:
         """Return whether the newest entries of the client's ledger are missing."""
@@ -62,7 +62,7 @@ class Accidents:
                 state.replace(key, data)
         self.missing[client] = {}
 
-    def _strike(self, client: str, round_: int, accident: str) -> None:
+    def _apply_accident(self, client: str, round_: int, accident: str) -> None:
         """Apply an accident, if the client has uploaded its own release for the round."""
         world = self._world
         state = self._world.states[client]
@@ -83,9 +83,11 @@ class Accidents:
             charge_digest = layout.layout_of(state.read(release_key)).metadata[ENTRY]
             ledger_keys = [key for key in state.first if key.startswith(keys.LEDGERS)]
             digests = [state.first[key].sha256 for key in ledger_keys]
-            if charge_digest not in digests:  # a broken client has rewritten its ledger after an earlier accident
+            if charge_digest not in digests:  # a deliberate bug (a mutant) has rewritten the ledger
                 return
-            lost_keys |= set(ledger_keys[digests.index(charge_digest) :])
+            charge_index = digests.index(charge_digest)
+            lost_keys.update(ledger_keys[charge_index:])
+            # With secure aggregation, the client also notes the cohort for which it has revealed its shares.
             cohort_note_key = str(keys.Unmasked(self._name, round_))
             if state.has(cohort_note_key):
                 lost_keys.add(cohort_note_key)

@@ -32,6 +32,7 @@ KINDS = (
     "sends a malformed file, late",
 )
 _LATE = 130.0  # seconds; past the deadline
+_SECOND_ANSWER_DELAY = 2.0  # seconds
 
 
 def files(
@@ -63,9 +64,9 @@ def files(
     if kind.startswith(("uploads", "deals")):  # the kinds that start with "deals" are in `liars.UPLOAD_FAULTS`
         yield delay, False, update
     if kind.endswith("then uploads"):
-        yield 2.0, False, update
+        yield _SECOND_ANSWER_DELAY, False, update
     if kind.endswith("then withdraws"):
-        yield 2.0, True, withdrawal
+        yield _SECOND_ANSWER_DELAY, True, withdrawal
     if kind.startswith("sends"):
         yield delay, False, malformed_files[kind]
 

@@ -69,10 +69,11 @@ def _check_failure(world: World, task: Task, trigger: Trigger, error: BaseExcept
             raise Violation("only injected faults make a function fail", f"{task.name} raised {cause!r}")
     if trigger.actor != PARENT or not isinstance(error, ExceptionGroup):
         return
-    if not all(" in inbox of " in fault for fault in task.injected_faults):
+    only_inboxes_failed = all(" in inbox of " in fault for fault in task.injected_faults)
+    if not only_inboxes_failed:
         return
 
-    # Only inboxes failed, so the parent must have written to all the other inboxes.
+    # The parent must still have written to every inbox that did not fail.
     failed_inboxes = set()
     for client in world.inboxes:
         if any(f"inbox of {client}" in fault for fault in task.injected_faults):
@@ -110,7 +111,7 @@ def _is_excused(world: World, task: Task, trigger: Trigger, error: BaseException
             return True
         case LedgerError():
             return is_state_damaged or (world.scenario.masked and had_interference)
-        case TrainingPaused():
+        case TrainingPaused():  # training may pause only if delays have used up much of the time limit
             return world.scheduler.now - task.began_at > TIME_LIMIT / 2
         case SecondCohort():
             return was_asked_twice
@@ -177,8 +178,8 @@ def _owes_model(world: World, task: Task, round_: int, event_id: str) -> None:
     name = world.settings.name
     if parent.has(keys.Model(name, round_ + 1)):
         return
-    cohort = keys.Cohort(name, round_)
-    if not parent.has(cohort):
+    cohort_key = keys.Cohort(name, round_)
+    if not parent.has(cohort_key):
         outcomes = [receipt.outcome for step, receipt in receipts(world, round_) if step <= task.began]
         age = parent.age(keys.Model(name, round_), task.began_at) - _CLOCK_RESOLUTION
         is_closed, _ = closes(world, round_, outcomes, age)
@@ -187,12 +188,15 @@ def _owes_model(world: World, task: Task, round_: int, event_id: str) -> None:
         return
     if world.scenario.masked:
         unmasking.owes_outcome(world, task, round_)
-    decision = keys.Outcome(name, round_) if world.scenario.masked else cohort
+        decision = keys.Outcome(name, round_)
+    else:
+        decision = cohort_key
     if parent.has(decision):
         law = _find_obligation(world, task, decision, event_id)
         if law:
             raise Violation(law, f"{task.name} did not write model {round_ + 1}")
-    elif _find_obligation(world, task, cohort, event_id):
+    elif _find_obligation(world, task, cohort_key, event_id):
+        # The masked cohort is frozen but has no outcome yet, so the task must have asked the clients for their shares.
         unmasking.owes_requests(world, task, round_, set())
 
 
@@ -263,7 +267,7 @@ def participants_of(world: World, round_: int) -> list[str]:
     name = world.settings.name
     if settings.round.sample is None:
         return settings.roster
-    if round_:
+    if round_ > 0:
         previous_sha256 = sha256(world.parent.bytes_of(keys.Model(name, round_ - 1)))
     else:
         previous_sha256 = settings.sha256

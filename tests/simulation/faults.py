@@ -7,7 +7,7 @@ from tests.simulation.choices import Choices
 from tests.simulation.scheduler import Scheduler
 from tests.support.stores.watched import Killed, Unavailable, WatchedStore
 
-# `_strike` parses these descriptions: the first word selects the fault, and the number is the delay.
+# `_inject` parses these descriptions: the first word selects the fault, and the number is the delay.
 BEFORE = ("fails before", "dies before", "waits 3 s before", "waits 15 s before", "waits 40 s before")
 AFTER = ("fails after", "dies after", "waits 3 s after", "waits 15 s after", "waits 40 s after")
 CREATED = ("succeeds, but the SDK's retry reports that the object already exists",)
@@ -75,26 +75,29 @@ class Faults:
 
         fault = self._choices.departure(name, self.rate * factor, options)
         if fault in BEFORE:
-            self._strike(fault, name)
+            self._inject(fault, name)
         elif fault is not None:
             self._faults_after_call.append((fault, name))
             return len(self._faults_after_call) - 1
         return _NO_FAULT
 
-    def _after(self, number: int) -> None:
-        if number != _NO_FAULT and self._scheduler.current is not None:
-            self._strike(*self._faults_after_call[number])
+    def _after(self, fault_index: int) -> None:
+        """Inject the fault, if any, that `_before` postponed until after the call."""
+        if fault_index != _NO_FAULT and self._scheduler.current is not None:
+            fault, name = self._faults_after_call[fault_index]
+            self._inject(fault, name)
 
-    def _strike(self, fault: str, name: str) -> None:
+    def _inject(self, fault: str, name: str) -> None:
         verb, _, rest = fault.partition(" ")
         if verb == "waits":
-            self._scheduler.pause(float(rest.split()[0]))
+            seconds = float(rest.split()[0])
+            self._scheduler.pause(seconds)
         elif verb == "fails":
             self._fail(f"{name} {fault}")
         elif verb == "dies":
             self._record_crash(f"{name} {fault}")
             raise Killed(f"{name} {fault}")
-        else:
+        else:  # the fault in CREATED
             self._record_crash(f"{name} {fault}")
             raise AlreadyExists(name)
 

@@ -142,10 +142,13 @@ def _expected_ending(world: World, round_: int, void_rounds: int) -> str | None:
 
 def _mean(world: World, members: Sequence[StoredUpdate], model: Arrays) -> Arrays:
     if world.scenario.masked:
-        return world.masking.mean([member.sha256 for member in members], model) or model
-    updates = [world.parent.known[member.sha256] for member in members]
+        next_model = world.masking.mean([member.sha256 for member in members], model)
+        if next_model is None:
+            return model  # an implausibly large sum leaves the model unchanged
+        return next_model
+    updates = [layout.load(world.parent.known[member.sha256]) for member in members]
     weights = [EXAMPLES.get(member.client, 10) for member in members]  # the same default as in `federation_settings`
-    return mean(list(zip(map(layout.load, updates), weights, strict=True)), model)
+    return mean(list(zip(updates, weights, strict=True)), model)
 
 
 def _summary(world: World, round_: int) -> Summary:
@@ -164,10 +167,8 @@ def _cohort_is_legal(world: World, round_: int, cohort: Cohort) -> None:
     if members != sorted(set(members)):
         raise Violation("a cohort is sorted", f"round {round_}: {members}")
     earlier_receipts = [receipt for step, receipt in receipts(world, round_) if step < frozen.step]
-    if not any(
-        _follows_from_receipts(world, cohort, earlier_receipts[:receipt_count], age)
-        for receipt_count in range(len(earlier_receipts) + 1)
-    ):
+    possible_listings = [earlier_receipts[:count] for count in range(len(earlier_receipts) + 1)]
+    if not any(_follows_from_receipts(world, cohort, listing, age) for listing in possible_listings):
         outcomes = {receipt.client: receipt.outcome for receipt in earlier_receipts}
         raise Violation(
             "a cohort follows from the receipts and the store's clock",
@@ -222,7 +223,7 @@ def _tickets_report_last_outcome(world: World, round_: int, cohort: Cohort) -> N
 
 
 def _only_the_winner_aggregates(world: World, round_: int, cohort: Cohort) -> None:
-    """Only the event that froze a round's decision writes the model, until that function's time limit has passed."""
+    """Until the time limit, only the event that froze the cohort (or the unmasking outcome) may write the model."""
     if world.scenario.masked:
         decided_by = unmasking.outcome(world, round_).frozen_by
         frozen = _creation_of(world, keys.Outcome(world.settings.name, round_))
@@ -283,9 +284,11 @@ def _nothing_follows_the_final_model(world: World) -> None:
         for key, creation in bucket.first.items():
             parsed = keys.parse(key)
             # A write without an event id comes from the setup or an outside party, and not from the code under test.
-            if getattr(parsed, "federation", None) != name or not creation.event_id or isinstance(parsed, keys.Model):
+            if not creation.event_id:
                 continue
-            if getattr(parsed, "round", -1) >= final_round:
+            if getattr(parsed, "federation", None) != name or isinstance(parsed, keys.Model):
+                continue
+            if hasattr(parsed, "round") and parsed.round >= final_round:
                 raise Violation("no round follows the final model", f"{creation.by} wrote {key} in {bucket.name}")
 
 

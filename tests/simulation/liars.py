@@ -57,7 +57,7 @@ def corrupt_shares(masking: Masking, client: str, round_: int, model_sha256: str
     if kind == WRONG_COMMITMENT:
         commitments = arrays["commit"].copy()
         commitments[0, 0] = 0  # the commitment to the secret that the shares must reconstruct
-        # A sealed row is bound to the digest of the words and commitments, so seal each row again for the new digest.
+        # A sealed row is bound to the digest of the masked update and the commitments, so each row needs a new seal.
         # The simulation's seal does not encrypt: the plaintext follows the first SEAL_BYTES bytes.
         body_digest = hashlib.sha256(arrays["masked"].tobytes() + commitments.tobytes()).hexdigest()
         rows = [
@@ -68,7 +68,7 @@ def corrupt_shares(masking: Masking, client: str, round_: int, model_sha256: str
         sealed = np.frombuffer(b"".join(rows), np.uint8).reshape(sealed.shape)
         metadata[BODY] = body_digest
     elif kind == UNREADABLE_FOR_ONE:
-        sealed[-1] = 0
+        sealed[-1] = 0  # the row for the last client on the roster
     else:
         sealed[:] = 0
     return masking.record_same_plaintext(update, layout.dump(arrays | {"sealed": sealed}, metadata))
@@ -114,7 +114,7 @@ class Liars:
         """Let the parent ask for the second cohort, as soon as the client has answered for the first."""
         kind = self._planned_forgeries.pop((client, round_), None)
         if kind is not None and not self._world.faults.quiet:
-            self._ask_again(client, round_, kind)
+            self._show_second_cohort(client, round_, kind)
 
     def _request(self, client: str, round_: int) -> UnmaskRequest:
         key = str(keys.UnmaskRequest(self._name, client, round_))
@@ -138,12 +138,13 @@ class Liars:
             self.lies.add(sha256(data))
         self._world.others.upload(str(keys.UnmaskAnswer(self._name, client, round_)), data)
 
-    def _ask_again(self, client: str, round_: int, kind: str) -> None:
+    def _show_second_cohort(self, client: str, round_: int, kind: str) -> None:
         world = self._world
         cohort_note_key = str(keys.Unmasked(self._name, round_))
         answer_key = str(keys.UnmaskAnswer(self._name, client, round_))
         if world.states[client].has(cohort_note_key):
-            world.states[client].lose(cohort_note_key)  # the ledger still records the cohort
+            # Remove the client's note of the cohort that it answered for, so that it must rely on its ledger.
+            world.states[client].lose(cohort_note_key)
         if kind == SMALLER_FIRST:
             world.others.restore(str(keys.UnmaskRequest(self._name, client, round_)))
         else:

@@ -36,9 +36,9 @@ class Masked:
     """The plaintext of a masked update.
 
     Attributes:
-        at: the scheduler step in which the update was masked.
+        at: when the update was masked, as the number of store calls so far.
         difference: the change of the weights, including any noise.
-        steps: the difference times the client's weight, in fixed-point steps, by tensor.
+        steps: the difference times the client's weight, in multiples of the fixed-point step size, by tensor.
         by_hand: whether the update comes from another tool, and not from the client's functions.
     """
 

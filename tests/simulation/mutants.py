@@ -98,6 +98,9 @@ _SUMMARY = """\
 """
 _CREATE = "        self._create(self._key(chain.length), entry.to_bytes())\n"
 _DIGEST = "__import__('hashlib').sha256(%s).hexdigest()"
+# `_plan_charge` returns either the digest of an existing charge, or the new charge to write.
+_DIGEST_OF_PLAN = "(lambda due: due if isinstance(due, str) else sha256(due.to_bytes()))"
+_SPENDING_FOR_MODEL = "__import__('dataclasses').replace(account._spending, model_sha256=sha256(model))"
 _THE_CHARGE = """Charge(previous=chain.last, federation=spending.federation, settings_sha256=spending.settings_sha256,
             round=spending.round, mechanism=spending.mechanism, events=events)"""
 
@@ -148,9 +151,9 @@ _SECURE_AGGREGATION_MUTANTS = (
             "fedbucket.client.update:update_file",
             "account.charge(sha256(model))",
             # With masks, compute the digest that the charge would have, without writing the charge to the ledger.
-            "(lambda due: due if isinstance(due, str) else sha256(due.to_bytes()))(account._ledger._plan_charge("
-            "account._ledger.chain(), account._budget, __import__('dataclasses').replace("
-            "account._spending, model_sha256=sha256(model)))) if masks else account.charge(sha256(model))",
+            f"{_DIGEST_OF_PLAN}(account._ledger._plan_charge("
+            f"account._ledger.chain(), account._budget, {_SPENDING_FOR_MODEL}))"
+            " if masks else account.charge(sha256(model))",
         ),
         ("fedbucket.client.update:update_file", "return masks(full_difference, model, metadata)", _LATE_CHARGE),
     ),
@@ -195,6 +198,7 @@ _CACHE_STATE = "vars(self._cache)"  # a dictionary in which a mutant can keep va
 _STALE_CACHE_MUTANTS = (
     _mutant(
         "an object's absence is cached within a step",
+        # `vars(self)` serves as a dictionary that lasts for one step.
         (f"{_VIEW}.stat", "    try:", "    if key in vars(self):\n        raise NotFound(key)\n    try:"),
         (f"{_VIEW}.stat", "self._confirmed.pop(key, None)", "vars(self)[key] = None"),
     ),
@@ -347,7 +351,7 @@ MUTANTS = (
             "fedbucket.client.update:update_file",
             "account.charge(sha256(model))",
             # Compute the digest that the charge would have, without writing the charge to the ledger.
-            "(lambda due: due if isinstance(due, str) else sha256(due.to_bytes()))"
+            f"{_DIGEST_OF_PLAN}"
             "(account._ledger._plan_charge(account._ledger.chain(), account._budget, account._spending))",
         ),
         (f"{_RELEASE}:compute_release", "account.record_release(release, data)", "pass"),
@@ -481,6 +485,7 @@ MUTANTS = (
     ),
     _mutant(
         "a later withdrawal overrides a receipt",
+        # The first edit opens a comprehension around the returned receipts, and the second edit closes it.
         (
             f"{_PARENT}:_read_receipts",
             "return {",

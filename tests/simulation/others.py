@@ -54,7 +54,7 @@ class Others:
         match key:
             case keys.Model(_, round_):
                 self._answer_by_hand(round_)
-            case keys.Answer(_, client, round_, False) if client != _STRANGER:  # an update, and not a withdrawal
+            case keys.Answer(_, client, round_, withdrawn=False) if client != _STRANGER:
                 self._draw_tampering(str(key), f"update of {client} in round {round_}")
                 self.accidents.interfere(client, round_)
             case keys.UnmaskRequest(_, client, round_):
@@ -115,7 +115,7 @@ class Others:
     def _make_masked_update(self, client: str, round_: int, model: bytes, kind: str) -> bytes:
         masking = self._world.masking
         learned = difference(layout.load(model), f"{client} by hand", round_)
-        scale = 100 if kind == OVERSIZED else 0.1  # a clipped update has a norm of at most 1
+        scale = 100 if kind == OVERSIZED else 0.1  # far above or below the norm bound of 1
         update = masking.upload(client, round_, model, {name: scale * array for name, array in learned.items()})
         if kind.startswith("deals"):
             return corrupt_shares(masking, client, round_, sha256(model), update, kind)
@@ -156,8 +156,10 @@ class Others:
         parent = self._world.parent
         parsed_key = keys.parse(key)
         assert isinstance(parsed_key, keys.Answer | keys.UnmaskAnswer)
-        # A client that loses its release, its ledger entry and its upload together cannot detect the loss.
-        if self._world.faults.quiet or not parent.has(key) or self.accidents.is_rolled_back(parsed_key.client):
+        if self._world.faults.quiet or not parent.has(key):
+            return
+        # Spare a client that was rolled back: its upload is the only evidence by which it can detect the rollback.
+        if self.accidents.is_rolled_back(parsed_key.client):
             return
         if lost:
             parent.lose(key)

@@ -48,7 +48,7 @@ def _visible_words(world: World, cohort: Cohort) -> Iterator[NDArray[Any]]:
     for client, secrets in outcome(world, cohort.round).secrets.items():
         member = next(member for member in cohort.members if member.client == client)
         words = layout.load(world.parent.known[member.sha256])["masked"].copy()
-        # The last argument is the sign that undoes the mask. A client adds its self mask, adds the pairwise masks that
+        # `sign` is the opposite of the client's sign. A client adds its self mask, adds the pairwise masks that
         # it shares with later names, and subtracts those that it shares with earlier names.
         add_mask(words, OWN, int(secrets.own, 16), first=0, sign=-1)
         for other, secret in secrets.pairs.items():

@@ -41,8 +41,9 @@ def _ledger_was_listed_afresh(world: World, client: str) -> None:
     for entry in state.attempts:
         # A write without an event id comes from the setup or an outside party, and not from the client's functions.
         if entry.event_id and entry.key.startswith(keys.LEDGERS):
-            steps = state.listed.get((entry.by, keys.LEDGERS), [])
-            if not any(trained_until.get(entry.by, 0) <= step <= entry.step for step in steps):
+            listing_steps = state.listed.get((entry.by, keys.LEDGERS), [])
+            earliest_step = trained_until.get(entry.by, 0)  # 0 for a task that did not train
+            if not any(earliest_step <= step <= entry.step for step in listing_steps):
                 raise Violation(
                     "a task lists the ledger before appending", f"{entry.by} wrote {entry.key} without a listing"
                 )
@@ -60,7 +61,8 @@ def _one_release_per_round(world: World, client: str, round_: int) -> None:
     if world.scenario.masked:
         for upload in uploads:
             _upload_is_masked(world, upload)
-        if not world.scenario.private and state.tampered & set(map(str, releases)):
+        was_release_lost = any(str(key) in state.tampered for key in releases)
+        if was_release_lost and not world.scenario.private:
             return  # without a ledger a lost release goes unnoticed, and its replacement has fresh masks
     if len({upload.sha256 for upload in uploads}) > 1:
         raise Violation("one release per client and round", f"{client} uploaded different bytes for round {round_}")
@@ -159,12 +161,12 @@ def _releases_match_ledger(
     state = world.states[client]
     for key, creation in state.first.items():
         match keys.parse(key):
-            case keys.Release(_, round_, True):  # a withdrawal
+            case keys.Release(_, round_, withdrawn=True):
                 earlier_charges = [
                     charge for digest, charge in chain.charges.items() if entries[digest].step < creation.step
                 ]
-                _withdrawal_was_due(world, client, creation, earlier_charges, round_ in paid_rounds)
-            case keys.Release(_, round_, False):  # an update
+                _withdrawal_was_due(world, client, creation, earlier_charges, is_paid=round_ in paid_rounds)
+            case keys.Release(_, round_, withdrawn=False):
                 _release_is_paid(world, round_, creation, chain, entries)
     for round_ in range(world.settings.rounds):
         _release_is_noted(world, client, round_, entries)

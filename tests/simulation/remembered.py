@@ -45,9 +45,10 @@ def _memoize_json(parse: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
 
 def _memoize_headers(parse: Callable[[bytes, Any], Any]) -> Callable[[bytes, Any], Any]:
     """Memoize the parser of weight file headers. Each caller gets its own copy of the metadata."""
+    # The parser's second argument is its own cache, which does not affect the result.
     cached_parse = lru_cache(maxsize=_CACHE_SIZE)(lambda header: parse(header, {}))
 
-    def parse_header(header: bytes, alike: Any) -> Any:
+    def parse_header(header: bytes, _parser_cache: Any) -> Any:
         metadata, tensors = cached_parse(header)
         return dict(metadata), tensors
 
@@ -57,11 +58,13 @@ def _memoize_headers(parse: Callable[[bytes, Any], Any]) -> Callable[[bytes, Any
 @contextmanager
 def remembered() -> Iterator[None]:
     """Memoize privacy costs and the parsing of documents, keys and headers within the context."""
+    memoize = lru_cache(maxsize=_CACHE_SIZE)
     with ExitStack() as stack:
         for owner, name in _PURE_FUNCTIONS:
-            stack.enter_context(patch.object(owner, name, lru_cache(maxsize=_CACHE_SIZE)(getattr(owner, name))))
-        stack.enter_context(patch.object(memory, "is_key", lru_cache(maxsize=_CACHE_SIZE)(is_key)))
-        stack.enter_context(patch.object(memory, "check_key", lru_cache(maxsize=_CACHE_SIZE)(check_key)))
+            function = getattr(owner, name)
+            stack.enter_context(patch.object(owner, name, memoize(function)))
+        stack.enter_context(patch.object(memory, "is_key", memoize(is_key)))
+        stack.enter_context(patch.object(memory, "check_key", memoize(check_key)))
         stack.enter_context(patch.object(layout, "_parse_header", _memoize_headers(layout._parse_header)))
         stack.enter_context(patch.object(strict_json, "loads", _memoize_json(strict_json.loads)))
         stack.enter_context(patch.object(Document, "from_bytes", classmethod(_parse_document_cached)))

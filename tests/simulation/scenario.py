@@ -72,16 +72,17 @@ class Scenario:
 
 
 def draw(choices: Choices) -> Scenario:
-    """Draw a federation's settings and its fault rates."""
+    """Draw a federation's settings and its fault rates. An option that is repeated is drawn more often."""
     masked = choices.setting("secure aggregation", (False, False, False, True))
     client_count = choices.setting("clients", (2, 3, 4))
     if masked:
-        client_count += 1
+        client_count += 1  # with only two clients, each could subtract its update from the sum
     clients = NAMES[:client_count]
     private = choices.setting("private", (False, True))
     rounds = choices.setting("rounds", (2, 3, 5))
     quorum = choices.setting("quorum", ("all", "one", "all but one"))
-    sampled = choices.setting("clients sampled per round", ("all", "all", "as many as the quorum")) != "all"
+    sample_size = choices.setting("clients sampled per round", ("all", "all", "as many as the quorum"))
+    sampled = sample_size != "all"
     inboxes = tuple(client for client in clients if choices.setting(f"inbox of {client}", (True, True, False)))
     buckets = ["the parent bucket", *(f"inbox of {client}" for client in clients)]
     buckets += [f"state of {client}" for client in clients]

@@ -70,7 +70,7 @@ class Scheduler:
         self._choices = choices
         self._tie_breaker = count()
         self._ready: list[Task] = []
-        self._delayed: list[tuple[float, int, Task]] = []
+        self._delayed: list[tuple[float, int, Task]] = []  # a heap of (due time, tie-breaker, task)
         self._next_task: Task | None = None
 
     def add(self, task: Task, delay: float = 0.0) -> None:
@@ -83,11 +83,7 @@ class Scheduler:
     def run(self, is_over: Callable[[], bool]) -> None:
         """Run tasks until `is_over()` is true or no task is left."""
         while not is_over() and (self._ready or self._delayed):
-            # Wake the tasks that are due. If no task is ready, advance the clock to the next delayed task.
-            while self._delayed and (not self._ready or self._delayed[0][0] <= self.now):
-                due, _, task = heappop(self._delayed)
-                self.now = max(self.now, due)
-                self._ready.append(task)
+            self._wake_due_tasks()
             self._resume(self._pick())
 
     def pause(self, seconds: float) -> None:
@@ -128,10 +124,21 @@ class Scheduler:
             if task.context is not None:
                 task.context.throw(Killed("the schedule is over"))
 
+    def _wake_due_tasks(self) -> None:
+        """Make the due tasks ready. If no task is ready, advance the clock to the next delayed task."""
+        while self._delayed:
+            due_at, _, task = self._delayed[0]
+            if self._ready and due_at > self.now:
+                return
+            heappop(self._delayed)
+            self.now = max(self.now, due_at)
+            self._ready.append(task)
+
     def _waiting_tasks(self) -> list[Task]:
         return self._ready + [task for _, _, task in self._delayed]
 
     def _pick(self) -> Task:
+        """Take the task that `interrupt` chose, or else the first ready task, unless another overtakes it."""
         chosen = self._next_task
         self._next_task = None
         if chosen is None:
@@ -153,7 +160,7 @@ class Scheduler:
             task.began_at = self.now
             task.context = greenlet(lambda: self._run(task))
         self.current = task
-        error = task.context.switch()
+        error = task.context.switch()  # returns when the task pauses, or with the result of `_run` when it ends
         self.current = None
         if task.context.dead:
             task.context = None

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from greenlet import getcurrent, greenlet
@@ -30,8 +30,16 @@ from tests.support.stores.buckets import Bucket
 from tests.support.stores.watched import Killed
 
 PAIR = ("alder", "birch")
+
+
+class Step(NamedTuple):
+    """A turn of the function with index `number`: it makes its next store call, or dies instead."""
+
+    number: int
+    dies: bool
+
+
 Act = Callable[[Federation], object]  # one of the racing functions
-Step = tuple[int, bool]  # the function's index, and whether it crashes instead of making its next call
 Path = list[Step]
 State = tuple[Any, ...]
 
@@ -80,17 +88,20 @@ def every_write(run: "Run") -> list[Path]:
         write = run.waiting[writer]
         if write is None:
             continue
-        writer_step = (writer, False)
-        reader_step = (reader, False)
+        writer_step = Step(writer, dies=False)
+        reader_step = Step(reader, dies=False)
         before_write = prefix + [writer_step] * len(reads[writer])
-        read_counts = [count for count, read in enumerate(reads[reader], 1) if read.finds(write)]
-        paths += [before_write + [reader_step] * count + [writer_step] for count in (0, *read_counts)]
+        paths.append([*before_write, writer_step])
+        for read in reads[reader]:
+            before_write.append(reader_step)
+            if read.finds(write):
+                paths.append([*before_write, writer_step])
     return paths
 
 
 def every_call(run: "Run") -> list[Path]:
     """Return the paths to the next call of either function. This unreduced search validates `every_write`."""
-    return [[*run.taken, (number, False)] for number in run.alive]
+    return [[*run.taken, Step(number, dies=False)] for number in run.alive]
 
 
 def explore(race: Race, next_paths: Callable[["Run"], list[Path]] = every_write) -> Explored:
@@ -105,8 +116,10 @@ def explore(race: Race, next_paths: Callable[["Run"], list[Path]] = every_write)
         restore()
         run = Run(federation, race.functions)
         while paths and run.leads_to(paths[-1]):  # a path that extends this run needs no restart
-            for step in paths.pop()[len(run.taken) :]:
-                run.advance(*step)
+            path = paths.pop()
+            remaining_steps = path[len(run.taken) :]
+            for step in remaining_steps:
+                run.advance(step.number, step.dies)
             state = run.state()
             if state in seen:
                 continue
@@ -169,7 +182,7 @@ class Run:
     Attributes:
         taken: the steps so far.
         errors: for each function, the error that ended it, if any.
-        seen: for each function, the results of its store calls.
+        responses: for each function, the results of its store calls.
         waiting: for each function, its next call, or None once the function has ended.
     """
 
@@ -177,14 +190,14 @@ class Run:
     functions: Sequence[Act]
     taken: Path = field(default_factory=list)
     errors: list[BaseException | None] = field(default_factory=list)
-    seen: list[list[Any]] = field(default_factory=list)
+    responses: list[list[Any]] = field(default_factory=list)
     waiting: list[_Call | None] = field(default_factory=list)
     _contexts: list[greenlet] = field(default_factory=list)
     _current: int = -1  # the index of the running function, or -1 between turns
 
     def __post_init__(self) -> None:
         self.errors = [None] * len(self.functions)
-        self.seen = [[] for _ in self.functions]
+        self.responses = [[] for _ in self.functions]
         self.waiting = [None] * len(self.functions)
         # Each function has its own noise generator, so that its noise does not depend on the interleaving.
         draws = [np.random.default_rng(number).standard_normal for number in range(len(self.functions))]
@@ -205,9 +218,9 @@ class Run:
 
     def crash_paths(self) -> list[Path]:
         """Return the paths on which a function crashes now. A path has at most one crash."""
-        if any(died for _, died in self.taken):
+        if any(step.dies for step in self.taken):
             return []
-        return [[*self.taken, (number, True)] for number in self.alive]
+        return [[*self.taken, Step(number, dies=True)] for number in self.alive]
 
     def run_until_write(self, number: int) -> list[_Call]:
         """Run a function until it would change a store, or ends. Return the calls that it made."""
@@ -219,7 +232,7 @@ class Run:
 
     def advance(self, number: int, dies: bool) -> None:
         """Advance a function by one call, or kill it before that call."""
-        self.taken.append((number, dies))
+        self.taken.append(Step(number, dies))
         self._switch(number, Killed("here") if dies else None)
 
     def outcome(self) -> State:
@@ -233,13 +246,11 @@ class Run:
 
     def state(self) -> State:
         """Return everything that the rest of the run and the final checks depend on."""
-        return (
-            self.outcome(),
-            *(frozenset(bucket.attempts) for bucket in _buckets(self.federation)),
-            *(tuple(seen) if number in self.alive else None for number, seen in enumerate(self.seen)),
-        )
+        attempted_writes = tuple(frozenset(bucket.attempts) for bucket in _buckets(self.federation))
+        responses = tuple((number, tuple(self.responses[number])) for number in self.alive)
+        return self.outcome(), attempted_writes, responses
 
-    def stop(self, call: _Call) -> None:
+    def suspend_before(self, call: _Call) -> None:
         """Suspend the running function just before it makes `call`."""
         if self._current >= 0:
             self.waiting[self._current] = call
@@ -247,7 +258,7 @@ class Run:
 
     def note(self, response: Any) -> None:
         """Record the result of a store call."""
-        self.seen[self._current].append(response)
+        self.responses[self._current].append(response)
 
     def close(self) -> None:
         """Kill the functions that have not ended."""
@@ -301,7 +312,7 @@ class _SteppedStore:
         try:
             with self._inner.writer(key, size) as out:
                 yield out
-                self._run.stop(_Call(self._inner, key, creates=True))
+                self._run.suspend_before(_Call(self._inner, key, creates=True))
         finally:
             self._run.note(("commit", key, sys.exc_info()[0]))  # the type of the error, or None on success
 
@@ -312,13 +323,16 @@ class _SteppedStore:
         return iter(self._step(lambda: tuple(self._inner.folders()), "folders", ""))
 
     def _step(self, call: Callable[[], Any], name: str, prefix: str) -> Any:
-        self._run.stop(_Call(self._inner, prefix, creates=name == "create"))
+        self._run.suspend_before(_Call(self._inner, prefix, creates=name == "create"))
         try:
             response = call()
         except FedbucketError as error:
             self._run.note((name, prefix, type(error)))
             raise
-        self._run.note((name, prefix, None if name == "create" else _without_versions(response)))
+        if name == "create":
+            self._run.note((name, prefix, None))  # the response is only the new object's version
+        else:
+            self._run.note((name, prefix, _without_versions(response)))
         return response
 
 

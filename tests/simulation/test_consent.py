@@ -83,7 +83,8 @@ class World:
         while not is_done():
             faults = Flaky(self.random.randrange(2**32), 0.02)
             self.run_with_faults(action, faults)
-            self.event_counts["a person's command crashed"] += faults.crashed
+            if faults.crashed:
+                self.event_counts["a person's command crashed"] += 1
             self.note_ended_approvals()
             self.run(self.random.randrange(3))
 
@@ -94,12 +95,12 @@ class World:
             free_reservations(consortium.member(client))
             rounds = estimate_cost(consortium.ledger(client), BUDGET, client, settings).affordable_rounds
             # Approve as many rounds as the budget pays for. If it pays for none, decline with the reason "budget".
-            if 0 < rounds < settings.total_rounds:
-                fields = {"rounds": rounds}
-            elif rounds:
-                fields = {}
-            else:
+            if rounds == 0:
                 fields = {"answer": "budget"}
+            elif rounds < settings.total_rounds:
+                fields = {"rounds": rounds}
+            else:
+                fields = {}
             with suppress(ConsentRefused):  # the study has ended meanwhile
                 consortium.approve(settings, client, expires_at=int(consortium.clock()) + expires_in, **fields)
 
@@ -177,9 +178,9 @@ def approve_studies(world, accident):
         if settings is second and accident == "none":
             world.run(world.random.randrange(20))
         if settings is first and accident == "stop":
-            clients = ["alder"]
+            clients = ["alder"]  # the study cannot start, so alder's reservation is unspent when it is stopped
         else:
-            clients = world.random.sample(CLIENTS, len(CLIENTS))
+            clients = world.random.sample(CLIENTS, len(CLIENTS))  # all clients, in random order
         for client in clients:
             expires_early = client == "cedar" and accident == "expiry"
             world.approve(client, settings, DAY if expires_early else 60 * DAY)
@@ -215,13 +216,21 @@ def simulate(seed):
         reason, final_round = consortium.ending(settings)
         world.event_counts[reason] += 1
         approval = world.approval("alder", settings)
-        if approval and approval.rounds and final_round:
+        is_partial = approval is not None and approval.rounds is not None
+        if is_partial and final_round > 0:
             world.event_counts["a partial approval ran"] += 1
     return world.event_counts
 
 
+def simulate_all_seeds():
+    event_counts = Counter()
+    for seed in SEEDS:
+        event_counts += simulate(seed)
+    return event_counts
+
+
 def test_two_studies_on_a_tight_budget_survive_crashes():
-    event_counts = sum(map(simulate, SEEDS), Counter())
+    event_counts = simulate_all_seeds()
     # The seeds must cover four reasons for which a study ends, and two special situations.
     assert {event for event, count in event_counts.items() if count > 0} >= {
         "rounds",
@@ -266,4 +275,4 @@ MUTANTS = {
 def test_the_invariants_find_broken_code(name):
     invariant, *edits = MUTANTS[name]
     with Mutant(name, tuple(edits)).applied(), pytest.raises(AssertionError, match=invariant):
-        list(map(simulate, SEEDS))
+        simulate_all_seeds()

@@ -61,11 +61,17 @@ def simulate(seed, accident):
     return consortium.ending(settings)
 
 
+def collect_endings(accident):
+    """Simulate an accident with several seeds, and return the distinct endings, as (reason, final round)."""
+    return {simulate(seed, accident) for seed in range(12)}
+
+
 def check_invariants(consortium, settings, accident, earlier_charges):
     ending = consortium.ending(settings)
     charged = consortium.charged_rounds(settings)
     assert ending is not None, f"stuck at model {newest_model(consortium.bucket, settings.name)}"
-    assert ending[0] in ENDINGS[accident]  # an ending is (reason, final round)
+    reason, _final_round = ending
+    assert reason in ENDINGS[accident]
     assert {verdict.verdict for verdict in inspection.verify(consortium.bucket, settings.name)} <= {"good"}
     if accident == "absence":
         assert charged == {client: [0, 1] for client in CLIENTS}
@@ -73,7 +79,8 @@ def check_invariants(consortium, settings, accident, earlier_charges):
     stopped_clients = {"absence": (), "stop": CLIENTS, "withdrawal": ("cedar",)}
     for client in stopped_clients[accident]:
         assert charged[client] == earlier_charges[client], f"{client} paid after the {accident}"
-    distinct_uploads_per_key = Counter(key for key, _ in set(consortium.bucket.attempts) if "/updates/" in key)
+    distinct_writes = set(consortium.bucket.attempts)
+    distinct_uploads_per_key = Counter(key for key, _content in distinct_writes if "/updates/" in key)
     assert max(distinct_uploads_per_key.values(), default=1) == 1, "two different uploads under one key"
     consortium.assert_clean()
     assert all(exists(state, str(keys.Closed(settings.name))) for state in consortium.states.values())
@@ -81,8 +88,8 @@ def check_invariants(consortium, settings, accident, earlier_charges):
 
 @pytest.mark.parametrize("accident", ENDINGS)
 def test_a_study_ends_soundly_under_crashes(accident):
-    endings = {simulate(seed, accident) for seed in range(12)}
-    fewest_endings = 1 if accident == "absence" else 2
+    endings = collect_endings(accident)
+    fewest_endings = 1 if accident == "absence" else 2  # after an absence, the study always completes
     assert len(endings) >= fewest_endings, "the accident always struck at the same moment"
 
 
@@ -99,4 +106,4 @@ MUTANTS = {
 @pytest.mark.parametrize("accident", MUTANTS)
 def test_the_simulation_finds_broken_code(accident):
     with Mutant(accident, (MUTANTS[accident],)).applied(), pytest.raises(AssertionError):
-        [simulate(seed, accident) for seed in range(12)]
+        collect_endings(accident)

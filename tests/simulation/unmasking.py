@@ -5,11 +5,13 @@ with shares that it received from the cohort's members, the *dealers*. The paren
 reconstructed secrets, or the reason why the round is void.
 
 `duties` calls the `owes_*` functions after a *task*, which is one invocation of a serverless function. `laws` calls
-`check` at the end of a *schedule*, which is one simulated run.
+`check` at the end of a *schedule*, which is one simulated run. A *step* is the number of store calls so far, so
+`bucket.had(key, step - 1)` means that `key` was created strictly before that step.
 """
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, TypeVar
 
 from fedbucket.aggregator.faults import list_excluded_clients
@@ -123,6 +125,7 @@ def check(world: World, cohorts: list[Cohort]) -> None:
 def _attempted_answers(world: World, client: str, round_: int) -> list[tuple[Creation, UnmaskAnswer]]:
     """Return all answers that the client's functions tried to upload, successfully or not."""
     key = str(keys.UnmaskAnswer(world.settings.name, client, round_))
+    # An upload without an event id comes from another tool.
     uploads = [upload for upload in world.parent.attempts if upload.key == key and upload.event_id]
     return [(upload, UnmaskAnswer.from_bytes(upload.data, key)) for upload in uploads]
 
@@ -192,19 +195,20 @@ def _outcome_is_legal(world: World, cohort: Cohort, decision: Outcome) -> None:
     previous = None
     blamed = set(decision.faulty)
     disputes = set(decision.disputes)
-    if cohort.round:
+    if cohort.round > 0:
         previous = outcome(world, cohort.round - 1)
         blamed -= set(previous.faulty)
         disputes -= set(previous.disputes)
 
     # Only a client for which another tool answered can be at fault. Each dispute must involve such a client.
     at_fault = {client for client, round_ in world.others.by_hand if round_ == cohort.round}
-    if not blamed <= at_fault or not all(at_fault & set(dispute) for dispute in disputes):
+    wrongly_blamed = blamed - at_fault
+    disputes_among_honest = [dispute for dispute in disputes if at_fault.isdisjoint(dispute)]
+    if wrongly_blamed or disputes_among_honest:
         raise Violation("no honest client is blamed", f"round {cohort.round}: {sorted(blamed)}, {disputes}")
     if not blamed and not disputes:
-        _abandonment_was_justified(
-            world, cohort.round, set(world.scenario.clients) - list_excluded_clients(previous, colluding=0)
-        )
+        asked = set(world.scenario.clients) - list_excluded_clients(previous, colluding=0)
+        _abandonment_was_justified(world, cohort.round, asked)
 
 
 def _abandonment_was_justified(world: World, round_: int, asked: set[str]) -> None:
@@ -219,10 +223,12 @@ def _abandonment_was_justified(world: World, round_: int, asked: set[str]) -> No
     decided = creations[str(keys.Outcome(name, round_))]
     answers = [creations.get(str(keys.UnmaskAnswer(name, client, round_))) for client in asked]
     lies = [answer for answer in answers if answer is not None and answer.sha256 in world.others.liars.lies]
-    if len(asked) - len(lies) >= threshold(world) and decided.at - frozen.at < DEADLINE - _CLOCK_RESOLUTION:
-        raise Violation("unmasking is not abandoned early", f"round {round_}, after {decided.at - frozen.at:g} s")
+    is_threshold_reachable = len(asked) - len(lies) >= threshold(world)
+    seconds_waited = decided.at - frozen.at
+    if is_threshold_reachable and seconds_waited < DEADLINE - _CLOCK_RESOLUTION:
+        raise Violation("unmasking is not abandoned early", f"round {round_}, after {seconds_waited:g} s")
     opened = creations[str(keys.Model(name, round_))].at
-    # A client does not recognize an update that another tool uploaded for it.
+    # A client may refuse to reveal shares if another tool has answered for it, so it does not count as available.
     regular_clients = [client for client in asked if (client, round_) not in world.others.by_hand]
     online = [client for client in regular_clients if world.is_available(client, opened)]
     if world.quiet_at is not None and opened >= world.quiet_at and len(online) >= threshold(world):
@@ -234,9 +240,9 @@ def _abandonment_was_justified(world: World, round_: int, asked: set[str]) -> No
 
 def entries(world: World, client: str, kind: type[Entry]) -> list[tuple[Creation, Entry]]:
     """Return the entries of a kind that were ever written to a client's ledger."""
-    kind_field = f'"kind":"{kind.model_fields["kind"].default}"'.encode()
+    kind_name = kind.model_fields["kind"].default
     matches = []
     for key, creation in world.states[client].first.items():
-        if key.startswith(keys.LEDGERS) and kind_field in creation.data.replace(b" ", b""):
+        if key.startswith(keys.LEDGERS) and json.loads(creation.data).get("kind") == kind_name:
             matches.append((creation, kind.from_bytes(creation.data, key)))
     return matches

@@ -313,12 +313,12 @@ class World:
             if error is not None:
                 raise error
 
-        def act() -> None:
+        def run_and_discard_result() -> None:
             run()
 
         if delay < float("inf"):
             self._pending_tasks += 1
-            self.scheduler.add(Task(f"{name} ({self._count_occurrence(name)})", act, ended), delay)
+            self.scheduler.add(Task(f"{name} ({self._count_occurrence(name)})", run_and_discard_result, ended), delay)
 
     def note(self, task: Task, error: BaseException | None) -> None:
         """Log the end of a task, with its error if it failed."""
@@ -350,10 +350,11 @@ class World:
 
     def _warm_client(self, trigger: Trigger) -> Client:
         """Return a client with warm caches. As in a cloud, event handlers and timers run in separate instances."""
-        current = self._make_client(trigger.actor)
+        fresh = self._make_client(trigger.actor)
         is_timer = trigger.key is None
-        warm = self._warm_clients.setdefault((trigger.actor, is_timer), current)
-        return replace(warm, settings=current.settings, known_entries=warm.entries)
+        warm = self._warm_clients.setdefault((trigger.actor, is_timer), fresh)
+        # The settings change when the client agrees. `known_entries` hands the cache of ledger entries to the copy.
+        return replace(warm, settings=fresh.settings, known_entries=warm.entries)
 
     def _make_client(self, name: str) -> Client:
         inbox = self.inboxes.get(name)
@@ -393,7 +394,8 @@ class World:
         for step in range(first_step, TRAINING_STEPS):
             if not self.faults.quiet:
                 self.scheduler.pause(self.scenario.duration / TRAINING_STEPS)
-            checkpointer.step_done(lambda done=step + 1: Checkpoint({}, {"steps": done}))  # type: ignore[misc]
+            make_checkpoint = partial(Checkpoint, {}, {"steps": step + 1})  # no tensors, only the progress
+            checkpointer.step_done(make_checkpoint)
 
     def _make_bucket(self, name: str) -> Bucket:
         scenario = self.scenario

@@ -90,7 +90,7 @@ def disturbed(setup: Setup, folder: Path, parent: Cloud, seed: int, scale: float
                 finished.set()
             for future in futures:
                 future.result()
-            running.find_dead([*running.hosts, *running.storage])
+            running.record_failed_processes([*running.hosts, *running.storage])
             problems = [*find_problems(store, setup.models, newest), *running.died]
     return {
         "seed": seed,

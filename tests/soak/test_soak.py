@@ -14,8 +14,12 @@ from tests.soak.disturbances import Victims, kills, troubles
 from tests.soak.run import NAME, disturbed, find_problems, models_in, undisturbed
 from tests.support.stores.buckets import Clock
 
-# In order: the hosts of functions, the stores that survive a kill, all stores, and the disks.
-VICTIMS = Victims(["parent 0", "hospital-a 0"], ["azure", "gcs"], ["azure", "gcs", "s3"], ["own hardware"])
+VICTIMS = Victims(
+    hosts=["parent 0", "hospital-a 0"],
+    durable_stores=["azure", "gcs"],
+    clouds=["azure", "gcs", "s3"],
+    disks=["own hardware"],
+)
 
 
 @pytest.mark.slow
@@ -35,7 +39,7 @@ def test_seed_determines_the_disturbances() -> None:
 def test_every_applicable_disturbance_is_drawn() -> None:
     kinds = {disturbance.kind for disturbance in islice(troubles(7, VICTIMS), 4)}
     assert kinds == {"stall", "cut off", "faulty network", "full disk"}
-    diskless = Victims(VICTIMS.hosts, VICTIMS.durable_stores, VICTIMS.clouds, [])
+    diskless = Victims(VICTIMS.hosts, VICTIMS.durable_stores, VICTIMS.clouds, disks=[])
     assert "full disk" not in {disturbance.kind for disturbance in islice(troubles(7, diskless), 20)}
 
 

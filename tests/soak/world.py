@@ -8,7 +8,6 @@ import subprocess
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from itertools import chain
 from pathlib import Path
 from threading import Lock
 from typing import Any
@@ -76,7 +75,9 @@ class World:
     @property
     def victims(self) -> Victims:
         disks = ["own hardware"] if self.disk else []
-        return Victims(sorted(self.hosts), ["azure", "gcs"], sorted(self.storage), disks)
+        return Victims(
+            hosts=sorted(self.hosts), durable_stores=["azure", "gcs"], clouds=sorted(self.storage), disks=disks
+        )
 
     @contextmanager
     def disturbed(self, disturbance: Disturbance) -> Iterator[None]:
@@ -89,7 +90,7 @@ class World:
             with self._lock:
                 self._end(disturbance)
 
-    def find_dead(self, names: Iterable[str]) -> None:
+    def record_failed_processes(self, names: Iterable[str]) -> None:
         """Record the processes that have exited with an error. A client exits with 0 when the run finishes."""
         exit_statuses = {name: self._process(name).exit_status for name in names}
         self.died += [f"{name} ended by itself with {status}" for name, status in exit_statuses.items() if status]
@@ -97,7 +98,7 @@ class World:
     def _begin(self, disturbance: Disturbance) -> None:
         match disturbance.kind:
             case "kill -9":
-                self.find_dead([disturbance.whom])
+                self.record_failed_processes([disturbance.whom])
                 self._process(disturbance.whom).kill()
             case "stall":
                 self._process(disturbance.whom).signal(signal.SIGSTOP)
@@ -150,8 +151,9 @@ def world(placement: OwnDisk, folder: Path, seed: int) -> Iterator[World]:
             "s3": running.enter_context(s3_emulator()),
         }
         monkeypatch = running.enter_context(pytest.MonkeyPatch.context())
-        for variable, value in chain.from_iterable(emulator.environment.items() for emulator in storage.values()):
-            monkeypatch.setenv(variable, value)
+        for emulator in storage.values():
+            for variable, value in emulator.environment.items():
+                monkeypatch.setenv(variable, value)
         _create_buckets_and_data(placement)
         lines = {name: running.enter_context(serving(Line(_url(emulator), seed))) for name, emulator in storage.items()}
         # The functions get the proxies' URLs in place of the emulators' URLs.
@@ -186,6 +188,7 @@ def small_disk(folder: Path) -> Iterator[Path]:
 
 
 def _url(emulator: Emulator) -> str:
+    """Find an emulator's URL in the environment variables that point an SDK at it."""
     (url,) = re.findall(r"http://[\d.]+:\d+", " ".join(emulator.environment.values()))
     return str(url)
 

@@ -1,7 +1,4 @@
-"""What people are shown and asked: at `join`, in a review, on an approval sheet, and about a further study.
-
-A number after a command in `parties.run` or `parties.parent` is the expected exit status.
-"""
+"""What people are shown and asked: at `join`, in a review, on an approval sheet, and about a further study."""
 
 import json
 import re
@@ -23,7 +20,7 @@ from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, 
 from tests.support.studies.parties import Parties
 
 NO_PRIVACY = {"mechanism": "none"}
-FIRST = "start federation.toml --purpose Audit"  # proposes the study "readmission", at ε = 4
+START_FIRST_STUDY = "start federation.toml --purpose Audit"  # proposes the study "readmission", at ε = 4
 
 
 @pytest.fixture
@@ -36,10 +33,10 @@ def parties(tmp_path):
 def test_member_that_requires_dp_refuses_an_exact_study(parties):
     parties.join("basel", "--require-dp")
     parties.admit("basel", "genoa")  # joining again keeps the choice
-    parties.parent(FIRST)
-    parties.parent(f"{FIRST} --name open --set 'privacy={{mechanism=\"none\"}}'")
+    parties.parent(START_FIRST_STUDY)
+    parties.parent(f"{START_FIRST_STUDY} --name open --set 'privacy={{mechanism=\"none\"}}'")
     flags = f"--yes --fingerprint {parties.members.fingerprint}"
-    assert "has no differential privacy" in parties.run("basel", f"approve client.toml open {flags}", 1)
+    assert "has no differential privacy" in parties.run("basel", f"approve client.toml open {flags}", status=1)
     parties.run("genoa", f"approve client.toml open {flags}")
     parties.run("basel", f"approve client.toml readmission {flags}")
     parties.join("basel", "--no-require-dp")
@@ -51,7 +48,7 @@ def test_interactive_join_asks_about_dp_once(parties, monkeypatch, answer, accep
     answers = [answer]  # a second question would fail on the empty list
     monkeypatch.setattr(join, "is_interactive", lambda: True)
     monkeypatch.setattr("click.confirm", lambda *_, **__: answers.pop())
-    monkeypatch.setattr("click.prompt", lambda *_, **__: 0)
+    monkeypatch.setattr("click.prompt", lambda *_, **__: 0)  # no minimum number of rows
     parties.join("basel")
     parties.join("basel")
     assert read_client(parties.root / "basel/client.toml").consortium[0].mechanisms == accepted
@@ -119,7 +116,7 @@ def test_changes_are_sentences():
 def test_sheets_state_coordinator_epsilon_and_retention(parties):
     parties.run("parent", "sheet federation.toml --purpose Audit --coordinator 'Heart <Network>'")
     parties.admit("basel", "genoa")
-    parties.parent(FIRST)
+    parties.parent(START_FIRST_STUDY)
     parties.run("basel", "approve client.toml --show")
     for sheet in ("parent/draft-readmission.html", "basel/approval-cardio.readmission.html"):
         page = (parties.root / sheet).read_text()
@@ -132,12 +129,12 @@ def test_sheets_state_coordinator_epsilon_and_retention(parties):
 def test_grown_consortium_gets_a_remedy_for_its_fallback(parties):
     # The fallback is the ε if secure aggregation fails. It rises with more members, because each adds less noise.
     parties.admit("basel", "genoa", "lyon")
-    parties.parent(FIRST)
+    parties.parent(START_FIRST_STUDY)
     parties.admit("porto", "quito", "riga", "sofia")
-    refusal = parties.parent("start --from readmission --name next", 1)
+    refusal = parties.parent("start --from readmission --name next", status=1)
     assert "The guarantee stays ε = 4" in refusal
     assert "--without porto" in refusal
-    with_larger_epsilon = parties.parent("start --from readmission --name next --set privacy.epsilon=8", 1)
+    with_larger_epsilon = parties.parent("start --from readmission --name next --set privacy.epsilon=8", status=1)
     assert "instead of ε = 4" in with_larger_epsilon
     assert "guarantee stays" not in with_larger_epsilon
     suggested_option = re.search(r"--set privacy.epsilon=[0-9.]*[0-9]", refusal)[0]
@@ -201,4 +198,5 @@ def test_added_column_hides_no_change_to_another(added, changed):
     earlier = table_settings(table=schema({changed: NUMERIC}))
     later = table_settings(table=schema({added: NUMERIC, changed: NUMERIC | {"unit": "years"}}))
     settings = [change.setting for change in describe_changes(earlier, later)]
+    # The first change is the added column, which is described without a setting.
     assert settings == [None, f'table.columns.{changed}.unit: unset → "years"']

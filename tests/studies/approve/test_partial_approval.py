@@ -23,6 +23,7 @@ from tests.support.studies.consortium import MASKED, Consortium
 
 
 def approve_partly(consortium, settings, rounds):
+    """Let alder approve only the first `rounds` rounds, and the other members all rounds."""
     consortium.approve(settings, "alder", rounds=rounds)
     consortium.approve(settings, *settings.roster[1:])
 
@@ -39,7 +40,7 @@ def table_study():
 def test_the_others_finish_without_a_member_whose_rounds_are_over(sections, stays_online):
     consortium = Consortium([*CLIENTS, "doug", "elm"])
     settings = consortium.start(quorum=4, rounds=4, **sections)
-    approve_partly(consortium, settings, 2)
+    approve_partly(consortium, settings, rounds=2)
     consortium.sweep_clients()
     consortium.deliver_until(keys.Model(settings.name, 2))
     consortium.offline = set() if stays_online else {"alder"}
@@ -54,7 +55,7 @@ def test_the_others_finish_without_a_member_whose_rounds_are_over(sections, stay
 def test_nobody_pays_for_a_round_that_cannot_have_a_quorum():
     consortium = Consortium()
     settings = consortium.start(rounds=5, **MASKED)
-    approve_partly(consortium, settings, 2)
+    approve_partly(consortium, settings, rounds=2)
     consortium.settle()
     assert consortium.ending(settings)[0] == "abandoned"
     assert consortium.charged_rounds(settings) == {client: [0, 1] for client in CLIENTS}
@@ -75,7 +76,7 @@ def test_a_plan_whose_fitting_is_not_approved_ends_uncharged():
 @pytest.mark.parametrize(("published_rounds", "reason"), [(1, "too few of its rounds"), (None, "not signed")])
 def test_a_parent_can_neither_ignore_nor_hide_the_limit(published_rounds, reason):
     consortium, settings = table_study()
-    approve_partly(consortium, settings, 1)
+    approve_partly(consortium, settings, rounds=1)
     consortium.sweep_clients()
     # A dishonest parent starts the study anyway. It publishes alder's limit of one round, or removes the limit.
     uploaded = {client: consortium.bucket.read(str(keys.Decision(settings.name, client))) for client in CLIENTS}

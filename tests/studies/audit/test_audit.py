@@ -44,7 +44,7 @@ def few_probes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.lengthy
 def test_with_slots_off_the_audit_refutes_the_claim(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(audit_module, "_GENERAL_ROWS", 2)  # `trained` must refute the claim, not `trained_general`
+    monkeypatch.setattr(audit_module, "_GENERAL_ROWS", 2)  # shrink the general path's audit, which is not under test
     monkeypatch.setattr(secret_slots, "random_slots", lambda rows, total, uniforms: in_order(rows, total))
     audit = run_audit(one_round())
     assert audit.found is not None
@@ -89,10 +89,10 @@ SAMPLED = {
 def test_dp_sgd_is_tried_by_training_and_refuted_with_slots_off(monkeypatch: pytest.MonkeyPatch):
     settings = federation_settings(("alder",), rounds=1, quorum=1, privacy=SAMPLED)
     audit = run_audit(settings)
-    assert audit.found is None, "there is no single release for canaries"
+    assert audit.found is None, "canaries need a single noisy release, but DP-SGD adds noise at every step"
     assert audit.trained is not None
     assert audit.kept
-    monkeypatch.setattr(audit_module, "_GENERAL_ROWS", 2)  # `trained` must refute the claim, not `trained_general`
+    monkeypatch.setattr(audit_module, "_GENERAL_ROWS", 2)  # shrink the general path's audit, which is not under test
     monkeypatch.setattr(private_steps, "random_slots", lambda rows, total, uniforms: in_order(rows, total))
     assert not run_audit(settings).kept
 

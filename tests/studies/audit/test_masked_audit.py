@@ -1,5 +1,7 @@
 """The audit of the sum that the parent reads under secure aggregation detects missing noise."""
 
+from itertools import cycle
+
 import numpy as np
 import pytest
 
@@ -12,7 +14,7 @@ from fedbucket.studies.audit.masked import audit_sum
 from tests.support.federations.masked import masked_settings
 from tests.support.settings import PRIVATE
 
-EXAMPLE = PRIVATE | {"unit": "example", "epsilon": 4.0}
+ROW_PRIVACY = PRIVATE | {"unit": "example", "epsilon": 4.0}
 
 
 def run_audit(skipping: bool = False, **sections: object) -> tuple[AuditResult, float]:
@@ -20,18 +22,19 @@ def run_audit(skipping: bool = False, **sections: object) -> tuple[AuditResult, 
 
     The audit has 40,000 trials and 99 % confidence. With `skipping`, one of the three honest clients adds no noise.
     """
-    mechanism = mechanism_of(masked_settings(rounds=1, privacy=EXAMPLE, **sections), "alder")
+    mechanism = mechanism_of(masked_settings(rounds=1, privacy=ROW_PRIVACY, **sections), "alder")
     assert mechanism is not None
     draws = np.random.default_rng(1)
-    calls = iter(range(100))
+    drawing_client = cycle(["first", "second", "third"])  # the three honest clients draw their noise in turn
 
     def normals(count: int) -> np.ndarray:
-        # The three honest clients draw their noise in turn, so every third call comes from the same client.
-        if skipping and next(calls) % 3 == 1:
+        if skipping and next(drawing_client) == "second":
             return np.zeros(count)
         return draws.standard_normal(count)
 
-    return audit_sum(mechanism, "alder", 40_000, 0.99, normals), epsilon([mechanism.event], EXAMPLE["delta"])
+    audit = audit_sum(mechanism, "alder", 40_000, 0.99, normals)
+    claimed = epsilon([mechanism.event], ROW_PRIVACY["delta"])
+    return audit, claimed
 
 
 def test_shared_noise_is_audited_just_below_the_claim() -> None:

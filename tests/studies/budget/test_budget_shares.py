@@ -33,7 +33,8 @@ def test_the_shares_of_studies_add_up_to_that_of_the_ledger(tmp_path):
         cost = read_json("approve", grove.file("alder"), "--yes", "--fingerprint", grove.fingerprint)["cost"]
         assert cost["share"] == pytest.approx(SHARES[epsilon], rel=1e-3)
     budget = read_json("studies", grove.file("alder"))["budget"]
-    assert {round(entry["epsilon"], 3): entry["share"] for entry in budget["costs"]} == pytest.approx(SHARES, rel=1e-3)
+    share_by_epsilon = {round(entry["epsilon"], 3): entry["share"] for entry in budget["costs"]}
+    assert share_by_epsilon == pytest.approx(SHARES, rel=1e-3)
     assert budget["share_with_reservations"] == cost["share_after"] == pytest.approx(sum(SHARES.values()), rel=1e-3)
     assert budget["share_spent"] == 0
     assert "left: 71 %" in text(run("studies", grove.file("alder")))  # the three shares add up to 29 %
@@ -59,7 +60,7 @@ def test_a_tiny_cost_leaves_almost_the_whole_budget():
     ledger.charge(budget_of(10), Spending("tiny", "e" * 64, 0, "test", (GaussianRelease(5000.0),)))
     balance = read_balance(store, "data", budget_of(10))
     assert 0 < balance.committed < 0.001
-    assert balance.largest_next == 9.99
+    assert balance.largest_next == 9.99  # the largest ε of a further study, rounded down
 
 
 def test_steps_of_dp_sgd_have_no_share():
@@ -109,11 +110,15 @@ def test_a_baseline_table_costs_epsilon_1_unless_another_is_set(parties, name, o
 @pytest.mark.parametrize("options", ["--statistics --set privacy.epsilon=1.5", "--set privacy.epsilon=1"])
 def test_more_than_its_kind_needs_is_still_weaker_protection(parties, options):
     # The study "count" has ε = 0.5. Each option exceeds the default ε of its kind of study, so `start` exits with 1.
-    assert "instead of ε = 0.5" in parties.parent(f"start --from count --name larger {options}", 1)
+    assert "instead of ε = 0.5" in parties.parent(f"start --from count --name larger {options}", status=1)
 
 
 def test_a_new_validation_costs_epsilon_2(tmp_path):
-    rows = (f"0.{number % 9 + 1},{'yes' if number % 3 else 'no'}" for number in range(200))
+    rows = []
+    for number in range(200):
+        risk = (number % 9 + 1) / 10  # 0.1 to 0.9
+        died = "yes" if number % 3 else "no"
+        rows.append(f"{risk},{died}")
     (tmp_path / "rows.csv").write_text("\n".join(["risk,died", *rows]))
     run("new", tmp_path / "check", "--from", tmp_path / "rows.csv", "--validate-column", "risk")
     assert read_federation(tmp_path / "check/federation.toml").guarantee.epsilon == 2

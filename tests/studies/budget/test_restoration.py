@@ -127,6 +127,7 @@ def test_a_parent_cannot_make_a_lost_study_cheaper():
 @pytest.mark.parametrize("entry", [1, 2, 3])
 def test_an_interrupted_restoration_is_completed_by_a_second_one(entry):
     consortium, settings, true_epsilon = lose_a_study()
+    # Only round 0's upload remains, so the second restoration cannot learn of the later rounds from the uploads.
     for round_ in (1, 2):
         consortium.bucket.remove(str(keys.Answer(settings.name, "alder", round_)))
     plan = Crash(f"create {keys.LedgerEntry('data', entry)}")
@@ -213,7 +214,7 @@ def test_the_commands_report_and_restore_a_lost_study(tmp_path, client):
     assert refused.exit_code == 1
     assert "privacy restore" in text(refused)
     assert "grove.first" in read_json("studies", grove.file(client))["warning"]
-    assert run("privacy", "restore", grove.file(client)).exit_code == 1
+    assert run("privacy", "restore", grove.file(client)).exit_code == 1  # not confirmed
     assert run("privacy", "restore", grove.file(client), "--yes").exit_code == 0
     overview = read_json("studies", grove.file(client))
     assert overview["warning"] is None

@@ -27,12 +27,14 @@ CHOSEN_MODELS = {
 
 
 @pytest.mark.parametrize("model", CHOSEN_MODELS)
-@pytest.mark.parametrize("privacy", [NO_PRIVACY, PRIVACY], ids=["exact", "private"])
-def test_exact_model_studies_warn_of_reconstruction(model, privacy):
+@pytest.mark.parametrize(
+    ("privacy", "expects_warning"), [(NO_PRIVACY, True), (PRIVACY, False)], ids=["exact", "private"]
+)
+def test_exact_model_studies_warn_of_reconstruction(model, privacy, expects_warning):
     table = schema({"age": NUMERIC, "days": NUMERIC}, model=model, method=2, **CHOSEN_MODELS[model])
     study = table_settings(table=table, privacy=privacy, rounds=1 if model == "validation" else 8)
     is_warned = any("reconstruct single rows" in warning for warning in kind_of(study).describe().warnings)
-    assert is_warned == (privacy is NO_PRIVACY)
+    assert is_warned == expects_warning
 
 
 def run_one_of_two_exact_studies():
@@ -76,7 +78,7 @@ def test_only_a_study_that_got_an_update_without_noise_is_named():
 def test_older_study_is_found_from_releases_or_approval():
     consortium, _ = run_one_of_two_exact_studies()
     state = consortium.states["alder"]
-    state.remove(str(keys.WithoutDp("data", "grove.exact")))
+    state.remove(str(keys.WithoutDp("data", "grove.exact")))  # older versions did not write this record
     assert list_without_dp(state, "data") == ["grove.exact"]
     remove(state, keys.releases("grove.exact"))
     assert list_studies_without_dp(consortium.member("alder")) == ["grove.exact"]
@@ -104,6 +106,5 @@ def test_every_command_that_shows_the_total_names_the_study(tmp_path, has_budget
     grove.step(2)
     grove.start("next", privacy=NO_PRIVACY)
     for command in (["privacy", "ledger"], ["studies"], ["approve", "--show"]):
-        # The first letter is left out, to match both "No" and "no".
-        assert "o ε covers grove.exact," in text(run(*command, client)), command
+        assert "no ε covers grove.exact," in text(run(*command, client)).lower(), command
         assert read_json(*command, client)["studies_without_dp"] == ["grove.exact"], command

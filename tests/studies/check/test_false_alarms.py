@@ -1,5 +1,7 @@
 """A member's data check raises no alarm that its own table refutes."""
 
+import re
+
 import pytest
 
 from tests.support.studies.member_folders import MemberFolders, read_json, run, text
@@ -12,7 +14,7 @@ from tests.support.studies.parties import Parties, write_table
     [
         ("patient_id", lambda row: row, 1),
         ("patient_id", lambda row: row // 2, 2),
-        ("patient_id", lambda row: row if row >= 3 else "", 4),  # three rows without an ID, and one row with an ID
+        ("patient_id", lambda row: row if row >= 3 else "", 4),  # 3 rows lack an ID, and may be a fourth row's person
         ("visit_id", lambda row: row, 100),  # visits say nothing about persons
     ],
 )
@@ -26,7 +28,7 @@ def test_identifier_distinguishes_identical_rows(tmp_path, column, identify, mos
     if most_rows == 1:
         assert "one person" not in details
     else:
-        printed_epsilon = details.partition(f"{most_rows} rows has ε = ")[2].partition(" instead of 4")[0]
+        printed_epsilon = re.search(rf"{most_rows} rows has ε = (\S+) instead of 4", details)[1]
         assert float(printed_epsilon) == pytest.approx(guarantee.epsilon_together(most_rows), rel=0.005)
         assert "e+" not in printed_epsilon
 
@@ -37,6 +39,7 @@ def test_declared_size_gets_advice_only_after_growth(tmp_path):
     parties.admit("basel")
     parties.parent("start federation.toml --purpose Audit --set table.include.days.at_least=10")
     review = ("approve", tmp_path / "basel/client.toml", "--show")
+    # The study's filter leaves out some rows, but the table itself has not changed.
     assert "rows are declared" not in text(run(*review))
     write_table(tmp_path / "basel/rows.csv", "grown", rows=600)
     # Basel joined with 150 rows, of which it declared 120.

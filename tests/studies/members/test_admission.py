@@ -29,6 +29,7 @@ def test_denial_is_an_error_only_after_the_first_study(caplog):
     assert raised.group_contains(AccessDenied)
 
 
+# Finding new studies takes two kinds of request: listing by a partial name, and asking for an object that is missing.
 @pytest.mark.parametrize(("refused", "named"), [("/study.", "partial name"), ("probe-absent", "missing object")])
 def test_doctor_finds_a_refused_discovery_request(refused, named):
     def refuse(call):
@@ -44,8 +45,9 @@ def test_doctor_finds_a_refused_discovery_request(refused, named):
     discovery = {
         check: has_passed for check, has_passed in passed_by_check.items() if "partial" in check or "missing" in check
     }
-    assert sorted(discovery.values()) == [False, True]
-    assert named in next(check for check, has_passed in discovery.items() if not has_passed)
+    assert len(discovery) == 2
+    (failed_check,) = [check for check, has_passed in discovery.items() if not has_passed]
+    assert named in failed_check
 
 
 def test_doctor_blames_the_network_for_a_blocked_request():

@@ -23,6 +23,7 @@ from tests.support.studies.parties import Parties
 
 HOUR = 3600
 FIRST = CLIENTS[0]
+PARENT = None  # in place of a client's ID, this selects the parent's heartbeats
 
 
 def heartbeats(store, client, consortium=NAME):
@@ -38,12 +39,12 @@ def approve_then_stop(consortium, settings, stopped, silence=2 * DAY):
     consortium.approve(settings, stopped)
     consortium.settle()
     consortium.offline.add(stopped)
-    consortium.settle(silence)
+    consortium.settle(after=silence)
     consortium.approve(settings, *(client for client in settings.roster if client != stopped))
     consortium.settle()
 
 
-@pytest.mark.parametrize("party", [FIRST, None])  # None stands for the parent
+@pytest.mark.parametrize("party", [FIRST, PARENT])
 def test_cold_instances_send_one_heartbeat_per_hour(party):
     consortium = Consortium([FIRST])
     for _ in range(6 * 26):  # a sweep every ten minutes, for 26 hours
@@ -59,12 +60,15 @@ def test_running_client_waits_until_a_heartbeat_is_due():
     member = consortium.member(FIRST)
     relay.send_heartbeats(member)
     consortium.bucket.remove(heartbeats(consortium.bucket, FIRST)[0].key)
-    counts = []
-    for seconds in (HOUR - 1, 1):
-        consortium.clock.advance(seconds)
-        relay.send_heartbeats(member)
-        counts.append(len(heartbeats(consortium.bucket, FIRST)))
-    assert counts == [0, 1]
+
+    # The client remembers its last heartbeat, so it does not notice the removal.
+    consortium.clock.advance(HOUR - 1)
+    relay.send_heartbeats(member)
+    assert heartbeats(consortium.bucket, FIRST) == []
+
+    consortium.clock.advance(1)
+    relay.send_heartbeats(member)
+    assert len(heartbeats(consortium.bucket, FIRST)) == 1
 
 
 @pytest.mark.parametrize("error", [-400 * DAY, 400 * DAY])
@@ -88,7 +92,7 @@ def test_heartbeat_is_sent_before_the_data_are_read():
 
     def fail(_):
         heartbeat_counts.append(len(heartbeats(consortium.bucket, FIRST)))
-        raise MemoryError("row 17")
+        raise MemoryError("row 17")  # a detail of the data, which no heartbeat may contain
 
     consortium.learners[FIRST] = fail
     with pytest.raises(ExceptionGroup):
@@ -105,8 +109,15 @@ def test_timer_sends_the_heartbeat_before_the_doctor_runs():
         def answer_waiting(self):
             calls.append("doctor")
 
-    # `print` and `id` are placeholders for the event handler and the sweep.
-    dispatch.on_timer(lambda: dispatch.Side("a", None, print, id, Responder(), lambda: calls.append("heartbeat")))
+    side = dispatch.Side(
+        client="a",
+        bucket=None,
+        handle=lambda event: None,
+        sweep=lambda event_id: None,
+        responder=Responder(),
+        send_heartbeats=lambda: calls.append("heartbeat"),
+    )
+    dispatch.on_timer(lambda: side)
     assert calls == ["heartbeat", "doctor"]
 
 
@@ -154,9 +165,9 @@ def test_at_the_end_of_the_wait_the_approvals_decide():
     settings = consortium.start()
     approve_then_stop(consortium, settings, FIRST)
     # Two days of the wait have passed already. Advance to one second before its end.
-    consortium.settle(settings.study.wait - 2 * DAY - 1)
+    consortium.settle(after=settings.study.wait - 2 * DAY - 1)
     assert opening(consortium, settings) is None
-    consortium.settle(1)
+    consortium.settle(after=1)
     assert opening(consortium, settings).outcome == "started"
 
 
@@ -265,5 +276,6 @@ def test_prune_keeps_only_each_partys_newest_heartbeat(parties, options):
     newest = heartbeats(parties.store, "lyon", "cardio")[-1].key
     assert "three old heartbeats" in parties.parent(f"prune {options} --yes")
     assert [info.key for info in heartbeats(parties.store, "lyon", "cardio")] == [newest]
-    assert [len(heartbeats(parties.store, party, "cardio")) for party in ("genoa", None)] == [1, 1]
+    for party in ("genoa", PARENT):
+        assert len(heartbeats(parties.store, party, "cardio")) == 1
     assert "nothing to remove" in parties.parent(f"prune {options} --yes")

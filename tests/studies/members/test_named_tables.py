@@ -3,9 +3,14 @@
 The tests use the commands. `Network` is the consortium "one" with the single member "hill", which has joined with
 first.csv (600 rows). `network.offer` adds births.csv (130 rows of 65 mothers), with a declared size of 200 rows.
 Each call of `network.extract` adds 100 rows to a database, with n from 0 to 99, and writes all rows that meet the
-condition to cohort.parquet. A study only counts rows, unless `options=""` makes it fit a model.
+condition to cohort.parquet. A study only counts rows, unless `options=""` makes it fit a model. With
+`unit="none"`, it has no differential privacy.
+
+`network.count` runs a study and returns its result. `network.charged` and `network.reserved` return the names of the
+studies in a ledger, by default in the ledger "data".
 """
 
+import shutil
 from contextlib import chdir
 from pathlib import Path
 
@@ -73,7 +78,7 @@ class TestOffers:
         network.edit("[tables.births]", '[tables.births]\ndataset = "newborns"')
         assert "which has no budget" in network.run("privacy ledger client.toml --study births", status=1)
 
-    def test_only_a_study_that_names_a_table_needs_this_version(self, network):
+    def test_only_a_study_that_names_a_table_needs_a_newer_version(self, network):
         network.offer()
         network.start("patients")
         network.start_births()
@@ -102,13 +107,14 @@ class TestOffers:
         network.run("offer client.toml --table births --retract --yes")
         assert sizes() == []
 
-    @pytest.mark.parametrize("change", [{"examples": 7}, {"table": "deaths"}, {}])
-    def test_an_altered_or_misplaced_offer_counts_as_none(self, network, change):
+    @pytest.mark.parametrize(
+        ("change", "label"), [({"examples": 7}, "births"), ({"table": "deaths"}, "deaths"), ({}, "deaths")]
+    )
+    def test_an_altered_or_misplaced_offer_counts_as_none(self, network, change, label):
         network.offer()
         members = read_members(network.bucket, "one")
         (offer,) = read_offers(network.bucket, members)
         # Store the signed offer with a changed size, with a changed table, or unchanged under another table's key.
-        label = "births" if "examples" in change else "deaths"
         network.bucket.create(str(keys.Offer("one", "hill", label, 1)), offer.model_copy(update=change).to_bytes())
         assert label not in [valid_offer.table for valid_offer in read_offers(network.bucket, members)]
 
@@ -125,9 +131,14 @@ class TestOffers:
     def test_derived_study_keeps_or_switches_its_table(self, network):
         network.offer()
         network.start("patients")
-        for name, options in {"b": "--from patients --table births", "c": "--from b", "d": "--from c --table="}.items():
+        options_by_study = {
+            "switched": "--from patients --table births",
+            "kept": "--from switched",
+            "reset": "--from kept --table=",
+        }
+        for name, options in options_by_study.items():
             network.run(f"start --parent {network.url} --yes --name {name} {options}")
-        studies = [read_settings(network.bucket, f"one.{name}") for name in "bcd"]
+        studies = [read_settings(network.bucket, f"one.{name}") for name in options_by_study]
         size_on_card = read_settings(network.bucket, "one.patients").declared("hill").examples
         tables_and_sizes = [(settings.study.table, settings.declared("hill").examples) for settings in studies]
         assert tables_and_sizes == [("births", 200), ("births", 200), (None, size_on_card)]
@@ -155,7 +166,7 @@ class TestOffers:
         relay.sweep(deployed_before)
         key = str(keys.Offer("one", "hill", "births", 0))
         assert not exists(network.bucket, key)
-        for _ in range(2):
+        for _ in range(2):  # the second sweep must not send the offer again
             relay.sweep(network.member())
         assert Offer.read(network.bucket, key).examples == 200
         assert len(list(network.bucket.list("one/updates/hill/_offers/"))) == 1
@@ -320,6 +331,7 @@ class TestApprovals:
         network.start_births()
         network.edit(f'parent = "{network.url}"', f'parent = "{network.url}"\nrelayed = true')
         relay.sweep(network.member())
+        # The approver cannot read the table, so the client's next sweep records the query instead.
         Path("cohort.parquet").rename("elsewhere")
         network.approve("births", "--unchecked-data")
         Path("elsewhere").rename("cohort.parquet")
@@ -377,7 +389,7 @@ class TestLedgers:
         for options, status, limit in [
             (f"{flag} 6.5", 0, 6.5),
             ("", 0, 6.5),
-            (f"{flag} 0", 2, 6.5),
+            (f"{flag} 0", 2, 6.5),  # a usage error
             (f"{flag} 5", 0, 5),
         ]:
             network.run(f"join one.invitation.json {options}", status)
@@ -390,8 +402,6 @@ class TestLedgers:
         assert "min_rows = 200" in network.approve("births", status=1)
 
     def test_a_restored_backup_charges_the_ledger_of_the_studys_table(self, network):
-        import shutil
-
         network.offer("--new-ledger --budget 5")
         shutil.copytree("private", "backup")
         network.start_births()
@@ -428,7 +438,11 @@ class TestPersons:
     @pytest.mark.parametrize("declared", ["", "--person mother_id"])
     def test_unless_both_are_declared_the_ledger_keeps_its_guard(self, network, declared):
         """A ledger refuses a second person column unless both tables declare theirs. The first table declares none."""
-        assert ("refuses studies" in network.offer(declared)) == bool(declared)
+        output = network.offer(declared)
+        if declared:
+            assert "refuses studies" in output
+        else:
+            assert "refuses studies" not in output
         network.start_births(person="mother_id")
         assert "'patient_id'" in network.approve("births", status=1)
         assert "one.births" not in network.reserved()

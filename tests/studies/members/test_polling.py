@@ -1,7 +1,5 @@
 """Parties on their own hardware poll quickly while a study advances, and follow a changed client.toml."""
 
-from itertools import accumulate
-
 import pytest
 
 from fedbucket.deployment.self_hosted.parent_loop import run_parent
@@ -17,14 +15,21 @@ IDLE_POLLS = 50  # enough polls without progress for the pause to reach its maxi
 
 def test_pauses_grow_to_a_minute_unless_fixed():
     pacing = Pacing()
-    pauses = [pacing.next_pause(has_progressed=number == 0) for number in range(60)]
+    pauses = [pacing.next_pause(has_progressed=True)]
+    pauses += [pacing.next_pause(has_progressed=False) for _ in range(59)]
     assert pauses[0] == 1
     assert pauses[-1] == 60
     assert sorted(pauses) == pauses
     # A pause of more than a second is at most an eighth of the time already waited.
-    assert all(pause <= max(1, waited / 8) for pause, waited in zip(pauses[1:], accumulate(pauses), strict=False))
+    waited = 0
+    for pause in pauses:
+        assert pause <= max(1, waited / 8)
+        waited += pause
     assert pacing.next_pause(has_progressed=True) == 1
-    assert {Pacing(7).next_pause(has_progressed=has_progressed) for has_progressed in (True, False)} == {7}
+
+    fixed_pause = 7
+    assert Pacing(fixed_pause).next_pause(has_progressed=True) == fixed_pause
+    assert Pacing(fixed_pause).next_pause(has_progressed=False) == fixed_pause
 
 
 def test_parent_polls_slowly_when_idle_and_fast_in_rounds():

@@ -16,9 +16,13 @@ from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, 
 
 
 def masked_study(sites, epsilon, colluding=1):
+    roster = []
+    for number in range(sites):
+        _, public_key = new_key()
+        roster.append({"id": f"site-{number}", "examples": 1000, "key": public_key})
     return federation_settings(
         quorum=sites,
-        client=[{"id": f"site-{number}", "examples": 1000, "key": new_key()[1]} for number in range(sites)],
+        client=roster,
         privacy=PRIVACY | {"epsilon": epsilon},
         secure_aggregation={"colluding": colluding},
     )
@@ -36,7 +40,8 @@ def test_a_weak_fallback_has_its_epsilon_and_remedies_that_work():
     assert "larger secure_aggregation.colluding" in notice.remedy
     assert select_fallback(list_study_notices(masked_study(sites=6, epsilon=3.5))) == []
     assert select_fallback(list_study_notices(masked_study(sites=6, epsilon=4.0, colluding=2))) == []
-    assert select_fallback(add_study_notices(settings, [])) == []
+    # The notice belongs to the proposal, and is not added to the study's result.
+    assert select_fallback(add_study_notices(settings, found=[])) == []
 
 
 def test_more_collusion_is_no_remedy_for_three_sites():

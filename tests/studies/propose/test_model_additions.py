@@ -22,7 +22,9 @@ def study(privacy=PRIVACY, **table):
 
 @pytest.mark.parametrize(("privacy", "words"), [(PRIVACY, "with noise"), (EXACT, "without noise")])
 def test_the_review_says_what_site_effects_show(privacy, words):
-    (notice,) = set(list_study_notices(study(privacy, site_effects=True))) - set(list_study_notices(study(privacy)))
+    usual_notices = set(list_study_notices(study(privacy)))
+    notices_with_site_effects = set(list_study_notices(study(privacy, site_effects=True)))
+    (notice,) = notices_with_site_effects - usual_notices
     assert "size, outcome rate" in notice.sentence
     assert words in notice.sentence
     assert "Every holder of the model" in notice.detail
@@ -40,8 +42,9 @@ def test_the_review_says_what_site_effects_show(privacy, words):
     ],
 )
 def test_when_new_site_effects_count_as_weaker(privacy, earlier, is_weaker):
-    """Noised site effects are the default, so they are weaker only than an earlier private model without them."""
-    assert bool(list_weakenings(study(privacy, **earlier), study(privacy, site_effects=True))) == is_weaker
+    """Adding site effects weakens protection. A model with DP has them by default, so it may follow a mere count."""
+    weakenings = list_weakenings(study(privacy, **earlier), study(privacy, site_effects=True))
+    assert bool(weakenings) == is_weaker
 
 
 @pytest.mark.lengthy
@@ -51,14 +54,14 @@ def test_start_omits_features_that_a_member_cannot_run(tmp_path, monkeypatch):
     parties.admit("lyon", "genoa")
     (tmp_path / "parent/new.toml").write_text(DRAFT.replace("[table]", '[table]\npairs = "auto"\nsite_effects = true'))
 
-    def start(name, words):
-        output = parties.parent(f"start {words} --name {name} --purpose why --yes")
+    def start(name, arguments):
+        output = parties.parent(f"start {arguments} --name {name} --purpose why --yes")
         table = read_settings(parties.store, f"cardio.{name}").table
         required_version = read_requirement(parties.store, f"cardio.{name}").version
         return output, (table.pairs, table.site_effects, required_version)
 
-    def features_of(name, words):
-        _, features = start(name, words)
+    def features_of(name, arguments):
+        _, features = start(name, arguments)
         return features
 
     # Each tuple is (table.pairs, table.site_effects, the version of fedbucket that the study requires).
@@ -68,6 +71,7 @@ def test_start_omits_features_that_a_member_cannot_run(tmp_path, monkeypatch):
     assert features_of("old-draft", "federation.toml") == no_features
     assert features_of("old-again", "--from old-draft") == no_features
     assert features_of("count", "--from whole --set table.model=counts") == (False, False, "0.2.0")
+    # From here on, lyon's heartbeat reports a version that lacks both features.
     with monkeypatch.context() as patch:
         patch.setattr("fedbucket.protocol.consortium.heartbeats.__version__", "0.3.0")
         parties.run("lyon", "client run client.toml --once")

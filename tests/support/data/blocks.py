@@ -35,13 +35,19 @@ def visits(seed=0, rows=1200):
     is_unlabelled = random.random(rows) < 0.05
     outcomes = np.where(random.random(rows) < risk, "1", "0")
     frame["y"] = np.where(is_unlabelled, "", outcomes)
-    frame.loc[:1, "age"] = np.nan
+    frame.loc[[0, 1], "age"] = np.nan
     # Resample with replacement to get duplicates, but keep the two rows without an age.
     resampled_rows = np.append([0, 1], random.integers(rows, size=rows - 2))
     frame = frame.iloc[resampled_rows].reset_index(drop=True)
     persons = random.integers(rows // 3, size=rows)
-    # Persons 0 to 3 have no ID.
-    frame["id"] = [f"{random.choice(['p', 'P'])}{seed}x{person}" if person > 3 else "" for person in persons]
+
+    def spell_id(person):
+        if person <= 3:
+            return ""  # a few persons have no ID
+        initial = random.choice(["p", "P"])
+        return f"{initial}{seed}x{person}"
+
+    frame["id"] = [spell_id(person) for person in persons]
     frame["rare"] = np.where(frame.index.isin([5, 6, 7]), "yes", "no")
     return frame
 

@@ -22,10 +22,11 @@ class KillOnce:
         self.process = process
 
     def __call__(self, item):
+        victim = self.process or os.getpid()
         with suppress(FileExistsError):
-            self.marker.touch(exist_ok=False)
-            self.marker.write_text(str(self.process or os.getpid()))
-            os.kill(self.process or os.getpid(), signal.SIGKILL)
+            self.marker.touch(exist_ok=False)  # raises on every call but the first
+            self.marker.write_text(str(victim))
+            os.kill(victim, signal.SIGKILL)
         return self.call(item)
 
 

@@ -76,12 +76,16 @@ def fit(table, rows, epsilon=4.0, clients=4, rounds=15, seed=0, held_out=None):
 
 
 def write_csv(path, table, rows):
-    cells = {
-        name: np.array(column.levels)[rows.values[name]] if column.kind == "category" else rows.values[name]
-        for name, column in table.columns.items()
-    }
+    cells = {}
+    for name, column in table.columns.items():
+        if column.kind == "category":
+            cells[name] = [column.levels[code] for code in rows.values[name]]
+        else:
+            cells[name] = rows.values[name]
     with path.open("w", newline="") as file:
-        csv.writer(file).writerows([list(cells), *zip(*cells.values(), strict=True)])
+        writer = csv.writer(file)
+        writer.writerow(cells.keys())
+        writer.writerows(zip(*cells.values(), strict=True))
     return path
 
 

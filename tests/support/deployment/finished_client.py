@@ -9,7 +9,7 @@ from fedbucket.protocol.settings import read_federation
 
 def deploy(run, folder):
     """Copy a run's parent bucket and client a's data and private state into `folder`, and return a's client.toml."""
-    study = run.parents[1] / "study"
+    study = run.parents[1] / "study"  # `run` is ROOT/runs/study, and its settings are in ROOT/study
     shutil.copytree(run / "buckets/parent", folder / "parent")
     shutil.copytree(run / "private/a", folder / "state")
     shutil.copy(study / "clients/a.csv", folder)

@@ -135,11 +135,11 @@ def weight_files(draw: st.DrawFn, shapes: Mapping[str, tuple[int, ...]], metadat
     header: dict[str, Any] = {"__metadata__": dict(metadata)}
     body = b""
     for name, shape in shapes.items():
-        dtype = draw(st.sampled_from(("F32", *_SPECIAL_VALUES)))
+        dtype = draw(st.sampled_from(("F32", *_SPECIAL_VALUES)))  # F32 is listed twice, to make it more likely
         struct_format, bit_patterns = _SPECIAL_VALUES[dtype]
         count = prod(shape)
-        # Repeating an option makes it more likely. Here that favours the last two values, which are finite.
-        values = draw(st.lists(st.sampled_from((*bit_patterns[-2:], *bit_patterns)), min_size=count, max_size=count))
+        finite_patterns = bit_patterns[-2:]  # these are also listed twice
+        values = draw(st.lists(st.sampled_from((*finite_patterns, *bit_patterns)), min_size=count, max_size=count))
         data = b"".join(struct.pack(struct_format, value) for value in values)
         header[name] = {"dtype": dtype, "shape": list(shape), "data_offsets": [len(body), len(body) + len(data)]}
         body += data
@@ -149,7 +149,8 @@ def weight_files(draw: st.DrawFn, shapes: Mapping[str, tuple[int, ...]], metadat
     if draw(st.integers(0, 3)) == 0:
         text = draw(corrupted_documents(text))
     # The file starts with the length of its header. The correct length is the likeliest single option.
-    length = draw(st.sampled_from((len(text),) * 6 + (len(text) + len(body), *_HEADER_LENGTHS)))
+    wrong_lengths = [len(text) + len(body), *_HEADER_LENGTHS]
+    length = draw(st.sampled_from([len(text)] * 6 + wrong_lengths))
     data = length.to_bytes(8, "little") + text + body
     if draw(st.integers(0, 3)) == 0:
         return draw(corrupted_bytes(data))

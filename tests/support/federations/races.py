@@ -27,9 +27,10 @@ def schedules(prepare: Callable[[], Federation], first: Act, second: Act) -> lis
         federation = prepare()
         turns = Turns()
         federation.watch = turns.watch
-        turns.run([partial(act, federation)], choose=min)
+        turns.run([partial(act, federation)], choose=min)  # any chooser will do for a single function
         calls += turns.calls
-    return [*interruptions(calls), *(Random(seed).choice for seed in range(50))]
+    random_schedules = [Random(seed).choice for seed in range(50)]
+    return [*interruptions(calls), *random_schedules]
 
 
 def race(prepare: Callable[[], Federation], first: Act, second: Act, choose: Chooser) -> Federation:

@@ -16,12 +16,16 @@ def draw(count, seed, classes=2, level=0.0, mean_age=0.0, interaction=0.0):
     """Return rows whose score is level + dose + interaction × age × (dose + 1.5 × [ward is c]) + logistic noise.
 
     The target is the score, cut into `classes` classes. If `classes` is 0, the target is the score itself.
+    The column "noise" is an input without any effect.
     """
     generator = np.random.default_rng(seed)
     age, dose, noise = generator.normal([mean_age, 0, 0], 1, (count, 3)).T
     ward = generator.integers(3, size=count)
     score = level + dose + interaction * age * (dose + 1.5 * (ward == 2)) + generator.logistic(size=count)
-    target = np.digitize(score, range(classes - 1)) if classes else score
+    target = score
+    if classes:
+        class_boundaries = range(classes - 1)
+        target = np.digitize(score, class_boundaries)
     return columns_of(age=age, dose=dose, noise=noise, ward=ward, y=target)
 
 

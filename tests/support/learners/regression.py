@@ -18,8 +18,11 @@ def pool(sites):
     """Return one data frame of all sites' rows, with categories as strings and an added column `site`."""
     frame = pd.DataFrame(dict(join_columns(sites).values))
     for name, levels in CATEGORIES.items():
-        frame[name] = np.array(list(levels))[frame[name]]
-    return frame.assign(site=np.repeat(np.arange(len(sites)), [len(rows) for rows in sites]))
+        codes = frame[name]
+        frame[name] = np.array(list(levels))[codes]
+    rows_per_site = [len(rows) for rows in sites]
+    frame["site"] = np.repeat(np.arange(len(sites)), rows_per_site)
+    return frame
 
 
 def write_sites(folder, frame):

@@ -70,7 +70,8 @@ def write_study(folder: Path, model, target, count=1500):
     dose_range = ", range = [0, 5]"
     seen_range = ", range = [2010-01-01, 2020-01-01]"
     train_section = "train = { learning_rate = 1.0 }"
-    if model == "additive":
+    dose_if_missing = '"column"' if target == "binary" else "1.0"  # an indicator column, or a fixed value
+    if model == "additive":  # it can find ranges by itself, and has no [train] section
         age_range = seen_range = train_section = ""
     declared_examples = count * 85 // 100  # about 80 % of the rows are training rows, and this adds a margin
     (folder / "clients").mkdir(parents=True)
@@ -87,7 +88,7 @@ model = "{model}"
 [table.columns]
 outcome = {target_column}
 age = {{ kind = "numeric"{age_range} }}
-dose = {{ kind = "numeric", missing = {'"column"' if target == "binary" else 1.0}{dose_range} }}
+dose = {{ kind = "numeric", missing = {dose_if_missing}{dose_range} }}
 ward = {{ kind = "category", levels = ["north", "south", "007", "true", "3"] }}
 seen = {{ kind = "date", format = "%d.%m.%Y"{seen_range} }}
 """)

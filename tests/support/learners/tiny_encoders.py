@@ -35,7 +35,8 @@ def save_encoder(folder, reads, **settings):
         # "zebra" has no row in the weights, so that the encoder fails on any text with it.
         config = transformers.BertConfig(vocab_size=len(vocabulary) - 1, max_position_embeddings=34, **SIZES)
         model = transformers.BertModel(config)
-    (folder / "config.json").write_text(json.dumps(json.loads(model.config.to_json_string()) | settings))
+    default_settings = json.loads(model.config.to_json_string())
+    (folder / "config.json").write_text(json.dumps(default_settings | settings))
     model.save_pretrained(folder / "saved")
     (folder / "saved/model.safetensors").rename(folder / "model.safetensors")
     return folder

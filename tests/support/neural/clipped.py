@@ -1,4 +1,7 @@
-"""Compute the sum of a batch's clipped per-example gradients, with the production code or with a plain loop."""
+"""Compute the sum of a batch's clipped per-example gradients, with the production code or with a plain loop.
+
+A *slot* is a position in the batch. It holds a row's index, or PADDING_SLOT.
+"""
 
 import math
 from collections.abc import Iterator
@@ -28,7 +31,9 @@ def narrow_sums(wanted: bool = True) -> Iterator[None]:
 
 def in_order(rows: int, declared: int | None = None) -> Slots:
     """Return slots for `declared` examples, with `rows` rows in order at the start and padding after them."""
-    positions = np.arange(count_slots(declared or rows or 1))
+    if not declared:
+        declared = max(rows, 1)
+    positions = np.arange(count_slots(declared))
     return np.where(positions < rows, positions, PADDING_SLOT)
 
 

@@ -36,7 +36,8 @@ def gradients(weights, batch, seeds):
 def answer(round_, call, rows, **options):
     """Answer a round with the method named `call`, which is one of CALLS. `rows` is (inputs, targets)."""
     if call == "train":
-        model = torch.nn.Linear(rows[0].shape[1], 1, bias=False)
+        inputs = rows[0]
+        model = torch.nn.Linear(inputs.shape[1], 1, bias=False)
         return round_.train(model, rows, torch.nn.functional.mse_loss, **options)
     return round_.submit_gradients(gradients, rows, **options)
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 
-class Last(nn.Module):
+class OutputOnly(nn.Module):
     """Returns only the output of a recurrent or attention layer, without its state or attention weights."""
 
     def __init__(self, layer: nn.Module) -> None:
@@ -75,7 +75,7 @@ def _heads(draw: Random, width: int) -> int:
 
 
 def _attention(draw: Random, tokens: int, width: int) -> nn.Module:
-    return Last(nn.MultiheadAttention(width, _heads(draw, width), batch_first=True))
+    return OutputOnly(nn.MultiheadAttention(width, _heads(draw, width), batch_first=True))
 
 
 def _conv2d(draw: Random, tokens: int, width: int) -> nn.Module:
@@ -93,7 +93,7 @@ BODIES: Mapping[str, Callable[[Random, int, int], nn.Module]] = {
         nn.Conv1d(tokens, draw.randint(2, 20), 3, padding=1), nn.Tanh()
     ),
     "conv2d": _conv2d,
-    "lstm": lambda draw, tokens, width: Last(nn.LSTM(width, draw.randint(2, 13), batch_first=True)),
+    "lstm": lambda draw, tokens, width: OutputOnly(nn.LSTM(width, draw.randint(2, 13), batch_first=True)),
     "attention": _attention,
     "transformer": Encoder,
     "layer norm": lambda draw, tokens, width: nn.Sequential(nn.Linear(width, 11), nn.LayerNorm(11), nn.GELU()),

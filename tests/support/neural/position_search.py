@@ -25,17 +25,17 @@ from tests.support.neural.clipped import clipped_gradient_sum, in_order, narrow_
 from tests.support.neural.position_models import BODIES
 from tests.support.neural.uneven import uneven_rounding
 
-KINDS = 4  # distinct rows; few suffice, because the search is about their positions
+DISTINCT_ROWS = 4  # few suffice, because the search is about their positions
 # Each comparison draws one entry from each of these tuples. A repeated entry is drawn more often.
 MICRO_BATCHES = (1, 16, 48, 64, 100, 1024)
-ROWS = ((5, 40), (5, 40), (5, 40), (100, 400))  # the fewest and the most copies of each distinct row
+COPY_RANGES = ((5, 40), (5, 40), (5, 40), (100, 400))  # the fewest and the most copies of each distinct row
 DTYPES = (torch.float32, torch.float32, torch.float32, torch.float64)
 THREADS = (1, 2, 16)
 SCALES = (1e-30, 1.0, 1e9, 1e9, 1e12)  # the scales of the last layer's weights: negligible, ordinary, and magnifying
 OUTLIER_FACTORS = (1.0, 1e30, math.nan, 1e-42)  # the removed row is multiplied by one of these
 # In clip norms. The control must exceed this value, to show that the search can detect a leak on this machine.
 CONTROL = 5.0
-PATIENCE = 200  # the search stops waiting for such a control after this many comparisons
+MAX_CONTROL_ATTEMPTS = 200  # the search stops waiting for such a control after this many comparisons
 UNEVEN = 1 / 3  # the share of comparisons in which rounding is forced to depend on a row's position
 NARROW = 1 / 2  # the share of comparisons that add gradients in float32, as is done for large models
 SPARSE = 1 / 2  # the share of comparisons in which a third of the slots are empty, as under DP-SGD
@@ -102,13 +102,13 @@ def compare(draw: Random, layer: str, device: str) -> Compared:
 
 
 def timed(seconds: float, comparisons: Iterator[Compared], clock: Callable[[], float]) -> list[Compared]:
-    """Collect comparisons for `seconds`, and then until a control exceeds CONTROL or there are PATIENCE comparisons."""
+    """Collect comparisons for `seconds`, and then until a control exceeds CONTROL or its attempts run out."""
     end = clock() + seconds
     results = [next(comparisons)]
 
     def awaits_control() -> bool:
         largest_control = max(comparison.control for comparison in results)
-        return largest_control <= CONTROL and len(results) < PATIENCE
+        return largest_control <= CONTROL and len(results) < MAX_CONTROL_ATTEMPTS
 
     while clock() < end or awaits_control():
         results.append(next(comparisons))
@@ -128,7 +128,7 @@ def hostile(draw: Random, layer: str, scale: float) -> tuple[nn.Module, Tensor, 
     tokens = draw.randint(5, 40)
     width = draw.randint(4, 40)
     body = nn.Sequential(BODIES[layer](draw, tokens, width), nn.Flatten())
-    distinct_rows = torch.randn(KINDS, tokens, width)
+    distinct_rows = torch.randn(DISTINCT_ROWS, tokens, width)
     with torch.no_grad():
         features = torch.cat([body(row[None]) for row in distinct_rows]).double()
         # Remove from random weights their projection on the space that the features span.
@@ -139,10 +139,11 @@ def hostile(draw: Random, layer: str, scale: float) -> tuple[nn.Module, Tensor, 
         head.weight.copy_(torch.stack([torch.zeros_like(weights), scale * weights]))
         # The bias cancels the mean output that remains after rounding to float32.
         head.bias.copy_(-(features.float() @ head.weight.T).mean(0))
-    permutation = draw.sample(range(KINDS), KINDS)
-    copies = draw.randint(*draw.choice(ROWS))
+    permutation = draw.sample(range(DISTINCT_ROWS), DISTINCT_ROWS)
+    fewest_copies, most_copies = draw.choice(COPY_RANGES)
+    copies = draw.randint(fewest_copies, most_copies)
     order = permutation * copies
-    targets = torch.tensor(draw.choices((0, 1), k=KINDS))
+    targets = torch.tensor(draw.choices((0, 1), k=DISTINCT_ROWS))
     return nn.Sequential(body, head), distinct_rows[order], targets[order]
 
 

@@ -43,7 +43,8 @@ def write_data(path: Path, examples: int = 12, validation: int = 5, seed: int = 
         if count:
             inputs = generator.standard_normal((count, 2)).astype(np.float32)
             arrays[f"{split}_inputs"] = inputs
-            arrays[f"{split}_targets"] = (inputs @ [[1, -1, 0], [0, -1, 1]]).argmax(axis=1)
+            class_scores = inputs @ [[1, -1, 0], [0, -1, 1]]
+            arrays[f"{split}_targets"] = class_scores.argmax(axis=1)
     np.savez(path, **arrays)
     return path
 

@@ -40,9 +40,9 @@ def make_task(**functions):
 
 
 def trainer(task, settings, deployed=False):
+    """Return alder's local training. With `deployed`, it logs its warnings about the data, as at a real site."""
     random = np.random.default_rng(0)
     client = client_settings("alder", settings)
-    # `tells` makes the training log its warnings about the data.
     return LocalTraining(client, Path(), random.standard_normal, random.random, load=lambda *_: task, tells=deployed)
 
 

@@ -64,7 +64,7 @@ def make_rounds(
             }
         )
     rounds[-1] |= {"metrics": {"accuracy": 0.931}}
-    for number in void:
+    for number in void:  # a void round keeps the previous model
         rounds[number] |= {"metrics": rounds[number - 1]["metrics"], "relative_change": 0.0}
     return rounds
 
@@ -134,10 +134,12 @@ def compared(
         alone: the scores of the local-only models, by metric and client.
         half: the half-width of each interval.
     """
-    clients = list(next(iter(alone.values())))
+    first_metric = next(iter(alone))
+    clients = list(alone[first_metric])
     alone_by_client = {client: {name: values[client] for name, values in alone.items()} for client in clients}
     signs = {name: -1 if is_error(name) else 1 for name in federated}  # so that a positive gain is always better
-    baselines = {"pooled": pooled, "constant": constant, "alone": {n: fmean(alone[n].values()) for n in alone}}
+    mean_alone = {name: fmean(scores.values()) for name, scores in alone.items()}
+    baselines = {"pooled": pooled, "constant": constant, "alone": mean_alone}
 
     def gains(over: Mapping[str, float]) -> Json:
         return {name: gain(signs[name] * (federated[name] - over[name]), half) for name in federated}
@@ -178,7 +180,7 @@ def plain() -> tuple[Json, list[Json]]:
 def private() -> tuple[Json, list[Json]]:
     """Return a run with DP that has void rounds, a round without timings, and clients that miss rounds."""
     rounds = make_rounds(names(10), 40, void=(7, 12, 13))
-    rounds[3] |= {"absent": ["client-03"], "cohort": names(10)[:2] + names(10)[3:]}
+    rounds[3] |= {"absent": ["client-03"], "cohort": [name for name in names(10) if name != "client-03"]}
     rounds[9] |= {"withdrawn": ["client-02"], "rejected": {"client-05": "non-finite"}, "cohort": names(10)[5:]}
     rounds[9] |= {"left_out": ["client-04"]}
     rounds[11] |= {"seconds": {}, "spans": []}
@@ -318,7 +320,7 @@ class Page(HTMLParser):
         self.elements.append((tag, dict(attrs), svg_depth))
         if tag not in VOID_ELEMENTS:
             self.open.append(tag)
-        if tag == "dd":
+        if tag == "dd":  # separate a definition from its term
             self.texts.append(" ")
         if tag == "tr":
             self.rows.append([])
@@ -345,7 +347,7 @@ class Page(HTMLParser):
     @property
     def figures(self) -> list[dict[str, str | None]]:
         """The attributes of the figures that a screen reader announces, which excludes the marks in tables."""
-        outermost = [attrs for tag, attrs, depth in self.elements if tag == "svg" and not depth]
+        outermost = [attrs for tag, attrs, depth in self.elements if tag == "svg" and depth == 0]
         return [attrs for attrs in outermost if attrs.get("aria-hidden") != "true"]
 
     def attributes(self, name: str) -> list[str]:
