@@ -145,13 +145,18 @@ class _ValidationView:
         return {site: part.metrics[name] for site, part in self.findings.sites.items() if part and name in part.metrics}
 
     def describe_sites(self) -> Iterator[str]:
-        """Yield the range of each leading figure over the sites."""
+        """Yield the range of each leading figure over the sites, with a caveat if it may be due to chance or noise."""
         for name in self.leading:
             estimates = self._estimates_by_site(name)
             if len(estimates) > 1:
                 lowest, *_, highest = sorted(estimates, key=lambda site: estimates[site].value)
                 low, high = _format_extremes(name, estimates[lowest], estimates[highest])
-                yield f"{capitalize_first(_phrase(name))} ranged from {low} at {lowest} to {high} at {highest}."
+                sentence = f"{capitalize_first(_phrase(name))} ranged from {low} at {lowest} to {high} at {highest}."
+                _, top_of_lowest = estimates[lowest].ends
+                bottom_of_highest, _ = estimates[highest].ends
+                if bottom_of_highest <= top_of_lowest:
+                    sentence += " Their intervals overlap."
+                yield sentence
 
     def list_miscalibrated(self) -> Iterator[Notice]:
         """Warn of sites where observed over expected is significantly far from 1. The overall ratio can hide them."""
@@ -170,7 +175,7 @@ class _ValidationView:
     def list_withheld(self) -> Iterator[Notice]:
         """Yield a notice for the sites that did not answer, and one per reason why a figure is withheld.
 
-        This covers the leading figures, overall and by site, and the overall errors of a numeric outcome.
+        This covers the leading figures, and the errors of a numeric outcome.
         """
         missing_sites = [site for site, part in self.findings.sites.items() if part is None]
         if missing_sites:
@@ -178,7 +183,7 @@ class _ValidationView:
 
         parts = {"overall": self.findings.overall}
         parts |= {f"at {site}": part for site, part in self.findings.sites.items() if part}
-        for name in self.leading:
+        for name in (*self.leading, "mae", "rmse"):
             places_by_reason: dict[str, list[str]] = {}
             for place, part in parts.items():
                 if name in part.withheld:
@@ -187,9 +192,6 @@ class _ValidationView:
                 yield Notice(
                     "withheld", f"{capitalize_first(_phrase(name))} is withheld {series(affected_places)}: {reason}."
                 )
-        for name, reason in self.findings.overall.withheld.items():
-            if name in ("mae", "rmse"):
-                yield Notice("withheld", f"{capitalize_first(_phrase(name))} is withheld overall: {reason}.")
 
     def list_exhibits(self) -> Iterator[Exhibit]:
         yield self._tabulate("validation", "Performance", {f"Estimate ({self.interval})": self.findings.overall})

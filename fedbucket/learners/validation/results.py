@@ -168,7 +168,8 @@ class ValidationResults:
             scale = f" on the {summary.scale} scale"
         note = (
             f"Heterogeneity of {summary.sites} sites: I² = {100 * summary.i_squared:.0f} %, "
-            f"τ² = {summary.tau_squared:.3g}{scale}. The summary is their mean, not the figure of the pooled rows."
+            f"τ² = {summary.tau_squared:.3g}{scale}. The summary is their mean, not the figure of the pooled rows. "
+            "If the sites' intervals are wide, as with privacy noise, a low I² does not show that the sites agree."
         )
         if missing:
             note += f" It lacks {series(list(missing))}."

@@ -113,17 +113,22 @@ class ValueSums(OutcomeSums):
         mean_signed = _estimate_mean(signed, squares_bound, moments, excess=1.0, widest=math.inf)
         mean_absolute = _estimate_mean(absolute, squares_bound, moments, excess=1.0)
 
+        mae = _rescale(mean_absolute, limit, least=0.0)
+        rmse = _rescale(mean_square, limit, least=0.0, power=0.5)
         figures = {
             "r2": r2,
             "mean_error": _rescale(mean_signed, limit),
-            "mae": _rescale(mean_absolute, limit, least=0.0),
-            "rmse": _rescale(mean_square, limit, least=0.0, power=0.5),
+            "mae": mae,
+            "rmse": _bound_by_mae(rmse, mae),
         }
         notes = []
+        if isinstance(r2, Estimate):
+            notes.append("The interval of r² is conservative: it can be several times as wide as a bootstrap interval.")
         if evaluation.clipping or self.is_noised:
             notes.append(
-                f"Prediction errors were clipped at {format_significant(limit)}. If a few errors are far larger, the "
-                "true figures lie outside their intervals: r² is then usually lower, and the errors are higher."
+                f"Prediction errors, and the outcomes' distances from their median, were clipped at "
+                f"{format_significant(limit)}. If a few are far larger, the true figures lie outside their intervals: "
+                "r² is then usually lower, and the errors are higher."
             )
         return Findings(moments.rows, figures, notes=tuple(notes))
 
@@ -201,6 +206,16 @@ def _allow_for_skew(mean: Figure) -> Figure:
     relative_margin = min((high - mean.value) / mean.value, 2.0)
     # exp(margin) alone would give a log-normal upper end. The term with `_SKEW` widens mainly the uncertain means.
     return estimate_from_bounds(mean.value, low, mean.value * math.exp(relative_margin * (1 + _SKEW * relative_margin)))
+
+
+def _bound_by_mae(rmse: Figure, mae: Figure) -> Figure:
+    """Raise the lower end of the RMSE's interval to that of the MAE, because the true RMSE is never below the MAE."""
+    if isinstance(rmse, str) or isinstance(mae, str):
+        return rmse
+    low, high = rmse.ends
+    mae_low, _ = mae.ends
+    floor = min(mae_low, rmse.value)  # the interval must still contain its estimate
+    return estimate_from_bounds(rmse.value, max(low, floor), high)
 
 
 def _rescale(mean: Figure, limit: float, least: float = -math.inf, power: float = 1.0) -> Figure:

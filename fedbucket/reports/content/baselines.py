@@ -159,7 +159,10 @@ def _describe_significant_gains(run: RunFacts, name: str) -> Iterator[str]:
     if len(intervals) == len(gains):
         won = sum(low > 0 for low, _ in intervals)
         lost = sum(high < 0 for _, high in intervals)
-        yield f"The gain was statistically significant at {won or 'none'} of the sites, and a loss at {lost or 'none'}."
+        yield (
+            f"The model was significantly better at {won or 'none'} of the sites, "
+            f"and significantly worse at {lost or 'none'}."
+        )
 
 
 def _answer_from_leading_metric(run: RunFacts) -> Answer | None:

@@ -191,6 +191,25 @@ def test_a_withheld_rmse_gets_a_notice(generator):
     assert "root mean squared error is withheld overall: the reason" in str(notice)
 
 
+@pytest.mark.parametrize(("bias", "has_caveat"), [(0, True), (100, False)])
+def test_range_over_sites_has_a_caveat_if_the_intervals_overlap(bias, has_caveat, generator):
+    table = TABLES["values"]()
+    sites = sites_of("values", 200, 200)
+    sites["site-1"].values["p"] += bias
+    results = run_study(table, sites, None, generator)
+    overall = results.pop(ALL)
+    summary = ValidationResults(overall, results, {}, "rows", ()).to_fields()
+    settings = table_settings(rounds=1, table=table.model_dump(mode="json", exclude_unset=True))
+    _, mean_error_range = present_validation(settings, summary).context
+    assert ("intervals overlap" in mean_error_range) == has_caveat
+
+
+def test_private_rmse_interval_starts_no_lower_than_that_of_the_mae(generator):
+    figures = run_study(TABLES["values"](), sites_of("values", 1000, 1000), 2.0, generator)[ALL].figures
+    assert figures["rmse"].low == figures["mae"].low
+    assert figures["rmse"].low > 0
+
+
 def test_private_intervals_allow_for_clipped_outliers(generator):
     predictions = generator.normal(size=20_000)
     outcomes = predictions + generator.normal(size=len(predictions))

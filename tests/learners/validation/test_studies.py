@@ -209,7 +209,7 @@ def test_a_model_of_mostly_zero_costs_is_validated_with_a_range(frames, tmp_path
 @pytest.mark.lengthy
 def test_a_private_validation_warns_of_clipped_errors(frames):
     run("new", "check", "--validate-column", "age", "--target", "days", "--from", "east.csv", "north.csv", "west.csv")
-    assert "errors were clipped at" in text(run("run", "check/federation.toml", "--simulate"))
+    assert "were clipped at" in text(run("run", "check/federation.toml", "--simulate"))
 
 
 @pytest.mark.lengthy

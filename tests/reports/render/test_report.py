@@ -421,7 +421,7 @@ def test_site_rows_lead_if_as_many_as_the_test_set(rows, is_first) -> None:
     assert answer.startswith("On their own held-out rows, 3 of 10 sites did better") == is_first
     # The local-only mean is (3 × 70 % + 7 × 90 %) / 10 = 84 %.
     assert ("was 80.0 %, against 84.0 % for local-only" in " ".join(answer.split())) == is_first
-    assert ("significant at 3 of the sites, and a loss at 7" in report.text) == is_first
+    assert ("better at 3 of the sites, and significantly worse at 7" in report.text) == is_first
     assert "On 449 test rows" in report.text
 
 
