@@ -90,7 +90,8 @@ def _format_options(options: Sequence[click.Parameter], context: click.Context) 
             continue
         flag, help_text = record
         description = " ".join(help_text.split())
-        lines.append(f"- `{flag.removesuffix(' RANGE')}`: {description}")
+        flag = flag.removesuffix(" RANGE")  # click names a bounded number's type "INTEGER RANGE" or "FLOAT RANGE"
+        lines.append(f"- `{flag}`: {description}")
     return lines
 
 

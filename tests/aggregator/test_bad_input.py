@@ -31,6 +31,7 @@ from tests.support.stores.watched import CountingStore
 SHAPES = {name: array.shape for name, array in FIRST.items() if array.dtype.kind == "f"}
 METADATA = {"federation": "orchard", "round": "0", "client": "birch"}
 A_PICKLE = b"\x80\x04\x95\x1b\x00\x00\x00\x00\x00\x00\x00\x8c\x08builtins\x8c\x05print\x93\x94\x8c\x02hi\x85\x94R\x94."
+A_ZIP = b"PK\x03\x04" + bytes(200)
 MODEL_HEADER = 1000  # an upper bound, in bytes, on the header of the test model FIRST
 
 
@@ -38,7 +39,7 @@ MODEL_HEADER = 1000  # an upper bound, in bytes, on the header of the test model
 @given(
     hostile.weight_files(SHAPES, METADATA)
     | st.binary(max_size=300)
-    | st.sampled_from((b"", A_PICKLE, b"PK\x03\x04" + bytes(200), bytes(10**6)))
+    | st.sampled_from((b"", A_PICKLE, A_ZIP, bytes(10**6)))
 )
 def test_only_valid_uploads_are_accepted(data: bytes):
     federation = Federation(federation_settings(rounds=1)).start()
@@ -55,7 +56,8 @@ def test_only_valid_uploads_are_accepted(data: bytes):
     assert receipt is not None
     assert receipt.detail is None or len(receipt.detail) <= 300
     assert (receipt.outcome == "accepted") == is_valid_update(data)
-    assert sum(store.asked for store in stores) <= 4 * (len(data) + MODEL_HEADER)
+    bytes_requested = sum(store.asked for store in stores)
+    assert bytes_requested <= 4 * (len(data) + MODEL_HEADER)
 
 
 @pytest.mark.parametrize("length", [100_000_000, 100_000_001])
@@ -68,7 +70,8 @@ def test_huge_header_is_refused_unread(length: int, elements: int, code: str):
     bucket.create(str(key), length.to_bytes(8, "little") + text.ljust(length))
     study_settings = federation_settings(rounds=1)
     # Only the model's header matters, because the sizes of its tensors determine the largest allowed update.
-    model = WeightFile(bucket, "model", "1", Layout({"w": Tensor("w", "F32", (elements,), 0, 4 * elements)}, {}, 80, 0))
+    tensor = Tensor("w", "F32", (elements,), begin=0, end=4 * elements)
+    model = WeightFile(bucket, "model", "1", Layout({"w": tensor}, metadata={}, data_begin=80, size=0))
     store = CountingStore(bucket)
     receipt = validate_answer(store, study_settings, study_settings.declared("birch"), key, model)
     assert receipt.code == code
@@ -100,27 +103,34 @@ def is_valid_update(data: bytes) -> bool:
     """Decide independently whether `data` is a valid update of FIRST. Duplicate header keys are invalid."""
     try:
         arrays = {name: _decode_tensor(entry) for name, entry in safetensors.deserialize(data)}
-        header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")], object_pairs_hook=_reject_duplicates)
-        header.pop("__metadata__")
+        header = json.loads(_header_bytes(data), object_pairs_hook=_reject_duplicates)
+        if "__metadata__" not in header:
+            return False
     except (safetensors.SafetensorError, ValueError, KeyError):
         return False
     if {name: array.shape for name, array in arrays.items()} != SHAPES or not _metadata_fits(data):
         return False
     largest = float(np.finfo(np.float32).max)
-    with np.errstate(invalid="ignore"):  # a signalling NaN
+    with np.errstate(invalid="ignore"):  # casting a signalling NaN would warn
         floating = [array.astype(np.float64) for array in arrays.values() if array.dtype.kind == "f"]
     return len(floating) == len(arrays) and all(bool(np.all(np.abs(array) <= largest)) for array in floating)
+
+
+def _header_bytes(data: bytes) -> bytes:
+    """Return a safetensors file's JSON header, which follows the 8 bytes that state its length."""
+    length = int.from_bytes(data[:8], "little")
+    return data[8 : 8 + length]
 
 
 def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     fields = dict(pairs)
     if len(fields) != len(pairs):
-        raise ValueError("a name twice")
+        raise ValueError("duplicate key")
     return fields
 
 
 def _metadata_fits(data: bytes) -> bool:
-    header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
+    header = json.loads(_header_bytes(data))
     metadata = header.get("__metadata__", {})
     return "metrics" not in metadata and all(metadata.get(name) == value for name, value in METADATA.items())
 

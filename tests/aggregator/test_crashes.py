@@ -63,8 +63,11 @@ def test_a_crash_at_any_call_of_a_run_changes_nothing(
         try:
             federation.run(retries=redelivered)
             assert plan.crashed
-            assert federation.models == (undisturbed if settings is SETTINGS else models_of_uploads(federation))
-            assert len(federation.uploads()) == 2 * settings.rounds
+            if settings is DP_SETTINGS:  # the noise differs from run to run
+                assert federation.models == models_of_uploads(federation)
+            else:
+                assert federation.models == undisturbed
+            assert len(federation.uploads()) == len(PAIR) * settings.rounds
             assert federation.ending().round == settings.rounds
             federation.assert_sound()
         except AssertionError as failure:

@@ -121,20 +121,22 @@ class Game:
 
         silent = absent | {liar for liar, move in plan.items() if move.action == "silent"} | set(missing)
         responders = [client for client in active if client not in silent]
+        # A share is refused if a Byzantine dealer made it unreadable, or a Byzantine recipient claims that it is.
         refusals: set[Dispute] = {(liar, client) for liar, move in plan.items() for client in move.cheated}
         refusals |= {(dealer, liar) for liar, move in plan.items() for dealer in move.accused}
         refused_by = {dealer: [client for client in responders if (dealer, client) in refusals] for dealer in members}
         shares = {dealer: len(responders) - len(clients) for dealer, clients in refused_by.items()}
-        lacking = {dealer: self.quorum - count for dealer, count in shares.items()}
-        if max(lacking.values()) <= 0:
+        missing_shares = {dealer: self.quorum - count for dealer, count in shares.items()}
+        if max(missing_shares.values()) <= 0:
             return None
 
-        disputes = disputes_of(lacking, refused_by)
+        disputes = disputes_of(missing_shares, refused_by)
         return add_faults(before, len(self.liars), disputes, silent=() if disputes else silent)
 
     def _canonical_form(self, outcome: Outcome) -> object:
         """Return the disputes and suspects, with honest clients numbered in order of appearance."""
         names = {liar: liar for liar in self.liars}
+        # Sort by which parties are Byzantine, so that more equivalent states get the same numbers.
         for dispute in sorted(outcome.disputes, key=lambda pair: [client in self.liars for client in pair]):
             for client in dispute:
                 names.setdefault(client, str(len(names)))
@@ -154,11 +156,11 @@ def test_two_attackers_void_three_rounds(liars: str) -> None:
 
 
 def test_smallest_cover_of_the_disputes_is_excluded() -> None:
-    assert smallest_cover([("a", "b")]) == {"a"}, "of two the dealer"
+    assert smallest_cover([("a", "b")]) == {"a"}, "a tie is decided against the dealer"
     assert smallest_cover([("a", "c"), ("b", "c")]) == {"c"}
     assert smallest_cover([("a", "c"), ("b", "c")], suspects=["a", "b"]) == {"a", "b"}
     assert smallest_cover([("a", "c"), ("b", "c")], suspects=["a", "b"], colluding=1) == {"c"}, (
-        "one is at fault at most"
+        "only one client can be Byzantine, so both suspects cannot be at fault"
     )
     assert smallest_cover([]) == set()
 

@@ -53,7 +53,9 @@ def test_change_under_the_same_version_is_detected(bucket: Bucket) -> None:
     hashed_object = HashedObject(bucket, "a")
     original = bucket.read("a")
     for position in (0, 63, 64, SIZE - 1):
-        forge(bucket, original[:position] + bytes([original[position] ^ 1]) + original[position + 1 :])
+        changed = bytearray(original)
+        changed[position] ^= 1
+        forge(bucket, bytes(changed))
         with pytest.raises(VersionMismatch, match="changed after it was hashed"):
             read(hashed_object, position, 1)
     forge(bucket, original)

@@ -36,7 +36,7 @@ from tests.support.settings import federation_settings
 from tests.support.stores.backends import BACKENDS
 
 DTYPES = ("F64", "F32", "F16", "BF16")
-Wide = dict[str, NDArray[np.float64]]  # tensors by name, widened to float64
+Float64Tensors = dict[str, NDArray[np.float64]]  # by name
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class Case:
     seed: int
 
     @property
-    def values(self) -> list[Wide]:
+    def values(self) -> list[Float64Tensors]:
         """The values of the model and then of each update, in float64."""
         generator = np.random.default_rng(self.seed)
         return [
@@ -73,7 +73,7 @@ def round_to_dtype(dtype: str, values: NDArray[np.float64]) -> NDArray[np.float6
 
 
 def encode_file(
-    shapes: Mapping[str, tuple[int, ...]], dtypes: Mapping[str, str], values: Wide, order: list[str]
+    shapes: Mapping[str, tuple[int, ...]], dtypes: Mapping[str, str], values: Float64Tensors, order: list[str]
 ) -> bytes:
     """Return a weight file that keeps its tensors in this order."""
     header = layout.encode_header({name: (dtypes[name], shapes[name]) for name in shapes}, {}, order)
@@ -127,7 +127,7 @@ def expected(case: Case) -> dict[str, Callable[[str], NDArray[np.float64]]]:
         return total / float(sum(case.weights))
 
     def trimmed(name: str) -> NDArray[np.float64]:
-        cut = (len(updates) - 1) // 2
+        cut = (len(updates) - 1) // 2  # as many values from each end as possible
         total = np.zeros(model[name].shape)
         for row in np.sort(rows(name), axis=0)[cut : len(updates) - cut]:
             total = total + row
@@ -142,7 +142,9 @@ def expected(case: Case) -> dict[str, Callable[[str], NDArray[np.float64]]]:
 
     def median(name: str) -> NDArray[np.float64]:
         ranked = np.sort(rows(name), axis=0)
-        return ranked[(len(ranked) - 1) // 2] / 2 + ranked[len(ranked) // 2] / 2 + 0.0  # adding 0.0 turns -0.0 into 0.0
+        lower_middle = ranked[(len(ranked) - 1) // 2]
+        upper_middle = ranked[len(ranked) // 2]
+        return lower_middle / 2 + upper_middle / 2 + 0.0  # adding 0.0 turns -0.0 into 0.0
 
     return {"mean": weighted, "median": median, "trimmed mean": trimmed, "fedadam": adam}
 
@@ -170,22 +172,24 @@ def store_files(case: Case, store: Store, random: Random) -> tuple[WeightFile, l
     return files[0], files[1:]
 
 
-def apply_rules(case: Case, store: Store, random: Random, small: bool = True) -> dict[str, tuple[bytes, bytes]]:
+def apply_rules(case: Case, store: Store, random: Random, random_blocks: bool = True) -> dict[str, tuple[bytes, bytes]]:
     """Return each rule's model data and optimizer state, and multi-Krum's selection as bytes.
 
     Args:
-        small: whether to use random, mostly small block sizes, which cause many calls to the store.
+        random_blocks: whether to use random, mostly small block sizes, which cause many calls to the store.
     """
     model, files = store_files(case, store, random)
     outputs = {}
-    with patch_block_sizes(random) if small else ExitStack():
+    with patch_block_sizes(random) if random_blocks else ExitStack():
         for name, rule in rules(case, model, files).items():
             data = bytearray()
             state = bytearray()
             write_data(model, rule, data.extend, random.choice([1, 2, 3]), state.extend)
             outputs[name] = bytes(data), bytes(state)
         if len(files) >= 5:  # multi-Krum needs 2f + 3 updates to tolerate f = 1 Byzantine update
-            chosen = select_nearest(model, files, [1.0] * len(files), 1, len(files) - 1, random.choice([1, 2]))
+            norms = [1.0] * len(files)
+            workers = random.choice([1, 2])
+            chosen = select_nearest(model, files, norms, byzantine=1, select=len(files) - 1, workers=workers)
             outputs["multi-krum"] = bytes(chosen), b""
     return outputs
 
@@ -201,29 +205,35 @@ def test_rules_match_numpy_for_any_partition(case: Case, seed: int):
     model_dtypes = case.dtypes[0]
     order = layout.file_order({name: (model_dtypes[name], shape) for name, shape in case.shapes.items()})
     for rule, reference in expected(case).items():
-        assert outputs[rule][0] == b"".join(
-            layout.encode(model_dtypes[name], reference(name)).tobytes() for name in order
-        ), rule
+        model_data, _ = outputs[rule]
+        parts = [layout.encode(model_dtypes[name], reference(name)).tobytes() for name in order]
+        assert model_data == b"".join(parts), rule
 
 
 @pytest.mark.lengthy
 def test_ten_thousand_small_tensors_match_numpy():
     generator = np.random.default_rng(0)
     shapes = {f"t{generator.integers(10**9)}.{number}": (number % 3,) for number in range(10_000)}
-    case = Case(shapes, [dict.fromkeys(shapes, "F32")] * 4, [3, 1, 2], seed=1)
-    outputs = apply_rules(case, MemoryStore(lambda: 0.0), Random(0), small=False)
+    case = Case(shapes, [dict.fromkeys(shapes, "F32")] * 4, weights=[3, 1, 2], seed=1)
+    outputs = apply_rules(case, MemoryStore(lambda: 0.0), Random(0), random_blocks=False)
     references = expected(case)
     for rule in ("mean", "median", "trimmed mean"):
         parts = [layout.encode("F32", references[rule](name)).tobytes() for name in sorted(shapes)]
-        assert outputs[rule][0] == b"".join(parts)
+        model_data, _ = outputs[rule]
+        assert model_data == b"".join(parts)
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("name", [name for name in BACKENDS if name != "memory"])
 def test_every_store_gives_the_same_bytes(name: str, tmp_path: Path):
-    case = Case({"a": (3, 700), "b": (), "c": (50,)}, [{"a": "F32", "b": "F64", "c": "BF16"}] * 6, [5, 1, 9, 2, 2], 3)
+    case = Case(
+        {"a": (3, 700), "b": (), "c": (50,)},
+        [{"a": "F32", "b": "F64", "c": "BF16"}] * 6,
+        weights=[5, 1, 9, 2, 2],
+        seed=3,
+    )
     with BACKENDS[name].open(tmp_path) as bucket:
-        assert apply_rules(case, bucket.store, Random(1), small=False) == apply_rules(
+        assert apply_rules(case, bucket.store, Random(1), random_blocks=False) == apply_rules(
             case, MemoryStore(lambda: 0.0), Random(2)
         )
 
@@ -253,6 +263,7 @@ def test_the_order_of_arrival_does_not_matter(strategy: dict[str, Any]):
 def test_four_gigabyte_tensor_is_averaged(tmp_path: Path):
     # The files are sparse, and at most one stripe of them is in memory at a time.
     count = 10**9 + 7
+    # Only these positions are written. Each holds a small number that depends on the position and the file.
     positions = [0, 1, 2**20 - 1, 2**20, 5 * 10**8, 2**29 + 1, count - 2**20, count - 1]
     header = layout.encode_header({"w": ("F32", (count,))}, {})
     store = FileStore(tmp_path)

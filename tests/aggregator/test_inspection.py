@@ -54,7 +54,9 @@ def test_outcome_names_a_client_that_was_never_averaged():
     federation.instead = {("birch", round_): lambda: None for round_ in range(3)}
     federation.instead[("birch", 1)] = lambda: federation.upload("birch", 1, b"garbage")
     outcome = status(federation.run().parent_bucket, "orchard").outcome
-    assert (outcome.never_averaged, outcome.learned, outcome.exit_status) == ({"birch": "absent"}, True, 4)
+    assert outcome.never_averaged == {"birch": "absent"}
+    assert outcome.learned is True
+    assert outcome.exit_status == 4
     assert outcome.warning.startswith("1 of 3 sites took no part in the model. birch: absent")
 
 
@@ -71,7 +73,8 @@ def test_outcome_warns_if_no_round_was_averaged():
     federation = Federation()
     federation.offline = set(CLIENTS)
     outcome = status(federation.run().parent_bucket, "orchard").outcome
-    assert (outcome.learned, outcome.exit_status) == (False, 4)
+    assert outcome.learned is False
+    assert outcome.exit_status == 4
     assert outcome.warning.startswith("No round was averaged, so nothing was learned")
 
 
@@ -100,9 +103,9 @@ def test_status_reports_each_clients_state():
     }
     federation.deliver_all()
     assert list(answers(federation).values()) == ["accepted", "rejected", "withdrawn", "waiting", "waiting"]
-    details = [answer.detail for answer in status(federation.parent_bucket, "orchard").answers]
-    assert details[1].startswith("not-safetensors: expected a safetensors file")
-    assert [details[0], *details[2:]] == [None] * 4
+    details = {answer.client: answer.detail for answer in status(federation.parent_bucket, "orchard").answers}
+    assert details.pop("birch").startswith("not-safetensors: expected a safetensors file")
+    assert list(details.values()) == [None] * 4
 
 
 def test_client_is_late_after_the_deadline():
@@ -116,7 +119,7 @@ def test_client_is_late_after_the_deadline():
 
 def test_status_reports_an_unreadable_update():
     federation = Federation().start()
-    federation.upload("alder", 0, b"for nobody")
+    federation.upload("alder", 0, b"an update")
     federation.parent_bucket.closed = {str(keys.Answer("orchard", "alder", 0))}  # reading this key now fails
     by_client = {answer.client: answer for answer in status(federation.parent_bucket, "orchard").answers}
     assert by_client["alder"].state == "uploaded"
@@ -190,8 +193,9 @@ def test_a_federation_without_rounds_has_no_history():
 @pytest.mark.parametrize("round_", [1, 2, 3])
 def test_verify_detects_a_changed_model(round_: int, at: int):
     history = verdicts(flip_bit(Federation().run(), f"orchard/public/models/{round_:06d}.safetensors", at))
-    assert history[round_ - 1] == "bad"
-    assert history[: round_ - 1] == ["good"] * (round_ - 1)
+    producing_round = round_ - 1
+    assert history[producing_round] == "bad"
+    assert history[:producing_round] == ["good"] * producing_round
 
 
 @pytest.mark.parametrize("change", [{"absent": ("cedar",)}, {"relative_change": 0.5}, {"void_rounds": 1}])
@@ -242,7 +246,7 @@ def test_verify_detects_a_change_under_the_same_version():
 # Verify, after old updates have been pruned.
 
 
-def pruned(federation: Federation, round_: int, *members: StoredUpdate) -> Federation:
+def record_pruning(federation: Federation, round_: int, *members: StoredUpdate) -> Federation:
     """Record these updates as pruned, without removing them."""
     removed = tuple(RemovedUpdate(key=member.key, size=member.size, sha256=member.sha256) for member in members)
     record = Pruned(federation="orchard", round=round_, removed=removed)
@@ -253,7 +257,7 @@ def pruned(federation: Federation, round_: int, *members: StoredUpdate) -> Feder
 def test_verify_reports_a_pruned_round():
     federation = Federation().run()
     members = federation.cohort(1).members
-    pruned(federation, 1, *members)
+    record_pruning(federation, 1, *members)
     for member in members:
         federation.parent_bucket.remove(member.key)
     history = list(verify(federation.parent_bucket, "orchard"))
@@ -266,12 +270,12 @@ def test_partly_pruned_round_counts_as_pruned():
     federation = Federation().run()
     members = federation.cohort(1).members
     federation.parent_bucket.remove(members[1].key)
-    assert verdicts(pruned(federation, 1, *members)) == ["good", "pruned", "good"]
+    assert verdicts(record_pruning(federation, 1, *members)) == ["good", "pruned", "good"]
 
 
 def test_round_is_recomputed_while_its_updates_exist():
     federation = Federation().run()
-    assert verdicts(pruned(federation, 1, *federation.cohort(1).members)) == ["good", "good", "good"]
+    assert verdicts(record_pruning(federation, 1, *federation.cohort(1).members)) == ["good", "good", "good"]
 
 
 def test_unrecorded_removal_fails_verification():
@@ -279,7 +283,7 @@ def test_unrecorded_removal_fails_verification():
     members = federation.cohort(1).members
     federation.parent_bucket.remove(members[1].key)
     assert verdicts(federation) == ["good", "bad", "good"]
-    assert verdicts(pruned(federation, 1, members[0], members[2])) == ["good", "bad", "good"]
+    assert verdicts(record_pruning(federation, 1, members[0], members[2])) == ["good", "bad", "good"]
 
 
 @pytest.mark.parametrize("change", [{"sha256": "0" * 64}, {"size": 1}], ids=["digest", "size"])
@@ -287,14 +291,14 @@ def test_mismatched_pruning_record_fails_verification(change: dict[str, object])
     federation = Federation().run()
     members = federation.cohort(1).members
     federation.parent_bucket.remove(members[1].key)
-    assert verdicts(pruned(federation, 1, members[1].model_copy(update=change))) == ["good", "bad", "good"]
+    assert verdicts(record_pruning(federation, 1, members[1].model_copy(update=change))) == ["good", "bad", "good"]
 
 
 def test_changed_update_in_a_pruned_round_is_detected():
     federation = Federation().run()
     members = federation.cohort(1).members
     federation.parent_bucket.remove(members[0].key)
-    pruned(federation, 1, members[0])
+    record_pruning(federation, 1, members[0])
     assert verdicts(federation) == ["good", "pruned", "good"]
     assert verdicts(flip_bit(federation, members[2].key)) == ["good", "bad", "good"]
 

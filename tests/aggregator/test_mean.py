@@ -120,7 +120,7 @@ def test_tensor_order_does_not_matter(seed: int):
 def test_a_thousand_small_tensors_are_averaged_one_by_one():
     shapes = {f"layer.{number}": (number % 4,) for number in range(1000)}
     model = random_arrays(0, all_float32(shapes), shapes)
-    members = [(random_arrays(seed, all_float32(shapes), shapes), seed) for seed in (1, 2)]
+    members = [(random_arrays(seed=count, dtypes=all_float32(shapes), shapes=shapes), count) for count in (1, 2)]
     next_model, _ = average(file_of(model, {}), [(file_of(arrays, {}), count) for arrays, count in members], workers=2)
     assert next_model == file_of(arithmetic.mean(members, model), {"round": "1"})
 
@@ -143,7 +143,7 @@ def test_model_keeps_its_dtype_for_any_update_dtype(model_dtype: torch.dtype):
         total = torch.zeros(5_003, dtype=torch.float64)
         for tensors, count in members:
             total += tensors[name].double() * count
-        mean = (total / 1188).numpy()  # 1188 is the sum of the members' counts
+        mean = (total / sum(count for _, count in members)).numpy()
         # NumPy has no bfloat16, so that dtype is rounded to float32 here, and to bfloat16 by torch below.
         rounded = mean.astype({torch.float64: "f8", torch.float16: "f2"}.get(model_dtype, "f4"))
         assert next_model[name].dtype == model_dtype
@@ -156,7 +156,7 @@ def test_model_may_mix_dtypes():
     dtypes = {"a": np.float16, "b": np.float64, "c": np.float32, "d": np.float16}
     shapes = {"a": (3,), "b": (2, 2), "c": (5,), "d": ()}
     model = random_arrays(0, dtypes, shapes)
-    members = [(random_arrays(seed, dtypes, shapes), seed) for seed in (3, 4)]
+    members = [(random_arrays(seed=count, dtypes=dtypes, shapes=shapes), count) for count in (3, 4)]
     next_model, _ = average(file_of(model, {}), [(file_of(arrays, {}), count) for arrays, count in members])
     assert next_model == file_of(arithmetic.mean(members, model), {"round": "1"})
 
@@ -209,7 +209,8 @@ def test_overflowing_relative_change_is_none(change: Change):
 # Memory.
 
 _ELEMENTS = 2**20  # the model's size: 4 MiB in float32
-_STRIPE = 2**14  # elements per stripe: 128 KiB of float64 accumulators
+_STRIPE = 2**14  # elements per stripe
+_STRIPE_BYTES = 8 * _STRIPE  # 128 KiB in float64
 
 
 def peak_of_mean(clients: int, workers: int) -> int:
@@ -228,7 +229,7 @@ def peak_of_mean(clients: int, workers: int) -> int:
 def test_averaging_uses_bounded_memory(monkeypatch: pytest.MonkeyPatch, workers: int):
     monkeypatch.setattr(mean_module, "STRIPE_ELEMENTS", _STRIPE)
     # Allow eight float64 arrays of a stripe's size (its sums and temporaries) per worker, and eight more.
-    bound = (workers + 1) * 8 * 8 * _STRIPE
+    bound = (workers + 1) * 8 * _STRIPE_BYTES
     assert bound < 4 * _ELEMENTS  # less than one copy of the model
     assert peak_of_mean(2, workers) < bound
     assert peak_of_mean(20, workers) < bound
@@ -245,4 +246,4 @@ def test_validation_uses_bounded_memory(monkeypatch: pytest.MonkeyPatch):
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert federation.receipt("birch", 0).outcome == "accepted"
-    assert peak < 8 * 8 * _STRIPE + 2**19  # eight float64 blocks, plus 512 KiB for the rest of the handler
+    assert peak < 8 * _STRIPE_BYTES + 2**19  # eight float64 blocks, plus 512 KiB for the rest of the handler

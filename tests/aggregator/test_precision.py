@@ -21,6 +21,7 @@ from tests.support.federations.arithmetic import FIRST, update_file
 from tests.support.federations.federation import Federation
 from tests.support.settings import CLIENTS, EXAMPLES, PRIVATE, federation_settings
 
+FULL_WEIGHT = 2**20
 BY_PRECISION = {"name": "fedavg", "weights": "precision"}
 PER_EXAMPLE = PRIVATE | {"unit": "example"}
 NOISED = {"share": "noised", "noise_multiplier": 50.0}
@@ -68,29 +69,37 @@ def test_weights_are_quadratic_when_noise_dominates():
     # With the unit "example", s ∝ 1/n. Without heterogeneity, w ∝ n², which gives the ratios 1 : 0.25 : 0.0049.
     members = [stored_update(client, 1.0) for client in CLIENTS]
     client_weights = weights(settings_of(PER_EXAMPLE), members, moved=1.0, elements=10)
-    assert client_weights == [2**20, 2**18, round(2**20 * 0.0049)]
+    assert client_weights == [FULL_WEIGHT, FULL_WEIGHT // 4, round(FULL_WEIGHT * 0.0049)]
 
 
 def test_weights_are_linear_when_heterogeneity_dominates():
     # The large norms make τ² large, so w ∝ n, which gives the ratios 1 : 0.5 : 0.07.
     members = [stored_update(client, 1e6) for client in CLIENTS]
-    assert weights(settings_of(PER_EXAMPLE), members, moved=0.0, elements=10) == [2**20, 2**19, round(2**20 * 0.07)]
+    assert weights(settings_of(PER_EXAMPLE), members, moved=0.0, elements=10) == [
+        FULL_WEIGHT,
+        FULL_WEIGHT // 2,
+        round(FULL_WEIGHT * 0.07),
+    ]
 
 
 def test_client_level_dp_gives_equal_weights():
     members = [stored_update(client, 1.0) for client in CLIENTS]
-    assert weights(settings_of(PRIVATE), members, moved=1.0, elements=10) == [2**20] * 3
+    assert weights(settings_of(PRIVATE), members, moved=1.0, elements=10) == [FULL_WEIGHT] * 3
 
 
 def test_single_update_gets_the_full_weight():
-    assert weights(settings_of(PER_EXAMPLE), [stored_update("birch", 5.0)], moved=5.0, elements=10) == [2**20]
+    assert weights(settings_of(PER_EXAMPLE), [stored_update("birch", 5.0)], moved=5.0, elements=10) == [FULL_WEIGHT]
 
 
 @pytest.mark.parametrize("norms", [(1.3e154, 1.0, 1.0), (1.3e154, 1.3e154, 1.0)], ids=["one liar", "two liars"])
 def test_overflowing_norms_leave_positive_weights(norms: tuple[float, ...]):
-    # The square of 1.3e154 is just below the largest float64.
+    # The square of 1.3e154 is just below the largest float64. So τ² is huge, and w ∝ n.
     members = [stored_update(client, norm) for client, norm in zip(CLIENTS, norms, strict=True)]
-    assert weights(settings_of(PER_EXAMPLE), members, moved=0.0, elements=1) == [2**20, 2**19, round(2**20 * 0.07)]
+    assert weights(settings_of(PER_EXAMPLE), members, moved=0.0, elements=1) == [
+        FULL_WEIGHT,
+        FULL_WEIGHT // 2,
+        round(FULL_WEIGHT * 0.07),
+    ]
 
 
 def test_weights_recover_the_true_heterogeneity():
@@ -108,7 +117,7 @@ def test_weights_recover_the_true_heterogeneity():
     ]
     client_weights = weights(settings, members, float(np.linalg.norm(np.mean(releases, axis=0))), elements)
     precisions = np.array([1 / (tau**2 / EXAMPLES[client] + sd**2) for client, sd in zip(CLIENTS, noise, strict=True)])
-    assert np.array(client_weights) / 2**20 == pytest.approx(precisions / precisions.max(), rel=0.02)
+    assert np.array(client_weights) / FULL_WEIGHT == pytest.approx(precisions / precisions.max(), rel=0.02)
 
 
 def test_run_uses_precision_weights_and_ignores_claims():
@@ -116,7 +125,7 @@ def test_run_uses_precision_weights_and_ignores_claims():
     federation.deliver_all()
     honest = layout.load(federation.models[-1])
     updates = federation.folder("updates/")
-    members = [federation.cohort(0).members[index] for index in range(3)]
+    members = list(federation.cohort(0).members)
     squared_distances = []
     for name in honest:
         if name != "steps":
@@ -132,10 +141,11 @@ def test_run_uses_precision_weights_and_ignores_claims():
     forged_run = Federation(settings_of(PER_EXAMPLE, rounds=1)).start()
     for client, data in zip(CLIENTS, updates.values(), strict=True):
         claim = layout.layout_of(data).metadata["privacy"]
-        claimed = claim.replace('"noise_multiplier": ', '"noise_multiplier": 0.000001, "claimed": ')
-        assert claimed != claim
+        # Claim almost no noise. The true multiplier moves to an extra field, which keeps the JSON valid.
+        false_claim = claim.replace('"noise_multiplier": ', '"noise_multiplier": 0.000001, "claimed": ')
+        assert false_claim != claim
         arrays = {name: layout.load(data)[name] for name in ("layer.weight", "layer.bias")}
-        forged_update = update_file(arrays, client, 0, privacy=claimed)
+        forged_update = update_file(arrays, client, 0, privacy=false_claim)
         forged_run.instead[(client, 0)] = partial(forged_run.upload, client, 0, forged_update)
     forged_run.deliver_all()
     assert layout.load(forged_run.models[-1])["layer.bias"].tobytes() == honest["layer.bias"].tobytes()

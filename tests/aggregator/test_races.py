@@ -1,6 +1,5 @@
 """Races between two serverless functions: every single interruption at a store call, and some random interleavings."""
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -45,7 +44,7 @@ def test_two_aggregates_make_one_cohort_and_one_model():
     for choose in schedules(ready_to_close, aggregate("alder"), aggregate("birch")):
         federation = race(ready_to_close, aggregate("alder"), aggregate("birch"), choose)
         assert federation.models[1:] == [MODEL_1]
-        assert count_model_writers(federation) == 1, "the loser of the cohort should have left the work to the winner"
+        assert count_model_writers(federation) == 1, "only the function that froze the cohort should write the model"
         federation.assert_sound()
 
 
@@ -56,30 +55,25 @@ def test_two_deliveries_of_one_event_make_one_model():
         assert federation.models[1:] == [MODEL_1]
 
 
-def abandoned_cohort(by: str) -> Callable[[], Federation]:
-    """Return a factory for a federation whose aggregator crashed after freezing the cohort on `by`'s receipt."""
-
-    def prepare() -> Federation:
-        federation = ready_to_close()
-        receipts = {client: federation.receipt(client, 0) for client in PAIR}
-        cohort = Cohort(
-            federation="orchard",
-            round=0,
-            members=tuple(receipt.update for receipt in receipts.values()),
-            void=False,
-            rejected={},
-            withdrawn=(),
-            absent=(),
-            frozen_by=receipt_event(by).id,
-        )
-        federation.parent_bucket.create("orchard/rounds/000000/cohort.json", cohort.to_bytes())
-        return federation
-
-    return prepare
+def abandoned_cohort() -> Federation:
+    """Return a federation whose aggregator crashed after freezing the cohort on the event of alder's receipt."""
+    federation = ready_to_close()
+    cohort = Cohort(
+        federation="orchard",
+        round=0,
+        members=tuple(federation.receipt(client, 0).update for client in PAIR),
+        void=False,
+        rejected={},
+        withdrawn=(),
+        absent=(),
+        frozen_by=receipt_event("alder").id,
+    )
+    federation.parent_bucket.create("orchard/rounds/000000/cohort.json", cohort.to_bytes())
+    return federation
 
 
 def test_only_the_freezing_event_resumes_a_fresh_cohort():
-    federation = abandoned_cohort("alder")()
+    federation = abandoned_cohort()
     federation.deliver(receipt_event("birch"))
     assert len(federation.models) == 1
     federation.deliver(receipt_event("alder"))
@@ -88,7 +82,7 @@ def test_only_the_freezing_event_resumes_a_fresh_cohort():
 
 @pytest.mark.parametrize("act", [Federation.sweep_parent, aggregate("birch")], ids=["sweep", "event"])
 def test_any_function_resumes_an_abandoned_cohort(act: Act):
-    federation = abandoned_cohort("alder")()
+    federation = abandoned_cohort()
     federation.clock.advance(TIME_LIMIT - 0.001)
     act(federation)
     assert len(federation.models) == 1
@@ -99,20 +93,20 @@ def test_any_function_resumes_an_abandoned_cohort(act: Act):
 
 def test_time_limit_starts_when_the_cohort_is_created():
     federation = ready_to_close()
-    federation.clock.advance(DEADLINE / 2)
-    federation.parent_bucket.create("orchard/rounds/000000/cohort.json", _cohort(abandoned_cohort("alder")()))
+    federation.clock.advance(DEADLINE / 2)  # the round is now older than TIME_LIMIT
+    federation.parent_bucket.create("orchard/rounds/000000/cohort.json", _cohort_bytes(abandoned_cohort()))
     federation.sweep_parent()
     assert len(federation.models) == 1
 
 
-def _cohort(federation: Federation) -> bytes:
+def _cohort_bytes(federation: Federation) -> bytes:
     return contents(federation.parent_bucket)["orchard/rounds/000000/cohort.json"]
 
 
 @pytest.mark.lengthy
 def test_concurrent_takeovers_write_the_same_bytes():
     def prepare() -> Federation:
-        federation = abandoned_cohort("alder")()
+        federation = abandoned_cohort()
         federation.clock.advance(TIME_LIMIT)
         return federation
 

@@ -15,7 +15,7 @@ from fedbucket.protocol.stores import cached
 from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, file_of, mean, model_file, reference, trained, update_file
 from tests.support.federations.federation import Federation
-from tests.support.settings import DEADLINE, PRIVATE, federation_settings
+from tests.support.settings import DEADLINE, EXAMPLES, PRIVATE, federation_settings
 from tests.support.stores.buckets import contents
 from tests.support.stores.watched import WatchedStore
 
@@ -59,18 +59,18 @@ REJECTED = {
     "seven bytes": (VALID_UPDATE[:7], "not-safetensors", "this one has 7"),
     "cut in its header": (VALID_UPDATE[:50], "not-safetensors", "truncated"),
     "cut by one byte": (VALID_UPDATE[:-1], "not-safetensors", "truncated"),
-    "cut by a tensor": (VALID_UPDATE[:-24], "not-safetensors", "truncated"),
+    "cut by a tensor": (VALID_UPDATE[: -WEIGHTS[WEIGHT].nbytes], "not-safetensors", "truncated"),
     "one byte too long": (VALID_UPDATE + b"\0", "not-safetensors", "appended"),
     "too long by far": (VALID_UPDATE + bytes(10**6), "too-large", r"10\d{5} bytes, expected at most \d{5}$"),
     "a pickle": (A_PICKLE, "not-safetensors", "not a safetensors file"),
     "a zip": (a_zip(), "not-safetensors", "not a safetensors file"),
     "some JSON": (b'{"weights": [1, 2, 3]}', "not-safetensors", "not a safetensors file"),
-    "a header of 2^63 bytes": (
-        b"\xff" * 7 + b"\x7f" + VALID_UPDATE[8:],
+    "a header of 2^63 - 1 bytes": (
+        (2**63 - 1).to_bytes(8, "little") + VALID_UPDATE[8:],
         "not-safetensors",
         "header of 9223372036854775807 b",
     ),
-    "a header that is all of it": (
+    "a header length that includes the tensors": (
         (len(VALID_UPDATE) - 8).to_bytes(8, "little") + VALID_UPDATE[8:],
         "not-safetensors",
         "header is not JSON",
@@ -176,7 +176,8 @@ def test_metadata_length_is_limited():
         parent_rounds.record(federation.parent, key)
         codes.append(federation.receipt("birch", 0).code)
     # As the metadata grows, the update is first accepted, then exceeds the header's limit, and then the file's limit.
-    assert list(dict.fromkeys(codes)) == [None, "not-safetensors", "too-large"]
+    distinct_codes = list(dict.fromkeys(codes))
+    assert distinct_codes == [None, "not-safetensors", "too-large"]
 
 
 def test_unmodified_update_is_accepted():
@@ -294,8 +295,14 @@ def test_value_is_accepted_only_if_it_rounds_to_finite(dtype: type, beyond: floa
     parent_rounds.start(federation.parent_bucket, federation.settings, model_file(federation.settings, 0, first))
     federation.upload("birch", 0, update_file({"w": np.array([beyond, -beyond])}, "birch", 0))
     federation.run()
-    assert federation.receipt("birch", 0).outcome == ("accepted" if accepted else "rejected")
-    assert layout.load(federation.models[1])["w"].tolist() == [largest, -largest if accepted else 0]
+    outcome = federation.receipt("birch", 0).outcome
+    next_weights = layout.load(federation.models[1])["w"].tolist()
+    if accepted:
+        assert outcome == "accepted"
+        assert next_weights == [largest, -largest]
+    else:
+        assert outcome == "rejected"
+        assert next_weights == first["w"].tolist()
 
 
 @pytest.mark.parametrize("dtype", [np.float16, np.float64])
@@ -303,9 +310,9 @@ def test_other_floating_dtypes_are_accepted(dtype: type):
     other = {name: array.astype(dtype) for name, array in WEIGHTS.items()}
     federation = run_with_upload(update_file(other, "birch", 0))
     members = [
-        (trained(FIRST, "alder", 0), 100),
-        (other, 50),
-        (trained(FIRST, "cedar", 0), 7),
+        (trained(FIRST, "alder", 0), EXAMPLES["alder"]),
+        (other, EXAMPLES["birch"]),
+        (trained(FIRST, "cedar", 0), EXAMPLES["cedar"]),
     ]
     assert federation.models[1] == model_file(federation.settings, 1, mean(members, FIRST), "rounds")
 
@@ -338,14 +345,14 @@ def assert_ignored(federation: Federation, key: keys.Answer) -> None:
     assert "receipts" not in "".join(federation.folder(f"rounds/{key.round:06d}/"))
 
 
-@pytest.mark.parametrize("data", [VALID_UPDATE, b"garbage", None], ids=["sound", "unsound", "withdrawn"])
+@pytest.mark.parametrize("data", [VALID_UPDATE, b"garbage", None], ids=["valid", "invalid", "withdrawn"])
 def test_answer_from_an_unknown_client_is_ignored(data: bytes | None):
     federation = Federation().start()
     federation.offline = set(federation.settings.roster)
     assert_ignored(federation, federation.upload("mallory", 0, data))
 
 
-@pytest.mark.parametrize("data", [VALID_UPDATE, b"garbage", None], ids=["sound", "unsound", "withdrawn"])
+@pytest.mark.parametrize("data", [VALID_UPDATE, b"garbage", None], ids=["valid", "invalid", "withdrawn"])
 def test_answer_to_a_future_round_is_ignored(data: bytes | None):
     federation = Federation().start()
     federation.offline = set(federation.settings.roster)
@@ -363,16 +370,18 @@ def test_receipt_of_an_unknown_client_is_ignored():
 
 def test_early_update_is_recorded_when_its_round_opens():
     federation = Federation(federation_settings(quorum=3))
-    federation.instead[("cedar", 0)] = lambda: (
-        federation.upload("cedar", 1, update_file(trained(FIRST, "cedar", 1), "cedar", 1)),
-        federation.upload("cedar", 0, update_file(trained(FIRST, "cedar", 0), "cedar", 0)),
-    )
+
+    def upload_round_1_before_round_0() -> None:
+        federation.upload("cedar", 1, update_file(trained(FIRST, "cedar", 1), "cedar", 1))
+        federation.upload("cedar", 0, update_file(trained(FIRST, "cedar", 0), "cedar", 0))
+
+    federation.instead[("cedar", 0)] = upload_round_1_before_round_0
     federation.instead[("cedar", 1)] = lambda: None
     federation.run()
     assert federation.summary(1).averaged == ("alder", "birch", "cedar")
 
 
-@pytest.mark.parametrize("data", [VALID_UPDATE, b"garbage", None], ids=["sound", "unsound", "withdrawn"])
+@pytest.mark.parametrize("data", [VALID_UPDATE, b"garbage", None], ids=["valid", "invalid", "withdrawn"])
 def test_answer_to_a_closed_round_is_ignored(data: bytes | None):
     federation = Federation().start()
     federation.offline = {"birch"}
@@ -385,7 +394,7 @@ def test_answer_to_a_closed_round_is_ignored(data: bytes | None):
     assert federation.folder("rounds/000000/") == before
 
 
-@pytest.mark.parametrize("data", [VALID_UPDATE, b"garbage", None], ids=["sound", "unsound", "withdrawn"])
+@pytest.mark.parametrize("data", [VALID_UPDATE, b"garbage", None], ids=["valid", "invalid", "withdrawn"])
 def test_answer_to_the_final_model_is_ignored(data: bytes | None):
     federation = Federation().run()
     assert_ignored(federation, federation.upload("birch", 3, data))
@@ -400,12 +409,13 @@ def replace_after_call(federation: Federation, moment: str, key: keys.Answer, da
     is_replaced = False
 
     def before(call: str) -> int:
+        index = len(calls)
         calls.append(call)
-        return len(calls)
+        return index  # WatchedStore passes this to `after`
 
-    def after(number: int) -> None:
+    def after(index: int) -> None:
         nonlocal is_replaced
-        if calls[number - 1].startswith(moment) and not is_replaced:
+        if calls[index].startswith(moment) and not is_replaced:
             is_replaced = True
             federation.parent_bucket.replace(str(key), data)
 
@@ -436,8 +446,8 @@ def test_update_replaced_during_validation_is_retried(moment: str):
         "read_into orchard/updates/birch/000000.safetensors",
     ],
 )
-@pytest.mark.parametrize("stop", [{}, {"tolerance": 1e-9}], ids=["one-pass", "two-passes"])
-@pytest.mark.parametrize("replacement", [with_bias(1, 2, 3), b"gone"], ids=["sound", "broken"])
+@pytest.mark.parametrize("stop", [{}, {"tolerance": 1e-9}], ids=["no-tolerance", "tolerance"])
+@pytest.mark.parametrize("replacement", [with_bias(1, 2, 3), b"gone"], ids=["valid", "broken"])
 def test_replaced_member_stops_aggregation(moment: str, stop: dict, replacement: bytes, monkeypatch):
     monkeypatch.setattr(cached, "SMALL_OBJECT", 0)  # stream the updates instead of caching them, as for a large model
     monkeypatch.setattr(cached, "_HEAD_BYTES", 0)
@@ -461,7 +471,7 @@ def test_cached_update_is_averaged_as_validated():
     assert federation.models[1] == Federation().run().models[1]
 
 
-@pytest.mark.parametrize("stop", [{}, {"tolerance": 1e-9}], ids=["one-pass", "two-passes"])
+@pytest.mark.parametrize("stop", [{}, {"tolerance": 1e-9}], ids=["no-tolerance", "tolerance"])
 def test_restored_member_is_averaged(stop: dict):
     """An update that is restored from a backup has a new version, but is still averaged because its bytes match."""
     federation = Federation(federation_settings(stop=stop)).start()

@@ -95,7 +95,7 @@ def test_negative_zero_is_normalized():
         files = files_of([{"w": np.array([value], np.float32)} for value in members])
         model = {"w": np.ones(1, np.float32)}
         for rule in (median_of(files), trimmed_mean_of(files, 0)):
-            assert apply_rule(rule, model)["w"].tobytes() == bytes(4)
+            assert apply_rule(rule, model)["w"].tobytes() == np.float32(0.0).tobytes()
 
 
 def test_mixed_dtypes_are_compared_by_value():
@@ -130,7 +130,7 @@ def test_krum_by_hand():
     # of its squared distances to its n − f − 2 = 2 nearest neighbours:
     # 1 + 9 = 10, 1 + 4 = 5, 1 + 4 = 5, 1 + 9 = 10, 36 + 49 = 85.
     members = rows(*([place, 0, 0, 0] for place in (0, 1, 3, 4, 10)))
-    assert krum_selection(members, byzantine=1, select=1) == [1], "of equal scores, the first"
+    assert krum_selection(members, byzantine=1, select=1) == [1], "a tie goes to the earlier update"
     assert krum_selection(members, byzantine=1, select=2) == [1, 2]
     assert krum_selection(members, byzantine=1, select=3) == [0, 1, 2]
     assert krum_selection(members, byzantine=1, select=4) == [0, 1, 2, 3]
@@ -142,9 +142,15 @@ def exact_scores(members: Sequence[Arrays], byzantine: int) -> list[Fraction]:
     scores = []
     for vector in vectors:
         distances = sorted(sum((a - b) ** 2 for a, b in zip(vector, other, strict=True)) for other in vectors)
-        # Skip the update's distance to itself, and sum over its len(members) − byzantine − 2 nearest neighbours.
-        scores.append(sum(distances[1 : len(members) - byzantine - 1], Fraction(0)))
+        to_others = distances[1:]  # the smallest distance is that of the update to itself
+        neighbour_count = len(members) - byzantine - 2
+        scores.append(sum(to_others[:neighbour_count], Fraction(0)))
     return scores
+
+
+def indices_of_lowest(scores: Sequence[Fraction], count: int) -> list[int]:
+    ranking = sorted(range(len(scores)), key=lambda index: scores[index])
+    return sorted(ranking[:count])
 
 
 def updates_near(centre: float, count: int, seed: int, size: int = 50) -> list[Arrays]:
@@ -157,8 +163,8 @@ def updates_near(centre: float, count: int, seed: int, size: int = 50) -> list[A
 def test_krum_selects_the_lowest_exact_scores(seed: int, model: float):
     members = updates_near(model, 11, seed)
     scores = exact_scores(members, byzantine=3)
-    expected = sorted(sorted(range(11), key=lambda place: scores[place])[:5])
-    assert krum_selection(members, 3, 5, {"w": np.full(50, model, np.float32)}) == expected
+    expected = indices_of_lowest(scores, 5)
+    assert krum_selection(members, byzantine=3, select=5, model={"w": np.full(50, model, np.float32)}) == expected
 
 
 ATTACKS = {
@@ -170,26 +176,26 @@ ATTACKS = {
 }
 
 
-@pytest.mark.parametrize("lie", ATTACKS)
-def test_krum_excludes_outliers_of_any_size(lie: str):
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_krum_excludes_outliers_of_any_size(attack: str):
     members = updates_near(1.0, 10, seed=1)
     for attacker in (2, 7):
-        members[attacker] = {"w": ATTACKS[lie](members[attacker]["w"])}
+        members[attacker] = {"w": ATTACKS[attack](members[attacker]["w"])}
     members[5] = {"w": members[5]["w"] + 5}  # a moderate outlier, in addition to the two large outliers
     selection = krum_selection(members, byzantine=3, select=7, model={"w": np.zeros(50, np.float32)})
     assert selection == [0, 1, 3, 4, 6, 8, 9]
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("lie", [1e2, 1e4, 1e30])
-def test_large_honest_update_does_not_hide_an_outlier(lie: float):
+@pytest.mark.parametrize("outlier", [5e3, 5e5, 5e31])
+def test_large_honest_update_does_not_hide_an_outlier(outlier: float):
     """An honest update can have a large norm, because a client with few rows adds much noise."""
     members = updates_near(0.0, 6, seed=1, size=2000)
-    members[4] = {"w": members[4]["w"] * 20}
-    members[5] = {"w": np.where(np.arange(2000) == 0, np.float32(lie * 50), members[5]["w"])}
+    members[4] = {"w": members[4]["w"] * 20}  # honest, but noisy
+    members[5]["w"][0] = outlier
     model = {"w": np.zeros(2000, np.float32)}
     scores = exact_scores(members, byzantine=1)
-    assert max(range(6), key=lambda place: scores[place]) == 5
+    assert scores.index(max(scores)) == 5
     assert krum_selection(members, byzantine=1, select=5, model=model) == [0, 1, 2, 3, 4]
 
 
@@ -197,8 +203,8 @@ def test_large_honest_update_does_not_hide_an_outlier(lie: float):
 def test_krum_is_scale_invariant(scale: float):
     members = [{"w": (arrays["w"] * scale).astype(np.float32)} for arrays in updates_near(0.0, 9, seed=5)]
     scores = exact_scores(members, byzantine=2)
-    expected = sorted(sorted(range(9), key=lambda place: scores[place])[:4])
-    assert krum_selection(members, 2, 4, {"w": np.zeros(50, np.float32)}) == expected
+    expected = indices_of_lowest(scores, 4)
+    assert krum_selection(members, byzantine=2, select=4, model={"w": np.zeros(50, np.float32)}) == expected
 
 
 def test_krum_breaks_ties_in_order():
@@ -214,9 +220,11 @@ def test_inner_products_are_exact_for_any_partition(
     monkeypatch.setattr(krum_module, "_BLOCK", block)
     members = updates_near(3.0, 11, seed=2, size=333)
     model = {"w": np.zeros(333, np.float32)}
-    differences = np.stack([np.rint(arrays["w"].astype(np.float64) * 2.0**12) for arrays in members]).astype(object)
+    # Multi-Krum scales each difference from the model and rounds it to an integer, so that its sums are exact.
+    scale = 2.0**12
+    differences = np.stack([np.rint(arrays["w"].astype(np.float64) * scale) for arrays in members]).astype(object)
     files = files_of(members)
-    products = krum_module._compute_gram_matrix(store_and_open(file_of(model, {})), files, 2.0**12, workers)
+    products = krum_module._compute_gram_matrix(store_and_open(file_of(model, {})), files, scale, workers)
     assert np.array_equal(products, differences @ differences.T)
 
 

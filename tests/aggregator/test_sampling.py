@@ -21,15 +21,15 @@ ROUNDS = 5
 def sampling(sample: int = 3, quorum: int = 3) -> FederationSettings:
     """Return settings that sample from six clients, of which the first four have an inbox."""
     round_section = {"quorum": quorum, "deadline": DEADLINE, "sample": sample}
-    return federation_settings(SIX, ROUNDS, quorum, SIX[:4], round=round_section)
+    return federation_settings(SIX, ROUNDS, quorum, inboxes=SIX[:4], round=round_section)
 
 
 def expected_sample(federation: Federation, round_: int) -> list[str]:
     """Compute a round's sample as docs/specification/format.md specifies it."""
-    if round_:
+    if round_ > 0:
         seed_source = federation.models[round_ - 1]
     else:
-        seed_source = federation.folder("public/federation.json").popitem()[1]
+        seed_source = federation.parent_bucket.read("orchard/public/federation.json")
     seed = hashlib.sha256(seed_source).hexdigest()
     order = sorted(SIX, key=lambda client: hashlib.sha256(f"{seed}/{round_}/{client}".encode()).digest())
     return sorted(order[: federation.settings.round.sample])
@@ -51,17 +51,18 @@ def test_sample_follows_from_public_objects():
 
 
 def test_first_model_cannot_influence_the_sample():
+    """Later rounds seed their sample with the model's metadata "before", the digest of the previous model."""
     federation = Federation(sampling()).start()
     asked = expected_sample(federation, 0)
     weights = layout.load(federation.models[0])
-    for guess in "abcd":
-        federation.parent_bucket.replace(str(keys.Model("orchard", 0)), layout.dump(weights, {"before": guess}))
+    for forged_digest in "abcd":
+        federation.parent_bucket.replace(str(keys.Model("orchard", 0)), layout.dump(weights, {"before": forged_digest}))
         assert participants(federation.parent_bucket, federation.settings, 0) == asked
 
 
 def test_sample_does_not_depend_on_event_delivery():
     undisturbed = Federation(sampling()).run()
-    disturbed = Federation(sampling()).run(Random(3), duplicates=True, sweeps=Random(4))
+    disturbed = Federation(sampling()).run(order=Random(3), duplicates=True, sweeps=Random(4))
     assert undisturbed.models == disturbed.models
 
 

@@ -115,23 +115,25 @@ def test_verify_refuses_a_discarded_round_without_a_stop_request():
 def test_stopped_table_study_keeps_its_fitted_model(tmp_path, masked, frozen):
     """The stop arrives in round 5. `frozen` says whether that round's cohort has already been frozen."""
     if masked:
-        masks = {"secure_aggregation": {"unmask_deadline": 10**6}}
+        sections = {"secure_aggregation": {"unmask_deadline": 10**6}}
     else:
-        masks = {}
+        sections = {}
+    # Rounds 0 to 3 prepare the fit, so the 4 fitting rounds are rounds 4 to 7.
     long_round = {"quorum": 3, "deadline": 10**6}
-    settings = table_settings(rounds=4, masked=masked, examples=80, round=long_round, **masks)
+    settings = table_settings(rounds=4, masked=masked, examples=80, round=long_round, **sections)
     federation = TableFederation(tmp_path, settings, rows=100).start()
     while newest_model(federation.parent_bucket, "study") < 5:
         for client in "abc":
             federation.sweep_client(client)
         federation.deliver_all()
-    for client in "abc" if frozen else "ab":
+    uploaders = "abc" if frozen else "ab"  # the third upload freezes the cohort
+    for client in uploaders:
         federation.sweep_client(client)
     federation.deliver_all()
     assert (federation.cohort(5) is not None) == frozen
     charges = count_charges(federation)
     cohort = federation.cohort(5)
-    plan = Flaky(1, 0.02)
+    plan = Flaky(seed=1, probability=0.02)
     federation.watch = lambda store: CrashingStore(store, plan)
     stop(federation).run(Random(1), duplicates=True)
     assert plan.crashed

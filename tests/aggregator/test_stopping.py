@@ -50,12 +50,12 @@ def test_relative_change_matches_numpy_to_six_digits():
 
 def test_run_ends_below_the_tolerance():
     changes = relative_changes(6)
-    smallest = int(np.argmin(changes))
-    assert smallest > 0  # or else the first round would end it anyway
-    federation = Federation(federation_settings(rounds=6, stop={"tolerance": changes[smallest] * 1.00001})).run()
-    assert ending_of(federation) == ("tolerance", smallest + 1)
+    smallest_round = int(np.argmin(changes))
+    assert smallest_round > 0  # or else the first round would end it anyway
+    federation = Federation(federation_settings(rounds=6, stop={"tolerance": changes[smallest_round] * 1.00001})).run()
+    assert ending_of(federation) == ("tolerance", smallest_round + 1)
     undisturbed = reference(federation_settings(rounds=6), [CLIENTS] * 6)
-    assert federation.models[:-1] == undisturbed[: smallest + 1]
+    assert federation.models[:-1] == undisturbed[: smallest_round + 1]
 
 
 def test_run_continues_at_the_tolerance():
@@ -134,13 +134,16 @@ def test_shared_metrics_are_weighted_by_examples():
     federation = Federation(settings, metrics=lambda client, round_: client_metrics[client])
     federation.instead[("birch", 1)] = lambda: federation.upload("birch", 1, None)
     federation.run()
+    weights_without_birch = [EXAMPLES["alder"], EXAMPLES["cedar"]]
     assert federation.summary(0).metrics == {
         "accuracy": pytest.approx(np.average([0.9, 0.6, 0.1], weights=WEIGHTS), rel=1e-14),
-        "auc": pytest.approx(np.average([0.8, 0.5], weights=[100, 7]), rel=1e-14),
+        "auc": pytest.approx(np.average([0.8, 0.5], weights=weights_without_birch), rel=1e-14),
     }
     assert federation.summary(0).client_metrics == client_metrics
     assert federation.summary(1).client_metrics == {client: client_metrics[client] for client in ("alder", "cedar")}
-    assert federation.summary(1).metrics["accuracy"] == pytest.approx(np.average([0.9, 0.1], weights=[100, 7]))
+    assert federation.summary(1).metrics["accuracy"] == pytest.approx(
+        np.average([0.9, 0.1], weights=weights_without_birch)
+    )
 
 
 @pytest.mark.lengthy
@@ -152,7 +155,7 @@ def test_summaries_do_not_depend_on_event_delivery(seed: int):
         return [data for key, data in federation.folder("rounds/").items() if key.endswith("summary.json")]
 
     def metrics(client: str, round_: int) -> dict[str, float]:
-        return {"accuracy": 0.1 * round_ + len(client) / 7}
+        return {"accuracy": 0.1 * round_ + EXAMPLES[client] / 700}
 
     undisturbed = Federation(settings, metrics=metrics).run()
     disturbed = Federation(settings, metrics=metrics)
@@ -199,7 +202,9 @@ def test_mean_metric_uses_exact_summation():
         member.model_copy(update={"metrics": {"loss": values[member.client]}, "num_examples": 1})
         for member in base_cohort.members
     )
-    summary = summarise(federation_settings(), base_cohort.model_copy(update={"members": members}), Change(1, 1), None)
+    summary = summarise(
+        federation_settings(), base_cohort.model_copy(update={"members": members}), Change(moved=1, old=1), None
+    )
     assert summary.metrics["loss"] == float(sum(map(Fraction, values.values()))) / len(values)
     assert summary.metrics["loss"] != (values["alder"] + values["birch"] + values["cedar"]) / len(values)
 
@@ -208,7 +213,7 @@ def summary_of(settings: FederationSettings, round_cohort: Cohort, change: Chang
     """Summarise a round. `before` holds fields of the previous round's summary."""
     earlier = None
     if before:
-        earlier = summarise(settings, cohort("alder"), Change(1, 1), None).model_copy(update=before)
+        earlier = summarise(settings, cohort("alder"), Change(moved=1, old=1), None).model_copy(update=before)
     return summarise(settings, round_cohort, change, earlier)
 
 
@@ -217,9 +222,9 @@ def test_priority_of_stopping_reasons():
         rounds=3, metrics={"share": "open"}, stop={"patience": 1, "tolerance": 0.1}, quorum=1
     )
     worse = cohort("alder", round_=2, accuracy=0.1)
-    assert summary_of(settings, worse, Change(0.01, 1), best=0.5).finished == "tolerance"
-    assert summary_of(settings, worse, Change(1, 1), best=0.5).finished == "patience"
-    assert summary_of(settings, worse, Change(1, 1), best=0.05).finished == "rounds"
+    assert summary_of(settings, worse, Change(moved=0.01, old=1), best=0.5).finished == "tolerance"
+    assert summary_of(settings, worse, Change(moved=1, old=1), best=0.5).finished == "patience"
+    assert summary_of(settings, worse, Change(moved=1, old=1), best=0.05).finished == "rounds"
     assert summary_of(settings, cohort(round_=2), None, void_rounds=2).finished == "void"
     assert summary_of(settings, cohort(round_=2), None, void_rounds=1).finished == "rounds"
     assert summary_of(settings, cohort(round_=1), None, void_rounds=1).finished is None
@@ -227,7 +232,7 @@ def test_priority_of_stopping_reasons():
 
 def test_zero_model_does_not_trigger_the_tolerance():
     settings = federation_settings(stop={"tolerance": 0.1})
-    summary = summary_of(settings, cohort("alder"), Change(1.0, 0.0))
+    summary = summary_of(settings, cohort("alder"), Change(moved=1.0, old=0.0))
     assert summary.relative_change is None
     assert summary.finished is None
 
@@ -243,9 +248,11 @@ def test_void_round_does_not_use_up_patience():
 
 def test_a_summary_is_a_pure_function():
     settings = federation_settings(metrics={"share": "open"})
-    first, second = (summary_of(settings, cohort("alder", "cedar", b=0.1, a=0.3), Change(1, 3)) for _ in range(2))
+    first, second = (
+        summary_of(settings, cohort("alder", "cedar", b=0.1, a=0.3), Change(moved=1, old=3)) for _ in range(2)
+    )
     assert first.to_bytes() == second.to_bytes()
     other_event = cohort("alder", "cedar", b=0.1, a=0.3).model_copy(update={"frozen_by": "another event"})
-    assert summary_of(settings, other_event, Change(1, 3)).to_bytes() == first.to_bytes()
+    assert summary_of(settings, other_event, Change(moved=1, old=3)).to_bytes() == first.to_bytes()
     assert first.relative_change == 0.333333
     assert first.num_examples == 107  # alder's 100 and cedar's 7

@@ -28,6 +28,7 @@ from tests.support.stores.buckets import contents
 from tests.support.stores.watched import Crash, CrashingStore, Killed
 
 FIVE = ("alder", "birch", "cedar", "dogwood", "elder")
+PAIR = ("alder", "birch")
 ETA = 0.3  # the server's learning rate
 BETA_1 = 0.8  # the decay rate of the first moment, m
 BETA_2 = 0.9  # the decay rate of the second moment, v
@@ -58,12 +59,18 @@ def adaptive(second: Callable[[Any, Any], Any]) -> Callable[..., Any]:
     return step
 
 
+def momentum_step(delta: Any, m: Any, v: Any) -> Any:
+    """Return FedAvgM's change of the model, the new m, and v, which FedAvgM does not use."""
+    m = BETA_1 * m + delta
+    return ETA * m, m, v
+
+
 ADAPTIVE = {"learning_rate": ETA, "beta_1": BETA_1, "tau": TAU}
 # For each optimizer: its settings, its reference step, and the initial second moment.
 OPTIMIZERS: dict[str, tuple[dict[str, Any], Callable[..., Any], float]] = {
     "fedavgm": (
         {"learning_rate": ETA, "momentum": BETA_1},
-        lambda delta, m, v: (ETA * (BETA_1 * m + delta), BETA_1 * m + delta, v),
+        momentum_step,
         0.0,
     ),
     "fedadagrad": (ADAPTIVE, adaptive(lambda v, square: v + square), TAU**2),
@@ -80,8 +87,11 @@ OPTIMIZERS: dict[str, tuple[dict[str, Any], Callable[..., Any], float]] = {
 }
 
 
-def settings_of(name: str, clients: Sequence[str] = FIVE[:2], rounds: int = 3, **more: Any) -> FederationSettings:
-    strategy = {"name": name} | (OPTIMIZERS[name][0] if name in OPTIMIZERS else {})
+def settings_of(name: str, clients: Sequence[str] = PAIR, rounds: int = 3, **more: Any) -> FederationSettings:
+    strategy = {"name": name}
+    if name in OPTIMIZERS:
+        optimizer_settings, _, _ = OPTIMIZERS[name]
+        strategy |= optimizer_settings
     return federation_settings(clients, rounds=rounds, quorum=len(clients), strategy=strategy | more)
 
 
@@ -124,7 +134,7 @@ def assert_models(federation: Federation, expected: Sequence[Arrays]) -> None:
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_server_optimizer_matches_its_paper(name: str):
     federation = Federation(settings_of(name)).run()
-    assert_models(federation, expected_models(name, [FIVE[:2]] * 3))
+    assert_models(federation, expected_models(name, [PAIR] * 3))
     assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")] == ["good"] * 3
 
 
@@ -167,14 +177,14 @@ def test_void_rounds_keep_model_and_optimizer_state(name: str):
         federation.instead[("birch", round_)] = lambda round_=round_: federation.upload("birch", round_, None)
     federation.run()
     assert [federation.summary(round_).void_rounds for round_ in range(5)] == [0, 1, 2, 0, 0]
-    assert_models(federation, expected_models(name, [FIVE[:2], [], [], FIVE[:2], FIVE[:2]]))
+    assert_models(federation, expected_models(name, [PAIR, [], [], PAIR, PAIR]))
     assert federation.folder("rounds/000001/optimizer") == {}
     assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")] == ["good"] * 5
 
 
 def test_tolerance_applies_to_the_optimizers_step():
     settings = federation_settings(
-        FIVE[:2], rounds=3, strategy={"name": "fedavgm", "learning_rate": 1e-6}, stop={"tolerance": 1e-3}
+        PAIR, rounds=3, strategy={"name": "fedavgm", "learning_rate": 1e-6}, stop={"tolerance": 1e-3}
     )
     federation = Federation(settings).run()
     assert federation.ending().reason == "tolerance"
@@ -182,6 +192,7 @@ def test_tolerance_applies_to_the_optimizers_step():
 
 
 def test_optimizer_state_order_and_dtypes():
+    """The state has the model's floating tensors, widest first, in at least float32, with a last axis for m and v."""
     model = store_and_open(
         file_of(
             {"a": np.zeros(3, np.float16), "b": np.zeros((2, 2)), "c": np.zeros(2, np.float32), "n": np.zeros(1, int)},
@@ -225,7 +236,7 @@ def test_optimizer_survives_a_crash_at_any_call():
     counted.run()
     assert any(call == "commit orchard/rounds/000001/optimizer.safetensors" for call in plan.calls)
     for when in ("before", "after"):
-        for call_index in range(0, len(plan.calls)):
+        for call_index in range(len(plan.calls)):
             crash = Crash(call_index, when, Killed)
             federation = Federation(settings).start()
             federation.watch = lambda store, crash=crash: CrashingStore(store, crash)
@@ -233,9 +244,6 @@ def test_optimizer_survives_a_crash_at_any_call():
             federation.watch = lambda store: store
             assert federation.models == undisturbed.models, plan.calls[call_index]
             assert federation.folder("rounds/000001/optimizer") == undisturbed.folder("rounds/000001/optimizer")
-
-
-PAIR = ("alder", "birch")
 
 
 def abandoned_cohort(settings: FederationSettings) -> Federation:
@@ -267,7 +275,7 @@ def test_concurrent_aggregators_write_the_same_state():
         assert federation.folder("rounds/") == without_race.folder("rounds/")
 
 
-@pytest.mark.parametrize("at", [-1, 20, 8])
+@pytest.mark.parametrize("at", [-1, 20, 8], ids=["last-byte", "inside-header", "start-of-header"])
 def test_verify_detects_changed_optimizer_state(at: int):
     federation = Federation(settings_of("fedadam")).run()
     key = "orchard/rounds/000001/optimizer.safetensors"
@@ -305,9 +313,9 @@ def test_robust_rule_withstands_a_byzantine_client(strategy: dict[str, Any]):
     federation.run()
     for data in federation.models[1:]:
         assert all(np.abs(array).max() < 20 for array in layout.load(data).values())
-    assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard", 2)] == ["good"] * 3
+    assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard", workers=2)] == ["good"] * 3
     again = Federation(settings)
-    again.instead = {key: partial(upload_outlier, again, key[1]) for key in federation.instead}
+    again.instead = {("cedar", round_): partial(upload_outlier, again, round_) for round_ in range(3)}
     assert again.run().models == federation.models
 
 

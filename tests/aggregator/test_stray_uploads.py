@@ -20,13 +20,16 @@ def upload(bucket, name):
 
 def trigger(bucket, names):
     """Call the parent's function with an object-created event for each of these keys."""
-    parent = rounds.Parent(bucket, open_store, 0)
+    parent = rounds.Parent(bucket, open_store, time_limit=0)
     side = dispatch.Side(
-        None, "gs://b", lambda event: rounds.handle(parent, event), print, report_stray=StrayLog(bucket).check_object
+        client=None,
+        bucket="gs://b",
+        handle=lambda event: rounds.handle(parent, event),
+        sweep=lambda _: None,
+        report_stray=StrayLog(bucket).check_object,
     )
-    dispatch.on_object(
-        "gs", lambda: [ObjectCreated("b", name, "") for name in names], lambda: rounds.STEPS, lambda: side
-    )
+    events = [ObjectCreated("b", name, "") for name in names]
+    dispatch.on_object("gs", read=lambda: events, steps=lambda: rounds.STEPS, side=lambda: side)
 
 
 @pytest.mark.parametrize(

@@ -7,11 +7,13 @@ and each client has about 800 training rows. The best possible AUC is about 0.86
 
 import json
 import math
+from dataclasses import replace
 from random import Random
 
 import dp_accounting
 import numpy as np
 import pytest
+from numpy.linalg import eigh
 
 from fedbucket.aggregator.inspection import outcome, verify
 from fedbucket.aggregator.next_model import commit, read_summary
@@ -82,12 +84,16 @@ def test_independent_accountant_confirms_epsilon(finished, held_out):
 
 def test_parallel_composition_applies_only_within_a_study(finished):
     """Training rows and held-out rows are disjoint, so each group of rounds may spend the whole ε."""
-    charges = charges_of(finished, "a")  # the last two are for the rounds on held-out rows
+    charges = charges_of(finished, "a")
+    training = [charge for charge in charges if not charge.held_out]
+    held_out = [charge for charge in charges if charge.held_out]
     assert 3.999 < epsilon(events_of(charges), 1e-5) <= 4
-    assert epsilon(events_of([charges[0], *charges[-2:]]), 1e-5) == pytest.approx(4, abs=1e-6), "missed most training"
-    assert epsilon(events_of(charges[:-1]), 1e-5) == pytest.approx(4, abs=1e-6)
-    elsewhere = [charge.model_copy(update={"settings_sha256": "0" * 64}) for charge in charges[-2:]]
-    assert epsilon(events_of([*charges[:-2], *elsewhere]), 1e-5) > 5.9, "another federation may hold out other rows"
+    # If a client misses rounds of one group, the other group still costs the whole ε.
+    assert epsilon(events_of([training[0], *held_out]), 1e-5) == pytest.approx(4, abs=1e-6)
+    assert epsilon(events_of([*training, held_out[0]]), 1e-5) == pytest.approx(4, abs=1e-6)
+    # Another study may hold out other rows, so its costs add to those of training.
+    of_other_study = [charge.model_copy(update={"settings_sha256": "0" * 64}) for charge in held_out]
+    assert epsilon(events_of([*training, *of_other_study]), 1e-5) > 5.9
 
 
 def test_every_upload_has_the_noise_that_its_charge_claims(finished):
@@ -111,38 +117,47 @@ def test_a_client_refuses_a_round_beyond_the_plan(finished):
     for key, data in contents(store).items():
         if key != str(keys.Finished("study")):
             hostile.create(key, data)
-    client = finished.client("a")
+    client = replace(finished.client("a"), open_parent=lambda _: hostile)
     with pytest.raises(ConsentRefused, match=f"{beyond} rounds"):
-        client_rounds.train(type(client)(**{**vars(client), "open_parent": lambda _: hostile}), "study", beyond)
+        client_rounds.train(client, "study", beyond)
+
+
+def distort_eigensolver(monkeypatch, value_factor, vector_factor):
+    """Scale NumPy's eigenvalues and eigenvectors. Factors near 1 imitate another machine's rounding."""
+
+    def distorted_eigh(matrix):
+        values, vectors = eigh(matrix)
+        return values * value_factor, vectors * vector_factor
+
+    monkeypatch.setattr(np.linalg, "eigh", distorted_eigh)
 
 
 @pytest.mark.parametrize(("factor", "expected"), [(1 + 1e-10, {"good"}), (1 + 1e-4, {"good", "bad"})])
 def test_verify_tolerates_only_solver_rounding(finished, monkeypatch, factor, expected):
-    solve = np.linalg.eigh
-    monkeypatch.setattr(np.linalg, "eigh", lambda matrix: (solve(matrix)[0] * factor, solve(matrix)[1] * factor))
+    distort_eigensolver(monkeypatch, value_factor=factor, vector_factor=factor)
     assert verdicts(finished.parent_bucket) == expected
 
 
 def test_racing_aggregator_tolerates_solver_rounding(finished, monkeypatch):
     key = str(keys.Cohort("study", 5))
-    solve = np.linalg.eigh
     cohort = Cohort.from_bytes(finished.parent_bucket.read(key), key)
     before = contents(finished.parent_bucket)
-    monkeypatch.setattr(np.linalg, "eigh", lambda matrix: (solve(matrix)[0] * (1 + 1e-12), solve(matrix)[1]))
-    commit(finished.parent_bucket, finished.settings, cohort, 1)
+    distort_eigensolver(monkeypatch, value_factor=1 + 1e-12, vector_factor=1)
+    commit(finished.parent_bucket, finished.settings, cohort, workers=1)
     assert contents(finished.parent_bucket) == before
-    monkeypatch.setattr(np.linalg, "eigh", lambda matrix: (solve(matrix)[0] * 2, solve(matrix)[1] * 2))
+    distort_eigensolver(monkeypatch, value_factor=2, vector_factor=2)
     with pytest.raises(DifferentContent):
-        commit(finished.parent_bucket, finished.settings, cohort, 1)
+        commit(finished.parent_bucket, finished.settings, cohort, workers=1)
 
 
 @pytest.mark.lengthy
 def test_masked_study_with_pairs_and_absences_verifies(tmp_path):
     table = schema(PATIENTS, method=2, pairs=True, site_effects=True)
-    federation = TableFederation(tmp_path, table_settings("abcd", 2, quorum=3, masked=True, table=table))
-    run_with_absences(federation, lambda round_: "d" if round_ in (4, 5, 8) else "")
+    federation = TableFederation(tmp_path, table_settings("abcd", rounds=2, quorum=3, masked=True, table=table))
+    missed_fitting_rounds = (4, 5, 8)
+    run_with_absences(federation, lambda round_: "d" if round_ in missed_fitting_rounds else "")
     assert verdicts(federation.parent_bucket) == {"good"}
-    assert list(AdditiveModel.from_state(federation.settings.table, federation.state()).site_effects) == [*"abc"]
+    assert list(AdditiveModel.from_state(federation.settings.table, federation.state()).site_effects) == ["a", "b", "c"]
     assert read_bucket(federation.parent_bucket, "study")[0]["row_flow"]["missing_sites"] == {"d": {"fitting": 3}}
     # In Gaussian DP, a release with the noise multiplier z adds 1/z² to μ².
     mu_squared = sum(
@@ -192,7 +207,7 @@ def test_masked_totals_have_the_expected_noise(tmp_path, monkeypatch):
         assert np.std(totals[round_].values - exact) == pytest.approx(
             client_sd * 3**0.5, rel=4 / math.sqrt(2 * planned.size)
         )
-        # The fixed-point step is the largest power of two that is at most 1/64 of the noise's standard deviation.
+        # The fixed-point step is the largest power of two up to about 1/64 of the noise's standard deviation.
         assert client_sd / 128 < sum_fixed_point(settings, planned).step <= client_sd / 63
     upload = layout.load(federation.parent_bucket.read(str(keys.Answer("study", "a", 0))))
     assert set(upload) == {"masked", "commit", "sealed"}
@@ -217,7 +232,8 @@ def test_study_learns_with_rotating_absences(tmp_path, masked):
     clients = "abcde" if masked else "abc"
     settings = table_settings(clients, rounds=5, quorum=len(clients) - 1, masked=masked)
     federation = run_with_absences(TableFederation(tmp_path, settings), lambda round_: clients[round_ % len(clients)])
-    assert all(len(read_summary(federation.parent_bucket, "study", at).absent) == 1 for at in range(11))
+    for round_ in range(settings.total_rounds):
+        assert len(read_summary(federation.parent_bucket, "study", round_).absent) == 1
     assert auc_of(federation) > 0.83
     assert federation.state()["fit.rows"][0] == pytest.approx(800 * len(clients), rel=0.1)
     assert verdicts(federation.parent_bucket) == {"good"}
@@ -244,7 +260,7 @@ def test_missing_sites_and_excluded_rows_are_reported(tmp_path, method, masked):
     assert results["row_flow"]["missing_sites"] == {"e": {"fitting": 2, "other": 2}}
     assert any("e is missing from 2 of 3 fitting rounds" in line for line in read_findings(settings, results).warnings)
     assert verdicts(federation.parent_bucket) == {"good"}
-    if method > 1:
+    if method > 1:  # version 1 of the additive method does not count the excluded rows
         excluded = results["row_flow"]["counts"]["excluded"]
         exact = sum(read_split(federation.files[name], settings.table).left_out.excluded for name in "abcd")
         assert exact > 3500
@@ -254,7 +270,7 @@ def test_missing_sites_and_excluded_rows_are_reported(tmp_path, method, masked):
 def test_a_study_without_a_fitted_round_ends_as_failed(tmp_path):
     federation = TableFederation(tmp_path, table_settings(rounds=1))
     run_with_absences(federation, lambda round_: "ab" if round_ == 4 else "")
-    run_outcome = outcome(federation.parent_bucket, federation.settings, 7, "rounds")
+    run_outcome = outcome(federation.parent_bucket, federation.settings, federation.settings.total_rounds, "rounds")
     assert run_outcome.exit_status == 1
     assert "No fitting round" in run_outcome.warning
     result = read_result(*read_bucket(federation.parent_bucket, federation.settings.name))
@@ -300,6 +316,6 @@ def test_unsupported_protection_is_refused(section):
 
 
 def test_the_model_file_holds_the_schema_and_the_privacy_statement(finished):
-    metadata = open_model(finished.parent_bucket, "study", 10).layout.metadata
+    metadata = open_model(finished.parent_bucket, "study", finished.settings.total_rounds).layout.metadata
     assert json.loads(metadata["table"])["columns"]["y"]["levels"] == ["0", "1"]
     assert all(part in metadata["privacy"] for part in ("ε = 4", "one example", "δ = 1e-05"))

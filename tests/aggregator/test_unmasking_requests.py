@@ -10,8 +10,8 @@ from tests.support.federations.masked import MaskedFederation, masked_settings
 from tests.support.stores.watched import WatchedStore
 
 
-def requests_of_answers(clients: int) -> int:
-    """Return how many requests one instance of the parent makes from the first answer to the outcome."""
+def count_parent_requests(clients: int) -> int:
+    """Return how many requests one instance of the parent makes while `clients` clients reveal their shares."""
     names = [f"client-{number:02}" for number in range(clients)]
     federation = MaskedFederation(masked_settings(names, quorum=clients - 1, rounds=1)).start()
     federation.deliver_until(keys.UnmaskTicket("orchard", 0))
@@ -35,4 +35,4 @@ def requests_of_answers(clients: int) -> int:
 @pytest.mark.lengthy
 @pytest.mark.parametrize("few", [8])
 def test_twice_as_many_answers_take_twice_as_many_requests(few: int) -> None:
-    assert requests_of_answers(2 * few) < 2.2 * requests_of_answers(few)
+    assert count_parent_requests(2 * few) < 2.2 * count_parent_requests(few)

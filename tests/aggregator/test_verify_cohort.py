@@ -33,7 +33,7 @@ def verify_forged_round(change: Change, federation: Federation | None = None) ->
                 pass  # omit the results of the honest round
             case _:
                 store.create(name, data)
-    commit(store, federation.settings, cohort, 1)
+    commit(store, federation.settings, cohort, workers=1)
     return list(verify(store, "orchard"))
 
 
@@ -49,6 +49,10 @@ def with_cedar(**changes: object) -> Change:
         return cohort.model_copy(update={"members": tuple(map(change_member, cohort.members))})
 
     return change
+
+
+def without_cedar(cohort: Cohort) -> tuple[StoredUpdate, ...]:
+    return tuple(member for member in cohort.members if member.client != "cedar")
 
 
 def test_unchanged_round_verifies() -> None:
@@ -87,7 +91,7 @@ def test_false_rejection_is_detected() -> None:
     federation.parent_bucket.replace(key, forged_receipt.to_bytes())
     (verdict,) = verify_forged_round(
         lambda cohort: cohort.model_copy(
-            update={"members": cohort.members[:2], "rejected": {"cedar": RejectionCode.NORM}}
+            update={"members": without_cedar(cohort), "rejected": {"cedar": RejectionCode.NORM}}
         ),
         federation,
     )
@@ -106,7 +110,7 @@ def verify_forged_receipt(federation: Federation, outcome: str) -> list[Verdict]
     else:
         cohort_fields = {"withdrawn": ("cedar",)}
     return verify_forged_round(
-        lambda cohort: cohort.model_copy(update={"members": cohort.members[:2]} | cohort_fields), federation
+        lambda cohort: cohort.model_copy(update={"members": without_cedar(cohort)} | cohort_fields), federation
     )
 
 
@@ -128,7 +132,8 @@ def test_lost_models_of_a_finished_run_are_detected(lost_models: tuple[int, ...]
     for round_ in lost_models:
         federation.parent_bucket.remove(str(keys.Model("orchard", round_)))
     verdicts = list(verify(federation.parent_bucket, "orchard"))
-    assert [verdict.verdict for verdict in verdicts] == ["good"] * (3 - len(lost_models)) + ["bad"]
+    intact_rounds = federation.settings.rounds - len(lost_models)
+    assert [verdict.verdict for verdict in verdicts] == ["good"] * intact_rounds + ["bad"]
 
 
 def test_lost_model_of_an_unfinished_run_is_detected() -> None:

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Callable
 from threading import Barrier
+from typing import NamedTuple
 
 import pytest
 
@@ -21,6 +22,12 @@ CLIENTS = [f"client-{number:03d}" for number in range(100)]
 # and then each folder that it finds, and these buckets have one folder.
 LISTS = {"list": 1, "folders": 2}
 READS = {"read": 1, "read_into": 1, "stat": 1}
+
+
+class Requests(NamedTuple):
+    lists: int
+    reads: int
+    others: int = 0
 
 
 class Waiting:
@@ -44,14 +51,15 @@ class Waiting:
         self.federation.sweep_parent()
         self.federation.events.clear()
 
-    def requests(self, firing: Callable[[], object]) -> tuple[int, int, int]:
-        """Return how many requests a firing makes: lists, reads, and others."""
+    def requests(self, firing: Callable[[], object]) -> Requests:
+        """Return how many requests one firing of a timer makes."""
         self._calls.clear()
         firing()
         call_counts = Counter(call.split()[0] for call in self._calls)
         lists = sum(LISTS.get(kind, 0) * count for kind, count in call_counts.items())
         reads = sum(READS.get(kind, 0) * count for kind, count in call_counts.items())
-        return lists, reads, sum(count for kind, count in call_counts.items() if kind not in LISTS | READS)
+        others = sum(count for kind, count in call_counts.items() if kind not in LISTS | READS)
+        return Requests(lists, reads, others)
 
     def _record_call(self, call: str) -> int:
         self._calls.append(call)
@@ -64,14 +72,14 @@ def test_a_poll_makes_a_fixed_number_of_requests(rounds: int) -> None:
     waiting = Waiting(rounds)
     federation = waiting.federation
     instance = waiting.federation.parent
-    assert waiting.requests(lambda: sweep(instance, "a firing")) == (8, 357, 0)  # a new instance
-    assert waiting.requests(lambda: sweep(instance, "the next")) == (8, 206, 0)
-    assert waiting.requests(lambda: federation.sweep_client(CLIENTS[0])) == (1, 2, 0)
+    assert waiting.requests(lambda: sweep(instance, "a firing")) == Requests(lists=8, reads=357)  # a new instance
+    assert waiting.requests(lambda: sweep(instance, "the next")) == Requests(lists=8, reads=206)
+    assert waiting.requests(lambda: federation.sweep_client(CLIENTS[0])) == Requests(lists=1, reads=2)
     waiting.answer(CLIENTS[50:])
     federation.sweep_parent()
     assert federation.finished
-    assert waiting.requests(federation.sweep_parent) == (2, 1, 0)
-    assert waiting.requests(lambda: federation.sweep_client(CLIENTS[0])) == (0, 1, 0)
+    assert waiting.requests(federation.sweep_parent) == Requests(lists=2, reads=1)
+    assert waiting.requests(lambda: federation.sweep_client(CLIENTS[0])) == Requests(lists=0, reads=1)
 
 
 def requests_of_a_round(clients: int) -> dict[str, int]:
@@ -84,10 +92,13 @@ def requests_of_a_round(clients: int) -> dict[str, int]:
         calls.append(call)
         return 0
 
-    federation = Federation(settings, lambda store: WatchedStore(store, record_call, lambda _: None))
+    federation = Federation(settings, watch=lambda store: WatchedStore(store, record_call, lambda _: None))
     federation.start()
     parent = federation.parent
-    while (event := federation.events.pop(0)).key != str(keys.Model(settings.name, 2)):
+    while True:
+        event = federation.events.pop(0)
+        if event.key == str(keys.Model(settings.name, 2)):
+            break
         if event.key == str(keys.Model(settings.name, 1)):
             calls.clear()
         if event.bucket == "parent":
@@ -106,8 +117,8 @@ def test_requests_grow_linearly_with_clients():
     for_10_clients, for_20_clients, for_40_clients = map(requests_of_a_round, (10, 20, 40))
     per_client = {kind: (for_20_clients[kind] - for_10_clients[kind]) // 10 for kind in for_10_clients}
     assert for_40_clients == {kind: for_20_clients[kind] + 20 * per_client[kind] for kind in per_client}
-    for_1000_clients = {kind: for_10_clients[kind] + 990 * per_client[kind] for kind in per_client}
-    assert list(for_1000_clients.values()) == [6002, 16007, 5003]  # lists, reads, writes
+    for_1000_clients = {kind: for_10_clients[kind] + (1000 - 10) * per_client[kind] for kind in per_client}
+    assert for_1000_clients == {"lists": 6002, "reads": 16007, "writes": 5003}
 
 
 def test_tickets_are_sent_concurrently_and_independently():
@@ -131,8 +142,12 @@ def test_tickets_are_sent_concurrently_and_independently():
     assert sorted(opened_inboxes) == ["gs://alder", "gs://cedar", "gs://dogwood"]
 
 
-@pytest.mark.parametrize("present", [{"alder", "birch"}, {"alder"}], ids=["a quorum", "no quorum"])
-def test_large_clock_rollback_does_not_block_the_deadline(present: set[str]):
+@pytest.mark.parametrize(
+    ("present", "averaged"),
+    [({"alder", "birch"}, {"alder", "birch"}), ({"alder"}, set())],
+    ids=["a quorum", "no quorum"],
+)
+def test_large_clock_rollback_does_not_block_the_deadline(present: set[str], averaged: set[str]):
     year = 365 * 86_400
     federation = Federation(federation_settings(rounds=1))
     federation.offline = set(federation.settings.roster) - present
@@ -142,7 +157,7 @@ def test_large_clock_rollback_does_not_block_the_deadline(present: set[str]):
     assert len(federation.models) == 1
     federation.clock.advance(-year)
     federation.sweep_parent()
-    assert {member.client for member in federation.cohort(0).members} == (present if len(present) > 1 else set())
+    assert {member.client for member in federation.cohort(0).members} == averaged
 
 
 def test_small_clock_rollback_does_not_close_the_round():

@@ -68,7 +68,7 @@ def test_nothing_happens_after_the_end():
 
 def test_start_is_idempotent():
     federation = Federation().start().start()
-    assert len(contents(federation.parent_bucket)) == 2
+    assert len(contents(federation.parent_bucket)) == 2  # the settings and model 0
     assert_outcome(federation.run(), FULL_COHORTS)
 
 
@@ -90,7 +90,7 @@ def test_reordered_events_and_sweeps_change_nothing(seed: int):
 def test_noisy_client_uploads_once_per_round(seed: int):
     federation = Federation(federation_settings(quorum=3), noisy=True)
     federation.run(order=Random(seed), duplicates=True, sweeps=Random(seed))
-    assert len(federation.uploads()) == 9
+    assert len(federation.uploads()) == len(CLIENTS) * federation.settings.rounds
     federation.assert_sound()
 
 
@@ -245,7 +245,7 @@ def test_unreachable_inbox_does_not_block_others(error: type[Exception]):
         federation.deliver_all()
     (failure,) = caught.value.exceptions
     assert failure.__notes__ == ["while opening round 0 of orchard for birch"]
-    assert [bool(contents(federation.inboxes[client])) for client in CLIENTS] == [True, False, True]
+    assert [client for client in CLIENTS if contents(federation.inboxes[client])] == ["alder", "cedar"]
     federation.deliver_all()
     federation.clock.advance(DEADLINE)
     with pytest.raises(ExceptionGroup):
@@ -269,7 +269,7 @@ def test_slow_inboxes_do_not_block_aggregation():
 
     def watch(store):
         if store in federation.inboxes.values():
-            raise Killed("a function's time is over")
+            raise Killed("the function reached its time limit")
         return store
 
     federation.watch = watch
@@ -285,7 +285,7 @@ def test_unreadable_update_does_not_block_others(error: type[Exception]):
 
     def before(call: str) -> int:
         if call.startswith("read_into orchard/updates/birch/000000"):
-            raise error("uploaded under a key of its own")
+            raise error("encrypted with a key that the parent may not use")
         return 0
 
     federation.watch = lambda store: WatchedStore(store, before, lambda number: None)
@@ -340,7 +340,7 @@ def test_instance_reads_each_receipt_once():
     reads: Counter[str] = Counter()
 
     def record_call(call: str) -> int:
-        reads.update([call])
+        reads[call] += 1
         return 0
 
     instance = replace(federation.parent, store=WatchedStore(federation.parent_bucket, record_call, lambda _: None))
@@ -368,9 +368,9 @@ def test_warm_sweep_does_not_reread_objects():
     federation.offline = {"birch", "cedar"}
     federation.deliver_all()
     instance = federation.parent
-    for firing in ("the first", "the second"):
-        calls.clear()
-        sweep(instance, firing)
+    sweep(instance, "the first firing")
+    calls.clear()
+    sweep(instance, "the second firing")
     assert [call for call in calls if "/inbox/" in call] == ["stat orchard/inbox/000000.json"] * len(CLIENTS)
     assert not [call for call in calls if call.startswith("create") or "receipts/alder" in call]
     assert Counter(calls)["read_into orchard/public/models/000000.safetensors"] == 0

@@ -19,7 +19,10 @@ CACHE = ROOT / ".cache" / "benchmarks"
 
 
 def test_one_run_reports_time_and_memory() -> None:
-    report = run(Contender("fedbucket", Path(sys.executable), threads=2), Task(3, 1000, 2, "median"))
+    report = run(
+        Contender("fedbucket", Path(sys.executable), threads=2),
+        Task(clients=3, parameters=1000, tensors=2, rule="median"),
+    )
     assert report.keys() == {"seconds", "cpu_seconds", "peak_mib"}
     assert all(value >= 0 for value in report.values())
 
@@ -34,6 +37,7 @@ def test_all_aggregators_agree_and_a_row_is_written_for_each(rule: str, tmp_path
     report = json.loads(out.read_text(encoding="utf-8"))
     names = [(row["name"], row["threads"]) for row in report["rows"]]
     assert names[:2] == [("fedbucket", 1), ("fedbucket", 2)]
+    # fedbucket and Flower have two rows each. NVFlare adds two, but only for the mean.
     assert len(names) == (6 if rule == "mean" else 4)
     figures = {"name", "threads", "seconds", "cpu_seconds", "peak_mib", "ratio_to_fedbucket"}
     assert all(row.keys() >= figures for row in report["rows"])
@@ -54,7 +58,7 @@ def test_all_aggregators_agree_and_a_row_is_written_for_each(rule: str, tmp_path
     ids=str,
 )
 def test_peak_memory_stays_within_the_estimate(case: dict[str, Any]) -> None:
-    options = [part for name, value in case.items() for part in (f"--{name}", str(value))]
+    options = [f"--{name}={value}" for name, value in case.items()]
     result = CliRunner().invoke(memory.main, options, catch_exceptions=False)
     report = json.loads(result.output)
     assert report["imported_mib"] < report["peak_mib"] <= report["computed_mib"]

@@ -7,5 +7,5 @@ from fedbucket.studies.propose.changes import find_changes
 
 
 def test_only_debias_changes(tmp_path):
-    settings = settings_of(deal(EXAMPLES["digits"], 0, tmp_path), "example", 0.5)
+    settings = settings_of(deal(EXAMPLES["digits"], 0, tmp_path), unit="example", epsilon=0.5)
     assert find_changes(settings, with_debias(settings, "none")) == {"privacy.debias": ("exact", "none")}

@@ -13,7 +13,7 @@ import pytest
 def test_planted_faults_are_found_without_false_alarms(tmp_path: Path) -> None:
     out = tmp_path / "found.json"
     planted = ("a client may delete updates", "wrong audience", "lost private state")
-    options = [word for name in planted for word in ("--plant", name)]
+    options = [f"--plant={name}" for name in planted]
     command = [sys.executable, "-m", "benchmarks.clouds.doctor", "--json", str(out), *options]
     environment = os.environ | {"NO_GCE_CHECK": "false"}  # the benchmark has an emulated metadata server
     process = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)

@@ -53,7 +53,7 @@ def models_of(strategy: dict[str, Any], model: NDArray[np.float32], updates: NDA
 
 
 @pytest.fixture(scope="module")
-def numbers() -> dict[str, Any]:
+def inputs() -> dict[str, Any]:
     """Return the inputs that both libraries aggregate."""
     generator = np.random.default_rng(7)
     updates = generator.standard_normal((ROUNDS, len(CLIENTS), ELEMENTS)).astype(np.float32)
@@ -66,10 +66,10 @@ def numbers() -> dict[str, Any]:
 
 
 @pytest.fixture(scope="module")
-def flowers(numbers: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+def flower_models(inputs: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     """Return Flower's model after each round, by strategy."""
     folder = tmp_path_factory.mktemp("flower")
-    np.savez(folder / "in.npz", **numbers)
+    np.savez(folder / "in.npz", **inputs)
     python = flower_python(ROOT / ".cache" / "benchmarks")
     command = [python, "-m", "benchmarks.aggregation.flower_rules", folder / "in.npz", folder / "out.npz"]
     subprocess.run(command, cwd=ROOT, check=True)
@@ -79,7 +79,7 @@ def flowers(numbers: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", STRATEGIES)
-def test_strategy_matches_flower(name: str, numbers: dict[str, Any], flowers: dict[str, Any]) -> None:
-    models = models_of(STRATEGIES[name], numbers["model"], numbers["updates"])
-    for model, expected in zip(models, flowers[name], strict=True):
+def test_strategy_matches_flower(name: str, inputs: dict[str, Any], flower_models: dict[str, Any]) -> None:
+    models = models_of(STRATEGIES[name], inputs["model"], inputs["updates"])
+    for model, expected in zip(models, flower_models[name], strict=True):
         np.testing.assert_allclose(model, expected, rtol=2e-5, atol=2e-6)  # Flower sums in float32

@@ -23,10 +23,13 @@ def python(*arguments):
 
 def test_released_and_documented_names_lead_to_a_program():
     text = "\n".join(page.read_text() for page in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
-    for name in {*RELEASED.split(), *re.findall(r"python -m benchmarks\.([\w.]*\w)", text)}:
+    documented = re.findall(r"python -m benchmarks\.([\w.]*\w)", text)
+    for name in {*RELEASED.split(), *documented}:
         spec = find_spec(f"benchmarks.{name}")
         assert spec is not None, name
-        assert spec.submodule_search_locations is None or find_spec(f"benchmarks.{name}.__main__"), name
+        is_package = spec.submodule_search_locations is not None
+        if is_package:
+            assert find_spec(f"benchmarks.{name}.__main__"), name
 
 
 def test_a_short_name_is_unambiguous():

@@ -41,7 +41,8 @@ def test_picture_is_self_contained_and_described(name: str) -> None:
     assert picture.findtext(f"{namespace}title")
     assert len(picture.findtext(f"{namespace}desc") or "") > 100
     assert "python -m benchmarks." in " ".join(picture.itertext())
-    assert not re.search(r"https?://(?!www\.w3\.org/2000/svg)|url\(|@import", (IMAGES / f"{name}.svg").read_text())
+    external_reference = r"https?://(?!www\.w3\.org/2000/svg)|url\(|@import"  # the SVG namespace is not fetched
+    assert not re.search(external_reference, (IMAGES / f"{name}.svg").read_text())
 
 
 @pytest.mark.parametrize("name", PRIVATE)

@@ -12,13 +12,16 @@ from benchmarks.tables import first_hour, holdout, joining, quality
 
 @pytest.mark.lengthy
 def test_private_model_is_close_to_pooled_regression(tmp_path: Path) -> None:
-    report = quality.compare(quality.write_shipped_tables(tmp_path)[0], (4.0,), repeats=2)
-    assert report["federated"]["4"]["auc"] > report["pooled_linear"] - 0.04 > 0.93
+    classification_table = quality.write_shipped_tables(tmp_path)[0]
+    report = quality.compare(classification_table, epsilons=(4.0,), repeats=2)
+    assert report["federated"]["4"]["auc"] > report["pooled_linear"] - 0.04
+    assert report["pooled_linear"] > 0.97
 
 
 @pytest.mark.lengthy
 def test_every_model_is_scored_at_every_site(tmp_path: Path) -> None:
-    report = joining.compare(quality.write_shipped_tables(tmp_path)[1], 4.0, repeats=1)
+    regression_table = quality.write_shipped_tables(tmp_path)[1]
+    report = joining.compare(regression_table, epsilon=4.0, repeats=1)
     for model in ("alone", "federated", "personalized", "pooled"):
         assert len(report[model]["by_site"]) == 4
         assert 0.1 < report[model]["r2"] < 0.6
@@ -41,7 +44,11 @@ def test_auc_interval_has_coverage_with_few_patterns(tmp_path: Path) -> None:
     """The only input has four values, so the rows' predictions are heavily tied."""
     generator = np.random.default_rng(0)
     grades = generator.integers(4, size=5000)
-    lines = [f"{'abcd'[grade]},{int(generator.random() < 0.1 + 0.2 * grade)}" for grade in grades]
+    lines = []
+    for grade in grades:
+        risk = 0.1 + 0.2 * grade
+        died = generator.random() < risk
+        lines.append(f"{'abcd'[grade]},{int(died)}")
     table = tmp_path / "grades.csv"
     table.write_text("\n".join(["grade,died", *lines]))
     options = [str(table), "--sites", "10", "--epsilon", "4", "--runs", "20", "--json", str(tmp_path / "out.json")]

@@ -67,8 +67,10 @@ def test_any_ticket_is_answered_or_refused(data: bytes):
     federation = federation_with_ticket()
     model = federation.parent_bucket.read(MODEL)
     federation.inboxes["alder"].replace(TICKET, data)
-    failed = refuses_ticket(federation)
-    assert failed == (federation.uploads() == {})
+    if refuses_ticket(federation):
+        assert federation.uploads() == {}
+    else:
+        assert federation.uploads() != {}
     assert federation.parent_bucket.read(MODEL) == model
     federation.assert_sound()
 
@@ -83,9 +85,10 @@ def test_only_the_pinned_settings_are_accepted(data: bytes):
     agreed = federation.parent_bucket.read(SETTINGS)
     before = contents(federation.states["alder"])
     federation.parent_bucket.replace(SETTINGS, data)
-    failed = refuses_ticket(federation)
-    assert failed == (data != agreed)
-    if failed:
+    if data == agreed:
+        assert not refuses_ticket(federation)
+    else:
+        assert refuses_ticket(federation)
         assert contents(federation.states["alder"]) == before
         assert federation.uploads() == {}
 
@@ -107,14 +110,14 @@ def test_huge_header_is_refused_after_one_short_read():
     assert federation.uploads() == {}
 
 
-@pytest.mark.parametrize("event", [True, False], ids=["by-ticket", "by-timer"])
-def test_any_model_is_trained_on_or_refused(event: bool):
+@pytest.mark.parametrize("by_ticket", [True, False], ids=["by-ticket", "by-timer"])
+def test_any_model_is_trained_on_or_refused(by_ticket: bool):
     @settings(max_examples=60)
     @given(hostile.weight_files(SHAPES, METADATA) | st.binary(max_size=300))
     def check_model(data: bytes) -> None:
         federation = federation_with_ticket()
         federation.parent_bucket.replace(MODEL, data)
-        if event:
+        if by_ticket:
             assert refuses_ticket(federation), "the ticket names another digest"
             assert federation.uploads() == {}
         else:

@@ -41,8 +41,11 @@ STATEFUL_TASK = """
     class Net(torch.nn.Module):
         def __init__(self):
             super().__init__()
-            self.first, self.norm, self.drop = torch.nn.Linear(2, 5), torch.nn.BatchNorm1d(5), torch.nn.Dropout(0.3)
-            self.last, self.gain = torch.nn.Linear(5, 3), torch.nn.Parameter(torch.ones(3, dtype=torch.bfloat16))
+            self.first = torch.nn.Linear(2, 5)
+            self.norm = torch.nn.BatchNorm1d(5)
+            self.drop = torch.nn.Dropout(0.3)
+            self.last = torch.nn.Linear(5, 3)
+            self.gain = torch.nn.Parameter(torch.ones(3, dtype=torch.bfloat16))
             self.register_buffer("calls", torch.zeros(()), persistent=False)
 
         def forward(self, inputs):
@@ -53,7 +56,7 @@ STATEFUL_TASK = """
     def model():
         return Net()
 
-    class Shaken(torch.utils.data.Dataset):
+    class Jittered(torch.utils.data.Dataset):
         def __init__(self, inner):
             self.inner = inner
 
@@ -65,10 +68,11 @@ STATEFUL_TASK = """
             inputs, target = self.inner[index]
             return inputs + 0.1 * torch.rand(2), target
 
-    whole, loaded = data, []
+    plain_data = data
+    loaded = []
 
     def data(source, split):
-        return Shaken(whole(source, split))
+        return Jittered(plain_data(source, split))
 """
 EXAMPLE = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "adjacency": "add-or-remove", "epsilon": 8.0}
 EXAMPLE |= {"delta": 1e-5, "clip_norm": 1.0}
@@ -107,34 +111,41 @@ class Case:
     def model(self) -> bytes:
         return initial_model(task(self.folder, *self.extra_code), self.settings)
 
-    def saves(self, pace: Pace, begun: float = 0.0, model: str = "m") -> Checkpoints:
+    def checkpointer(self, pace: Pace, begun: float = 0.0, model: str = "m") -> Checkpoints:
         """Return the checkpointer of one invocation. `begun` is its start time, and `model` the model's digest."""
         training = {"client": self.client, "model_sha256": model, "settings_sha256": self.settings.sha256}
         return Checkpoints(self.state, "orchard", 0, lambda: training, pace, begun, lambda: True)
 
-    def learn(self, saves: Checkpoints) -> Learned:
+    def learn(self, checkpointer: Checkpoints) -> Learned:
         """Train as a new process would, with nothing but the checkpoints of earlier processes."""
         torch.manual_seed(np.random.default_rng().integers(1000))
         site_settings = client_settings(self.client, self.settings).model_copy(
             update={"data": "own.npz", "micro_batch": 16}
         )
         training = LocalTraining(site_settings, self.folder, self.normals, self.uniforms)
-        return training(Assignment(site_settings.agreement[0], self.settings, 0, self.model, self.mechanism, saves))
+        return training(
+            Assignment(site_settings.agreement[0], self.settings, 0, self.model, self.mechanism, checkpointer)
+        )
 
     def train_uninterrupted(self) -> bytes:
-        return serialize(self.learn(with_empty_state(self).saves(Pace(StepClock()))))
+        return serialize(self.learn(with_empty_state(self).checkpointer(Pace(StepClock()))))
 
     def train_with_pauses(self, steps: int) -> tuple[bytes, int]:
         """Train in invocations of `steps` steps. Return the result and the number of invocations."""
         for number in range(1, 1000):
             try:
-                return serialize(self.learn(self.saves(Pace(StepClock(), stop_after=steps)))), number
+                return serialize(self.learn(self.checkpointer(Pace(StepClock(), stop_after=steps)))), number
             except TrainingPaused:
                 continue
-        raise AssertionError("it never ends")
+        raise AssertionError("training never finished")
 
     def checkpoints(self) -> list[str]:
         return [info.key for info in self.state.list(keys.checkpoints("orchard", 0))]
+
+
+def make_checkpointer(state: Store, pace: Pace, is_round_open: bool = True) -> Checkpoints:
+    """Return a checkpointer for round 0 that starts at time 0, and records nothing to identify its training."""
+    return Checkpoints(state, "orchard", 0, lambda: {}, pace, 0.0, lambda: is_round_open)
 
 
 def with_empty_state(case: Case) -> Case:
@@ -150,7 +161,11 @@ def serialize(learned: Learned) -> bytes:
 
 
 def case_of(folder: Path, name: str) -> tuple[Case, int]:
-    """Return the named case and its number of steps."""
+    """Return the named case and its number of steps.
+
+    A step is the work after which training can pause. The case "one step" takes a single gradient step, but can pause
+    after each of its micro-batches.
+    """
     write_data(folder / "own.npz", examples=22)
     minibatches = {"learning_rate": 0.1, "local_epochs": 3, "batch_size": 6}
     sections = {
@@ -209,12 +224,12 @@ AUGMENTED = """
 
 
 def test_full_batch_step_resumes_with_random_augmentation(tmp_path: Path):
-    case, _ = case_of(tmp_path, "one step")
+    case, steps = case_of(tmp_path, "one step")
     write_task(tmp_path, AUGMENTED)
     case.extra_code = (AUGMENTED,)
     case.uniforms = np.random.default_rng(9).random
     resumed, invocations = with_empty_state(case).train_with_pauses(1)
-    assert invocations == 5
+    assert invocations == steps + 1
     for name, tensor in layout.load(case.train_uninterrupted()).items():
         assert layout.load(resumed)[name] == pytest.approx(tensor, abs=1e-6)
 
@@ -252,12 +267,12 @@ def test_a_sampled_round_resumes_with_its_first_sample(tmp_path):
 def test_a_sampled_round_starts_again_on_other_rows(tmp_path):
     case = sampled_case(tmp_path)
     with pytest.raises(TrainingPaused):
-        case.learn(case.saves(Pace(StepClock(), stop_after=2)))
+        case.learn(case.checkpointer(Pace(StepClock(), stop_after=2)))
     with np.load(tmp_path / "own.npz") as arrays:
         reversed_rows = {name: rows[::-1] for name, rows in arrays.items()}
     np.savez(tmp_path / "own.npz", **reversed_rows)
     case.uniforms = np.random.default_rng(1).random
-    resumed = serialize(case.learn(case.saves(Pace(StepClock()))))
+    resumed = serialize(case.learn(case.checkpointer(Pace(StepClock()))))
     case.uniforms = np.random.default_rng(1).random
     assert resumed == case.train_uninterrupted()
 
@@ -274,23 +289,26 @@ def test_crashed_training_resumes_from_its_checkpoint(tmp_path: Path, name: str)
         return clock.now
 
     with pytest.raises(Killed):
-        case.learn(case.saves(Pace(crashing_clock, save_every=2)))
+        case.learn(case.checkpointer(Pace(crashing_clock, save_every=2)))
     saved = len(case.checkpoints())
     assert saved >= 1
     resumed_clock = StepClock()
-    assert serialize(case.learn(case.saves(Pace(resumed_clock)))) == uninterrupted
+    assert serialize(case.learn(case.checkpointer(Pace(resumed_clock)))) == uninterrupted
     assert resumed_clock.now < steps
 
 
 def test_resuming_does_not_reload_used_examples(tmp_path: Path):
     case, _ = case_of(tmp_path, "momentum")
     with pytest.raises(TrainingPaused):
-        case.learn(case.saves(Pace(StepClock(), stop_after=7)))  # an epoch has 4 batches
+        case.learn(case.checkpointer(Pace(StepClock(), stop_after=7)))  # an epoch has 4 batches
     site_settings = client_settings("birch", case.settings).model_copy(update={"data": "own.npz"})
     training = LocalTraining(site_settings, tmp_path, np.zeros, np.zeros)
-    training(Assignment(site_settings.agreement[0], case.settings, 0, case.model, None, case.saves(Pace(StepClock()))))
+    training(
+        Assignment(site_settings.agreement[0], case.settings, 0, case.model, None, case.checkpointer(Pace(StepClock())))
+    )
     # STATEFUL_TASK records each example that it loads in the list `loaded`. All cached tasks must share one such list.
-    (loaded,) = {id(cached.module.loaded): cached.module.loaded for cached in training._tasks.values()}.values()
+    loaded, *other_lists = [cached.module.loaded for cached in training._tasks.values()]
+    assert all(other is loaded for other in other_lists)
     # One example is loaded to check its format. Of 3 epochs of 22 examples, the first 7 batches had covered 22 + 18.
     assert len(loaded) == 1 + 3 * 22 - (22 + 18)
 
@@ -301,6 +319,7 @@ def test_batch_order_matches_torch():
     torch_generator = torch.Generator().manual_seed(7)
     generator = torch.Generator().manual_seed(7)
     loader = DataLoader(dataset, 4, shuffle=True, generator=torch_generator)
+    # Each iteration is a further epoch, with batches of 4, 4 and 3 examples.
     for skip, drop_last in ((0, False), (0, False), (2, False), (3, False), (0, True)):
         torch_batches = [inputs.tolist() for inputs, _ in loader]
         end = 2 if drop_last else 3
@@ -331,15 +350,17 @@ def test_resumed_dp_sgd_uses_fresh_noise_once_per_step(tmp_path: Path):
         return clock.now
 
     with pytest.raises(Killed):
-        case.learn(case.saves(Pace(crashing_clock, save_every=3)))  # saved after the third step, died after the fourth
+        case.learn(
+            case.checkpointer(Pace(crashing_clock, save_every=3))
+        )  # saved after the third step, died after the fourth
     assert len(drawn) == 2 * steps  # each step draws noise for the weight and for the bias
     assert len(case.checkpoints()) == 1
-    resumed = case.learn(case.saves(Pace(StepClock()))).difference
-    draws_per_step = len(drawn) // (steps + 1)
-    used_noise = [array for index, array in enumerate(drawn) if index // draws_per_step != 3]  # all but the lost step
+    resumed = case.learn(case.checkpointer(Pace(StepClock()))).difference
+    draws_per_step = len(drawn) // (steps + 1)  # the fourth step ran twice
+    used_noise = drawn[: 3 * draws_per_step] + drawn[4 * draws_per_step :]  # without the lost fourth step
     replayed: Iterator[np.ndarray] = iter(used_noise)
     uninterrupted = replace(with_empty_state(case), normals=lambda _: next(replayed))
-    assert serialize(uninterrupted.learn(uninterrupted.saves(Pace(StepClock())))) == layout.dump(resumed, {})
+    assert serialize(uninterrupted.learn(uninterrupted.checkpointer(Pace(StepClock())))) == layout.dump(resumed, {})
     assert next(replayed, None) is None
     assert len({array.tobytes() for array in drawn}) == len(drawn)
 
@@ -350,18 +371,18 @@ def test_resumed_dp_sgd_uses_fresh_noise_once_per_step(tmp_path: Path):
 def test_checkpoint_of_another_training_is_ignored(tmp_path: Path):
     case, steps = case_of(tmp_path, "momentum")
     with pytest.raises(TrainingPaused):
-        case.learn(case.saves(Pace(StepClock(), stop_after=8)))
+        case.learn(case.checkpointer(Pace(StepClock(), stop_after=8)))
 
     def steps_of(other: Case, model: str = "m") -> float:
         clock = StepClock()
-        other.learn(other.saves(Pace(clock), model=model))
+        other.learn(other.checkpointer(Pace(clock), model=model))
         return clock.now
 
     assert steps_of(case) == steps - 8
     assert steps_of(case, model="another") == steps
     assert steps_of(replace(case, client="alder")) == steps
     assert steps_of(replace(case, settings=republished(case.settings, rounds=9))) == steps
-    assert steps_of(replace(case, extra_code=(STATEFUL_TASK, "# mended"))) == steps
+    assert steps_of(replace(case, extra_code=(STATEFUL_TASK, "# edited"))) == steps
     write_data(tmp_path / "own.npz", examples=24)  # more examples, but the same number of batches
     assert steps_of(case) == steps
 
@@ -370,11 +391,11 @@ def test_sum_restarts_when_rows_are_reordered(tmp_path: Path):
     """Otherwise a row that was already summed and then moved to a later position would count twice."""
     case, _ = case_of(tmp_path, "one step")
     with pytest.raises(TrainingPaused):
-        case.learn(case.saves(Pace(StepClock(), stop_after=2)))
+        case.learn(case.checkpointer(Pace(StepClock(), stop_after=2)))
     with np.load(tmp_path / "own.npz") as arrays:
         np.savez(tmp_path / "own.npz", **{name: array[::-1] for name, array in arrays.items()})
     expected = case.train_uninterrupted()
-    assert serialize(case.learn(case.saves(Pace(StepClock())))) == expected
+    assert serialize(case.learn(case.checkpointer(Pace(StepClock())))) == expected
 
 
 def test_newest_valid_checkpoint_is_used(tmp_path: Path, caplog: pytest.LogCaptureFixture):
@@ -382,12 +403,12 @@ def test_newest_valid_checkpoint_is_used(tmp_path: Path, caplog: pytest.LogCaptu
     uninterrupted = case.train_uninterrupted()
     for _ in range(2):
         with pytest.raises(TrainingPaused):
-            case.learn(case.saves(Pace(StepClock(), stop_after=3)))
-    case.state.create(str(keys.Checkpoint("orchard", 0, 2)), b"\x08\0\0\0\0\0\0\0{}")
+            case.learn(case.checkpointer(Pace(StepClock(), stop_after=3)))
+    case.state.create(str(keys.Checkpoint("orchard", 0, 2)), b"\x08\0\0\0\0\0\0\0{}")  # a truncated header
     case.state.create(str(keys.Checkpoint("orchard", 1, 0)), b"of another round")
     clock = StepClock()
-    assert serialize(case.learn(case.saves(Pace(clock)))) == uninterrupted
-    assert clock.now == steps - 6
+    assert serialize(case.learn(case.checkpointer(Pace(clock)))) == uninterrupted
+    assert clock.now == steps - 2 * 3
     assert "000000/0002.safetensors in memory:// is not a valid checkpoint" in caplog.text
 
 
@@ -400,10 +421,10 @@ def test_overlapping_invocations_give_the_same_result(tmp_path: Path):
         def __call__(self) -> float:
             if self.now == 4:
                 with torch.random.fork_rng():  # a real second invocation would have its own random state
-                    updates.append(serialize(case.learn(case.saves(Pace(StepClock(), save_every=2)))))
+                    updates.append(serialize(case.learn(case.checkpointer(Pace(StepClock(), save_every=2)))))
             return super().__call__()
 
-    updates.append(serialize(case.learn(case.saves(Pace(Overlapped(), save_every=1)))))
+    updates.append(serialize(case.learn(case.checkpointer(Pace(Overlapped(), save_every=1)))))
     assert updates == [uninterrupted, uninterrupted]
     assert [keys.parse(key) for key in case.checkpoints()] == [
         keys.Checkpoint("orchard", 0, number) for number in range(len(case.checkpoints()))
@@ -423,18 +444,20 @@ def test_checkpoint_number_collision_takes_the_next():
         def list(self, prefix: str):
             return state.list(prefix)
 
-    saves = Checkpoints(Raced(lambda: 0.0), "orchard", 0, dict, Pace(StepClock(), save_every=0), 0.0, lambda: True)
-    saves.step_done(lambda: Checkpoint({}, {"steps": 1}))
+    checkpointer = make_checkpointer(Raced(lambda: 0.0), Pace(StepClock(), save_every=0))
+    checkpointer.step_done(lambda: Checkpoint({}, {"steps": 1}))
     assert list(contents(state)) == [str(keys.Checkpoint("orchard", 0, number)) for number in (0, 1)]
     assert state.read(str(keys.Checkpoint("orchard", 0, 0))) == b"another's"
 
 
 def test_model_is_not_hashed_without_a_checkpoint():
     def model_hashed() -> dict[str, str]:
-        raise AssertionError("a model of gigabytes takes seconds")
+        raise AssertionError("the model was hashed, which takes seconds if it is large")
 
-    saves = Checkpoints(MemoryStore(lambda: 0.0), "orchard", 0, model_hashed, Pace(StepClock()), 0.0, lambda: True)
-    assert saves.with_identity(examples="3").latest() is None
+    checkpointer = Checkpoints(
+        MemoryStore(lambda: 0.0), "orchard", 0, model_hashed, Pace(StepClock()), 0.0, lambda: True
+    )
+    assert checkpointer.with_identity(examples="3").latest() is None
 
 
 # When training saves and pauses.
@@ -444,13 +467,14 @@ def test_model_is_not_hashed_without_a_checkpoint():
     ("paced", "saved", "stopped"), [(pace_of_function, [25, 50, 75], 75), (pace_of_machine, [25, 50, 75, 100], None)]
 )
 def test_save_and_pause_times(paced: Callable[..., Pace], saved: list[int], stopped: int | None):
+    """With a time limit of 100 s, training saves every 25 s. Only a serverless function pauses, at 75 s."""
     clock = Clock(0.0)
     state = MemoryStore(lambda: 0.0)
-    saves = Checkpoints(state, "orchard", 0, dict, paced(clock, 100), 0.0, lambda: True)
+    checkpointer = make_checkpointer(state, paced(clock, 100))
     for _ in range(110):
         clock.advance(1)
         try:
-            saves.step_done(lambda: Checkpoint({}, {"second": int(clock.now)}))
+            checkpointer.step_done(lambda: Checkpoint({}, {"second": int(clock.now)}))
         except TrainingPaused:
             assert clock.now == stopped
             break
@@ -465,7 +489,7 @@ def test_failed_checkpoint_does_not_end_training(tmp_path: Path, caplog: pytest.
     uninterrupted = case.train_uninterrupted()
     crash = Crash(at="create " + str(keys.Checkpoint("orchard", 0, 1)))
     case = replace(case, state=CrashingStore(MemoryStore(lambda: 0.0), crash))
-    assert serialize(case.learn(case.saves(Pace(StepClock(), save_every=2)))) == uninterrupted
+    assert serialize(case.learn(case.checkpointer(Pace(StepClock(), save_every=2)))) == uninterrupted
     assert crash.crashed
     assert "training continues without a checkpoint" in caplog.text
 
@@ -476,9 +500,13 @@ def test_failed_checkpoint_does_not_end_training(tmp_path: Path, caplog: pytest.
 def test_checkpoint_numbers_are_limited(pace: dict[str, float], expected: str | None):
     state = MemoryStore(lambda: 0.0)
     state.create(str(keys.Checkpoint("orchard", 0, 9999)), b"")
-    saves = Checkpoints(state, "orchard", 0, dict, Pace(StepClock(), **pace), 0.0, lambda: True)
-    with pytest.raises(StoreError, match=expected) if expected else nullcontext():
-        saves.step_done(lambda: Checkpoint({}, {}))
+    checkpointer = make_checkpointer(state, Pace(StepClock(), **pace))
+    if expected:  # training cannot pause without a checkpoint
+        expectation = pytest.raises(StoreError, match=expected)
+    else:
+        expectation = nullcontext()
+    with expectation:
+        checkpointer.step_done(lambda: Checkpoint({}, {}))
     assert len(contents(state)) == 1
 
 
@@ -487,7 +515,7 @@ def test_failed_checkpoint_before_a_pause_is_an_error(tmp_path: Path):
     crash = Crash(at="create " + str(keys.Checkpoint("orchard", 0, 0)))
     case = replace(case, state=CrashingStore(MemoryStore(lambda: 0.0), crash))
     with pytest.raises(StoreUnavailable):
-        case.learn(case.saves(Pace(StepClock(), stop_after=2)))
+        case.learn(case.checkpointer(Pace(StepClock(), stop_after=2)))
 
 
 # Checkpoints in a client's round.
@@ -503,14 +531,14 @@ class SteppedTraining:
         self._seconds = seconds
 
     def __call__(self, assignment: Assignment, /) -> Learned:
-        saves = assignment.saves
-        checkpoint = saves.latest()
+        checkpointer = assignment.saves
+        checkpoint = checkpointer.latest()
         first_step = checkpoint.place["steps"] if checkpoint else 0
         for step in range(first_step, 6):
             self.steps += 1
             self._federation.clock.advance(self._seconds)
             self.on_step()
-            saves.step_done(partial(Checkpoint, {}, {"steps": step + 1}))
+            checkpointer.step_done(partial(Checkpoint, {}, {"steps": step + 1}))
         return Learned({})
 
 
@@ -610,6 +638,6 @@ def test_federations_share_a_sweeps_time_limit():
 
 
 def test_checkpoint_in_a_closed_round_raises():
-    saves = Checkpoints(Bucket(lambda: 0.0), "orchard", 0, dict, Pace(StepClock(), save_every=0), 0.0, lambda: False)
+    checkpointer = make_checkpointer(Bucket(lambda: 0.0), Pace(StepClock(), save_every=0), is_round_open=False)
     with pytest.raises(RoundClosed, match="round 0 of orchard closed"):
-        saves.step_done(lambda: Checkpoint({}, {}))
+        checkpointer.step_done(lambda: Checkpoint({}, {}))

@@ -20,7 +20,7 @@ NOISED = federation_settings(privacy=PRIVATE)
 LARGE_DELTA = federation_settings(privacy=PRIVATE | {"delta": 1e-2})  # ε = 8 at δ = 0.01 is ε = 12.87 at δ = 1e-5
 SAMPLED = {"mechanism": "dp-sgd", "epsilon": 8.0, "clip_norm": 1.0, "sampling_probability": 1.0}
 LARGE_DELTA_SGD = federation_settings(privacy=SAMPLED | {"delta": 1e-2})
-UNIT = {"unit": "client", "adjacency": "replace-one", "delta": 1e-5}
+PER_EXAMPLE_BUDGET = Budget(unit="example", adjacency="replace-one", epsilon=9.0, delta=1e-5)
 
 
 def agreeing_to(settings: FederationSettings, **agreement: Any) -> ClientSettings:
@@ -91,7 +91,7 @@ OBJECTIONS = {
     ),
     "another unit than that of its budget": (
         NOISED,
-        agreeing_to(NOISED).model_copy(update={"budget": Budget(**UNIT | {"unit": "example"}, epsilon=9.0)}),
+        agreeing_to(NOISED).model_copy(update={"budget": PER_EXAMPLE_BUDGET}),
         r"protects one client .*budget is for one example",
     ),
 }
@@ -115,7 +115,7 @@ def test_settings_outside_the_agreement_are_refused(what: str):
     settings, site_settings, message = OBJECTIONS[what]
     federation = open_first_round(settings)
     before = all_contents(federation)
-    member = "birch" if "birch" in settings.roster else "alder"
+    member = "birch" if "birch" in settings.roster else "alder"  # off the roster, birch borrows alder's stores
     client = replace(federation.client(member), settings=site_settings)
     with pytest.raises(ConsentRefused, match=message):
         client_rounds.train(client, "orchard", 0)

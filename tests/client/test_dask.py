@@ -97,6 +97,7 @@ def test_sums_are_identical_and_never_partial(source, root, tmp_path, monkeypatc
         dask = {"scheduler": processes.address, "timeout": 300}
         assert sum_with(source, dask=dask) == expected
 
+        # A remote worker without TLS is refused. The patched `nthreads` pretends that there is one.
         workers.append(processes.start_worker())
         site_settings = client_with(source, dask=dask)
         observer = Cluster(site_settings.dask, tmp_path, root)
@@ -109,17 +110,20 @@ def test_sums_are_identical_and_never_partial(source, root, tmp_path, monkeypatc
         learn = TableSums(site_settings, tmp_path, None)
         assert sum_round(learn, SETTINGS, FIT).tobytes() == expected
 
+        # A killed worker does not change the sum.
         with monkeypatch.context() as patch:
             kill_in_next_task(patch, tmp_path / "worker-killed")
             assert sum_round(learn, SETTINGS, FIT).tobytes() == expected
         assert int((tmp_path / "worker-killed").read_text()) in [worker.pid for worker in workers]
 
+        # A damaged block fails one attempt, and the next attempt succeeds.
         block = max(root.rglob("*.block"))
         block.write_bytes(bytes(block.stat().st_size))
         with pytest.raises(BlockLost):
             sum_round(learn, SETTINGS, FIT)
         assert sum_round(learn, SETTINGS, FIT).tobytes() == expected
 
+        # Workers whose software differs from the client's are refused.
         for name, other in [("__version__", "0.0.1"), ("describe_software", lambda: "another processor")]:
             with monkeypatch.context() as patch:
                 patch.setattr(dask_cluster, name, other)
@@ -156,8 +160,8 @@ def test_local_workers_use_secure_defaults(root, caplog, monkeypatch):
         sockets = psutil.Process(worker["pid"]).net_connections()
         assert {socket.laddr.ip for socket in sockets} == {"127.0.0.1"}
         assert cluster.client.scheduler.address.startswith("tls://127.0.0.1:")
-        assert worker["storage"] == "dict"
-        assert worker["routes"] == []
+        assert worker["storage"] == "dict"  # in memory, so that nothing spills to disk
+        assert worker["routes"] == []  # no HTTP pages
     finally:
         cluster.close()
     assert not psutil.pid_exists(worker["pid"])

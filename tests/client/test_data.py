@@ -50,7 +50,9 @@ def test_a_large_object_is_copied_whole(bucket: Bucket, tmp_path: Path, monkeypa
 def test_copy_is_readable_only_by_its_owner(bucket: Bucket, tmp_path: Path):
     bucket.create("rows", b"a,b")
     copy = fetch(bucket, "rows", tmp_path / "data")
-    assert all(not folder.stat().st_mode & 0o077 for folder in (tmp_path / "data", copy.parent.parent))
+    group_and_others = 0o077
+    for folder in (tmp_path / "data", copy.parent.parent):
+        assert folder.stat().st_mode & group_and_others == 0
 
 
 @pytest.mark.parametrize("name", ["rows/a", "rows"])

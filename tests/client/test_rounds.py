@@ -271,7 +271,8 @@ def test_a_model_other_than_the_ticket_names_is_refused():
     assert federation.learners["birch"].calls == []
     assert not uploaded(federation)
     assert RELEASE not in contents(federation.states["birch"])
-    assert str(keys.Attempt("orchard", 0, 0)) not in contents(federation.states["birch"]), "it would hold up the timer"
+    # An attempt marker would make the next sweep wait for the time limit.
+    assert str(keys.Attempt("orchard", 0, 0)) not in contents(federation.states["birch"])
 
 
 def test_a_model_replaced_after_the_ticket_was_written_is_refused():
@@ -389,16 +390,16 @@ def test_the_newest_attempt_counts():
 def test_attempt_marker_is_renewed_during_training():
     state = MemoryStore(lambda: 0.0)
 
-    def marks() -> int:
+    def count_markers() -> int:
         return sum(1 for _ in state.list(keys.attempts("orchard", 0)))
 
     end = time.monotonic() + PATIENCE
     with attempting(state, "orchard", 0, time_limit=0.02):
-        while marks() < 4:
+        while count_markers() < 4:
             assert time.monotonic() < end
-    before = marks()
+    before = count_markers()
     time.sleep(0.1)
-    assert marks() == before
+    assert count_markers() == before
 
 
 def test_attempts_of_other_rounds_do_not_count():
@@ -427,7 +428,7 @@ def test_before_the_first_model_a_sweep_finds_nothing_to_do():
     assert contents(federation.states["birch"]) == {}
 
 
-@pytest.mark.parametrize("error", [StoreUnavailable("no answer"), RuntimeError("a bug")], ids=["ours", "any"])
+@pytest.mark.parametrize("error", [StoreUnavailable("no answer"), RuntimeError("a bug")], ids=["store error", "bug"])
 def test_failing_federation_does_not_block_others(error: Exception):
     federation = open_first_round()
     settings = client_settings("birch", PLAIN)
@@ -538,11 +539,11 @@ class TightBudgetFederation(Federation):
 def test_client_withdraws_when_its_budget_is_spent():
     federation = TightBudgetFederation(federation_settings(privacy=PRIVATE, quorum=2)).run(duplicates=True)
     withdrawn = [federation.summary(round_).withdrawn for round_ in range(3)]
-    paid = withdrawn.count(())
-    assert 0 < paid < 3
-    assert withdrawn == [()] * paid + [("birch",)] * (3 - paid)
+    paid_rounds = withdrawn.count(())
+    assert 0 < paid_rounds < 3
+    assert withdrawn == [()] * paid_rounds + [("birch",)] * (3 - paid_rounds)
     averaged = [federation.summary(round_).averaged for round_ in range(3)]
-    assert averaged == [("alder", "birch", "cedar")] * paid + [("alder", "cedar")] * (3 - paid)
+    assert averaged == [("alder", "birch", "cedar")] * paid_rounds + [("alder", "cedar")] * (3 - paid_rounds)
     assert federation.ending().reason == "rounds"
     federation.assert_sound()
 

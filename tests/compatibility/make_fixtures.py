@@ -7,8 +7,8 @@ Each commit is installed into a temporary folder and run on this environment's l
 - `masked.zip`, where the commit has tables: a table federation with secure aggregation, killed in round 1;
 - `NAME-finished.zip`, `NAME-unfinished.zip`: one pair for each study in `table_studies.STUDIES`. The commits in
   `TABLE_COMMITS` get these archives instead of the archives above;
-- `masked-dp-sgd.zip`, for a625a72c: DP-SGD with secure aggregation, killed in round 1;
-- `own-loop.zip`, `estimator.zip`, for 26c7432b: a custom-loop study and a pickled estimator, from `script_studies`;
+- `masked-dp-sgd.zip`, for release 0.3.0: DP-SGD with secure aggregation, killed in round 1;
+- `own-loop.zip`, `estimator.zip`, for 0.4.0: a custom-loop study and a pickled estimator, from `script_studies`;
 - `package.zip`, for the commits in `RELEASES`: the package, with which `test_mixed_versions` runs an old party;
 - `surface.json`: the names in the public interface (see `surface`), and the digests of some settings files.
 
@@ -47,9 +47,10 @@ ROUNDS = 3
 EPSILON = 4.0
 
 GUARANTEE = {"epsilon": EPSILON, "delta": 1e-5}
-NOISE = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "clip_norm": 1.0} | GUARANTEE
+ORNSTEIN_UHLENBECK = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "clip_norm": 1.0} | GUARANTEE
 DP_SGD = {"mechanism": "dp-sgd", "sampling_probability": 0.2, "clip_norm": 1.0} | GUARANTEE
 # Runs in every Python process of an interrupted run, and kills them all just before a round is closed.
+# A file store creates an object by linking it into place, so the hook watches the targets of `os.link`.
 KILL_SWITCH = """
 import os, signal, sys
 
@@ -85,36 +86,46 @@ class Version:
     def __init__(self, commit, folder):
         self.folder = folder
         self.source = folder / "source"
-        self.site = folder / "site"
+        self.site_packages = folder / "site"
         self.source.mkdir()
         archive = subprocess.run(["git", "archive", commit], cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
         subprocess.run(["tar", "-x"], cwd=self.source, input=archive, check=True)
-        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", self.site, self.source]
+        pip = [
+            sys.executable,
+            "-m",
+            "pip",
+            "install",
+            "--quiet",
+            "--no-deps",
+            "--target",
+            self.site_packages,
+            self.source,
+        ]
         subprocess.run(pip, check=True)
+        # Python runs sitecustomize.py at start-up if its folder is on PYTHONPATH.
         (folder / "kill").mkdir()
         (folder / "kill/sitecustomize.py").write_text(KILL_SWITCH)
         imported = self.python(folder, "-c", "import fedbucket; print(fedbucket.__file__)")
-        assert Path(imported.strip()).is_relative_to(self.site), imported
+        assert Path(imported.strip()).is_relative_to(self.site_packages), imported
 
     def python(self, cwd, *arguments, interrupted=False, killed_in_round=1):
         """Run Python with this version importable, and return its standard output.
 
         If `interrupted` is set, the process is killed just before it closes round `killed_in_round`.
         """
-        path = [self.site, self.folder / "kill"] if interrupted else [self.site]
+        path = [self.site_packages, self.folder / "kill"] if interrupted else [self.site_packages]
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, path)), "OMP_NUM_THREADS": "1"}
         environment["KILL_AT"] = f"rounds/{killed_in_round:06d}/cohort.json"
         command = [sys.executable, *arguments]
         process = subprocess.run(
             command, cwd=cwd, env=environment, capture_output=True, text=True, start_new_session=True
         )
-        assert process.returncode == (-signal.SIGKILL if interrupted else 0), (
-            f"{arguments}: {process.stdout}{process.stderr}"
-        )
+        expected_status = -signal.SIGKILL if interrupted else 0
+        assert process.returncode == expected_status, f"{arguments}: {process.stdout}{process.stderr}"
         return process.stdout
 
     def fedbucket(self, cwd, *arguments, interrupted=False):
-        return self.python(cwd, self.site / "bin/fedbucket", *arguments, interrupted=interrupted)
+        return self.python(cwd, self.site_packages / "bin/fedbucket", *arguments, interrupted=interrupted)
 
     def digests(self, texts):
         """Return the digest of each settings text, from one process."""
@@ -151,10 +162,16 @@ def settings_variants():
     strategies = [{"name": name} for name in ("fedavg", "fedavgm", "median")]
     strategies += [{"name": name, "learning_rate": 0.05} for name in ("fedadam", "fedyogi", "fedadagrad")]
     strategies += [{"name": name, "byzantine": 1} for name in ("trimmed-mean", "multi-krum")]
-    variants = [federation(NOISE, [f"site-{n}" for n in range(5)], strategy=strategy) for strategy in strategies]
-    variants += [federation(privacy) for privacy in (DP_SGD, NOISE | {"unit": "client"}, {"mechanism": "none"})]
+    variants = [
+        federation(ORNSTEIN_UHLENBECK, [f"site-{n}" for n in range(5)], strategy=strategy) for strategy in strategies
+    ]
+    variants += [
+        federation(privacy) for privacy in (DP_SGD, ORNSTEIN_UHLENBECK | {"unit": "client"}, {"mechanism": "none"})
+    ]
     validating = [{"id": client, "examples": 60, "validation_examples": 15} for client in CLIENTS]
-    variants.append(federation(NOISE, metrics={"share": "noised", "noise_multiplier": 20.0}, client=validating))
+    variants.append(
+        federation(ORNSTEIN_UHLENBECK, metrics={"share": "noised", "noise_multiplier": 20.0}, client=validating)
+    )
     return [tomli_w.dumps(variant) for variant in variants]
 
 
@@ -250,9 +267,9 @@ def record_table_study(old, folder, name, state, out):
 
 def write_package(old, archive):
     with create_archive(archive) as content:
-        for path in sorted((old.site / "fedbucket").rglob("*")):
+        for path in sorted((old.site_packages / "fedbucket").rglob("*")):
             if path.is_file() and path.suffix not in (".pyc", ".tf"):
-                content.writestr(ZipInfo(path.relative_to(old.site).as_posix()), path.read_bytes())
+                content.writestr(ZipInfo(path.relative_to(old.site_packages).as_posix()), path.read_bytes())
 
 
 # The commands whose JSON output `record_run` stores with each run.
@@ -274,10 +291,10 @@ def make_fixtures(commit, folder):
             texts.append(record_table_study(old, folder / f"{name}-{state}", name, state, out))
     else:
         record_task_runs(old, folder, out, has_masking="fedbucket/keygen" in surface["commands"])
-    if commit == "a625a72c":
+    if commit == RELEASES["0.3.0"]:
         record_masked_dp_sgd(old, folder / "masked-dp-sgd", out)
         texts.append(build_prompted_settings())
-    if commit == "26c7432b":
+    if commit == RELEASES["0.4.0"]:
         record_script_studies(old, folder, out)
         texts.append((folder / "own-loop/study/federation.toml").read_text())
     if commit in RELEASES.values():
@@ -310,8 +327,8 @@ def build_prompted_settings():
 
 def record_task_runs(old, folder, out, has_masking):
     studies = {
-        "finished": federation(NOISE, strategy={"name": "fedadam", "learning_rate": 0.05}),
-        "interrupted": federation(NOISE, strategy={"name": "fedavgm"}),
+        "finished": federation(ORNSTEIN_UHLENBECK, strategy={"name": "fedadam", "learning_rate": 0.05}),
+        "interrupted": federation(ORNSTEIN_UHLENBECK, strategy={"name": "fedavgm"}),
         "interrupted-dp-sgd": federation(DP_SGD),
     }
     for name, settings in studies.items():

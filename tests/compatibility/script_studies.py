@@ -59,8 +59,8 @@ def write_own_loop():
         file.write_text(f'state = "{state}"\n{file.read_text()}{pins}')
         run_command("privacy", "open", file)
     run_command("start", settings, "--parent", parent_url())
-    poll_clients()
-    poll_clients()
+    poll_clients()  # submit the first round's updates
+    poll_clients()  # unmask their sum
     run_command("client", "fetch", CLIENT_FILES[0], "--out", "fetched.npz", "--timeout", 0)
     relocate_clients(Path.cwd().as_uri(), HERE)
 

@@ -98,14 +98,16 @@ def modules():
     """Yield the path of each module of an installed wheel's `fedbucket`."""
     folder = Path(resolve_name("fedbucket").__file__).parent
     for file in folder.rglob("*.py"):
-        yield ".".join(file.relative_to(folder.parent).with_suffix("").parts).removesuffix(".__init__")
+        parts = file.relative_to(folder.parent).with_suffix("").parts
+        yield ".".join(parts).removesuffix(".__init__")
 
 
 def describe(source, settings_module="fedbucket.exchange.settings"):
     """Return the surface of the source tree `source`, except for its Python API and its modules."""
     kinds = {name: resolve_name(f"{settings_module}:{name}Settings") for name in ("Federation", "Client", "Parent")}
+    main_command = resolve_name(project(source)["scripts"]["fedbucket"])
     return {
-        "commands": dict(sorted(commands(resolve_name(project(source)["scripts"]["fedbucket"])))),
+        "commands": dict(sorted(commands(main_command))),
         "terraform": dict(sorted(terraform(source))),
         "settings": sorted({path for name, kind in kinds.items() for path in settings(kind, name.lower())}),
         "extras": sorted(project(source)["optional-dependencies"]),
@@ -116,7 +118,7 @@ def describe(source, settings_module="fedbucket.exchange.settings"):
 
 if __name__ == "__main__":
     tree = Path(sys.argv[1])
-    one_package = "fedbucket.exchange" in set(modules())  # before the release, `exchange` was a top-level package
+    one_package = "fedbucket.exchange" in set(modules())  # in early commits, `exchange` was a top-level package
     surface = describe(tree) if one_package else describe(tree, "exchange.spec")
     surface["python"] = sorted(python_api(documented_names(tree)))
     surface["modules"] = sorted(modules()) if one_package else []

@@ -80,7 +80,9 @@ def write_tables():
     for site in SITES:
         doses = random.integers(5, 50, 500)
         routes = random.choice(["oral", "injected"], 500)
-        onsets = random.exponential(100 * np.exp((28 - doses) / 15 + 0.5 * (routes == "oral")))
+        # A higher dose brings the illness sooner, and the oral route delays it.
+        mean_days_to_onset = 100 * np.exp((28 - doses) / 15 + 0.5 * (routes == "oral"))
+        onsets = random.exponential(mean_days_to_onset)
         follow_up = random.uniform(50, 200, 500)
         days = np.ceil(np.minimum(onsets, follow_up))
         outcomes = np.where(onsets < follow_up, "ill", "well")
@@ -95,9 +97,12 @@ def add_notes():
     random = np.random.default_rng(0)
     for path in (*(Path(f"{site}.csv") for site in SITES), Path("new.csv")):
         header, *rows = path.read_text().splitlines()
-        # A row's last column is its outcome. new.csv has no outcomes, and gets the words for "ill".
-        words = [NOTES.get(row.rpartition(",")[2], NOTES["ill"]).split() for row in rows]
-        noted = [f"{' '.join(random.choice(vocabulary, 6))},{row}" for vocabulary, row in zip(words, rows, strict=True)]
+        noted = []
+        for row in rows:
+            outcome = row.split(",")[-1]
+            vocabulary = NOTES.get(outcome, NOTES["ill"]).split()  # new.csv has no outcomes, and gets the default
+            note = " ".join(random.choice(vocabulary, 6))
+            noted.append(f"{note},{row}")
         path.write_text("\n".join([f"note,{header}", *noted]))
 
 
@@ -143,7 +148,7 @@ def offer_extract(site):
     """Extract a member's rows from a database, and offer them as the table "visits"."""
     header, *rows = csv.reader(Path(f"{site}.csv").read_text().splitlines())
     with chdir(site):
-        with closing(sqlite3.connect(".site.db")) as database, database:
+        with closing(sqlite3.connect(".site.db")) as database, database:  # commit, then close
             database.execute(f"CREATE TABLE visits ({', '.join(header)})")
             database.executemany("INSERT INTO visits VALUES (?, ?, ?, ?)", rows)
         Path("visits.sql").write_text("SELECT * FROM visits WHERE dose <> '5';\n")
@@ -191,9 +196,10 @@ def advance_consortium(until, study="study"):
 
 
 def finish(name):
-    """Run or resume a study, and return the JSON that the command prints."""
+    """Run or resume a study, and return the JSON that the command prints, or None for a consortium."""
     if name in CONSORTIUMS:
-        return advance_consortium("finished.json")
+        advance_consortium("finished.json")
+        return None
     if name in COUNTING:
         options, _ = COUNTING[name]
         return json.loads(fedbucket(*STATISTICS, *options))

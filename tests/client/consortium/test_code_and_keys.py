@@ -57,9 +57,11 @@ def test_before_a_decision_only_an_installed_task_runs(tmp_path, command, place,
     (tmp_path / "alder" / place).write_text(code)
     model = layout.dump({"w": np.zeros(1)}, {"federation": "grove.first", "round": "0"})
     members.start(terms={"task_sha256": sha256(code.encode())}, table=None, model=model, privacy={"mechanism": "none"})
-    result = run(command[0], members.file("alder"), *command[1:])
+    name, *options = command
+    result = run(name, members.file("alder"), *options)
     assert (tmp_path / "alder" / f"{place}.ran").exists() == may_run
-    assert may_run or "tasks/" in text(result)
+    if not may_run:
+        assert "tasks/" in text(result)
 
 
 @pytest.mark.parametrize("killed", ["before the link", "after the link", "in an earlier version"])

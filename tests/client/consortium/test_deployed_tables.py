@@ -39,6 +39,7 @@ def test_ready_needs_the_table_and_its_header_but_no_valid_row(network, rows):
 
 
 def test_each_instance_keeps_its_copy_until_the_study_ends(network):
+    """Two instances of the member's functions work in the folders events/ and timer/."""
     instance("events").sweep("timer")
     network.sweep_parent()
     instance("timer").sweep("timer")
@@ -56,6 +57,7 @@ def test_one_execution_of_a_job_answers_every_round(network, monkeypatch):
     network.approve("model")
     monkeypatch.setattr("fedbucket.ui.cli.client.client_job.logs.log_as_json", lambda: None)
     monkeypatch.setattr("fedbucket.ui.cli.client.client_job.watch_for_shutdown", lambda: lambda: False)
+    # The job's clock advances by a second per reading, and the parent works whenever the job sleeps.
     clock = SimpleNamespace(monotonic=count().__next__, sleep=lambda _: network.sweep_parent())
     monkeypatch.setattr("fedbucket.ui.cli.client.client_job.time", clock)
     environment = {"FEDBUCKET_CLIENT": Path("client.toml").read_text(), "CLOUD_RUN_JOB": "job"}

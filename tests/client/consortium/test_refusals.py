@@ -39,6 +39,11 @@ def replace_object(bucket, key, data):
     bucket.create(str(key), data)
 
 
+def new_public_key():
+    _, public_key = new_key()
+    return public_key
+
+
 def signed(decision, key, **fields):
     """Return `decision` with `fields` changed, and signed with `key`."""
     changed = decision.model_copy(update=fields)
@@ -53,10 +58,13 @@ def assert_refused(consortium, settings, match):
     assert not exists(consortium.bucket, str(keys.Answer(settings.name, "alder", 0)))
 
 
+# Each forgery changes an opening record's `ready`, which maps each member to its decision.
 FORGERIES = {
-    "a swapped key": lambda ready: ready | {"birch": ready["birch"].model_copy(update={"masking_key": new_key()[1]})},
+    "a swapped key": lambda ready: (
+        ready | {"birch": ready["birch"].model_copy(update={"masking_key": new_public_key()})}
+    ),
     "a key signed by the coordinator": lambda ready: (
-        ready | {"birch": signed(ready["birch"], PARENT_KEY, masking_key=new_key()[1])}
+        ready | {"birch": signed(ready["birch"], PARENT_KEY, masking_key=new_public_key())}
     ),
     "another member's decision": lambda ready: ready | {"birch": ready["cedar"]},
     "an invented member": lambda ready: ready | {"mallory": signed(ready["birch"], PARENT_KEY, client="mallory")},
@@ -88,7 +96,7 @@ def test_clients_shown_different_keys_cannot_be_unmasked():
     consortium, settings = open_study()
     opening = read_opening(consortium.bucket, settings.name)
     colluder_key = read_signing_key(consortium.states["cedar"], NAME)
-    alders_view = opening.ready | {"cedar": signed(opening.ready["cedar"], colluder_key, masking_key=new_key()[1])}
+    alders_view = opening.ready | {"cedar": signed(opening.ready["cedar"], colluder_key, masking_key=new_public_key())}
     consortium.states["alder"].create(
         str(keys.Opening(settings.name)), opening.model_copy(update={"ready": alders_view}).to_bytes()
     )
@@ -160,15 +168,18 @@ def test_invented_member_changes_the_fingerprint():
         consortium.approve(consortium.start(**MASKED), "alder", members=confirmed)
 
 
-@pytest.mark.parametrize("change", ["own key", "consortium"])
-def test_member_list_with_a_wrong_key_or_id_is_refused(change):
+@pytest.mark.parametrize(
+    ("change", "message"), [("own key", "another signing key"), ("consortium", "another consortium")]
+)
+def test_member_list_with_a_wrong_key_or_id_is_refused(change, message):
     consortium = Consortium()
-    swapped = (MemberEntry(id="alder", signing_key=verifying_key(PARENT_KEY)), *consortium.entries[1:])
-    members = Members(consortium=NAME, id=ID, members=swapped)
-    if change == "consortium":
+    if change == "own key":
+        swapped = (MemberEntry(id="alder", signing_key=verifying_key(PARENT_KEY)), *consortium.entries[1:])
+        members = Members(consortium=NAME, id=ID, members=swapped)
+    else:
         members = Members(consortium=NAME, id="2" * 64, members=tuple(consortium.entries))
     consortium.bucket.create(str(keys.Members(NAME, 1)), members.to_bytes())
-    with pytest.raises(ConsentRefused, match="another signing key" if change == "own key" else "another consortium"):
+    with pytest.raises(ConsentRefused, match=message):
         consortium.approve(consortium.start(**MASKED), "alder")
 
 
@@ -177,6 +188,7 @@ def test_a_deleted_masking_key_is_never_recreated():
     consortium.masking_keys["alder"].remove(str(keys.MaskingKey(settings.name)))
     opening_key = keys.Opening(settings.name)
     opening = consortium.bucket.read(str(opening_key))
+    # The parent rewinds the study, so that alder seems not to have decided yet.
     for key in (keys.Decision(settings.name, "alder"), keys.Model(settings.name, 0), opening_key):
         assert exists(consortium.bucket, str(key))
         consortium.bucket.remove(str(key))

@@ -85,7 +85,7 @@ def test_a_withdrawal_during_training_stops_the_release():
         consortium.approvals["alder"].create(str(keys.Revocation(study)), b"{}")
         return member.client.learn(assignment)
 
-    client = replace(member.client, learn=learn, known_entries=member.client.entries)
+    client = replace(member.client, learn=learn, known_entries=member.client.entries)  # keep the cached ledger
     relay.handle(replace(member, client=client), ticket)
     assert exists(consortium.states["alder"], str(keys.Attempt(study, 1, 0)))
     assert not exists(consortium.states["alder"], str(keys.Release(study, 1)))

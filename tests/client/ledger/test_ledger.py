@@ -52,6 +52,16 @@ def budget_of(epsilon: float) -> Budget:
     return LARGE_BUDGET.model_copy(update={"epsilon": epsilon})
 
 
+def budget_for(charges: int) -> Budget:
+    """Return a budget that just covers this many charges of the default `spending`."""
+    return budget_of(gaussian_epsilon([5.0] * charges) * 1.0001)
+
+
+def charges_in(ledger: Ledger):
+    _, charges, _ = ledger.read()
+    return charges
+
+
 def open_ledger(store: Store | None = None, dataset: str = "data") -> Ledger:
     ledger = Ledger(store if store is not None else Bucket(Clock()), dataset)
     ledger.open("example", "add-or-remove", NONCE)
@@ -235,7 +245,7 @@ def test_an_event_is_read_back_to_its_last_bit():
     events = (GaussianRelease(math.nextafter(7.0, 8)), SampledSteps(1 / 3, math.pi, 7), SampledSteps(1.0, 2.5, 1))
     ledger.charge(LARGE_BUDGET, spending(0, *events[:2]))
     ledger.charge(LARGE_BUDGET, spending(1, events[2]))
-    assert events_of(ledger.read()[1]) == list(events)
+    assert events_of(charges_in(ledger)) == list(events)
 
 
 # Enforcing the budget.
@@ -277,7 +287,7 @@ def test_gaussian_and_sampled_charges_are_composed():
     ledger = open_ledger()
     ledger.charge(LARGE_BUDGET, spending(0, SAMPLED, GaussianRelease(4.0)))
     ledger.charge(LARGE_BUDGET, spending(0, GaussianRelease(5.0), settings="b" * 64))
-    truth = oracle_epsilon([4.0, 5.0], [(0.5, 1.0, 8)])
+    truth = oracle_epsilon([4.0, 5.0], [(0.5, 1.0, 2 * SAMPLED.steps)])  # includes the round that is checked below
     with pytest.raises(BudgetExceeded) as caught:
         ledger.check(budget_of(0.999 * truth), spending(1, SAMPLED))
     assert f"ε = {truth:.4g}, " in str(caught.value)
@@ -286,7 +296,7 @@ def test_gaussian_and_sampled_charges_are_composed():
 
 def test_a_budget_is_for_the_data_set_over_all_federations():
     ledger = open_ledger()
-    budget = budget_of(gaussian_epsilon([5.0] * 3) * 1.0001)
+    budget = budget_for(charges=3)
     ledger.charge(budget, spending(0, settings="a" * 64))
     ledger.charge(budget, spending(0, settings="b" * 64, federation="apiary"))
     ledger.charge(budget, spending(1, settings="a" * 64))
@@ -297,7 +307,7 @@ def test_a_budget_is_for_the_data_set_over_all_federations():
 
 def test_each_data_set_has_its_own_ledger():
     state = Bucket(Clock())
-    budget = budget_of(gaussian_epsilon([5.0]) * 1.0001)
+    budget = budget_for(charges=1)
     open_ledger(state, "data").charge(budget, spending(0))
     with pytest.raises(LedgerError, match="'data-2' has no privacy ledger"):
         Ledger(state, "data-2").charge(budget, spending(0))
@@ -311,6 +321,7 @@ def test_each_data_set_has_its_own_ledger():
 # and is about to answer a fourth round.
 
 ENTRIES = 6  # genesis, then charge and release, charge and release, charge
+LAST = ENTRIES - 1
 NOISED = federation_settings(rounds=4, privacy=PRIVATE | {"unit": "example"})
 
 
@@ -398,15 +409,15 @@ def edit_entry(number: int, change: Callable[[bytes], bytes]) -> Callable[[dict[
 
 
 def shift_last_entry(objects: dict[str, bytes]) -> None:
-    objects[entry(4)] = objects.pop(entry(5))
+    objects[entry(LAST - 1)] = objects.pop(entry(LAST))
 
 
 def renumber_last_entry(objects: dict[str, bytes]) -> None:
-    objects[entry(7)] = objects.pop(entry(5))
+    objects[entry(LAST + 2)] = objects.pop(entry(LAST))
 
 
 def duplicate_last_entry(objects: dict[str, bytes]) -> None:
-    objects[entry(6)] = objects[entry(5)]
+    objects[entry(LAST + 1)] = objects[entry(LAST)]
 
 
 def substitute_ledger(objects: dict[str, bytes]) -> None:
@@ -441,7 +452,7 @@ TAMPERINGS: dict[str, Callable[[dict[str, bytes]], None]] = {
     **{f"entry {number} rewritten": edit_entry(number, rewritten) for number in range(ENTRIES)},
     **{f"entry {number} forged": edit_entry(number, forge_field) for number in range(ENTRIES)},
     **{f"entry {number} emptied": edit_entry(number, lambda data: b"") for number in range(ENTRIES)},
-    "an entry moved into a gap": shift_last_entry,
+    "the last entry in place of its predecessor": shift_last_entry,
     "the last entry under another number": renumber_last_entry,
     "the last entry duplicated": duplicate_last_entry,
     "the entries of another ledger": substitute_ledger,
@@ -463,22 +474,22 @@ def test_tampering_is_detected(released: Mapping[str, bytes], what: str):
 
 def test_release_with_a_lost_entry_requires_a_restore(released: Mapping[str, bytes]):
     objects = dict(released)
-    lost = sha256(objects.pop(entry(5))).hexdigest()
+    lost = sha256(objects.pop(entry(LAST))).hexdigest()
     state = bucket_of(objects)
     with pytest.raises(
         LedgerError, match=rf"orchard/releases/000002.safetensors .*{lost}.* missing from the privacy ledger; restore"
     ):
         check_releases(state)
-    state.create(entry(5), released[entry(5)])
+    state.create(entry(LAST), released[entry(LAST)])
     check_releases(state)
 
 
 def test_lost_charge_without_a_release_is_repeated(released: Mapping[str, bytes]):
-    lost = {entry(5), str(keys.Release("orchard", 2))}
+    lost = {entry(LAST), str(keys.Release("orchard", 2))}
     state = bucket_of({key: data for key, data in released.items() if key not in lost})
     account = replace(account_of(state), round=2)
     account.check(PARENT)
-    assert account.charge(MODEL) == sha256(released[entry(5)]).hexdigest()
+    assert account.charge(MODEL) == sha256(released[entry(LAST)]).hexdigest()
 
 
 def test_newest_release_of_every_federation_is_checked(released: Mapping[str, bytes]):
@@ -510,22 +521,23 @@ def test_concurrent_release_is_not_mistaken_for_a_loss(
             return 0
 
         check_releases(WatchedStore(state, before, lambda number: None))
-        assert str(keys.Release("orchard", 3)) in contents(state), "it was made meanwhile, and nothing was raised"
+        assert str(keys.Release("orchard", 3)) in contents(state), "the concurrent release did not happen"
 
 
 def test_interleaved_charges_never_overdraw():
     """Try every schedule in which one charge interrupts the other at a store call."""
-    # The budgets that cover exactly one charge, and exactly two.
-    budgets = {1: budget_of(gaussian_epsilon([5.0]) * 1.0001), 2: budget_of(gaussian_epsilon([5.0] * 2) * 1.0001)}
+    budgets = {1: budget_for(charges=1), 2: budget_for(charges=2)}
 
-    def race(paid: int, turns: Turns, store: Store) -> list[Callable[[], object]]:
+    def two_charges(paid: int, turns: Turns, store: Store) -> list[Callable[[], object]]:
+        """Return two functions that each charge one round, to a budget that covers `paid` charges."""
         ledger = Ledger(turns.watch(store), "data")
         return [lambda round_=round_: ledger.charge(budgets[paid], spending(round_)) for round_ in range(2)]
 
+    # Run the charges one after the other, to count a charge's store calls.
     serial_run = Turns()
     store = Bucket(Clock())
     open_ledger(store)
-    for charge in race(2, serial_run, store):
+    for charge in two_charges(2, serial_run, store):
         serial_run.run([charge], lambda waiting: waiting[0])
     schedules = list(interruptions([serial_run.calls[0]] * 2))
     assert len(schedules) > 10
@@ -534,7 +546,7 @@ def test_interleaved_charges_never_overdraw():
             turns = Turns()
             store = Bucket(Clock())
             open_ledger(store)
-            turns.run(race(paid, turns, store), schedule)
+            turns.run(two_charges(paid, turns, store), schedule)
             failed = [error for error in turns.errors if error is not None]
             assert [type(error) for error in failed] == [BudgetExceeded] * (2 - paid), turns.steps
             _, charges, _ = Ledger(store, "data").read()
@@ -556,11 +568,11 @@ def overtaken(store: Bucket, act: Callable[[], object]) -> Store:
 def test_overtaken_charge_rechecks_the_budget():
     store = Bucket(Clock())
     open_ledger(store)
-    budget = budget_of(gaussian_epsilon([5.0]) * 1.0001)
+    budget = budget_for(charges=1)
     late = Ledger(overtaken(store, lambda: Ledger(store, "data").charge(budget, spending(1))), "data")
     with pytest.raises(BudgetExceeded):
         late.charge(budget, spending(0))
-    assert [charge.round for charge in late.read()[1]] == [1]
+    assert [charge.round for charge in charges_in(late)] == [1]
 
 
 def test_overtaken_duplicate_charge_is_paid_once():
@@ -571,7 +583,7 @@ def test_overtaken_duplicate_charge_is_paid_once():
         overtaken(store, lambda: hashes.append(Ledger(store, "data").charge(LARGE_BUDGET, spending(0)))), "data"
     )
     assert [late.charge(LARGE_BUDGET, spending(0))] == hashes
-    assert len(late.read()[1]) == 1
+    assert len(charges_in(late)) == 1
 
 
 def charge_concurrently(store: Store, rounds: list[int], budget: Budget) -> list[str | None]:
@@ -593,7 +605,7 @@ def charge_concurrently(store: Store, rounds: list[int], budget: Budget) -> list
 def test_concurrent_threads_never_overdraw(tmp_path: Path, kind: str):
     store = Bucket(Clock()) if kind == "memory" else FileStore(tmp_path)
     open_ledger(store)
-    hashes = charge_concurrently(store, list(range(20)), budget_of(gaussian_epsilon([5.0] * 7) * 1.0001))
+    hashes = charge_concurrently(store, list(range(20)), budget_for(charges=7))
     _, charges, entry_hashes = Ledger(store, "data").read()
     assert sorted(digest for digest in hashes if digest) == sorted(entry_hashes[1:])
     assert len(charges) == len({charge.round for charge in charges}) == 7
@@ -602,8 +614,8 @@ def test_concurrent_threads_never_overdraw(tmp_path: Path, kind: str):
 def test_concurrent_charges_of_one_round_pay_once():
     store = Bucket(Clock())
     open_ledger(store)
-    assert len(set(charge_concurrently(store, [0] * 20, budget_of(gaussian_epsilon([5.0]) * 1.0001)))) == 1
-    assert len(Ledger(store, "data").read()[1]) == 1
+    assert len(set(charge_concurrently(store, [0] * 20, budget_for(charges=1)))) == 1
+    assert len(charges_in(Ledger(store, "data"))) == 1
 
 
 @pytest.mark.lengthy

@@ -31,6 +31,11 @@ def federation():
     return federation
 
 
+def warm_copy(client, **changes):
+    """Return a changed copy of `client` that keeps its cache of ledger entries."""
+    return replace(client, known_entries=client.entries, **changes)
+
+
 def charge_elsewhere(federation, noise_multiplier):
     """Charge another study to alder's ledger, whatever the budget, and return the digest of the new entry."""
     budget = client_settings("alder", federation.settings).budget.model_copy(update={"epsilon": 1e9})
@@ -82,7 +87,8 @@ def test_nothing_is_released_until_the_ledger_is_repaired(federation, damage):
         rounds.train(federation.client("alder"), "orchard", ROUND)
     assert not exists(state, str(keys.Release("orchard", ROUND)))
 
-    state.remove(str(keys.Release("meadow", 0)))
+    if damage is lose_the_charge_of_another_process:
+        state.remove(str(keys.Release("meadow", 0)))
     for key, content in backup.items():
         state.replace(key, content)
     assert rounds.train(federation.client("alder"), "orchard", ROUND) == keys.Answer("orchard", "alder", ROUND)
@@ -105,7 +111,7 @@ def test_a_backup_that_is_restored_during_training_is_detected(federation):
         return client.learn(assignment)
 
     with pytest.raises(LedgerError):
-        rounds.train(replace(client, learn=learn, known_entries=client.entries), "orchard", ROUND)
+        rounds.train(warm_copy(client, learn=learn), "orchard", ROUND)
 
 
 def test_budget_that_another_process_spent_is_counted(federation):
@@ -125,7 +131,7 @@ def test_two_instances_can_take_turns(federation):
     chain = Ledger(federation.states["alder"], "data").chain()
     assert [charge.round for charge in chain.charges.values()] == [0, 1, 2, 3]
     assert compose_costs(chain.costs.values(), 1e-5) == epsilon(events_of(chain.charges.values()), 1e-5)
-    assert compose_costs(chain.costs.values(), 1e-5) == pytest.approx(8, rel=1e-4)
+    assert compose_costs(chain.costs.values(), 1e-5) == pytest.approx(federation.settings.privacy.epsilon, rel=1e-4)
 
 
 def test_only_new_entries_are_verified(federation, monkeypatch):
@@ -144,6 +150,7 @@ def test_only_new_entries_are_verified(federation, monkeypatch):
 
 
 def test_rollback_after_the_charge_leaves_no_gap(federation):
+    """A client draws its noise after the charge, so the source of noise serves to time the rollback."""
     client = federation.client("alder")
 
     def restore_and_draw(*arguments):
@@ -151,6 +158,6 @@ def test_rollback_after_the_charge_leaves_no_gap(federation):
         return client.normals(*arguments)
 
     with pytest.raises(LedgerError):
-        rounds.train(replace(client, normals=restore_and_draw, known_entries=client.entries), "orchard", ROUND)
+        rounds.train(warm_copy(client, normals=restore_and_draw), "orchard", ROUND)
     assert not exists(federation.parent_bucket, str(keys.Answer("orchard", "alder", ROUND)))
     assert Ledger(federation.states["alder"], "data").chain().length == OPENING_ENTRIES + ENTRIES_PER_ROUND

@@ -18,6 +18,7 @@ from tests.support.settings import PRIVATE
 WITHOUT_DP: Mapping[str, Any] = {}
 WITH_DP = {"privacy": PRIVATE, "strategy": {"name": "fedavg", "weights": "uniform"}}
 MECHANISMS = pytest.mark.parametrize("sections", [WITHOUT_DP, WITH_DP], ids=["none", "noised"])
+EVERY_KEY = ""  # the empty string is part of every key
 ANSWER = keys.UnmaskAnswer("orchard", "alder", 0)
 REQUEST = keys.UnmaskRequest("orchard", "alder", 0)
 
@@ -49,7 +50,7 @@ def remove_state_matching(federation: MaskedFederation, *parts: str) -> None:
         (["ledger/"], LedgerError),
         (["releases/"], LedgerError),
         (["ledger/", "unmasked/", "releases/"], LedgerError),
-        ([""], LedgerError),
+        ([EVERY_KEY], LedgerError),
     ],
 )
 def test_no_loss_allows_a_second_cohort(sections: Mapping[str, Any], lost: list[str], error: type[Exception]) -> None:
@@ -65,7 +66,7 @@ def test_rolled_back_state_reveals_no_shares(sections: Mapping[str, Any]) -> Non
     federation = MaskedFederation(start_unmasking(**sections).settings).start()
     earlier = {info.key: federation.states["alder"].read(info.key) for info in federation.states["alder"].list("")}
     federation.deliver_until(keys.UnmaskTicket("orchard", 0))
-    remove_state_matching(federation, "")
+    remove_state_matching(federation, EVERY_KEY)
     for key, data in earlier.items():
         federation.states["alder"].create(key, data)
     with pytest.raises(LedgerError, match="private state was lost, or rolled back"):
@@ -95,7 +96,10 @@ def test_lost_answer_is_sent_again(sections: Mapping[str, Any]) -> None:
 
 
 def test_federation_name_cannot_create_a_privacy_ledger() -> None:
-    """A lost ledger must remain an error, and not become a fresh budget."""
+    """A masked federation without DP creates a ledger under its own name, which here is also the data set's name.
+
+    That must not create the data set's privacy ledger, or a lost ledger would become a fresh budget.
+    """
     federation = MaskedFederation(masked_settings(name="data")).start()
     federation.deliver_until(keys.UnmaskTicket("data", 0))
     assert federation.client("alder").settings.dataset == "data"

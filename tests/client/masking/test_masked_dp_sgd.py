@@ -36,7 +36,8 @@ def test_model_is_the_mean_of_the_noised_updates(absent):
     federation = MaskedFederation(masked())
     federation.offline.update(absent)
     federation.run()
-    expected = reference(federation.settings, [[client for client in FIVE if client not in absent]] * 3)
+    present = [client for client in FIVE if client not in absent]
+    expected = reference(federation.settings, [present] * 3)
     for name, tensor in layout.load(expected[-1]).items():
         np.testing.assert_allclose(layout.load(federation.models[-1])[name], tensor, rtol=0, atol=1e-6)
     assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")] == ["good"] * 3
@@ -47,7 +48,8 @@ def test_masking_changes_neither_noise_nor_charge():
     plain = federation_settings(FIVE, rounds=1, privacy=DP_SGD, train={"learning_rate": 1.0})
     assert mechanism_of(federation.settings, "alder").events == mechanism_of(plain, "alder").events
     assert epsilon_if_masks_fail(federation.settings) is None
-    assert len(Ledger(federation.states["alder"], "data").read()[1]) == 1
+    _, charges, _ = Ledger(federation.states["alder"], "data").read()
+    assert len(charges) == 1
     upload = federation.parent_bucket.read(str(keys.Answer("orchard", "alder", 0)))
     assert json.loads(layout.layout_of(upload).metadata["privacy"])["epsilon_federation"] == pytest.approx(4, rel=1e-2)
     assert layout.load(upload).keys() == {"masked", "commit", "sealed"}
@@ -62,7 +64,10 @@ def test_diverged_update_is_bounded(value):
     moved = layout.load(federation.models[1])["layer.bias"] - FIRST["layer.bias"]
     examples = [entry.examples for entry in federation.settings.client]
     largest = np.average([masked_bound(federation.settings, count, 1) for count in examples], weights=examples)
-    assert moved == pytest.approx([largest if np.isfinite(value) else 0, 0, 0], abs=1e-4)
+    if np.isfinite(value):  # clipped to the bound
+        assert moved == pytest.approx([largest, 0, 0], abs=1e-4)
+    else:
+        assert moved == pytest.approx([0, 0, 0], abs=1e-4)
 
 
 def test_a_client_that_ignores_the_bound_voids_the_round(monkeypatch):
@@ -87,7 +92,9 @@ def test_real_training_fits_the_fixed_point_range(train, privacy):
     inputs, labels = separable(settings.declared("alder").examples)
     rows = TensorDataset(inputs.double(), labels)
     task = make_task(model=lambda: torch.nn.Linear(4, 3).double(), data=lambda *_: rows, loss=lambda out, _: out.sum())
-    difference = trainer(task, settings)(assignment(settings, initial_model(task, settings))).difference["bias"]
+    learn = trainer(task, settings)
+    learned = learn(assignment(settings, initial_model(task, settings)))
+    difference = learned.difference["bias"]
     released, _ = mechanism_of(settings, "alder").release_share({"bias": difference}, None)
     # The release is the difference times the client's weight, so nothing was clipped.
     assert np.array_equal(released["bias"], len(rows) * difference)

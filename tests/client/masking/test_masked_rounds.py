@@ -76,8 +76,8 @@ def test_masked_bits_look_uniform() -> None:
     masked = [layout.load(data)["masked"] for key, data in federation.folder("updates/").items() if "unmask" not in key]
     bits = np.unpackbits(np.concatenate(masked).view(np.uint8))
     assert len(masked) == 5
-    # The fraction of ones is within five standard errors of a half.
-    assert abs(bits.mean() - 0.5) < 5 * 0.5 / np.sqrt(len(bits)), "a frozen tensor, or a sign, would show"
+    standard_error = 0.5 / np.sqrt(len(bits))
+    assert abs(bits.mean() - 0.5) < 5 * standard_error, "about half of the masked bits should be ones"
 
 
 def test_client_answers_for_one_cohort_per_round() -> None:
@@ -205,7 +205,8 @@ def test_disputed_round_is_forgiven_until_the_next_mean() -> None:
     federation.run()
     ending = federation.ending()
     assert ending is not None
-    assert (ending.reason, ending.round) == ("void", 5), "three void rounds after the mean of round 1"
+    assert ending.reason == "void"
+    assert ending.round == 5  # round 0 is forgiven, round 1 is averaged, and rounds 2 to 4 are void
 
 
 def test_too_few_answers_make_a_void_round_after_the_deadline() -> None:
@@ -226,8 +227,9 @@ def test_a_forged_row_is_refused() -> None:
     """Only the two clients know the secret that seals their row, so the parent cannot forge the row."""
     federation = start_unmasking()
     original = request(federation, "alder")
-    forged_member = original.members[1].model_copy(update={"row": b64encode(b"\1" * 240)})
-    forged = original.model_copy(update={"members": (original.members[0], forged_member, *original.members[2:])})
+    alder, birch, *others = original.members
+    forged_birch = birch.model_copy(update={"row": b64encode(b"\1" * 240)})
+    forged = original.model_copy(update={"members": (alder, forged_birch, *others)})
     replace_object(federation, keys.UnmaskRequest("orchard", "alder", 0), forged.to_bytes())
     client_rounds.unmask(federation.client("alder"), "orchard", 0)
     key = str(keys.UnmaskAnswer("orchard", "alder", 0))
@@ -249,6 +251,7 @@ def test_first_of_two_racing_outcomes_wins() -> None:
         client_rounds.unmask(federation.client(client), "orchard", 0)
 
     def before(call: str) -> int:
+        # Just before the slow function stores its outcome, elm answers, and another function finishes the round.
         if call.startswith("create orchard/rounds/000000/outcome") and "elm" not in answering():
             client_rounds.unmask(federation.client("elm"), "orchard", 0)
             parent_rounds.aggregate(federation.parent, "orchard", 0, "the other")

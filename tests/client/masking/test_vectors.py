@@ -21,6 +21,9 @@ from tests.support.federations.masked import key_of, masked_settings
 
 FORMAT = Path(__file__).parents[3] / "docs" / "specification" / "format.md"
 THREE = ("alder", "birch", "cedar")
+# A commitment (a hash) is indexed by the secret, and then by 0 for the secret itself or by the number of a share.
+B_ITSELF = (0, 0)
+BIRCHS_SHARE_OF_B = (0, 2)
 DIFFERENCE = {"weight": np.array([0.5, -0.25, 0.0, 1.0])}
 
 
@@ -42,7 +45,7 @@ def vectors() -> dict[str, str]:
     model = layout.dump({"weight": np.zeros(4, np.float32)}, {"federation": "orchard", "round": "0"})
     binding = Binding(settings.sha256, 0, sha256(model))
     party = Party(settings, "alder", key_of("alder"), binding)
-    self_secret = int.from_bytes(ones(31))
+    self_secret = int.from_bytes(ones(31))  # a secret has 31 bytes, or 62 hexadecimal digits
     pairs = {client: party.pair_secret(client) for client in THREE[1:]}
     file = masked_file(party, ones, DIFFERENCE, model, {})
     share = split(self_secret, 3, 3, ones)[1].to_bytes(32)  # birch's share, the second of three
@@ -55,9 +58,8 @@ def vectors() -> dict[str, str]:
         "PRG b": stream(OWN, self_secret),
         "PRG k alder birch": stream(PAIR, pairs["birch"]),
         "share of b for birch": share.hex(),
-        # A commitment is indexed by (secret, place). Secret 0 is b. Place 0 is the secret itself, and 2 birch's share.
-        "hash of b": binding.commitment("alder", 0, 0, self_secret.to_bytes(32)).hex(),
-        "hash of that share": binding.commitment("alder", 0, 2, share).hex(),
+        "hash of b": binding.commitment("alder", *B_ITSELF, self_secret.to_bytes(32)).hex(),
+        "hash of that share": binding.commitment("alder", *BIRCHS_SHARE_OF_B, share).hex(),
         "masked": layout.load(file)["masked"].tobytes().hex(),
         "body": layout.layout_of(file).metadata["body"],
     }
@@ -76,9 +78,9 @@ def test_upload_matches_the_vectors() -> None:
     model = layout.dump({"weight": np.zeros(4, np.float32)}, {"federation": "orchard", "round": "0"})
     binding = Binding(settings.sha256, 0, sha256(model))
     file = layout.load(masked_file(Party(settings, "alder", key_of("alder"), binding), ones, DIFFERENCE, model, {}))
-    assert file["commit"][0, 0].tobytes().hex() == expected["hash of b"]
-    assert file["commit"][0, 2].tobytes().hex() == expected["hash of that share"]
+    assert file["commit"][B_ITSELF].tobytes().hex() == expected["hash of b"]
+    assert file["commit"][BIRCHS_SHARE_OF_B].tobytes().hex() == expected["hash of that share"]
     birch = Party(settings, "birch", key_of("birch"), binding)
-    row = birch.open("alder", file["sealed"][1].tobytes(), expected["body"])
+    row = birch.open("alder", file["sealed"][THREE.index("birch")].tobytes(), expected["body"])
     assert row is not None
     assert row[:32].hex() == expected["share of b for birch"]

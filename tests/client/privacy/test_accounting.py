@@ -115,8 +115,9 @@ def test_a_calibrated_sequence_ends_just_within_its_budget(target, rounds, delta
 def test_sampled_steps_match_the_pld_accountant(multiplier, expected):
     spent = epsilon([SampledSteps(0.1, multiplier, 10)] * 20, 1e-5)
     assert spent == pytest.approx(expected, abs=5e-3)
-    too_large_samples = 200 * 1e-12  # bounds the probability of an oversized sample in any step
-    assert spent == pytest.approx(pld_epsilon([poisson(0.1, multiplier, 200)], 1e-5 - too_large_samples), rel=2e-4)
+    # A Poisson sample can exceed the largest supported batch. Each of the 200 steps reserves 1e-12 of δ for that.
+    reserved_delta = 200 * 1e-12
+    assert spent == pytest.approx(pld_epsilon([poisson(0.1, multiplier, 200)], 1e-5 - reserved_delta), rel=2e-4)
 
 
 @pytest.mark.lengthy
@@ -149,6 +150,7 @@ def test_composition_with_a_nearly_noiseless_release(multiplier):
 
 
 def test_full_sampling_equals_gaussian_releases():
+    """Sixteen releases with the noise multiplier 8 cost as much as one with 8 / √16 = 2."""
     assert epsilon([SampledSteps(1.0, 8.0, 16)], 1e-5) == epsilon([GaussianRelease(2.0)], 1e-5)
     assert calibrate_sampled(2.0, 1e-5, 1.0, 16) == calibrate_multiplier(2.0, 1e-5, 16)
 
@@ -214,7 +216,9 @@ def test_accountant_results_are_cached_on_disk(tmp_path: Path, monkeypatch: pyte
     try:
         spent = epsilon([event], 1e-5)
         sampled_loss.pld_epsilon.cache_clear()
-        monkeypatch.setattr(sampled_loss, "_compose_epsilon", lambda *_: pytest.fail("it was found out before"))
+        monkeypatch.setattr(
+            sampled_loss, "_compose_epsilon", lambda *_: pytest.fail("the result should have come from the file")
+        )
         assert epsilon([event], 1e-5) == spent
         (tmp_path / "accounting.txt").write_text("torn")  # an incomplete line
         assert sampled_loss._file_cache.find("torn") is None

@@ -44,6 +44,7 @@ def test_half_of_the_sensitivity_is_caught(normals):
 
 
 def test_claim_from_the_stationary_noise_is_caught(normals):
+    """The process reaches the standard deviation σ/√(2θ) only in the limit, so a release has less noise."""
     process = calibrate(1.0, sensitivity=2 * CLIP)
     stationary_multiplier = process.sigma / math.sqrt(2 * process.theta) / (2 * CLIP)
     report = audited_epsilon(released(CLIP, process, normals), released(-CLIP, process, normals), DELTA)
@@ -79,7 +80,9 @@ def test_correlated_noise_composed_as_independent_is_caught(generator):
     observed = noise + np.where(has_canary, signal, 0.0)
 
     def whitened(path):
-        return np.concatenate([path[..., :1], (path[..., 1:] - rho * path[..., :-1]) / math.sqrt(1 - rho**2)], axis=-1)
+        """Undo the correlation between consecutive rounds."""
+        innovations = (path[..., 1:] - rho * path[..., :-1]) / math.sqrt(1 - rho**2)
+        return np.concatenate([path[..., :1], innovations], axis=-1)
 
     scores = whitened(observed) @ whitened(signal)  # the log-likelihood ratio, up to constants
     report = audited_epsilon(scores[:trials], scores[trials:], DELTA)
@@ -112,6 +115,7 @@ def test_threshold_is_chosen_on_separate_scores(generator):
     # The first half of the scores chooses the threshold, and the second half evaluates it.
     evaluation_in = scores_in[500:]
     evaluation_out = scores_out[500:]
+    # The reported rates are confidence bounds, so they are worse than the observed rates.
     assert report.true_positive_rate < (evaluation_in > report.threshold).mean()
     assert report.false_positive_rate > (evaluation_out > report.threshold).mean()
     moved = np.concatenate([scores_in[:500], evaluation_in + 100])
@@ -120,7 +124,7 @@ def test_threshold_is_chosen_on_separate_scores(generator):
 
 def test_bounds_match_clopper_pearson():
     """For 0 of 10 and 10 of 10, at a joint confidence of 95 %, the bound is 1 − 0.025^(1/10) = 0.3085."""
-    report = audited_epsilon(np.full(20, 1.0), np.zeros(20), DELTA)
+    report = audited_epsilon(np.full(20, 1.0), np.zeros(20), DELTA)  # half of the scores only choose the threshold
     assert report.true_positive_rate == pytest.approx(0.6915, abs=1e-4)
     assert report.false_positive_rate == pytest.approx(0.3085, abs=1e-4)
     assert report.mu == pytest.approx(1.0003, abs=1e-3)  # Φ⁻¹(0.6915) − Φ⁻¹(0.3085)
@@ -157,11 +161,12 @@ def test_error_names_the_invalid_argument():
     with pytest.raises(ValueError, match="confidence"):
         audited_epsilon(np.zeros(4), np.zeros(4), DELTA, confidence=1.0)
     with pytest.raises(ValueError, match="trials"):
-        audit(float, 0, DELTA)
+        audit(lambda canary_present: 0.0, trials=0, delta=DELTA)
 
 
 def test_the_threshold_lies_midway_between_separate_scores():
     absent = np.linspace(0, 1, 40)  # the first 20 scores choose the threshold, and the higher 20 evaluate it
-    report = audited_epsilon(absent + 10, absent, DELTA)
-    assert report.threshold == pytest.approx((absent[19] + 10) / 2)
+    present = absent + 10
+    report = audited_epsilon(present, absent, DELTA)
+    assert report.threshold == pytest.approx((absent[:20].max() + present[:20].min()) / 2)
     assert report.false_positive_rate == pytest.approx(1 - 0.025 ** (1 / 20))  # the bound for no error in 20

@@ -23,7 +23,7 @@ from tests.support.federations.private import DELTA, EPSILON, gaussian_epsilon, 
 from tests.support.settings import PRIVATE, client_settings, federation_settings
 from tests.support.stores.buckets import Bucket, Clock
 
-EXAMPLE = PRIVATE | {"unit": "example"}
+PER_EXAMPLE = PRIVATE | {"unit": "example"}
 DP_SGD = {
     "mechanism": "dp-sgd",
     "epsilon": EPSILON,
@@ -32,7 +32,7 @@ DP_SGD = {
     "sampling_probability": 0.5,
 }
 NOISED = {"share": "noised", "noise_multiplier": 20.0}
-VALIDATED = [{"id": "birch", "examples": 50, "validation_examples": 40}]  # a roster that allows noised metrics
+VALIDATION_ROSTER = [{"id": "birch", "examples": 50, "validation_examples": 40}]  # allows noised metrics
 
 
 def settings(privacy: dict[str, Any], **sections: Any) -> FederationSettings:
@@ -53,11 +53,11 @@ def make_mechanism(privacy: dict[str, Any], **sections: Any) -> Mechanism:
     ("privacy", "sections"),
     [
         (PRIVATE, {}),
-        (EXAMPLE, {}),
-        (EXAMPLE | {"adjacency": "replace-one"}, {}),
-        (EXAMPLE, {"train": {"local_epochs": 5}}),
-        (EXAMPLE | {"theta": 0.0, "time": 3.0, "debias": "none"}, {}),
-        (EXAMPLE, {"metrics": {"share": "noised", "noise_multiplier": 1e3}, "client": VALIDATED}),
+        (PER_EXAMPLE, {}),
+        (PER_EXAMPLE | {"adjacency": "replace-one"}, {}),
+        (PER_EXAMPLE, {"train": {"local_epochs": 5}}),
+        (PER_EXAMPLE | {"theta": 0.0, "time": 3.0, "debias": "none"}, {}),
+        (PER_EXAMPLE, {"metrics": {"share": "noised", "noise_multiplier": 1e3}, "client": VALIDATION_ROSTER}),
     ],
     ids=["client", "example", "replaced", "several steps", "another process", "with a metric"],
 )
@@ -78,31 +78,33 @@ def test_calibration_matches_the_worked_example():
 
 
 def test_noisier_metric_leaves_more_budget_for_weights():
-    without_metric = make_mechanism(EXAMPLE).event.noise_multiplier
+    without_metric = make_mechanism(PER_EXAMPLE).event.noise_multiplier
     multipliers = [
         make_mechanism(
-            EXAMPLE, metrics={"share": "noised", "noise_multiplier": multiplier}, client=VALIDATED
+            PER_EXAMPLE, metrics={"share": "noised", "noise_multiplier": multiplier}, client=VALIDATION_ROSTER
         ).event.noise_multiplier
         for multiplier in (2.0, 20.0, 1e6)
     ]
-    assert multipliers[0] > multipliers[1] > multipliers[2] == pytest.approx(without_metric, rel=1e-9)
+    assert multipliers[0] > multipliers[1] > multipliers[2]
+    assert multipliers[2] == pytest.approx(without_metric, rel=1e-9)
 
 
 def test_metric_that_uses_the_whole_budget_is_refused():
-    without_metric = make_mechanism(EXAMPLE).event.noise_multiplier
+    without_metric = make_mechanism(PER_EXAMPLE).event.noise_multiplier
     for multiplier in (without_metric, 0.9 * without_metric):
         metrics = {"share": "noised", "noise_multiplier": multiplier}
         with pytest.raises(PrivacyError, match=r"settings of orchard .*metrics.noise_multiplier: 3 metrics at"):
-            make_mechanism(EXAMPLE, metrics=metrics, client=VALIDATED)
+            make_mechanism(PER_EXAMPLE, metrics=metrics, client=VALIDATION_ROSTER)
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("epochs", "steps"), [(1, 2), (3, 6)])
 def test_dp_sgd_spends_nearly_what_was_agreed(epochs: int, steps: int):
-    mechanism = make_mechanism(DP_SGD, rounds=6 // steps, train={"local_epochs": epochs})
+    total_steps = 6
+    mechanism = make_mechanism(DP_SGD, rounds=total_steps // steps, train={"local_epochs": epochs})
     assert mechanism.events == (SampledSteps(0.5, mechanism.event.noise_multiplier, steps),)
-    assert 0.97 * EPSILON < oracle_epsilon([], [(0.5, mechanism.event.noise_multiplier, 6)]) <= EPSILON
-    assert mechanism.sensitivity == 0.5
+    assert 0.97 * EPSILON < oracle_epsilon([], [(0.5, mechanism.event.noise_multiplier, total_steps)]) <= EPSILON
+    assert mechanism.sensitivity == DP_SGD["clip_norm"]
 
 
 def test_dp_sgd_without_sampling_is_gaussian():
@@ -130,7 +132,7 @@ def test_dp_sgd_steps_follow_from_epochs_and_rate(
 
 @pytest.mark.parametrize(
     ("privacy", "sections"),
-    [(PRIVATE, {}), (EXAMPLE, {"metrics": NOISED, "client": VALIDATED}), (DP_SGD, {})],
+    [(PRIVATE, {}), (PER_EXAMPLE, {"metrics": NOISED, "client": VALIDATION_ROSTER}), (DP_SGD, {})],
     ids=["client", "example with a metric", "dp-sgd"],
 )
 def test_budget_equal_to_epsilon_pays_for_every_round(privacy: dict[str, Any], sections: dict[str, Any]):
@@ -145,7 +147,8 @@ def test_budget_equal_to_epsilon_pays_for_every_round(privacy: dict[str, Any], s
     for round_ in range(3):
         account = RoundAccount(site_settings, state, agreed, round_, mechanism)
         account.check(Bucket(Clock()))
-        account.charge(f"{round_:064x}")
+        model_digest = f"{round_:064x}"
+        account.charge(model_digest)
     assert 0.97 * EPSILON < account.spent()["epsilon_federation"] <= EPSILON
 
 
@@ -153,7 +156,7 @@ def test_without_privacy_there_is_no_mechanism():
     assert mechanism_of(federation_settings(), "birch") is None
 
 
-@pytest.mark.parametrize("privacy", [PRIVATE, EXAMPLE])
+@pytest.mark.parametrize("privacy", [PRIVATE, PER_EXAMPLE])
 def test_unknown_client_is_refused(privacy: dict[str, Any]):
     with pytest.raises(SettingsError, match="client: expected one of birch, got 'nobody'"):
         mechanism_of(settings(privacy), "nobody")
@@ -167,11 +170,11 @@ def test_unknown_client_is_refused(privacy: dict[str, Any]):
     [
         (PRIVATE | {"clip_norm": 0.3}, {}, 2 * 0.3),
         (PRIVATE | {"clip_norm": 0.3}, {"local_epochs": 7, "batch_size": 3, "momentum": 0.9}, 2 * 0.3),
-        (EXAMPLE | {"clip_norm": 0.3}, {}, 0.1 * 0.3 / 50),
-        (EXAMPLE | {"clip_norm": 0.3, "adjacency": "replace-one"}, {}, 2 * 0.1 * 0.3 / 50),
-        (EXAMPLE, {"local_epochs": 4, "learning_rate": 1.5}, 4 * 1.5 * 2 / 50 * (1 + 2**-10)),
+        (PER_EXAMPLE | {"clip_norm": 0.3}, {}, 0.1 * 0.3 / 50),
+        (PER_EXAMPLE | {"clip_norm": 0.3, "adjacency": "replace-one"}, {}, 2 * 0.1 * 0.3 / 50),
+        (PER_EXAMPLE, {"local_epochs": 4, "learning_rate": 1.5}, 4 * 1.5 * 2 / 50 * (1 + 2**-10)),
         (
-            EXAMPLE | {"adjacency": "replace-one"},
+            PER_EXAMPLE | {"adjacency": "replace-one"},
             {"local_epochs": 4, "learning_rate": 1.5},
             2 * 4 * 1.5 * 2 / 50 * (1 + 2**-10),
         ),
@@ -195,18 +198,18 @@ def test_sensitivity_matches_its_formula(privacy: dict[str, Any], train: dict[st
 
 
 def test_sensitivity_uses_each_declared_row_count():
-    agreed = federation_settings(privacy=EXAMPLE)  # alder has 100, birch 50, cedar 7
+    agreed = federation_settings(privacy=PER_EXAMPLE)  # alder has 100, birch 50, cedar 7
     sensitivities = [mechanism_of(agreed, client).sensitivity for client in agreed.roster]
     assert sensitivities == pytest.approx([0.1 / 100, 0.1 / 50, 0.1 / 7])
 
 
 @pytest.mark.parametrize("learning_rate", [2.0001, 40.0])
 def test_learning_rate_above_the_convex_bound_is_refused(learning_rate: float):
-    make_mechanism(EXAMPLE, train={"local_epochs": 2, "learning_rate": 2.0})
+    make_mechanism(PER_EXAMPLE, train={"local_epochs": 2, "learning_rate": 2.0})
     with pytest.raises(PrivacyError, match=r"settings of orchard .*learning_rate: expected at most .* = 2, got"):
-        make_mechanism(EXAMPLE, train={"local_epochs": 2, "learning_rate": learning_rate})
+        make_mechanism(PER_EXAMPLE, train={"local_epochs": 2, "learning_rate": learning_rate})
     # A single step clips each example's gradient, so it needs no such bound.
-    make_mechanism(EXAMPLE, train={"local_epochs": 1, "learning_rate": learning_rate})
+    make_mechanism(PER_EXAMPLE, train={"local_epochs": 1, "learning_rate": learning_rate})
 
 
 # Several full-batch steps are allowed only if the loss is known to be convex.
@@ -285,13 +288,14 @@ def replace_first_row(rows: Rows, other: Rows) -> Rows:
 def test_neighbours_end_no_further_apart_than_the_sensitivity(generator: np.random.Generator):
     bounds = {
         adjacency: make_mechanism(
-            EXAMPLE | {"adjacency": adjacency},
+            PER_EXAMPLE | {"adjacency": adjacency},
             train={"learning_rate": RATE, "local_epochs": STEPS},
             client=[{"id": "birch", "examples": DECLARED}],
         ).sensitivity
         for adjacency in ("add-or-remove", "replace-one")
     }
     for seed in range(40):
+        # Every fourth model has no bias, and every second one has large weights.
         model_options = {"seed": seed, "bias": seed % 4 > 0, "scale": 20.0 if seed % 2 else 1.0}
         rows = some_rows(generator)
         other = some_rows(generator)
@@ -321,10 +325,9 @@ def test_sensitivity_holds_with_large_weights():
     model = nn.Linear(64, 10)
     with torch.no_grad():
         model.weight *= 1000.0
-    update, neighbour = (
-        full_batch_steps(model, inputs[first:], classes[first:], learning_rate=RATE, steps=STEPS, declared=10**5)
-        for first in (0, 1)
-    )
+    options = {"learning_rate": RATE, "steps": STEPS, "declared": 10**5}
+    update = full_batch_steps(model, inputs, classes, **options)
+    neighbour = full_batch_steps(model, inputs[1:], classes[1:], **options)
     distance = math.sqrt(sum(float(np.sum((update[name] - neighbour[name]) ** 2)) for name in update))
     sensitivity = STEPS * RATE * 2.0 / 10**5  # 2.0 bounds the norm of a row's gradient
     assert 0.5 < distance / sensitivity <= 1 + 1e-9
@@ -354,16 +357,17 @@ def test_weights_are_refused_before_rounding_breaks_dp(declared: int, width: int
     With one input, the risk is that float64 holds only integers near 2⁵². With many inputs, the weights are made
     orthogonal to the first `width - 1` rows, so that the outputs for those rows are pure rounding error.
     """
-    inputs = torch.ones(declared, 1, dtype=torch.float64)
     classes = torch.ones(declared, dtype=torch.long)
-    direction = torch.ones(1, dtype=torch.float64)
-    if width > 1:
+    if width == 1:
+        inputs = torch.ones(declared, 1, dtype=torch.float64)
+        weights = torch.ones(2, 1, dtype=torch.float64)
+    else:
         inputs = torch.nn.functional.normalize(torch.tensor(generator.standard_normal((declared, width))))
         basis = torch.linalg.qr(inputs[: width - 1].T).Q
         direction = torch.tensor(generator.standard_normal(width))
         direction -= basis @ (basis.T @ direction)
-    bound = 2 * 1.0 * 2.0 / declared * (1 + 2**-10)  # the sensitivity of 2 steps at a learning rate of 1
-    weights = torch.stack([direction, -direction if width > 1 else direction])
+        weights = torch.stack([direction, -direction])
+    bound = 2 * 1.0 * 2.0 / declared * (1 + 2**-10)  # steps · η · 2/n, as in test_sensitivity_matches_its_formula
     distances = []
     refused = []
     for exponent in range(53):
@@ -371,16 +375,15 @@ def test_weights_are_refused_before_rounding_breaks_dp(declared: int, width: int
         with torch.no_grad():
             model.weight.copy_(1.5 * 2.0**exponent * weights)
         try:
-            update, neighbour = (
-                full_batch_steps(model, inputs[n:], classes[n:], learning_rate=1.0, steps=2, declared=declared)
-                for n in (0, 1)
-            )
+            update = full_batch_steps(model, inputs, classes, learning_rate=1.0, steps=2, declared=declared)
+            neighbour = full_batch_steps(model, inputs[1:], classes[1:], learning_rate=1.0, steps=2, declared=declared)
             distances.append(np.linalg.norm(update["weight"] - neighbour["weight"]))
         except InvalidTensorFile:
             refused.append(exponent)
     assert max(distances) <= bound
-    assert refused == list(range(len(distances), 53))
-    assert 15 < len(distances) < 45
+    first_refused = refused[0]
+    assert refused == list(range(first_refused, 53))
+    assert 15 < first_refused < 45
 
 
 def test_rows_are_clipped_to_unit_norm(generator: np.random.Generator):
@@ -396,10 +399,10 @@ def test_rows_are_clipped_to_unit_norm(generator: np.random.Generator):
 def test_steps_match_plain_gradient_descent(generator: np.random.Generator):
     inputs, classes = some_rows(generator, 4)
     inputs /= inputs.norm(dim=1, keepdim=True)
-    weights = np.concatenate([parameter.detach().double().numpy().ravel() for parameter in linear_model().parameters()])
-    weight = weights[:12].reshape(3, 4)
-    bias = weights[12:]
-    initial_weights = weights.copy()
+    model = linear_model()
+    weight = model.weight.detach().double().numpy()
+    bias = model.bias.detach().double().numpy()
+    initial_weights = np.concatenate([weight.ravel(), bias])
     x = inputs.double().numpy()
     y = np.eye(3)[classes.numpy()]
     for _ in range(STEPS):
@@ -457,33 +460,53 @@ def test_targets_whose_gradients_have_no_bound_are_refused(inputs: torch.Tensor,
 @pytest.mark.parametrize(
     ("privacy", "sections", "problem"),
     [
-        (EXAMPLE, {"train": {"batch_size": 8}}, 'train: unit "example" of this mechanism takes full-batch steps'),
-        (EXAMPLE, {"train": {"momentum": 0.5}}, 'train: unit "example" of this mechanism takes full-batch steps'),
-        (EXAMPLE, {"train": {"gradient_clip": 1.0}}, 'train: unit "example" of this mechanism takes full-batch steps'),
-        (EXAMPLE, {"train": {"proximal_mu": 0.1}}, 'train: unit "example" of this mechanism takes full-batch steps'),
-        (EXAMPLE, {"train": {"optimizer": "adam"}}, 'train: unit "example" of this mechanism takes full-batch steps'),
+        (PER_EXAMPLE, {"train": {"batch_size": 8}}, 'train: unit "example" of this mechanism takes full-batch steps'),
+        (PER_EXAMPLE, {"train": {"momentum": 0.5}}, 'train: unit "example" of this mechanism takes full-batch steps'),
+        (
+            PER_EXAMPLE,
+            {"train": {"gradient_clip": 1.0}},
+            'train: unit "example" of this mechanism takes full-batch steps',
+        ),
+        (
+            PER_EXAMPLE,
+            {"train": {"proximal_mu": 0.1}},
+            'train: unit "example" of this mechanism takes full-batch steps',
+        ),
+        (
+            PER_EXAMPLE,
+            {"train": {"optimizer": "adam"}},
+            'train: unit "example" of this mechanism takes full-batch steps',
+        ),
         (DP_SGD, {"train": {"batch_size": 8}}, "privacy.sampling_probability sets the batch"),
         (DP_SGD, {"train": {"gradient_clip": 1.0}}, "privacy.clip_norm clips"),
         (PRIVATE | {"adjacency": "add-or-remove"}, {}, 'privacy.adjacency: unit "client" .* expected "replace-one"'),
         (DP_SGD | {"unit": "client"}, {}, "privacy.unit: expected 'example', got"),
         (DP_SGD | {"adjacency": "replace-one"}, {}, "privacy.adjacency: expected 'add-or-remove', got"),
         (DP_SGD | {"sampling_probability": 0.0}, {}, "sampling_probability: .* greater than 0"),
-        (EXAMPLE | {"theta": -1.0}, {}, "theta: .*greater than or equal to 0"),
-        (EXAMPLE | {"time": 0.0}, {}, "time: .*greater than 0"),
-        (EXAMPLE | {"debias": "some"}, {}, "debias: "),
-        (EXAMPLE | {"noise_multiplier": 0.5}, {}, "privacy.noise_multiplier: .*sampling_probability"),
-        (EXAMPLE | {"seed": 1}, {}, "privacy.seed: no such field"),  # nothing seeds the noise
-        ({"mechanism": "none"}, {"metrics": NOISED, "client": VALIDATED}, 'metrics.share: "noised" works with'),
+        (PER_EXAMPLE | {"theta": -1.0}, {}, "theta: .*greater than or equal to 0"),
+        (PER_EXAMPLE | {"time": 0.0}, {}, "time: .*greater than 0"),
+        (PER_EXAMPLE | {"debias": "some"}, {}, "debias: "),
+        (PER_EXAMPLE | {"noise_multiplier": 0.5}, {}, "privacy.noise_multiplier: .*sampling_probability"),
+        (PER_EXAMPLE | {"seed": 1}, {}, "privacy.seed: no such field"),  # nothing seeds the noise
+        ({"mechanism": "none"}, {"metrics": NOISED, "client": VALIDATION_ROSTER}, 'metrics.share: "noised" works with'),
         (
             PRIVATE,
-            {"metrics": NOISED, "client": VALIDATED},
+            {"metrics": NOISED, "client": VALIDATION_ROSTER},
             'metrics.share: "noised" works with .* unit "example" only',
         ),
-        (DP_SGD, {"metrics": NOISED, "client": VALIDATED}, 'metrics.share: "noised" works with .*"ornstein-uhlenbeck"'),
-        (EXAMPLE, {"metrics": NOISED}, r"metrics.share: .* validation_examples .* missing for \['birch'\]"),
-        (EXAMPLE, {"metrics": {"share": "noised"}, "client": VALIDATED}, "metrics.noise_multiplier: is required with"),
-        (EXAMPLE, {"metrics": {"share": "open", "noise_multiplier": 9.0}}, 'is required with share = "noised"'),
-        (EXAMPLE, {"metrics": {"noise_multiplier": 9.0}}, 'is required with share = "noised"'),
+        (
+            DP_SGD,
+            {"metrics": NOISED, "client": VALIDATION_ROSTER},
+            'metrics.share: "noised" works with .*"ornstein-uhlenbeck"',
+        ),
+        (PER_EXAMPLE, {"metrics": NOISED}, r"metrics.share: .* validation_examples .* missing for \['birch'\]"),
+        (
+            PER_EXAMPLE,
+            {"metrics": {"share": "noised"}, "client": VALIDATION_ROSTER},
+            "metrics.noise_multiplier: is required with",
+        ),
+        (PER_EXAMPLE, {"metrics": {"share": "open", "noise_multiplier": 9.0}}, 'is required with share = "noised"'),
+        (PER_EXAMPLE, {"metrics": {"noise_multiplier": 9.0}}, 'is required with share = "noised"'),
     ],
 )
 def test_contradictory_settings_are_refused(privacy: dict[str, Any], sections: dict[str, Any], problem: str):
@@ -492,8 +515,8 @@ def test_contradictory_settings_are_refused(privacy: dict[str, Any], sections: d
 
 
 def test_default_adjacency_depends_on_the_unit():
-    assert settings(EXAMPLE).privacy.adjacency == "add-or-remove"
-    assert settings(EXAMPLE | {"adjacency": "replace-one"}).privacy.adjacency == "replace-one"
+    assert settings(PER_EXAMPLE).privacy.adjacency == "add-or-remove"
+    assert settings(PER_EXAMPLE | {"adjacency": "replace-one"}).privacy.adjacency == "replace-one"
     assert settings(PRIVATE).privacy.adjacency == "replace-one"
     assert settings(DP_SGD).privacy.adjacency == "add-or-remove"
 
@@ -514,7 +537,7 @@ def test_unsatisfiable_parameters_are_refused(changes: dict[str, Any], named: st
 
 def test_excessive_metric_noise_is_refused():
     with pytest.raises(PrivacyError, match="settings of orchard cannot be satisfied: noise_multiplier"):
-        make_mechanism(EXAMPLE, metrics={"share": "noised", "noise_multiplier": 1e300}, client=VALIDATED)
+        make_mechanism(PER_EXAMPLE, metrics={"share": "noised", "noise_multiplier": 1e300}, client=VALIDATION_ROSTER)
 
 
 @pytest.mark.parametrize("debias", ["exact", "optimal"])

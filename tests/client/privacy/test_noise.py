@@ -15,7 +15,7 @@ BYTES = {
     "zeros": b"\x00" * 8,
     "ones": b"\xff" * 8,
     "largest positive word": b"\xff" * 7 + b"\x7f",
-    "largest negative word": b"\x00" * 7 + b"\x80",
+    "most negative word": b"\x00" * 7 + b"\x80",
 }
 
 
@@ -26,7 +26,8 @@ def test_the_systems_normals_are_normal():
 def test_consecutive_normals_are_uncorrelated():
     draws = system_normals(200_001)
     for transform in (lambda x: x, np.abs):
-        assert abs(np.corrcoef(transform(draws[:-1]), transform(draws[1:]))[0, 1]) < 6 / np.sqrt(200_000)
+        correlation = np.corrcoef(transform(draws[:-1]), transform(draws[1:]))[0, 1]
+        assert abs(correlation) < 6 / np.sqrt(200_000)  # six standard errors
 
 
 def test_the_systems_uniforms_are_uniform_below_one():
@@ -45,7 +46,7 @@ def test_no_pattern_of_bits_gives_an_infinity(monkeypatch, pattern):
 
 def test_both_tails_are_equally_fine(monkeypatch):
     def extremes(_):
-        return BYTES["largest positive word"] + BYTES["largest negative word"]
+        return BYTES["largest positive word"] + BYTES["most negative word"]
 
     monkeypatch.setattr(noise.os, "urandom", extremes)
     high, low = system_normals(2)
@@ -65,7 +66,7 @@ def test_every_lattice_point_in_the_tail_is_reachable(monkeypatch):
     batches = iter([np.full(len(words), coarse), words])  # the coarse draws, and then their refinements
     monkeypatch.setattr(noise, "_random_words", lambda count: next(batches))
     draws = np.sort(system_normals(len(words)))
-    assert -draws[0] == pytest.approx(5.8, abs=1e-3) or draws[0] == pytest.approx(5.8, abs=1e-3)
+    assert abs(draws[0]) == pytest.approx(5.8, abs=1e-3)
     assert draws[-1] - draws[0] > 2.0**-30
     assert np.diff(draws).max() < 2.0**-30
 

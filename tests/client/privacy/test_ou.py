@@ -32,7 +32,7 @@ def test_a_contracted_release_follows_the_exact_transition(normals):
     u = 3.0
     released = process.contraction * release(np.full(50_000, u), process.debiased_sd, normals)
     a = math.exp(-0.7)
-    s = 2.0 * math.sqrt((1 - math.exp(-1.4)) / 2)
+    s = 2.0 * math.sqrt((1 - math.exp(-2 * 0.7)) / 2)
     assert kstest(released, norm(a * u, s).cdf).pvalue > 0.01
 
 
@@ -40,27 +40,28 @@ def test_euler_maruyama_converges_to_the_transition(generator):
     process = OrnsteinUhlenbeck(theta=1.0, time=1.0, sigma=1.0)
     start = 1.0
     exact_cdf = norm(process.contraction * start, process.noise_sd).cdf
-    assert kstest(euler_maruyama(process, start, 256, 20_000, generator), exact_cdf).pvalue > 0.01
-    assert kstest(euler_maruyama(process, start, 4, 20_000, generator), exact_cdf).pvalue < 1e-6
+    assert kstest(euler_maruyama(process, start, steps=256, paths=20_000, generator=generator), exact_cdf).pvalue > 0.01
+    assert kstest(euler_maruyama(process, start, steps=4, paths=20_000, generator=generator), exact_cdf).pvalue < 1e-6
 
 
 @pytest.mark.parametrize("theta", [0.0, 1e-9, 0.3, 2.0])
 def test_consecutive_transitions_compose(theta):
-    first = OrnsteinUhlenbeck(theta, 0.4, 1.5)
-    second = OrnsteinUhlenbeck(theta, 1.1, 1.5)
-    both = OrnsteinUhlenbeck(theta, 1.5, 1.5)
+    first = OrnsteinUhlenbeck(theta, time=0.4, sigma=1.5)
+    second = OrnsteinUhlenbeck(theta, time=1.1, sigma=1.5)
+    both = OrnsteinUhlenbeck(theta, time=1.5, sigma=1.5)
     assert first.contraction * second.contraction == pytest.approx(both.contraction, rel=1e-14)
     variance = (second.contraction * first.noise_sd) ** 2 + second.noise_sd**2
     assert math.sqrt(variance) == pytest.approx(both.noise_sd, rel=1e-14)
 
 
 def test_noise_multiplier_grows_with_time():
-    early = OrnsteinUhlenbeck(1.0, 0.25, 3.0)
-    late = OrnsteinUhlenbeck(1.0, 0.5, 3.0)
+    early = OrnsteinUhlenbeck(theta=1.0, time=0.25, sigma=3.0)
+    late = OrnsteinUhlenbeck(theta=1.0, time=0.5, sigma=3.0)
     assert late.noise_multiplier(2.0) > early.noise_multiplier(2.0)
 
 
 def test_after_a_long_time_the_stationary_law_is_reached():
+    """The stationary standard deviation is σ/√(2θ), which equals σ at θ = 0.5."""
     assert OrnsteinUhlenbeck(theta=0.5, time=200.0, sigma=3.0).noise_sd == pytest.approx(3.0, rel=1e-14)
 
 
@@ -84,7 +85,7 @@ def test_without_reversion_it_is_brownian_motion():
     assert process.contraction == 1.0
     assert process.noise_sd == 1.0
     assert process.debiased_sd == 1.0
-    assert calibrate(3.0, 2.0, theta=0.0, time=0.25).sigma == 12.0
+    assert calibrate(noise_multiplier=3.0, sensitivity=2.0, theta=0.0, time=0.25).sigma == 3.0 * 2.0 / math.sqrt(0.25)
 
 
 @pytest.mark.parametrize("theta", [0.0, 1e-12, 1.0, 4.0])
@@ -114,21 +115,23 @@ def test_calibration_matches_the_worked_example():
     ],
 )
 def test_a_mistaken_multiplier_would_claim_something_else(mistake, claim):
-    process = calibrate(calibrate_multiplier(8.0, 1e-5, 30), 2.0)
+    """The correct claim is ε = 8, as in the worked example."""
+    sensitivity = 2.0
+    process = calibrate(calibrate_multiplier(8.0, 1e-5, 30), sensitivity)
     multiplier = {
-        "the stationary sd in place of s/a": process.sigma / math.sqrt(2 * process.theta) / 2.0,
-        "half of the sensitivity": process.noise_multiplier(1.0),
-        "the contraction forgotten": process.noise_sd / 2.0,
+        "the stationary sd in place of s/a": process.sigma / math.sqrt(2 * process.theta) / sensitivity,
+        "half of the sensitivity": process.noise_multiplier(sensitivity / 2),
+        "the contraction forgotten": process.noise_sd / sensitivity,
     }[mistake]
     assert epsilon([GaussianRelease(multiplier)] * 30, 1e-5) == pytest.approx(claim, abs=5e-3)
 
 
 def test_renyi_divergence_matches_the_paper():
     """See Balle et al., "Privacy Amplification by Mixing and Diffusion Mechanisms" (2019), section 5."""
-    process = OrnsteinUhlenbeck(0.8, 0.6, 4.0)
+    process = OrnsteinUhlenbeck(theta=0.8, time=0.6, sigma=4.0)
     sensitivity = 1.5
     orders = [1.5, 2.0, 8.0, 64.0]
-    rho_squared = process.sigma**2 / 2
+    rho_squared = process.sigma**2 / 2  # the paper writes σ as √2·ρ
     growth = math.expm1(2 * process.theta * process.time)
     paper = [order * process.theta * sensitivity**2 / (2 * rho_squared * growth) for order in orders]
     accountant = rdp_privacy_accountant.RdpAccountant(orders)
@@ -138,14 +141,14 @@ def test_renyi_divergence_matches_the_paper():
 
 
 def test_the_scale_is_one_or_the_contraction():
-    process = OrnsteinUhlenbeck(1.0, 0.25, 2.0)
+    process = OrnsteinUhlenbeck(theta=1.0, time=0.25, sigma=2.0)
     public = {"dimension": 10, "clients": 3, "update_bound": 1.0}
     assert release_scale("exact", process, **public) == 1.0
     assert release_scale("none", process, **public) == process.contraction
 
 
 def test_the_optimal_scale_has_the_least_error(generator):
-    process = OrnsteinUhlenbeck(1.0, 0.25, 0.7)
+    process = OrnsteinUhlenbeck(theta=1.0, time=0.25, sigma=0.7)
     dimension = 50
     clients = 4
     bound = 2.0
@@ -183,7 +186,7 @@ def test_calibration_refuses_a_bad_value_by_its_name(name, value):
 
 def test_vanishing_contraction_is_refused():
     with pytest.raises(ValueError, match="theta and time"):
-        OrnsteinUhlenbeck(1.0, 400.0, 1.0)
+        OrnsteinUhlenbeck(theta=1.0, time=400.0, sigma=1.0)
 
 
 @pytest.mark.parametrize(
@@ -191,5 +194,6 @@ def test_vanishing_contraction_is_refused():
 )
 def test_the_scale_refuses_a_bad_value_by_its_name(bad):
     arguments = {"debias": "optimal", "dimension": 10, "clients": 3, "update_bound": 1.0, **bad}
-    with pytest.raises(ValueError, match=next(iter(bad))):
-        release_scale(mechanism=OrnsteinUhlenbeck(1.0, 0.25, 2.0), **arguments)
+    (name,) = bad
+    with pytest.raises(ValueError, match=name):
+        release_scale(mechanism=OrnsteinUhlenbeck(theta=1.0, time=0.25, sigma=2.0), **arguments)

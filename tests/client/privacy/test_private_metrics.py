@@ -39,6 +39,7 @@ from tests.support.stores.watched import Crash, CrashingStore, Killed, suppress_
 every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 
 DECLARED = 40  # validation examples
+CORRECT = 31  # correctly classified validation examples
 METRIC_Z = 20.0  # the metric's noise multiplier
 ROSTER = [
     {"id": client, "examples": 100, "validation_examples": DECLARED, "inbox": f"gs://{client}"} for client in PAIR
@@ -51,6 +52,11 @@ def with_metrics(rounds: int = 2) -> FederationSettings:
     )
 
 
+def uploaded_metrics(federation: PrivateFederation, client: str = "alder", round_: int = 0) -> dict[str, float]:
+    _, metadata = federation.update(client, round_)
+    return json.loads(metadata["metrics"])
+
+
 def with_correct_count(federation: PrivateFederation, correct: int) -> PrivateFederation:
     """Make every client's training report `correct` correctly classified validation examples."""
     federation.stub_training(Learned({"layer.bias": np.zeros(3)}, correct=correct))
@@ -58,7 +64,7 @@ def with_correct_count(federation: PrivateFederation, correct: int) -> PrivateFe
 
 
 def test_noised_metric_is_charged_with_its_round():
-    federation = with_correct_count(PrivateFederation(with_metrics()), 31).run()
+    federation = with_correct_count(PrivateFederation(with_metrics()), CORRECT).run()
     for client in PAIR:
         _, charges, _ = Ledger(federation.states[client], "data").read()
         assert [charge.round for charge in charges] == [0, 1]
@@ -72,32 +78,32 @@ def test_noised_metric_is_charged_with_its_round():
 
 
 def test_noised_metric_has_the_charged_noise():
-    federation = with_correct_count(PrivateFederation(with_metrics()).opened(), 31)
+    federation = with_correct_count(PrivateFederation(with_metrics()).opened(), CORRECT)
     learn = federation.client("alder").learn
     # With every normal draw fixed at 1, the noise on the count is its standard deviation, METRIC_Z.
     federation.change = lambda client: replace(client, learn=learn, normals=np.ones)
     federation.train()
-    metrics = json.loads(federation.update()[1]["metrics"])
-    assert metrics == {"accuracy": pytest.approx((31 + METRIC_Z) / DECLARED, rel=1e-9)}
+    metrics = uploaded_metrics(federation)
+    assert metrics == {"accuracy": pytest.approx((CORRECT + METRIC_Z) / DECLARED, rel=1e-9)}
     mechanism = mechanism_of(with_metrics(), "alder")
     normals = np.random.default_rng(3).standard_normal
-    noise = np.array([mechanism.release_accuracy(31, normals) for _ in range(4000)]) * DECLARED - 31
+    noise = np.array([mechanism.release_accuracy(CORRECT, normals) for _ in range(4000)]) * DECLARED - CORRECT
     # The sum of squares (χ² with 4000 degrees of freedom) and the mean are each within five standard deviations.
     assert abs(np.sum(noise**2) / METRIC_Z**2 - 4000) < 5 * math.sqrt(2 * 4000)
     assert abs(noise.mean()) < 5 * METRIC_Z / math.sqrt(4000)
 
 
 def test_noised_metrics_reach_the_summary_of_their_round():
-    federation = with_correct_count(PrivateFederation(with_metrics()), 31).run()
+    federation = with_correct_count(PrivateFederation(with_metrics()), CORRECT).run()
     for round_ in range(2):
-        shared = [json.loads(federation.update(client, round_)[1]["metrics"])["accuracy"] for client in PAIR]
+        shared = [uploaded_metrics(federation, client, round_)["accuracy"] for client in PAIR]
         assert shared[0] != shared[1]
         assert federation.summary(round_).metrics["accuracy"] == pytest.approx(np.mean(shared))
 
 
 @pytest.mark.parametrize("moment", [f"create {LEDGER}000001.json", f"create {RELEASE}", f"create {UPDATE}"])
 def test_noised_metric_is_released_once_despite_crashes(moment: str):
-    federation = with_correct_count(PrivateFederation(with_metrics()).opened(), 31)
+    federation = with_correct_count(PrivateFederation(with_metrics()).opened(), CORRECT)
     plan = Crash(moment, "after", Killed)
     federation.watch = lambda store: CrashingStore(store, plan)
     with suppress_injected_failures():
@@ -119,7 +125,7 @@ def test_accuracy_divides_by_the_declared_count(tmp_path: Path):
         scores = arrays["validation_inputs"] @ model["weight"].T + model["bias"]
         correct = int(np.sum(scores.argmax(axis=1) == arrays["validation_targets"]))
     assert 0 < correct < 5
-    assert json.loads(federation.update()[1]["metrics"]) == {"accuracy": pytest.approx(correct / DECLARED)}
+    assert uploaded_metrics(federation) == {"accuracy": pytest.approx(correct / DECLARED)}
 
 
 def test_empty_validation_set_counts_as_zero(tmp_path: Path):
@@ -128,7 +134,7 @@ def test_empty_validation_set_counts_as_zero(tmp_path: Path):
     use_real_task = federation.change
     federation.change = lambda client: replace(use_real_task(client), normals=np.zeros)
     federation.train()
-    assert json.loads(federation.update()[1]["metrics"]) == {"accuracy": 0.0}
+    assert uploaded_metrics(federation) == {"accuracy": 0.0}
 
 
 def test_one_row_changes_the_count_by_at_most_one(tmp_path: Path):
@@ -139,7 +145,7 @@ def test_one_row_changes_the_count_by_at_most_one(tmp_path: Path):
             super().__init__()
             self.layer = torch.nn.Linear(2, 2)
         def forward(self, x):
-            return x + self.layer(x).sum() * 0 - x.mean(dim=0)
+            return x + self.layer(x).sum() * 0 - x.mean(dim=0)  # the layer only gives the model parameters
 
     def model():
         return Centred()
@@ -157,10 +163,12 @@ RECURRENT = """
 class Recurrent(torch.nn.Module):
     def __init__(self):
         super().__init__()
-        self.layer, self.head = torch.nn.LSTM(1, 4, batch_first=True), torch.nn.Linear(4, 3)
+        self.layer = torch.nn.LSTM(1, 4, batch_first=True)
+        self.head = torch.nn.Linear(4, 3)
 
     def forward(self, x):
-        return self.head(self.layer(x.unsqueeze(2))[0][:, -1])
+        outputs, _ = self.layer(x.unsqueeze(2))
+        return self.head(outputs[:, -1])
 
 def model():
     return Recurrent()
@@ -174,7 +182,7 @@ def test_the_right_answers_of_an_lstm_are_counted(tmp_path: Path, generator: np.
     rows = torch.tensor(generator.standard_normal((40, 2)), dtype=torch.float32)
     classes = model(rows).argmax(dim=1)
     classes[:7] = (classes[:7] + 1) % 3  # make 7 of the 40 predictions wrong
-    slots = random_slots(40, 48, generator.random)
+    slots = random_slots(40, 48, generator.random)  # a random position among 48 for each of the 40 rows
     assert count_correct(loaded, model, TensorDataset(rows, classes), "cpu", slots) == 33
 
 
@@ -217,7 +225,7 @@ NO_CLASSES = "def model(): return torch.nn.Sequential(torch.nn.Linear(2, 1), tor
         (TWO_ANSWERS, r"\(1, 3, 2\) and \(1, 2\)"),
         (NO_CLASSES, r"\(1,\) and"),
     ],
-    ids=["a column of targets", "two answers an example", "one number an example"],
+    ids=["a column of targets", "two answers per example", "one number per example"],
 )
 def test_unsupported_outputs_are_refused_before_a_charge(tmp_path: Path, more: str, shapes: str):
     federation = federation_with_task(tmp_path, with_metrics(), more)
@@ -232,23 +240,25 @@ def test_unshared_metrics_are_not_computed(tmp_path: Path, mechanism: str):
     fails_on_evaluation = """
     train_data = data
     def data(source, split):
-        assert split == "train", "nobody asked for that"
+        assert split == "train", "the model must not be evaluated"
         return train_data(source, split)
     def metrics(output, target):
-        raise AssertionError("nobody asked for that")
+        raise AssertionError("the model must not be evaluated")
     """
     federation = federation_with_task(tmp_path, agreed_settings(mechanism), fails_on_evaluation)
     federation.train()
-    assert federation.update()[1].keys() == {"federation", "round", "client", "ledger", "privacy"}
+    _, metadata = federation.update()
+    assert metadata.keys() == {"federation", "round", "client", "ledger", "privacy"}
 
 
 def test_open_metrics_are_sent_if_both_sides_agree():
     federation = PrivateFederation(agreed_settings("example", metrics={"share": "open"})).opened()
     federation.stub_training(Learned({"layer.bias": np.zeros(3)}, metrics={"accuracy": 0.775}))
     federation.train()
-    assert json.loads(federation.update()[1]["metrics"]) == {"accuracy": 0.775}
+    assert uploaded_metrics(federation) == {"accuracy": 0.775}
     assert outcome(federation, "alder") == (None, "accepted")
-    assert len(Ledger(federation.states["alder"], "data").read()[1][0].events) == 1
+    _, charges, _ = Ledger(federation.states["alder"], "data").read()
+    assert len(charges[0].events) == 1  # only the weights are charged
 
 
 def test_open_metrics_need_the_clients_consent():

@@ -119,7 +119,8 @@ def test_crashed_client_releases_and_pays_once(mechanism: str, prepare: Callable
             assert federation.parent_bucket.read(UPDATE) == federation.states["alder"].read(RELEASE)
             assert federation.charges() == [("meadow", 0), ("orchard", 0)]
             _, charges, hashes = Ledger(federation.states["alder"], "data").read()
-            assert federation.update()[1][ENTRY] == hashes[2]  # after the opening entry and meadow's charge
+            _, metadata = federation.update()
+            assert metadata[ENTRY] == hashes[2]  # after the opening entry and meadow's charge
             assert events_of(charges) == [GaussianRelease(50.0), round_event]
             assert federation.statement()["epsilon_federation"] == federation.statement()["epsilon_round"]
             federation.assert_sound()
@@ -167,7 +168,9 @@ def test_ledger_composes_different_mechanisms():
     """One round of DP-SGD follows another federation's Gaussian release. dp-accounting gives their joint ε."""
     scene = by_ticket("dp-sgd")
     z = mechanism_of(scene.federation.settings, "alder").event.noise_multiplier
-    truth = oracle_epsilon([50.0], [(0.5, z, 2)])
+    sampling_probability = 0.5
+    steps = 2
+    truth = oracle_epsilon([50.0], [(sampling_probability, z, steps)])
     scene.federation.set_budget(truth * 0.999)
     scene.act()
     assert scene.federation.uploads().keys() == {UPDATE_WITHDRAWN}
@@ -209,7 +212,7 @@ def test_order_of_charging_storing_and_uploading(mechanism: str):
         calls.index(f"create {UPDATE}"),
     ]
     assert order == sorted(order)
-    assert calls.index(f"read {LEDGER}000000.json") < calls.index("learn"), "the budget is looked at before training"
+    assert calls.index(f"read {LEDGER}000000.json") < calls.index("learn"), "the budget is checked before training"
 
 
 def test_round_reads_each_ledger_entry_once():
@@ -286,7 +289,8 @@ def test_upload_is_read_back_from_private_state(epsilon: float):
     client = federation.client("alder")
     client_rounds.train(replace(client, state=CorruptingStore(client.state)), "orchard", 0)
     if epsilon > EPSILON:
-        assert federation.update()[0].keys() == {"read"}
+        weights, _ = federation.update()
+        assert weights.keys() == {"read"}
     else:
         assert federation.parent_bucket.read(UPDATE_WITHDRAWN) == b"what was read back"
 
@@ -308,8 +312,9 @@ def test_retry_reuses_the_charge_with_fresh_noise():
     scene.retry()
     assert federation.charges() == paid
     assert federation.learners["alder"].calls == [0, 0]
-    first, second = np.split(np.concatenate([noise for _, noise in federation.drawn]), 2)
-    assert not np.isclose(first, second).any()
+    all_noise = np.concatenate([noise for _, noise in federation.drawn])
+    first_attempt, second_attempt = np.split(all_noise, 2)
+    assert not np.isclose(first_attempt, second_attempt).any()
     assert len(federation.uploads()[UPDATE]) == 1
     federation.assert_sound()
 
@@ -355,7 +360,9 @@ def test_two_federations_cannot_spend_the_same_budget():
         turns.run([federation.train for federation in federations], Random(seed).choice)
         assert turns.errors == [None, None]
         uploads = [key for federation in federations for key in federation.uploads()]
-        assert sorted("withdrawn" in key for key in uploads) == [False, True], turns.steps
+        withdrawals = [key for key in uploads if "withdrawn" in key]
+        assert len(uploads) == 2, turns.steps
+        assert len(withdrawals) == 1, turns.steps
         assert len(federations[0].charges()) == 1
 
 
@@ -375,7 +382,7 @@ def test_client_that_cannot_pay_withdraws(caplog: pytest.LogCaptureFixture):
     assert [federation.cohort(round_).withdrawn for round_ in range(2)] == [("alder",)] * 2
     assert [federation.summary(round_).averaged for round_ in range(2)] == [("birch",)] * 2
     assert federation.tickets("alder")[1].last == "withdrawn"
-    assert [name for name, _ in federation.drawn] == ["birch"] * len(federation.drawn)
+    assert {name for name, _ in federation.drawn} == {"birch"}
     z = mechanism_of(federation.settings, "alder").event.noise_multiplier
     cost = gaussian_epsilon([z])
     assert (
@@ -433,7 +440,8 @@ def test_each_data_set_has_its_own_budget():
     apiary.change = discharges
     apiary.run()
     assert [apiary.summary(round_).averaged for round_ in range(2)] == [PAIR] * 2
-    assert len(Ledger(apiary.states["alder"], "discharges").read()[1]) == 2
+    _, charges, _ = Ledger(apiary.states["alder"], "discharges").read()
+    assert len(charges) == 2
 
 
 # A damaged or mismatched ledger.
@@ -516,19 +524,22 @@ def test_ledger_for_another_unit_releases_nothing():
             r"privacy.epsilon is 8 \(unit: one example, .* δ = 1e-05\), but the agreement allows at most 7",
         ),
         ({"max_epsilon": None}, {}, r"max_epsilon is not set; .* ε = 8 \(unit: one example"),
-        ({}, {"budget": None}, r"no \[budget\]: add one to allow privacy spending"),
+        ({}, None, r"no \[budget\]: add one to allow privacy spending"),
         ({}, {"unit": "client", "adjacency": "replace-one"}, "protects one example .* is for one client"),
         ({}, {"adjacency": "replace-one"}, r"one example \(add-or-remove\), the budget is for one .*\(replace-one\)"),
     ],
     ids=["mechanism", "ε above", "no ε", "no budget", "other unit", "other adjacency"],
 )
 def test_unagreed_privacy_settings_are_refused(
-    mechanism: str, agreement: dict[str, Any], budget_changes: dict[str, Any], message: str
+    mechanism: str, agreement: dict[str, Any], budget_changes: dict[str, Any] | None, message: str
 ):
     settings = agreed_settings(mechanism)
     federation = PrivateFederation(settings).opened()
     site_settings = client_settings("alder", settings, **agreement)
-    budget = None if "budget" in budget_changes else site_settings.budget.model_copy(update=budget_changes)
+    if budget_changes is None:
+        budget = None
+    else:
+        budget = site_settings.budget.model_copy(update=budget_changes)
     site_settings = site_settings.model_copy(update={"budget": budget})
     federation.change = lambda client: replace(client, settings=site_settings)
     buckets = [federation.parent_bucket, *federation.inboxes.values(), *federation.states.values()]

@@ -78,6 +78,11 @@ def wide_federation(unit: str, learned: Mapping[str, Any], **privacy: Any) -> Pr
     return federation
 
 
+def uploaded_weights(federation: PrivateFederation, client: str = "alder", round_: int = 0) -> Arrays:
+    weights, _ = federation.update(client, round_)
+    return weights
+
+
 def update_with_norm(norm_: float) -> NDArray[np.float64]:
     direction = np.random.default_rng(8).standard_normal((SIDE, SIDE))
     return norm_ * direction / np.linalg.norm(direction)
@@ -89,13 +94,13 @@ def test_noise_is_gaussian_with_the_charged_scale(unit: str, debias: str):
     u = update_with_norm(0.9 * BOUNDS[unit])
     federation = wide_federation(unit, {"weight": u}, debias=debias)
     federation.train()
-    noise = (federation.update()[0]["weight"].astype(np.float64) - SCALES[debias](unit) * u).ravel()
+    noise = (uploaded_weights(federation)["weight"].astype(np.float64) - SCALES[debias](unit) * u).ravel()
     sd = SCALES[debias](unit) * Z * SENSITIVITIES[unit]
-    # Each tolerance is five standard deviations of its statistic. SIDE is √DIMENSION.
+    # Each tolerance is five standard deviations of its statistic.
     assert abs(np.sum(noise**2) / sd**2 - DIMENSION) < 5 * math.sqrt(2 * DIMENSION)
-    assert abs(noise.mean()) < 5 * sd / SIDE
+    assert abs(noise.mean()) < 5 * sd / math.sqrt(DIMENSION)
     assert kstest(noise / sd, norm.cdf).pvalue > 1e-3
-    assert abs(noise @ u.ravel()) < 5 * sd * np.linalg.norm(u), "the noise knows nothing of what it is put on"
+    assert abs(noise @ u.ravel()) < 5 * sd * np.linalg.norm(u), "the noise is correlated with the update"
 
 
 @pytest.mark.lengthy
@@ -107,18 +112,20 @@ def test_noiseless_update_is_clipped_and_scaled(unit: str, debias: str):
     federation.change = lambda client: replace(client, normals=np.zeros, learn=lambda *_: Learned({"weight": u}))
     federation.train()
     clipped = u / 40.0 if unit == "client" else u  # the unit "example" clips gradients during training instead
-    released = federation.update()[0]["weight"]
+    released = uploaded_weights(federation)["weight"]
     assert released == pytest.approx(SCALES[debias](unit) * clipped, rel=1e-3, abs=1e-6)
     assert np.linalg.norm(released) == pytest.approx(SCALES[debias](unit) * np.linalg.norm(clipped), rel=2e-4)
 
 
+# For each case: the changes to [privacy], and other settings. A release is rounded to a step that is proportional to
+# its noise. The step must be small beside the sensitivity, but large enough to express the update in 64-bit integers.
 IMPOSSIBLE: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
-    "more noise than the lattice pays for": ({"epsilon": 1e-3, "delta": 1e-12}, {"rounds": 10_000}),
-    "more noise in each step than the lattice pays for": (
+    "more noise than rounding allows": ({"epsilon": 1e-3, "delta": 1e-12}, {"rounds": 10_000}),
+    "more noise in each step than rounding allows": (
         {"mechanism": "dp-sgd", "unit": "example", "sampling_probability": 1.0, "epsilon": 1e-3, "delta": 1e-12},
         {"rounds": 10_000},
     ),
-    "more noise on the metric than the lattice pays for": (
+    "more noise on the metric than rounding allows": (
         {"unit": "example"},
         {
             "metrics": {"share": "noised", "noise_multiplier": 2.0**29},
@@ -164,7 +171,7 @@ def test_replace_one_adjacency_doubles_the_noise():
         federation.states["alder"] = Bucket(federation.clock)
         Ledger(federation.states["alder"], "data").open("example", adjacency, bytes(32))
         federation.train()
-        spread[adjacency] = federation.update()[0]["weight"].std()
+        spread[adjacency] = uploaded_weights(federation)["weight"].std()
     assert spread["replace-one"] / spread["add-or-remove"] == pytest.approx(2.0, rel=0.03)
 
 
@@ -177,19 +184,20 @@ def test_non_finite_update_is_zeroed_and_only_logged(
     federation = wide_federation("client", {"weight": u})
     federation.change = lambda client: replace(client, normals=np.zeros, learn=lambda *_: Learned({"weight": u}))
     federation.train()
-    assert not federation.update()[0]["weight"].any()
+    assert not uploaded_weights(federation)["weight"].any()
     assert "the update is not finite and is replaced by 0" in caplog.text
-    assert "finite" not in json.dumps(federation.update()[1])
+    _, metadata = federation.update()
+    assert "finite" not in json.dumps(metadata)
 
 
 def test_no_two_clients_and_no_two_rounds_share_any_noise():
     federation = wide_federation("example", {"weight": np.zeros((SIDE, SIDE))}).run_rounds(2)
     before = layout.load(federation.models[1])["weight"]
-    noises = [federation.update(client, 0)[0]["weight"].ravel() for client in PAIR]
-    noises += [(federation.update(client, 1)[0]["weight"] - before).ravel() for client in PAIR]
+    noises = [uploaded_weights(federation, client, 0)["weight"].ravel() for client in PAIR]
+    noises += [(uploaded_weights(federation, client, 1)["weight"] - before).ravel() for client in PAIR]
     correlations = np.corrcoef(noises)
     np.fill_diagonal(correlations, 0.0)
-    assert np.abs(correlations).max() < 5 / SIDE  # five standard errors of 1/√DIMENSION
+    assert np.abs(correlations).max() < 5 / math.sqrt(DIMENSION)  # five standard errors
     assert len(np.unique(np.concatenate(noises))) > 3.9 * DIMENSION  # of 4 · DIMENSION values, a few collide by chance
 
 
@@ -204,7 +212,7 @@ def test_dp_sgd_update_is_not_noised_again():
     federation.stub_training(Learned({"layer.bias": np.array([1.0, 2.0, 3.0])}))
     federation.train()
     assert federation.drawn == []
-    assert federation.update()[0]["layer.bias"] == pytest.approx(FIRST["layer.bias"] + [1.0, 2.0, 3.0])
+    assert uploaded_weights(federation)["layer.bias"] == pytest.approx(FIRST["layer.bias"] + [1.0, 2.0, 3.0])
 
 
 @every_mechanism
@@ -212,7 +220,7 @@ def test_only_trained_floating_tensors_change(mechanism: str):
     federation = PrivateFederation(agreed_settings(mechanism)).opened()
     federation.stub_training(Learned({"layer.bias": np.array([0.1, 0.2, 0.3])}))
     federation.train()
-    weights = federation.update()[0]
+    weights = uploaded_weights(federation)
     assert weights.keys() == {"layer.bias", "layer.weight"}
     assert weights["layer.weight"].tobytes() == FIRST["layer.weight"].tobytes()
     assert (weights["layer.bias"] != FIRST["layer.bias"]).all()
@@ -231,7 +239,7 @@ def test_frozen_tensor_is_neither_trained_nor_noised(tmp_path: Path, mechanism: 
     federation = federation_with_task(tmp_path, agreed_settings(mechanism), FROZEN)
     federation.train()
     model = layout.load(federation.models[0])
-    weights = federation.update()[0]
+    weights = uploaded_weights(federation)
     assert (weights["weight"] != model["weight"]).all()
     assert weights["bias"].tobytes() == model["bias"].tobytes()
 
@@ -257,7 +265,7 @@ def model():
 def test_tied_weight_is_noised_once(tmp_path: Path, mechanism: str):
     federation = federation_with_task(tmp_path, agreed_settings(mechanism), TIED)
     federation.train()
-    weights = federation.update()[0]
+    weights = uploaded_weights(federation)
     before = layout.load(federation.models[0])
     assert (weights["first.weight"] != before["first.weight"]).all()
     assert np.array_equal(weights["second.weight"], weights["first.weight"])
@@ -297,9 +305,9 @@ def test_non_convex_steps_are_refused_before_a_charge(tmp_path: Path):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("epochs", [1, 3])
-def test_a_real_task_is_answered_under_every_mechanism(tmp_path: Path, epochs: int):
-    for mechanism in MECHANISMS if epochs == 1 else ("example", "client"):
+@pytest.mark.parametrize(("epochs", "mechanisms"), [(1, list(MECHANISMS)), (3, ["example", "client"])])
+def test_a_real_task_is_answered_under_every_mechanism(tmp_path: Path, epochs: int, mechanisms: list[str]):
+    for mechanism in mechanisms:
         (tmp_path / mechanism).mkdir()
         federation = federation_with_task(
             tmp_path / mechanism, agreed_settings(mechanism, rounds=1, train={"local_epochs": epochs})
@@ -345,9 +353,9 @@ def test_privacy_statement_is_correct(unit: str, theta: float, time: float):
         assert statement["delta"] == DELTA
         assert statement["debias"] == "exact"
         if unit == "client":
-            sensitivity = 2 * 0.5
+            sensitivity = 2 * 0.5  # 2C
         else:
-            sensitivity = 0.1 * 0.5 / {"alder": 100, "birch": 50}[client]
+            sensitivity = 0.1 * 0.5 / {"alder": 100, "birch": 50}[client]  # ηC/n
         assert statement["sensitivity"] == pytest.approx(sensitivity, rel=1e-6)
         assert statement["theta"] == theta
         assert statement["time"] == time
@@ -393,7 +401,8 @@ def test_dp_sgd_statement_is_correct():
         assert statement["clip_norm"] == 1.0
         assert statement["delta"] == DELTA
         steps = (statement["sampling_probability"], statement["noise_multiplier"], statement["steps"])
-        assert steps[::2] == (0.5, 2)  # the sampling probability and the number of steps
+        assert statement["sampling_probability"] == 0.5
+        assert statement["steps"] == 2
         assert statement["epsilon_round"] == pytest.approx(oracle_epsilon([], [steps]), rel=1e-6)
         assert statement["epsilon_federation"] == pytest.approx(oracle_epsilon([], [steps] * (round_ + 1)), rel=1e-3)
     assert 0.97 * EPSILON < statement["epsilon_federation"] <= EPSILON
