@@ -86,6 +86,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if item.get_closest_marker("sampled") and not item.get_closest_marker("slow"):
             grids[item.parent, item.originalname].append(item)
     for grid in grids.values():
+        # Parameter values need not be hashable, so they are compared by identity.
         cases = [{(name, id(value)) for name, value in item.callspec.params.items()} for item in grid]
         for index in set(range(len(grid))) - choose_covering(cases):
             grid[index].add_marker(pytest.mark.slow)

@@ -53,6 +53,7 @@ def accepts_released_arguments(function, released):
 
 
 def is_field(owner, name):
+    """Return whether a class annotates `name`. `hasattr` does not find a field that has no default."""
     return any(name in inspect.get_annotations(base) for base in getattr(owner, "__mro__", ()))
 
 
@@ -70,7 +71,7 @@ def find_breaks(path, released, owner):
                 yield f"{path}.{name} is gone"
                 continue
             value = getattr(owner, name)
-            function = getattr(value, "__func__", value)
+            function = getattr(value, "__func__", value)  # unwraps a class method
             if isinstance(statement, ast.ClassDef):
                 yield from find_breaks(f"{path}.{name}", statement, value)
             is_function = isinstance(statement, ast.FunctionDef) and inspect.isfunction(function)
@@ -118,7 +119,8 @@ def test_a_submodule_follows_its_own_alias():
 
 
 def test_a_pickle_finds_a_class_at_its_released_path():
-    assert pickle.loads(b"cfedbucket.exchange.errors\nSettingsError\n.") is errors.SettingsError  # noqa: S301
+    pickled_class = b"cfedbucket.exchange.errors\nSettingsError\n."  # "c" is pickle's opcode for an import
+    assert pickle.loads(pickled_class) is errors.SettingsError  # noqa: S301
 
 
 def test_an_unknown_path_is_still_an_error():

@@ -29,5 +29,6 @@ def test_holdout_keys_match_the_release(tmp_path, monkeypatch):
         study.extractall()
     (tmp_path / "a/private").chmod(0o700)
     secret, public = run_released(tmp_path / "released", "-c", PRINT_KEYS).split()
-    assert secret != public == public_holdout_key("a").hex()
+    assert secret != public
+    assert public == public_holdout_key("a").hex()
     assert run_released(ROOT, "-c", PRINT_KEYS).split() == [secret, public]

@@ -28,11 +28,12 @@ def open_party(package, state):
 
         def run(directory, *words, expected=0):
             print(json.dumps([str(word) for word in (directory, *words)]), file=party.stdin, flush=True)
-            status, printed, output = json.loads(party.stdout.readline())
-            assert status == expected, f"{words}: {output}"
-            return printed if status == 0 else output
+            status, stdout, all_output = json.loads(party.stdout.readline())
+            assert status == expected, f"{words}: {all_output}"
+            return stdout if status == 0 else all_output
 
-        yield run, party.stdout.readline().strip()
+        version = party.stdout.readline().strip()
+        yield run, version
 
 
 class MixedConsortium:
@@ -126,8 +127,9 @@ def test_private_masked_model_is_the_same_at_every_member(consortium):
         member(consortium.root / site, "predict", model, "../new.csv") for site, member in consortium.members.items()
     }
     assert len(predicted) == 1
-    # [1::3] selects the first and last of the four rows after the header, which have the lowest and the highest dose.
-    assert [line.split(",")[0] for line in predicted.pop().splitlines()[1::3]] == ["well", "ill"]
+    _header, lowest_dose, _, _, highest_dose = predicted.pop().splitlines()
+    assert lowest_dose.split(",")[0] == "well"
+    assert highest_dose.split(",")[0] == "ill"
     for site, member in consortium.members.items():
         ledger = json.loads(member(consortium.root / site, "privacy", "ledger", "client.toml", "--json"))
         assert ledger["epsilon_spent"] > 3.9
@@ -203,7 +205,10 @@ def assert_confirmation_is_needed(consortium):
     refusal = " ".join(current(consortium.root, *start, expected=1).split())
     outdated = [site for site, member in consortium.members.items() if member is consortium.released]
     assert f"{' and '.join(outdated)} may still run 0.2.0" in refusal
-    assert ("the coordinator is unknown" in refusal) == (consortium.parent is consortium.released)
+    if consortium.parent is consortium.released:
+        assert "the coordinator is unknown" in refusal
+    else:
+        assert "the coordinator is unknown" not in refusal
     assert not (consortium.root / "parent/grove/public/newer").exists()
     current(consortium.root, *start, "--yes")
     stated = json.loads((consortium.root / "parent/grove/public/newer/version.json").read_text())

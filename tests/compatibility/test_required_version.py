@@ -64,14 +64,12 @@ def settings_with(**sections):
         {"noun": "patient"},
         {"columns": LABELLED},
         {"holdout": "secret"},
-        {"model": "glm", "glm": {"main_input": "smoker"}},
+        {"model": "glm", "glm": {"main_input": "smoker", "family": "binomial"}},
     ],
 )
 def test_a_new_setting_or_value_needs_a_later_version(table):
     plain = settings_with()
     assert required_version(plain) == "0.2.0"
-    if "glm" in table:
-        table = table | {"glm": table["glm"] | {"family": "binomial"}}
     newer = settings_with(table=TABLE | table, privacy={"mechanism": "none"})
     assert required_version(newer) == "0.3.0"
     assert required_version(plain, carried=[newer.table]) == "0.3.0"
@@ -101,7 +99,10 @@ def list_keywords(schema):
     if isinstance(schema, dict):
         for keyword, value in schema.items():
             yield keyword
-            yield from list_keywords(list(value.values()) if keyword in ("properties", "$defs") else value)
+            if keyword in ("properties", "$defs"):  # their keys are names, not keywords
+                yield from list_keywords(list(value.values()))
+            else:
+                yield from list_keywords(value)
     elif isinstance(schema, list):
         for subschema in schema:
             yield from list_keywords(subschema)
@@ -164,7 +165,8 @@ def list_combinations():
 
 @pytest.fixture(scope="module")
 def combinations():
-    return list({settings.to_bytes(): settings for settings in list_combinations()}.values())
+    distinct = {settings.to_bytes(): settings for settings in list_combinations()}
+    return list(distinct.values())
 
 
 @pytest.mark.lengthy
@@ -174,7 +176,8 @@ def test_required_version_agrees_with_each_release(released, version, combinatio
     texts = [study.to_bytes().decode() for study in combinations]
     verdicts = run_released(released, "-c", READER, given=json.dumps(texts)).split()
     assert "True" in verdicts
-    assert "False" in verdicts or version == list(RELEASES)[-1]
+    if version != list(RELEASES)[-1]:  # only the newest release may be able to read every combination
+        assert "False" in verdicts
     for settings, text, verdict in zip(combinations, texts, verdicts, strict=True):
-        is_old_enough = parse_version(required_version(settings)) <= parse_version(version)
-        assert str(is_old_enough) == verdict, text
+        should_be_readable = parse_version(required_version(settings)) <= parse_version(version)
+        assert verdict == str(should_be_readable), text

@@ -71,11 +71,12 @@ def test_json_outputs_match_the_earlier_version(stored):
     assert current["ledger"]["epsilon_spent"] == pytest.approx(earlier["ledger"]["epsilon_spent"], rel=1e-3)
 
 
-@pytest.mark.parametrize("stored", FINISHED + INTERRUPTED[-1:], indirect=True)
+@pytest.mark.parametrize("stored", [*FINISHED, "857a6ba/masked"], indirect=True)
 def test_verify_finds_a_changed_update_in_a_stored_run(stored):
     update = BUCKET / "updates/hospital-a/000000.safetensors"
-    content = update.read_bytes()
-    update.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
+    content = bytearray(update.read_bytes())
+    content[-1] ^= 1  # flip one bit
+    update.write_bytes(content)
     assert CliRunner().invoke(main, READERS["verify"], catch_exceptions=False).exit_code == 1
 
 

@@ -58,8 +58,10 @@ def test_released_interfaces_still_exist(earlier, current, part):
 @pytest.mark.parametrize("part", ["commands", "terraform"])
 def test_an_existing_command_or_module_requires_nothing_new(earlier, current, part):
     # Each key is a path, such as COMMAND/OPTION, and its value tells whether the option or variable is required.
-    required = {name for name, needed in current[part].items() if needed and name.rpartition("/")[0] in earlier[part]}
-    assert {name for name in required if not earlier[part].get(name)} == set()
+    for path, is_required in current[part].items():
+        command_or_module = path.rpartition("/")[0]
+        if is_required and command_or_module in earlier[part]:
+            assert earlier[part].get(path), f"{path} has become required"
 
 
 def test_python_api_keeps_parameters_and_attributes(earlier):

@@ -53,14 +53,16 @@ def assert_contains(current, earlier, path=""):
     elif isinstance(earlier, list):
         for index, (item, earlier_item) in enumerate(zip(current, earlier, strict=True)):
             assert_contains(item, earlier_item, f"{path}[{index}]")
+    elif isinstance(earlier, float):
+        assert current == pytest.approx(earlier, rel=1e-6), path
     else:
-        assert current == (pytest.approx(earlier, rel=1e-6) if isinstance(earlier, float) else earlier), path
+        assert current == earlier, path
 
 
 def without_corrected_figures(statistics):
     """Keep only a statistics study's counts.
 
-    The earlier version's means, quantiles and errors did not allow for misplaced bins.
+    The means, quantiles and errors have been corrected since the earlier version, so they cannot be compared.
     """
     columns = {name: {"counts": column["counts"]} for name, column in statistics["columns"].items()}
     lines = []
@@ -82,7 +84,8 @@ def without_corrected_intervals(results):
 
     def select(part):
         metrics = {name: {"value": entry["value"]} for name, entry in part["metrics"].items()}
-        if part["rows"]["error"]:  # with DP, a small number of events is now estimated from different noisy counts
+        is_private = bool(part["rows"]["error"])
+        if is_private:  # a small number of events is now estimated from different noisy counts
             metrics.pop("observed_over_expected", None)
         return {"rows": part["rows"], "metrics": metrics}
 
@@ -99,7 +102,9 @@ def without_adjusted_counts(earlier, current):
     if not earlier.get("baseline") or not earlier["error"]:
         return earlier
     earlier = deepcopy(earlier)
-    for field in filter(earlier.get, ("baseline", "baseline_by_site")):
+    for field in ("baseline", "baseline_by_site"):
+        if not earlier.get(field):
+            continue
         for line, adjusted in zip(earlier[field]["lines"], current[field]["lines"], strict=True):
             if line["statistic"] in ("count", "missing") and "cells" in line:
                 values = [cell["value"] for cell in line.pop("cells")]
@@ -126,7 +131,9 @@ def test_a_finished_study_verifies_and_gives_the_same_figures(commit, name, unpa
     else:
         expected = earlier["results"]
     results = read_results(name)
-    assert_contains(results, without_adjusted_counts(without_corrected_intervals(expected), results))
+    expected = without_corrected_intervals(expected)
+    expected = without_adjusted_counts(expected, results)
+    assert_contains(results, expected)
     assert before.items() <= stored_objects().items()
 
 
@@ -149,5 +156,5 @@ def test_unfinished_study_resumes_to_the_same_result(commit, name, unpack):
     if name.endswith("-exact"):
         assert_contains(results, without_corrected_intervals(finished["results"]))
     else:
-        rounds = [[charge["round"] for charge in entry["ledger"]["charges"]] for entry in (state, finished)]
-        assert rounds[0] == rounds[1]
+        charged_rounds = [charge["round"] for charge in state["ledger"]["charges"]]
+        assert charged_rounds == [charge["round"] for charge in finished["ledger"]["charges"]]

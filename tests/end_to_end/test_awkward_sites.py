@@ -51,7 +51,9 @@ def write(**frames):
 def patients(seed=0, rows=400):
     random = np.random.default_rng(seed)
     risk = random.uniform(0.001, 0.2, rows).round(4)
-    return pd.DataFrame({"age": random.integers(20, 90, rows), "risk": risk, "died": (random.random(rows) < risk) * 1})
+    age = random.integers(20, 90, rows)
+    died = random.random(rows) < risk
+    return pd.DataFrame({"age": age, "risk": risk, "died": died.astype(int)})
 
 
 def insured():
@@ -68,7 +70,12 @@ def test_a_count_needs_an_outcome_only_if_one_was_named(cli, named, eligible, ca
     cli(f"new study --include age>=18 --no-privacy {named} {write(a=insured())}")
     report = json.loads(cli(f"statistics {FEDERATION_FILE} --counts --per-site --json"))
     assert report["eligible"]["overall"]["value"] == eligible
-    assert ["(insurer)" in warning for warning in report["row_flow"]["site_warnings"]] == [True] * bool(named)
+    warnings = report["row_flow"]["site_warnings"]
+    if named:
+        (warning,) = warnings
+        assert "(insurer)" in warning
+    else:
+        assert warnings == []
     assert "examples are declared" not in caplog.text
 
 
@@ -133,7 +140,7 @@ def test_risks_in_percent_are_refused_at_that_site(cli):
 @pytest.mark.parametrize("more", [{}, {"include": {"age": {"at_least": 89.0}}}])
 def test_one_invalid_risk_cannot_decide_the_verdict(tmp_path, outside, is_refused, more):
     frame = patients().rename(columns={"died": "y"})
-    frame.loc[: outside - 1, "risk"] = 5.0
+    frame.loc[frame.index < outside, "risk"] = 5.0
     frame.to_csv(tmp_path / "a.csv", index=False)
     columns = {"age": NUMERIC, "risk": NUMERIC | {"range": [0, 100]}}
     table = table_of(columns, method=2, model="validation", validation={"column": "risk"}, **more)
@@ -144,7 +151,8 @@ def test_score_warnings_name_the_input_and_file(cli):
     Path("score.TOML").write_text('link = "logit"\nintercept = -4\n[coefficients]\nage = 0.03\n')
     gaps = patients(0).assign(age=lambda frame: frame.age.mask(frame.index < 30))
     # Site b has an event in every 20th row, and gives the age in months.
-    files = write(a=gaps, b=patients(1, 800).assign(died=np.arange(800) % 20 // 19).eval("age = 12 * age"))
+    died = (np.arange(800) % 20 == 19).astype(int)
+    files = write(a=gaps, b=patients(1, 800).assign(died=died).eval("age = 12 * age"))
     printed = cli(f"new study --validate score.TOML --target died {files}")
     assert "'age' in a.csv is missing, unlisted or not valid in 30 of 400 rows" in printed
     assert "in b.csv has 40 events where the predictions expect" in printed
@@ -157,7 +165,8 @@ def test_cox_validation_reports_short_follow_up(cli):
     for seed, (site, end) in enumerate({"long": 36, "short": 12}.items()):
         age = patients(seed).age
         time = np.random.default_rng(seed).exponential(40 * np.exp(-0.04 * (age - 60)))
-        frames[site] = pd.DataFrame({"age": age, "months": np.minimum(time, end) + 0.01, "died": (time < end) * 1})
+        died = (time < end).astype(int)
+        frames[site] = pd.DataFrame({"age": age, "months": np.minimum(time, end) + 0.01, "died": died})
     files = write(**frames)
     cli("new cox --time months --event died --no-privacy --from long.csv")
     cli("run cox/federation.toml")
@@ -198,11 +207,10 @@ def test_validation_marks_narrow_intervals_and_draws_ratio_0(cli):
 def test_calibration_warning_ignores_small_sites(cli):
     files = write(a=patients(0), b=patients(1).assign(died=[1] * 3 + [0] * 397), c=patients(2, 25).assign(died=0))
     cli(f"new study --validate-column risk --target died --no-privacy {files}")
-    warning = re.search(
-        r"far off: observed over expected was ([\d.]+) \(.*?\) at (.+?)\.", cli(f"run {FEDERATION_FILE}")
-    )
-    assert float(warning[1]) == pytest.approx(3 / patients(1).risk.sum(), abs=0.005)
-    assert warning[2] == "b"
+    printed = cli(f"run {FEDERATION_FILE}")
+    ratio, sites = re.search(r"far off: observed over expected was ([\d.]+) \(.*?\) at (.+?)\.", printed).groups()
+    assert float(ratio) == pytest.approx(3 / patients(1).risk.sum(), abs=0.005)
+    assert sites == "b"
 
 
 @pytest.mark.parametrize(("high", "warns"), [(100, False), (1000, True)])

@@ -149,9 +149,13 @@ def test_insufficient_budget_warns_once(caplog, share):
     federation.run()
     paid_rounds = sum("alder" in federation.summary(round_).averaged for round_ in range(5))
     warnings = [message for message in caplog.messages if "covers only" in message]
-    # With the reduced budget, alder misses rounds and warns exactly once. With the full budget, it does neither.
-    assert len(warnings) == (paid_rounds < 5) == (share < 1)
-    assert all(f"covers only {paid_rounds} of the 5" in message for message in warnings)
+    if share < 1:
+        assert paid_rounds < 5
+        (warning,) = warnings
+        assert f"covers only {paid_rounds} of the 5" in warning
+    else:
+        assert paid_rounds == 5
+        assert warnings == []
 
 
 def test_the_budget_warning_counts_reservations(caplog):

@@ -38,7 +38,8 @@ def invoke(tmp_path, monkeypatch):
 
 def test_regression_uses_only_included_rows_and_levels(invoke):
     invoke(*NEW, "--no-privacy")
-    assert 0 <= read_federation(Path("s/federation.toml")).client[0].examples - INCLUDED < 10
+    declared_examples = read_federation(Path("s/federation.toml")).client[0].examples
+    assert INCLUDED <= declared_examples < INCLUDED + 10  # the count is rounded up
     assert json.loads(invoke("check", "s/clients/a.toml", "--json"))["rows_in_exact_sums"] == INCLUDED
     printed = invoke("run", "s/federation.toml")
     assert "ward, c vs b" in printed  # the first included level is the reference
@@ -69,7 +70,7 @@ def test_derived_study_can_change_the_criteria(tmp_path, monkeypatch, caplog):
         review = parties.run(client, f"approve client.toml next --yes --fingerprint {parties.members.fingerprint}")
         assert "Only rows where days ≥ 10" in review
         assert "can disclose individuals" in review
-    assert "of 150 rows meet the inclusion criteria" in parties.run(client, "approve client.toml next --show")
+    assert "of 150 rows meet the inclusion criteria" in parties.run("genoa", "approve client.toml next --show")
     for _ in range(5):
         parties.run("parent", f"parent run {parties.url} --once")
         for client in clients:

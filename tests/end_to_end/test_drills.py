@@ -50,7 +50,7 @@ def start_follow_up(first: Federation, settings: FederationSettings, folder: Pat
 
 def spent(federation: Federation, client: str) -> tuple[int, float]:
     """Return the number of charges in a client's ledger, and their total ε from an independent accountant."""
-    charges = Ledger(federation.states[client], "data").read()[1]
+    _, charges, _ = Ledger(federation.states[client], "data").read()
     return len(charges), private.gaussian_epsilon([event.noise_multiplier for event in events_of(charges)])
 
 
@@ -162,9 +162,7 @@ def test_lost_cohort_is_redecided_and_conflict_reported():
 # The set of clients changes.
 
 
-def test_stuck_client_is_left_out_of_the_next_study(
-    tmp_path: Path,
-):
+def test_stuck_client_is_left_out_of_the_next_study(tmp_path: Path):
     first = Federation(federation_settings(rounds=2))
     first.offline = {"birch"}
     first.run()
@@ -205,9 +203,7 @@ def test_errors_before_the_start_name_the_setting(tmp_path: Path):
         starting.given_model(weights, SETTINGS)
 
 
-def test_corrected_study_needs_a_new_name(
-    tmp_path: Path,
-):
+def test_corrected_study_needs_a_new_name(tmp_path: Path):
     wrong = Federation(federation_settings(rounds=9, train={"learning_rate": 100.0})).start()
     wrong.offline = set(CLIENTS)
     wrong.deliver_all()
@@ -231,14 +227,14 @@ def test_exhausted_budget_withdraws_a_client_until_raised():
     mechanism = mechanism_of(settings, "birch")
     federation = PrivateFederation(settings)
     # Birch's budget just covers 12 rounds, which compose to μ = √12 / noise multiplier.
-    federation.set_budget(gaussian_epsilon(12**0.5 / mechanism.event.noise_multiplier, DELTA) * 1.0001, "birch")
+    mu = 12**0.5 / mechanism.event.noise_multiplier
+    federation.set_budget(gaussian_epsilon(mu, DELTA) * 1.0001, "birch")
     federation.start().run_rounds(14)
     withdrawn = [federation.summary(round_).withdrawn for round_ in range(14)]
     assert withdrawn == [()] * 12 + [("birch",)] * 2
-    assert spent(federation, "birch") == (
-        12,
-        pytest.approx(private.gaussian_epsilon([mechanism.event.noise_multiplier] * 12)),
-    )
+    charge_count, total_epsilon = spent(federation, "birch")
+    assert charge_count == 12
+    assert total_epsilon == pytest.approx(private.gaussian_epsilon([mechanism.event.noise_multiplier] * 12))
     federation.set_budget(EPSILON, "birch")
     federation.run()
     assert federation.summary(14).averaged == CLIENTS

@@ -66,7 +66,8 @@ def test_key_depends_only_on_ledger_and_settings():
 def test_key_without_dp_is_public_and_differs_by_site():
     study = study_of({"mechanism": "none"})
     first, second = (derive_holdout_key(study, ClientSettings(id=name, data=""), open_ledger(b"1")) for name in "ab")
-    assert first == public_holdout_key("a") != second
+    assert first == public_holdout_key("a")
+    assert first != second
 
 
 def test_identical_rows_are_held_out_independently_by_each_key(tmp_path):
@@ -99,12 +100,15 @@ def test_added_row_changes_exactly_one_set(tmp_path):
 
 def test_person_column_decides_the_split(tmp_path):
     study = study_of(person="id")
-    ages = [
-        set(split_of(tmp_path, [f"p{n},{n},{y}" for n in range(99) for y in visits], study).held_out.values["age"])
-        for visits in ([0], [1, 1, 0])
-    ]
-    assert ages[0] == ages[1]
-    assert 8 < len(ages[0]) < 35
+
+    def held_out_persons(outcomes):
+        """Give each person one row per outcome, and identify the persons by their unique ages."""
+        lines = [f"p{age},{age},{y}" for age in range(99) for y in outcomes]
+        return set(split_of(tmp_path, lines, study).held_out.values["age"])
+
+    with_one_row = held_out_persons([0])
+    assert held_out_persons([1, 1, 0]) == with_one_row
+    assert 8 < len(with_one_row) < 35  # about a fifth
 
 
 @pytest.mark.parametrize("person", [None, "id"])
@@ -113,6 +117,7 @@ def test_a_late_outcome_costs_no_more_than_one_total(tmp_path, person):
     study = study_of(person=person)
     learner = kind_of(study).learner
     empty = split_of(tmp_path, [], study)
+    # Find a row that is held out once its outcome is known.
     age = next(age for age in range(99) if len(split_of(tmp_path, [f"p{age},{age},1"], study).held_out))
     waiting, known = (split_of(tmp_path, [f"p{age},{age},{y}"], study) for y in ("", "1"))
     state = learner.initial_state()
@@ -131,7 +136,9 @@ def test_a_late_outcome_costs_no_more_than_one_total(tmp_path, person):
 def test_the_parent_undoes_the_weights(tmp_path):
     """Sites scale down left-out and held-out rows in their sums. The reported counts must undo that scaling."""
     study = study_of()
-    split = split_of(tmp_path, [f"p,{n % 90},{n // 7 % 2}" for n in range(5000)] + ["p,1,"] * 300, study)
+    with_outcome = [f"p,{n % 90},{n // 7 % 2}" for n in range(5000)]
+    without_outcome = ["p,1,"] * 300
+    split = split_of(tmp_path, with_outcome + without_outcome, study)
     learner = kind_of(study).learner
     state = learner.initial_state()
     for round_ in range(len(learner.plan)):
@@ -184,7 +191,10 @@ def test_a_member_is_shown_and_charged_the_true_cost(tmp_path, holdout, spent):
     _, review = start_and_approve(grove, holdout=holdout)
     grove.step(7)
     ledger = read_json("privacy", "ledger", grove.file("alder"))
-    assert ("outdated hold-out rule" in review) == (holdout != "secret")
+    if holdout == "secret":
+        assert "outdated hold-out rule" not in review
+    else:
+        assert "outdated hold-out rule" in review
     assert ledger["epsilon_spent"] == pytest.approx(spent, abs=0.02)
     assert ledger["epsilon_true_bound"] is None
 
@@ -228,7 +238,9 @@ def test_evaluate_and_check_use_the_training_split(tmp_path):
 def test_local_run_and_personalization_share_the_split(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     generator = np.random.default_rng(0)
-    lines = [f"{'abcd'[ward]},{int(generator.random() < ward / 4)}" for ward in generator.integers(4, size=2000)]
+    risks = {"a": 0, "b": 0.25, "c": 0.5, "d": 0.75}
+    wards = generator.choice(list(risks), size=2000)
+    lines = [f"{ward},{int(generator.random() < risks[ward])}" for ward in wards]
     (tmp_path / "north.csv").write_text("\n".join(["ward,y", *lines]))
     run("new", "study", "--from", "north.csv", "--target", "y")
     summary = read_json("run", "study/federation.toml", "--rounds", 3, "--out", "run")

@@ -81,6 +81,7 @@ def test_erased_rows_leave_the_sums_and_the_disk(root, tmp_path, remaining):
     blocks = list_blocks(root, "study")
     assert blocks
     write_parts(tmp_path / "a", visits()[:remaining])
+    # A function keeps no blocks, so it gives an independent sum.
     expected = sum_round(TableSums(client, tmp_path, None, is_function=True), settings)
     assert sum_round(learn, settings) == pytest.approx(expected)
     assert not blocks & list_blocks(root, "study")

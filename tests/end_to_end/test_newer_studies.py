@@ -65,7 +65,8 @@ def test_newer_study_does_not_block_other_studies(tmp_path, is_declined):
             result = run(*command, grove.file(client))
             assert result.exit_code == 0, (command, result.output)
         later = read_json("studies", grove.file(client))["studies"][1]
-        assert (later["state"], later["decision"]) == ("waiting", "declined (task)" if is_declined else "undecided")
+        assert later["state"] == "waiting"
+        assert later["decision"] == ("declined (task)" if is_declined else "undecided")
         assert "upgrade" in later["result"]
 
 

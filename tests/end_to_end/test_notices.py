@@ -96,7 +96,7 @@ def test_a_table_model_takes_its_warnings_as_text_too():
     assert [notice.code for notice in model.notices] == ["unfinished", "recorded"]
 
 
-def test_the_sheet_folds_only_the_details_that_have_a_reason(outputs):
+def test_the_sheet_folds_only_the_listed_details(outputs):
     sheet = outputs["sheet"]
     assert [notice.code for notice in NOTICES if notice.sentence not in sheet or notice.remedy not in sheet] == []
     assert {notice.code for notice in NOTICES if notice.detail not in sheet} == set(FOLDED_ON_SHEET)
@@ -171,7 +171,7 @@ def test_excessive_noise_is_flagged_at_every_stage(tmp_path):
 
 
 @pytest.mark.parametrize(("metric", "warnings"), [("mae", 1), ("r2", 0)])
-def test_early_stopping_on_an_error_is_warned_of(tmp_path, monkeypatch, metric, warnings):
+def test_early_stopping_on_an_error_metric_causes_a_warning(tmp_path, monkeypatch, metric, warnings):
     monkeypatch.chdir(tmp_path)
     for site in "ab":
         (tmp_path / f"{site}.csv").write_text(

@@ -115,12 +115,14 @@ def test_a_card_does_not_show_who_meets_the_criteria(tmp_path):
     # None of the 30 ordinary rows meets the criterion. The added row, of age 97, does.
     for rows in (ORDINARY, [*ORDINARY, [97, *ORDINARY[0][1:]]]):
         write_rows(tmp_path / "rows.csv", rows)
-        declared.add(check_data(Draft(tmp_path / "client.toml", 'id = "a"\ndata = "rows.csv"'), invitation, None)[1])
+        draft = Draft(tmp_path / "client.toml", 'id = "a"\ndata = "rows.csv"')
+        _, examples = check_data(draft, invitation, None)
+        declared.add(examples)
     assert declared == {30}
 
 
 def test_misspelled_class_is_refused(tmp_path):
-    rows = [[*row[:-1], "sick" if row[-1] else "0"] for row in ORDINARY * 3]
+    rows = [[*inputs, "sick" if outcome else "0"] for *inputs, outcome in ORDINARY * 3]  # the schema expects "1"
     assert not fits(table_settings(table=schema({"age": NUMERIC})), write_rows(tmp_path / "rows.csv", rows))
 
 
@@ -135,10 +137,13 @@ def test_row_keeps_its_set_when_other_rows_change(tmp_path, holdout, is_stable):
         return np.array([len(part) for part in read_split(path, table)])
 
     for _ in range(8):
+        first_row = [99, 0]  # keeps the table from being empty
         others = generator.integers([12, 2], size=(generator.integers(60), 2)).tolist()
-        without = sizes([[99, 0], *others])
+        without = sizes([first_row, *others])
         for age, size_changes in sets.items():
-            size_changes.add(tuple(sizes([[99, 0], [age, generator.integers(2)], *others]) - without))
+            added_row = [age, generator.integers(2)]
+            with_added = sizes([first_row, added_row, *others])
+            size_changes.add(tuple(with_added - without))
     assert set().union(*sets.values()) == {(1, 0), (0, 1)}
     assert all(len(size_changes) == 1 for size_changes in sets.values()) == is_stable
 

@@ -18,7 +18,8 @@ from fedbucket.protocol.settings import read_federation
 from fedbucket.ui.cli import main
 from tests.support.learners.regression import TERMS, assert_equals_reference, pool, simulate_sites, write_sites
 
-GLM = ["--model", "glm", "--target", "y", "--reference", "stage=1", "--no-site-effects"]  # GLM[:4]: model and target
+DEFAULT_GLM = ["--model", "glm", "--target", "y"]
+GLM = [*DEFAULT_GLM, "--reference", "stage=1", "--no-site-effects"]
 SURVIVAL = ["--time", "years", "--event", "y"]
 RUN = ["run", "study/federation.toml"]
 
@@ -40,6 +41,12 @@ def cli(tmp_path, monkeypatch):
 
 def new(cli, frame, *options, status=0):
     return cli("new", "study", *options, "--from", *write_sites(Path(), frame), status=status)
+
+
+def kaplan_meier(rows, time):
+    """Return statsmodels' estimate of survival at the last event before `time`."""
+    curve = sm.SurvfuncRight(rows["years"], rows["y"])
+    return curve.surv_prob[np.searchsorted(curve.surv_times, time) - 1]
 
 
 def test_masked_fit_matches_statsmodels_at_extreme_scales(cli):
@@ -110,7 +117,9 @@ def test_site_effects_remove_the_confounding_by_site(cli, privacy):
     # So the true odds ratios are 1 for the treatment and 6 for the site.
     treated = np.repeat([1, 0, 1, 0], [600, 2400, 2400, 600])
     site = np.repeat([0, 1], 3000)
-    frame = pd.DataFrame({"site": site, "treated": treated, "y": (np.arange(6000) % 10 < 1 + 3 * site) * 1})
+    events_per_ten_rows = np.where(site == 0, 1, 4)
+    has_event = np.arange(6000) % 10 < events_per_ten_rows
+    frame = pd.DataFrame({"site": site, "treated": treated, "y": has_event.astype(int)})
     assert "each site's size" in new(cli, frame, "--model", "glm", "--target", "y", *privacy)
     results = json.loads(cli(*RUN, "--json"))["regression"]
     ratios = {row["term"]: row["ratio"] for row in results["coefficients"]}
@@ -153,9 +162,7 @@ def test_survival_curves_need_no_input(cli, columns, options):
     assert len(summary["regression"]["curves"]) >= 4
     for point in summary["regression"]["curves"]:
         rows = frame[frame["sex"] == point["group"]] if point["group"] else frame
-        exact = sm.SurvfuncRight(rows["years"], rows["y"])
-        # The Kaplan-Meier estimate at the last event before this time.
-        expected = exact.surv_prob[np.searchsorted(exact.surv_times, point["time"]) - 1]
+        expected = kaplan_meier(rows, point["time"])
         assert point["survival"] == pytest.approx(expected, abs=0.06 if point["group"] else 0.01)
     assert "event-free survival over time" in Path("runs/study/report.html").read_text(encoding="utf-8")
 
@@ -206,8 +213,7 @@ def test_a_cox_model_predicts_risks_from_the_sites_own_baseline(cli):
         out = f"risks{site}.csv"
         client = ["--client", f"study/clients/site{site}.toml", "--out", out]
         cli("predict", "study", f"site{site}.csv", "--horizon", 3, *client)
-        observed = sm.SurvfuncRight(rows["years"], rows["y"])
-        expected = 1 - observed.surv_prob[np.searchsorted(observed.surv_times, 3) - 1]
+        expected = 1 - kaplan_meier(rows, 3)
         assert pd.read_csv(out)["risk"].mean() == pytest.approx(expected, abs=0.02)
 
 
@@ -216,7 +222,8 @@ def test_private_survival_gives_ratios_curves_and_risks(cli):
     new(cli, pool(simulate_sites("survival", (3000, 3000))), *SURVIVAL, "--group", "stage")
     results = json.loads(cli(*RUN, "--json"))["regression"]
     stage = next(row for row in results["coefficients"] if row["term"] == "stage: 3")
-    assert stage["ratio_low"] < stage["ratio"] == pytest.approx(np.exp(0.9), rel=0.6)
+    assert stage["ratio_low"] < stage["ratio"]
+    assert stage["ratio"] == pytest.approx(np.exp(0.9), rel=0.6)  # the simulated hazard ratio
     assert {point["group"] for point in results["curves"]} == {"1", "2", "3"}
     assert "stage: 1" in Path("runs/study/report.html").read_text(encoding="utf-8").partition("survival without")[2]
     assert "include the privacy noise" in " ".join(results["notes"])
@@ -248,9 +255,9 @@ def test_negative_times_and_unknown_event_codes_are_refused(cli, column, value, 
         (["--time", "yrs", "--event", "y"], 1, "expected a column of every table, got 'yrs'"),
         (["--model", "glm", "--target", "age"], 1, "--bounds LOW HIGH"),
         ([*GLM, "--reference", "stage=7"], 1, "expected one of its levels, got '7'"),
-        ([*GLM[:4], "--input", "log(sex)"], 1, "log(sex) expects a numeric column"),
-        ([*GLM[:4], "--input", "log(height)"], 1, "'height' cannot be an input"),
-        ([*GLM[:4], "--input", ""], 1, "expected at least one"),
+        ([*DEFAULT_GLM, "--input", "log(sex)"], 1, "log(sex) expects a numeric column"),
+        ([*DEFAULT_GLM, "--input", "log(height)"], 1, "'height' cannot be an input"),
+        ([*DEFAULT_GLM, "--input", ""], 1, "expected at least one"),
         ([*SURVIVAL, "--input", "", "--site-effects"], 1, "needs an input"),
         ([*SURVIVAL, "--group", "age"], 1, "--group"),
     ],
@@ -263,11 +270,12 @@ def test_new_names_the_option_to_correct_and_writes_nothing(cli, options, status
 def rare_events(rate):
     random = np.random.default_rng(0)
     inputs = {name: random.integers(2, size=3500) for name in ("urban", "smoker", "site")}
-    return pd.DataFrame(inputs | {"age": random.integers(18, 45, 3500), "y": (np.arange(3500) < 3500 * rate) * 1})
+    has_event = np.arange(3500) < 3500 * rate
+    return pd.DataFrame(inputs | {"age": random.integers(18, 45, 3500), "y": has_event.astype(int)})
 
 
 def test_forecast_uses_the_event_rate_without_storing_it(cli):
-    printed = " ".join(new(cli, rare_events(0.012), *GLM[:4]).split())
+    printed = " ".join(new(cli, rare_events(0.012), *DEFAULT_GLM).split())
     assert "likely to be withheld" in printed
     assert "if 1.2 % have the outcome" in printed
     draft = Path("study/federation.toml").read_text(encoding="utf-8")
@@ -280,12 +288,12 @@ def test_forecast_uses_the_event_rate_without_storing_it(cli):
 
 @pytest.mark.parametrize(("options", "expected"), [((), "times as wide"), (("--event-rate", 0.01), "be withheld")])
 def test_a_stated_event_rate_replaces_that_of_the_files(cli, options, expected):
-    assert expected in " ".join(new(cli, rare_events(0.3), *GLM[:4], *options).split())
+    assert expected in " ".join(new(cli, rare_events(0.3), *DEFAULT_GLM, *options).split())
 
 
 @pytest.mark.parametrize("options", [(), ("--input", "age", "--input", "language")])
 def test_an_input_without_a_term_removes_no_row(cli, options):
     frame = rare_events(0.3).assign(language=[f"rare{row % 6}" if row < 60 else "english" for row in range(3500)])
-    assert "has only one listed level" in " ".join(new(cli, frame, *GLM[:4], "--no-privacy", *options).split())
+    assert "has only one listed level" in " ".join(new(cli, frame, *DEFAULT_GLM, "--no-privacy", *options).split())
     assert "language" in read_federation(Path("study/federation.toml")).table.ignore
     assert json.loads(cli("check", "study/clients/site0.toml", "--json"))["usable_rows"] == (frame["site"] == 0).sum()

@@ -1,4 +1,7 @@
-"""A regression as a consortium's study: its method, quorum, site effects and forecast."""
+"""A regression as a consortium's study: its method, quorum, site effects and forecast.
+
+`table.glm.version` numbers the fitting methods. Release 0.3.0 can run version 2, but not version 4.
+"""
 
 import pytest
 
@@ -82,7 +85,7 @@ def test_site_effects_follow_the_roster_and_are_disclosed(tmp_path):
     parties = consortium(tmp_path, PRIVATE)
     parties.parent(FIRST)
     derived = f"start --from readmission --name sites {SITES} --set client.lyon.examples=900"
-    assert "site effects reveal" in parties.parent(derived, 1)  # 1 is the expected exit status
+    assert "site effects reveal" in parties.parent(derived, status=1)
     parties.parent(f"{derived} --allow-weaker")
     assert study(parties, "sites").table.glm.site_effects == ("lyon", "basel", "genoa", "porto")
     review = parties.run("basel", f"approve client.toml sites --yes --fingerprint {parties.members.fingerprint}")
@@ -95,4 +98,4 @@ def test_site_effects_must_list_every_client(tmp_path):
     parties = Parties(tmp_path)
     draft = PRIVATE.replace("[table.glm]", '[table.glm]\nversion = 2\nsite_effects = ["pilot"]')
     (tmp_path / "parent" / "federation.toml").write_text(draft)
-    assert "every site (pilot, pilot-2)" in parties.parent("start federation.toml --task table", 1)
+    assert "every site (pilot, pilot-2)" in parties.parent("start federation.toml --task table", status=1)

@@ -34,10 +34,12 @@ def invoke(module, arguments, status=0):
 
 @pytest.fixture(autouse=True)
 def frame(tmp_path, monkeypatch):
+    """Write an awkward table: sorted by outcome, with missing values, and with a cell that needs CSV quoting."""
     monkeypatch.chdir(tmp_path)
     rows = visits().drop(columns="rare").rename(columns={"id": "patient_id"}).sort_values("y")
     rows.loc[(rows.y == "1") & (rows.index % 3 == 0), ["age", "risk"]] = np.nan
-    rows["clinic"] = np.where(rows.index % 50 == 0, "", np.where(rows.index % 2, "north", "south"))
+    rows["clinic"] = np.where(rows.index % 2, "north", "south")
+    rows.loc[rows.index % 50 == 0, "clinic"] = ""
     rows["diet"] = np.where(rows.index % 3, "plain", 'low "salt", soft')
     rows.to_csv("all.csv", index=False)
     write_parts(Path("parts"), rows)
@@ -74,7 +76,8 @@ def test_split_keeps_all_rows_and_each_person_together(source, frame, monkeypatc
     assert sorted(pd.concat(sites)[["months", "diet"]].values.tolist()) == sorted(
         frame[["months", "diet"]].values.tolist()
     )
-    assert set.intersection(*(set(site.patient_id.dropna().str.lower()) for site in sites)) <= {""}
+    persons_by_site = [set(site.patient_id.dropna().str.lower()) - {""} for site in sites]
+    assert set.intersection(*persons_by_site) == set()
     assert not any(file.stat().st_mode & 0o077 for file in files)  # only the owner has access
     assert read_client(Path("study/clients/site-1.toml")).person == "patient_id"
     gc.collect()
@@ -85,7 +88,7 @@ def test_sampling_does_not_miss_one_negative_time(monkeypatch, tmp_path):
     use_tiny_limits(monkeypatch, tmp_path)
     rows = np.arange(20_000)
     pd.DataFrame({"months": np.where(rows == 17_001, -1, rows / 8), "x": rows % 7, "y": rows % 2}).to_csv("times.csv")
-    assert "(1 rows)" in invoke(new, f"study --from times.csv {COX}", 1)
+    assert "(1 rows)" in invoke(new, f"study --from times.csv {COX}", status=1)
 
 
 def test_exact_cox_checks_the_memory_limit(monkeypatch, tmp_path):
@@ -93,8 +96,8 @@ def test_exact_cox_checks_the_memory_limit(monkeypatch, tmp_path):
     assert "whole table in memory" in invoke(new, f"study --from all.csv {COX}")
     assert "whole table in memory" in invoke(check, "study/clients/all.toml")
     monkeypatch.setattr(parsing, "MAX_VALUES", 4000)
-    assert "all rows in memory" in invoke(check, "study/clients/all.toml", 1)
-    assert "all rows in memory" in invoke(new, f"other --from all.csv {COX}", 1)
+    assert "all rows in memory" in invoke(check, "study/clients/all.toml", status=1)
+    assert "all rows in memory" in invoke(new, f"other --from all.csv {COX}", status=1)
     assert not Path("other").exists()
 
 
@@ -128,8 +131,9 @@ def test_review_reports_a_table_that_is_too_large(monkeypatch, tmp_path):
     parties.parent("start cox/federation.toml --purpose Audit --allow-weaker")
 
     def review(study):
-        printed = parties.run("lyon", f"approve client.toml {study} --json", 1)  # exit status 1 without --yes
-        return json.JSONDecoder().raw_decode(printed)[0]["checks"]
+        printed = parties.run("lyon", f"approve client.toml {study} --json", status=1)  # fails without --yes
+        document, _ = json.JSONDecoder().raw_decode(printed)  # ignores the text after the JSON
+        return document["checks"]
 
     assert "whole table in memory" in str(review("cox")["concerns"])
     monkeypatch.setattr(parsing, "MAX_VALUES", 3000)

@@ -22,7 +22,9 @@ def folder(tmp_path_factory):
         age = generator.normal(60, 10, 4000).round(1)
         is_in_second_ward = generator.random(4000) < 0.5
         # Age has opposite effects in the two wards. The ward's name "<b>" tests that the report escapes HTML.
-        died = intercept + np.where(is_in_second_ward, 0.1, -0.1) * (age - 60) + generator.logistic(size=4000) > 0
+        age_effect = np.where(is_in_second_ward, 0.1, -0.1)
+        log_odds = intercept + age_effect * (age - 60)
+        died = log_odds + generator.logistic(size=4000) > 0
         columns = {"age": age, "ward": np.where(is_in_second_ward, "<b>", "a"), "died": np.where(died, "yes", "no")}
         pd.DataFrame(columns).to_csv(folder / f"{site}.csv", index=False)
     return folder
@@ -52,11 +54,19 @@ def test_predict_and_onnx_apply_the_site_effect(folder, output):
         scored = run("predict", model, folder / "hill.csv", *client)
         exported = run("export", model, "--to", "onnx", "--out", folder / "model.onnx", *client)
         risks = pd.read_csv(io.StringIO(scored.stdout)).probability_yes.to_numpy()
-        # The risks are calibrated only with --client. Without it, both commands say that they assume an average site.
-        assert (0.6 < risks.mean() / (rows.died == "yes").mean() < 1.6) == bool(client)
-        assert ["average site" in result.stderr for result in (scored, exported)] == [not client] * 2
+        observed_rate = (rows.died == "yes").mean()
+        is_calibrated = 0.6 < risks.mean() / observed_rate < 1.6
+        if client:
+            assert is_calibrated
+            assert "average site" not in scored.stderr
+            assert "average site" not in exported.stderr
+        else:
+            assert not is_calibrated
+            assert "average site" in scored.stderr
+            assert "average site" in exported.stderr
         inputs = {"age": rows.age.to_numpy(), "ward": rows.ward.to_numpy(object)}
-        assert onnxruntime.InferenceSession(folder / "model.onnx").run(None, inputs)[1][:, 1] == pytest.approx(risks)
+        _, probabilities = onnxruntime.InferenceSession(folder / "model.onnx").run(None, inputs)
+        assert probabilities[:, 1] == pytest.approx(risks)
 
 
 def test_report_shows_interactions_and_site_effects(folder, output):
@@ -64,8 +74,9 @@ def test_report_shows_interactions_and_site_effects(folder, output):
     cells = page.xpath("//*[@id='interactions']//rect[title]")
     assert len(cells) >= 8
     assert any("<b>" in cell.text_content() for cell in cells)
-    # Exactly the cells with a positive effect have the colour "series-1".
-    assert all(("+" in cell.text_content()) == ("series-1" in cell.classes) for cell in cells)
+    with_positive_effect = [cell for cell in cells if "+" in cell.text_content()]
+    in_first_colour = [cell for cell in cells if "series-1" in cell.classes]
+    assert in_first_colour == with_positive_effect
     assert "hill" in page.get_element_by_id("site-effects").text_content()
     assert "including the effect of the site" in output
 

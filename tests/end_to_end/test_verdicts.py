@@ -69,9 +69,13 @@ PRIVATE_MODELS = [name for name, entry in MODELS.items() if entry.has_privacy]
 def attack_table(model, attack, encoder):
     """Return the model's table settings with the attack applied, or None if the model cannot have such settings."""
     table = schema({"age": WIDE, "ward": category("a", "b")}, model=model)
-    table |= attack | {"columns": table["columns"] | attack.get("columns", {})} | SECTIONS.get(model, {})
+    columns = table["columns"] | attack.get("columns", {})
+    table |= attack
+    table["columns"] = columns
+    table |= SECTIONS.get(model, {})
     if model == "survival":
-        table["survival"] = table["survival"] | {"time": "age", "event": table["columns"][table["target"]]["levels"][1]}
+        _, event_level = columns[table["target"]]["levels"]
+        table["survival"] = table["survival"] | {"time": "age", "event": event_level}
     if model == "linear":
         if "target" in attack:
             return None
@@ -217,11 +221,12 @@ def test_only_many_malformed_lines_stop_a_member(tmp_path, caplog, malformed, is
     table = schema({"age": NUMERIC})
     verdict = judge(tmp_path, OTHERS + ["a stray line"] * malformed, table)
     site, assignment = open_site(tmp_path, table_settings(table=table))
-    assert (not verdict.problems) == is_answered
     if not is_answered:
+        assert verdict.problems
         with pytest.raises(TaskError, match="malformed"):
             site.update(assignment)
         return
+    assert not verdict.problems
     site.update(assignment)
     assert "malformed" in verdict.warnings[0]
     assert "malformed" in caplog.text
@@ -236,11 +241,15 @@ def test_approve_shows_the_warning(tmp_path):
     assert "not as agreed. One malformed line" in text(grove.approve("alder"))
 
 
+WITHOUT_OUTCOMES = [[*inputs, ""] for *inputs, _outcome in ORDINARY]
+
+
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("model", "epochs"), [("logistic", 1), ("logistic", 3), ("mlp", 1), ("linear", 1)], ids=str)
 def test_pytorch_update_is_zero_without_usable_rows(tmp_path, model, epochs):
-    write_rows(tmp_path / "rows.csv", [[*row[:-1], ""] for row in ORDINARY], HEADER)
-    table = schema({"age": WIDE}, 0 if model == "linear" else 2, model=model)
+    write_rows(tmp_path / "rows.csv", WITHOUT_OUTCOMES, HEADER)
+    num_classes = 0 if model == "linear" else 2
+    table = schema({"age": WIDE}, num_classes, model=model)
     if model == "linear":
         table["columns"]["y"] = WIDE
     study = table_settings(table=table, train={"learning_rate": 1.0, "local_epochs": epochs})
@@ -255,7 +264,7 @@ def test_pytorch_update_is_zero_without_usable_rows(tmp_path, model, epochs):
     ids=["dp-sgd", "unit client"],
 )
 def test_every_mechanism_handles_a_site_without_rows(tmp_path, privacy):
-    write_rows(tmp_path / "rows.csv", [[*row[:-1], ""] for row in ORDINARY], HEADER)
+    write_rows(tmp_path / "rows.csv", WITHOUT_OUTCOMES, HEADER)
     train = {"learning_rate": 1.0}
     study = table_settings(table=schema({"age": WIDE}, model="mlp"), privacy=PRIVACY | privacy, train=train)
     site, assignment = open_site(tmp_path, study, BUILT_IN["table"])

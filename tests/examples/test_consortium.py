@@ -38,8 +38,9 @@ def test_five_studies_run_with_the_generated_policies(tmp_path):
     assert parties.commands["second study"] == {"start": 1, "approve": 4}
     assert parties.edited == set()  # no file had to be edited by hand
     assert parties.commands["a second table"] == {"offer": 3, "new": 1, "start": 1}
-    births = (tmp_path / "parties/parent/runs" / consortium.BIRTHS / "eligible.csv").read_text().splitlines()
-    assert float(births[1].split(",")[1]) == pytest.approx(3 * 150, abs=90)  # three hospitals' rows, with noise
+    with (tmp_path / "parties/parent/runs" / consortium.BIRTHS / "eligible.csv").open() as eligible:
+        births = next(csv.DictReader(eligible))
+    assert float(births["rows"]) == pytest.approx(3 * 150, abs=90)  # three hospitals' rows, with noise
     with (tmp_path / "parties/parent/validation/validation-by-site.csv").open() as by_site:
         counts = {row["site"]: float(row["value"]) for row in csv.DictReader(by_site) if row["figure"] == "rows"}
     assert counts == pytest.approx(dict.fromkeys((*consortium.HOSPITALS, consortium.NEWCOMER), 600), abs=90)

@@ -48,6 +48,7 @@ def test_protected_attributes_are_ignored():
 def test_small_lender_gains_from_federation():
     scores = list(measure(1))
     rows = table([*scores, *scores], seeds=2)  # one seed, repeated because a standard deviation needs two
+    # "on" names the loans that are scored, and "of" the metric.
     assert [(row["lender"], row["on"], row["of"]) for row in rows] == [
         (lender, on, metric)
         for lender in read_federation(EXAMPLE).roster

@@ -28,15 +28,17 @@ def main(seconds: int) -> int:
             f"-artifact_prefix={WORK_FOLDER}/{target}-",
             "-max_len=20000",
             "-timeout=10",
+            "-rss_limit_mb=2048",
+            "-print_final_stats=1",
+            f"-dict={dictionary_file}",
         ]
-        more_arguments = ["-rss_limit_mb=2048", "-print_final_stats=1", f"-dict={dictionary_file}", str(folder)]
-        if run_libfuzzer(target, flags + more_arguments) != 0:
+        if run_libfuzzer(target, [*flags, str(folder)]) != 0:
             failure_count += 1
     return failure_count
 
 
 def keep() -> None:
-    """Add the new inputs to each target's corpus. libFuzzer has already removed the redundant ones."""
+    """Add the inputs in the work folder to each target's corpus."""
     from tests.fuzz.targets import TARGETS
 
     for target in TARGETS:

@@ -13,11 +13,13 @@ from tests.infra.terraform import INFRA, MODULES, blocks, text_of
 
 def rendered(module: Path, text: str) -> str:
     """Return a module's README `text` with the parts between markers regenerated."""
+
+    def insert_example(match: re.Match[str]) -> str:
+        opening, file, name, closing = match.groups()
+        return f"{opening}```hcl\n{_read_module_block(file, name)}\n```\n{closing}"
+
     text = re.sub(
-        r"(<!-- example (\S+) module\.(\S+) -->\n).*?(<!-- /example -->)",
-        lambda match: f"{match[1]}```hcl\n{_read_module_block(match[2], match[3])}\n```\n{match[4]}",
-        text,
-        flags=re.DOTALL,
+        r"(<!-- example (\S+) module\.(\S+) -->\n).*?(<!-- /example -->)", insert_example, text, flags=re.DOTALL
     )
     for mark, rows in (("inputs", _format_inputs(module)), ("outputs", _format_outputs(module))):
         text = re.sub(
@@ -50,6 +52,7 @@ def _attribute_source(text: str, variable: str, attribute: str) -> str | None:
     """Return an attribute of a variable as it is written; None if it has none."""
     body = re.search(rf'^variable "{variable}" {{$(.*?)^}}$', text, re.MULTILINE | re.DOTALL)
     assert body is not None, variable
+    # The value may span lines. It ends at the next attribute, at an empty line, or at the end of the block.
     match = re.search(rf"^  {attribute} += (.*?)(?=\n  \w|\n$|\Z)", body[1], re.MULTILINE | re.DOTALL)
     return " ".join(match[1].split()) if match else None
 

@@ -14,9 +14,14 @@ PROVIDER = "//iam.googleapis.com/projects/7/locations/global/workloadIdentityPoo
 
 
 def identity(cloud, name):
-    google = {"service_account": f"{name}-run@project.iam.gserviceaccount.com", "unique_id": "104321098765432109876"}
+    if cloud == "gcp":
+        google = {
+            "service_account": f"{name}-run@project.iam.gserviceaccount.com",
+            "unique_id": "104321098765432109876",
+        }
+        return {"gcp": google, "azure": None}
     azure = {"tenant": TENANT, "principal": UUID, "audience": f"api://{UUID}"}
-    return {"gcp": None, "azure": None} | {cloud: google if cloud == "gcp" else azure}
+    return {"gcp": None, "azure": azure}
 
 
 def trust(cloud, partner_card):

@@ -218,7 +218,9 @@ def test_member_may_create_only_its_own_heartbeats(contract):
         key = keys.heartbeat(keys.heartbeats(CONSORTIUM, party), 20_000, 3)
         google = gcs_allows_create(contract, "updates", key)
         azure = abac_allows(contract["abac_conditions"]["updates"], ADD, CONTAINER, key)
-        assert google == azure == (party == CLIENT), party
+        is_own = party == CLIENT
+        assert google == is_own, party
+        assert azure == is_own, party
 
 
 def test_approver_may_create_only_ledger_entries(contract):
@@ -228,7 +230,8 @@ def test_approver_may_create_only_ledger_entries(contract):
         # Google's conditions match only prefixes and suffixes, so they cannot exclude these notes.
         is_note = isinstance(keys.parse(key), keys.WithoutDp | keys.DisjointSets)
         assert iam_allows(conditions["gcs"], BUCKET, key) == (is_entry or is_note), key
-        assert {abac_allows(conditions["abac"], action, CONTAINER, key) for action in (ADD, WRITE)} == {is_entry}, key
+        for action in (ADD, WRITE):
+            assert abac_allows(conditions["abac"], action, CONTAINER, key) == is_entry, key
         assert abac_allows(conditions["abac"], READ, CONTAINER, key)
 
 
@@ -242,7 +245,9 @@ def test_probes_are_allowed_only_in_granted_folders(contract, federation):
             probe = keys.probe(folder, "0123456789ab-timer-right")
             google = gcs_allows_create(contract, kind, probe)
             azure = abac_allows(contract["abac_conditions"][kind], ADD, CONTAINER, probe)
-            assert google == azure == (folder == granted_folder), (kind, folder)
+            is_granted = folder == granted_folder
+            assert google == is_granted, (kind, folder)
+            assert azure == is_granted, (kind, folder)
 
 
 def test_a_probe_passes_the_filters_of_events(contract):
@@ -306,7 +311,8 @@ def test_event_grid_passes_only_triggering_keys(contract, side, kinds):
             and subject.endswith(filters["ends_with"])
             and any(word in subject for word in filters["contains"])
         )
-        assert passes or not isinstance(keys.parse(key), kinds), key
+        if isinstance(keys.parse(key), kinds):
+            assert passes, key
         if passes:
             passed.add(type(keys.parse(key)))
     # An offer passes the filter because it has the same suffix as an answer. The handler ignores it.

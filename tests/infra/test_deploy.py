@@ -22,6 +22,7 @@ LINES = [
 
 def values_in(lines: list[str]) -> list[str]:
     """Return the values that a reader must supply: placeholders such as PROJECT, and hand-written tfvars lines."""
+    # The reader does not supply a value that a command such as `$(az account show)` computes.
     assignments = [line for line in lines if re.match(r"\w+ += ", line) and "$(az a" not in line]
     placeholders = {word for line in lines for word in re.findall(r"\b[A-Z]{4,}\b", line)}
     return sorted(placeholders) + assignments

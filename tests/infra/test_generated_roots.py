@@ -89,7 +89,7 @@ def parties(tmp_path_factory):
             parties, "lyon", f"{GCP} --approver group:dpo@lyon.example --examples 140 --job a.example/client"
         )
         finish_command = re.search(r"fedbucket (join \S+ --client \S+ --finish)", printed)[1]
-        assert "is not applied yet" in parties.run("lyon", finish_command, 1)
+        assert "is not applied yet" in parties.run("lyon", finish_command, status=1)
         assert not list(open_store("gs://lyon-state").list(""))
         Root(parties.root / "lyon/cloud").apply(auto_approve=True)
         parties.run("lyon", finish_command)
@@ -122,7 +122,7 @@ def test_cross_cloud_member_gets_and_keeps_a_reply(parties):
     parties.run("genoa", f"join {parties.invitation} --libraries ../../libraries")
     assert Root(parties.root / "genoa/cloud").read_card("cardio")["access"]["provider"] == terraform_stand_in.PROVIDER
     assert variables(parties, "genoa") == before
-    assert "is the reply to genoa" in parties.run("lyon", "join ../parent/genoa.reply.json", 1)
+    assert "is the reply to genoa" in parties.run("lyon", "join ../parent/genoa.reply.json", status=1)
 
 
 @pytest.mark.parametrize("party", ["parent", "azure-parent", "lyon", "genoa"])
@@ -207,7 +207,7 @@ def test_conflicting_requirements_change_nothing(parties, tmp_path):
     (tmp_path / "requirements.txt").write_text("numpy<2\n")
     join(parties, "lyon", GCP, folder="conflict")
     before = read_packaged_requirements(parties, "conflict")
-    assert "requires numpy<2" in join(parties, "lyon", f"--task {tmp_path} --auto-approve", 1, "conflict")
+    assert "requires numpy<2" in join(parties, "lyon", f"--task {tmp_path} --auto-approve", status=1, folder="conflict")
     assert read_packaged_requirements(parties, "conflict") == before
     join(parties, "lyon", "", folder="conflict")
 
@@ -223,7 +223,9 @@ def test_encoder_libraries_stay_pinned_across_joins(parties, tmp_path):
 
 
 def test_encoder_must_be_in_the_data_bucket(parties):
-    assert "gs://lyon-data" in join(parties, "lyon", f"{GCP} --encoder gs://elsewhere/models", 1, "own-encoder")
+    assert "gs://lyon-data" in join(
+        parties, "lyon", f"{GCP} --encoder gs://elsewhere/models", status=1, folder="own-encoder"
+    )
     join(parties, "lyon", f"{GCP} --encoder gs://lyon-data/models", folder="own-encoder")
     assert read_client(parties.root / "own-encoder/cloud/client.toml").encoder == "gs://lyon-data/models"
     assert "transformers==" in read_packaged_requirements(parties, "own-encoder")
@@ -235,7 +237,7 @@ def test_oversized_azure_package_needs_a_job(parties, tmp_path, monkeypatch):
         (tmp_path / name / "library.so").write_bytes(bytes(4 * 10**6))
     monkeypatch.setattr("fedbucket.deployment.cloud.packaging.MAX_UNPACKED_BYTES", 10 * 10**6)
     options = f"{AZURE} --libraries {tmp_path} --encoders"
-    printed = join(parties, "genoa", f"{options} --auto-approve", 1, "large")
+    printed = join(parties, "genoa", f"{options} --auto-approve", status=1, folder="large")
     assert "room for 10 MB" in printed
     assert "--job" in printed
     assert not list((parties.root / "large/cloud").rglob("*.*")), "nothing can be applied by hand"
@@ -258,7 +260,7 @@ def test_a_region_can_be_corrected_until_storage_exists(parties):
 
 def test_the_timers_region_is_asked_for_once_and_kept(parties):
     invite = f"invite --name renal {GCP} --region europe-north1"
-    assert "--timer-region" in parties.run("finland", invite, 1)
+    assert "--timer-region" in parties.run("finland", invite, status=1)
     parties.run("finland", f"{invite} --timer-region europe-west3")
     parties.run("finland", invite)
     assert variables(parties, "finland")["timer_region"] == "europe-west3"
@@ -270,8 +272,13 @@ def test_nothing_is_applied_with_an_old_azure_cli(parties, monkeypatch, version,
     party = f"cli-{version.replace('.', '-')}"
     make_bucket(f"az://{emulation.ACCOUNT}/{party}")
     printed = parties.run(party, f"invite --name renal {AZURE} {LIBRARIES} --auto-approve", status)
-    assert ("2.87 or later" in printed) == bool(status)
-    assert (parties.root / party / "cloud/stand-in.state").exists() != bool(status)
+    is_applied = (parties.root / party / "cloud/stand-in.state").exists()
+    if status == 0:
+        assert "2.87 or later" not in printed
+        assert is_applied
+    else:
+        assert "2.87 or later" in printed
+        assert not is_applied
 
 
 @pytest.mark.parametrize("cloud", ["gcp", "azure"])
@@ -327,7 +334,7 @@ def test_operators_are_kept_across_commands(parties):
 
 
 def test_a_cancelled_apply_fails_and_writes_no_card(parties):
-    assert "failed or was cancelled" in join(parties, "lyon", f"{GCP} --apply", 1, "cancelled")
+    assert "failed or was cancelled" in join(parties, "lyon", f"{GCP} --apply", status=1, folder="cancelled")
     assert not parties.card("lyon", "cancelled").exists()
 
 
@@ -342,13 +349,13 @@ def test_existing_terraform_files_are_not_overwritten(parties):
 
 def test_self_hosted_settings_are_not_replaced(parties):
     parties.join("basel")
-    assert "without its privacy ledger" in parties.run("basel", f"join {parties.invitation} {GCP}", 1)
+    assert "without its privacy ledger" in parties.run("basel", f"join {parties.invitation} {GCP}", status=1)
 
 
 def test_an_invitation_without_a_terraform_card_is_refused(parties, tmp_path):
     plain = read_invitation(parties.invitation).model_copy(update={"cloud": None}).with_checksum()
     (tmp_path / "plain.json").write_bytes(plain.to_bytes())
-    assert "no Terraform card" in parties.run("lyon", f"join {tmp_path / 'plain.json'}", 1)
+    assert "no Terraform card" in parties.run("lyon", f"join {tmp_path / 'plain.json'}", status=1)
 
 
 @pytest.mark.parametrize(
@@ -370,12 +377,12 @@ def test_a_members_terraform_card_cannot_widen_its_grant(parties, change):
 def test_removing_a_member_deletes_its_terraform_card(parties):
     parties.run("parent", "admit --remove lyon")
     assert Root(parties.root / "parent/cloud").read_card("lyon") is None
-    assert "is not applied yet" in parties.run("parent", "admit --finish", 1)
+    assert "is not applied yet" in parties.run("parent", "admit --finish", status=1)
     parties.run("parent", f"admit {parties.card('lyon')}")
 
 
 def test_doctor_checks_member_buckets_and_admission(parties):
-    findings = json.loads(parties.run("genoa", "doctor client.toml --here --json", 1))
+    findings = json.loads(parties.run("genoa", "doctor client.toml --here --json", status=1))
     verdicts = {finding["check"]: finding["sound"] for finding in findings}
     bucket = BUCKETS["genoa"]
     assert verdicts["membership of cardio"] is True
@@ -436,7 +443,7 @@ def test_a_region_that_may_have_cloud_scheduler_is_not_refused(caplog):
 
 def test_a_job_keeps_its_scratch_disk_until_it_is_removed(parties):
     options = f"{GCP} --job-scratch 20"
-    assert "add --job" in join(parties, "lyon", options, 1, "disk")
+    assert "add --job" in join(parties, "lyon", options, status=1, folder="disk")
     join(parties, "lyon", f"{options} --job registry.example/client:1", folder="disk")
     join(parties, "lyon", f"{GCP} --job registry.example/client:2", folder="disk")
     assert variables(parties, "disk")["job"] == {"image": "registry.example/client:2", "scratch_gib": 20}

@@ -72,8 +72,9 @@ def test_permissions_triggers_and_alerts_have_assertions(module: Path):
 @pytest.mark.parametrize("folder", ROOTS, ids=named)
 def test_every_folder_is_tested_under_mock_providers_only(folder: Path):
     text = assertions_of(folder)
-    used = {name for kind in ("resource", "data") for name in blocks(folder, kind)} or blocks(folder, "module").keys()
-    assert not used or folder.name == "contract" or "mock_provider" in text
+    may_use_provider = any(blocks(folder, kind) for kind in ("resource", "data", "module"))
+    if may_use_provider and folder.name != "contract":  # `contract` only computes values
+        assert "mock_provider" in text
     assert 'run "' in text
     assert "command = apply" not in text
 

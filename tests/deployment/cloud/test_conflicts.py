@@ -80,10 +80,12 @@ def test_a_line_that_fits_is_accepted(tmp_path, line):
 
 def test_a_marker_is_judged_by_the_python_of_each_cloud(tmp_path):
     line = "numpy<2; python_version < '3.13'"
-    assert [len(conflicts(tmp_path, line, cloud=cloud)) for cloud in ("gcp", "azure")] == [1, 0]
+    assert len(conflicts(tmp_path, line, cloud="gcp")) == 1
+    assert conflicts(tmp_path, line, cloud="azure") == []
     for cloud, python in PYTHONS.items():
         module = (ROOT / f"infra/modules/functions-{cloud}/main.tf").read_text()
-        assert re.search(rf"runtime .*{python.replace('.', '[.]?')}", module)
+        major, minor = python.split(".")
+        assert re.search(rf"runtime .*{major}\.?{minor}", module)
 
 
 @pytest.mark.parametrize(
@@ -112,9 +114,9 @@ def test_requirements_in_utf_16_are_packaged_as_text_that_pip_reads(tmp_path):
 def test_a_job_is_judged_by_the_constraints_of_its_image(tmp_path):
     (tmp_path / "constraints.txt").write_text("pandas==3.0\n")
     add_tasks(tmp_path / "cloud", [write_task(tmp_path / "project", "pandas==2.0\n")], None)
-    build_package(tmp_path / "cloud", "gcp", None, print)
+    build_package(tmp_path / "cloud", "gcp", libraries=None, announce=print)
     with pytest.raises(TaskError, match=r"pins pandas==3\.0"):
-        build_package(tmp_path / "cloud", "gcp", None, print, has_job=True)
+        build_package(tmp_path / "cloud", "gcp", libraries=None, announce=print, has_job=True)
 
 
 @pytest.mark.lengthy

@@ -18,15 +18,28 @@ from tests.support.reports.recorded_runs import command_output
 from tests.support.settings import PRIVATE, federation_settings
 from tests.support.stores.watched import WatchedStore
 
+# In dollars. "write" and "read" are per 1,000 requests, and "egress" is per GB. "firing" is a timer call's seconds.
 PRICES: dict[str, Any] = {
     "date": "today",
     "gcp": {
-        **{"write": 0.005, "read": 0.0004, "egress": 0.12, "vcpu_second": 0.000024, "gib_second": 0.0000025},
-        **{"firing": 0.5, "parent": {"gib": 1, "month": 0.6}, "client": {"gib": 4, "month": 0.9}},
+        "write": 0.005,
+        "read": 0.0004,
+        "egress": 0.12,
+        "vcpu_second": 0.000024,
+        "gib_second": 0.0000025,
+        "firing": 0.5,
+        "parent": {"gib": 1, "month": 0.6},
+        "client": {"gib": 4, "month": 0.9},
     },
     "azure": {
-        **{"write": 0.0065, "read": 0.0005, "egress": 0.087, "vcpu_second": 0, "gib_second": 0.000026},
-        **{"firing": 1, "parent": {"gib": 2, "month": 0.65}, "client": {"gib": 4, "month": 0.7}},
+        "write": 0.0065,
+        "read": 0.0005,
+        "egress": 0.087,
+        "vcpu_second": 0,
+        "gib_second": 0.000026,
+        "firing": 1,
+        "parent": {"gib": 2, "month": 0.65},
+        "client": {"gib": 4, "month": 0.7},
     },
 }
 # For each store method: the kind of request that is billed, and how many.
@@ -108,7 +121,7 @@ def test_a_round_takes_the_requests_that_are_billed(count: int) -> None:
                 kind, number = KINDS.get(call.split()[0], ("other", 0))
                 counter = at_parent if store is federation.parent_bucket else at_clients
                 counter[kind] += number
-                return 0
+                return 0  # passed to the second hook, which ignores it
 
             return WatchedStore(store, note, lambda _: None)
 

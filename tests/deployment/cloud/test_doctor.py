@@ -34,6 +34,7 @@ from tests.support.settings import CLIENTS, PRIVATE, federation_settings
 from tests.support.stores.watched import Crash, CrashingStore
 
 PROBE = "0123456789ab"
+OTHER_PROBE = "ca9876543210"
 # A value for every field of a key pattern, so that FOLDERS has one folder for each kind of stored object.
 FIELDS = {"federation": "orchard", "client": "alder", "dataset": "data", "round": 0, "number": 0, "withdrawn": ""}
 FIELDS |= {"consortium": "grove", "study": "first", "name": "orchard", "table": "births", "settings_sha256": "5e" * 32}
@@ -42,14 +43,14 @@ FOLDERS = sorted({kind.pattern.format(**FIELDS).rpartition("/")[0] + "/" for kin
 
 @pytest.mark.parametrize("name", [PROBE, f"{PROBE}-event", f"{PROBE}-timer-right"])
 def test_handlers_ignore_probes_in_every_folder(name: str) -> None:
-    calls = Crash()  # without arguments, this only records the store calls
-    federation = Federation(watch=lambda store: CrashingStore(store, calls)).start()
+    recorder = Crash(at=None)  # records the store calls, and never crashes
+    federation = Federation(watch=lambda store: CrashingStore(store, recorder)).start()
     for folder in FOLDERS:
         event = ObjectCreated("any", keys.probe(folder, name), "event-1", "1")
         parent_handles(federation.parent, event)
         client_handles(federation.client("alder"), event)
     assert len(FOLDERS) > 10
-    assert calls.calls == []
+    assert recorder.calls == []
 
 
 def test_a_federation_full_of_probes_makes_the_same_models() -> None:
@@ -67,9 +68,10 @@ def test_a_federation_full_of_probes_makes_the_same_models() -> None:
 
 
 def test_client_cannot_create_a_triggering_probe() -> None:
+    """Probes trigger a function in only three folders. The folder for a client's updates is not one of them."""
     triggering = [folder for folder in FOLDERS if keys.parse_probe_name(keys.probe(folder, PROBE))]
     assert triggering == ["", "orchard/inbox/", "orchard/public/models/"]
-    # Otherwise each answer would trigger another answer.
+    # The answer to a probe must not count as a probe, or each answer would trigger another.
     assert keys.parse_probe_name(keys.probe("", f"{PROBE}-event")) is None
 
 
@@ -81,7 +83,7 @@ def test_timer_ignores_an_old_probe() -> None:
     responder.answer_waiting()
     assert len(list(federation.parent_bucket.list(""))) == 1
     # A fresh probe, under another name, is answered.
-    federation.parent_bucket.create(keys.probe("", PROBE[::-1].replace("b", "c")), b"")
+    federation.parent_bucket.create(keys.probe("", OTHER_PROBE), b"")
     responder.answer_waiting()
     assert len(list(federation.parent_bucket.list(""))) > 2
 

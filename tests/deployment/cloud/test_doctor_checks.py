@@ -38,7 +38,8 @@ def run_check(settings, check):
     """Return the doctor's result for one check. Its "sound" is True (passed), False (failed) or None (unchecked)."""
     result = fedbucket("doctor", settings, "--here", "--json")
     (verdict,) = [entry for entry in json.loads(result.stdout) if entry["check"].startswith(check)]
-    assert result.exit_code == 1 or verdict["sound"] is not False
+    if verdict["sound"] is False:
+        assert result.exit_code == 1
     return verdict
 
 
@@ -56,12 +57,21 @@ def test_store_that_overwrites_is_refused(ignored_on, tmp_path):
         client = write_client(tmp_path, state=f"{proxy.url}/state", more=BUDGET)
         start = ("start", tmp_path / "federation.toml", "--parent", proxy.url, "--init", tmp_path / "init.safetensors")
         for result in (fedbucket(*start), fedbucket("privacy", "open", client)):
-            assert result.exit_code == (1 if ignored_on else 0)
-            assert ("If-None-Match" in result.stderr) == bool(ignored_on)
+            if ignored_on:
+                assert result.exit_code == 1
+                assert "If-None-Match" in result.stderr
+            else:
+                assert result.exit_code == 0
+                assert "If-None-Match" not in result.stderr
         stored_keys = [info.key for info in open_store(proxy.url).list("")]
-        assert (stored_keys == []) == bool(ignored_on)
         assert not any("probe-" in key for key in stored_keys)
-        assert run_check(client, "conditional writes")["sound"] is (not ignored_on)
+        verdict = run_check(client, "conditional writes")
+        if ignored_on:
+            assert stored_keys == []
+            assert verdict["sound"] is False
+        else:
+            assert stored_keys
+            assert verdict["sound"] is True
 
 
 @pytest.mark.lengthy
@@ -89,6 +99,7 @@ def test_the_doctor_reads_training_data_in_a_bucket(tmp_path):
         open_store(proxy.url).create("2024/rows.csv", b"age\n")
         for name, sound in {"2024/rows.csv": True, "2024": True, "2024/": True, "2025/rows.csv": False}.items():
             assert run_check(write_client(tmp_path, f"{proxy.url}/{name}"), "training data")["sound"] is sound
+        # Deny the ranged read of the file's content, and allow every other request.
         proxy.rule = lambda request: (403, "AccessDenied") if "range" in request.headers else None
         assert run_check(write_client(tmp_path, f"{proxy.url}/2024/rows.csv"), "training data")["sound"] is False
 
@@ -126,4 +137,6 @@ def test_the_doctor_compares_the_masking_key_with_the_roster(key, started, sound
         agreement += f'key = "{key}"'
     verdict = run_check(write_client(tmp_path, more=agreement), "masking key")
     assert verdict["sound"] is sound
-    assert not any(private.split(":")[1].strip() in str(verdict) for private, _ in pairs.values())
+    for private, _ in pairs.values():
+        secret = private.split(":")[1].strip()
+        assert secret not in str(verdict)

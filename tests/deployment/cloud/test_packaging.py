@@ -38,7 +38,7 @@ for_each_cloud = pytest.mark.parametrize("cloud", ENTRY)
 # Prints the fedbucket modules imported from outside the unpacked zip, then whether torch and the CLI are loaded.
 PRINT_IMPORTS = """
 import sys, {entry}
-{entry}.side  # what an event would open
+{entry}.side  # must exist: it builds the handlers when an event arrives
 import fedbucket.deployment.runtime.{side}_side
 first_party = [module for name, module in sys.modules.items() if name.partition(".")[0] in
          ("fedbucket", "{entry}")]
@@ -138,11 +138,14 @@ def test_a_client_in_google_cloud_gets_what_its_task_imports(tmp_path: Path) -> 
     for folder, options in (("plain", []), ("more", ["--requirements", str(tmp_path / "more.txt")])):
         command = ["package", "gcp", "--task", str(TASK), "--out", str(tmp_path / folder), *options]
         assert CliRunner().invoke(main, command).exit_code == 0
-    for zip_, appended in (("gcp-client.zip", "\ntransformers==5.27.1"), ("gcp-parent.zip", "")):
-        plain, more = (
-            ZipFile(tmp_path / folder / zip_).read("requirements.txt").decode() for folder in ("plain", "more")
-        )
-        assert more == plain + appended
+
+    def read_requirements(package_path: str) -> str:
+        with ZipFile(tmp_path / package_path) as content:
+            return content.read("requirements.txt").decode()
+
+    plain = read_requirements("plain/gcp-client.zip")
+    assert read_requirements("more/gcp-client.zip") == plain + "\ntransformers==5.27.1"
+    assert read_requirements("more/gcp-parent.zip") == read_requirements("plain/gcp-parent.zip")
     refused = CliRunner().invoke(main, ["package", "azure", "--requirements", str(tmp_path / "more.txt")])
     assert refused.exit_code == 2
     assert "hand them to deploy/azure-libraries.sh" in refused.output
@@ -152,8 +155,12 @@ def test_a_client_in_google_cloud_gets_what_its_task_imports(tmp_path: Path) -> 
 
 # Library files that packaging must drop. RUNS has the files that are needed at run time. The tests give each file 1 MB.
 NEVER_RUNS = (
-    *("torch/include/ATen/ATen.h", "torch/test/Dict_test", "torch/bin/protoc", "torch/lib/libgloo.a"),
-    *("scipy/stats/tests/test_stats.py", "torch/__pycache__/version.pyc"),
+    "torch/include/ATen/ATen.h",
+    "torch/test/Dict_test",
+    "torch/bin/protoc",
+    "torch/lib/libgloo.a",
+    "scipy/stats/tests/test_stats.py",
+    "torch/__pycache__/version.pyc",
 )
 
 
@@ -180,9 +187,8 @@ def test_oversized_azure_package_causes_a_warning(tmp_path: Path, monkeypatch: p
 
 def test_repackaging_without_libraries_causes_a_warning(tmp_path: Path) -> None:
     run_package(tmp_path, "--libraries", str(write_large_files(tmp_path / "libraries", *RUNS)))
-    assert "azure-client.zip held libraries, and holds none now: add them again with --libraries" in run_package(
-        tmp_path
-    )
+    output = run_package(tmp_path)
+    assert "azure-client.zip held libraries, and holds none now: add them again with --libraries" in output
     output = run_package(tmp_path)
     assert "held libraries" not in output
     assert "has no libraries" in " ".join(output.split())
@@ -319,7 +325,8 @@ def test_client_package_trains_in_a_clean_environment(cloud: str, tmp_path: Path
 def test_table_client_has_the_same_pins_without_torch(cloud: str, tmp_path: Path) -> None:
     required = {}
     for kind, tasks in {"tables": [], "task": [TASK]}.items():
-        with ZipFile(package(cloud, tmp_path / kind, tasks, tables=not tasks)[1]) as content:
+        _, client_zip = package(cloud, tmp_path / kind, tasks, tables=kind == "tables")
+        with ZipFile(client_zip) as content:
             assert [name for name in content.namelist() if name.startswith("requirements")] == ["requirements.txt"]
             required[kind] = {
                 line.partition(" ;")[0] for line in content.read("requirements.txt").decode().splitlines()
@@ -327,4 +334,5 @@ def test_table_client_has_the_same_pins_without_torch(cloud: str, tmp_path: Path
     names = {kind: {pin.partition("==")[0] for pin in pins} for kind, pins in required.items()}
     assert required["tables"] <= required["task"], "make requirements"
     assert "torch" in names["task"] - names["tables"]
-    assert {"numpy", "scipy", "cryptography", "dp-accounting"} <= names["tables"], "the last composes DP-SGD charges"
+    # Even a table client needs dp-accounting, to compose any DP-SGD charges in its ledger.
+    assert {"numpy", "scipy", "cryptography", "dp-accounting"} <= names["tables"]

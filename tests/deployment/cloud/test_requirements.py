@@ -35,7 +35,8 @@ EXTRAS = {
 }
 PYTHONS = ("3.11", "3.12", "3.13")  # the versions that the cloud functions run
 # The GPU packages that the Makefile leaves out of the requirements.
-(CUDA,) = (set(names.split()) for names in re.findall(r"^CUDA := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE))
+(CUDA_LINE,) = re.findall(r"^CUDA := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
+CUDA = set(CUDA_LINE.split())
 for_each_function = pytest.mark.parametrize("function", EXTRAS)
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 
@@ -111,7 +112,8 @@ def test_the_manual_gives_the_noise_that_new_computes(tmp_path, sites):
         settings = write_external_federation(
             tmp_path / name, ExternalRequest(tmp_path / "initial.npz", examples, 8, masked)
         )
-        figures.append(str(describe_site_noise(settings, 10_000)).partition("about ")[2].split()[0])
+        description = str(describe_site_noise(settings, 10_000))
+        figures.append(re.search(r"about (\S+)", description)[1])
     assert f"| {sites} | {' | '.join(figures)} |" in (ROOT / "docs/how-to/finished-weights.md").read_text()
 
 

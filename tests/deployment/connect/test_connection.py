@@ -29,8 +29,9 @@ NOISED = ("--epsilon", 8, "--no-secure-aggregation")
 WIDE = {"w": np.zeros(20_000, np.float32)}
 
 
-@pytest.mark.parametrize("options", [(), ("--secure-aggregation",)])
-def test_without_noise_the_model_is_numpys_weighted_mean(tmp_path, generator, options):
+@pytest.mark.parametrize("is_masked", [False, True])
+def test_without_noise_the_model_is_numpys_weighted_mean(tmp_path, generator, is_masked):
+    options = ["--secure-aggregation"] if is_masked else []
     federation = Federation(tmp_path, *options)
     trained = {client: INITIAL | {"w": generator.normal(size=(2, 3)).astype("f4")} for client in EXAMPLES}
     for _ in range(2):
@@ -39,13 +40,14 @@ def test_without_noise_the_model_is_numpys_weighted_mean(tmp_path, generator, op
     assert list(connection.rounds(timeout=0)) == []
     expected = np.average([update["w"] for update in trained.values()], axis=0, weights=list(EXAMPLES.values()))
     np.testing.assert_allclose(connection.final_model().weights["w"], expected, atol=1e-6)
-    assert ("masked" in layout.load(federation.upload())) == bool(options)
+    has_masked_tensor = "masked" in layout.load(federation.upload())
+    assert has_masked_tensor == is_masked
     assert "2 rounds, 0 bad" in run_successfully("verify", federation.bucket.url)
 
 
-@pytest.mark.parametrize(("options", "noises"), [(NOISED, 3), (("--epsilon", 8), 3 / 2)])
-def test_noise_matches_the_analytic_gaussian_mechanism(tmp_path, options, noises):
-    """`noises` is the variance of the three sites' summed noise, in units of the variance that protects one site.
+@pytest.mark.parametrize(("options", "variance"), [(NOISED, 3), (("--epsilon", 8), 3 / 2)])
+def test_noise_matches_the_analytic_gaussian_mechanism(tmp_path, options, variance):
+    """`variance` is the variance of the three sites' summed noise, in units of the variance that protects one site.
 
     Without secure aggregation, each site adds one unit. With it, any two sites together add one unit.
     """
@@ -54,7 +56,7 @@ def test_noise_matches_the_analytic_gaussian_mechanism(tmp_path, options, noises
     sd = 2 * math.sqrt(2) / mu  # replacing a site moves its update by two clip norms, in each of two rounds
     federation = Federation(tmp_path, *options, initial=WIDE)
     federation.finish_round(lambda _, weights: weights)
-    assert federation.model(1)["w"].std() == pytest.approx(sd * math.sqrt(noises) / 3, rel=0.03)
+    assert federation.model(1)["w"].std() == pytest.approx(sd * math.sqrt(variance) / 3, rel=0.03)
 
 
 @pytest.mark.parametrize("start", [np.float32(0), np.float16(1), np.float64(-5)], ids=repr)
@@ -203,4 +205,4 @@ def test_a_script_that_leaves_its_loop_still_helps_to_unmask(tmp_path):
         while wait(scripts, timeout=0.1).not_done:
             federation.sweep()
     federation.sweep()
-    assert federation.model(1)["scale"] == 3
+    assert federation.model(1)["scale"] == INITIAL["scale"] + 2

@@ -61,7 +61,10 @@ def test_module_trains_and_loads(tmp_path, kind):
     final = federation.connect().final_model()
     final.load_into(model)
     assert compute_loss(model) < losses[0] - 0.02
-    assert ("0.weight" in final.weights) == (kind != "frozen base")
+    if kind == "frozen base":
+        assert "0.weight" not in final.weights
+    else:
+        assert "0.weight" in final.weights
     for name, array in final.weights.items():  # this fails if the two names of a tied weight have different values
         np.testing.assert_array_equal(model.state_dict()[name], array)
 
@@ -136,7 +139,7 @@ def test_data_frames_give_the_step_of_their_arrays(tmp_path):
     frames = frame[["age", "smokes", "visits"]], frame[["y"]]
     arrays = tuple(part.to_numpy(np.float32) for part in frames)
     np.testing.assert_allclose(
-        compute_step(federation, "train", frames), compute_step(federation, "train", arrays), 1e-5
+        compute_step(federation, "train", frames), compute_step(federation, "train", arrays), rtol=1e-5
     )
 
 
@@ -191,6 +194,7 @@ def test_parents_weights_cannot_hide_a_fault_from_the_preflight(tmp_path, method
     [{"epsilon": -1}, {"sampling_probability": 2}, {"quorum": 2}, {"untrained": ["typo"]}, {"untrained": ["*"]}],
 )
 def test_invalid_study_leaves_no_folder(tmp_path, arguments):
-    with pytest.raises(FedbucketError, match=next(iter(arguments)).replace("_", " ")):
+    (invalid_argument,) = arguments
+    with pytest.raises(FedbucketError, match=invalid_argument.replace("_", " ")):
         fedbucket.new_from_model(tmp_path / "loop", {"layer": {"w": np.zeros(2)}}, EXAMPLES, **arguments)
     assert not (tmp_path / "loop").exists()

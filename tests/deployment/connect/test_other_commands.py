@@ -56,5 +56,9 @@ def test_methods_name_the_open_metrics(tmp_path, options):
     )
     run_successfully("report", federation.bucket.url, "--out", tmp_path / "report.html")
     report = (tmp_path / "report.html").read_text()
-    assert ("metrics of each round without noise, outside" in report) == bool(options)
-    assert ("only model updates" in report) != bool(options)
+    if "--share-metrics" in options:
+        assert "metrics of each round without noise, outside" in report
+        assert "only model updates" not in report
+    else:
+        assert "metrics of each round without noise, outside" not in report
+        assert "only model updates" in report

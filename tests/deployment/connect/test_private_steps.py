@@ -63,7 +63,7 @@ def use_dp_sgd(text):
     return text.replace("clip_norm =", "sampling_probability = 1.0\nclip_norm =")
 
 
-@pytest.mark.parametrize("edit", [str, use_dp_sgd])  # `str` leaves the settings unchanged
+@pytest.mark.parametrize("edit", [pytest.param(lambda text: text, id="unchanged"), use_dp_sgd])
 def test_finished_weights_are_refused_before_any_charge(tmp_path, monkeypatch, edit):
     federation = start(tmp_path, edit=edit)
     run_successfully("client", "fetch", federation.file(), "--out", tmp_path / "global.npz")
@@ -113,15 +113,22 @@ def test_missed_round_warns_and_the_loop_continues(tmp_path, call, caplog):
 
 
 def scale_gradients(factor):
-    return lambda weights, batch, seeds: {"weight": gradients(weights, batch, seeds)["weight"] * factor(weights, batch)}
+    """Return a gradient function that multiplies the true gradients by `factor(weights, batch)`."""
+
+    def scaled(weights, batch, seeds):
+        return {"weight": gradients(weights, batch, seeds)["weight"] * factor(weights, batch)}
+
+    return scaled
 
 
 CALL_NUMBERS = itertools.count(1)
 LATE_FACTORS = itertools.chain([1] * 8, itertools.repeat(2))
+# Each gives a result of the wrong form, or a gradient that depends on more than the weights, its example and its seed.
+# A batch is (inputs, targets).
 FAULTY_FUNCTIONS = {
     "batch statistics": scale_gradients(lambda weights, batch: batch[0].mean()),
     "batch statistics that zero weights hide": scale_gradients(lambda w, batch: 1 + (batch[0] * w["weight"]).mean()),
-    "the next row but one": scale_gradients(lambda weights, batch: np.roll(batch[1], 2)[:, None]),
+    "another row's target": scale_gradients(lambda weights, batch: np.roll(batch[1], 2)[:, None]),
     "state": scale_gradients(lambda weights, batch: next(CALL_NUMBERS)),
     "state after a warm-up": scale_gradients(lambda weights, batch: next(LATE_FACTORS)),
     "own randomness": scale_gradients(lambda weights, batch: np.random.random()),
@@ -186,7 +193,8 @@ assert "torch" not in sys.modules
 )
 def test_settings_without_a_proof_are_refused(tmp_path, changes):
     create(tmp_path, *PROTECTED, "--no-secure-aggregation")
-    with pytest.raises(SettingsError, match=rf"{next(iter(changes))}: .*external"):
+    refused_setting, *_ = changes
+    with pytest.raises(SettingsError, match=rf"{refused_setting}: .*external"):
         read_federation(tmp_path / "loop/federation.toml", changes)
 
 

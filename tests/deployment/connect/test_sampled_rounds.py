@@ -31,8 +31,10 @@ def test_step_sums_a_fresh_sample_over_its_expected_size(tmp_path, call):
     is_sampled = steps != 0
     np.testing.assert_allclose(steps[is_sampled], 1 / (0.25 * 300), rtol=1e-2)
     assert is_sampled.mean() == pytest.approx(0.25, abs=0.04)
-    assert is_sampled.any(axis=0).mean() == pytest.approx(1 - 0.75**6, abs=0.09)
-    assert len(set(is_sampled.sum(axis=1))) > 1
+    ever_sampled = is_sampled.any(axis=0)
+    assert ever_sampled.mean() == pytest.approx(1 - (1 - 0.25) ** len(steps), abs=0.09)
+    sample_sizes = is_sampled.sum(axis=1)
+    assert len(set(sample_sizes)) > 1
 
 
 def test_warning_reports_the_sample_size(tmp_path, caplog):
@@ -40,11 +42,12 @@ def test_warning_reports_the_sample_size(tmp_path, caplog):
     inputs[100:] = np.nan
     compute_step(start(tmp_path, *SAMPLED), "train", (inputs, targets))
     sampled = re.findall(r"of (\d+) examples count as 0", caplog.text)[-1]
-    assert int(sampled) == pytest.approx(75, abs=40)
+    assert int(sampled) == pytest.approx(0.25 * 300, abs=40)
 
 
 def test_masked_total_has_the_calibrated_noise(tmp_path):
     def use_fedavg(text):
+        """Remove the [strategy] section, so that the default applies."""
         return re.sub(r"\[strategy\].*\n(.+\n)+", "", text)
 
     federation = start(tmp_path, *SAMPLED, initial={"weight": np.zeros((1, 10_000), np.float32)}, edit=use_fedavg)
@@ -54,6 +57,7 @@ def test_masked_total_has_the_calibrated_noise(tmp_path):
     total_examples = sum(EXAMPLES.values())
     expected = federation.settings.privacy.noise_multiplier * excess_noise / (0.25 * total_examples)
     assert federation.model(1)["weight"].std() == pytest.approx(expected, rel=0.03)
+    # The bound on the total must allow for a sample that happens to contain every example.
     assert max_update_sum_norm(federation.settings, list(EXAMPLES.values()), 1) > total_examples / 0.25
 
 

@@ -38,7 +38,10 @@ def test_paused_event_is_redelivered_but_not_dead_lettered():
     process = subprocess.run(command, capture_output=True, text=True, check=False)
     assert process.returncode == 0, process.stderr
     *log, answers = map(json.loads, process.stdout.splitlines())
-    # From attempt 50 on, a pause is acknowledged with 200, because Pub/Sub would dead-letter the event at 100.
-    assert answers == [["paused", 503], ["paused", 503], ["paused", 200], "raised", "raised", "raised", "paused"]
+    # From attempt 50 on, a pause is acknowledged with 200, because Pub/Sub would dead-letter the event at attempt 100.
+    to_pauses = [["paused", 503], ["paused", 503], ["paused", 200]]
+    to_failures = ["raised"] * 3
+    to_timer = ["paused"]
+    assert answers == to_pauses + to_failures + to_timer
     assert [line["outcome"] for line in log] == ["paused"] * 3 + ["failed"] * 3 + ["paused"]
     assert [line["attempt"] for line in log[:3]] == [1, 49, 50]

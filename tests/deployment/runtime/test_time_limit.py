@@ -27,17 +27,20 @@ from tests.support.neural.task_file import task, write_data, write_task
 from tests.support.settings import client_settings, federation_settings
 
 LIMIT = 5
-SECONDS_A_STEP = 0.1
+SECONDS_PER_STEP = 0.1
 STEPS = 80
+STEPS_PER_EPOCH = 4
 PATIENCE = 120  # seconds; only a test that is broken waits so long
 SETTINGS = federation_settings(
-    ["alder"], quorum=1, train={"learning_rate": 0.1, "local_epochs": STEPS // 4, "batch_size": 3, "momentum": 0.9}
+    ["alder"],
+    quorum=1,
+    train={"learning_rate": 0.1, "local_epochs": STEPS // STEPS_PER_EPOCH, "batch_size": 3, "momentum": 0.9},
 )
 SLOW = """
     import os, time
 
     def loss(output, target):
-        time.sleep(float(os.environ.get("SECONDS_A_STEP", "0")))
+        time.sleep(float(os.environ.get("SECONDS_PER_STEP", "0")))
         return torch.nn.functional.cross_entropy(output, target)
 """
 
@@ -45,7 +48,7 @@ SLOW = """
 @contextmanager
 def invocation(toml: Path) -> Iterator[subprocess.Popen[bytes]]:
     command = [sys.executable, "-m", "tests.deployment.runtime.invocation", str(toml)]
-    with subprocess.Popen(command, env={**os.environ, "SECONDS_A_STEP": str(SECONDS_A_STEP)}) as process:
+    with subprocess.Popen(command, env={**os.environ, "SECONDS_PER_STEP": str(SECONDS_PER_STEP)}) as process:
         try:
             yield process
         finally:

@@ -34,8 +34,8 @@ def run_with_incidents() -> Federation:
     return federation.run()
 
 
-def prune_all(bucket: PrunableStore, before: int) -> dict[int, list[ObjectInfo]]:
-    removable = list_removable_updates(bucket, "orchard", before)
+def prune_all(bucket: PrunableStore, before_round: int) -> dict[int, list[ObjectInfo]]:
+    removable = list_removable_updates(bucket, "orchard", before_round)
     for round_, updates in removable.items():
         prune(bucket, "orchard", round_, updates)
     return removable
@@ -48,22 +48,21 @@ def verdicts(bucket: Store) -> list[str]:
 def test_updates_of_earlier_rounds_are_removed_and_nothing_else() -> None:
     bucket = run_with_incidents().parent_bucket
     before = contents(bucket)
-    prune_all(bucket, 2)
+    prune_all(bucket, before_round=2)
     after = contents(bucket)
     removed = {f"orchard/updates/{client}/{round_:06d}.safetensors" for client in CLIENTS for round_ in (0, 1)}
     removed -= {"orchard/updates/birch/000001.safetensors"}  # birch skipped this round, and the record of that stays
     assert before.keys() - after.keys() == removed
     assert after.keys() - before.keys() == {"orchard/rounds/000000/pruned.json", "orchard/rounds/000001/pruned.json"}
-    assert {key: after[key] for key in before.keys() & after.keys()} == {
-        key: before[key] for key in before.keys() - removed
-    }
+    for key in before.keys() - removed:
+        assert after[key] == before[key], key
     assert verdicts(bucket) == ["pruned", "pruned", "good"]
 
 
 def test_record_has_size_and_digest_of_every_update() -> None:
     bucket = run_with_incidents().parent_bucket
     before = contents(bucket)
-    prune_all(bucket, 1)
+    prune_all(bucket, before_round=1)
     record = read_pruned(bucket, "orchard", 0)
     assert record is not None
     assert record.federation == "orchard"
@@ -81,7 +80,7 @@ def test_record_has_the_digest_of_the_actual_bytes() -> None:
     changed = bytearray(bucket.read("orchard/updates/birch/000001.safetensors"))
     changed[-1] ^= 1
     bucket.replace("orchard/updates/birch/000001.safetensors", bytes(changed))
-    prune_all(bucket, 3)
+    prune_all(bucket, before_round=3)
     assert verdicts(bucket) == ["pruned", "bad", "pruned"]
 
 
@@ -97,14 +96,16 @@ def test_unreadable_update_is_kept() -> None:
         with suppress(ExceptionGroup):
             federation.sweep()
         federation.clock.advance(DEADLINE)
-    assert prune(store, "orchard", 0, list_removable_updates(store, "orchard", 1)[0]) == 2
+    removable_by_round = list_removable_updates(store, "orchard", 1)
+    removed_count = prune(store, "orchard", 0, removable_by_round[0])
+    assert removed_count == 2
     assert [info.key for info in store.list("orchard/updates/") if info.key.endswith("000000.safetensors")] == [locked]
     assert [verdict.verdict for verdict in verify(store, "orchard")] == ["pruned", "good", "good"]
 
 
 def test_upload_in_place_of_a_pruned_update_is_ignored() -> None:
     bucket = Federation().run().parent_bucket
-    prune_all(bucket, 2)
+    prune_all(bucket, before_round=2)
     bucket.create("orchard/updates/birch/000001.safetensors", b"anything")
     assert verdicts(bucket) == ["pruned", "pruned", "good"]
 
@@ -113,10 +114,11 @@ def test_open_round_is_never_pruned() -> None:
     federation = Federation().start()
     federation.deliver_until(keys.Model("orchard", 2))
     federation.upload("alder", 2, update_file(trained(FIRST, "alder", 2), "alder", 2))
-    federation.upload("alder", 9, b"of a round that is far away: the other is not its newest")
+    # A client's newest update is always kept. With this later one, that rule does not protect alder's round 2.
+    federation.upload("alder", 9, b"an update for a later round")
     # Round 2 is open. Round 1 is kept because it has the other clients' newest updates.
     assert list(list_removable_updates(federation.parent_bucket, "orchard", 99)) == [0]
-    prune_all(federation.parent_bucket, 99)
+    prune_all(federation.parent_bucket, before_round=99)
     assert federation.run().finished
     assert verdicts(federation.parent_bucket) == ["pruned", "good", "good"]
 
@@ -134,9 +136,12 @@ def test_client_detects_a_rollback_after_pruning() -> None:
     """A client detects a rollback by its own newest update, so that is kept even if other clients have newer ones."""
     federation = Federation(federation_settings(rounds=4, privacy=PRIVATE)).start()
     earlier = contents(federation.states["alder"])
-    federation.instead = {("alder", r): lambda r=r: federation.upload("alder", r, None) for r in (1, 2)}
+    federation.instead = {  # alder skips rounds 1 and 2
+        ("alder", 1): lambda: federation.upload("alder", 1, None),
+        ("alder", 2): lambda: federation.upload("alder", 2, None),
+    }
     federation.deliver_until(keys.Model("orchard", 3))
-    prune_all(federation.parent_bucket, 99)
+    prune_all(federation.parent_bucket, before_round=99)
     assert verdicts(federation.parent_bucket) == ["good", "pruned", "good"]
     federation.states["alder"] = Bucket(federation.clock)
     for key, data in earlier.items():
@@ -147,7 +152,7 @@ def test_client_detects_a_rollback_after_pruning() -> None:
 
 def test_finished_run_can_be_pruned_entirely() -> None:
     bucket = run_with_incidents().parent_bucket
-    prune_all(bucket, 99)
+    prune_all(bucket, before_round=99)
     assert verdicts(bucket) == ["pruned"] * 3
     assert not [key for key in contents(bucket) if "/updates/" in key and key.endswith(".safetensors")]
 
@@ -172,21 +177,22 @@ class InterruptedStore(MemoryStore):
 def test_interrupted_prune_verifies_and_resumes(removals: int) -> None:
     bucket = Federation().run().parent_bucket
     with pytest.raises(KeyboardInterrupt):
-        prune_all(InterruptedStore(bucket, removals), 2)
+        prune_all(InterruptedStore(bucket, removals), before_round=2)
     assert "bad" not in verdicts(bucket)
     first = {round_: read_pruned(bucket, "orchard", round_) for round_ in (0, 1)}
-    prune_all(bucket, 2)
+    prune_all(bucket, before_round=2)
     assert verdicts(bucket) == ["pruned", "pruned", "good"]
     for round_, record in first.items():
-        assert record in (None, read_pruned(bucket, "orchard", round_))
+        if record is not None:  # written before the interruption
+            assert read_pruned(bucket, "orchard", round_) == record
     assert list_removable_updates(bucket, "orchard", 2) == {}
 
 
 def test_an_update_that_comes_after_the_record_stays() -> None:
     federation = Federation()
-    federation.instead = {("cedar", 0): lambda: None}
+    federation.instead = {("cedar", 0): lambda: None}  # cedar does not answer round 0
     bucket = federation.run().parent_bucket
-    prune_all(bucket, 1)
+    prune_all(bucket, before_round=1)
     federation.upload("cedar", 0, b"late")
     assert list_removable_updates(bucket, "orchard", 1) == {}
     assert bucket.read("orchard/updates/cedar/000000.safetensors") == b"late"
@@ -200,7 +206,7 @@ def test_forged_record_cannot_remove_other_objects() -> None:
     record = Pruned(federation="orchard", round=1, removed=models)
     bucket.create("orchard/rounds/000001/pruned.json", record.to_bytes())
     before = contents(bucket)
-    prune_all(bucket, 2)
+    prune_all(bucket, before_round=2)
     assert {key for key in before if key not in contents(bucket)} == {
         f"orchard/updates/{client}/000000.safetensors" for client in CLIENTS
     }
@@ -211,14 +217,14 @@ def test_without_the_cohort_nothing_is_removed() -> None:
     bucket.remove("orchard/rounds/000000/cohort.json")
     before = contents(bucket)
     with pytest.raises(NotFound, match="cohort"):
-        prune_all(bucket, 1)
+        prune_all(bucket, before_round=1)
     assert contents(bucket) == before
 
 
 def test_a_late_event_of_a_pruned_round_does_nothing() -> None:
     federation = Federation(federation_settings(rounds=2)).run()
     bucket = federation.parent_bucket
-    prune_all(bucket, 2)
+    prune_all(bucket, before_round=2)
     before = contents(bucket)
     aggregate(Parent(bucket, lambda _: bucket, time_limit=0), "orchard", 0, "a late event")
     federation.sweep_parent()
@@ -234,7 +240,7 @@ def test_pruning_works_in_every_cloud(cloud: str) -> None:
         for key, data in contents(run_with_incidents().parent_bucket).items():
             store.create(key, data)
         _, before = read_bucket(store, "orchard")
-        prune_all(store, 2)
+        prune_all(store, before_round=2)
         assert verdicts(store) == ["pruned", "pruned", "good"]
         assert list_removable_updates(store, "orchard", 2) == {}
         _, after = read_bucket(store, "orchard")

@@ -176,7 +176,8 @@ def test_masked_study_finishes_with_scoped_credentials(minio, tmp_path):
     findings = {
         finding["check"]: finding["sound"] for finding in json.loads(run("lyon", "doctor client.toml --here --json"))
     }
-    assert findings["conditional writes in s3://masked"] is findings["masking key for study"] is True
+    assert findings["conditional writes in s3://masked"] is True
+    assert findings["masking key for study"] is True
 
     for _ in range(2 * 2):  # in each round the clients upload, and then unmask
         for process in [launch(name, "client run client.toml --once") for name in CLIENTS]:
@@ -189,6 +190,7 @@ def test_masked_study_finishes_with_scoped_credentials(minio, tmp_path):
     assert json.loads(run("lyon", "report s3://masked --federation study --json"))["summary"]["exit_status"] == 0
     assert "2 rounds, 0 bad" in run("parent", "verify s3://masked")
     listed = connect(variables["parent"]).list_objects_v2(Bucket="masked", Prefix="study/updates/")["Contents"]
-    assert sum(bool(re.search(r"/\d{6}\.unmask\.json$", entry["Key"])) for entry in listed) >= 2 * 2
+    unmask_files = [entry for entry in listed if re.search(r"/\d{6}\.unmask\.json$", entry["Key"])]
+    assert len(unmask_files) >= 2 * 2  # two clients in each of two rounds
     (tmp_path / "parent" / "parent.toml").write_text('bucket = "s3://masked"\n')
     run("parent", "doctor parent.toml --here")

@@ -75,7 +75,7 @@ def fail_at(trial, step):
     if step == "choose the region":
         return trial.run("No Region")
     if step == "prepare the folder":
-        (trial.work / "region").mkdir(parents=True)
+        (trial.work / "region").mkdir(parents=True)  # a folder where the script expects a file
     if step == "deploy the agreement":
         return trial.run(FAILS=" apply ", SUCCEEDS="1", SAYS="the cause")
     return trial.run(FAILS=STEPS[trial.script][step], SAYS="the cause")
@@ -101,13 +101,17 @@ def test_a_failure_at_any_step_is_reported(script, step, tmp_path):
     assert last == (step, "failed")
     assert "**failed**" in trial.report
     assert "## Errors of the last step\n\n    " in trial.report
-    assert ("timer trigger" in trial.report) == (("deploy", "ok") in earlier)
+    if ("deploy", "ok") in earlier:  # the doctor, which checks the triggers, runs only after a deployment
+        assert "timer trigger" in trial.report
+    else:
+        assert "timer trigger" not in trial.report
 
 
 @pytest.mark.parametrize("script", STEPS)
 def test_secrets_and_identifiers_are_replaced_in_every_section(script, tmp_path):
     lines = [line.format(value) for value, line in PRIVATE.items()]
-    text = "\n".join([*lines, str(tmp_path), "\x1b[31m# AADSTS7000229"])
+    coloured_error_code = "\x1b[31m# AADSTS7000229"  # not a secret: the report must keep it, without its colour
+    text = "\n".join([*lines, str(tmp_path), coloured_error_code])
     trial = Trial(tmp_path, script)
     trial.run(FAILS="fedbucket verify", SAYS=text, LOGGED=text, FINDS=text)
     assert [value for value in [*PRIVATE, str(tmp_path)] if value in trial.report] == []

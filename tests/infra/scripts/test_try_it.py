@@ -32,8 +32,11 @@ STEPS = (
 
 def in_order(calls: list[str], parts: tuple[str, ...]) -> bool:
     """Return whether each part occurs in a later call than the previous part."""
-    remaining = iter(calls)  # each search consumes the calls up to its match, and the next search continues from there
-    return all(any(part in call for call in remaining) for part in parts)
+    pending = list(parts)
+    for call in calls:
+        if pending and pending[0] in call:
+            pending.pop(0)
+    return not pending
 
 
 @for_both_scripts

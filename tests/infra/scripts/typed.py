@@ -12,7 +12,8 @@ DOCUMENTS = sorted(path for under in (".", "docs/**", "infra/**") for path in RO
 SCRIPTS = sorted([*ROOT.glob("deploy/*.sh"), *ROOT.glob("infra/modules/*/*.sh")])
 MODULES = sorted(ROOT.glob("infra/modules/*/*.tf"))
 
-_TOKENS_BEFORE_COMMAND = {"do", "then", "else", "!", "{", "again", "||", "&&", "|", ";", "(", "&"}
+# "retry" is the scripts' function that retries a command.
+_TOKENS_BEFORE_COMMAND = {"do", "then", "else", "!", "{", "retry", "||", "&&", "|", ";", "(", "&"}
 _COMMAND_IN_MESSAGE = re.compile(rf"(?:Type: |by: |logs=\")((?:{'|'.join(TOOLS)}) [^\"\n]*)")
 # A `$(...)` that may contain plain parentheses, but no further `$(...)`.
 _INNERMOST_SUBSTITUTION = re.compile(r"\$\(((?:[^()]|(?<!\$)\([^()]*\))*)\)")

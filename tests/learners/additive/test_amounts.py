@@ -36,7 +36,8 @@ def draw(count, seed=0, unit=100.0, positive=0.3, spread=0.7):
     risk, size = generator.uniform(-1, 1, (2, count))
     years = generator.uniform(0.2, 3, count)
     amounts = unit * years * np.exp(risk + generator.normal(0, spread, count))
-    return columns_of(risk=risk, size=size, years=years, y=amounts * (generator.random(count) < positive))
+    is_positive = generator.random(count) < positive
+    return columns_of(risk=risk, size=size, years=years, y=np.where(is_positive, amounts, 0.0))
 
 
 def fit(sites, table=TABLE, noise_sd=1.2, absent=None, held_out=None):
@@ -51,7 +52,8 @@ def fit(sites, table=TABLE, noise_sd=1.2, absent=None, held_out=None):
         values = generator.normal(0, deviation, planned.size)
         for site in sorted(sites.keys() - missing):
             values += learner.for_site(site).row_sum(round_, state, Split(sites[site], held_out or sites[site]))
-        total = Total(values, deviation, 1 - len(missing) / len(sites), absent=missing)
+        coverage = 1 - len(missing) / len(sites)
+        total = Total(values, deviation, coverage, absent=missing)
         state = learner.advance(round_, state, total if total.coverage else None)
     return AdditiveKind.load(TableModelFile(table, state, "a test"), "the model")
 
@@ -167,7 +169,8 @@ def test_extreme_tail_makes_the_ratio_an_upper_bound():
     rows = draw(4000, spread=3.0)
     model = fit({"a": rows})
     low, high = model.evaluation.metrics[RATIO].ends
-    assert low == 0 < measure_ratio(model, rows) < high
+    assert low == 0
+    assert low < measure_ratio(model, rows) < high
     share = np.mean(rows.values["y"] > model.evaluation.capping.cap)
     assert model.evaluation.metrics[SHARE_ABOVE_CAP].value == pytest.approx(share, abs=0.004)
     assert "too low" in " ".join(model.warnings)

@@ -18,7 +18,8 @@ def fit_clusters(classes, decay, solver=2):
     generator = np.random.default_rng(1)
     shares = decay ** np.arange(classes) + 0.05
     labels = generator.choice(classes, 6000, p=shares / shares.sum())
-    points = generator.uniform(-5, 5, (classes, 2))[labels] + generator.normal(0, 0.45, (6000, 2))
+    centres = generator.uniform(-5, 5, (classes, 2))
+    points = centres[labels] + generator.normal(0, 0.45, (6000, 2))
     rows = columns_of(length=points[:, 0], mass=points[:, 1], y=labels)
     table = table_of({"length": NUMERIC, "mass": NUMERIC}, classes, method=2, solver=solver)
     model, state = fit(table, rows, clients=1)

@@ -21,6 +21,10 @@ def split_numeric_table(inputs, targets, classes):
     return table_of(dict.fromkeys(values, NUMERIC), classes), rows.take(slice(0, None, 2)), rows.take(slice(1, None, 2))
 
 
+def draw_events(log_odds, generator):
+    return log_odds + generator.logistic(size=len(log_odds)) > 0
+
+
 def input_matrix(rows):
     return np.column_stack([column for name, column in rows.values.items() if name != "y"])
 
@@ -38,21 +42,20 @@ def predict_private(table, train, test, **options):
     return model.outputs(test.values)
 
 
-@pytest.mark.parametrize(("epsilon", "loss"), [(4.0, 0.01), (1.5, 0.02)])
-def test_uncentred_columns_match_logistic_regression(epsilon, loss, generator):
+@pytest.mark.parametrize(("epsilon", "tolerance"), [(4.0, 0.01), (1.5, 0.02)])
+def test_uncentred_columns_match_logistic_regression(epsilon, tolerance, generator):
     train = patients(3000, generator)
     test = patients(6000, generator)
     risks = predict_private(table_of(PATIENTS), train, test, epsilon=epsilon)[:, 1]
     reference_auc = roc_auc_score(test.values["y"], predict_logistic(train, test)[:, 1])
-    assert roc_auc_score(test.values["y"], risks) > reference_auc - loss
+    assert roc_auc_score(test.values["y"], risks) > reference_auc - tolerance
 
 
 @pytest.mark.parametrize(("centre", "spread"), [(1.7e9, 3e7), (3e-7, 1e-7), (-40.0, 2.0), (2018.0, 4.0), (0.0, 1e6)])
 def test_the_range_of_a_column_is_found_wherever_it_lies(centre, spread, generator):
     standard = generator.normal(size=(8000, 1))
-    table, train, test = split_numeric_table(
-        centre + spread * standard, 3 * standard[:, 0] + generator.normal(size=8000), 0
-    )
+    targets = 3 * standard[:, 0] + generator.normal(size=8000)
+    table, train, test = split_numeric_table(centre + spread * standard, targets, classes=0)
     model, _ = fit(table, train)
     assert r2_score(test.values["y"], model.outputs(test.values)[:, 0]) > 0.88  # the true model's R² is 0.9
     low, high = (model.ranges[0] - centre) / spread
@@ -62,7 +65,8 @@ def test_the_range_of_a_column_is_found_wherever_it_lies(centre, spread, generat
 
 def test_u_shaped_risk_is_learned(generator):
     inputs = generator.normal(size=(8000, 3))
-    table, train, test = split_numeric_table(inputs, inputs[:, 0] ** 2 - 1.5 + generator.logistic(size=8000) > 0, 2)
+    events = draw_events(inputs[:, 0] ** 2 - 1.5, generator)
+    table, train, test = split_numeric_table(inputs, events, classes=2)
     assert roc_auc_score(test.values["y"], predict_logistic(train, test)[:, 1]) < 0.55
     assert roc_auc_score(test.values["y"], predict_private(table, train, test)[:, 1]) > 0.72
 
@@ -70,9 +74,8 @@ def test_u_shaped_risk_is_learned(generator):
 @pytest.mark.parametrize("intercept", [-2.0, -4.5])
 def test_mean_risk_matches_the_observed_rate(intercept, generator):
     inputs = generator.lognormal(0, 0.8, (24_000, 4))
-    table, train, test = split_numeric_table(
-        inputs, intercept + 0.4 * inputs[:, 0] + generator.logistic(size=24_000) > 0, 2
-    )
+    events = draw_events(intercept + 0.4 * inputs[:, 0], generator)
+    table, train, test = split_numeric_table(inputs, events, classes=2)
     risks = predict_private(table, train, test)[:, 1]
     assert risks.mean() == pytest.approx(test.values["y"].mean(), rel=0.2)
 
@@ -87,14 +90,16 @@ def test_a_target_that_is_mostly_zero_keeps_its_scale(generator):
 def test_missingness_is_learned(generator):
     missing = generator.random(4000) < 0.3
     inputs = np.where(missing, np.nan, generator.normal(size=4000))[:, None]
-    table, train, test = split_numeric_table(inputs, 4 * missing - 2 + generator.logistic(size=4000) > 0, 2)
+    events = draw_events(np.where(missing, 2, -2), generator)
+    table, train, test = split_numeric_table(inputs, events, classes=2)
     assert roc_auc_score(test.values["y"], predict_private(table, train, test)[:, 1]) > 0.82
 
 
 def test_multiclass_fit_is_close_to_logistic_regression(generator):
     inputs = generator.normal(size=(10_000, 5))
-    classes = (1.5 * inputs[:, :4] + [1, 0, 0, -1] + generator.gumbel(size=(10_000, 4))).argmax(axis=1)
-    table, train, test = split_numeric_table(inputs, classes, 4)
+    logits = 1.5 * inputs[:, :4] + [1, 0, 0, -1]
+    labels = (logits + generator.gumbel(size=logits.shape)).argmax(axis=1)  # samples from the softmax of the logits
+    table, train, test = split_numeric_table(inputs, labels, classes=4)
     pooled = log_loss(test.values["y"], predict_logistic(train, test))
     assert log_loss(test.values["y"], predict_private(table, train, test)) < pooled + 0.04
 
@@ -125,7 +130,11 @@ def test_the_metrics_are_those_of_scikit_learn(generator):
 def test_released_evaluation_is_within_its_stated_error(classes, name, max_error, generator):
     inputs = generator.normal(size=(6000, 2))
     latent = 1.5 * inputs[:, 0] + generator.logistic(size=6000)
-    targets = np.digitize(latent, [-1, 1][: classes - 1]) if classes else latent
+    if classes == 0:
+        targets = latent
+    else:
+        thresholds = [-1] if classes == 2 else [-1, 1]
+        targets = np.digitize(latent, thresholds)
     table, train, held_out = split_numeric_table(inputs, targets, classes)
     deviations = []
     for seed in range(6):
@@ -166,6 +175,10 @@ def test_zero_inflated_range_is_found_under_heavy_noise(generator):
     inputs = generator.normal(size=(800, 8))
     inputs[:, 0] = np.where(generator.random(800) < 0.45, 0.0, generator.gamma(2, 0.7, 800))
     table, train, _ = split_numeric_table(inputs, generator.random(800) < 0.5, 2)
-    upper_ends = [fit(table, train, 1.5, rounds=1, seed=seed)[0].ranges[0, 1] for seed in range(30)]
+    upper_ends = []
+    for seed in range(30):
+        model, _ = fit(table, train, epsilon=1.5, rounds=1, seed=seed)
+        _, upper_end = model.ranges[0]
+        upper_ends.append(upper_end)
     assert min(upper_ends) > 0.005
     assert 1 < np.median(upper_ends) < 15

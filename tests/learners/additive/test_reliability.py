@@ -25,7 +25,7 @@ def fit_target(transform, **options):
 
 @pytest.mark.parametrize(
     ("transform", "direction"),
-    [(np.exp, "too low"), (lambda y: -np.exp(y), "too high"), (lambda y: y * (y > 2.5), "too low")],
+    [(np.exp, "too low"), (lambda y: -np.exp(y), "too high"), (lambda y: np.where(y > 2.5, y, 0.0), "too low")],
     ids=["costs", "losses", "mostly zero"],
 )
 def test_clipped_tail_warns_and_withholds_the_average(transform, direction):
@@ -52,11 +52,11 @@ def test_average_is_withheld_if_the_range_misses_a_tail():
 
 
 @pytest.mark.parametrize("classes", [0, 2, 4])
-@pytest.mark.parametrize("noise_sd", [5, 35])
-def test_a_model_file_warns_of_too_few_rows_for_its_noise(classes, noise_sd):
+@pytest.mark.parametrize(("noise_sd", "warns"), [(5, False), (35, True)])
+def test_a_model_file_warns_of_too_few_rows_for_its_noise(classes, noise_sd, warns):
     model, state = fit_sites({"a": draw(500, 0, classes)}, classes, noise_sd)
     assert estimate_study_noise(model.table, state) == pytest.approx(noise_sd, rel=0.25)
-    assert ("excess-noise" in list_codes(model)) == (noise_sd == 35)
+    assert ("excess-noise" in list_codes(model)) == warns
 
 
 @pytest.mark.parametrize(("examples", "limits", "warns"), [(5, None, True), (800, None, False), (5, [0, 99], False)])

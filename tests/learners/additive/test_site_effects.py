@@ -111,4 +111,7 @@ def test_unlisted_categories_need_rows_for_an_effect(unlisted_rows):
     rows.values["ward"][:unlisted_rows] = 3  # the code after the three listed wards
     model, _ = fit_sites({"a": rows, "b": draw(1000, 1)})
     (ward,) = (effect for effect in model.results["effects"] if effect["column"] == "ward")
-    assert (ward["otherwise"] is not None) == bool(unlisted_rows)
+    if unlisted_rows:
+        assert ward["otherwise"] is not None
+    else:
+        assert ward["otherwise"] is None

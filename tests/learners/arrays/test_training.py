@@ -91,7 +91,7 @@ def test_the_task_gets_the_learning_rate_of_the_round(tmp_path):
 def test_private_failure_looks_like_a_zero_update(tmp_path, line):
     unchanged = Site(tmp_path, define_step("return weights"), privacy=PRIVATE).release()
     assert Site(tmp_path, privacy=PRIVATE).release() != unchanged
-    assert Site(tmp_path, define_step(line) + " " * 9, privacy=PRIVATE).release() == unchanged
+    assert Site(tmp_path, define_step(line), privacy=PRIVATE).release() == unchanged
 
 
 @pytest.mark.parametrize("value", [1.7e308, -1.7e308, 5e-324])
@@ -134,6 +134,7 @@ def test_without_privacy_a_failure_is_an_error_with_its_line(tmp_path):
 
 
 def test_shared_metrics_omit_undefined_and_failed_values(tmp_path):
+    # The AUC is always undefined, and the loss raises an error at zero weights.
     code = """
     def evaluate(weights, source, split):
         return {"loss": 1 / int(weights["w"][0]), "auc": np.nan}, 2
@@ -141,7 +142,7 @@ def test_shared_metrics_omit_undefined_and_failed_values(tmp_path):
     site = Site(tmp_path, code, privacy=PRIVATE, metrics={"share": "open"})
     assert site.learn().metrics == {"loss": 1.0}
     assert site.learn(w=np.zeros(2, np.float32)).metrics == {}
-    assert Site(tmp_path, code + " ", privacy=PRIVATE).learn().metrics == {}
+    assert Site(tmp_path, code, privacy=PRIVATE).learn().metrics == {}
 
 
 @pytest.mark.parametrize(("line", "message"), FAILURES.items())

@@ -141,12 +141,13 @@ def test_a_package_requires_torch_only_for_a_pytorch_task(tmp_path, cloud):
     arrays = write_template(tmp_path / "risk", rounds=1).with_name("task.py")
     (tmp_path / "net.py").write_text("def model(): ...\ndef data(source, split): ...")
     for tasks, expected in ([arrays], False), ([arrays, tmp_path / "net.py"], True):
-        with ZipFile(package(cloud, tmp_path / "dist", tasks)[1]) as client:
+        _, client_zip = package(cloud, tmp_path / "dist", tasks)
+        with ZipFile(client_zip) as client:
             assert ("torch==" in client.read("requirements.txt").decode()) is expected
 
 
 def test_members_without_torch_approve_and_run_a_study(tmp_path, monkeypatch):
-    for module in ("deployment.client_side", "consortium.member_access"):
+    for module in ("deployment.runtime.client_side", "studies.members.member_access"):
         monkeypatch.setattr(f"fedbucket.{module}.find_spec", lambda _: None)
     code = b"def initial_weights(): return {'w': [0.0]}\ndef train(weights, *_): return {'w': weights['w'] + 1}\n"
     grove = MemberFolders(tmp_path)

@@ -91,8 +91,11 @@ class Function:
         return kind_of(self.settings).open_site(access)
 
     def answer(self, seconds=np.inf, is_deployed=True):
-        pace = Pace(count(1).__next__, stop_after=seconds)
-        checkpoints = Checkpoints(self.state, "skin", 0, dict, pace, 0, lambda: True)
+        ticks = count(1)
+        pace = Pace(lambda: next(ticks), stop_after=seconds)
+        checkpoints = Checkpoints(
+            self.state, "skin", round_=0, training=lambda: {}, pace=pace, begun=0, is_open=lambda: True
+        )
         model = kind_of(self.settings).initial_model()
         assignment = Assignment(self.client.agreement[0], self.settings, 0, model, None, checkpoints)
         return self.open_site(is_deployed).update(assignment).difference[SUM]
@@ -113,11 +116,12 @@ def test_cold_instances_resume_and_download_each_image_once(function, downloads,
     function.change_table(**changes.get(kind, {}))
     for download_count in (25, 50):
         with pytest.raises(TrainingPaused):
-            function.answer(25)
+            function.answer(seconds=25)
         assert len(downloads) == download_count
-    resumed = function.answer(25)
-    np.testing.assert_array_equal(function.answer(1), resumed)
+    resumed = function.answer(seconds=25)
+    np.testing.assert_array_equal(function.answer(seconds=1), resumed)
     assert sorted(downloads) == sorted(function.prefix + path for path in function.paths)
+    # No image's content remains in a local cache.
     assert not any(path.stat().st_size for path in function.folder.glob("tmp*/**/*.png"))
     np.testing.assert_array_equal(function.answer(is_deployed=False), resumed)
 
@@ -177,7 +181,10 @@ def test_failed_download_loses_no_work(function, downloads, monkeypatch, error):
         with suppress(StoreUnavailable, AccessDenied):
             answered = function.answer()
     # An image that was replaced during the download is skipped. The other errors fail the round.
-    assert (answered is not None) == (error is VersionMismatch)
+    if error is VersionMismatch:
+        assert answered is not None
+    else:
+        assert answered is None
     np.testing.assert_array_equal(function.answer(), expected)
     assert len(downloads) == 60
 
@@ -219,7 +226,7 @@ def test_member_is_ready_only_after_loading_the_encoder(tmp_path, caplog):
     approved = parties.run("north", f"approve client.toml --yes --fingerprint {parties.members.fingerprint}")
     assert "once it has loaded the encoder" in approved
     decision = str(keys.Decision("cardio.skin", "north"))
-    parties.run("north", "client run client.toml --once", 1)
+    parties.run("north", "client run client.toml --once", status=1)
     assert "cannot load the encoder" in caplog.text
     assert not exists(parties.store, decision)
     encoder.rename(tmp_path / "north/copy")

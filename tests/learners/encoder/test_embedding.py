@@ -87,8 +87,11 @@ class Function:
 
     def answer(self, seconds=np.inf):
         kind = kind_of(self.settings)
-        pace = Pace(count(1).__next__, stop_after=seconds)
-        checkpoints = Checkpoints(self.state, "skin", 0, dict, pace, 0, lambda: True)
+        ticks = count(1)
+        pace = Pace(lambda: next(ticks), stop_after=seconds)
+        checkpoints = Checkpoints(
+            self.state, "skin", round_=0, training=lambda: {}, pace=pace, begun=0, is_open=lambda: True
+        )
         assignment = Assignment(
             self.access.client.agreement[0], self.settings, 0, kind.initial_model(), None, checkpoints
         )
@@ -113,11 +116,11 @@ def test_embedding_resumes_without_repeating_rows(encoders, tmp_path, embedded):
     function = Function(tmp_path, encoders["image"])
     for _ in range(2):
         with pytest.raises(TrainingPaused):
-            function.answer(25)
-    resumed = function.answer(25)
+            function.answer(seconds=25)
+    resumed = function.answer(seconds=25)
     for path in function.images:
         path.write_bytes(path.read_bytes())  # as a new download would
-    np.testing.assert_array_equal(function.answer(1), resumed)
+    np.testing.assert_array_equal(function.answer(seconds=1), resumed)
     assert len(embedded) == len(set(embedded)) == 60
     parts = [info.key for info in function.state.list("") if isinstance(keys.parse(info.key), keys.Embeddings)]
     assert len(parts) == 3
@@ -147,6 +150,7 @@ def test_a_renamed_and_relabelled_image_stays_in_its_set(encoders, tmp_path):
 def test_divided_holdout_ignores_the_label(encoders, tmp_path):
     table = Function(tmp_path, encoders["image"]).settings.table.model_copy(update={"holdout": "divided"})
     held_out = read_split(tmp_path / "north", table).held_out.values["image"]
+    # Every class's folder has the same file names, so the same names must be held out in each.
     names = [{path.partition("/")[2] for path in held_out if path.startswith(label)} for label in table.classes]
     assert 0 < len(names[0]) < 20
     assert names[0] == names[1] == names[2]

@@ -33,7 +33,7 @@ def sites_with_interactions(classes=2):
 
 @cache
 def fit_with_pairs(classes, noise_sd=1.3):
-    return fit_sites(sites_with_interactions(classes), classes, noise_sd, 17)
+    return fit_sites(sites_with_interactions(classes), classes, noise_sd, pair_rounds=17)
 
 
 def quality(model, classes=2):
@@ -81,7 +81,8 @@ def test_the_true_pairs_are_found_and_improve_the_model(classes, noise_sd):
     additive, _ = fit_sites(sites_with_interactions(classes), classes, noise_sd)
     first, second = model.results["pair_effects"][:2]
     assert [first["columns"], second["columns"]] == [["age", "dose"], ["age", "ward"]]
-    assert np.corrcoef(np.ravel(first["values"]), np.outer(*first["at"]).ravel())[0, 1] > 0.85
+    true_effect = np.outer(*first["at"])  # age times dose, at the points where the effect is reported
+    assert np.corrcoef(np.ravel(first["values"]), true_effect.ravel())[0, 1] > 0.85
     assert quality(model, classes) > quality(additive, classes) + 0.05
 
 
@@ -89,9 +90,11 @@ def test_the_true_pairs_are_found_and_improve_the_model(classes, noise_sd):
 @pytest.mark.parametrize(("void", "has_pairs"), [((19, 25), True), ((20, 35), True), ((19, 20), False), ((3,), True)])
 def test_fit_survives_void_rounds(void, has_pairs):
     """Rounds 19 and 20 select the pairs, and one of them is enough. Rounds 21 to 35 fit the pairs."""
-    model, _ = fit_sites(
-        sites_with_interactions(), pair_rounds=17, absent=lambda round_, _: "ab" if round_ in void else ""
-    )
+
+    def absent_sites(round_, kind):
+        return ["a", "b"] if round_ in void else []
+
+    model, _ = fit_sites(sites_with_interactions(), pair_rounds=17, absent=absent_sites)
     assert bool(model.predictor.pairs) == has_pairs
     assert quality(model) > (0.76 if has_pairs else 0.68)
 
@@ -104,12 +107,17 @@ def test_onnx_and_the_explanation_agree_with_the_prediction(classes, site):
     rows = draw(50, 3)
     rows.values["age"][1:4] = [np.nan, 1e9, -1e9]
     rows.values["ward"][3:5] = 3  # an unlisted category
-    inputs = {name: rows.values[name] for name in INPUTS} | {"ward": np.array([*"abcz"], object)[rows.values["ward"]]}
+    ward_names = np.array(["a", "b", "c", "z"], object)
+    inputs = {name: rows.values[name] for name in INPUTS} | {"ward": ward_names[rows.values["ward"]]}
     exported = onnxruntime.InferenceSession(to_onnx(model)).run(None, inputs)[-1]
     assert exported.reshape(50, -1) == pytest.approx(model.predictor.outputs(rows.values), abs=1e-8)
     terms = model.explain_row(rows.take(slice(1)).values).terms
     assert ("age", "dose") in terms
-    assert (() in terms) == (site == "b")  # the term without columns is the site's effect
+    site_term = ()  # the site's effect involves no column
+    if site == "b":
+        assert site_term in terms
+    else:
+        assert site_term not in terms
     explained = model.predictor.intercept + np.sum(list(terms.values()))
     assert explained == pytest.approx(model.predictor.scores(rows.values)[0])
 
@@ -125,7 +133,7 @@ def test_a_damaged_file_is_refused(name):
 def small_learner(classes, noise_sd=2.0):
     many_levels = {"kind": "category", "levels": [f"code {index}" for index in range(20)]}
     table = table_of(sensitivity.INPUTS | {"code": many_levels}, classes, method=2, site_effects=True)
-    return learner_for(StudyParameters(table, 2, 2000, noise_sd, ("a", "b"), 4)).for_site("b")
+    return learner_for(StudyParameters(table, 2, 2000, noise_sd, ("a", "b"), pair_rounds=4)).for_site("b")
 
 
 def largest_move_under_any_pairs(classes):
