@@ -36,7 +36,7 @@ def draw(size, /):
     key = shake_128(f"{os.environ[STREAM]}/{origin}".encode()).hexdigest(16)
     try:
         number = _count(os.environ[COUNTERS] + key)
-    except OSError:  # the test has limited this process, or runs it as another user
+    except OSError:  # the counter is not writable, for example because the process runs as another user
         return _system_urandom(size)
     return shake_128(f"{key}/{number}".encode()).digest(size)
 
@@ -58,4 +58,4 @@ def _count(path):
 
 
 os.urandom = draw
-gc.set_threshold(20_000)  # at the default of 700, the collector takes a sixth of the time of large imports
+gc.set_threshold(20_000)  # for speed: at the default of 700, garbage collection takes a sixth of a large import's time

@@ -35,6 +35,7 @@ def mariadb() -> MariaDb:
     return _running.enter_context(running_mariadb(program))
 
 
+# The dialects that need a server. "psycopg2" is PostgreSQL through its older driver.
 SERVERS = {"postgresql": postgres, "psycopg2": postgres, "mariadb": mariadb}
 
 

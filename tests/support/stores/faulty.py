@@ -14,7 +14,7 @@ from threading import Thread
 from typing import TypeVar
 from urllib.parse import urlsplit
 
-# The fault of one request. A number is an HTTP status that is returned without forwarding the request.
+# The fault of one request: one of the names below, or an HTTP status to return without forwarding the request.
 Fault = int | str | None
 REFUSED = "refused"  # the connection is dropped before the request reaches the store
 LOST = "lost"  # the request succeeds, but its response is lost

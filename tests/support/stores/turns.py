@@ -11,6 +11,7 @@ from tests.support.stores.watched import WatchedStore
 Chooser = Callable[[list[int]], int]
 """Given the indices of the paused functions, returns the index of the one that continues."""
 
+# Names of store calls. "begin", "write" and "commit" are the stages of a streamed upload.
 _ORDER_INDEPENDENT = {"read_into", "begin", "write"}
 _VISIBLE_WRITES = {"create", "commit"}
 _TO_THE_END = 1000  # calls; more than any handler makes here
@@ -51,21 +52,23 @@ class Turns:
         waiting = set()
         for number, thread in enumerate(threads):
             thread.start()
-            waiting |= self._wait_for_pause(number)
+            if self._wait_for_pause(number):
+                waiting.add(number)
         while waiting:
             chosen = choose(sorted(waiting))
             self.steps.append(chosen)
             waiting.remove(chosen)
             self._semaphores[chosen].release()
-            waiting |= self._wait_for_pause(chosen)
+            if self._wait_for_pause(chosen):
+                waiting.add(chosen)
         for thread in threads:
             thread.join(_TIMEOUT)
 
-    def _wait_for_pause(self, number: int) -> set[int]:
-        """Wait until function `number` pauses or ends. Return {number} if it paused, or an empty set if it ended."""
+    def _wait_for_pause(self, number: int) -> bool:
+        """Wait until function `number` pauses or ends, and return whether it paused."""
         arrived, done = self._arrived.get(timeout=_TIMEOUT)
         assert arrived == number, "a function ran out of turn"
-        return set() if done else {arrived}
+        return not done
 
     def _run(self, number: int, function: Callable[[], object]) -> None:
         self._thread_state.number = number
@@ -92,7 +95,7 @@ def after(*runs: tuple[int, int]) -> Chooser:
     planned = iter([number for number, count in runs for _ in range(count)])
 
     def choose(waiting: list[int]) -> int:
-        for number in planned:
+        for number in planned:  # the iterator resumes where the previous choice left it
             if number in waiting:
                 return number
         return waiting[0]

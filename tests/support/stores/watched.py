@@ -46,7 +46,8 @@ class Crash:
         self._crash(number, "after")
 
     def _crash(self, number: int, when: str) -> None:
-        if when == self.when and self.at in (number, self.calls[number]) and not self.crashed:
+        is_planned_call = self.at in (number, self.calls[number])  # by index or by name
+        if when == self.when and is_planned_call and not self.crashed:
             self.crashed = True
             raise self.error(f"made to fail {when} {self.calls[number]}")
 

@@ -55,7 +55,7 @@ class Consortium:
         self,
         clients: Sequence[str] = CLIENTS,
         budget: float | Budget = 20.0,
-        watch: Callable[[Store], Store] = lambda s: s,
+        watch: Callable[[Store], Store] = lambda store: store,
     ) -> None:
         self.clock = Clock()
         self.watch = watch
@@ -74,7 +74,7 @@ class Consortium:
         self.entries = []
         self._random = Random(0)
         self._normals = np.random.default_rng(0).standard_normal
-        self._firings = 0
+        self._timer_firings = 0
         for client in clients:
             self.join(client)
         self.admit()
@@ -91,12 +91,13 @@ class Consortium:
 
     def admit(self) -> None:
         members = Members(consortium=NAME, id=ID, members=tuple(self.entries))
-        self.bucket.create(str(keys.Members(NAME, len(list_member_lists(self.bucket, NAME)))), members.to_bytes())
+        list_number = len(list_member_lists(self.bucket, NAME))
+        self.bucket.create(str(keys.Members(NAME, list_number)), members.to_bytes())
 
     @property
     def parent(self) -> Parent:
         def open_inbox(url: str) -> Store:
-            return self.watch(self.inboxes[url[len("gs://") :]])
+            return self.watch(self.inboxes[url.removeprefix("gs://")])
 
         return Parent(self.watch(self.bucket), open_inbox, TIME_LIMIT)
 
@@ -169,14 +170,14 @@ class Consortium:
         assert key is None or self.events, f"{key} was never created"
 
     def sweep_clients(self) -> None:
-        for client in sorted({*self.states} - self.offline):
+        for client in sorted(set(self.states) - self.offline):
             with suppress_injected_failures():
                 relay.sweep(self.member(client))
 
     def sweep_parent(self) -> None:
-        self._firings += 1
+        self._timer_firings += 1
         with suppress_injected_failures():
-            parent_rounds.sweep(self.parent, f"timer:{self._firings}")
+            parent_rounds.sweep(self.parent, f"timer:{self._timer_firings}")
 
     def settle(self, after: float = 0) -> None:
         """Advance the clock by `after` seconds, then fire timers and deliver events until nothing more is created."""

@@ -14,7 +14,17 @@ PRIVATE_SUM_MODELS.remove("encoder")  # its rows are images or texts: see tests/
 WARD = {"kind": "category", "levels": ["a", "b", "rare"]}
 HEADER = ["age", "days", "seen", "ward", "id", "y"]
 # Thirty unremarkable rows with the columns of HEADER, two per person.
-ORDINARY = [[30 + n, 1 + n % 9, f"2024-01-{13 + n % 9}", "ab"[n % 2], f"p{n // 2}", n % 3 % 2] for n in range(30)]
+ORDINARY = [
+    [
+        30 + n,  # age
+        1 + n % 9,  # days
+        f"2024-01-{13 + n % 9}",  # seen
+        "b" if n % 2 else "a",  # ward
+        f"p{n // 2}",  # id
+        int(n % 3 == 1),  # y
+    ]
+    for n in range(30)
+]
 magnitudes = st.sampled_from([1.0, 50.0, 1e-30, 1e-9, 1e9, 1e30])
 numbers = st.one_of(st.just(0.0), magnitudes, magnitudes.map(lambda value: -value))
 cells = st.sampled_from(["", "0", "-1", "97", "5e-324", "1e-300", "1e308", "-1e308", "inf", "nan", "x"])
@@ -30,7 +40,7 @@ extra_rows = st.tuples(
 ranges = st.lists(numbers, min_size=2, max_size=2, unique=True).map(sorted)
 # A numeric column's settings. Each of three groups of fields is present or absent.
 numerics = st.builds(
-    lambda *parts: NUMERIC | {name: value for part in parts for name, value in part.items()},
+    lambda bounds, scaling, missing: NUMERIC | bounds | scaling | missing,
     st.just({}) | st.fixed_dictionaries({"range": ranges}),
     st.just({}) | st.fixed_dictionaries({"centre": numbers, "scale": magnitudes}),
     st.just({}) | st.fixed_dictionaries({"missing": numbers | st.just("column")}),
@@ -65,6 +75,7 @@ def studies(draw, model):
     date = {"kind": "date", "format": draw(st.sampled_from([None, "%Y-%m-%d"]))}
     inputs = {"age": draw(numerics), "days": draw(numerics), "seen": date, "ward": WARD}
     classes = 0 if is_numeric else 2
+    # `method` and, below, `version` select a revision of the algorithm. Earlier revisions are drawn too.
     table = schema(inputs, classes, model=model, method=draw(st.sampled_from([2, 1])), include=draw(criteria))
     if is_numeric:
         table["columns"]["y"] = NUMERIC | {"range": draw(ranges)}

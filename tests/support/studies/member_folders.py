@@ -89,8 +89,9 @@ class MemberFolders:
         folder.mkdir()
         random = np.random.default_rng(len(self.entries))
         smokers = random.random(ROWS) < 0.5
-        # The column "sick" equals "smoker", except in a random fifth of the rows.
-        rows = zip(smokers, smokers ^ (random.random(ROWS) < 0.2), strict=True)
+        is_exception = random.random(ROWS) < 0.2
+        sick = np.where(is_exception, ~smokers, smokers)
+        rows = zip(smokers, sick, strict=True)
         lines = [",".join("yes" if cell else "no" for cell in row) for row in rows]
         (folder / "rows.csv").write_text("\n".join(["smoker,sick", *lines]))
         client_toml = CLIENT.format(
@@ -106,7 +107,8 @@ class MemberFolders:
         key = create_signing_key(state, NAME, os.urandom)
         self.entries.append(MemberEntry(id=client, signing_key=verifying_key(key)))
         members = Members(consortium=NAME, id=ID, members=tuple(self.entries))
-        self.bucket.create(str(keys.Members(NAME, len(list_member_lists(self.bucket, NAME)))), members.to_bytes())
+        list_number = len(list_member_lists(self.bucket, NAME))
+        self.bucket.create(str(keys.Members(NAME, list_number)), members.to_bytes())
 
     def member(self, client):
         folder = self.root / client
@@ -149,7 +151,8 @@ class MemberFolders:
     def step(self, times=1):
         """Let the parent and then every member poll, `times` times."""
         for _ in range(times):
-            parent_rounds.sweep(parent_rounds.Parent(self.bucket, open_store, time_limit=540), os.urandom(4).hex())
+            event_id = os.urandom(4).hex()
+            parent_rounds.sweep(parent_rounds.Parent(self.bucket, open_store, time_limit=540), event_id)
             for entry in self.entries:
                 self.sweep(entry.id)
 

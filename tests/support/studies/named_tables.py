@@ -101,9 +101,11 @@ class Network:
         return member_of(client, folder, "test")
 
     def sweep_parent(self):
-        parent_rounds.sweep(parent_rounds.Parent(self.bucket, open_store, time_limit=540), random.randbytes(4).hex())
+        event_id = random.randbytes(4).hex()
+        parent_rounds.sweep(parent_rounds.Parent(self.bucket, open_store, time_limit=540), event_id)
 
     def step(self, times=1):
+        """Let the parent and then the member poll, `times` times."""
         for _ in range(times):
             self.sweep_parent()
             CliRunner().invoke(main, ["client", "run", "client.toml", "--once"], catch_exceptions=False)
@@ -136,8 +138,9 @@ class Network:
 
     def extract(self, where):
         """Add rows with n from 0 to 99 to a database, and run `fedbucket extract` with the SQL condition `where`."""
-        with closing(sqlite3.connect("site.db")) as database, database:
+        with closing(sqlite3.connect("site.db")) as database:
             database.execute("CREATE TABLE IF NOT EXISTS t (n, smoker, ventilated)")
             database.executemany("INSERT INTO t VALUES (?, 'no', 'yes')", [(n,) for n in range(100)])
+            database.commit()
         Path("cohort.sql").write_text(f"SELECT smoker, ventilated FROM t WHERE {where}")
         self.run("extract cohort.sql", env={"FEDBUCKET_DATABASE_URL": "sqlite:///site.db"})

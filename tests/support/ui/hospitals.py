@@ -43,7 +43,12 @@ examples = 77
 id = "pilot-2"
 examples = 77
 """
-AGE, DIED, KIDNEY, MONTHS, READMITTED = "01234"  # the columns' indices in a console form
+# A console form refers to a column by its index in [table.columns].
+AGE = "0"
+DIED = "1"
+KIDNEY = "2"
+MONTHS = "3"
+READMITTED = "4"
 _MAX_SWEEPS = 200
 
 
@@ -82,7 +87,8 @@ class Hospitals(Parties):
         members = [self._open(client) for client in self.clients]
         for _ in range(_MAX_SWEEPS):
             is_finished = exists(self.store, str(keys.Finished(study)))
-            parent_rounds.sweep(parent_rounds.Parent(self.store, open_store, time_limit=540), os.urandom(4).hex())
+            event_id = os.urandom(4).hex()
+            parent_rounds.sweep(parent_rounds.Parent(self.store, open_store, time_limit=540), event_id)
             for member in members:
                 relay.sweep(member)
             if is_finished:

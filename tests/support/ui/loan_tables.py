@@ -41,9 +41,11 @@ def write(name: str, rows: int, seed: int = 0) -> Path:
     for row in range(rows):
         months = draw.randint(2, 70)
         purpose = draw.choice(["car", "house", "school"])
-        bad = months + 30 * (purpose == "house") + draw.gauss(0, 15) > 50
+        house_risk = 30 if purpose == "house" else 0
+        bad = months + house_risk + draw.gauss(0, 15) > 50
         since = f"{draw.randint(1, 28):02}.{draw.randint(1, 12):02}.{draw.randint(2001, 2019)}"
-        lines.append(f"{100 + row // 2},{months},{purpose},{since},remark {row} here,{'bad' if bad else 'good'}")
+        person = 100 + row // 2  # two rows per person
+        lines.append(f"{person},{months},{purpose},{since},remark {row} here,{'bad' if bad else 'good'}")
     path = Path(f"{name}.csv")
     path.write_text("\n".join(lines) + "\n")
     return path

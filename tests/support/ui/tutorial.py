@@ -73,7 +73,8 @@ class Reader(ExitStack):
                 self.watch(content.splitlines())
             elif language == "console":
                 for step in re.split(r"(?m)^\$ ", content)[1:]:
-                    self.type(*step.splitlines())
+                    command, *shown = step.splitlines()
+                    self.type(command, *shown)
 
     def watch(self, shown):
         """Wait until the emulator has printed the lines in `shown`, and stop it if they include `^C`."""

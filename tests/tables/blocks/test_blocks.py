@@ -29,7 +29,7 @@ from tests.support.data.tables import NUMERIC, table_of
 KEY = b"k" * 32
 INPUTS = {"age": NUMERIC, "ward": {"kind": "category", "levels": ["a", "b"]}}
 TABLE = table_of(INPUTS, holdout="secret")
-OLDER = {"include": {"age": {"at_least": 55}}}
+AGED_55_OR_MORE = {"include": {"age": {"at_least": 55}}}
 
 
 @pytest.fixture(autouse=True)
@@ -46,7 +46,7 @@ def source(tmp_path):
 def sort_rows(parts):
     """Return the rows of several splits as one sorted frame. "set" is 0 for training rows and 1 for held-out rows."""
     frames = [
-        pd.DataFrame({**rows.values, "weight": rows.weights, "set": index, "own": rows.own_persons})
+        pd.DataFrame({**rows.values, "weight": rows.weights, "set": index, "own_person": rows.own_persons})
         for part in parts
         for index, rows in enumerate(part)
     ]
@@ -70,7 +70,7 @@ def assert_same_rows(source, table, **options):
     ("person", "options"), [(None, {}), (None, {"own_person": "id"}), ("id", {}), ("id", {"per_person": True})]
 )
 def test_blocks_have_the_rows_sets_weights_and_counts_of_the_table(source, holdout, person, options):
-    table = table_of(INPUTS, holdout=holdout, person=person, **OLDER)
+    table = table_of(INPUTS, holdout=holdout, person=person, **AGED_55_OR_MORE)
     parts = assert_same_rows(source, table, **options)
     assert len(parts) > 3
 
@@ -144,7 +144,8 @@ def test_only_abandoned_folders_are_deleted(root):
 @pytest.mark.parametrize("damage", [lambda path: path.unlink(), lambda path: path.write_bytes(path.read_bytes()[::-1])])
 def test_a_lost_or_damaged_block_is_an_error_and_is_rebuilt(source, root, damage):
     with open_rows(source, TABLE, holdout_key=KEY) as rows:
-        damage(max(root.rglob("*.block")))
+        last_block = max(root.rglob("*.block"))
+        damage(last_block)
         with pytest.raises(BlockLost):
             list(rows.parts())
         assert_same_rows(source, TABLE)
@@ -160,7 +161,7 @@ def test_full_disk_is_reported_and_cleaned_up(source, root, monkeypatch):
     assert list(root.iterdir()) == []
 
 
-@pytest.mark.parametrize("youngest", [0, 500])
+@pytest.mark.parametrize("youngest", [0, 500])  # no row has an age of 500
 def test_row_and_space_limits_ignore_the_criteria(source, monkeypatch, youngest):
     table = table_of(INPUTS, include={"age": {"at_least": youngest}})
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=100_000))

@@ -35,7 +35,7 @@ def scratch(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize("distinct", [1, 30, 10**6])
-@pytest.mark.parametrize("arrange", [np.sort, np.array])
+@pytest.mark.parametrize("arrange", [np.sort, np.array], ids=["sorted", "unsorted"])
 def test_a_tally_on_disk_is_exact_and_has_no_named_file(scratch, distinct, arrange):
     values = arrange(np.random.default_rng(0).integers(distinct, size=2000))
     tally = Tally()
@@ -46,7 +46,7 @@ def test_a_tally_on_disk_is_exact_and_has_no_named_file(scratch, distinct, arran
         value_counts.extend(zip(distinct_values, counts, strict=True))
     assert value_counts == sorted(Counter(values).items())
     assert find_ranked(tally, np.arange(2000)).tolist() == sorted(values)
-    assert max(len(part) for part, _ in tally) < 300
+    assert max(len(part) for part, _ in tally) < 300  # the tally is read back in small parts
     assert not list(scratch.iterdir())
 
 

@@ -14,11 +14,11 @@ OWNERS = RANDOM.permutation(GROUPED)  # the same persons, with their rows shuffl
 IDENTIFIERS = {
     "id": OWNERS,
     "mother_id": OWNERS,
-    "akte": OWNERS + 1000,
+    "akte": OWNERS + 1000,  # German for a case file
     "who": GROUPED + 1,
     "code": [f"K-{owner}" for owner in OWNERS],
     "token": [sha256(bytes(int(owner))).hexdigest()[:16] for owner in OWNERS],
-    "bsn": RANDOM.integers(10**8, 10**9, ROWS)[OWNERS],
+    "bsn": RANDOM.integers(10**8, 10**9, ROWS)[OWNERS],  # the Dutch citizen number, of nine digits
 }
 OTHERS = {
     "visit_id": np.arange(ROWS),
@@ -35,13 +35,15 @@ OTHERS = {
 
 
 def write(folder, columns):
-    lines = [columns, *zip(*columns.values(), strict=True)]
+    header = list(columns)
+    lines = [header, *zip(*columns.values(), strict=True)]
     (folder / "rows.csv").write_text("".join(",".join(map(str, line)) + "\n" for line in lines))
     return folder / "rows.csv"
 
 
 def test_only_identifiers_are_reported(tmp_path):
-    assert dict(find_repeats(write(tmp_path, IDENTIFIERS | OTHERS), None)) == dict.fromkeys(IDENTIFIERS, 4)
+    rows_per_value = dict(find_repeats(write(tmp_path, IDENTIFIERS | OTHERS), person=None))
+    assert rows_per_value == dict.fromkeys(IDENTIFIERS, 4)
 
 
 @pytest.mark.parametrize(("person", "expected"), [("patient_id", {"family": 2}), ("family", {})])
@@ -54,7 +56,9 @@ def test_repeats_within_a_protected_person_do_not_count(tmp_path, person, expect
 def test_irregular_identifiers_are_found_in_any_order(tmp_path, form):
     # The name "walnut" gives no hint. Without the first 50 rows, some persons have fewer than four rows.
     cells = [form.format(letter="XYZ"[owner % 3], number=3 * owner) for owner in OWNERS[50:]]
-    assert dict(find_repeats(write(tmp_path, {"walnut": cells, "weight": OTHERS["bmi"][50:]}), None)) == {"walnut": 4}
+    assert dict(find_repeats(write(tmp_path, {"walnut": cells, "weight": OTHERS["bmi"][50:]}), person=None)) == {
+        "walnut": 4
+    }
 
 
 def test_fixed_attribute_marks_an_identifier(tmp_path):
@@ -63,11 +67,11 @@ def test_fixed_attribute_marks_an_identifier(tmp_path):
     owners = random.integers(1, 400, ROWS)
     ages = random.integers(18, 95, ROWS)
     columns = {"walnut": owners, "sex": random.integers(0, 2, 400)[owners], "age": ages, "decade": ages // 10}
-    repeats = find_repeats(write(tmp_path, columns | {"months": 12 * ages}), None, agreed=["sex"])
+    repeats = find_repeats(write(tmp_path, columns | {"months": 12 * ages}), person=None, agreed=["sex"])
     assert [repeat.column for repeat in repeats] == ["walnut"]
 
 
 def test_a_measurement_from_a_coarser_unit_is_no_identifier(tmp_path):
     ounces = np.random.default_rng(1).normal(105, 30, 150).round()
     grams = (28.35 * ounces).astype(int)  # these integers repeat and have wide gaps, as identifiers may
-    assert find_repeats(write(tmp_path, {"grams": grams, "ounces": ounces}), None) == []
+    assert find_repeats(write(tmp_path, {"grams": grams, "ounces": ounces}), person=None) == []

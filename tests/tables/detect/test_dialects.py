@@ -115,8 +115,11 @@ def write_dialect(path, rows, draw):
     )
     footer = draw.choice(["", f"({len(rows)} rows)\n"])
     encoding = draw.choice(["utf-8", "utf-8-sig", "utf-16"])
-    compress = draw.choice([bytes, gzip.compress])
-    path.write_bytes(compress((title + body + footer).encode(encoding)))
+    content = (title + body + footer).encode(encoding)
+    is_compressed = draw.choice([False, True])
+    if is_compressed:
+        content = gzip.compress(content)
+    path.write_bytes(content)
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -130,6 +133,7 @@ def test_a_table_in_any_text_dialect_gives_the_same_rows_and_split(tmp_path, see
 
 
 def draw_cell(draw):
+    """Return a random cell, joined from pieces that a parser of numbers or dates might misread."""
     pieces = [*"0123456789" * 2, *'.,.,-+e_ %<"\t', "nan", "inf", "0x", "−", "\0", "2024-02-29", "T1", "yes", "0" * 600]
     return "".join(draw.choices(pieces, k=draw.choice([0, 1, 1, 2, 2, 3, 5])))
 
@@ -188,12 +192,13 @@ def test_arrow_splits_a_line_as_the_plain_splitter_does(seed):
 
 def test_parquet_shards_with_hive_partitions_give_the_same_rows(tmp_path):
     rows = draw_rows(1)
-    arrow = pa.table(dict(zip(NAMES, zip(*rows, strict=True), strict=True)) | {"unused": [[1]] * len(rows)})
+    columns = zip(*rows, strict=True)
+    arrow = pa.table(dict(zip(NAMES, columns, strict=True)) | {"unused": [[1]] * len(rows)})
     arrow = arrow.set_column(1, "dose", arrow["dose"].cast(pa.float32()))
     parquet.write_to_dataset(arrow, tmp_path / "lake", partition_cols=["ward"])
     (tmp_path / "lake/_SUCCESS").write_text("done")
     assert_rows(declared(tmp_path / "lake", decimal=","), rows, tmp_path)
-    (tmp_path / "lake/_delta_log").mkdir()
+    (tmp_path / "lake/_delta_log").mkdir()  # marks a Delta Lake table, whose files may still hold deleted rows
     with pytest.raises(TaskError, match="deleted rows"):
         read_split(tmp_path / "lake", TABLE)
 
@@ -243,7 +248,10 @@ def test_renames_level_maps_factors_and_missing_codes_are_applied(tmp_path):
 def test_stray_quotation_marks_never_swallow_rows(tmp_path):
     rows = draw_rows(5)
     notes = {3: '"tall', 9: '5"'}
-    lines = [",".join(map(str, [*row, notes.get(place, "")])).replace("None", "") for place, row in enumerate(rows)]
+    lines = []  # joined by hand, because a CSV writer would escape the quotation marks
+    for index, row in enumerate(rows):
+        cells = ["" if value is None else str(value) for value in row]
+        lines.append(",".join([*cells, notes.get(index, "")]))
     path = tmp_path / "a.csv"
     path.write_text("\n".join([",".join([*NAMES, "note"]), *lines]), encoding="utf-8")
     with pytest.raises(TaskError, match=r"line 5: .*quoting = false"):
@@ -259,7 +267,9 @@ def test_a_truncated_file_is_refused(tmp_path, damage):
         detect(declared(path), TABLE)
 
 
-@pytest.mark.parametrize("limit", ["delimited.MAX_TEXT", "parsing.MAX_VALUES", "sources.MAX_COLUMNS"])
+@pytest.mark.parametrize(
+    "limit", ["formats.delimited.MAX_TEXT", "rows.parsing.MAX_VALUES", "formats.sources.MAX_COLUMNS"]
+)
 def test_a_file_beyond_a_limit_is_refused_with_the_limit(tmp_path, monkeypatch, limit):
     monkeypatch.setattr(f"fedbucket.tables.{limit}", 4)
     path = tmp_path / "a.csv"

@@ -46,10 +46,10 @@ def test_a_cell_may_hold_separators_and_quotation_marks(tmp_path: Path) -> None:
     assert read(tmp_path / "loans.csv") == {"months": ["1", '12"'], "purpose": ['a "new" car, red', 'a 12" screen']}
 
 
-@pytest.mark.parametrize("closed", ['3,12"', '3,"12"', '3,"12'])
-def test_open_quote_cannot_swallow_other_rows(closed: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("next_line", ['3,12"', '3,"12"', '3,"12'])
+def test_open_quote_cannot_swallow_other_rows(next_line: str, tmp_path: Path) -> None:
     """Under example-level DP, a row must not change which other rows are read."""
-    (tmp_path / "loans.csv").write_text(f'months,purpose\n1,car\n2,"12\n{closed}\n4,car\n')
+    (tmp_path / "loans.csv").write_text(f'months,purpose\n1,car\n2,"12\n{next_line}\n4,car\n')
     with pytest.raises(TaskError, match="line 3: a quotation mark is opened and not closed in this line"):
         read(tmp_path / "loans.csv")
 
@@ -126,10 +126,10 @@ def test_one_row_changes_no_other_row_whatever_it_holds(tmp_path: Path) -> None:
     others = ["1.5;größe;x".encode(), b"2,5;gr\xf6\xdfe;y", b"3;a,b|c;z"]
     (tmp_path / "whole.csv").write_bytes(b"\n".join([b"a;b;c", *others]))
     whole = list(zip(*read(tmp_path / "whole.csv").values(), strict=True))
-    noise = random.Random(0)
+    draw = random.Random(0)
     for _ in range(50):
-        row = bytes(noise.choice(b",.|\t\xff\xc3\xb6 09ax") for _ in range(12))
-        (tmp_path / "more.csv").write_bytes(b"\n".join([b"a;b;c", row + b";;.", *others]))
+        random_cell = bytes(draw.choice(b",.|\t\xff\xc3\xb6 09ax") for _ in range(12))
+        (tmp_path / "more.csv").write_bytes(b"\n".join([b"a;b;c", random_cell + b";;.", *others]))
         _added_row, *other_rows = zip(*read(tmp_path / "more.csv").values(), strict=True)
         assert other_rows == whole
 

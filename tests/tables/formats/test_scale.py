@@ -55,7 +55,7 @@ def traced_memory():
 
 
 @pytest.fixture
-def shares(monkeypatch):
+def progress(monkeypatch):
     """A list that collects the reported progress, as fractions. Each pass over a file starts by reporting 0.
 
     Every file counts as large enough for progress reports, and is read in small blocks.
@@ -70,19 +70,19 @@ def shares(monkeypatch):
 
 
 @pytest.mark.parametrize(("name", "version"), [("a.csv", 1), ("a.csv", 2), ("a.parquet", 2)])
-def test_progress_rises_from_0_to_1(tmp_path, shares, name, version):
+def test_progress_rises_from_0_to_1(tmp_path, progress, name, version):
     read_split(write_rows(tmp_path / name, ["12.5"] * 8000), make_table(version=version))
-    assert shares == sorted(shares)
-    assert shares[0] == 0
-    assert shares[-1] == 1
-    assert len({share for share in shares if 0 < share < 1}) >= 3
+    assert progress == sorted(progress)
+    assert progress[0] == 0
+    assert progress[-1] == 1
+    assert len({share for share in progress if 0 < share < 1}) >= 3
 
 
-def test_progress_covers_all_shards_of_a_folder(tmp_path, shares):
+def test_progress_covers_all_shards_of_a_folder(tmp_path, progress):
     for name in "abcd":
         write_rows(tmp_path / f"{name}.csv", ["1"] * 10)
     read_split(tmp_path, make_table())
-    assert shares == [0, 0.25, 0.5, 0.75, 1, 1]  # both the last shard and the end of the pass report 1
+    assert progress == [0, 0.25, 0.5, 0.75, 1, 1]  # both the last shard and the end of the pass report 1
 
 
 def test_progress_line_needs_a_terminal_and_is_erased_on_error(tmp_path, monkeypatch):
@@ -107,27 +107,29 @@ def test_a_log_gets_a_line_of_progress_every_half_minute(tmp_path):
     out = io.StringIO()
     seconds = 0
     with show_reading(out, lambda: seconds), track_reading(tmp_path / "a.csv", 2**30) as advance:
-        for seconds in range(121):
+        for seconds in range(121):  # also advances the clock that `show_reading` was given
             advance(seconds / 120)
     assert out.getvalue() == "reading a.csv  25 %\nreading a.csv  50 %\nreading a.csv  75 %\n"
 
 
-def test_check_reads_a_file_once_if_it_is_written_as_declared(tmp_path, shares):
+def test_check_reads_a_file_once_if_it_is_written_as_declared(tmp_path, progress):
     fitness = assess(write_rows(tmp_path / "a.csv", [*range(30), 9999]), make_table())
-    assert shares.count(0) == 1
+    passes = progress.count(0)
+    assert passes == 1
     assert fitness.checked.rows == 31
     assert '"9999"' in fitness.notes[0]
 
 
 @pytest.mark.parametrize("limit", ["MAX_TEXT", "MAX_ROW"])
-def test_no_other_declaration_is_tried_beyond_a_limit(tmp_path, shares, monkeypatch, limit):
+def test_no_other_declaration_is_tried_beyond_a_limit(tmp_path, progress, monkeypatch, limit):
     monkeypatch.setattr(f"fedbucket.tables.formats.delimited.{limit}", 100)
     path = write_rows(tmp_path / "a.csv", ["1" * 9000])
     with pytest.raises(TaskError, match="at most 100 characters"):
         assess(path, make_table())
     with pytest.raises(TaskError, match="at most 100 characters"):
         Sites([path])
-    assert shares.count(0) == 2  # each of the two calls read the file only once
+    passes = progress.count(0)
+    assert passes == 2  # each of the two calls read the file only once
 
 
 def test_a_header_beyond_the_limit_of_a_row_is_refused(tmp_path, monkeypatch):
@@ -147,14 +149,16 @@ def test_a_workbook_is_refused_by_its_unpacked_size(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["a.csv", "a.parquet"])
-def test_too_many_values_are_refused_before_most_are_parsed(tmp_path, shares, monkeypatch, name):
+def test_too_many_values_are_refused_before_most_are_parsed(tmp_path, progress, monkeypatch, name):
     monkeypatch.setattr("fedbucket.tables.rows.parsing.MAX_VALUES", 40_000)
-    assert sum(map(len, read_split(write_rows(tmp_path / name, ["1"] * 20_000), make_table()))) == 20_000
+    training, held_out = read_split(write_rows(tmp_path / name, ["1"] * 20_000), make_table())
+    assert len(training) + len(held_out) == 20_000
     parsed = []
     blocks = read_blocks(write_rows(tmp_path / name, ["1"] * 20_001), make_table(), ["x", "y"])
     with pytest.raises(TaskError, match="at most 40,000 values"):
         parsed.extend(len(block["x"]) for block in blocks)
-    # With two columns, the limit is 20,000 rows. After an eighth of that, the reader counts all rows of the file.
+    # With two columns, the limit is 20,000 rows. After an eighth of that, the reader counts all rows of the file,
+    # and so refuses it without parsing the rest.
     assert 0 < sum(parsed) <= 2500
 
 

@@ -46,7 +46,7 @@ def bucket():
 
 
 @pytest.fixture(params=["folder", pytest.param("bucket", marks=pytest.mark.lengthy)])
-def place(request, tmp_path):
+def write_export(request, tmp_path):
     """A function that writes `files` to a folder or a bucket, and returns the local path of the table `name`."""
 
     def in_folder(name, files):
@@ -67,20 +67,20 @@ def place(request, tmp_path):
 
 
 @pytest.mark.parametrize("case", STALE)
-def test_stale_parts_are_refused_with_a_remedy(place, case):
+def test_stale_parts_are_refused_with_a_remedy(write_export, case):
     with pytest.raises(TaskError, match="export"):
-        list_shards(place(*STALE[case]))
+        list_shards(write_export(*STALE[case]))
 
 
-def test_stray_marker_does_not_block_a_clean_export(place):
-    assert [shard.name for shard in list_shards(place("t", CLEAN | {"t/_started_3": ""}))] == [NEW]
+def test_stray_marker_does_not_block_a_clean_export(write_export):
+    assert [shard.name for shard in list_shards(write_export("t", CLEAN | {"t/_started_3": ""}))] == [NEW]
 
 
 def test_the_footer_of_an_unchanged_object_is_read_once(monkeypatch, tmp_path):
     store = MemoryStore(time.time, f"memory://{tmp_path.name}")
     versions_read = []
     store.create("a.parquet", bytes(20))
-    monkeypatch.setattr(store, "read_into", lambda *arguments: versions_read.append(arguments[-1]))
+    monkeypatch.setattr(store, "read_into", lambda key, offset, buffer, version: versions_read.append(version))
     info = store.stat("a.parquet")
     for object_info in (info, info, replace(info, version="other")):
         read_object_digest(store, object_info)

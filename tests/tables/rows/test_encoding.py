@@ -50,7 +50,7 @@ def test_outliers_are_clipped_and_missing_values_imputed() -> None:
     assert (2 * encode_block(table(), cells).inputs[:, 0]).tolist() == [-1, 1, 0, 0], "the default is the midpoint"
 
 
-def test_no_row_is_longer_than_one() -> None:
+def test_encoded_rows_have_a_norm_of_at_most_one() -> None:
     rows = encode_block(table(), block("10,car,10,2020-01-03,no", "0,,,,yes"))
     assert np.linalg.norm(rows.inputs, axis=1).max() <= 1 + 1e-6
 
@@ -63,6 +63,7 @@ def test_level_may_be_spelled_like_a_missing_value() -> None:
     levels = Category(kind="category", levels=("none", "mild", "NA"))
     # A cell that matches no level gets the index after the last level: 3 here, and 2 below.
     assert list(parse_level_indices(levels, ["none", "mild", "", "None", "?", "NA", " none "])) == [0, 1, 3, 3, 3, 2, 0]
+    # The level "" takes empty cells and "n/a", but not the word "none".
     with_empty_level = Category(kind="category", levels=("no", ""))
     assert list(parse_level_indices(with_empty_level, ["", "n/a", "None", "none"])) == [1, 1, 2, 2]
 
@@ -85,20 +86,13 @@ def test_extra_row_changes_no_other_row(tmp_path: Path) -> None:
         f"{number},{'car' if number % 3 else ''},{number / 7},2020-01-02,{'no' if number % 2 else 'yes'}"
         for number in range(50)
     ]
-    path = tmp_path / "loans.csv"
-    encodings = []
-    for extra_rows in ([], ["1e300,unheard of,-5,1066-10-14,yes"]):
-        path.write_text("\n".join(["a,b,c,d,bad", *extra_rows, *rows]))
-        path.touch()
-        extra_count = len(extra_rows)
-        arrays = _read(path, salt=extra_count)
-        encodings.append([array[extra_count:] for array in arrays])  # without the extra row, which comes first
-    assert all(np.array_equal(one, other) for one, other in zip(*encodings, strict=True))
-
-
-def _read(path: Path, salt: int) -> Any:
-    """Read the file under a new name: on a fast machine, two versions may share a timestamp and so a cache entry."""
-    return read_rows(path.rename(path.with_name(f"{salt}.csv")), table())
+    extra_row = "1e300,unheard of,-5,1066-10-14,yes"
+    (tmp_path / "before.csv").write_text("\n".join(["a,b,c,d,bad", *rows]))
+    (tmp_path / "after.csv").write_text("\n".join(["a,b,c,d,bad", extra_row, *rows]))
+    arrays_before = read_rows(tmp_path / "before.csv", table())
+    arrays_after = read_rows(tmp_path / "after.csv", table())
+    for before, after in zip(arrays_before, arrays_after, strict=True):
+        assert np.array_equal(after[1:], before)  # the extra row comes first
 
 
 def test_copy_of_the_built_in_task_works_as_a_custom_task(tmp_path: Path) -> None:

@@ -23,7 +23,9 @@ def test_a_fifth_of_every_group_of_identical_rows_is_held_out(generator):
     cells = generator.integers(2, size=(8000, 3)).astype(float)
     counts = count_rows_by_set(cells)
     for row in {row for row, _ in counts}:
-        assert counts[row, True] / (counts[row, True] + counts[row, False]) == pytest.approx(0.2, abs=0.05)
+        held_out = counts[row, True]
+        training = counts[row, False]
+        assert held_out / (held_out + training) == pytest.approx(0.2, abs=0.05)
 
 
 @pytest.mark.parametrize("colliding", [False, True])

@@ -62,7 +62,7 @@ def test_rows_that_fail_a_criterion_or_lack_its_value_are_left_out(tmp_path, con
 @pytest.mark.parametrize("person", [None, "id"])
 def test_excluded_rows_change_neither_split_nor_weights(tmp_path, person):
     rows = [f"{16 + index % 5},2020-01-01,a,{index % 2},p{index % 37}" for index in range(200)]
-    adults = [row for row in rows if int(row[:2]) >= 18]
+    adults = [row for row in rows if int(row.split(",")[0]) >= 18]
     header = "age,day,ward,y,id"
     per_person = person is not None
     selected = read_split(write(tmp_path, rows, header), table_of(INPUTS, person=person, include=ADULTS), per_person)
@@ -121,7 +121,8 @@ def test_scoring_warns_of_rows_outside_the_criteria():
 def test_scoring_warns_of_the_month_after_a_long_range():
     table = table_of(INPUTS)
     block = {"age": ["30"] * 2, "day": ["2019-12-31", "2020-01-15"], "ward": ["a"] * 2}
-    end = date(2019, 12, 31).toordinal() - 0.2  # 31 December is only just outside the range, and must not count
+    # The model's dates span ten years. They end just before 31 December, which is close enough to get no warning.
+    end = date(2019, 12, 31).toordinal() - 0.2
     check = InputCheck(table, {"age": (0, 99), "day": (end - 3650, end)})
     check.add(block, parse_block(table.features, block))
     assert "1 of 2 values later" in " ".join(check.list_notes())
@@ -152,10 +153,10 @@ def site(folder, min_rows, privacy, **table):
 
 def test_an_exact_sum_needs_the_minimum_of_complete_included_rows(tmp_path):
     glm = {"model": "glm", "glm": {"family": "binomial"}}
-    send, findings, _ = site(tmp_path, 40, NO_PRIVACY, **glm)
+    send, findings, _ = site(tmp_path, min_rows=40, privacy=NO_PRIVACY, **glm)
     assert findings["fits"]
-    assert send(0).any()
-    send, findings, _ = site(tmp_path, 41, NO_PRIVACY, **glm)
+    assert send(round_=0).any()
+    send, findings, _ = site(tmp_path, min_rows=41, privacy=NO_PRIVACY, **glm)
     assert findings["fits"] is False
     assert findings["excluded"] == 18
     assert findings["rows_in_exact_sums"] == 40
@@ -163,20 +164,20 @@ def test_an_exact_sum_needs_the_minimum_of_complete_included_rows(tmp_path):
     assert "60 of 78 rows meet" in lines
     assert "min_rows = 41" in lines
     with pytest.raises(TaskError, match="min_rows = 41"):
-        send(0)
+        send(round_=0)
 
 
 @pytest.mark.parametrize(("min_rows", "is_sent"), [(1, True), (30, False)])
 def test_too_few_held_out_rows_are_left_out_of_the_evaluation(tmp_path, min_rows, is_sent):
     send, _, plan = site(tmp_path, min_rows, NO_PRIVACY)
-    assert send(0).any()
+    assert send(round_=0).any()
     assert send(len(plan) - 1).any() == is_sent  # the last round evaluates the model
 
 
 def test_minimum_does_not_apply_under_dp(tmp_path):
-    send, findings, _ = site(tmp_path, 1000, PRIVACY)
+    send, findings, _ = site(tmp_path, min_rows=1000, privacy=PRIVACY)
     assert findings["fits"]
-    assert send(0).any()
+    assert send(round_=0).any()
 
 
 def test_private_pytorch_model_takes_no_criteria():

@@ -17,7 +17,7 @@ def proposal_with(tmp_path, name, values):
     [
         ("Leukocyte number", 4_000, 11_000, False),
         ("platelet_nr", 150_000, 400_000, False),
-        ("dose_number", 0, 40, True),
+        ("dose_number", 0, 40, True),  # unlike leukocytes and platelets, doses are not in the list of counted things
     ],
 )
 def test_an_evenly_spread_count_is_an_input(tmp_path, name, low, high, is_doubted):

@@ -18,6 +18,7 @@ COLUMNS = {
 
 
 def write(path, first_line, names):
+    """Write `first_line`, followed by random rows of the COLUMNS in `names`. Return a list with the one file."""
     draw = random.Random(0)
     rows = (",".join(COLUMNS[name](draw) for name in names) for _ in range(400))
     path.write_text("\n".join([first_line, *rows]) + "\n")
@@ -28,7 +29,8 @@ def write(path, first_line, names):
     "header", ["airbag,sex,age,dead", "age,airbag,smoker,dead", "sex,dead", "surname,age,airbag,dead"]
 )
 def test_columns_may_be_named_after_one_of_their_levels(tmp_path, header):
-    table = propose(write(tmp_path / "site.csv", header, header.split(",")), "dead", "additive", "").table
+    files = write(tmp_path / "site.csv", header, header.split(","))
+    table = propose(files, target="dead", model="additive", person="").table
     assert table.columns["dead"].levels == ("alive", "dead")
 
 
@@ -43,4 +45,4 @@ def test_columns_may_be_named_after_one_of_their_levels(tmp_path, header):
 )
 def test_a_first_row_of_data_is_refused(tmp_path, first_line, names):
     with pytest.raises(TaskError, match="row of data"):
-        propose(write(tmp_path / "site.csv", first_line, names.split(",")), "dead", "additive", "")
+        propose(write(tmp_path / "site.csv", first_line, names.split(",")), target="dead", model="additive", person="")

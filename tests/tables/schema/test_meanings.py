@@ -47,17 +47,17 @@ def draft(tmp_path):
 
 
 @pytest.mark.parametrize("unit", ["s", "ms", "us", "ns"])
-def test_a_duration_is_read_in_days_whatever_its_ticks(draft, tmp_path, unit):
+def test_a_duration_is_read_in_days_whatever_its_stored_unit(draft, tmp_path, unit):
     stay = pd.to_timedelta(DAYS, unit="D").astype(f"timedelta64[{unit}]")
     settings = draft(RegressionRequest(time="stay", event="y"), stay=stay).settings
-    # A tick is the unit in which the file stores a duration. A site's own conversion factor must not apply to the days.
+    # A site may have declared a factor to convert the stored unit. That factor must not apply to the days.
     converted = Source.of(tmp_path / "a.parquet", FileFormat(columns={"stay": {"factor": 1e-9}}))
     assert read_split(converted, settings.table).training.values["stay"].tolist() == DAYS.tolist()
     assert 400 < settings.table.survival.grid[-1] < 800
-    assert required_version(settings) == "0.4.0"
+    assert required_version(settings) == "0.4.0"  # the first release that reads durations in days
 
 
-def test_older_study_reads_ticks_and_check_reports_it(draft, tmp_path):
+def test_older_study_reads_the_stored_unit_and_check_reports_it(draft, tmp_path):
     table = draft(stay=pd.to_timedelta(DAYS, unit="D").astype("timedelta64[s]")).settings.table
     earlier = table.model_copy(update={"columns": table.columns | {"stay": Numeric(kind="numeric")}})
     assert read_split(tmp_path / "a.parquet", earlier).training.values["stay"][0] == 86_400  # one day in seconds
@@ -119,8 +119,9 @@ def test_level_orders_are_merged_unless_they_conflict():
     ],
 )
 def test_the_event_of_a_known_pair_is_found_in_either_order(pair):
-    levels = pair.split("/")
-    assert find_event(levels) == find_event(levels[::-1]) == levels[0]
+    event, other = pair.split("/")
+    assert find_event([event, other]) == event
+    assert find_event([other, event]) == event
 
 
 @pytest.mark.parametrize("request_", [GLM, PredictionRequest()])
@@ -143,7 +144,7 @@ def test_an_impossible_event_is_refused(draft, target, message):
         ({"drug": 400, "placebo": 200}, "placebo"),
         ({"current": 300, "former": 200, "never": 100}, "never"),
         ({"I": 100, "II": 300, "III": 200}, "I"),
-        ({"I": 20, "II": 380, "III": 200}, "II"),
+        ({"I": 20, "II": 380, "III": 200}, "II"),  # the first stage is too rare
         ({"40-59": 300, "60+": 200, "<40": 100}, "<40"),
         ({"no": 30, "yes": 570}, "no"),
     ],

@@ -30,6 +30,7 @@ def write(path, header, rows):
 
 
 def visits(person, count, generator):
+    """Return `count` random rows of one person, with the columns id, age, ph, ward and y."""
     rows = patients(count, generator).values
     return [[person, age, ph, "abc"[ward], y] for age, ph, ward, y in zip(*rows.values(), strict=True)]
 
@@ -64,11 +65,10 @@ def test_removing_a_person_moves_every_sum_by_at_most_the_bound(tmp_path, genera
     assert (largest_moves <= 1).all()
     # Some of the eight persons are trained on and others are held out, so the sum of every round must have moved.
     assert (largest_moves > 0.3).all()
-    unweighted = [
-        learner.row_sum(0, states[0], read_split(path, settings.table)) for path in (file, tmp_path / "without.csv")
-    ]
+    unweighted_with = learner.row_sum(0, states[0], read_split(file, settings.table))
+    unweighted_without = learner.row_sum(0, states[0], read_split(tmp_path / "without.csv", settings.table))
     if count > 1:
-        assert np.linalg.norm(unweighted[0] - unweighted[1]) > 2, "without weights per person, the bound is exceeded"
+        assert np.linalg.norm(unweighted_with - unweighted_without) > 2, "unweighted rows exceed the bound"
 
 
 def test_persons_are_held_out_whole_and_anonymous_rows_dropped(tmp_path):
@@ -147,6 +147,7 @@ def test_missing_header_is_refused_without_quoting_the_row(tmp_path, generator):
     with pytest.raises(TaskError, match="header") as refusal:
         propose([write(tmp_path / "a.csv", None, rows)])
     assert "P7001" not in str(refusal.value)
+    # A first line of years is a header, although it holds numbers.
     years = [[*generator.normal(50, 9, 3).round(1), n % 2] for n in range(200)]
     table = propose([write(tmp_path / "b.csv", ["2019", "2020", "2021", "y"], years)]).table
     assert set(table.features) == {"2019", "2020", "2021"}
@@ -176,6 +177,7 @@ def test_unit_person_needs_a_valid_person_column(sections, named):
 
 
 def test_measurements_are_not_taken_for_persons_or_identifiers(tmp_path):
+    # The names resemble identifiers, but "PT" can also be a prothrombin time, and "cell_number" a count of cells.
     rows = [[11 + row % 40, row % 50 / 4, row % 35 * 3, row % 2] for row in range(400)]
     table = propose([write(tmp_path / "a.csv", ["PT", "member", "cell_number", "y"], rows)]).table
     assert table.person is None
@@ -201,9 +203,12 @@ def test_generic_identifier_is_the_person_column(tmp_path, column):
 
 @pytest.mark.parametrize(("repeats", "person", "warns"), [(8, None, True), (1, None, False), (8, "", False)])
 def test_unused_repeating_identifier_warns(tmp_path, repeats, person, warns):
+    """With `person=""`, the user has declined a person column, and so needs no warning."""
     rows = [[13 * (n // repeats), n % 17, n % 2] for n in range(400)]
     files = [write(tmp_path / name, ["mother_id", "age", "y"], rows) for name in ("a.csv", "b.csv")]
-    assert ("up to 8 rows" in propose(files, person=person).doubtful.get("mother_id", "")) == warns
+    doubt = propose(files, person=person).doubtful.get("mother_id", "")
+    has_warning = "up to 8 rows" in doubt
+    assert has_warning == warns
 
 
 @pytest.mark.parametrize(("rare", "kind"), [(1, "category"), (731, "numeric")])

@@ -17,4 +17,5 @@ def test_any_name_and_category_reads_back(name):
     }
     written = {"task": "regression", "target": "y", "model": "linear", "learned": [name], "columns": columns}
     table = Table.model_validate_json(json.dumps(written))
-    assert Table.model_validate_json(json.dumps(tomllib.loads(format_table_section(table))["table"])) == table
+    read_back = tomllib.loads(format_table_section(table))["table"]
+    assert Table.model_validate_json(json.dumps(read_back)) == table

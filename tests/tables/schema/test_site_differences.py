@@ -43,7 +43,8 @@ def test_one_sites_digits_and_anothers_booleans_become_two_levels(tmp_path, spel
     files = [write_site(tmp_path / "digits", ("0", "1")), write_site(tmp_path / "words", spelling)]
     proposal = propose(files)
     assert proposal.table.columns["smoker"].levels == proposal.table.classes == levels
-    assert ("1 is read as yes" in proposal.doubtful.get("smoker", "")) == needs_confirming
+    asks_to_confirm = "1 is read as yes" in proposal.doubtful.get("smoker", "")
+    assert asks_to_confirm == needs_confirming
     assert check(files[0], proposal.table).classes == dict.fromkeys(levels, 60)
 
 

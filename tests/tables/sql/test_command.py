@@ -95,6 +95,7 @@ def test_misspelt_quoted_column_is_not_read_as_a_string(extract, database, query
 
 
 def test_sqlite_still_reads_quotes_in_names_texts_and_comments(extract, sqlite):
+    # The two columns are named a"b` and c". The query joins the first, the second, a string, and the second again.
     sqlite.execute("""CREATE TABLE t ("a""b`", [c"]); INSERT INTO t VALUES ('one', 'two')""")
     extract(sqlite.url, """SELECT "a""b`" || [c"] /* " */ || '"x"' || "c\"\"\" AS "x" FROM t -- "y""")
     assert cells() == ['onetwo"x"two']

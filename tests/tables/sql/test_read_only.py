@@ -174,6 +174,7 @@ def test_duckdb_reads_other_files_and_spills_only_into_scratch(extract, tmp_path
 
 
 def list_account_warnings(extract, database, **account):
+    """Return the key phrases of the warnings about an account. The default account is the administrator's."""
     url = make_url(database.url).set(**account).render_as_string(hide_password=False)
     warnings = extract(url, "SELECT x FROM t").stderr
     return [words for words in ("change the database", "create files", "not be checked") if words in warnings]

@@ -29,7 +29,9 @@ def test_infinite_dates_become_missing_with_a_warning(extract, any_database):
     for kind in ("date", "timestamp", "timestamptz"):
         values = "(VALUES ('infinity'), ('-infinity'), (NULL), ('2024-03-04')) AS v(x)"
         done = extract(any_database.url, f"SELECT x::{kind} AS ended FROM {values}")
-        assert [cell and str(cell)[:10] for cell in cells("ended")] == [None, None, None, "2024-03-04"]
+        *missing, finite = cells("ended")
+        assert missing == [None, None, None]
+        assert str(finite).startswith("2024-03-04")
         assert "column 'ended': 2 of 4" in done.stderr
 
 
@@ -39,7 +41,9 @@ def test_an_interval_that_may_have_years_gets_a_warning(extract, any_database):
     born = "TIMESTAMP '1959-03-04'"
     columns = f"age({now}, {born}) AS lived, INTERVAL '29 days' AS stay, {now}::date - {born}::date AS days"
     done = extract(any_database.url, f"SELECT {columns}")
-    assert [line.split(":")[1] for line in list_value_warnings(done)] == [" column 'lived'"]
+    (warning,) = list_value_warnings(done)
+    _prefix, subject, *_ = warning.split(":")
+    assert subject == " column 'lived'"
     # The interval is 65 years, counted as 360 days each with DuckDB and 365 with PostgreSQL. In fact, 23,742 days pass.
     assert int(cells("lived")[0]) == (23400 if "duckdb" in any_database.url else 23725)
     assert int(cells("days")[0]) == 23742
@@ -84,6 +88,7 @@ def test_an_expression_of_bits_is_the_same_number(extract, mariadb, expression, 
 
 
 def test_bits_that_could_be_digits_are_refused_by_their_column(extract, mariadb):
+    """MariaDB sends stored bits in binary, but computed bits as digits. So the byte b"1" could mean 49 or 1."""
     mariadb.execute("CREATE TABLE t (b BIT(8)); INSERT INTO t VALUES (1)")
     assert "column 'x'" in extract(mariadb.url, "SELECT MAX(b) AS x FROM t", status=1).output
     extract(mariadb.url, "SELECT CAST(MAX(b) AS UNSIGNED) AS x FROM t")

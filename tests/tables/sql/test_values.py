@@ -32,8 +32,8 @@ def test_nulls_in_the_first_batches_do_not_decide_a_columns_type(extract, databa
     extract(database.url, query)
     assert cells() == [None] * 59_998 + ["59999.5", "60000.5"]
     schema = parquet.read_schema("cohort.parquet")
-    for rows in ("n < 10", "n > 59998", "n < 0"):
-        extract(database.url, f"{query} WHERE {rows}")
+    for condition in ("n < 10", "n > 59998", "n < 0"):
+        extract(database.url, f"{query} WHERE {condition}")
         assert parquet.read_schema("cohort.parquet").equals(schema)
 
 
@@ -137,7 +137,8 @@ def test_extract_and_csv_give_the_same_study(extract, database, monkeypatch):
         rows = [[int(cell) if isinstance(cell, bool) else cell for cell in row] for row in rows]
     Path("csv").mkdir()
     with Path("csv/site.csv").open("w", newline="") as file:
-        csv.writer(file).writerows([kinds, *rows])
+        header = list(kinds)
+        csv.writer(file).writerows([header, *rows])
 
     def fit(table):
         with monkeypatch.context() as inside:

@@ -72,7 +72,7 @@ def test_many_sites_and_columns_lengthen_neither_output():
 def test_many_members_lengthen_only_the_warnings_of_a_proposal(tmp_path):
     grove = MemberFolders(tmp_path, [*SITES, "birch"])
     grove.start()
-    for site in SITES[:3]:
+    for site in SITES[:3]:  # so that the summary reports when these members were last seen
         run("client", "run", grove.file(site), "--once")
     output = run("start", "--parent", grove.bucket.url, "--from", "first", "--name", "second").stdout
     summary, _, rest = "\n".join(ending_of(output)).partition("\nwarning: ")
@@ -120,10 +120,12 @@ def test_a_warning_prints_once_in_both_commands(options, warning):
 def test_omitted_setting_warns_of_a_superseded_method(line):
     run("new", "study", "--from", *write_sites("ab"))
     file = Path("study/federation.toml")
-    file.write_text(file.read_text().replace(f"\n{line}\n", "\n"))
+    if line is not None:
+        file.write_text(file.read_text().replace(f"\n{line}\n", "\n"))
     if line == "method = 2":
         file.write_text(file.read_text().replace('holdout = "secret"', ""))
-    warnings = " ".join(start("--task", "table").split()).partition("superseded method")[2]
+    output = " ".join(start("--task", "table").split())
+    _, _, warnings = output.partition("superseded method")
     if line:
         assert line in warnings
     else:
@@ -135,10 +137,7 @@ def test_omitted_setting_warns_of_a_superseded_method(line):
     ("mechanism", "warning"),
     [("dp-sgd", "warning: The noise will probably swamp"), ("ornstein-uhlenbeck", "warning: Nothing will be learned")],
 )
-def test_noise_that_swamps_a_task_is_a_warning(
-    mechanism,
-    warning,
-):
+def test_noise_that_swamps_a_task_is_a_warning(mechanism, warning):
     run("new", "study", "--epsilon", 0.01, "--mechanism", mechanism)
     assert warning in start("--task", "study/task.py")
 

@@ -109,7 +109,8 @@ def test_start_writes_the_same_objects_as_run(finished: Path) -> None:
     url = (finished / "begun").as_uri()
     fedbucket("start", "clinic/federation.toml", "--parent", url, "--task", "clinic/task.py", cwd=finished)
     run = contents(FileStore(finished / "runs" / "clinic" / "buckets" / "parent"))
-    assert contents(FileStore(finished / "begun")).items() <= run.items()
+    for key, data in contents(FileStore(finished / "begun")).items():
+        assert run[key] == data, key
 
 
 def test_status_and_verify_take_the_url_of_a_parent_bucket(finished: Path, tmp_path: Path) -> None:
@@ -158,7 +159,7 @@ def test_killed_run_resumes_to_the_same_model(finished: Path) -> None:
     for model_count in (1, 3):
         process = subprocess.Popen(command, cwd=finished, stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
         deadline = time.monotonic() + PATIENCE
-        while not (models.exists() and len(list(models.iterdir())) >= model_count) and time.monotonic() < deadline:
+        while len(list(models.glob("*"))) < model_count and time.monotonic() < deadline:
             time.sleep(0.005)
         os.kill(process.pid, signal.SIGKILL)
         process.wait()
@@ -183,7 +184,7 @@ def interrupted(
             for _ in range(2):
                 os.killpg(process.pid, signal_number)  # as a terminal does: to the workers as well
                 time.sleep(0.1)
-            message = process.communicate(timeout=PATIENCE)[1]
+            _, message = process.communicate(timeout=PATIENCE)
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
@@ -220,9 +221,7 @@ def test_ctrl_c_stops_training_and_the_run_resumes(finished: Path) -> None:
 
 
 @pytest.mark.lengthy
-def test_run_resumes_after_a_write_error(
-    tmp_path: Path,
-) -> None:
+def test_run_resumes_after_a_write_error(tmp_path: Path) -> None:
     federation = new_federation(tmp_path)
     blocking_file = tmp_path / "runs/clinic/private/hospital-c/clinic/releases"
     blocking_file.parent.mkdir(parents=True)
@@ -320,7 +319,9 @@ def test_duplicate_client_id_names_both_files(tmp_path: Path) -> None:
 def test_a_client_that_pinned_other_settings_stops_the_run(tmp_path: Path) -> None:
     federation = new_federation(tmp_path)
     client = federation.parent / "clients" / "hospital-b.toml"
-    client.write_text(client.read_text().replace('# settings_sha256 = "…"  ', f'settings_sha256 = "{"0" * 64}" #'))
+    wrong_digest = "0" * 64
+    # Uncomment the template's setting. The final "#" keeps the rest of its line a comment.
+    client.write_text(client.read_text().replace('# settings_sha256 = "…"', f'settings_sha256 = "{wrong_digest}" #'))
     assert "hospital-b does not agree" in fedbucket("run", federation, cwd=tmp_path, status=1).stderr
 
 

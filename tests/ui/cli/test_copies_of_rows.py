@@ -31,7 +31,7 @@ def hold(**options):
             print("ready", flush=True)
             input()
         finally:
-            signal.raise_signal(signal.SIGHUP)  # a closing terminal sends a second one
+            signal.raise_signal(signal.SIGHUP)  # a closing terminal sends a further signal during the cleanup
             print("unwound")
 
 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -39,7 +39,7 @@ for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
 if sys.argv[1] == "SIG_DFL":
     signal.signal(signal.SIGINT, signal.default_int_handler)
 load_command("settings").callback = hold
-main(["settings", sys.executable])
+main(["settings", sys.executable])  # the argument only has to be an existing file
 """
 
 
@@ -129,9 +129,10 @@ def test_table_is_downloaded_only_into_client_scratch(tmp_path, monkeypatch, com
     bucket = open_store((tmp_path / "bucket").as_uri())
     bucket.create("a.csv", rows.encode())
     copies = []
+    real_fetch = data.fetch
 
-    def fetch_from_folder(_, name, cache, fetch=data.fetch):
-        copies.append(fetch(bucket, name, cache))
+    def fetch_from_folder(_, name, cache):
+        copies.append(real_fetch(bucket, name, cache))
         return copies[-1]
 
     monkeypatch.setattr(data, "open_store", lambda *_: bucket)

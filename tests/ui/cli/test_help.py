@@ -31,7 +31,7 @@ def list_commands_in(modules):
 
 
 def completing(typed):
-    """Return the variables with which bash asks for the completions of the last word."""
+    """Return the variables with which bash asks to complete the last word. Each answer has the form "plain,WORD"."""
     words = f"fedbucket {typed}"
     return {"_FEDBUCKET_COMPLETE": "bash_complete", "COMP_WORDS": words, "COMP_CWORD": str(words.count(" "))}
 
@@ -83,7 +83,8 @@ def test_help_lists_every_command_under_its_role(width):
     sections = {part.partition(":")[0]: " ".join(part.split()) for part in output.split("\n\n")}
     for role, names in ROLES.items():
         for name in names:
-            assert f" {name} {inspect.cleandoc(load_command(name).help).splitlines()[0]}" in sections[role]
+            summary = inspect.cleandoc(load_command(name).help).splitlines()[0]
+            assert f" {name} {summary}" in sections[role]
 
 
 def test_a_group_lists_only_its_own_commands():

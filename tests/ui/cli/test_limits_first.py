@@ -26,7 +26,8 @@ CAPPED = """
 import re, resource, sys
 from fedbucket.ui.cli import load_command, main
 
-load_command("new"), load_command("client submit")
+load_command("new")
+load_command("client submit")
 used = 1024 * int(re.search(r"VmData:\\s*(\\d+)", open("/proc/self/status").read())[1])
 resource.setrlimit(resource.RLIMIT_DATA, (used + 2**27, used + 2**27))
 main(sys.argv[1:])
@@ -79,7 +80,7 @@ def test_an_archive_of_another_shape_is_not_expanded(client):
 
 def test_a_tensor_that_is_not_sent_is_not_expanded(client):
     np.savez("trained.npz", w=np.ones(3, np.float32))
-    append_large_array("counter", np.int32)
+    append_large_array("counter", np.int32)  # integer tensors are not sent
     assert "uploaded" in run_capped("client", "submit", client, "trained.npz")
 
 

@@ -388,6 +388,7 @@ def test_typo_gets_a_line_number_and_suggestion(clinic: Path, run_cli: RunCli) -
 
 def test_raising_rounds_needs_no_client_edit(clinic: Path, run_cli: RunCli) -> None:
     change(clinic / "federation.toml", "rounds = 2", "rounds = 21")
+    # A huge tolerance stops the run after its first round, which keeps the test short.
     change(clinic / "federation.toml", "[train]", "[stop]\ntolerance = 1000.0\n\n[train]")
     assert "stopped after 1 round" in run_cli("run", "clinic/federation.toml", status=0)
 
@@ -569,10 +570,10 @@ def test_run_does_not_overwrite_unrelated_files(clinic: Path, run_cli: RunCli, n
 
 
 def test_run_fails_if_its_folder_is_deleted(clinic: Path, run_cli: RunCli, monkeypatch: pytest.MonkeyPatch) -> None:
-    def removed(*_: object) -> None:
+    def remove_run_folder(*_: object) -> None:
         shutil.rmtree("runs/clinic", ignore_errors=True)
 
-    monkeypatch.setattr("fedbucket.local.federation.LocalFederation._deliver", removed)
+    monkeypatch.setattr("fedbucket.local.federation.LocalFederation._deliver", remove_run_folder)
     assert f"{clinic.parent}/runs/clinic is gone" in run_cli("run", "clinic/federation.toml")
 
 
@@ -609,9 +610,9 @@ def test_run_fails_if_the_model_diverges(clinic: Path, run_cli: RunCli) -> None:
         assert "No metric of the last model is a finite number" in run_cli(*command)
 
 
-@pytest.mark.parametrize("first", ["", ZEROS], ids=["drawn", "zeros"])
-def test_run_fails_if_the_model_never_changes(clinic: Path, run_cli: RunCli, first: str) -> None:
-    append(clinic / "task.py", first)
+@pytest.mark.parametrize("initialisation", ["", ZEROS], ids=["random", "zeros"])
+def test_run_fails_if_the_model_never_changes(clinic: Path, run_cli: RunCli, initialisation: str) -> None:
+    append(clinic / "task.py", initialisation)
     append(clinic / "task.py", "\n\ndef train(model, source, round_):\n    pass\n")
     output = run_cli("run", "clinic/federation.toml")
     assert "No round changed the model: the learning rate is too small, or train() returns what it was given." in output
@@ -744,7 +745,7 @@ def test_run_prunes_updates_beyond_keep_bytes(clinic: Path, run_cli: RunCli) -> 
     assert "4 rounds, 0 bad, 3 pruned" in output
 
 
-def test_simulation_matches_a_run_without_buckets(clinic: Path, run_cli: RunCli) -> None:
+def test_simulation_gives_the_same_model_and_has_no_buckets(clinic: Path, run_cli: RunCli) -> None:
     run_cli("run", "clinic/federation.toml", status=0)
     run_cli("run", "clinic/federation.toml", "--simulate", "--out", "runs/simulated", status=0)
     model, simulated = (Path("runs", run, "model.safetensors").read_bytes() for run in ("clinic", "simulated"))
@@ -795,7 +796,9 @@ def test_conflicting_options_are_refused(clinic: Path, run_cli: RunCli) -> None:
 
 def test_many_overrides_give_a_short_folder_name(clinic: Path, run_cli: RunCli) -> None:
     changes = ["train.momentum=0.123456789", "train.learning_rate=0.123456789", "stop.tolerance=0.000123456789"]
-    options = [part for change in [*changes, "round.deadline=7200"] for part in ("--set", change)]
+    options = []
+    for assignment in [*changes, "round.deadline=7200"]:
+        options += ["--set", assignment]
     run_cli("run", "clinic/federation.toml", *options, status=0)
     (folder,) = Path("runs").iterdir()
     assert len(folder.name) < 120

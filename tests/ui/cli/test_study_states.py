@@ -40,7 +40,7 @@ def grove(tmp_path_factory):
         grove.sweep("birch")
         return settings
 
-    start("unapproved", "alder", terms={"wait": 1})
+    start("unapproved", "alder", terms={"wait": 1})  # the wait for birch's approval ends after one second
     start("finished", "alder", "birch")
     start("again", "alder", "birch", privacy=PRIVACY | {"epsilon": 8.0})
     start("counts", "alder", "birch", table=TABLE | {"model": "statistics"}, rounds=1)
@@ -137,7 +137,7 @@ def test_a_member_sees_its_decisions_and_reservations(grove):
     assert decisions["grove.waiting"] == "undecided"
     assert decisions["grove.running"] == "approved"
     ledger = read_json("privacy", "ledger", grove.file("birch"))
-    assert ledger["reserved_rounds"] == listed["budget"]["reserved_rounds"] == {"grove.running": 4}
+    assert ledger["reserved_rounds"] == listed["budget"]["reserved_rounds"] == {"grove.running": 4}  # 1 of 5 is spent
     assert ledger["epsilon_spent"] < ledger["epsilon_with_reservations"]
     # The final model is evaluated for each of the two studies that fitted one.
     assert text(run("client", "evaluate", grove.file("birch"))).count(", model 5:") == 2
@@ -151,7 +151,8 @@ def test_largest_affordable_epsilon_is_tight(tmp_path):
     for study, epsilon, fits in (("fits", largest, True), ("beyond", largest + 0.02, False)):
         rounds = grove.start(study, privacy=PRIVACY | {"epsilon": epsilon}).total_rounds
         cost = read_json("approve", grove.file("alder"), study, "--show")["cost"]
-        assert (cost["affordable_rounds"] == rounds) == fits
+        is_affordable = cost["affordable_rounds"] == rounds
+        assert is_affordable == fits
 
 
 def test_a_relayed_member_learns_that_its_update_was_rejected(tmp_path):

@@ -48,11 +48,12 @@ class Person:
     def reach(self, control):
         """Focus a control, by clicking it or by pressing Tab until it has the focus."""
         if self.has_mouse:
-            return control.click()
+            control.click()
+            return
         for _ in range(_MAX_TAB_PRESSES):
             self.page.keyboard.press("Tab")
             if control.evaluate("element => element === document.activeElement"):
-                return None
+                return
         raise AssertionError(f"Tab does not reach {control}")
 
     def press(self, control, key="Enter"):
@@ -60,11 +61,11 @@ class Person:
         if not self.has_mouse:
             self.page.keyboard.press(key)
 
-    def follow(self, role, name, is_checked=True):
-        """Activate a link or button, wait for the next page, and run `check` on it if `is_checked`."""
+    def follow(self, role, name, check_page=True):
+        """Activate a link or button, wait for the next page, and run `check` on it if `check_page`."""
         with self.page.expect_navigation():
             self.press(self.page.get_by_role(role, name=name, exact=isinstance(name, str)))
-        if is_checked:
+        if check_page:
             self.check()
 
     def type(self, label, text):
@@ -106,11 +107,11 @@ def test_member_approves_and_scores_by_keyboard(browser, folders):  # noqa: F811
         page.get_by_role("heading", name="Methods").wait_for()  # the page becomes the report by itself
         person.check()
         person.follow("link", "Score a case or a file")
-        person.type("smoker", "y")
+        person.type("smoker", "y")  # selects "yes"
         person.follow("button", "Score the case")
         assert "against an average of" in page.inner_text(".answer")
-        person.follow("link", "Study grove.first", is_checked=False)
-        person.follow("link", "Score a case or a file", is_checked=False)
+        person.follow("link", "Study grove.first", check_page=False)
+        person.follow("link", "Score a case or a file", check_page=False)
         # Lower the page's upload limit to 0, so that a file of one byte is too large.
         page.get_by_label("Table").set_input_files({"name": "a.csv", "mimeType": "", "buffer": b"x"})
         page.get_by_label("Table").evaluate(
@@ -143,11 +144,11 @@ def test_the_coordinator_derives_and_stops_a_study_with_a_keyboard(browser, fold
         person.follow("button", "Propose the study")
         person.follow("link", "New study")
         person.reach(person.page.get_by_role("radio", name="Count"))
-        person.page.keyboard.press("ArrowRight")
+        person.page.keyboard.press("ArrowRight")  # selects the next kind of study, a baseline table
         person.type("Purpose", "Who are they?")
         person.follow("button", "Check the study")
         assert "Baseline table grove.baseline" in person.page.inner_text(".kind")
-        person.follow("link", "Studies", is_checked=False)
+        person.follow("link", "Studies", check_page=False)
         person.page.goto(f"{person.page.url}studies/grove.second")
         person.follow("link", "Stop")
         person.follow("button", "Stop the study")
@@ -216,26 +217,26 @@ def test_six_studies_run_without_the_command_line(browser, tmp_path):  # noqa: F
         member = Person(context, member_console.link, has_mouse=True)
         for number, (kind, purpose, choices, unticked, answer) in enumerate(STUDIES):
             is_first = number == 0
-            coordinator.follow("link", "New study", is_checked=is_first)
+            coordinator.follow("link", "New study", check_page=is_first)
             if is_first:
                 coordinator.page.get_by_label("Invitation or draft").set_input_files(hospitals.invitation)
                 coordinator.follow("button", "Use this file")
             fill_in(coordinator.page, kind, purpose, choices, unticked)
-            coordinator.follow("button", "Check the study", is_checked=kind == "Odds ratios")
-            coordinator.follow("button", "Propose the study", is_checked=False)
+            coordinator.follow("button", "Check the study", check_page=kind == "Odds ratios")
+            coordinator.follow("button", "Propose the study", check_page=False)
             study = coordinator.page.inner_text("h1").removesuffix(" is proposed")
 
-            member.follow("link", "Studies", is_checked=False)
-            member.follow("button", re.compile("^Review by"), is_checked=False)
+            member.follow("link", "Studies", check_page=False)
+            member.follow("button", re.compile("^Review by"), check_page=False)
             assert len(member.page.evaluate(_WORDS_IN_VIEW)) <= 150
             assert "Weaker" not in member.page.inner_text(".split")
             if is_first:
                 member.type("fingerprint", hospitals.members.fingerprint)
             member.type("Your name", "Dr Ash")
-            member.follow("button", "Approve", is_checked=False)
+            member.follow("button", "Approve", check_page=False)
             hospitals.finish(study)
-            member.follow("link", "Studies", is_checked=False)
-            member.follow("link", purpose, is_checked=False)
+            member.follow("link", "Studies", check_page=False)
+            member.follow("link", purpose, check_page=False)
             assert answer in member.page.inner_text(".answer")
         assert member.errors == coordinator.errors == []
         member.follow("link", "Studies")

@@ -26,7 +26,10 @@ def folders(tmp_path_factory):
     40 % of the smokers and 5 % of the others are sick, which is 8.5 % of all rows. Every sickness starts on day 1.
     """
     folders = MemberFolders(tmp_path_factory.mktemp("cases"), clients=("birch",))
-    rows = ["yes,yes,1,c,9"] * 80 + ["yes,no,9,b,9"] * 120 + ["no,yes,1,c,4"] * 90 + ["no,no,9,a,4"] * 1710
+    rows = ["yes,yes,1,c,9"] * 80  # sick smokers
+    rows += ["yes,no,9,b,9"] * 120  # healthy smokers
+    rows += ["no,yes,1,c,4"] * 90  # sick non-smokers
+    rows += ["no,no,9,a,4"] * 1710  # healthy non-smokers
     (folders.root / "birch/rows.csv").write_text("\n".join(["smoker,sick,days,grade,cost", *rows]))
     return folders
 
@@ -39,6 +42,7 @@ def score(folders, study, table, **fields):
 
 
 def read_risk(page):
+    """Return the case's risk and the average risk, in percent."""
     match = re.search(r"estimated risk is (\d+) % , against an average of (\d+) %", page)
     return int(match[1]), int(match[2])
 
@@ -88,7 +92,7 @@ def test_a_survival_model_gives_the_risk_at_its_horizon(folders):
     smoker, _ = score(
         folders, "times", GLM | {"model": "survival", "survival": survival, "columns": columns}, horizon=5
     )
-    assert read_risk(smoker) == pytest.approx((40, 8.5), abs=4.5)  # all events are tied
+    assert read_risk(smoker) == pytest.approx((40, 8.5), abs=4.5)  # only approximate, as all events fall on one day
     assert "by days = 5" in smoker
 
 
@@ -117,7 +121,7 @@ def test_case_outside_the_criteria_gets_a_warning(folders):
     page, _ = score(folders, "ranges", table, input1="")  # the first input is the cost, so this case has a cost of 1
     assert "The model knows" not in page
     assert "This case does not meet" in page
-    assert "1 of 1" not in page
+    assert "1 of 1" not in page  # the warning for a file counts its rows, which would be odd for one case
 
 
 def test_case_shows_site_effect_and_pairs(tmp_path):

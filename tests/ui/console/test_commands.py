@@ -25,8 +25,9 @@ def test_client_run_serves_the_console_until_it_ends(folders, monkeypatch, capsy
         return 0
 
     monkeypatch.setattr("fedbucket.ui.cli.client.client_run._participate", participate)
-    with pytest.raises(SystemExit, match="0"):
+    with pytest.raises(SystemExit) as exited:
         main(["client", "run", str(folders.file("alder")), "--console"])
+    assert exited.value.code == 0
     assert "Studies of alder" in seen["page"]
     socket.create_server(("127.0.0.1", urlsplit(seen["link"]).port)).close()  # the port is free again
 
@@ -48,4 +49,5 @@ def test_the_example_ends_its_parties_on_sigterm(monkeypatch):
         console.main(["--no-browser"], standalone_mode=False)
     finally:
         signal.signal(signal.SIGTERM, before)
-    assert [root.exists() for root in ended] == [False]
+    (root,) = ended
+    assert not root.exists()

@@ -27,7 +27,7 @@ def test_coordinator_follows_and_stops_a_study(folders, coordinator):
     run("parent", "run", "--parent", folders.bucket.url, "--once")
     folders.sweep("alder")
     assert "Waiting for the update of birch" in text(coordinator.get())
-    assert "live.js" in coordinator.get().text
+    assert "live.js" in coordinator.get().text  # the script that refreshes the page of a running study
     assert [coordinator.post("stop").status_code for _ in range(2)] == [200, 409]
     assert read_json("status", "--parent", folders.bucket.url)["finished"] == "stopped"
     assert "live.js" not in coordinator.get().text
@@ -68,7 +68,7 @@ def test_a_wrong_change_returns_the_form_with_the_problem(folders, coordinator, 
     page = coordinator.post("derive", **FORM | wrong)
     assert page.status_code == 422
     assert 'role="alert"' in page.text
-    assert 'value="2"' in page.text
+    assert 'value="2"' in page.text  # the ε that was typed is kept
 
 
 def test_a_field_and_a_setting_that_differ_are_refused(folders, coordinator):

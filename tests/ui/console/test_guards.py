@@ -1,5 +1,6 @@
 """The console's access control and browser protections, each tested against a console that the test starts."""
 
+import secrets
 from http.client import HTTPConnection
 from urllib.parse import urlsplit
 
@@ -26,7 +27,7 @@ def list_addresses(visitor, method):
 def test_every_page_needs_the_cookie(alder, coordinator):
     for visitor in (alder, coordinator):
         stranger = visitor.app.test_client()
-        stranger.set_cookie(COOKIE, visitor.guard.csrf_token)
+        stranger.set_cookie(COOKIE, visitor.guard.csrf_token)  # a wrong value: the CSRF token must not sign anyone in
         answers = [stranger.get(url) for url in ["/", "/?secret=é", *list_addresses(visitor, "GET")]]
         form = {"csrf": visitor.guard.csrf_token}
         answers += [stranger.post(url, data=form, headers=ORIGIN) for url in list_addresses(visitor, "POST")]
@@ -61,7 +62,7 @@ def test_a_declared_proxy_is_answered_with_a_secure_cookie(folders):
     answer = visitor.browser.get(f"/?secret={visitor.guard.secret}", headers={"Host": "console.example.org"})
     assert "; Secure" in answer.headers["Set-Cookie"]
     with pytest.raises(SettingsError, match="https"):
-        Guard(str, "http://console.example.org")
+        Guard(secrets.token_urlsafe, "http://console.example.org")
 
 
 @pytest.mark.parametrize(
@@ -111,10 +112,11 @@ def test_an_invalid_study_name_is_not_found(alder):
 
 def test_server_binds_to_loopback_and_limits_uploads(folders):
     with serve_console(str(folders.file("alder"))) as console:
-        assert console.address[0] == urlsplit(console.link).hostname == "127.0.0.1"
-        connection = HTTPConnection(*console.address, timeout=30)
+        host, port = console.address
+        assert host == urlsplit(console.link).hostname == "127.0.0.1"
+        connection = HTTPConnection(host, port, timeout=30)
         connection.request("POST", "/", headers={"Content-Length": str(REQUEST_LIMIT + 1)})
         assert connection.getresponse().status == 413
         connection.close()
-        with pytest.raises(FedbucketError, match="cannot listen"), serve_console("client.toml", console.address[1]):
+        with pytest.raises(FedbucketError, match="cannot listen"), serve_console("client.toml", port):
             pass

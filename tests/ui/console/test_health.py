@@ -83,7 +83,7 @@ def test_a_table_that_is_still_being_written_is_not_read(folders, rows, monkeypa
 
 def test_try_now_retries_at_once(folders, alder, rows, monkeypatch):
     rows.with_name("moved.csv").rename(rows)
-    assert ask_to_retry(alder).status_code == 409
+    assert ask_to_retry(alder).status_code == 409  # no client process is running yet
     answered = []
 
     def fail(*_):
@@ -94,7 +94,7 @@ def test_try_now_retries_at_once(folders, alder, rows, monkeypatch):
 
         def between_polls(number, _):
             answered.append(has_answered(folders))
-            broken.undo()
+            broken.undo()  # only the first attempt fails
             if number == 2:
                 assert "Try now" in text(alder.overview())
                 assert ask_to_retry(alder).status_code == 303

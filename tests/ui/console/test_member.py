@@ -56,7 +56,10 @@ def test_partial_approval_must_confirm_the_current_rounds(tmp_path):
     alder = Visitor(folders.file("alder"))
     rounds = read_json("approve", folders.file("alder"), "--show")["cost"]["affordable_rounds"]
     total = read_json("status", folders.file("alder"))["rounds"]
-    question = "The budget pays for only {} of {} rounds. Approve those?".format
+
+    def question(affordable, total):
+        return f"The budget pays for only {affordable} of {total} rounds. Approve those?"
+
     assert question(rounds, total) in text(alder.post("review"))
     assert alder.post("approve", **form, confirmed=question(rounds + 1, total)).status_code == 409
     assert alder.post("approve", **form, confirmed=question(rounds, total)).status_code == 200
@@ -75,10 +78,10 @@ def test_a_double_click_approves_once(folders, alder):
     form = approval_form(folders, folders.start())
     with ThreadPoolExecutor(2) as pool:
         responses = pool.map(lambda _: alder.post("approve", **form), range(2))
-        first, second = sorted(responses, key=lambda response: response.status)
-    assert first.status_code == 200
-    assert second.status_code == 409
-    assert "already decided on grove.first: approved" in text(second)
+        accepted, refused = sorted(responses, key=lambda response: response.status_code)
+    assert accepted.status_code == 200
+    assert refused.status_code == 409
+    assert "already decided on grove.first: approved" in text(refused)
     assert len(folders.reservations("alder")) == 1
 
 
@@ -137,7 +140,7 @@ def test_repeated_rows_get_a_question_and_its_consequence(folders, alder):
 
 
 @pytest.mark.parametrize("client", ["alder", "birch"])
-def test_a_member_that_is_too_old_for_a_study_can_decline_it(folders, client):
+def test_a_member_can_decline_a_study_that_needs_a_newer_version(folders, client):
     digest = publish_later(folders, folders.start())
     visitor = Visitor(folders.file(client))
     for page in (visitor.get(study=LATER), visitor.post("review", study=LATER)):

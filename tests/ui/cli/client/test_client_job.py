@@ -57,7 +57,7 @@ def execution(machine: ClientMachine, seconds_a_step: float = 0, **variables: st
 
 def wait_for_exit(process: subprocess.Popen[str]) -> tuple[int, str, str]:
     """Return the exit status, the logged outcome that alerts match, and the whole log."""
-    log = process.communicate(timeout=PATIENCE)[0]
+    log, _ = process.communicate(timeout=PATIENCE)
     return process.returncode, json.loads(log.splitlines()[-1])["outcome"], log
 
 
@@ -77,7 +77,8 @@ def test_duplicate_messages_cause_one_training(machine: ClientMachine) -> None:
 
         def executions_due(running: int) -> int:
             """Return how many executions the azure-queue scaler would start, with a limit of one at a time."""
-            return max(0, min(1, tickets.length) - running)
+            wanted = min(1, tickets.length)
+            return max(0, wanted - running)
 
         tickets.put("a ticket's event")
         tickets.put("the same event, again")
@@ -126,7 +127,8 @@ def test_doctor_expects_no_event_for_a_scheduled_job(tmp_path: Path) -> None:
         status, outcome, log = run(machine, CLOUD_RUN_JOB="alder-job")
         assert (status, outcome) == (0, "done"), log
         verdicts = {finding["check"]: finding["sound"] for finding in json.loads(doctor.result().stdout)}
-    assert (verdicts["timer trigger"], verdicts["event trigger"]) == (True, None)  # None means not checked
+    assert verdicts["timer trigger"] is True
+    assert verdicts["event trigger"] is None  # not checked
 
 
 def test_refused_consent_fails_the_job(machine: ClientMachine, capfd) -> None:
@@ -150,6 +152,7 @@ def test_error_names_an_invalid_queue_url(machine: ClientMachine, capfd) -> None
 
 @pytest.mark.lengthy
 def test_retry_fails_until_the_round_is_answered(machine):
+    """A failed attempt blocks the round until `time_limit` has passed. Until then, a retry must not report success."""
     with pytest.raises(TaskError), attempting(open_store(machine.state), "orchard", 0, time_limit=0):
         raise TaskError("no table")
     status, outcome, log = run(machine)

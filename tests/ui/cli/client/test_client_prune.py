@@ -47,7 +47,7 @@ def federation() -> PrivateFederation:
     return federation
 
 
-def pruned(federation: PrivateFederation) -> list[int]:
+def prune(federation: PrivateFederation) -> list[int]:
     """Prune alder's releases, and return their rounds."""
     state = federation.states["alder"]
     removable = list_removable_releases(state, federation.parent_bucket, "orchard")
@@ -58,13 +58,13 @@ def pruned(federation: PrivateFederation) -> list[int]:
 def test_prune_removes_and_records_only_closed_releases(federation: PrivateFederation) -> None:
     state = federation.states["alder"]
     before = contents(state)
-    assert pruned(federation) == [0, 1]
+    assert prune(federation) == [0, 1]
     after = contents(state)
     assert before.keys() - after.keys() == {release(0), release(1)}
     assert after.keys() - before.keys() == {PRUNING_ENTRY}
     chain = Ledger(state, "data").chain()
     assert chain.pruned == set(list(chain.charges)[:2])
-    assert pruned(federation) == []
+    assert prune(federation) == []
     assert contents(state) == after
     federation.deliver_all()
     assert len(federation.models) == 5, "the initial model, and one model for each of the four rounds"
@@ -73,12 +73,12 @@ def test_prune_removes_and_records_only_closed_releases(federation: PrivateFeder
 def test_the_newest_release_stays_though_its_round_has_closed(federation: PrivateFederation) -> None:
     federation.deliver_all()
     assert federation.finished
-    assert pruned(federation) == [0, 1, 2]
+    assert prune(federation) == [0, 1, 2]
 
 
 def test_reopened_pruned_round_is_refused(federation: PrivateFederation) -> None:
     uploads = federation.uploads()
-    pruned(federation)
+    prune(federation)
     # Roll the parent bucket back to the start of the study, so that round 0 is open again.
     for key in [info.key for info in federation.parent_bucket.list("orchard/")]:
         if not key.endswith(("federation.json", "models/000000.safetensors")):
@@ -98,9 +98,9 @@ def test_interrupted_prune_is_completed_by_the_next(federation: PrivateFederatio
         prune_releases(CrashingStore(state, plan), "data", removable.values())  # type: ignore[arg-type]
     assert plan.crashed
     entries = [info.key for info in state.list(LEDGER)]
-    assert pruned(federation) == [0, 1]
+    assert prune(federation) == [0, 1]
     assert [info.key for info in state.list(LEDGER)] == entries
-    assert pruned(federation) == []
+    assert prune(federation) == []
 
 
 def test_prune_works_without_a_ledger() -> None:

@@ -1,4 +1,7 @@
-"""`fedbucket client run` in real processes: a self-hosted client."""
+"""`fedbucket client run` in real processes: a self-hosted client.
+
+`Participation` is the command's polling loop. With `alone=True`, it assumes that the client has no other process.
+"""
 
 import io
 import json
@@ -43,6 +46,9 @@ from tests.support.servers.emulators import running
 from tests.support.settings import client_settings, federation_settings
 from tests.support.stores.buckets import contents
 
+# The exit status after a signal is 128 plus the signal's number.
+INTERRUPTED = 130
+TERMINATED = 143
 SLEEPING = """
     import sys, time
 
@@ -116,7 +122,7 @@ def test_killed_client_resumes_from_s3(tmp_path: Path, bucket: str):
     assert not any(state.list(keys.releases("orchard")))
     with machine.running("--every", "1") as process:
         wait_until(machine.sweep_parent, process)
-        log = process.communicate(timeout=PATIENCE)[1]
+        _, log = process.communicate(timeout=PATIENCE)
         assert process.returncode == 0, log
     assert re.search(r"round 0 of orchard resumes from checkpoint \d", log)
     assert "orchard: finished after 2 rounds" in log
@@ -131,7 +137,7 @@ def test_client_logs_progress_and_cost_then_exits(tmp_path: Path):
         wait_for_log(process, "orchard: waiting for the first model in file://")
         machine.start()
         wait_until(machine.sweep_parent, process)
-        log = process.communicate(timeout=PATIENCE)[1]
+        _, log = process.communicate(timeout=PATIENCE)
         assert process.returncode == 0, log
     cost = r"ε = [\d.]+ of 4 is spent on 'data' \(unit: one example, add-or-remove; δ = 1e-05\)"
     for expected in (
@@ -203,6 +209,7 @@ def test_once_skips_a_round_in_progress(tmp_path: Path):
     assert status == 0, log
     assert not exists(machine.parent, str(keys.Answer("orchard", "alder", 0))), log
     assert "round 0: started or saved less than 1000 s (time_limit) ago: skipped" in log
+    # A round that no other process has started is trained.
     federation = Federation(federation_settings()).start()
     assert Participation(federation.client("birch"), alone=False).poll()
     assert federation.learners["birch"].calls == [0]
@@ -231,7 +238,7 @@ def test_evaluation_runs_after_all_federations_end():
     participation = Participation(federation.client("birch"), alone=True, at_end=evaluate)
     assert participation.poll()
     assert measured == []
-    assert participation.run_until_done(0)
+    assert participation.run_until_done(every=0)
     assert measured == ["orchard"]
 
 
@@ -266,13 +273,13 @@ def test_duplicate_client_processes_are_logged(caplog: pytest.LogCaptureFixture)
 
 def test_only_task_errors_delay_the_retry():
     federation = Federation(federation_settings()).start()
-    failure: list[Exception] = [TaskError("the disk is full")]
+    failure: Exception | None = TaskError("the disk is full")
     attempts = []
 
     def learn(*_: object) -> Learned:
         attempts.append(federation.clock.now)
-        if failure:
-            raise failure[0]
+        if failure is not None:
+            raise failure
         return Learned({})
 
     participation = Participation(replace(federation.client("birch"), learn=learn), alone=True)
@@ -283,10 +290,10 @@ def test_only_task_errors_delay_the_retry():
     # After a failure, polls skip the round without an error until TIME_LIMIT has passed, so the fourth poll retries.
     assert successes == [False, True, True, False]
     assert len(attempts) == 2
-    failure[0] = StoreUnavailable("no answer")
+    failure = StoreUnavailable("no answer")
     participation = Participation(replace(federation.client("birch"), learn=learn), alone=True)
     assert not participation.poll()
-    failure.clear()
+    failure = None
     assert participation.poll()
     assert len(attempts) == 4
     assert exists(federation.parent_bucket, str(keys.Answer("orchard", "birch", 0)))
@@ -296,9 +303,9 @@ def test_only_task_errors_delay_the_retry():
 @pytest.mark.parametrize(
     ("number", "status", "at"),
     [
-        (signal.SIGTERM, 143, "waiting for the first model"),
-        (signal.SIGINT, 130, "waiting for the first model"),
-        (signal.SIGTERM, 143, "training"),
+        (signal.SIGTERM, TERMINATED, "waiting for the first model"),
+        (signal.SIGINT, INTERRUPTED, "waiting for the first model"),
+        (signal.SIGTERM, TERMINATED, "training"),
     ],
 )
 def test_signal_ends_the_client_cleanly(tmp_path: Path, number: signal.Signals, status: int, at: str):
@@ -311,7 +318,7 @@ def test_signal_ends_the_client_cleanly(tmp_path: Path, number: signal.Signals, 
         if at == "training":
             wait_for_log(process, "the task sleeps")
         process.send_signal(number)
-        log = process.communicate(timeout=PATIENCE)[1]
+        _, log = process.communicate(timeout=PATIENCE)
     assert process.returncode == status
     assert re.search("(interrupted|terminated); .*command", log)
     assert "Traceback" not in log
@@ -333,13 +340,15 @@ def test_a_sigterm_is_not_lost_in_a_write_to_the_log(tmp_path: Path, monkeypatch
             with redirect_stderr(stream), suppress(Exception):  # as a logger does
                 print("a line", file=stream, flush=True)
         finally:
-            raw.write = len  # closing the stream must not raise the signal again
+            raw.write = lambda data: len(data)  # closing the stream must not raise the signal again
         return 0
 
     monkeypatch.setattr(client_run, "_participate", log_a_line)
     before = signal.getsignal(signal.SIGTERM)
     try:
-        assert CliRunner().invoke(client_run.command, [str(ClientMachine(tmp_path, PLAIN).toml)]).exit_code == 143
+        assert (
+            CliRunner().invoke(client_run.command, [str(ClientMachine(tmp_path, PLAIN).toml)]).exit_code == TERMINATED
+        )
     finally:
         signal.signal(signal.SIGTERM, before)
 
@@ -353,9 +362,9 @@ def test_interrupted_executions_give_the_same_model(tmp_path: Path):
     machine.start()
     for execution in range(3):
         with machine.running("--once", seconds_a_step=0.1) as process:
-            wait_for_log(process, "resumes from checkpoint" if execution else "training")
+            wait_for_log(process, "training" if execution == 0 else "resumes from checkpoint")
             process.send_signal(signal.SIGTERM)
-            log = process.communicate(timeout=PATIENCE)[1]
+            _, log = process.communicate(timeout=PATIENCE)
         assert process.returncode == 75, log  # training is paused
         assert "a task's own train() will restart" in log
         assert len(list(open_store(machine.state).list(keys.checkpoints("orchard", 0)))) == execution + 1

@@ -36,7 +36,7 @@ def test_approval_reserves_the_cost_and_reaches_the_parent(grove, client):
         "'sick'",
         "rows.csv",
         "ε = 4 per row, δ = 1e-5",
-        "50 % of the budget, leaving 50 %",
+        "50 % of the budget, leaving 50 %",  # ε does not add up linearly, so the share is not 4/6
     ):
         assert fact in text(result)
     assert "The coordinator sees ours separately" in text(result)
@@ -68,7 +68,7 @@ def test_only_the_right_fingerprint_confirms_a_new_member_list(grove, client):
     grove.start("third", privacy=small)
     refused = run(*command)
     assert refused.exit_code == 1
-    assert stored_approval(grove, client, "third") is None
+    assert stored_approval(grove, client, study="third") is None
     assert "joined: cedar" in text(refused)
 
 
@@ -166,13 +166,14 @@ def test_a_withdrawal_frees_the_reservation_and_reaches_the_parent(grove, client
     assert run("withdraw", grove.file(client), "--yes").exit_code == 1  # nothing is approved yet
     grove.approve(client)
     grove.sweep(client)
-    assert run("withdraw", grove.file(client)).exit_code == 1
+    assert run("withdraw", grove.file(client)).exit_code == 1  # without --yes
     assert len(grove.reservations(client)) == 1
     assert run("withdraw", grove.file(client), "--yes").exit_code == 0
     assert grove.reservations(client) == []
     grove.sweep("birch")
     assert read_decisions(grove.bucket, settings).declined == {client: "withdrawn"}
-    assert run("withdraw", grove.file(client), "first", "--yes").exit_code == 0
+    assert run("withdraw", grove.file(client), "first", "--yes").exit_code == 0  # withdrawing again is harmless
+    # The review explains how to get an approval sheet that records the withdrawal.
     assert "writes one with the withdrawal" in text(run("approve", grove.file(client), "--study", "first", "--show"))
 
 

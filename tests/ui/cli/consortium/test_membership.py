@@ -43,14 +43,14 @@ def test_invite_refuses_a_used_name_and_learned_ranges(parties):
     parties.parent("start federation.toml --task table")
     (parties.root / "parent/learned.toml").write_text(DRAFT.replace("version = 2", 'version = 2\nlearned = ["days"]'))
     before = parties.files()
-    assert "stand-alone" in parties.parent("invite --name readmission", 1)
-    assert "table.learned" in parties.parent("invite learned.toml --name other", 1)
+    assert "stand-alone" in parties.parent("invite --name readmission", status=1)
+    assert "table.learned" in parties.parent("invite learned.toml --name other", status=1)
     assert parties.files() == before
 
 
 def test_join_creates_settings_ledger_and_card(parties):
     table = parties.root / "lyon/rows.csv"
-    write_table(table, 0)
+    write_table(table, seed=0)
     # Rewrite the table with semicolons and decimal commas: the row "3,no" becomes "3,5;no".
     table.write_text(table.read_text().replace(",no", ",5;no").replace(",yes", ",5;yes").replace("days,", "days;"))
     parties.join("lyon")
@@ -59,7 +59,8 @@ def test_join_creates_settings_ledger_and_card(parties):
     assert settings.budget.unit == "example"
     assert 'decimal = ","' in (parties.root / "lyon/client.toml").read_text()
     assert settings.membership_of("cardio").id == parties.members.id
-    assert [path.stat().st_mode & 0o777 for path in (parties.root / "lyon/private/lyon").iterdir()] == [0o700] * 3
+    private_folders = (parties.root / "lyon/private/lyon").iterdir()  # for the state, the approvals and the keys
+    assert [path.stat().st_mode & 0o777 for path in private_folders] == [0o700] * 3
     assert genesis(parties, "lyon").unit == "example"
     assert read_card(parties.card("lyon")).member.examples in (110, 120, 130)  # 150 rows, less a held-out fifth
 
@@ -68,7 +69,7 @@ def test_joining_again_changes_nothing_and_never_the_budget(parties):
     parties.join("lyon")
     before = parties.files()
     assert "Kept the privacy ledger" in parties.join("lyon")
-    assert "budget.epsilon" in parties.join("lyon", "--budget 20", 1)
+    assert "budget.epsilon" in parties.join("lyon", "--budget 20", status=1)
     assert parties.files() == before
 
 
@@ -79,12 +80,12 @@ def test_the_same_data_get_no_second_budget_without_the_flag(parties, how):
     shutil.copy(parties.root / "lyon/rows.csv", parties.root / "new")
     options = ""
     if how == "grown":
-        write_table(parties.root / "lyon/rows.csv", 1, rows=300)
+        write_table(parties.root / "lyon/rows.csv", seed=1, rows=300)
         options = "--data ../lyon/rows.csv"
     elif how == "deleted":
         shutil.rmtree(parties.root / "lyon")
     before = parties.files()
-    assert "already have a privacy ledger" in parties.join("lyon", options, 1, folder="new")
+    assert "already have a privacy ledger" in parties.join("lyon", options, status=1, folder="new")
     assert parties.files() == before
     assert "Opened" in parties.join("lyon", f"{options} --new-ledger", folder="new")
 
@@ -92,13 +93,13 @@ def test_the_same_data_get_no_second_budget_without_the_flag(parties, how):
 def test_reused_state_keeps_its_ledger(parties):
     parties.join("lyon")
     state = "--state ../lyon/private/lyon/state"
-    assert "holds another ledger" in parties.join("lyon", f"{state} --dataset fresh", 1, folder="new")
+    assert "holds another ledger" in parties.join("lyon", f"{state} --dataset fresh", status=1, folder="new")
     parties.join("lyon", state, folder="new")
     assert genesis(parties, "new") == genesis(parties, "lyon")
 
 
 def test_an_existing_client_keeps_its_ledger_agreements_and_comments(parties):
-    write_table(parties.root / "lyon/rows.csv", 0)
+    write_table(parties.root / "lyon/rows.csv", seed=0)
     (parties.root / "lyon/client.toml").write_text(
         f'id = "lyon"  # ours\ndata = "rows.csv"\nstate = "{(parties.root / "state").as_uri()}"\n'
         '[budget]\nunit = "example"\nadjacency = "add-or-remove"\nepsilon = 3.0\ndelta = 1e-6\n'
@@ -120,7 +121,7 @@ def test_an_existing_client_keeps_its_ledger_agreements_and_comments(parties):
 
 def test_data_that_do_not_fit_get_no_card_until_they_are_declared(parties):
     table = parties.root / "lyon/rows.csv"
-    write_table(table, 0)
+    write_table(table, seed=0)
     table.write_text(table.read_text().replace("days", "jours"))
     assert "'days' is missing" in parties.join("lyon", status=1)
     assert sorted(path.name for path in table.parent.iterdir()) == ["client.toml", "rows.csv"]
@@ -142,12 +143,12 @@ DAMAGES = {
 def test_a_damaged_invitation_or_card_changes_nothing(parties, damage):
     parties.join("lyon")
     parties.join("genoa")
-    write_table(parties.root / "basel/rows.csv", 0)
+    write_table(parties.root / "basel/rows.csv", seed=0)
     for path in (parties.invitation, parties.card("lyon")):
         path.write_text(DAMAGES[damage](path.read_text()))
     before = parties.files()
     assert "Ask the coordinator" in parties.join("basel", status=1)
-    assert "Ask the member" in parties.parent(f"admit {parties.card('genoa')} {parties.card('lyon')}", 1)
+    assert "Ask the member" in parties.parent(f"admit {parties.card('genoa')} {parties.card('lyon')}", status=1)
     assert parties.files() == before
 
 
@@ -162,8 +163,8 @@ def test_files_of_a_namesake_consortium_are_refused(parties, tmp_path):
     other.join("genoa")
     parties.join("lyon")
     before = parties.files()
-    assert "another consortium" in parties.parent(f"admit {other.card('genoa')}", 1)
-    assert "another consortium" in parties.run("lyon", f"join {other.invitation}", 1)
+    assert "another consortium" in parties.parent(f"admit {other.card('genoa')}", status=1)
+    assert "another consortium" in parties.run("lyon", f"join {other.invitation}", status=1)
     assert parties.files() == before
 
 
@@ -178,7 +179,7 @@ def test_admit_publishes_one_list_and_prints_its_fingerprint(parties):
 def test_a_grown_table_updates_the_count_and_keeps_the_fingerprint(parties):
     parties.admit("lyon")
     before = parties.members
-    write_table(parties.root / "lyon/rows.csv", 0, rows=400)
+    write_table(parties.root / "lyon/rows.csv", seed=0, rows=400)
     assert "updated" in parties.admit("lyon")
     assert parties.members.fingerprint == before.fingerprint
     assert parties.members.members[0].examples > 2 * before.members[0].examples
@@ -189,9 +190,9 @@ def test_admit_replaces_and_removes_members(parties):
     before = parties.members
     parties.join("lyon", folder="new")
     card = parties.card("lyon", "new")
-    assert "--replace lyon" in parties.parent(f"admit {card}", 1)
-    assert "2 that differ" in parties.parent(f"admit {card} {parties.card('lyon')} --replace lyon", 1)
-    assert "not a member" in parties.parent("admit --remove basel", 1)
+    assert "--replace lyon" in parties.parent(f"admit {card}", status=1)
+    assert "2 that differ" in parties.parent(f"admit {card} {parties.card('lyon')} --replace lyon", status=1)
+    assert "not a member" in parties.parent("admit --remove basel", status=1)
     assert parties.members == before
     assert "Revoke" in parties.parent(f"admit {card} --replace lyon --remove genoa")
     assert parties.members.signing_keys == {"lyon": read_card(card).member.signing_key}

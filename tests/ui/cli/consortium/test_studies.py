@@ -1,5 +1,6 @@
 """`fedbucket stop` and `fedbucket studies`, and finding the agreed settings before the start."""
 
+import errno
 import json
 import os
 
@@ -93,9 +94,11 @@ def test_studies_shows_an_insufficient_budget(site):
 
 
 def test_status_works_with_client_permissions(site, monkeypatch):
-    def scandir(path, unrestricted=os.scandir):
+    unrestricted = os.scandir
+
+    def scandir(path):
         if not any(prefix in str(path) for prefix in ("study/public", "study/updates/lyon")):
-            raise PermissionError(13, "Permission denied", path)
+            raise PermissionError(errno.EACCES, "Permission denied", path)
         return unrestricted(path)
 
     site.start()

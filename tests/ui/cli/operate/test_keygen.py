@@ -38,7 +38,8 @@ def test_key_file_is_private_and_never_overwritten(tmp_path: Path) -> None:
     path = tmp_path / "orchard.key"
     line = invoke("keygen", path).output
     assert path.stat().st_mode & 0o777 == 0o600
-    assert line == f'key = "{public_line(read_key(agreement("orchard.key"), tmp_path, {}))}"\n'
+    key = read_key(agreement("orchard.key"), tmp_path, {})
+    assert line == f'key = "{public_line(key)}"\n'
     private = path.read_text()
     again = invoke("keygen", path)
     assert again.exit_code == 1
@@ -65,7 +66,7 @@ def test_changed_key_changes_the_fingerprints(tmp_path: Path) -> None:
     keys = {client: public_line(key_of(client)) for client in FIVE}
     before = invoke("settings", "--fingerprints", federation(tmp_path, keys)).output.splitlines()
     assert [line.split()[0] for line in before] == ["settings", *FIVE]
-    assert all(re.fullmatch(r"\S+ +(\d{5} ){5}\d{5}", line) for line in before)
+    assert all(re.fullmatch(r"\S+ +(\d{5} ){5}\d{5}", line) for line in before)  # a name, and six groups of five digits
     keys["birch"] = public_line(key_of("somebody else"))
     after = invoke("settings", "--fingerprints", federation(tmp_path, keys)).output.splitlines()
     changed = [line.split()[0] for line, other in zip(before, after, strict=True) if line != other]

@@ -1,6 +1,7 @@
 """`start`, `prune` and `report` on a parent bucket."""
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -16,7 +17,7 @@ from tests.support.federations.federation import Federation
 from tests.support.stores.buckets import contents
 from tests.support.ui.command_line import fedbucket, new_federation
 
-NOISY = """mechanism = "ornstein-uhlenbeck"
+PRIVACY = """mechanism = "ornstein-uhlenbeck"
 unit = "client"
 epsilon = 8.0
 delta = 1e-5
@@ -93,8 +94,8 @@ def test_given_weights_are_published_without_torch(folder: Path) -> None:
 
 
 def test_start_reports_noise_and_refuses_a_tiny_tolerance(folder: Path, tmp_path: Path) -> None:
-    # The "#" comments out the rest of the replaced line.
-    federation = new_federation(tmp_path, **{'mechanism = "none"': NOISY + "#"})
+    federation = new_federation(tmp_path)
+    federation.write_text(re.sub(r'mechanism = "none".*', PRIVACY, federation.read_text()))
     init = ("--init", first_model(folder))
     assert "has an L2 norm of about" in " ".join(run_start(tmp_path, "noisy", *init, "--verbose").stdout.split())
     federation.write_text(federation.read_text() + "\n[stop]\ntolerance = 1e-9\n")
@@ -119,15 +120,18 @@ def test_npz_weights_are_matched_by_name_or_order(folder: Path) -> None:
     run_start(folder, "by-number", "--init", "numbered.npz", "--task", "clinic/task.py")
     for bucket in ("by-name", "by-number"):
         assert (folder / bucket / "clinic/public/models/000000.safetensors").read_bytes() == expected
-    assert "pass --task, which supplies the names" in run_start(folder, "no", "--init", "numbered.npz", status=1).stderr
+    assert (
+        "pass --task, which supplies the names"
+        in run_start(folder, "refused", "--init", "numbered.npz", status=1).stderr
+    )
 
 
 def test_a_pytorch_checkpoint_is_never_unpickled(folder: Path) -> None:
     torch.save(TouchWhenUnpickled(), folder / "checkpoint.pt")
-    error = run_start(folder, "no", "--init", "checkpoint.pt", status=1).stderr
+    error = run_start(folder, "refused", "--init", "checkpoint.pt", status=1).stderr
     assert "weights_only=True" in error
     assert not (folder / "unpickled").exists()
-    assert not (folder / "no").exists()
+    assert not (folder / "refused").exists()
 
 
 class TouchWhenUnpickled:

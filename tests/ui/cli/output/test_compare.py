@@ -25,9 +25,9 @@ def test_only_differing_settings_are_listed() -> None:
 
 
 def test_gain_is_reported_only_on_the_same_test_rows() -> None:
-    write_run("one", 80)
-    write_run("same-rows", 90)
-    write_run("other-rows", 90, answer=31)
+    write_run("one", correct=80)
+    write_run("same-rows", correct=90)
+    write_run("other-rows", correct=90, answer=31)  # another size of the majority class, and so another test set
     runs = json.loads(command_output("compare", "one", "same-rows", "other-rows", "--json"))["runs"]
     gain = runs["same-rows"]["gains_over_the_first"]["accuracy"]
     assert gain["gain"] == pytest.approx(0.1)
@@ -54,14 +54,15 @@ def test_held_out_rows_replace_a_missing_test_set() -> None:
 
 
 def test_epsilon_is_shown_with_unit_and_delta() -> None:
-    write_run("open")
-    write_run("closed", spent=3.25, privacy=PRIVATE)
+    write_run("plain")
+    write_run("private", spent=3.25, privacy=PRIVATE)
     write_run("tighter", spent=1.5, privacy=PRIVATE | {"epsilon": 2.0})
-    lines = command_output("compare", "open", "closed", "tighter").splitlines()
-    _header, open_row, closed_row, *_ = lines
-    assert "no guarantee" in open_row
-    assert closed_row.split("  ")[-3:] == ["3.25 spent", "one example, add-or-remove", "1e-6"]
-    assert [line.split()[0] for line in lines if " privacy." in line][-2:] == ["privacy.time", "privacy.unit"]
+    lines = command_output("compare", "plain", "private", "tighter").splitlines()
+    _header, plain_row, private_row, *_ = lines
+    assert "no guarantee" in plain_row
+    assert private_row.split("  ")[-3:] == ["3.25 spent", "one example, add-or-remove", "1e-6"]
+    differing_privacy_settings = [line.split()[0] for line in lines if " privacy." in line]
+    assert differing_privacy_settings[-2:] == ["privacy.time", "privacy.unit"]
     assert any("privacy.delta" in line for line in lines)
 
 

@@ -29,8 +29,12 @@ def site(rows, ages, seed):
 
 # Of the 590 rows, 90 are under 18 and 63 have no outcome, which leaves 437. Ten of those have no dose, so a regression
 # uses 427.
-SITES = {"north": site(300, (18, 90), 0), "south": site(200, (18, 90), 1), "young": site(90, (1, 18), 2)}
-SITES["north"].loc[:62, "ill"] = None
+SITES = {
+    "north": site(rows=300, ages=(18, 90), seed=0),
+    "south": site(rows=200, ages=(18, 90), seed=1),
+    "young": site(rows=90, ages=(1, 18), seed=2),
+}
+SITES["north"].loc[:62, "ill"] = None  # `loc` includes the end of a slice
 SITES["south"].loc[:9, "dose"] = None
 
 
@@ -65,7 +69,7 @@ def test_exact_regression_accounts_for_every_row(invoke, caplog):
     assert "missing or not valid (ill) 63" in printed
     assert "are left out (73 rows)" in printed
     flow = json.loads(Path("runs/s/summary.json").read_text(encoding="utf-8"))["row_flow"]
-    assert {fate: count["value"] for fate, count in flow["counts"].items() if count["value"]} == {
+    assert {status: count["value"] for status, count in flow["counts"].items() if count["value"]} == {
         "excluded": 90,
         "without_outcome": 63,
         "incomplete": 10,
@@ -105,9 +109,9 @@ def test_exact_baseline_table_matches_pandas(invoke):
 def test_private_statistics_count_used_and_excluded_rows(invoke):
     invoke(*NEW)
     counts = json.loads(invoke("statistics", "s/federation.toml", "--epsilon", "4", "--json"))["row_flow"]["counts"]
-    for fate, exact in {"used": 437, "excluded": 90, "without_outcome": 63}.items():
-        assert counts[fate]["value"] == pytest.approx(exact, abs=6 * counts[fate]["error"])
-        assert counts[fate]["error"] < 8
+    for status, exact in {"used": 437, "excluded": 90, "without_outcome": 63}.items():
+        assert counts[status]["value"] == pytest.approx(exact, abs=6 * counts[status]["error"])
+        assert counts[status]["error"] < 8
     assert "Flow of rows" in Path("runs/s/statistics.html").read_text(encoding="utf-8")
 
 

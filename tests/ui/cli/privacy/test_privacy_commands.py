@@ -43,7 +43,7 @@ clip_norm = 1.0
 id = "hospital-a"
 examples = 1200
 """
-Z = 3.28759  # the noise multiplier for 30 rounds at ε = 8 and δ = 1e-5
+MULTIPLIER = 3.28759  # the noise multiplier for 30 rounds at ε = 8 and δ = 1e-5
 UNIT = "unit: one example, add-or-remove; δ = 1e-05"
 
 
@@ -92,10 +92,10 @@ def test_ledger_forecasts_the_cost_of_a_federation(tmp_path: Path, client: Path)
         "  one more ε = 1.1491: within the budget",
         "  all 30   ε = 8.0000: within the budget",
     ]
-    charge(client, federation, range(2), multiplier=Z)
+    charge(client, federation, range(2), multiplier=MULTIPLIER)
     lines = run_privacy("ledger", client, "--federation", federation).splitlines()
     assert lines[1:3] == [
-        f"  spent    ε = {gaussian_epsilon([Z] * 2):.4f} of 8 granted",
+        f"  spent    ε = {gaussian_epsilon([MULTIPLIER] * 2):.4f} of 8 granted",
         "           2 rounds of readmission",
     ]
     assert "93 % of the budget" in " ".join(lines[3].split())  # two of 30 equal rounds are spent
@@ -103,7 +103,10 @@ def test_ledger_forecasts_the_cost_of_a_federation(tmp_path: Path, client: Path)
     other = write_settings(tmp_path, "other.toml", FEDERATION.replace("readmission", "triage"))
     lines = run_privacy("ledger", client, "--federation", other).splitlines()
     assert lines[4].endswith("within the budget")
-    assert lines[5] == f"  all 30   ε = {gaussian_epsilon([Z] * 32):.4f}: beyond the budget: the site would skip rounds"
+    assert (
+        lines[5]
+        == f"  all 30   ε = {gaussian_epsilon([MULTIPLIER] * 32):.4f}: beyond the budget: the site would skip rounds"
+    )
     forecast = json.loads(run_privacy("ledger", client, "--federation", other, "--json"))
     assert forecast["rounds_left"] == 30
     assert forecast["epsilon_with_one_more_round"] < forecast["epsilon_budget"] < forecast["epsilon_with_all_rounds"]
@@ -121,9 +124,9 @@ def test_costs_of_different_units_are_never_added(tmp_path: Path, client: Path):
 
 def test_large_delta_causes_a_warning():
     command = ["calibrate", "--unit", "example", "--examples", 1000, "--learning-rate", 0.1, "--clip-norm", 1]
-    command += ["--epsilon", 4, "--rounds", 3, "--delta"]
-    assert "warning: δ is not below 1/1000" in run_privacy(*command, 1e-3)
-    assert "warning" not in run_privacy(*command, 1e-4)
+    command += ["--epsilon", 4, "--rounds", 3]
+    assert "warning: δ is not below 1/1000" in run_privacy(*command, "--delta", 1e-3)
+    assert "warning" not in run_privacy(*command, "--delta", 1e-4)
 
 
 def test_accounting_cache_is_in_the_private_folder(tmp_path: Path):

@@ -42,13 +42,17 @@ def edit(path, pattern, text):
     Path(path).write_text(re.sub(pattern, text, Path(path).read_text(), count=1))
 
 
-def name_states(run_fedbucket=None):
-    """Give each client a `state` folder. If `run_fedbucket` is passed, also open each client's ledger."""
+def add_state_folders():
     for name in "abc":
         state = Path(f"state-{name}").resolve().as_uri()
-        edit(f"loans/clients/{name}.toml", r"\A", f'state = "{state}"\n')
-        if run_fedbucket:
-            run_fedbucket("privacy", "open", f"loans/clients/{name}.toml")
+        client = Path(f"loans/clients/{name}.toml")
+        client.write_text(f'state = "{state}"\n' + client.read_text())
+
+
+def open_ledgers(run_fedbucket):
+    add_state_folders()
+    for name in "abc":
+        run_fedbucket("privacy", "open", f"loans/clients/{name}.toml")
 
 
 def spent(run_fedbucket):
@@ -60,9 +64,9 @@ def test_start_lists_what_becomes_public_and_asks_on_a_terminal(run_fedbucket, m
     monkeypatch.setattr("fedbucket.ui.cli.study.start.is_interactive", lambda: True)
     words = ["start", str(SETTINGS), "--parent", Path("bucket").resolve().as_uri(), "--task", "table", *flags]
     result = CliRunner().invoke(main, words, input=answer)
-    assert all(
-        fact in result.output for fact in ("'car', 'house', 'school'", "'patient_id'", "'comment'", "persons: a 1")
-    )
+    for fact in ("'car', 'house', 'school'", "'patient_id'", "'comment'"):
+        assert fact in result.output
+    assert "persons: a 1" in result.output  # site a declares between 100 and 200 persons
     has_succeeded = result.exit_code == 0
     assert has_succeeded == published
     assert Path("bucket/loans/public/federation.json").exists() == published
@@ -70,7 +74,7 @@ def test_start_lists_what_becomes_public_and_asks_on_a_terminal(run_fedbucket, m
 
 @pytest.mark.lengthy
 def test_the_report_names_an_exact_study_beside_the_ledgers_total(run_fedbucket):
-    name_states(run_fedbucket)
+    open_ledgers(run_fedbucket)
     client = read_client(Path("loans/clients/a.toml"))
     exact = read_federation(SETTINGS).model_copy(update={"name": "earlier"})
     record_without_dp(open_store(client.state), client.dataset, exact)
@@ -79,8 +83,8 @@ def test_the_report_names_an_exact_study_beside_the_ledgers_total(run_fedbucket)
 
 
 @pytest.mark.lengthy
-def test_statistics_charge_the_ledger_and_runs_on_request(run_fedbucket):
-    name_states(run_fedbucket)
+def test_statistics_always_charge_the_ledger_but_a_run_only_on_request(run_fedbucket):
+    open_ledgers(run_fedbucket)
     assert "not charged" not in run_fedbucket("statistics", SETTINGS)
     assert spent(run_fedbucket) == pytest.approx(1, abs=1e-6)
     run_fedbucket("statistics", SETTINGS, "--out", "again")
@@ -93,7 +97,7 @@ def test_statistics_charge_the_ledger_and_runs_on_request(run_fedbucket):
 
 def test_missing_ledger_is_not_opened_silently(run_fedbucket):
     assert "`state`" in run_fedbucket("run", SETTINGS, "--charge-ledgers", status=1)
-    name_states()
+    add_state_folders()
     assert "privacy open" in run_fedbucket("statistics", SETTINGS, status=1)
     assert not list(Path("state-a").rglob("*.json"))
 
@@ -120,9 +124,10 @@ def test_every_output_of_a_masked_study_has_both_epsilons(run_fedbucket):
     fallback_epsilon = epsilon_if_masks_fail(read_federation(SETTINGS))
     # The outputs round differently, and some round up to one decimal.
     for name, text in outputs.items():
-        assert any(-0.006 < float(number) - fallback_epsilon < 0.1 for number in re.findall(r"\d+\.\d+", text)), name
-    # "he schema" matches both "The schema" and "the schema".
-    assert all("he schema" in outputs[name] for name in ("run", "status", "predict", "json", "page"))
+        numbers = map(float, re.findall(r"\d+\.\d+", text))
+        assert any(-0.006 < number - fallback_epsilon < 0.1 for number in numbers), name
+    for name in ("run", "status", "predict", "json", "page"):
+        assert re.search("[Tt]he schema", outputs[name]), name
     assert "if secure aggregation fails" in run_fedbucket("statistics", SETTINGS)
 
 
@@ -137,19 +142,20 @@ def test_every_output_discloses_learned_ranges(run_cli):  # noqa: F811
 @pytest.mark.parametrize("epsilon", [0.5, 1.0, 4.0])
 def test_rare_level_passes_with_probability_below_delta(run_fedbucket, epsilon):
     study = plan_statistics_study(read_federation(SETTINGS), epsilon)
-    # The chance that noise lifts a count of 20 above the threshold, added up over the columns, is at most δ = 1e-5.
-    assert len(study.table.columns) * norm.sf((study.threshold - 20) / study.error) <= 1.0001e-5
+    rare_count = 20
+    chance_per_column = norm.sf((study.threshold - rare_count) / study.error)  # that noise lifts it above the threshold
+    assert len(study.table.columns) * chance_per_column <= 1.0001e-5  # δ, with a margin for rounding
 
 
-def test_statistics_inherit_neither_a_contraction_nor_a_sample(run_fedbucket):
+def test_statistics_inherit_neither_debiasing_nor_client_sampling(run_fedbucket):
     changes = {"privacy.debias": "none", "round.sample": 2}
-    study = plan_statistics_study(read_federation(SETTINGS, changes), 1.0).settings
+    study = plan_statistics_study(read_federation(SETTINGS, changes), epsilon=1.0).settings
     assert study.privacy.debias == "exact"
     assert study.round.sample is None
 
 
 def test_a_person_ledger_beside_an_example_ledger_needs_confirmation(run_fedbucket):
-    name_states()
+    add_state_folders()
     earlier = Path("loans/clients/a.toml").read_text().replace('"person"', '"example"')
     Path("earlier.toml").write_text(f'dataset = "rows"\n{earlier}')
     run_fedbucket("privacy", "open", "earlier.toml")
@@ -192,7 +198,7 @@ def test_a_client_gives_no_shares_for_a_round_beyond_the_last(tmp_path):
 
 def test_only_levels_above_the_threshold_are_kept(run_cli):  # noqa: F811
     run_cli("new", "loans", "--model", "logistic", "--from", write("a", 400))
-    study = plan_statistics_study(read_federation(SETTINGS), 1.0)
+    study = plan_statistics_study(read_federation(SETTINGS), epsilon=1.0)
     name = next(name for name in study.table.learned if study.table.columns[name].kind == "category")
     first, second, *_ = study.table.columns[name].levels
     counts = np.zeros(total(study.table))
@@ -205,7 +211,7 @@ def test_only_levels_above_the_threshold_are_kept(run_cli):  # noqa: F811
 
 def test_rows_of_a_schema_without_ranges_are_bounded_and_distinct(run_fedbucket):
     table = read_federation(SETTINGS).table
-    assert any(getattr(column, "range", ()) is None for column in table.features.values())
+    assert any(hasattr(column, "range") and column.range is None for column in table.features.values())
     inputs = read_rows("a.csv", table).inputs
     assert np.linalg.norm(inputs, axis=1).max() <= 1 + 1e-6
     assert len(np.unique(inputs, axis=0)) > 0.9 * len(inputs)

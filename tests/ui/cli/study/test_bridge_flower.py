@@ -26,13 +26,17 @@ def _in_the_apps_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
     Path("pyproject.toml").write_text(PROJECT)
 
 
+def read_constant(source: str, name: str) -> object:
+    """Evaluate one top-level assignment of a task, without running the task's imports."""
+    (assignment,) = [line for line in ast.parse(source).body if ast.unparse(line).startswith(f"{name} = ")]
+    return eval(ast.unparse(assignment.value), {"tomllib": tomllib})
+
+
 def test_the_task_names_the_app_and_hands_it_its_run_config() -> None:
     assert 'task = "../mine.py"' in command_output("bridge", "flower", "quickstart.client_app:app", "--out", "mine.py")
     task = Path("mine.py").read_text()
     assert 'MODULE = "quickstart.client_app"\nAPP = "app"' in task
-    (config,) = (line.value for line in ast.parse(task).body if ast.unparse(line).startswith("RUN_CONFIG = "))
-    run_config = eval(ast.unparse(config), {"tomllib": tomllib})
-    assert run_config == {
+    assert read_constant(task, "RUN_CONFIG") == {
         "local-epochs": 2,
         "lr": 0.01,
         "name": 'a "quoted" name',
@@ -66,8 +70,7 @@ def bridge(client, server=""):
     Path("my_server.py").write_text(server)
     command_output("bridge", "flower", "my_client:app")
     task = Path("task.py").read_text()
-    (config,) = (line.value for line in ast.parse(task).body if ast.unparse(line).startswith("TRAIN_CONFIG = "))
-    return task, eval(ast.unparse(config), {"tomllib": tomllib})
+    return task, read_constant(task, "TRAIN_CONFIG")
 
 
 @pytest.mark.parametrize(
@@ -91,12 +94,12 @@ def test_a_numpy_client_becomes_a_numpy_task(client, is_numpy):
 @pytest.mark.parametrize(
     ("server", "expected"),
     [
-        ("", {"learning_rate": 0.01}),
+        ("", {"learning_rate": 0.01}),  # from `lr` in pyproject.toml
         ("rate: float = context.run_config['local-epochs']\nstart(train_config=Record({'learning_rate': rate}))",
          {"learning_rate": 2}),
         ("def fit_config(n):\n  return {'learning_rate': 0.3, 'n': n}\nFedAvg(on_fit_config_fn=fit_config)",
          {"learning_rate": 0.3}),
-        ("FedAvg(on_fit_config_fn=lambda n: {'learning_rate': 0.3 / n})", {}),
+        ("FedAvg(on_fit_config_fn=lambda n: {'learning_rate': 0.3 / n})", {}),  # not a constant, so the user is asked
     ],
 )  # fmt: skip
 def test_the_servers_config_is_inferred_or_asked_for(server, expected, caplog):

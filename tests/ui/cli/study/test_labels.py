@@ -101,21 +101,25 @@ def test_the_label_of_a_column_that_is_left_out_is_skipped():
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("model", [(), ("--model", "glm", "--main-input", "sex"), (*SURVIVAL, "--main-input", "age")])
-def test_labels_do_not_change_an_exact_fit(model):
-    new("labelled", "--no-privacy", *model, *LABELS)
-    new("plain", "--no-privacy", *model[:-2])  # without --main-input
+@pytest.mark.parametrize(
+    ("model", "main_input"),
+    [((), ()), (("--model", "glm"), ("--main-input", "sex")), (SURVIVAL, ("--main-input", "age"))],
+)
+def test_labels_do_not_change_an_exact_fit(model, main_input):
+    new("labelled", "--no-privacy", *model, *main_input, *LABELS)
+    new("plain", "--no-privacy", *model)
     tensors = []
     for name in ("labelled", "plain"):
         succeed("run", f"{name}/federation.toml", "--simulate", "--rounds", 4, "--out", f"runs/{name}")
         state = layout.load(Path("runs", name, "model.safetensors").read_bytes())
-        tensors.append({name: tensor.tobytes() for name, tensor in state.items()})
+        tensors.append({key: tensor.tobytes() for key, tensor in state.items()})
     assert tensors[0] == tensors[1]
 
 
 @pytest.mark.lengthy
 def test_statistics_keep_the_labels():
     assert "Age" in new("study", "--model", "logistic", *LABELS).learned
+    # `statistics` rewrites the column, to replace the range that `new` learned from the data with a private estimate.
     succeed("statistics", "study/federation.toml")
     table = read_federation(Path("study/federation.toml")).table
     assert "Age" not in table.learned

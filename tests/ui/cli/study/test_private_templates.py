@@ -67,7 +67,8 @@ def test_private_template_is_consistent(tmp_path, template, sites, mechanism):
     [("--mechanism dp-sgd", 2), ("--sites 1", 2), ("--sites 4 --deployed .", 2), ("--epsilon 1e-5", 1)],
 )
 def test_options_that_cannot_apply_write_nothing(tmp_path, options, status):
-    assert options.split()[0] in invoke("new", tmp_path / "own", *options.split(), status=status).output
+    refused_option = options.split()[0]
+    assert refused_option in invoke("new", tmp_path / "own", *options.split(), status=status).output
     assert not (tmp_path / "own").exists()
 
 
@@ -83,10 +84,8 @@ def test_the_default_takes_100_masked_full_batch_steps_and_learns(tmp_path):
     assert settings["privacy"]["mechanism"] == "ornstein-uhlenbeck"
     assert settings["secure_aggregation"] is not None
     assert summary["federated_accuracy"] > 0.8
-    assert (
-        baseline_training_settings(read_federation(tmp_path / "own/federation.toml"), ["hospital-a"]).optimizer
-        == "adam"
-    )
+    baseline = baseline_training_settings(read_federation(tmp_path / "own/federation.toml"), ["hospital-a"])
+    assert baseline.optimizer == "adam"
 
 
 def test_the_numpy_template_refuses_epsilon_and_writes_nothing(tmp_path):
@@ -176,7 +175,7 @@ def test_gradient_norms_are_per_example_and_unclipped():
         rows.append((sequence, 0))
         # Each position adds the gradient (value, 0) for the weights, and 1 for the bias.
         expected_norms.append(math.hypot(value, 1) * length)
-    norms = measure_gradient_norms(task, torch.nn.Linear(2, 1), rows, 9, "cpu")
+    norms = measure_gradient_norms(task, torch.nn.Linear(2, 1), rows, most=9, device="cpu")
     assert sorted(norms) == pytest.approx(sorted(expected_norms))
 
 

@@ -1,4 +1,7 @@
-"""`new --from` proposes secure aggregation. Unless the user chose it, a conflicting setting turns it off."""
+"""`new --from` proposes secure aggregation. Unless the user chose it, a conflicting setting turns it off.
+
+Secure aggregation hides each update behind random masks, so "masks" and "masking" below refer to that feature.
+"""
 
 import json
 import re
@@ -40,13 +43,13 @@ def plan(file, members, **request):
     return plan_first_study(read_toml(file), "draft", member_list, StudyRequest("next", "Why?", **request))
 
 
-@pytest.mark.parametrize(("sites", "unmasked"), [(3, 6.0), (11, 16.1), (26, 29.7)])
-def test_new_shows_the_fallback_epsilon(new, sites, unmasked):
+@pytest.mark.parametrize(("sites", "fallback_epsilon"), [(3, 6.0), (11, 16.1), (26, 29.7)])
+def test_new_shows_the_fallback_epsilon(new, sites, fallback_epsilon):
     settings = read_folder(new(sites)).settings  # it checks that every client agrees
     assert settings.round.quorum == sites
-    assert epsilon_if_masks_fail(settings) == pytest.approx(unmasked, abs=0.1)
+    assert epsilon_if_masks_fail(settings) == pytest.approx(fallback_epsilon, abs=0.1)
     shown = re.search(r"ε = (\S+) if it fails", text(new.result))[1]
-    assert float(shown) == pytest.approx(unmasked, abs=0.15)
+    assert float(shown) == pytest.approx(fallback_epsilon, abs=0.15)
 
 
 @pytest.mark.parametrize("privacy", [(), ("--no-privacy",)])
@@ -55,9 +58,9 @@ def test_every_model_gets_masks(new, model, privacy):
     assert read_folder(new(3, *model.split(), *privacy)).settings.secure_aggregation is not None
 
 
-@pytest.mark.parametrize("arguments", [(2,), (3, "--no-secure-aggregation")])
-def test_without_masks_no_key_is_written(new, arguments):
-    file = new(*arguments)
+@pytest.mark.parametrize(("sites", "options"), [(2, ()), (3, ("--no-secure-aggregation",))])
+def test_without_masks_no_key_is_written(new, sites, options):
+    file = new(sites, *options)
     assert read_folder(file).settings.secure_aggregation is None
     assert not list(file.parent.rglob("*.key"))
 
@@ -72,7 +75,7 @@ def test_two_sites_cannot_ask_for_masks(new):
     [{"round.quorum": 1}, {"round.sample": 2}, {"round.max_update_norm": 9.0}, {"strategy": {"name": "median"}}],
 )
 def test_conflict_turns_off_only_proposed_masking(new, change):
-    change = change | {"name": "study"}
+    change = change | {"name": "study"}  # the drafts need the same name to have the same digest
     if "strategy" in change:
         change["round.quorum"] = 3
     proposed = new(3, "--model", "logistic")
@@ -82,6 +85,7 @@ def test_conflict_turns_off_only_proposed_masking(new, change):
     assert [notice.code for notice in folder.notices] == ["masks-dropped"]
     with pytest.raises(SettingsError):
         read_federation(new(3, "--model", "logistic", "--secure-aggregation", name="chosen"), change)
+    # Setting one of its fields also counts as choosing secure aggregation.
     with pytest.raises(SettingsError):
         read_federation(proposed, change | {"secure_aggregation.colluding": 1})
 
@@ -105,7 +109,7 @@ def test_start_plans_the_same_study_as_from_a_draft_without_masks(new, sites, mo
     # Request site effects explicitly, because their default depends on the noise, which secure aggregation changes.
     options = ("--model", model, "--site-effects")
     proposed = new(sites, *options)
-    unmasked = new(sites, *options, "--no-secure-aggregation", name="o")
+    unmasked = new(sites, *options, "--no-secure-aggregation", name="unmasked")
     for members in (2, 3, 5, 11, 26):
         for request in ({}, {"masked": False}, {"changes": {"round.quorum": 2}}):
             planned = plan(proposed, members, **request)
@@ -119,7 +123,7 @@ def test_start_plans_the_same_study_as_from_a_draft_without_masks(new, sites, mo
 
 def test_start_refuses_too_few_members_for_chosen_masks(new):
     with pytest.raises(SettingsError, match="three members"):
-        plan(new(3, "--secure-aggregation"), 2)
+        plan(new(3, "--secure-aggregation"), members=2)
 
 
 def test_deploying_trial_keys_causes_a_warning(new):
@@ -128,7 +132,7 @@ def test_deploying_trial_keys_causes_a_warning(new):
         return {notice.code for notice in study.notices}
 
     file = new(3)
-    assert "held-keys" in codes()
+    assert "held-keys" in codes()  # the coordinator's folder still holds the sites' private keys
     for key in file.parent.rglob("*.key"):
         key.unlink()
     assert "held-keys" not in codes()

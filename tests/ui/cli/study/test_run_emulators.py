@@ -15,7 +15,16 @@ from tests.support.patience import PATIENCE
 @pytest.mark.lengthy
 @needs_azurite
 def test_the_flag_runs_a_federation_across_emulated_clouds(tmp_path):
-    command = [sys.executable, "-m", "fedbucket", "run", federation(tmp_path, 1), "--emulators", "azure", "--json"]
+    command = [
+        sys.executable,
+        "-m",
+        "fedbucket",
+        "run",
+        federation(tmp_path, rounds=1),
+        "--emulators",
+        "azure",
+        "--json",
+    ]
     process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE)
     assert process.returncode == 0, process.stderr
     summary = json.loads(process.stdout)
@@ -25,6 +34,6 @@ def test_the_flag_runs_a_federation_across_emulated_clouds(tmp_path):
 
 @pytest.mark.parametrize("option", ["--simulate", "--no-baselines", "--rounds=2", "--seeds=2", "--set=rounds=2"])
 def test_an_option_that_the_emulators_would_ignore_is_refused(tmp_path, option):
-    result = CliRunner().invoke(main, ["run", str(federation(tmp_path, 1)), "--emulators", option])
+    result = CliRunner().invoke(main, ["run", str(federation(tmp_path, rounds=1)), "--emulators", option])
     assert result.exit_code == 2
     assert "--emulators can be combined only with" in result.output

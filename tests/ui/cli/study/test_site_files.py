@@ -45,7 +45,7 @@ def write(name="north.csv", separator=",", **formatters):
     rows = [[formatters.get(column, str)(make()) for column, make in columns.items()] for _ in range(300)]
     Path(name).parent.mkdir(exist_ok=True)
     with Path(name).open("w", newline="", encoding="utf-8") as file:
-        csv.writer(file, delimiter=separator).writerows([columns, *rows])
+        csv.writer(file, delimiter=separator).writerows([list(columns), *rows])
     return name
 
 
@@ -67,6 +67,11 @@ def month_of(cell):
 def in_mg_per_dl(cell):
     """Convert a glucose value from mmol/L."""
     return f"{float(cell) * 18:.0f}"
+
+
+def as_code(cell):
+    """Write a number's integer part with a leading zero, which suggests a code: "72.5" becomes "072"."""
+    return f"0{int(float(cell))}"
 
 
 def append(path, text):
@@ -93,8 +98,8 @@ def test_new_declares_each_file_and_names_clients_by_their_folders():
     ("column", "change", "advice"),
     [
         ("glucose", in_mg_per_dl, "factor"),
-        ("weight", lambda cell: "-999" if cell < "55" else cell, 'missing = ["-999"]'),
-        ("weight", lambda cell: f"0{cell[:2]}", "category"),
+        ("weight", lambda cell: "-999" if float(cell) < 55 else cell, 'missing = ["-999"]'),
+        ("weight", as_code, "category"),
         ("sex", lambda cell: cell[0], "levels"),
         ("seen", lambda cell: f"01/{month_of(cell)}/2024", 'date_format = "%d/%m/%Y"'),
     ],
@@ -102,6 +107,7 @@ def test_new_declares_each_file_and_names_clients_by_their_folders():
 def test_new_flags_a_column_that_may_be_misread(column, change, advice):
     printed = cli("new", "study", "--from", write(), write("south.csv", **{column: change})).output
     warnings = [line for line in printed.replace("\n  ", " ").splitlines() if line.startswith("warning: ")]
+    # The date column causes an unrelated warning about extrapolation.
     (line,) = (line for line in warnings if "cannot be extrapolated" not in line)
     assert repr(column) in line
     assert advice in line
@@ -174,7 +180,8 @@ def test_a_declared_file_trains_and_scores_as_a_clean_one(model):
 def test_control_characters_from_files_are_escaped():
     name = write("north 🏥.csv", sex=lambda cell: f"\x1b[31m{cell}", outcome=lambda cell: f"\x1b[2J{cell}")
     printed = cli("new", "my studies/study", "--from", name).output
-    assert shlex.split(printed.splitlines()[-1])[-1] == "my studies/study/federation.toml"
+    suggested_command = shlex.split(printed.splitlines()[-1])
+    assert suggested_command[-1] == "my studies/study/federation.toml"
     client = Path("my studies") / CLIENT
     assert tomllib.loads(client.read_text(encoding="utf-8"))["data"].endswith(name)
     assert "\x1b" not in printed + cli("check", client).output
@@ -188,6 +195,7 @@ def test_implausible_times_fail_only_the_local_check(remedy):
     settings = Path("study/federation.toml")
     settings.write_text(settings.read_text().replace("weight = {", "weight = { plausible = [0, 10],"))
     assert "'weight': most values lie outside 0 to 10" in cli("check", CLIENT, status=1).output
+    # These two checks decide whether the site takes part, which the coordinator sees. So they must find no problem.
     table = read_federation(settings).table
     assert judge_table(file, table).problems == []
     assert assess(file, table).problems == []

@@ -16,6 +16,7 @@ from tests.support.studies.parties import DRAFT, Parties, write_table
 
 FIRST = "start federation.toml --purpose Audit"
 NEXT = "start --from readmission --name next"
+THIRD = "start --from readmission --name third"
 TASK = """import torch
 def model(): return torch.nn.Linear(2, 2)
 def data(source, split): return torch.utils.data.TensorDataset(torch.zeros(4, 2), torch.zeros(4).long())
@@ -67,7 +68,7 @@ def test_draft_becomes_a_masked_study_of_the_members(parties):
     assert "plus computing time" in output
     before = parties.files()
     parties.parent(FIRST)
-    assert "another name" in parties.parent(f"{FIRST} --set rounds=3", 1)
+    assert "another name" in parties.parent(f"{FIRST} --set rounds=3", status=1)
     assert parties.files() == before
 
 
@@ -95,7 +96,7 @@ def test_a_first_study_says_when_it_is_not_masked(parties, options):
     ],
 )
 def test_a_mistake_publishes_nothing(parties, options, expected):
-    assert expected in parties.parent(f"{FIRST} {options}", 1)
+    assert expected in parties.parent(f"{FIRST} {options}", status=1)
     assert list_studies(parties.store, "cardio") == []
 
 
@@ -105,12 +106,12 @@ def test_a_derived_study_differs_only_in_what_was_set(parties):
     first = study(parties).model_dump()
     derived = study(parties, "next").model_dump()
     assert derived == first | {"name": "cardio.next", "privacy": first["privacy"] | {"epsilon": 2}}
-    assert "it has cardio.next, cardio.readmission" in parties.parent("start --from absent --name other", 1)
+    assert "it has cardio.next, cardio.readmission" in parties.parent("start --from absent --name other", status=1)
 
 
 def test_derived_study_includes_new_members_and_rows(parties):
     parties.parent(FIRST)
-    write_table(parties.root / "lyon/rows.csv", 0, rows=400)
+    write_table(parties.root / "lyon/rows.csv", seed=0, rows=400)
     parties.admit("porto", "lyon")
     assert "1 of 4 sites may be absent" in parties.parent(f"{NEXT} --verbose")
     first = study(parties)
@@ -118,15 +119,16 @@ def test_derived_study_includes_new_members_and_rows(parties):
     assert derived.roster == ["basel", "genoa", "lyon", "porto"]
     assert derived.declared("lyon").examples > 2 * first.declared("lyon").examples
     assert epsilon_if_masks_fail(derived) == epsilon_if_masks_fail(first)
-    assert "if secure aggregation fails" in parties.parent(f"{NEXT}-2 --set round.quorum=4", 1)
+    # With a larger quorum, each site adds less of the noise. That weakens the fallback ε, so the study is refused.
+    assert "if secure aggregation fails" in parties.parent(f"{THIRD} --set round.quorum=4", status=1)
 
 
 def test_a_member_that_was_left_out_stays_out_until_it_is_named(parties):
     parties.parent(f"{FIRST} --without lyon")
     parties.parent(NEXT)
-    parties.parent(f"{NEXT}-2 --with lyon")
+    parties.parent(f"{THIRD} --with lyon")
     assert study(parties, "next").roster == ["basel", "genoa"]
-    assert len(study(parties, "next-2").roster) == 3
+    assert len(study(parties, "third").roster) == 3
 
 
 @pytest.mark.parametrize(
@@ -143,7 +145,7 @@ def test_a_member_that_was_left_out_stays_out_until_it_is_named(parties):
 )
 def test_weaker_protection_needs_a_flag(parties, options, expected):
     parties.parent(FIRST)
-    assert expected in parties.parent(f"{NEXT} {options}", 1)
+    assert expected in parties.parent(f"{NEXT} {options}", status=1)
     assert list_studies(parties.store, "cardio") == ["cardio.readmission"]
     assert expected in parties.parent(f"{NEXT} {options} --allow-weaker")
     assert "cardio.next" in list_studies(parties.store, "cardio")
@@ -156,7 +158,7 @@ def test_parent_reads_a_statistics_study(parties, monkeypatch, caplog):
     parties.parent(f"{FIRST} --statistics")
     assert study(parties).total_rounds == 1
     assert count_honest_clients(study(parties)) == 2
-    assert "has not finished" in parties.parent("statistics", 1)
+    assert "has not finished" in parties.parent("statistics", status=1)
     for client in study(parties).roster:
         parties.run(client, f"approve client.toml readmission --yes --fingerprint {parties.members.fingerprint}")
     for _ in range(2):  # upload, then unmask
@@ -178,7 +180,7 @@ def test_derived_study_keeps_task_digest_and_weights(parties):
     (parties.root / "parent/federation.toml").write_text(
         DRAFT.partition("[table]")[0] + "[train]\nlearning_rate = 1.0\n"
     )
-    assert "needs a task" in parties.parent(FIRST, 1)
+    assert "needs a task" in parties.parent(FIRST, status=1)
     parties.parent(f"{FIRST} --task task.py")
     parties.parent(f"{NEXT} --set train.learning_rate=0.5")
     assert study(parties, "next").study.task_sha256 == sha256(TASK.encode())
@@ -197,7 +199,7 @@ def test_task_digest_covers_imported_modules(parties):
 
 
 def test_stand_alone_federation_takes_no_study_options(parties):
-    assert "--purpose" in parties.parent("start federation.toml", 2)
-    assert "--purpose" in parties.parent("start federation.toml --task table --without lyon", 2)
+    assert "--purpose" in parties.parent("start federation.toml", status=2)
+    assert "--purpose" in parties.parent("start federation.toml --task table --without lyon", status=2)
     assert "all must answer each round" in parties.parent("start federation.toml --task table")
     assert read_settings(parties.store, "readmission").study is None

@@ -23,7 +23,7 @@ run_cli = loan_tables.run_cli
 
 
 def test_new_federation_runs_without_edits(run_cli: RunCli) -> None:
-    files = [write("north", 300), write("south", 200, 1)]
+    files = [write("north", 300), write("south", 200, seed=1)]
     output = run_cli("new", "loans", "--model", "logistic", "--from", *files)
     assert "Classification of 'outcome'" in output
     assert "Inputs   months, " in output
@@ -63,7 +63,7 @@ def unmasked_count_error(sites: int) -> float:
 
 
 def test_statistics_have_the_expected_noise_and_charge(run_cli: RunCli) -> None:
-    files = [write("north", 300), write("south", 200, 1)]
+    files = [write("north", 300), write("south", 200, seed=1)]
     run_cli("new", "loans", "--model", "logistic", "--from", *files)
     settings = read_federation(Path("loans/federation.toml"))
     assert settings.table is not None
@@ -81,7 +81,7 @@ def test_statistics_have_the_expected_noise_and_charge(run_cli: RunCli) -> None:
 
 def test_pure_noise_yields_no_range(run_cli: RunCli) -> None:
     run_cli("new", "loans", "--model", "logistic", "--from", write("north", 300))
-    study = plan_statistics_study(read_federation(Path("loans/federation.toml")), 1.0)
+    study = plan_statistics_study(read_federation(Path("loans/federation.toml")), epsilon=1.0)
     draw = np.random.default_rng(0)
     changed_ranges = 0
     no_rows = read_split(Path("north.csv"), study.table).training.take(slice(0))
@@ -109,7 +109,7 @@ def test_statistics_resolve_narrow_and_binary_columns(run_cli: RunCli, model: st
 
 
 def test_released_commands_work_on_the_additive_model(run_cli: RunCli, caplog) -> None:
-    run_cli("new", "loans", "--from", write("north", 300), write("south", 200, 1))
+    run_cli("new", "loans", "--from", write("north", 300), write("south", 200, seed=1))
     path = Path("loans/federation.toml")
     table = read_federation(path).table
     assert table.model == "additive"
@@ -140,7 +140,7 @@ def test_model_must_suit_the_target(run_cli: RunCli) -> None:
 
 
 def test_statistics_replace_only_learned_ranges(run_cli: RunCli) -> None:
-    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 900), write("south", 900, 1))
+    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 900), write("south", 900, seed=1))
     path = Path("loans/federation.toml")
     # Remove "since" from `learned`, so that its range counts as agreed. Give "months" a range that is easy to spot.
     path.write_text(path.read_text().replace('"since"', "").replace("range = [2, 70]", "range = [1, 71]"))
@@ -158,7 +158,7 @@ def test_statistics_replace_only_learned_ranges(run_cli: RunCli) -> None:
 
 
 def test_statistics_preserve_comments_and_agreed_values(run_cli: RunCli) -> None:
-    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 900), write("south", 900, 1))
+    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 900), write("south", 900, seed=1))
     path = Path("loans/federation.toml")
     text = (
         path.read_text()
@@ -184,7 +184,7 @@ def test_statistics_refuse_a_locked_run(run_cli: RunCli) -> None:
 
 
 def test_statistics_take_any_name_of_a_column(run_cli: RunCli) -> None:
-    files = [write("north", 300), write("south", 300, 1)]
+    files = [write("north", 300), write("south", 300, seed=1)]
     for file in files:
         file.write_text(file.read_text().replace("months", "months [1..70]", 1))
     run_cli("new", "loans", "--model", "logistic", "--from", *files)
@@ -193,21 +193,21 @@ def test_statistics_take_any_name_of_a_column(run_cli: RunCli) -> None:
 
 
 def test_statistics_remove_a_level_without_rows(run_cli: RunCli) -> None:
-    rare = write("north", 900)
-    run_cli("new", "loans", "--model", "logistic", "--from", rare, write("south", 900, 1))
+    north = write("north", 900)
+    run_cli("new", "loans", "--model", "logistic", "--from", north, write("south", 900, seed=1))
     path = Path("loans/federation.toml")
     path.write_text(path.read_text().replace('["car",', '["Mrs. Smith\'s boat", "car",'))
     output = run_cli("statistics", path)
     assert "Smith" not in path.read_text()
-    assert "Smith" not in output + Path("runs/loans/statistics.html").read_text() + run_cli(
-        "statistics", path, "--json"
-    )
+    assert "Smith" not in output
+    assert "Smith" not in Path("runs/loans/statistics.html").read_text()
+    assert "Smith" not in run_cli("statistics", path, "--json")
 
 
 def test_rare_class_is_not_published(run_cli: RunCli) -> None:
     file = write("north", 300)
     file.write_text(file.read_text() + "999,12,car,01.01.2010,remark,Mrs. Smith left\n")
-    output = run_cli("new", "loans", "--model", "logistic", "--from", file, write("south", 200, 1))
+    output = run_cli("new", "loans", "--model", "logistic", "--from", file, write("south", 200, seed=1))
     assert "the rows with 'Mrs. Smith left' as 'outcome'" in output
     assert "Smith" not in Path("loans/federation.toml").read_text()
 
@@ -248,15 +248,16 @@ def test_row_numbers_with_gaps_differ_from_amounts(run_cli: RunCli, largest, is_
     numbers = np.random.default_rng(0).choice(largest, 600, replace=False)
     rows = [f"{number},{row % 7},{row % 2}" for row, number in enumerate(numbers)]
     Path("north.csv").write_text("\n".join(["place,months,relapse", *rows]))
-    assert ("'place': it is an identifier" in run_cli("new", "loans", "--from", "north.csv")) == is_identifier
+    is_reported = "'place': it is an identifier" in run_cli("new", "loans", "--from", "north.csv")
+    assert is_reported == is_identifier
 
 
 def test_decimal_commas_and_detection_limits_are_numbers(run_cli: RunCli) -> None:
     values = ['"0,79"', '"1,530"', '"12,5"']
     rows = []
     for row in range(120):
-        crp = row % 80 if row % 9 else "<5"
-        target = row % 2 if row % 4 else ""
+        crp = "<5" if row % 9 == 0 else row % 80
+        target = "" if row % 4 == 0 else row % 2
         rows.append(f"{values[row % 3]},{crp},{target}")
     Path("table.csv").write_text("\n".join(["bili,crp,target", *rows]))
     output = run_cli("new", "loans", "--model", "logistic", "--from", "table.csv").replace("\xa0", " ")
@@ -268,7 +269,7 @@ def test_decimal_commas_and_detection_limits_are_numbers(run_cli: RunCli) -> Non
 
 
 def test_client_without_budget_is_left_out_of_the_counts(run_cli: RunCli) -> None:
-    files = write("a", 100), write("b", 100, 1), write("c", 1000, 2)
+    files = write("a", 100), write("b", 100, seed=1), write("c", 1000, seed=2)
     run_cli("new", "loans", "--model", "logistic", "--no-secure-aggregation", "--from", *files)
     client_c = Path("loans/clients/c.toml")
     client_c.write_text(client_c.read_text().replace("epsilon = 5.0 ", "epsilon = 0.5 "))
@@ -330,7 +331,7 @@ def test_an_unfit_file_gets_one_sentence_and_leaves_nothing(content: bytes, expe
 
 def test_check_lists_missing_and_extra_columns(run_cli: RunCli) -> None:
     file = write("north", 300)
-    run_cli("new", "loans", "--model", "logistic", "--from", file, write("south", 200, 1))
+    run_cli("new", "loans", "--model", "logistic", "--from", file, write("south", 200, seed=1))
     assert "north.csv fits what was agreed for loans; nothing was sent" in run_cli("check", "loans/clients/north.toml")
     rows = file.read_text().replace("months", "term").splitlines()
     file.write_text("\n".join([f"{rows[0]},race", *(f"{row},x" for row in rows[1:])]))
@@ -345,17 +346,17 @@ def test_declared_count_may_include_held_out_rows(run_cli: RunCli) -> None:
     file = write("north", 300)
     run_cli("new", "loans", "--model", "logistic", "--from", file)
     settings = Path("loans/federation.toml")
-    declared = re.search(r"examples = \d+", settings.read_text())[0]
-    for rows, expected in ((300, False), (600, True)):
-        replacement = f"examples = {rows}"
-        settings.write_text(settings.read_text().replace(declared, replacement))
-        declared = replacement
-        assert ("any new declaration is public" in run_cli("check", "loans/clients/north.toml")) is expected
+    original = settings.read_text()
+    warning = "any new declaration is public"
+    settings.write_text(re.sub(r"examples = \d+", "examples = 300", original))
+    assert warning not in run_cli("check", "loans/clients/north.toml")
+    settings.write_text(re.sub(r"examples = \d+", "examples = 600", original))
+    assert warning in run_cli("check", "loans/clients/north.toml")
 
 
 def test_check_counts_outliers_and_rows_per_person(run_cli: RunCli) -> None:
     file = write("north", 300)
-    run_cli("new", "loans", "--model", "logistic", "--from", file, write("south", 200, 1))
+    run_cli("new", "loans", "--model", "logistic", "--from", file, write("south", 200, seed=1))
     # Patient 100 gets a third row, with values outside the schema, and a fourth row without months or a target.
     file.write_text(file.read_text() + "100,999,boat,,-,good\n100,,car,,-,\n")
     report: dict[str, Any] = json.loads(run_cli("check", "loans/clients/north.toml", "--json"))
@@ -369,11 +370,8 @@ def test_check_counts_outliers_and_rows_per_person(run_cli: RunCli) -> None:
 
 def test_a_column_in_another_unit_does_not_fit(run_cli: RunCli) -> None:
     """For example, months that a site recorded as days."""
-    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 200), write("south", 200, 1))
-    if Path("loans/data/north.csv").exists():
-        table = Path("loans/data/north.csv")
-    else:
-        table = Path("north.csv")
+    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 200), write("south", 200, seed=1))
+    table = Path("north.csv")
     header, *rows = table.read_text().splitlines()
     cells = [row.split(",") for row in rows]
     rescaled = [",".join([patient, f"{months}000", *rest]) for patient, months, *rest in cells[1:]]
@@ -383,14 +381,14 @@ def test_a_column_in_another_unit_does_not_fit(run_cli: RunCli) -> None:
 
 
 def test_unknown_levels_fail_the_check(run_cli: RunCli) -> None:
-    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 200), write("south", 200, 1))
+    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 200), write("south", 200, seed=1))
     path = Path("loans/federation.toml")
     path.write_text(re.sub(r'levels = \["car".*?\]', 'levels = ["boat"]', path.read_text()))
     assert "do not match the schema in purpose" in run_cli("check", "loans/clients/north.toml", status=1)
 
 
 def test_check_detects_dependence_between_rows(run_cli: RunCli) -> None:
-    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 300), write("south", 200, 1))
+    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 300), write("south", 200, seed=1))
     task = Path(__file__).parents[4] / "fedbucket/learners/neural/table_task.py"
     centring_task = task.read_text().replace(
         "rows.inputs[in_split])", "rows.inputs[in_split] - rows.inputs.mean(axis=0))"
@@ -403,7 +401,7 @@ def test_check_detects_dependence_between_rows(run_cli: RunCli) -> None:
 
 
 def test_private_study_refuses_learned_ranges(run_cli: RunCli) -> None:
-    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 300), write("south", 200, 1))
+    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 300), write("south", 200, seed=1))
     arguments = ("start", "loans/federation.toml", "--parent", f"file://{Path.cwd()}/parent", "--task", "table")
     assert "table.learned: the ranges or levels of months, purpose, since come from data" in run_cli(
         *arguments, status=1
