@@ -81,7 +81,8 @@ CASES = {
 
 def write_examples(stem: Path, inputs: NDArray[Any], labels: NDArray[np.int64]) -> None:
     """Write images or texts as the templates read them."""
-    if inputs.ndim > 1:
+    are_images = inputs.ndim > 1
+    if are_images:
         np.savez(stem.with_suffix(".npz"), images=inputs, labels=labels)
         return
     with stem.with_suffix(".csv").open("w", encoding="utf-8", newline="") as file:
@@ -99,7 +100,8 @@ def use_public_data(folder: Path, case: Case, seed: int) -> None:
     train = order[: case.rows]
     test = order[case.rows : case.rows + _TEST_ROWS]
     roster = read_federation(folder / "federation.toml").roster
-    parts = [train[part] for part in dirichlet(labels[train], len(roster), random, concentration=0.5)]
+    positions_by_site = dirichlet(labels[train], len(roster), random, concentration=0.5)
+    parts = [train[positions] for positions in positions_by_site]
     for name, rows in zip([*roster, "test"], [*parts, test], strict=True):
         write_examples(folder / "data" / name, inputs[rows], labels[rows])
 
@@ -119,10 +121,11 @@ def _substitute(file: Path, pattern: str, replace: Callable[[re.Match[str]], str
 
 
 def measure(case: Case, sites: int, mechanism: str, changes: dict[str, Any], seed: int) -> float:
-    """Return the test accuracy of one run with real noise and masks."""
+    """Return the test accuracy of one run with differential privacy and secure aggregation."""
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch, "study")
-        new_federation(folder, TEMPLATES.get(case.template or ""), EPSILON, mechanism, sites)
+        template = TEMPLATES[case.template] if case.template else None
+        new_federation(folder, template, EPSILON, mechanism, sites)
         if case.load is not None:
             use_public_data(folder, case, seed)
         changes = changes | {"train.seed": seed}

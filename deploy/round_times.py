@@ -16,7 +16,7 @@ STUDY = "trial"
 def print_round_times(url: str) -> None:
     """Print the time from each model to the next."""
     store = open_store(url)
-    finished_rounds = newest_model(store, STUDY)
+    finished_rounds = newest_model(store, STUDY)  # model n is the result of n rounds
     if not finished_rounds:
         print("No round has finished.")
         return

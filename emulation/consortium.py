@@ -176,7 +176,8 @@ def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: Sub
         hosts = []
         for party in ("parent", *MEMBERS):
             hosts += _deploy(root, party, cloud_variables, router, running, encoders=subject.encoders)
-        for client in MEMBERS:  # wait until its functions have copied its offer of the table "births" to the parent
+        # Each member has offered its table "births". Wait until its functions have copied that offer to the parent.
+        for client in MEMBERS:
             _wait_for(PARENT, str(keys.Offer("cardio", client, "births", number=0)), root)
 
         drafted_studies = {study: options for study, options in studies.items() if "--from" not in options}
@@ -253,7 +254,7 @@ def _deploy(
     root: Path, party: str, cloud_variables: Mapping[str, str], router: Router, running: ExitStack, encoders: bool
 ) -> list[Process]:
     """Unpack a party's package, start its functions, and subscribe them to the events of its bucket."""
-    cloud = MEMBERS.get(party, "gcp")
+    cloud: Cloud = "gcp" if party == "parent" else MEMBERS[party]
     folder = root / party
     if party == "parent":
         bucket = PARENT
@@ -282,7 +283,8 @@ def _wait_for_ending(root: Path, study: str) -> Finished:
     for client in MEMBERS:
         _wait_for(bucket_of(client, "state"), str(keys.Closed(name)), root)
     key = str(keys.Finished(name))
-    return Finished.from_bytes(open_store(bucket_of("clinic-b", "state")).read(key), key)
+    state = open_store(bucket_of("clinic-b", "state"))  # any member's copy would do
+    return Finished.from_bytes(state.read(key), key)
 
 
 def _wait_for(bucket: str, key: str, root: Path) -> None:

@@ -134,9 +134,9 @@ class EntraId:
         ):
             if claims[claim] != expected:
                 return f"{code}: No matching federated identity record found for '{claims[claim]}'."
-        if claims["exp"] > time.time():
-            return ""
-        return "AADSTS700024: The assertion is not within its valid time range."
+        if claims["exp"] <= time.time():
+            return "AADSTS700024: The assertion is not within its valid time range."
+        return ""
 
 
 @dataclass

@@ -65,6 +65,7 @@ def _unknown_host(_: Asked) -> Answer:
 def internet(sites: Mapping[str, Site], folder: Path) -> Iterator[Mapping[str, str]]:
     """Serve `sites` by host name, over HTTP and HTTPS; yield the environment variables that select the proxy."""
     authority, context = _certificates(list(sites), folder)
+    # The server creates one handler per connection, so the settings are passed as attributes of a subclass.
     handler = type("Handler", (_Proxy,), {"sites": sites, "context": context})
     server = _Server(("127.0.0.1", 0), handler)
     thread = Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})

@@ -28,7 +28,8 @@ class Grant:
 
     Attributes:
         who: the identity that has the permission, as named by the subject of its token.
-        endings: the allowed suffixes of object names, as in the conditions of `infra/modules/contract`.
+        endings: the allowed suffixes of object names, as in the conditions of `infra/modules/contract`. The default
+            allows every name.
     """
 
     who: str

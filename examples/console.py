@@ -58,7 +58,7 @@ def main(no_browser: bool) -> None:
                 click.echo(f"A file to score: {root / 'parent/pilot.csv'}\nCtrl-C ends the consortium and deletes it.")
                 if not no_browser:
                     webbrowser.open(member.issue_single_use_link())
-                Event().wait()
+                Event().wait()  # sleep until Ctrl-C
         finally:
             parties.shut_down()
 

@@ -32,6 +32,7 @@ VALIDATION = "cardio.readmission-validation"
 BIRTHS = "cardio.births"
 _ROWS = 600  # per table of admissions
 _BIRTHS_PER_HOSPITAL = 150  # rows per table of births
+_SECOND_STUDY_ROUNDS = 30
 _STEP_TIMEOUT = 600  # seconds for one step, on a busy machine
 
 Grant = Callable[[str, Path], Mapping[str, str]]
@@ -126,7 +127,7 @@ def write_admissions(path: Path, seed: int) -> None:
     ages = generator.integers(30, 95, _ROWS)
     days = generator.integers(1, 21, _ROWS)
     log_odds = (ages - 62) / 10 + (days - 10) / 4
-    readmitted = generator.logistic(size=_ROWS) < log_odds
+    readmitted = generator.logistic(size=_ROWS) < log_odds  # true with probability sigmoid(log_odds)
     labels = np.where(readmitted, "yes", "no")
     rows = (f"{age},{stay},{label}\n" for age, stay, label in zip(ages, days, labels, strict=True))
     path.parent.mkdir(parents=True)
@@ -206,7 +207,7 @@ def run_second_study(parties: Parties, bucket: str, grant: Grant | None) -> None
     approve_and_finish(parties, VALIDATION, (*HOSPITALS, NEWCOMER), fingerprint)
     parties.run("parent", f"export --parent {bucket} --study {VALIDATION} --to csv --out validation")
     parties.phase = "second study"
-    changes = "--set privacy.epsilon=2 --set rounds=30 --set round.deadline=2s"
+    changes = f"--set privacy.epsilon=2 --set rounds={_SECOND_STUDY_ROUNDS} --set round.deadline=2s"
     parties.run("parent", f"start --from readmission --name stricter {changes} --parent {bucket}")
     for hospital in (*HOSPITALS, NEWCOMER):
         parties.run(hospital, f"approve client.toml --study stricter --yes --fingerprint {fingerprint}")
@@ -215,9 +216,8 @@ def run_second_study(parties: Parties, bucket: str, grant: Grant | None) -> None
     click.echo("   lyon goes offline")
     parties.shut_down("lyon")
     # Find the first round that lyon has not answered. Once basel answers the next round, the missed one has closed.
-    missed_round = next(
-        round_ for round_ in range(30) if not parties.state("lyon", keys.Release(SECOND, round_)).exists()
-    )
+    releases = {round_: parties.state("lyon", keys.Release(SECOND, round_)) for round_ in range(_SECOND_STUDY_ROUNDS)}
+    missed_round = next(round_ for round_, path in releases.items() if not path.exists())
     parties.wait_for(parties.state("basel", keys.Release(SECOND, missed_round + 1)))
     click.echo(f"   round {missed_round} closed without lyon")
     parties.serve("lyon", "client run client.toml --every 1")

@@ -36,6 +36,7 @@ def main() -> None:
     print(f"last upload to model: {plain:.2f} s without secure aggregation, {masked:.2f} s with it (medians)")
     subprocess.run([sys.executable, "-m", "examples.table_study", "--out", TABLE, "--emulators", "gcp"], check=True)
     subprocess.run([sys.executable, "-m", "emulation.consortium"], check=True)
+    # The field is None for a run with DP, whose random noise makes the models differ.
     if any(summary["same_model_as_embedded"] is False for summary in summaries.values()):
         raise SystemExit(1)
 

@@ -45,6 +45,7 @@ from fedbucket.protocol.settings import (
 from fedbucket.protocol.stores import exists
 from fedbucket.protocol.stores.memory import MemoryStore
 
+_FEDERATION_NAME = "priced"  # an arbitrary name
 _DATASET_NAME = "data"  # names each client's privacy ledger
 
 
@@ -77,7 +78,7 @@ class Dealt:
 
     def settings(self, epsilon: float | None, rounds: int | None = None) -> FederationSettings:
         """Return the example's settings with this ε (None for no privacy) and, if given, this number of rounds."""
-        content = tomllib.loads(settings_toml(self.example.path, "priced", self.seed, epsilon, self.clients))
+        content = tomllib.loads(settings_toml(self.example.path, _FEDERATION_NAME, self.seed, epsilon, self.clients))
         if rounds:
             content["rounds"] = rounds
         return validate(FederationSettings, content, str(self.example.path))

@@ -30,6 +30,7 @@ def privacy_options(epsilon: float) -> Callable[[Callable[..., None]], Callable[
     """Return a decorator that adds --epsilon (default: `epsilon`) and --no-privacy to an example's command."""
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
+        # Both options set the command's argument `epsilon`. --no-privacy sets it to None.
         command = click.option("--no-privacy", "epsilon", flag_value=None, type=float, help="No noise at all.")(command)
         help_text = "Each site's ε for adding or removing one example, with δ = 1e-5."
         return click.option("--epsilon", type=float, default=epsilon, show_default=True, help=help_text)(command)

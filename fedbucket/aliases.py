@@ -44,7 +44,7 @@ def find_current_path(released: str) -> str | None:
     folders = [folder for folder in _ALIASES["folders"] if path.startswith(f"{folder}.")]
     if not folders:
         return None
-    folder = max(folders, key=len)
+    folder = max(folders, key=len)  # the innermost moved folder
     return _PREFIX + MOVED[folder] + path.removeprefix(folder)
 
 
@@ -70,7 +70,8 @@ def _forward_attribute(released: str, current: ModuleType, name: str) -> Any:
         if not isinstance(value, ModuleType):
             return value
     if name == "__all__":  # for `import *`, which would otherwise see only the released package's empty placeholder
-        return [key for key, value in vars(current).items() if key[0] != "_" and not isinstance(value, ModuleType)]
+        public = {key: value for key, value in vars(current).items() if not key.startswith("_")}
+        return [key for key, value in public.items() if not isinstance(value, ModuleType)]
     return get_released_attribute(released, name)
 
 
@@ -100,14 +101,15 @@ class AliasImporter:
         return ModuleSpec(released, self, origin=current, is_package=was_package or is_package)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Let Python create the placeholder module."""
+        """Let Python create an empty module for the released path, as a placeholder."""
 
     def exec_module(self, module: ModuleType) -> None:
         """Replace the placeholder by the current module. A package's placeholder stays and forwards attributes."""
         current_path = find_current_path(module.__name__)
         assert current_path is not None
         current = import_module(current_path)
-        if hasattr(module, "__path__"):
+        is_package = hasattr(module, "__path__")
+        if is_package:
             vars(module)["__getattr__"] = partial(_forward_attribute, module.__name__, current)
         else:
             sys.modules[module.__name__] = current

@@ -1,14 +1,14 @@
-"""The CPU time of secure aggregation, compared with Flower's SecAgg+, for `benchmarks.secure_aggregation`.
+"""The CPU time of secure aggregation, compared with Flower's SecAgg+, for `secure_aggregation.py`.
 
 One round with a float32 model runs in one process with one thread. The `dropped` clients send no update. A round of up
 to ten clients runs nine times, alternating between the two systems, and the medians are returned.
 
 For fedbucket, the client time covers `masked_file` and `answer_for`, averaged over three clients. The server time
-covers the parent's handler `aggregate`, which fixes the list of updates to average, requests and checks the shares,
-removes the masks and writes the next model. Drawing the noise is timed separately (`noise_s`), because Flower adds no
-noise.
+covers the parent's handler `aggregate`, which fixes the list of updates to average, collects the clients' secret
+shares of the masks, removes the masks and writes the next model. Drawing the DP noise is timed separately (`noise_s`),
+because Flower adds no noise.
 
-Flower is measured by `benchmarks.flower_masking`, in a separate environment.
+Flower is measured by `flower_masking.py`, in a separate environment.
 """
 
 import json
@@ -24,7 +24,7 @@ from typing import Any
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from benchmarks.environments import FLOWER, flower_python
+from benchmarks.environments import flower_python
 from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.rounds import Parent
 from fedbucket.client.masking.answer import answer_for
@@ -95,7 +95,7 @@ def _measure_flower(task: Task, cache: Path) -> dict[str, float]:
     environment = os.environ | {"OPENBLAS_NUM_THREADS": "1"}
     process = subprocess.run(command, cwd=Path(__file__).parents[2], env=environment, capture_output=True, text=True)
     if process.returncode:
-        raise RuntimeError(f"{FLOWER[0]}: {process.stderr[-2000:]}")
+        raise RuntimeError(f"Flower failed: {process.stderr[-2000:]}")
     figures: dict[str, float] = json.loads(process.stdout.splitlines()[-1])
     return figures
 

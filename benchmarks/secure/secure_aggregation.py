@@ -13,7 +13,7 @@ privacy (add-or-remove, δ = 1e-5). There are three kinds of noise:
 The production handlers run in one process, with buckets in memory. A seed fixes the split, the initial weights and the
 batch order. Noise and masks are never seeded.
 
-`benchmarks.masking` describes how the CPU time is measured.
+`masking.py` describes how the CPU time is measured.
 """
 
 import os
@@ -66,7 +66,9 @@ def main(quick: bool, seeds: int | None, cache: Path, out: Path | None) -> None:
     torch.set_num_threads(1)
     if seeds is None:
         seeds = 5 if quick else 10
-    tasks = _TASKS[:2] if quick else _TASKS
+    tasks = _TASKS
+    if quick:
+        tasks = [task for task in _TASKS if task.clients == 10]
     epsilons = (1.0,) if quick else _EPSILONS
     cost = cost_rows(tasks, cache)
     rows = accuracy_rows(epsilons, seeds)
@@ -96,7 +98,7 @@ def accuracy_rows(epsilons: tuple[float, ...], seeds: int) -> list[dict[str, Any
 
 
 def _measure(data: str, dealt: Dealt, epsilons: tuple[float, ...], accuracies: Accuracies) -> None:
-    """Append the results of one seed to `accuracies`."""
+    """Append the results of one seed to `accuracies`. `dealt` holds the data set, divided among the clients."""
     noiseless = dealt.federated(dealt.settings(epsilon=None))
     for epsilon in epsilons:
         local = dealt.federated(dealt.settings(epsilon))

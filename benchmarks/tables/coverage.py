@@ -8,7 +8,7 @@ figure from one run with its exact value.
 
 A folder holds one `site-*.csv` per client, with the target in the last column. `fedbucket new --from` proposes the
 schema. The learners run in memory, and each client adds its own noise. Each study is repeated with a narrow inclusion
-criterion that keeps only about a seventh of the rows. The sites still declare all their rows, as in a consortium.
+criterion that keeps only about a seventh of the rows. The row counts in the settings still include the excluded rows.
 
 The exact figure is computed without noise on the same rows. For a mean, the values are first clipped to the range that
 the baseline table reports. The error is averaged over the figures that are not withheld ("given" in the output). It is
@@ -74,14 +74,15 @@ def judge(kind: str, estimate: Estimate | None, exact: float, unit: float = 1.0)
 def judge_evaluation(evaluation: Evaluation, outputs: Floats, targets: Floats) -> Iterator[Trial]:
     """Compare each figure of a private evaluation with its exact value for these predictions and targets."""
     exact = {name: value for name, value in measure(outputs, targets).items() if name in ("auc", "log_loss", "r2")}
-    if outputs.shape[1] == 2 and targets.any():  # `outputs` has one column per class, or a single one for a regression
+    num_classes = outputs.shape[1]  # 1 for a regression
+    if num_classes == 2 and targets.any():
         exact["predicted_over_observed"] = outputs[:, 1].sum() / targets.sum()
     yield from (judge(name, evaluation.metrics.get(name), value) for name, value in exact.items())
     yield judge("held-out rows", evaluation.row_count, len(targets), unit=max(len(targets), 1))
 
-    num_classes = outputs.shape[1]
-    if num_classes > 1:  # this trial only records whether the plot was released or withheld
-        if len(evaluation.calibration) > 1:
+    if num_classes > 1:
+        # This trial only records whether enough risk groups were released to draw a calibration plot.
+        if len(evaluation.calibration) >= 2:
             yield Trial("calibration plot", covers=True, error=0.0)
         else:
             yield Trial("calibration plot")
@@ -181,12 +182,11 @@ def tabulate_repeatedly(settings: FederationSettings, rows: Columns, runs: int, 
     table = study_of(settings).table
     normals = np.random.default_rng(seed).standard_normal
     with_means = Baseline(by=table.target if len(table.classes) == 2 else None)
-    studies = [
-        plan_statistics_study(settings, settings.guarantee.epsilon, baseline, table.method)
-        for baseline in (None, with_means)
-    ]
+    epsilon = settings.guarantee.epsilon
+    histogram_study = plan_statistics_study(settings, epsilon, None, table.method)
+    study_with_means = plan_statistics_study(settings, epsilon, with_means, table.method)
     for run in range(runs):
-        study = studies[run % 2]
+        study = histogram_study if run % 2 == 0 else study_with_means
         split = Split(training=rows, held_out=rows.take(slice(0)))  # no row is held out
         state = run_in_memory(study.learner, split, normals)
         yield from judge_baseline(baseline_table(study, state), table, rows)
@@ -220,7 +220,8 @@ def _find_target(folder: Path, file: Path) -> str:
         options = (folder / "options.txt").read_text().split()
     for flag in ("--target", "--event"):
         if flag in options:
-            column, _, _level = options[options.index(flag) + 1].partition("=")
+            argument = options[options.index(flag) + 1]  # COLUMN or COLUMN=LEVEL
+            column, _, _level = argument.partition("=")
             return column
     return read_last_column(file)
 
@@ -230,8 +231,8 @@ def list_studies(
 ) -> Iterator[tuple[dict[str, Any], FederationSettings, Split]]:
     """Yield the labels, the settings and the rows of a folder's studies.
 
-    Each ε has two studies. The first uses all rows. The second has a narrow inclusion criterion on the numeric input
-    with the most distinct values.
+    Each ε has a study on all rows. If the table has numeric inputs, a second study has a narrow inclusion criterion on
+    the one with the most distinct values.
     """
     files = sorted(folder.glob("site-*.csv"))
     target = _find_target(folder, files[0])

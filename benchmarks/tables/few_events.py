@@ -52,9 +52,12 @@ def compute_truth(events: float, is_survival: bool) -> dict[str, float]:
         return truth | {"observed_risk": true_risks.mean()}
     truth["brier"] = (true_risks * (1 - RISKS) ** 2 + (1 - true_risks) * RISKS**2).mean()
     if events:
-        wins = (1 + np.sign(RISKS[:, None] - RISKS)) / 2  # 1 if row i is ranked above row j, and 1/2 for a tie
+        # wins[i, j] is 1 if row i has a higher predicted risk than row j, 1/2 for a tie, and otherwise 0.
+        wins = (1 + np.sign(RISKS[:, None] - RISKS)) / 2
         # Each pair is weighted by the probability that row i has an event and row j has none.
-        truth["auc"] = true_risks @ wins @ (1 - true_risks) / (true_risks.sum() * (1 - true_risks).sum())
+        expected_wins = true_risks @ wins @ (1 - true_risks)
+        expected_pairs = true_risks.sum() * (1 - true_risks).sum()
+        truth["auc"] = expected_wins / expected_pairs
         truth[f"sensitivity_at_{_THRESHOLD}"] = true_risks[RISKS >= _THRESHOLD].sum() / true_risks.sum()
     return truth
 

@@ -35,12 +35,13 @@ def measure(tables: list[Path], folder: Path) -> dict[str, Any]:
             raise click.ClickException(f"{command}\n{process.stderr}")
     seconds = time.monotonic() - start
     summary = json.loads((folder / "runs" / "first" / "summary.json").read_text(encoding="utf-8"))
+    _header, *predictions = (folder / "risks.csv").read_text(encoding="utf-8").splitlines()
     return {
         "commands": commands,
         "edited_files": 0,
         "lines_of_code": 0,
         "seconds": round(seconds, 1),
-        "predictions": len((folder / "risks.csv").read_text(encoding="utf-8").splitlines()) - 1,
+        "predictions": len(predictions),
         **_summarize_privacy(summary["privacy"]),
         **_summarize_quality(list(summary["by_client"].values())),
     }
@@ -53,7 +54,7 @@ def _summarize_privacy(privacy: dict[str, Any]) -> dict[str, Any]:
 
 
 def _summarize_quality(clients: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return the model's mean accuracy, or r² for a regression, over all clients' held-out rows."""
+    """Return the mean of the clients' scores, weighted by their rows. For a regression, "accuracy" holds r²."""
     scores = [(client["rows"], client["metrics"]["federated"]) for client in clients]
     if any("accuracy" in metrics for _, metrics in scores):
         name = "accuracy"

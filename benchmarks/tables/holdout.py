@@ -51,12 +51,13 @@ def propose(table: Path, rows: int, sites: int, epsilon: float, holdout: str) ->
 def draw_split(lines: list[str], rows: int, settings: FederationSettings, generator: np.random.Generator) -> Split:
     """Draw each site's rows from the `lines` of a CSV file, split them with a new hold-out key, and join all sites."""
     table = learner_of(settings).study.table
+    header, *records = lines
     splits = []
     with TemporaryDirectory() as scratch:
         for site in settings.roster:
-            drawn = generator.integers(1, len(lines), size=rows // len(settings.roster))  # line 0 is the header
+            drawn = generator.integers(len(records), size=rows // len(settings.roster))
             path = Path(scratch, f"{site}.csv")
-            path.write_text("\n".join([lines[0], *(lines[index] for index in drawn)]))
+            path.write_text("\n".join([header, *(records[index] for index in drawn)]))
             splits.append(read_split(path, table, holdout_key=generator.bytes(32)))
     return Split(join_columns([split.training for split in splits]), join_columns([split.held_out for split in splits]))
 

@@ -49,7 +49,7 @@ def run_rounds(settings: FederationSettings, splits: dict[str, Split], seed: int
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
         noise_sd = learner.study.noise_at(planned.share)
-        noisy_total = generator.normal(0, noise_sd, planned.size)
+        noisy_total = generator.normal(0, noise_sd, planned.size)  # start with the noise, and add each site's sum
         for site, split in splits.items():
             noisy_total += learner.for_site(site).row_sum(round_, state, split)
         state = learner.advance(round_, state, Total(noisy_total, noise_sd))

@@ -22,7 +22,7 @@ STUDIES = {"additive": ["--model", "additive"], "private GLM": ["--model", "glm"
 
 def time_sums(federation: Path, table: str) -> float:
     """Return the CPU seconds of a client's sums over all rounds. PYTHONPATH selects the version of fedbucket."""
-    # These module paths exist in every release.
+    # These are the earlier release's module paths. `fedbucket.aliases` keeps them importable in this version.
     learner_of = import_module("fedbucket.learners.sums.plans").learner_of
     read_federation = import_module("fedbucket.exchange.settings").read_federation
     read_split = import_module("fedbucket.tables.columns").read_split

@@ -130,7 +130,9 @@ def table(rows: list[Row], seeds: int) -> list[Row]:
 
 
 def interval(gain: float, deviation: float, splits: int) -> dict[str, float]:
-    """Return the mean gain with a 95 % interval for new loans. `deviation` is the standard deviation over the splits.
+    """Return the mean gain with a 95 % interval for new loans.
+
+    `gain` and `deviation` are the mean and the standard deviation of the gains in `splits` random train/test splits.
 
     All splits use the same loans, so their spread understates the variation between samples of loans. Nadeau and
     Bengio (2003) therefore multiply the variance by 1 / splits + test rows / training rows, instead of 1 / splits.

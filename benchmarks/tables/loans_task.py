@@ -1,4 +1,4 @@
-"""The built-in table task, on rows that `benchmarks.loans` has already split and encoded."""
+"""The built-in table task, on rows that `loans.py` has already split and encoded."""
 
 from pathlib import Path
 from typing import Any

@@ -104,11 +104,10 @@ def _run_federated(study: Path, table: Table, test: Columns, epsilon: float, run
 
 def _measure(table: Table, test: Columns, outputs: Floats) -> dict[str, float]:
     targets = test.values[table.target]
+    metrics = measure(outputs, targets)
     if len(table.classes) == 2:
-        ratio = {"predicted_over_observed": float(outputs[:, 1].mean() / targets.mean())}
-    else:
-        ratio = {}
-    return measure(outputs, targets) | ratio
+        metrics["predicted_over_observed"] = float(outputs[:, 1].mean() / targets.mean())
+    return metrics
 
 
 def _summarize(runs: list[dict[str, float]], main_metric: str) -> dict[str, float]:

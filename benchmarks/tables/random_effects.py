@@ -4,7 +4,7 @@
 
 Each site is a trial in which half of the patients are treated. A site's true log odds ratio is normal with mean
 log(0.6) and standard deviation τ. The treatment is the only input, so each site's logistic regression is computed in
-closed form from its 2 × 2 table. As in a real study, a site is left out if its outcomes are perfectly separated.
+closed form from its 2 × 2 table. As in a real study, a site is left out if a cell is empty (separation).
 """
 
 from itertools import product

@@ -37,7 +37,8 @@ def write_table(path: Path, rows: int, seed: int = 0) -> None:
 
     random = np.random.default_rng(seed)
     numbers = random.normal(50, 10, (rows, 24)).round(2)
-    outcome = numbers[:, :4].sum(axis=1) + random.normal(0, 20, rows) > 200
+    score = numbers[:, :4].sum(axis=1) + random.normal(0, 20, rows)
+    outcome = score > 200  # the mean score, so that the classes are balanced
     is_missing = random.random((rows, 6)) < 0.02  # for 6 of the 24 columns
     numbers[:, ::4][is_missing] = np.nan
     columns = {f"x{index}": pa.array(column, from_pandas=True) for index, column in enumerate(numbers.T)}

@@ -84,11 +84,12 @@ def true_survival(linear: Floats, time: float | Floats) -> Floats:
 
 def simulate_rows(kind: str, count: int, random: np.random.Generator) -> tuple[Columns, Floats]:
     """Return simulated rows, and each row's true linear predictor."""
-    standardised = random.standard_normal((len(NUMBERS), count))
-    # Pressure (1) has a correlation of 0.5 with age (0). The factor 0.87 ≈ √(1 − 0.5²) keeps its variance near 1.
-    standardised[1] = 0.5 * standardised[0] + 0.87 * standardised[1]
-    # Creatinine (2) is skewed: a Gamma(4) draw, standardised by its mean of 4 and its standard deviation of 2.
-    standardised[2] = (random.gamma(4, size=count) - 4) / 2
+    age, pressure, _, weight = random.standard_normal((len(NUMBERS), count))
+    # Pressure has a correlation of 0.5 with age. The factor 0.87 ≈ √(1 − 0.5²) keeps its variance near 1.
+    pressure = 0.5 * age + 0.87 * pressure
+    # Creatinine is skewed: a Gamma(4) draw, standardised by its mean of 4 and its standard deviation of 2.
+    creatinine = (random.gamma(4, size=count) - 4) / 2
+    standardised = np.array([age, pressure, creatinine, weight])
     values: dict[str, Any] = {}
     for name, z_scores in zip(NUMBERS, standardised, strict=True):
         centre, scale, _ = NUMBERS[name]
@@ -102,7 +103,8 @@ def simulate_rows(kind: str, count: int, random: np.random.Generator) -> tuple[C
 
     if kind == "survival":
         # Draw Weibull event times by inverting `true_survival`.
-        event_time = (random.exponential(size=count) / _WEIBULL_RATE / np.exp(linear_predictor)) ** (1 / _WEIBULL_SHAPE)
+        cumulative_hazard = random.exponential(size=count)
+        event_time = (cumulative_hazard / _WEIBULL_RATE / np.exp(linear_predictor)) ** (1 / _WEIBULL_SHAPE)
         censoring_time = random.uniform(1, 9, count)
         values |= {
             "years": np.minimum(event_time, censoring_time),
@@ -164,7 +166,8 @@ def measure_concordance(folder: Path, runs: int) -> dict[str, float]:
     def score(table: Table, noise_sd: float) -> float:
         model = fit_sites(table, [read_split(file, table).training for file in files], noise_sd, random)
         test = read_split(folder / "test.csv", table).training.values
-        return concordance(model.outputs(test)[:, 0], test["time"], test["event"])
+        risk_scores = model.outputs(test)[:, 0]
+        return concordance(risk_scores, test["time"], test["event"])
 
     private_table = propose(ridge=0.0)
     private_noise = total_noise(epsilon=4.0, masked=True, clients=len(files))

@@ -38,6 +38,7 @@ _GROUPS = {
     "skewed-development": SKEWED_DEVELOPMENT,
     "skewed-held-out": SKEWED_HELD_OUT,
 }
+_REFERENCE_VERSION = 2  # the noiseless reference fit always uses this version of the regression method
 _LARGE_TABLE_ROWS = 2000  # tables with more rows are also summarised separately
 _MIN_INTERVAL_SHARE = 0.25  # a term's coverage is reported if at least this share of the studies gives it an interval
 
@@ -109,7 +110,8 @@ def measure_coverage(table: Table, sites: list[Columns], noise_sd: float, studie
         for group, time in exact_medians.items():
             median = find_median([point for point in results.curves if point.group == group])
             if median.time is not None:
-                medians.append(median.low <= time <= (median.high or np.inf))
+                high = median.high or np.inf  # the interval may have no upper end
+                medians.append(median.low <= time <= high)
     return Coverage(list(truth), pooled.rows, widths, covers, bands, medians)
 
 
@@ -138,7 +140,7 @@ def fit_pooled(table: Table, sites: list[Columns]) -> Estimates:
     model has site effects, these strata take their place. Otherwise, the sites are joined into a single stratum.
     """
     model_settings = table.regression
-    changes: dict[str, Any] = {"robust": True, "version": 2}
+    changes: dict[str, Any] = {"robust": True, "version": _REFERENCE_VERSION}
     if table.survival and model_settings.site_effects:
         changes["site_effects"] = ()
     elif table.survival:
@@ -236,7 +238,10 @@ def main(names: tuple[str, ...], studies: int, epsilon: float, masked: bool, out
     models = {name: model for group in _GROUPS.values() for name, model in group.items()}
     model_names: list[str] = []
     for name in names or ("development", "held-out"):
-        model_names += _GROUPS.get(name, [name])
+        if name in _GROUPS:
+            model_names.extend(_GROUPS[name])
+        else:
+            model_names.append(name)
     measured = {}
     for name in model_names:
         with tempfile.TemporaryDirectory() as folder:

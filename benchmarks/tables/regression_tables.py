@@ -114,9 +114,9 @@ HELD_OUT = {
     "berkeley, site effects": glm("datasets::UCBAdmissions", "Dept", "Admit ~ Gender", site_effects=True),
     "nwtco, site effects": _survival("survival::nwtco", "study", "edrel rel ~ histol age", site_effects=True),
 }
-"""The test models, which had no influence on the design or tuning of the private regression."""
+"""The test models, which were not used for design or tuning. The table nwtco also has a model in DEVELOPMENT."""
 
-_REAL_SITES = {name: _PLAIN[name] for name in ("nwtco", "nmes", "rwm", "nass", "cps")} | {
+_DIVIDED_BY_COLUMN = {name: _PLAIN[name] for name in ("nwtco", "nmes", "rwm", "nass", "cps")} | {
     "insurance": HELD_OUT["insurance"],
     "berkeley": HELD_OUT["berkeley, site effects"],
     "relapse": HELD_OUT["nwtco, site effects"],
@@ -126,7 +126,7 @@ _REAL_SITES = {name: _PLAIN[name] for name in ("nwtco", "nmes", "rwm", "nass", "
     "wives": glm("Ecdat::HI", "region", "whi ~ hhi hispanic experience kidslt6"),
     "flchain": _survival("survival::flchain", "sample.yr", "futime death ~ age sex", group="sex"),
 }
-REAL_SITES = {f"{name}, by site": vary(model, site_effects=True) for name, model in _REAL_SITES.items()}
+REAL_SITES = {f"{name}, by site": vary(model, site_effects=True) for name, model in _DIVIDED_BY_COLUMN.items()}
 """Models with site effects, where a column defines the sites: countries, regions, departments, trials or years."""
 
 

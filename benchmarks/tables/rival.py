@@ -59,7 +59,7 @@ def _fit_and_predict(table: Table, penalty: float | None, inputs: Floats, target
     if table.classes:
         counts = np.bincount(targets, minlength=len(table.classes))
         # Early stopping makes a stratified split, which needs two rows of each class.
-        cannot_stop_early = penalty is _BOOSTING and 1 in counts
+        cannot_stop_early = penalty is _BOOSTING and np.any(counts == 1)
         if np.count_nonzero(counts) < 2 or cannot_stop_early:
             # No model can be fitted, so predict the smoothed class frequencies.
             class_shares = (counts + 0.5) / (counts + 0.5).sum()
@@ -88,16 +88,17 @@ def _make_boosting(table: Table, is_category: np.ndarray) -> Any:
 
 
 def _make_linear(table: Table, is_category: np.ndarray, penalty: float, rows: int) -> Any:
-    numeric_steps = [SimpleImputer(add_indicator=True), StandardScaler()]
+    numeric_steps = [SimpleImputer(add_indicator=True)]
     if table.classes:
         model = LogisticRegression(C=1 / penalty, max_iter=300)
     elif table.has_log_link:
         # This model averages its loss over the rows, whereas `penalty` is relative to the summed loss.
         model = TweedieRegressor(power=_TWEEDIE_POWER, link="log", alpha=penalty / rows, max_iter=300)
         # Bound the inputs, because the log link would turn an outlier into a huge prediction.
-        numeric_steps.insert(1, QuantileTransformer(n_quantiles=min(rows, 50), random_state=0))
+        numeric_steps.append(QuantileTransformer(n_quantiles=min(rows, 50), random_state=0))
     else:
         model = Ridge(alpha=penalty)
+    numeric_steps.append(StandardScaler())
     categories = OneHotEncoder(handle_unknown="ignore", sparse_output=False)
     encoder = make_column_transformer((categories, is_category), (make_pipeline(*numeric_steps), ~is_category))
     return make_pipeline(encoder, model)

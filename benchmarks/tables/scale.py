@@ -51,14 +51,15 @@ class Cost(NamedTuple):
 
 
 def write_sites(folder: Path, rows: int) -> None:
-    """Write large.csv and small.csv, with `rows` rows in total. Each part has its own seed, so no row repeats."""
+    """Write large.csv and small.csv, with `rows` rows in total. The large file is generated in parts."""
     write_table(folder / "small.csv", _SMALL_SITE_ROWS)
     with (folder / "large.csv").open("wb") as large_file:
         for start in range(_SMALL_SITE_ROWS, rows, _PART_ROWS):
             write_table(folder / "part.csv", min(_PART_ROWS, rows - start), seed=start)
             with (folder / "part.csv").open("rb") as part:
-                if large_file.tell():
-                    part.readline()  # only the first part keeps its header
+                is_first_part = start == _SMALL_SITE_ROWS
+                if not is_first_part:
+                    part.readline()  # skip the header
                 shutil.copyfileobj(part, large_file)
 
 
@@ -106,7 +107,7 @@ def time_client(folder: Path, settings: FederationSettings, workers: int) -> tup
         The seconds to start the workers, to build the blocks, and to compute all sums; and the digest of the sums.
     """
     client = validate(ClientSettings, {"id": "large", "data": "large.csv", "dask": {"workers": workers}}, "client.toml")
-    learn = TableSums(client, folder, cache=None)
+    table_sums = TableSums(client, folder, cache=None)
     learner = learner_of(settings)
     digest = sha256()
     agreement = Agreement(federation=settings.name, task="table")
@@ -118,7 +119,7 @@ def time_client(folder: Path, settings: FederationSettings, workers: int) -> tup
     start_seconds = time.perf_counter() - start
 
     start = time.perf_counter()
-    learn.read(settings)
+    table_sums.read(settings)
     block_seconds = time.perf_counter() - start
 
     sum_seconds = 0.0
@@ -126,7 +127,7 @@ def time_client(folder: Path, settings: FederationSettings, workers: int) -> tup
         model = model_file(settings, state, {})
         assignment = Assignment(agreement, settings, round_, model, mechanism=None, saves=NO_CHECKPOINTS)
         start = time.perf_counter()
-        total = learn(assignment).difference[SUM]
+        total = table_sums(assignment).difference[SUM]
         sum_seconds += time.perf_counter() - start
         digest.update(total.tobytes())
         state = learner.advance(round_, state, Total(total, learner.study.noise_at(planned.share)))
@@ -150,14 +151,15 @@ def study(rows: tuple[int, ...], full: bool) -> None:
     for size in rows:
         with TemporaryDirectory() as folder:
             write_sites(Path(folder), size)
-            totals.append(0.0)
+            total = 0.0
             for name, arguments in _COMMANDS.items():
                 if not full:
                     arguments += _TIME_SAVING_OPTIONS.get(name, "")
                 cost = measure_command(Path(folder), arguments)
-                totals[-1] += cost.seconds
+                total += cost.seconds
                 click.echo(f"{size:>11,} rows  {name:<8}{cost.seconds:7.1f} CPU s{cost.megabytes:6.0f} MB")
-        click.echo(f"{size:>11,} rows  {'all':<8}{totals[-1]:7.1f} CPU s, {totals[-1] / totals[0]:.1f} × the first")
+        totals.append(total)
+        click.echo(f"{size:>11,} rows  {'all':<8}{total:7.1f} CPU s, {total / totals[0]:.1f} × the first")
 
 
 @main.command()

@@ -64,7 +64,7 @@ SKEWED_DEVELOPMENT = {
         "AER::USSeatBelts",
         2,
         "deaths ~ speed65 alcohol age",
-        prepare="deaths = fatalities * miles // 1",
+        prepare="deaths = fatalities * miles // 1",  # `fatalities` is a rate; `// 1` rounds down to a count
         exposure="miles",
         **counts(6000),
     ),

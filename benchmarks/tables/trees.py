@@ -32,10 +32,14 @@ def write_sites(folder: Path, rows: int) -> list[Path]:
     random = np.random.default_rng(0)
     numbers = random.normal(size=(rows, _NUMERIC_COLUMNS)).round(3)
     category_codes = random.integers(8, size=(rows, _CATEGORY_COLUMNS))
-    signal = numbers[:, :5].sum(axis=1) + numbers[:, 5] * numbers[:, 6] + (category_codes[:, 0] % 2) * numbers[:, 7]
+    main_effects = numbers[:, :5].sum(axis=1)
+    numeric_interaction = numbers[:, 5] * numbers[:, 6]
+    category_interaction = (category_codes[:, 0] % 2) * numbers[:, 7]
+    signal = main_effects + numeric_interaction + category_interaction
     labels = np.where(signal + random.logistic(size=rows) > 0, "yes", "no")
     header = [*(f"x{n}" for n in range(_NUMERIC_COLUMNS)), *(f"c{n}" for n in range(_CATEGORY_COLUMNS)), "target"]
-    cells = np.column_stack([numbers.astype(str), np.array(list("abcdefgh"))[category_codes], labels])
+    categories = np.array(list("abcdefgh"))[category_codes]
+    cells = np.column_stack([numbers.astype(str), categories, labels])
     files = [folder / f"site-{site}.csv" for site in range(_SITES)]
     for site, path in enumerate(files):
         with path.open("w", newline="") as file:

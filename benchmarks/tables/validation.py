@@ -149,13 +149,13 @@ def compute_exact(table: Table, rows: Columns) -> dict[str, float]:
         "brier": np.square(predictions - targets).mean(),
         "observed_over_expected": targets.sum() / predictions.sum(),
     }
-    if 0 < targets.sum() < len(targets):
+    has_both_classes = 0 < targets.sum() < len(targets)
+    if has_both_classes:
         exact["auc"] = metrics.roc_auc_score(targets, predictions)
         for threshold in section.thresholds:
-            exact[f"sensitivity_at_{threshold:g}"] = metrics.recall_score(targets, predictions >= threshold)
-            exact[f"specificity_at_{threshold:g}"] = metrics.recall_score(
-                targets, predictions >= threshold, pos_label=0
-            )
+            is_flagged = predictions >= threshold
+            exact[f"sensitivity_at_{threshold:g}"] = metrics.recall_score(targets, is_flagged)
+            exact[f"specificity_at_{threshold:g}"] = metrics.recall_score(targets, is_flagged, pos_label=0)
     return exact
 
 
@@ -172,9 +172,8 @@ def judge_study(
     for _ in range(runs):
         for name, findings in run_study(table, sites, epsilon, generator).items():
             scope = "overall" if name == ALL else "by site"
-            yield from (
-                (f"calibration, {scope}", covers) for covers in judge_calibration(table, findings, row_sets[name])
-            )
+            for covers in judge_calibration(table, findings, row_sets[name]):
+                yield f"calibration, {scope}", covers
             for figure, value in exact[name].items():
                 yield f"{_without_threshold(figure)}, {scope}", _judge(findings.figures[figure], value)
 
@@ -203,7 +202,8 @@ def cover_random_effects(sites: int, spread: float, runs: int) -> float:
     covered = 0
     for _ in range(runs):
         errors = generator.uniform(0.05, 0.3, sites)
-        values = generator.normal(0, np.hypot(errors, spread))
+        total_sds = np.hypot(errors, spread)  # the variances within and between sites add up
+        values = generator.normal(0, total_sds)
         estimates = [estimate_from_sd(value, error) for value, error in zip(values, errors, strict=True)]
         pooled = pool(estimates, scale="identity")
         if pooled is not None and _contains(pooled.mean, 0.0):
@@ -229,7 +229,7 @@ def read_folder(name: str) -> tuple[Table, dict[str, Columns]]:
         times = frame[time].to_numpy(float)
         horizon = float(np.median(times))
         table = make_table(is_class, time="t", horizon=horizon)
-        labels = np.where(times <= horizon, y, 0)
+        labels = np.where(times <= horizon, y, 0)  # only events up to the horizon count
     else:
         times = np.zeros(len(frame))
         table = make_table(is_class)
@@ -237,7 +237,7 @@ def read_folder(name: str) -> tuple[Table, dict[str, Columns]]:
 
     predictions = _predict_out_of_fold(frame.drop(columns=outcome_columns), labels, is_class)
     rows = Columns({"y": y, "p": predictions, "t": times, "g": np.zeros(len(y), int)}, weights=np.ones(len(y)))
-    row_sites = frame.index.get_level_values(0)
+    row_sites = frame.index.get_level_values(0)  # `pd.concat` put each file's name into the index
     return table, {site: rows.take(row_sites == site) for site in row_sites.unique()}
 
 

@@ -28,7 +28,7 @@ _TEMPLATES = "flwr/cli/new/templates/app/code"
 _STAND_INS = {
     "flwr_datasets/__init__.py": "FederatedDataset",
     "flwr_datasets/partitioner.py": "IidPartitioner",
-    "torchvision/__init__.py": "images",
+    "torchvision/__init__.py": "images",  # unused: this file only makes the folder a package
     "torchvision/transforms.py": "Compose, Normalize, ToTensor",
 }
 _FEDERATION = """name = "quickstart"

@@ -104,20 +104,27 @@ def compare(name: str) -> dict[str, Any]:
     convert_batch_norms(model, "auto")
 
     def bind() -> RowSums:
+        """Return a new function for the examples' clipped sum, which has not yet chosen a path."""
         inputs, targets = private_rows(task, examples, "cpu", micro_batch=None)
         return bind_rows(model, task.loss, clip_norm=1.0, micro_batch=None, inputs=inputs, targets=targets)
 
     sum_privately(bind())  # a warm-up, which loads torch's kernels
     default = bind()
     general = bind()
-    ways = (lambda: sum_plainly(task, model, examples), lambda: sum_privately(default), lambda: sum_generally(general))
-    seconds = np.array([[measure_seconds(way) for way in ways] for _ in range(_REPEATS)])  # shape (repeats, ways)
-    loop_seconds, default_seconds, general_seconds = seconds.min(axis=0).tolist()
+    loop_times = []
+    default_times = []
+    general_times = []
+    for _ in range(_REPEATS):
+        loop_times.append(measure_seconds(lambda: sum_plainly(task, model, examples)))
+        default_times.append(measure_seconds(lambda: sum_privately(default)))
+        general_times.append(measure_seconds(lambda: sum_generally(general)))
+    loop_seconds = min(loop_times)
     # The first repeat of the default sum includes the trial runs by which fedbucket chooses a path.
-    _, first_default_seconds, _ = seconds[0].tolist()
+    first_default_seconds = default_times[0]
     with without_draws(model):
         expected = sum_plainly(task, model, examples)
-        error = max((way(bind()) - expected).norm() / expected.norm() for way in (sum_privately, sum_generally))
+        totals = [sum_privately(bind()), sum_generally(bind())]
+    error = max((total - expected).norm() / expected.norm() for total in totals)
 
     rows_on_general_path = default.lazy.singles
     if rows_on_general_path == 0:
@@ -128,9 +135,9 @@ def compare(name: str) -> dict[str, Any]:
         path = "both"
     return {
         "path": path,
-        "default": round(default_seconds / loop_seconds, 2),
+        "default": round(min(default_times) / loop_seconds, 2),
         "default, with trials": round(first_default_seconds / loop_seconds, 2),
-        "general": round(general_seconds / loop_seconds, 2),
+        "general": round(min(general_times) / loop_seconds, 2),
         "error": float(f"{error:.1e}"),
     }
 
@@ -145,9 +152,8 @@ def create_study(folder: Path, examples: int, *options: str) -> Path:
     )
     study = folder / "study"
     replacements = [(study / "federation.toml", "examples", str(examples)), (study / "local.toml", "test", '"4"')]
-    replacements += [
-        (path, "data", f'"{number}"') for number, path in enumerate(sorted(study.glob("clients/*.toml")), 1)
-    ]
+    for number, path in enumerate(sorted(study.glob("clients/*.toml")), start=1):
+        replacements.append((path, "data", f'"{number}"'))
     for path, key, value in replacements:
         path.write_text(re.sub(rf"(?m)^{key} = .*$", f"{key} = {value}", path.read_text()))
     return study

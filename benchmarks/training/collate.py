@@ -43,7 +43,8 @@ def measure(lengths: tuple[int, int], micro_batch: int | None) -> float:
     The sum is computed twice. Only the second call is timed, because the first call also inspects the model.
     """
     random = np.random.default_rng(0)
-    texts: Any = [torch.from_numpy(random.integers(1, 999, size)) for size in random.integers(*lengths, _TEXTS)]
+    text_lengths = random.integers(*lengths, size=_TEXTS)
+    texts: Any = [torch.from_numpy(random.integers(1, 999, size=length)) for length in text_lengths]
     task = task_of({"model": model, "data": lambda *_: texts, "collate": collate}, version="")
     module = model()
     inputs, targets = private_rows(task, texts, "cpu", micro_batch)

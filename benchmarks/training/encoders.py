@@ -38,7 +38,8 @@ ROWS = 5000  # the number of images, and of texts, that `--embed` embeds
 # With secure aggregation, each site adds 1 / (SITES − 1) of the needed variance, so that enough remains if one
 # colluding site reveals its noise. This is the factor by which the total's standard deviation exceeds the needed one.
 SHARED_NOISE = math.sqrt(SITES / (SITES - 1))
-# The standard deviation of the noise in each setting. None stands for the pooled baseline.
+# The standard deviation of the noise in each setting. None stands for the pooled baseline. By Gaussian DP, a sum with
+# sensitivity 1 needs the standard deviation 1 / gaussian_mu(ε, δ).
 NOISES = {
     "ε = 4, secure aggregation": SHARED_NOISE / gaussian_mu(4, 1e-5),
     "ε = 4, each site's noise": math.sqrt(SITES) / gaussian_mu(4, 1e-5),

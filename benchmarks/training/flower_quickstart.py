@@ -1,4 +1,4 @@
-"""The part of `benchmarks.bridge` that runs in Flower's environment: the data, and the app in Flower's simulation.
+"""The part of `bridge.py` that runs in Flower's environment: the data, and the app in Flower's simulation.
 
 The quickstart downloads CIFAR-10 with `flwr_datasets` and `torchvision`. This module has stand-ins for the names that
 the quickstart imports from those libraries. They supply scikit-learn's digits, in the shape of CIFAR-10.
@@ -50,7 +50,8 @@ class Rows(Dataset[dict[str, Any]]):
         """Return the first images to train on, and the last to test on."""
         # A client holds every `step`-th image, so its image number k has the index start + k·step in the whole set.
         start, stop, step = self._selection.indices(TRAINED)
-        cut = start + int(len(self) * (1 - test_size)) * step
+        training_count = int(len(self) * (1 - test_size))
+        cut = start + training_count * step
         return Split({"train": slice(start, cut, step), "test": slice(cut, stop, step)})
 
 

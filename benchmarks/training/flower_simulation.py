@@ -1,6 +1,6 @@
 """Run one task of `benchmarks.real_tasks` in Flower's simulation.
 
-Each client gets one core, and the model is evaluated after every round. `benchmarks.real_models` runs this module in
+Each client gets one core, and the model is evaluated after every round. `real_models.py` runs this module in
 Flower's environment.
 """
 
@@ -50,14 +50,14 @@ def main() -> None:
     parser.add_argument("--task", required=True)
     name = parser.parse_args().task
     training = TRAININGS[name]
-    initial_weights = begin(name)
+    initial_weights = begin(name)  # also limits torch to one thread
     round_ends = []
     accuracies = []
 
     def evaluate(round_: int, parameters: Arrays, config: dict[str, Any]) -> tuple[float, dict[str, Any]]:
         accuracies.append(accuracy_of(name, _name_arrays(initial_weights, parameters)))
         round_ends.append(time.perf_counter())
-        return 0.0, {}
+        return 0.0, {}  # Flower expects a loss and metrics
 
     def server(context: Context) -> ServerAppComponents:
         strategy = FedAvg(
@@ -75,7 +75,7 @@ def main() -> None:
     resources = {"client_resources": {"num_cpus": 1, "num_gpus": 0.0}}
     run_simulation(ServerApp(server_fn=server), ClientApp(client_fn=client), training.clients, backend_config=resources)
     # Flower also evaluates the initial model, so `round_ends[0]` is the start of the first round. Dropping it leaves
-    # that round untimed, as for the other systems that `benchmarks.real_models` compares.
+    # that round untimed, as for the other systems that `real_models.py` compares.
     round_seconds = np.diff(round_ends[1:])
     print(json.dumps({"round_s": statistics.median(round_seconds), "accuracy": accuracies[-1]}))
 

@@ -39,7 +39,8 @@ class Model(nn.Module):
         self.head = nn.Linear(8, 2)
 
     def forward(self, inputs: Tensor) -> Tensor:
-        scores: Tensor = self.head(inputs * self.base[0][0, :8].float())
+        scales = self.base[0][0, :8].float()
+        scores: Tensor = self.head(inputs * scales)
         return scores
 
 

@@ -40,7 +40,7 @@ class Images(Dataset[tuple[Tensor, Tensor]]):
 
 
 def train_and_evaluate(system: str, rows: int) -> None:
-    """Take one pass over the rows, and evaluate on all of them."""
+    """Take one training pass over the rows. With fedbucket, also evaluate on all of them."""
     model = nn.Conv2d(3, 4, 1)
     images = Images(rows)
     if system == "fedbucket":

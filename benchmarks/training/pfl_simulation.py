@@ -1,6 +1,6 @@
 """Run one task of `benchmarks.real_tasks` in pfl-research's simulation, and evaluate the model after every round.
 
-`benchmarks.real_models` runs this module in pfl-research's environment.
+`real_models.py` runs this module in pfl-research's environment.
 """
 
 import argparse
@@ -47,7 +47,7 @@ def main() -> None:
     parser.add_argument("--task", required=True)
     name = parser.parse_args().task
     training = TRAININGS[name]
-    initial_weights = begin(name)
+    initial_weights = begin(name)  # also limits torch to one thread
     module = training.model()
     module.load_state_dict(initial_weights, strict=False)
     module.loss = lambda inputs, targets: cross_entropy(module.train()(inputs), targets)  # type: ignore[assignment]

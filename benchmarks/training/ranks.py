@@ -33,8 +33,10 @@ def model():
     )
 
 def data(source, split):
-    rows, random = int(source), torch.Generator().manual_seed(0)
-    images, labels = torch.randn(rows, 1, 28, 28, generator=random), torch.randint(10, (rows,), generator=random)
+    rows = int(source)
+    random = torch.Generator().manual_seed(0)
+    images = torch.randn(rows, 1, 28, 28, generator=random)
+    labels = torch.randint(10, (rows,), generator=random)
     return torch.utils.data.TensorDataset(images, labels) if split == "train" else None
 """
 CLIENT = """id = "site"
@@ -69,7 +71,7 @@ def start_federation(folder: Path, method: str, rows: int) -> str:
     (folder / "task.py").write_text(TASK)
     rounds.start(open_store((folder / "parent").as_uri()), settings, first_model(folder / "task.py", settings))
     ledger = Ledger(open_state((folder / "state").as_uri(), ()), "data")
-    ledger.open("example", "add-or-remove", os.urandom(32))
+    ledger.open("example", "add-or-remove", nonce=os.urandom(32))
     return CLIENT.format(rows=rows, folder=folder.as_uri(), settings=settings)
 
 
@@ -111,11 +113,13 @@ def main(rows: int) -> None:
     """Print the wall seconds with one and two ranks, and their ratio."""
     click.echo(f"{'wall seconds':<24}{'1 rank':>9}{'2 ranks':>9}{'ratio':>8}")
     for method in METHODS:
-        seconds = []
+        seconds_by_ranks = {}
         for ranks in (1, 2):
             with TemporaryDirectory() as scratch:
-                seconds.append(time_job(Path(scratch), start_federation(Path(scratch), method, rows), ranks))
-        for part, one_rank, two_ranks in zip(("round", "whole job"), *seconds, strict=True):
+                client = start_federation(Path(scratch), method, rows)
+                seconds_by_ranks[ranks] = time_job(Path(scratch), client, ranks)
+        parts = ("round", "whole job")
+        for part, one_rank, two_ranks in zip(parts, seconds_by_ranks[1], seconds_by_ranks[2], strict=True):
             title = f"{method}, {part}"
             click.echo(f"{title:<24}{one_rank:9.1f}{two_ranks:9.1f}{two_ranks / one_rank:8.2f}")
 

@@ -47,6 +47,7 @@ ROOT = Path(__file__).parents[2]
 _SUBREAPER = 36  # PR_SET_CHILD_SUBREAPER of <sys/prctl.h>
 QUICK = ("mlp-1m", "lora")
 SYSTEMS = ("fedbucket", "fedbucket-simulate", "limit", "flower", "pfl")
+_LOOP_WORKERS = ["1", "2"]  # the values of --worker that run the plain loop in one process and in two
 # For each competing framework (peer), the function that installs it and returns its Python interpreter.
 _PEERS = {"flower": flower_simulation_python, "pfl": pfl_python}
 _TASK = """
@@ -108,7 +109,7 @@ def write_federation(name: str, training: Training, folder: Path) -> None:
 def plain(name: str, processes: int) -> dict[str, Any]:
     """Run a task's FedAvg rounds in a plain loop on `processes` processes. Return the round time and the accuracy."""
     training = TRAININGS[name]
-    weights = begin(name)
+    weights = begin(name)  # also limits torch to one thread
     round_ends = [time.perf_counter()]
     accuracy = 0.0
     with ProcessPoolExecutor(processes, get_context("spawn"), initializer=torch.set_num_threads, initargs=(1,)) as pool:
@@ -166,7 +167,8 @@ def _read_pss_mib(process: int) -> float:
         lines = Path(f"/proc/{process}/smaps_rollup").read_text().splitlines()
     except OSError:
         return 0.0
-    return sum(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024
+    kibibytes = sum(int(line.split()[1]) for line in lines if line.startswith("Pss:"))  # "Pss: 1234 kB"
+    return kibibytes / 1024
 
 
 def _measure_command(command: Sequence[str], monitors_memory: bool = True) -> tuple[str, dict[str, float]]:
@@ -247,17 +249,19 @@ def _compare_systems(name: str, systems: list[str], repeats: int, cache_folder: 
     """Run a task `repeats` times in each system, alternating between the systems. Return one row per system."""
     workers = []
     for system in systems:
+        if name == "lora" and system in _PEERS:
+            continue  # the peers do not run this task
         if system == "limit":
-            workers += ["1", "2"]  # the plain loop in one process and in two
-        elif name != "lora" or system not in _PEERS:  # the peers do not run the task "lora"
+            workers += _LOOP_WORKERS
+        else:
             workers.append(system)
     runs: dict[str, list[dict[str, Any]]] = {worker: [] for worker in workers}
     for _ in range(repeats):
         for worker in workers:
             runs[worker].append(measure(name, worker, cache_folder))
 
-    rows = [row(name, worker, runs[worker]) for worker in workers if not worker.isdecimal()]
-    loops = [row(name, "limit", runs[worker]) for worker in workers if worker.isdecimal()]
+    rows = [row(name, worker, runs[worker]) for worker in workers if worker not in _LOOP_WORKERS]
+    loops = [row(name, "limit", runs[worker]) for worker in workers if worker in _LOOP_WORKERS]
     if loops:
         rows.append(min(loops, key=lambda loop: loop["total_s"]))
     return rows
@@ -290,7 +294,8 @@ def main(
 
     if not tasks:
         tasks = QUICK if quick else tuple(TRAININGS)
-    available = [system for system in systems or SYSTEMS if system not in _PEERS or _try_to_install(system, folder)]
+    requested = systems or SYSTEMS
+    available = [system for system in requested if system not in _PEERS or _try_to_install(system, folder)]
     rows: list[dict[str, Any]] = []
     for name in tasks:
         if not installed(name):

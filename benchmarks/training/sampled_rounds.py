@@ -46,6 +46,7 @@ def start_study(file: Path, bucket: str) -> list[Connection]:
     connections = []
     for client in sorted(file.parent.glob("clients/*.toml")):
         state_url = client.with_suffix("").as_uri()
+        # A top-level key must precede all TOML tables. The file's last table is its [[agreement]].
         client.write_text(f'state = "{state_url}"\n{client.read_text()}{agreement_lines}')
         _run_command("privacy", "open", str(client))
         connections.append(fedbucket.connect(client, quiet=True))
@@ -71,7 +72,8 @@ def measure(folder: Path, sites: dict[str, Rows], test: Rows, share: float, seed
         parent_rounds.sweep(parent, uuid.uuid4().hex)
     connections[0].final_model().load_into(model)
     images, labels = test
-    return (model(images).argmax(dim=1) == labels).float().mean().item(), seconds
+    is_correct = model(images).argmax(dim=1) == labels
+    return is_correct.float().mean().item(), seconds
 
 
 def _run_command(*arguments: str) -> None:

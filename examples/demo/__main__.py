@@ -48,7 +48,10 @@ def match_class_mix(test: Data, training: Data) -> Data:
     shares = np.bincount(training.targets, minlength=len(available)) / len(training)
     is_present = shares > 0
     subset_size = np.min(available[is_present] / shares[is_present])  # limited by the class that runs out first
-    rows = [np.flatnonzero(test.targets == label)[: round(subset_size * share)] for label, share in enumerate(shares)]
+    rows = []
+    for label, share in enumerate(shares):
+        class_rows = np.flatnonzero(test.targets == label)
+        rows.append(class_rows[: round(subset_size * share)])
     return test.part(np.concatenate(rows))
 
 

@@ -57,20 +57,27 @@ def read() -> NDArray[np.str_]:
     return np.vstack([np.loadtxt(DATA / f"{lender}.csv", dtype=str, delimiter=",", skiprows=1) for lender in LENDERS])
 
 
+def _column(loans: NDArray[np.str_], number: int) -> NDArray[np.str_]:
+    """Return the column with this number, counted from 1."""
+    return loans[:, number - 1]
+
+
 def encode(loans: NDArray[np.str_]) -> Data:
     """Encode each loan, independently of the others, as a row of unit norm. Class 1 marks a bad loan."""
-    one_hot = [(loans[:, [attribute - 1]] == np.array(codes)).astype(float) for attribute, codes in CODES.items()]
-    numbers = [loans[:, [attribute - 1]].astype(float) / unit for attribute, unit in UNITS.items()]
-    rows = np.hstack(one_hot + numbers)
+    one_hot = []
+    for attribute, codes in CODES.items():
+        one_hot += [(_column(loans, attribute) == code).astype(float) for code in codes]
+    numbers = [_column(loans, attribute).astype(float) / unit for attribute, unit in UNITS.items()]
+    rows = np.column_stack(one_hot + numbers)
     rows /= np.linalg.norm(rows, axis=1, keepdims=True)
-    return Data(rows.astype(np.float32), (loans[:, OUTCOME - 1] == "bad").astype(np.int64))
+    return Data(rows.astype(np.float32), (_column(loans, OUTCOME) == "bad").astype(np.int64))
 
 
 def deal(split: str, loans: NDArray[np.str_], random: np.random.Generator) -> list[Indices]:
     """Return the indices of each lender's loans, under one of `SPLITS`."""
     if split == "purpose":
-        return [np.flatnonzero(np.isin(loans[:, PURPOSE - 1], purposes)) for purposes in LENDERS.values()]
-    return even(loans[:, OUTCOME - 1], len(LENDERS), random)
+        return [np.flatnonzero(np.isin(_column(loans, PURPOSE), purposes)) for purposes in LENDERS.values()]
+    return even(_column(loans, OUTCOME), len(LENDERS), random)
 
 
 def lenders(seed: int, split: str = "purpose") -> dict[str, tuple[Data, Data]]:

@@ -81,7 +81,8 @@ def main(seed: int, epsilon: float | None, out: Path) -> None:
     """Train an adapter across four sites, each with a different kind of text."""
     clients, test = dealt(seed)
     # The test set consists of one block of TESTED texts per client.
-    held_out = {client: test.part(np.arange(TESTED) + TESTED * number) for number, client in enumerate(clients)}
+    blocks = np.split(np.arange(len(test)), len(clients))
+    held_out = {client: test.part(block) for client, block in zip(clients, blocks, strict=True)}
     split = "four sites: opinions on films, on goods, in messages and in the press"
     federate(
         Path(__file__).parent,

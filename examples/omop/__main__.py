@@ -34,7 +34,9 @@ def perform(folder: Path, urls: Mapping[str, str], is_private: bool) -> None:
     tables = " ".join(f"{site}.parquet" for site in urls)
     options = "--model glm --target admitted --main-input metformin --noun patient"
     options += " --reference metformin=no --reference heart_failure=no --reference sex=female"
-    run_command(folder, f"new diabetes --from {tables} {options}" + ("" if is_private else " --no-privacy"))
+    if not is_private:
+        options += " --no-privacy"
+    run_command(folder, f"new diabetes --from {tables} {options}")
     run_command(folder, "statistics diabetes/federation.toml --counts --out count")
     run_command(folder, "statistics diabetes/federation.toml --by metformin --out baseline")
     run_command(folder, "run diabetes/federation.toml --out odds-ratios")

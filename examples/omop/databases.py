@@ -66,7 +66,7 @@ class _Hospital:
         if self._happens(0.4):
             self._add_events(_CONDITION, person, HYPERTENSION, 2021)
             self._add_events(_DRUG, person, LISINOPRIL, 2022)
-        has_heart_failure = self._happens(age / 300)
+        has_heart_failure = self._happens(age / 300)  # the risk rises with age, to 30 % at 90
         if has_heart_failure:
             self._add_events(_CONDITION, person, HEART_FAILURE, 2022)
         hba1c = round(self._random.normal(7.5, 1.1), 1)
@@ -80,7 +80,7 @@ class _Hospital:
 
         logit = -1 + 0.02 * (age - 55) + 0.3 * (hba1c - 7.5) + 0.9 * has_heart_failure
         logit += math.log(METFORMIN_ODDS_RATIO) * takes_metformin
-        is_admitted = self._random.logistic() < logit
+        is_admitted = self._random.logistic() < logit  # true with probability sigmoid(logit)
         self._add_events(_VISIT, person, INPATIENT if is_admitted else OUTPATIENT, 2023)
         self._add_events(_VISIT, person, INPATIENT if self._happens(0.2) else OUTPATIENT, 2022)
 

@@ -27,6 +27,7 @@ def read_rows(part: int) -> tuple[Any, Any]:
 
 
 def initialise() -> dict[str, Any]:
+    """Return random weights, divided by √64 = 8 so that sums over the 64 pixels keep the pixels' scale."""
     hidden_key, output_key = jax.random.split(jax.random.key(0))
     return {
         "hidden": {"kernel": jax.random.normal(hidden_key, (64, 32)) / 8, "bias": jax.numpy.zeros(32)},

@@ -29,7 +29,9 @@ def build_model() -> nn.Module:
 def read_rows(site: str) -> Rows:
     """Return 2-D points, labelled 1 if they lie outside a circle. Each site's points have a different centre."""
     generator = torch.Generator().manual_seed(zlib.crc32(site.encode()))
-    inputs = torch.randn(400, 2, generator=generator) + 0.5 * torch.randn(2, generator=generator)
+    offsets = torch.randn(400, 2, generator=generator)
+    centre = 0.5 * torch.randn(2, generator=generator)
+    inputs = offsets + centre
     return inputs, (inputs.norm(dim=1) > 1.2).long()
 
 

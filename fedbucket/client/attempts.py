@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 class Attempt(Document):
-    """A marker that training started or still runs in a round or, with `failed`, that it ended with an error."""
+    """A marker that a round's training has started or still runs. With `failed`, it ended with an error instead."""
 
     federation: str
     round: int
@@ -46,7 +46,7 @@ def has_failed(state: Store, federation: str, round_: int) -> bool:
         return False
     try:
         newest = find(state, str(keys.Attempt(federation, round_, num_markers - 1)), Attempt)
-    except InvalidDocument:  # a damaged marker still shows, by its age, that an attempt started
+    except InvalidDocument:  # a damaged marker is no evidence of a failure
         return False
     return newest is not None and newest.failed is True
 

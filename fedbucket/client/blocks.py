@@ -28,7 +28,8 @@ _clusters: dict[bytes, "Cluster"] = {}  # keyed by the serialized [dask] setting
 class ClientBlocks:
     """The blocks of a client's studies, each in a folder named OWNER+STUDY+VERSION.
 
-    OWNER is a hash of the client's id and of its cache folder or private state.
+    OWNER is a hash of the client's id and of its cache folder or private state. VERSION identifies the data and the way
+    in which they are parsed.
 
     Args:
         cache: the cache folder of a local run or a check, whose blocks are deleted when it ends. None selects the

@@ -132,11 +132,11 @@ class BucketImages:
         A missing, empty or unreadable image gives b"".
         """
         stamp = self.stamp(path)
-        if stamp is None or not self._objects[posixpath.normpath(path)].size:
+        if stamp is None or self._objects[posixpath.normpath(path)].size == 0:
             return b""
         if self._digests.get(stamp) is None:
             try:
-                content = self.read(path)
+                content = self.read(path)  # also caches the digest
             except UnreadableInput:
                 return b""
             self._after_download(stamp, content)

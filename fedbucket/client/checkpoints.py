@@ -27,8 +27,9 @@ from fedbucket.protocol.weights.file import open_weights
 
 log = logging.getLogger(__name__)
 
-_SAVE_EVERY = 1 / 4  # a share of the time limit; a killed function loses at most this much work, plus its current step
-_STOP_AFTER = 3 / 4  # a share of the time limit; the last quarter covers a cold start, the current step and the save
+# Fractions of the time for which one invocation of a cloud function may run.
+_SAVE_EVERY = 1 / 4  # a killed function loses at most this much work, plus its current step
+_STOP_AFTER = 3 / 4  # the last quarter covers a cold start, the current step and the save
 _FORMAT_VERSION = "2"  # the checkpoint format; a version of fedbucket with another format must not resume from it
 _PROGRESS_FIELD = "place"  # metadata that holds `Checkpoint.place` as JSON
 _SHUTDOWN_FIELD = "ended"  # metadata that marks the last checkpoint of a process that was asked to shut down
@@ -66,7 +67,7 @@ def pace_of_function(clock: Callable[[], float], time_limit: float, killed_after
 
 
 def pace_of_machine(clock: Callable[[], float], time_limit: float) -> Pace:
-    """Return the checkpoint schedule of a process that no platform times out, and that therefore never pauses.
+    """Return the checkpoint schedule of a process that no platform times out, so training need not pause for time.
 
     Training saves a checkpoint every `time_limit` / 4 seconds, which also shows other processes that it is alive.
     """

@@ -173,6 +173,7 @@ def _epsilon_objections(
         yield f"max_epsilon is not set; the study asks for {format_promised_epsilon(settings)}"
         return
 
+    # With secure aggregation, the message also states the ε that remains if the aggregation fails.
     unmasked_note = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
     request = f"privacy.epsilon is {guarantee.epsilon:g} ({guarantee.in_words}){unmasked_note}"
     epsilon = guarantee.epsilon_at(delta)

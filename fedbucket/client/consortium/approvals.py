@@ -89,6 +89,7 @@ def drop_closed_studies(member: Member, consortium: str, studies: list[str]) -> 
     """Return the studies that the member has not closed. This takes one listing, instead of one request per study."""
     if not studies:
         return []
+    # The markers of closed studies lie under the same prefix as the member's decisions.
     stored = {info.key for info in member.state.list(keys.kept_decisions(consortium))}
     return [study for study in studies if str(keys.Closed(study)) not in stored]
 

@@ -96,7 +96,7 @@ def record_table(member: Member, federation: str, table: BoundTable, approver: s
     """Store that a person has reviewed this table for a study."""
     record = TableApproval(federation=federation, table=table, approver=approver, decided_at=int(member.clock()))
     number = _newest_record_number(member, federation) + 1
-    # Skip any number under which an interrupted call has stored only the declarations.
+    # The declarations are stored before the record. Skip any number that an interrupted call has left without a record.
     while exists(member.approvals, str(keys.ApprovedDeclarations(federation, number))):
         number += 1
     if table.declarations is not None:
@@ -163,7 +163,7 @@ def has_released(member: Member, federation: str) -> bool:
     releases = (keys.parse(info.key) for info in member.state.list(keys.releases(federation)))
     if any(isinstance(key, keys.Release) and not key.withdrawn for key in releases):
         return True
-    chains = read_chains(member.state, member.client.entries)
+    chains = read_chains(member.state, member.client.entries)  # each chain holds one ledger's entries
     return any(charge.federation == federation for chain in chains for charge in chain.charges.values())
 
 

@@ -113,8 +113,8 @@ def plan_spending(client: str, settings: FederationSettings, chain: Chain | None
     """Return the privacy cost of each round of a study; empty without differential privacy.
 
     Normally, a row is either a training row or a held-out row, so only the larger of the training and evaluation
-    totals counts. Under an outdated hold-out rule, a row can be in both sets. The evaluation rounds are then planned
-    as training rounds, so that all costs add up.
+    totals counts. Older rules for choosing held-out rows let one row affect both sets (see `can_cost_both_totals`).
+    The evaluation rounds are then planned as training rounds, so that all costs add up.
 
     Args:
         chain: the ledger's entries. If an earlier version has already reserved or charged this study with separate
@@ -166,14 +166,15 @@ def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: 
     affordable_rounds = len(planned)
     if final_epsilon > budget.epsilon:
         # A further round never lowers ε, so a binary search finds the most rounds that stay within the budget.
-        affordable_rounds = bisect_right(range(1, len(planned)), budget.epsilon, key=epsilon_after)
+        round_counts = range(1, len(planned))
+        affordable_rounds = bisect_right(round_counts, budget.epsilon, key=epsilon_after)
     share_after = share_of_events(events_after(len(planned)), budget)
     share = None
     if share_after is not None:
         share = share_of_events(events_of(planned), budget)
     return Cost(
         spent=epsilon(events_of(charges), budget.delta),
-        committed=epsilon_after(0),
+        committed=epsilon_after(rounds=0),
         after=final_epsilon,
         affordable_rounds=affordable_rounds,
         share=share,

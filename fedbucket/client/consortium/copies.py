@@ -57,7 +57,7 @@ def copy_proposal(member: Member, federation: str) -> FederationSettings:
         _copy(parent, member.state, str(key))
     with suppress(NotFound):  # a study that fedbucket 0.2.0 proposed has no such object
         _copy(parent, member.state, str(keys.RequiredVersion(federation)))
-    # The parent publishes the opening when it stops waiting for approvals, so an alert would then come too late.
+    # The parent writes `keys.Opening` when it stops waiting for approvals. After that, an alert would come too late.
     if is_on_roster and not exists(parent, str(keys.Opening(federation))):
         fields = {"event_type": "approval_waiting", "federation": federation}
         log.warning("%s: waiting for approval: %s", federation, advice, extra={"fields": fields})

@@ -17,7 +17,7 @@ from fedbucket.protocol.stores import exists
 def record_approval(
     member: Member, settings: FederationSettings, approval: Approval, table: BoundTable | None = None
 ) -> None:
-    """Store a decision, after reserving the cost of an approved study. The next sweep sends it to the parent.
+    """Store a decision, after reserving the cost of an approved study. The client later sends it to the parent.
 
     Args:
         table: the table that was reviewed; None for the table that the client's settings name now.

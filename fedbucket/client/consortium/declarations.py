@@ -25,7 +25,7 @@ class Declarations(Document):
 
 def read_declarations(declared: FileFormat | None, table: Table | None) -> Declarations:
     """Return the declarations that apply to a study's columns."""
-    if declared is None or table is None or table.version == 1:  # these settings apply from version 2 on
+    if declared is None or table is None or table.version == 1:  # version 1 schemas ignore these settings
         return Declarations(columns={})
     columns = {}
     for name in table.read_columns:

@@ -64,4 +64,6 @@ class Member:
     def open_parent(self, federation: str) -> Store:
         """Return the parent bucket of a study or a consortium."""
         membership = self.membership(federation)
-        return self.client.open_parent(Agreement(federation=membership.name, task="", parent=membership.parent))
+        # `Client.open_parent` takes an agreement, but does not use its task.
+        agreement = Agreement(federation=membership.name, task="", parent=membership.parent)
+        return self.client.open_parent(agreement)

@@ -45,11 +45,11 @@ def send_offers(member: Member, consortium: str) -> None:
     An offer is held back until the running client's settings list its table. A retraction is sent at once.
     """
     configured_tables = member.membership(consortium).tables
-    offers = [
-        offer
-        for offer in list_own_offers(member, consortium)
-        if offer.examples is None or offer.table in configured_tables
-    ]
+    offers = []
+    for offer in list_own_offers(member, consortium):
+        is_retraction = offer.examples is None
+        if is_retraction or offer.table in configured_tables:
+            offers.append(offer)
     if not offers:
         return
     parent = member.open_parent(consortium)

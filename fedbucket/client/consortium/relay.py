@@ -246,7 +246,7 @@ def _relay_refusal(member: Member, federation: str) -> bool:
         return False
     if opening is None and has_ended(member, federation):
         check_approval_is_own(member, federation, approval)
-        # Here, an approval with the answer "ready" has expired or been withdrawn.
+        # The participation has ended, so an answer of "ready" has expired or been withdrawn, and must not be sent.
         answer = "declined" if approval.answer == "ready" else approval.answer
         _send_decision(member, federation, partial(_sign_decision, member, approval, answer))
         return True
