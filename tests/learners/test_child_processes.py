@@ -30,7 +30,7 @@ def collate(examples):
 
 def train(model, source, round_):
     options = {"num_workers": 1, "multiprocessing_context": "spawn", "collate_fn": collate}
-    (total,) = torch.utils.data.DataLoader(Rows([0, 0]), 2, **options)
+    (total,) = torch.utils.data.DataLoader(Rows([0, 0]), batch_size=2, **options)
     model.bias.data.fill_(total)
 """
 NUMPY_TASK = """
@@ -53,7 +53,9 @@ def train(weights, source, config):
 def test_loader_worker_runs_the_approved_modules(tmp_path):
     (tmp_path / "task.py").write_text(TORCH_TASK)
     (tmp_path / "rows.py").write_text(ROWS)
-    task, _ = (load_task(tmp_path, None, read_task_files(tmp_path).sha256) for _ in range(2))
+    approved = read_task_files(tmp_path).sha256
+    task = load_task(tmp_path, None, approved)
+    _reloaded = load_task(tmp_path, None, approved)  # loading it again must not break the first copy
     (tmp_path / "rows.py").write_text(ROWS.replace("7", "8"))
     module = task.model(0)
     path = list(sys.path)

@@ -7,25 +7,25 @@ from fedbucket.protocol.settings import read_federation
 from fedbucket.studies.create import new_federation
 
 ONE_STEP = "one gradient step on all"
-SHARED = "any 9 sites together"
-FULL = "all of its noise before masking"
-SERVER = "learning rate of 0.015, with β₁ = 0.8"
+SHARED_NOISE = "any 9 sites together"
+FULL_NOISE = "all of its noise before masking"
+SERVER_OPTIMIZER = "learning rate of 0.015, with β₁ = 0.8"
 POISSON = "Poisson batches"
 
 
 @pytest.mark.parametrize(
     ("mechanism", "sites", "facts"),
     [
-        ("ornstein-uhlenbeck", 10, {ONE_STEP, SERVER, SHARED}),
-        ("ornstein-uhlenbeck", 2, {ONE_STEP, SERVER}),
-        ("dp-sgd", 10, {POISSON, FULL}),
+        ("ornstein-uhlenbeck", 10, {ONE_STEP, SERVER_OPTIMIZER, SHARED_NOISE}),
+        ("ornstein-uhlenbeck", 2, {ONE_STEP, SERVER_OPTIMIZER}),
+        ("dp-sgd", 10, {POISSON, FULL_NOISE}),
         ("dp-sgd", 2, {POISSON}),
     ],
 )
 def test_paragraph_describes_the_steps_and_the_noise(tmp_path, mechanism, sites, facts):
     new_federation(tmp_path / "study", epsilon=4.0, mechanism=mechanism, sites=sites)
     text = " ".join(describe_training(read_federation(tmp_path / "study/federation.toml")))
-    assert {fact for fact in (ONE_STEP, SERVER, SHARED, POISSON, FULL) if fact in text} == facts
+    assert {fact for fact in (ONE_STEP, SERVER_OPTIMIZER, SHARED_NOISE, POISSON, FULL_NOISE) if fact in text} == facts
 
 
 def test_paragraph_names_the_options_of_the_local_optimizer(tmp_path):

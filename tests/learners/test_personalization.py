@@ -34,10 +34,12 @@ def test_each_person_is_validated_once_with_all_rows(tmp_path):
     table = make_table({"kind": "numeric"}, version=2, person="id")
     rows, persons = read_training_rows(tmp_path / "rows.csv", table)
     folds = split_folds(persons, 5)
-    person = rows.values["x"]
-    assert 100 < len(rows) < 200
+    person = rows.values["x"]  # x holds the person's number
+    assert 100 < len(rows) < 200  # the other rows are held out
     assert sorted(np.concatenate([held for _, held in folds])) == list(range(len(rows)))
-    assert all(len(held) and set(person[fitted]).isdisjoint(person[held]) for fitted, held in folds)
+    for fitted, held in folds:
+        assert len(held) > 0
+        assert set(person[fitted]).isdisjoint(person[held])
 
 
 def test_many_rows_of_few_persons_are_refused():
@@ -70,7 +72,7 @@ def personalize(model, rows, weight, **options):
     last_layer.weight.data = torch.tensor(weight)
     last_layer.bias.data = torch.zeros(len(weight))
     global_model = layout.dump(arrays_of(module.state_dict()), {})
-    module = task.model(2)
+    module = task.model(2)  # other random weights, which the global model must replace
     return task, module, personalize_module(task, module, global_model, rows, **options), layout.load(global_model)
 
 
@@ -83,13 +85,15 @@ class Bag(nn.Linear):
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_a_model_that_is_wrong_for_the_client_is_corrected(is_nested):
     bags = [({"tiles": x.repeat(1 + index % 2, 1)}, y) for index, (x, y) in enumerate(zip(X, Y, strict=True))]
-    rows, layer_class = (bags, Bag) if is_nested else (TensorDataset(X, Y), nn.Linear)
+    rows = bags if is_nested else TensorDataset(X, Y)
+    layer_class = Bag if is_nested else nn.Linear
     task, module, result, _ = personalize(lambda: layer_class(2, 2), rows, [[0.0, -1.0], [0.0, 1.0]], batch_size=16)
     assert evaluate(task, module, rows, "cpu")["accuracy"] > 0.9
     assert np.array_equal(result.tensors["weight"], module.weight.detach())
 
 
 def test_rescaling_keeps_a_class_that_the_client_lacks():
+    """The second input signals class 2, which this client never sees. `is_overdue` leaves no time for fine-tuning."""
     rows = TensorDataset(X * torch.tensor([1.0, 0.0]), Y)
     weight = [[-0.2, 0.0], [0.2, 0.0], [0.0, 0.2]]
     _, module, result, _ = personalize(lambda: nn.Linear(2, 3), rows, weight, is_overdue=lambda: True)
@@ -98,6 +102,7 @@ def test_rescaling_keeps_a_class_that_the_client_lacks():
 
 
 def test_a_model_that_cannot_be_improved_stays_as_it_is():
+    """For inputs of zero, the model already predicts the targets: a probability of 0.5 for each class."""
     rows = TensorDataset(torch.zeros(12, 2), torch.full((12, 2), 0.5))
     _, _, result, start_weights = personalize(lambda: nn.Linear(2, 2), rows, [[1.0, 0.0], [0.0, 1.0]])
     assert result.strength == UNCHANGED

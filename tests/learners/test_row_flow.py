@@ -28,7 +28,7 @@ LINES = {"excluded": "{},10,1,1", "without_outcome": "{},50,1,", "incomplete": "
 def learner_of(model, noise_sd, **more):
     content, rounds = MODELS[model]
     table = table_of(INPUTS, method=2, include={"age": {"at_least": 18.0}}, **content, **more)
-    return learner_for(StudyParameters(table, rounds, 400, noise_sd))
+    return learner_for(StudyParameters(table, rounds, rows=400, noise_sd=noise_sd))
 
 
 def read_with_extra_lines(tmp_path, learner, lines, per_person=False):
@@ -80,7 +80,8 @@ def test_noised_counts_have_the_stated_error(tmp_path):
 @pytest.mark.parametrize("per_person", [False, True])
 @pytest.mark.parametrize("model", MODELS)
 def test_row_or_person_moves_each_sum_by_at_most_one(tmp_path, model, per_person, generator):
-    learner = learner_of(model, 2.0, **({"person": "id"} if per_person else {}))
+    learner = learner_of(model, noise_sd=2.0, person="id" if per_person else None)
+    # Each privacy unit is the list of lines that one row or one person adds to the table.
     units = [[line] for line in LINES.values()]
     if per_person:
         units += [[*LINES.values()] * 3, [LINES["excluded"], LINES["incomplete"]] * 4, [",50,1,1"] * 5]
@@ -88,12 +89,12 @@ def test_row_or_person_moves_each_sum_by_at_most_one(tmp_path, model, per_person
     neighbours = [
         read_with_extra_lines(tmp_path, learner, [line.format("new") for line in unit], per_person) for unit in units
     ]
-    moves = [
-        np.linalg.norm(learner.row_sum(round_, state, neighbour) - learner.row_sum(round_, state, without))
-        for round_, honest in enumerate(honest_states(learner, without.training))
-        for state in (honest, hostile_state(honest, generator))
-        for neighbour in neighbours
-    ]
+    moves = []
+    for round_, honest in enumerate(honest_states(learner, without.training)):
+        for state in (honest, hostile_state(honest, generator)):
+            sum_without = learner.row_sum(round_, state, without)
+            for neighbour in neighbours:
+                moves.append(np.linalg.norm(learner.row_sum(round_, state, neighbour) - sum_without))
     assert 0.99 < np.max(moves) <= 1
 
 
@@ -109,7 +110,7 @@ def test_counts_exclude_a_lost_site(tmp_path):
     split = read_with_extra_lines(tmp_path, learner, unusable_lines(excluded=40))
     state = learner.initial_state()
     for round_ in range(len(learner.plan)):
-        sites = 2 if round_ < 6 else 1
+        sites = 2 if round_ < 6 else 1  # one of two identical sites leaves during the fit
         # The total's noise has the standard deviation 1, and it covers the share `sites / 2` of the declared rows.
         state = learner.advance(round_, state, Total(sites * learner.row_sum(round_, state, split), 1.0, sites / 2))
     assert read_flow(state)["excluded"].value == pytest.approx(40)

@@ -35,9 +35,13 @@ REGRESSION = """
 
 
 @pytest.fixture
-def classes(tmp_path: Path) -> Task:
+def classifier_task(tmp_path: Path) -> Task:
     """Return a classification task with three classes."""
     return task(tmp_path)
+
+
+def wrong_answers(targets: torch.Tensor) -> torch.Tensor:
+    return (targets + 1) % 3
 
 
 def score_answers(scoring_task: Task, answers: torch.Tensor, targets: torch.Tensor) -> Scores:
@@ -48,7 +52,7 @@ def score_answers(scoring_task: Task, answers: torch.Tensor, targets: torch.Tens
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("rows", [20, 200])
-def test_equal_models_rarely_differ_significantly(classes: Task, rows: int):
+def test_equal_models_rarely_differ_significantly(classifier_task: Task, rows: int):
     generator = torch.Generator().manual_seed(0)
     false_positives = 0
     trials = 100
@@ -56,10 +60,12 @@ def test_equal_models_rarely_differ_significantly(classes: Task, rows: int):
         targets = torch.randint(3, (rows,), generator=generator)
         both_correct = torch.rand(rows, generator=generator) < 0.7  # models of one task have correlated errors
         one, other = (
-            torch.where(both_correct | (torch.rand(rows, generator=generator) < 0.4), targets, (targets + 1) % 3)
+            torch.where(both_correct | (torch.rand(rows, generator=generator) < 0.4), targets, wrong_answers(targets))
             for _ in range(2)
         )
-        gain = gains(score_answers(classes, one, targets), score_answers(classes, other, targets))["accuracy"]
+        gain = gains(score_answers(classifier_task, one, targets), score_answers(classifier_task, other, targets))[
+            "accuracy"
+        ]
         assert gain.low is not None
         assert gain.high is not None
         if not gain.low <= 0 <= gain.high:
@@ -67,19 +73,23 @@ def test_equal_models_rarely_differ_significantly(classes: Task, rows: int):
     assert false_positives / trials <= 0.07
 
 
-def test_shared_errors_do_not_widen_the_interval(classes: Task):
+def test_shared_errors_do_not_widen_the_interval(classifier_task: Task):
     targets = torch.arange(300) % 3
-    worse = torch.where(torch.arange(300) < 100, (targets + 1) % 3, targets)
-    better = torch.where(torch.arange(300) < 80, (targets + 1) % 3, targets)
-    gain = gains(score_answers(classes, better, targets), score_answers(classes, worse, targets))["accuracy"]
+    worse = torch.where(torch.arange(300) < 100, wrong_answers(targets), targets)
+    better = torch.where(torch.arange(300) < 80, wrong_answers(targets), targets)
+    gain = gains(score_answers(classifier_task, better, targets), score_answers(classifier_task, worse, targets))[
+        "accuracy"
+    ]
     assert gain.gain == pytest.approx(20 / 300)
     assert gain.low is not None
     assert 0.02 < gain.low < 0.05  # without pairing, each accuracy alone would have a margin of 5 percentage points
 
 
-def test_agreement_on_few_rows_leaves_a_wide_interval(classes: Task):
+def test_agreement_on_few_rows_leaves_a_wide_interval(classifier_task: Task):
     targets = torch.arange(10) % 3
-    gain = gains(score_answers(classes, targets, targets), score_answers(classes, targets, targets))["accuracy"]
+    gain = gains(score_answers(classifier_task, targets, targets), score_answers(classifier_task, targets, targets))[
+        "accuracy"
+    ]
     assert gain.high is not None
     assert gain.high > 0.1
 
@@ -93,9 +103,11 @@ def test_a_difference_that_no_group_changes_has_no_interval(other):
     assert gain.high is None
 
 
-def test_single_row_gives_no_interval(classes: Task):
+def test_single_row_gives_no_interval(classifier_task: Task):
     targets = torch.tensor([1])
-    gain = gains(score_answers(classes, targets, targets), score_answers(classes, targets + 1, targets))["accuracy"]
+    gain = gains(
+        score_answers(classifier_task, targets, targets), score_answers(classifier_task, targets + 1, targets)
+    )["accuracy"]
     assert gain.gain == 1.0
     assert gain.low is None
     assert gain.high is None
@@ -108,10 +120,10 @@ def test_metric_undefined_on_a_subset_has_no_interval(tmp_path: Path):
     assert scores.partial == ()
 
 
-def test_the_mean_of_several_models_keeps_the_rows_paired(classes: Task):
+def test_the_mean_of_several_models_keeps_the_rows_paired(classifier_task: Task):
     targets = torch.arange(60) % 3
-    one = score_answers(classes, targets, targets)
-    other = score_answers(classes, (targets + 1) % 3, targets)
+    one = score_answers(classifier_task, targets, targets)
+    other = score_answers(classifier_task, wrong_answers(targets), targets)
     both = average([one, other])
     assert both.metrics == {"accuracy": 0.5}
     assert len(both.partial) == len(one.partial)
@@ -129,10 +141,10 @@ def test_lower_error_is_a_gain():
     assert {name: difference.gain for name, difference in gains(better, worse).items()} == {"mae": 0.5, "r2": 0.5}
 
 
-def test_constant_classifier_uses_the_training_majority(classes: Task):
+def test_constant_classifier_uses_the_training_majority(classifier_task: Task):
     training_rows = TensorDataset(torch.zeros(5, 2), torch.tensor([2, 2, 0, 1, 2]))
     test_rows = TensorDataset(torch.zeros(4, 2), torch.tensor([0, 0, 0, 2]))
-    scores = score_constant(classes, classes.model(0), training_rows, test_rows)
+    scores = score_constant(classifier_task, classifier_task.model(0), training_rows, test_rows)
     assert scores.answer == "majority class"
     assert scores.metrics == {"accuracy": 0.25}
     assert scores.rows == 4

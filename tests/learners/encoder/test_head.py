@@ -12,7 +12,7 @@ from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states,
 from fedbucket.tables.rows.columns import Columns, Split
 from tests.support.learners.sensitivity import largest_moves
 
-PRIVATE = NOISES["ε = 4, secure aggregation"]
+PRIVATE_NOISE_SD = NOISES["ε = 4, secure aggregation"]
 
 
 def learner_of(width=24, classes=3, rounds=2, rows=2000, noise_sd=2.0):
@@ -24,11 +24,13 @@ def clusters(count, shares, spread, width=32):
     generator = np.random.default_rng(0)
     labels = generator.choice(len(shares), count, p=shares)
     centres = 3 + spread * generator.normal(size=(len(shares), width))
-    return centres[labels] + generator.normal(size=(count, width)) * np.linspace(0.5, 2, width), labels
+    scatter = generator.normal(size=(count, width)) * np.linspace(0.5, 2, width)
+    return centres[labels] + scatter, labels
 
 
 @pytest.mark.parametrize(("width", "classes"), [(24, 2), (24, 5), (1100, 3)])
 def test_one_row_moves_every_sum_by_at_most_its_bound(width, classes):
+    """Each move is the largest change that a search finds for one row, as a multiple of the bound."""
     moves = largest_moves(learner_of(width, classes), 8)
     assert (moves <= 1).all(), moves
     assert (moves > 0.5).all(), moves
@@ -40,8 +42,8 @@ def test_search_detects_unclipped_residuals(monkeypatch):
 
 
 @pytest.mark.parametrize("width", [24, 1100])
-def test_the_shares_of_each_set_of_rows_add_up_to_one(width):
-    plan = learner_of(width).plan
+def test_training_and_held_out_budget_shares_each_sum_to_one(width):
+    plan = learner_of(width, classes=3, rounds=2).plan
     assert len(plan) == 2 + embedding_table(width, 3).extra_rounds
     for held_out in (False, True):
         assert sum(planned.share for planned in plan if planned.held_out == held_out) == pytest.approx(1)
@@ -79,16 +81,16 @@ def test_the_fit_comes_close_to_a_pooled_logistic_regression():
     reference = LogisticRegression(max_iter=1000).fit(embeddings[trained], labels[trained])
     expected = reference.score(embeddings[tested], labels[tested])
     # None fits the pooled baseline, and 0.0 runs the federated fit without noise.
-    for noise_sd, allowed in ((None, 0.02), (0.0, 0.02), (PRIVATE, 0.04)):
+    for noise_sd, tolerance in ((None, 0.02), (0.0, 0.02), (PRIVATE_NOISE_SD, 0.04)):
         metrics = fit_and_measure(embeddings, labels, 2000, noise_sd, 0)
-        assert metrics["accuracy"] > expected - allowed
+        assert metrics["accuracy"] > expected - tolerance
         assert metrics["calibration_error"] < 0.06
 
 
 @pytest.mark.parametrize("declared", [4000, 9000])
 def test_a_rare_class_gets_its_frequency_as_mean_probability(declared):
     embeddings, labels = clusters(4000, [0.94, 0.06], 0.2)
-    learner = learner_of(32, 2, 25, declared, PRIVATE)
+    learner = learner_of(width=32, classes=2, rounds=25, rows=declared, noise_sd=PRIVATE_NOISE_SD)
     rows = Columns({"x": embeddings, "y": labels}, np.ones(4000))
     state = run_in_memory(learner, Split(rows, rows), np.random.default_rng(0).standard_normal)
     assert state["fit.rows"][0] == pytest.approx(4000, rel=0.05)

@@ -31,6 +31,7 @@ def charsmap(replacement):
 
 
 def template(*pieces, ids=1):
+    """Return a post-processor that joins `pieces`. Each SPECIAL piece expands to `ids` tokens."""
     special = {"x": {"id": "x", "ids": [0] * ids, "tokens": ["x"] * ids}}
     return {"post_processor": {"type": "TemplateProcessing", "single": pieces, "pair": [], "special_tokens": special}}
 
@@ -58,6 +59,7 @@ TOKENIZERS = {
 
 
 def copy_with_changes(encoders, folder, reads, name, changes):
+    """Copy the "text" or "image" encoder, merge `changes` into its JSON file `name`, and return the copy's folder."""
     path = shutil.copytree(encoders[reads], folder / "encoder") / name
     path.write_text(json.dumps(json.loads(path.read_text()) | changes))
     return str(path.parent)

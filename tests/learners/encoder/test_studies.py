@@ -54,7 +54,8 @@ def test_image_study_gives_a_model_a_report_and_predictions(encoders, tmp_path):
     assert "held-out inputs are not counted here" in page
     predicted = run("predict", out, tmp_path / "new", "--keep", "class")
     rows = {row["image"]: row for row in read_rows(predicted)}
-    assert set(rows.pop("blue/broken.jpg").values()) == {"blue/broken.jpg", "blue", ""}
+    broken_row = rows.pop("blue/broken.jpg")
+    assert set(broken_row.values()) == {"blue/broken.jpg", "blue", ""}  # all but its path and class are empty
     # The folder has 40 images of each of three colours, and the broken file.
     assert "1 of 121 rows have no prediction" in predicted.stderr
     assert sum(row["prediction"] == row["class"] for row in rows.values()) > 100
@@ -64,7 +65,7 @@ def test_the_exact_flow_of_rows_counts_every_empty_text(encoders, tmp_path):
     path = write_notes(tmp_path / "north.csv", 100)
     study = tmp_path / "notes"
     out = tmp_path / "run"
-    empty = [f"E{row},50,,{('no', 'yes')[row % 2]}" for row in range(40)]
+    empty = [f"E{row},50,,{urgent}" for row, urgent in enumerate(["no", "yes"] * 20)]
     path.write_text("\n".join([path.read_text(), *empty]))
     options = ("--text", "note", "--target", "urgent", "--person", "", "--no-privacy", "--encoder", encoders["text"])
     run("new", study, *options, "--from", path)
@@ -92,13 +93,15 @@ def test_manifest_makes_the_person_the_privacy_unit(encoders, tmp_path):
     assert settings.table.person == "person"
     assert settings.table.inputs == ["file"]
     split = read_split(manifest, settings.table, per_person=True)
-    assert sum(rows.weights.sum() for rows in split) == pytest.approx(30)
+    assert sum(rows.weights.sum() for rows in split) == pytest.approx(30)  # each person's rows weigh 1 in total
     client = tmp_path / "skin/clients/north.toml"
     out = tmp_path / "run"
-    other = client.with_suffix(".txt")
-    other.write_text(f"encoder = '../../copy'\n{client.read_text()}")
-    (shutil.copytree(encoders["image"], tmp_path / "copy") / "model.safetensors").write_bytes(b"other")
-    refused = run("check", other)
+
+    altered_encoder = shutil.copytree(encoders["image"], tmp_path / "copy")
+    (altered_encoder / "model.safetensors").write_bytes(b"other")
+    altered_client = client.with_suffix(".txt")
+    altered_client.write_text(f"encoder = '../../copy'\n{client.read_text()}")
+    refused = run("check", altered_client)
     assert refused.exit_code == 1
     assert "expected the SHA-256" in text(refused)
     assert POOR_MODEL_WARNING in text(
@@ -117,6 +120,7 @@ def test_consortium_classifies_texts_with_local_encoders(encoders, tmp_path):
     assert "classes in 'age'" in text(
         run("new", tmp_path / "ages", "--text", "note", "--target", "age", "--from", files[0])
     )
+    # The encoder leaves the path that the study records, so each site must name its local copy.
     copy = original.rename(tmp_path / "copy")
     for path in (*tmp_path.glob("*/client.toml"), *tmp_path.glob("*/function.toml")):
         path.write_text(f"encoder = '../copy'\nfile = {{ multiline = true }}\n{path.read_text()}")
@@ -124,11 +128,12 @@ def test_consortium_classifies_texts_with_local_encoders(encoders, tmp_path):
     assert "frozen encoder" in text(grove.approve("alder"))
     grove.approve("birch")
     grove.step(12)
-    embeddings = [path.relative_to(tmp_path).parts[0] for path in tmp_path.glob("*/state/**/embeddings/*")]
+    sites_with_embeddings = [path.relative_to(tmp_path).parts[0] for path in tmp_path.glob("*/state/**/embeddings/*")]
     # Alder has deleted its embeddings. Birch runs as a cloud function, which lacks the permission to delete them.
-    assert set(embeddings) == {"birch"}
+    assert set(sites_with_embeddings) == {"birch"}
     scores = read_json("client", "evaluate", grove.file("alder"))
     assert min(scores[model]["metrics"]["auc"] for model in ("federated", "alone")) > 0.8
+    # `verify` needs no encoder library. A None in sys.modules makes importing that module fail.
     without_torch = "import sys; sys.modules.update(torch=None, transformers=None, PIL=None); import fedbucket.__main__"
     verify = [
         sys.executable,
@@ -139,7 +144,8 @@ def test_consortium_classifies_texts_with_local_encoders(encoders, tmp_path):
         grove.bucket.url,
     ]
     subprocess.run(verify, check=True, capture_output=True)
-    model = fedbucket.load(max((tmp_path / "parent/grove/public/first/models").iterdir()))
+    last_model_file = max((tmp_path / "parent/grove/public/first/models").iterdir())
+    model = fedbucket.load(last_model_file)
     assert model.evaluation.metrics["auc"].value > 0.7
     notes = {"note": ["calm stable routine fine calm fine", "acute fever bleeding collapse acute fever", None]}
     with pytest.warns(UserWarning, match="1 of 3 rows have no prediction"):
@@ -171,7 +177,8 @@ def test_default_text_encoder_matches_transformers():
     name = DEFAULT_ENCODERS["text"]
     note = "Chest pain since this morning."
     with torch.no_grad():
-        outputs = AutoModel.from_pretrained(name)(**AutoTokenizer.from_pretrained(name)(note, return_tensors="pt"))
+        tokens = AutoTokenizer.from_pretrained(name)(note, return_tensors="pt")
+        outputs = AutoModel.from_pretrained(name)(**tokens)
     assert embed(name, "text", [note])[0] == pytest.approx(outputs.last_hidden_state[0].mean(0).numpy(), abs=1e-4)
 
 

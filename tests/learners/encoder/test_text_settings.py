@@ -64,8 +64,9 @@ def test_new_and_check_warn_and_the_study_keeps_the_prompt(tmp_path):
     south.write_text("\n".join(["patient_id,age,note,urgent", *rows]), "utf-8")
     options = ["--text", "note", "--target", "urgent", "--encoder", encoder]
     assert "Cyrillic" in text(run("new", tmp_path / "notes", *options, "--from", north, south))
-    checked = read_json("check", tmp_path / "notes/federation.toml")["clients"]
-    assert [any("Cyrillic" in warning for warning in client["warnings"]) for client in checked] == [False, True]
+    north_check, south_check = read_json("check", tmp_path / "notes/federation.toml")["clients"]
+    assert not any("Cyrillic" in warning for warning in north_check["warnings"])
+    assert any("Cyrillic" in warning for warning in south_check["warnings"])
     assert read_federation(tmp_path / "notes/federation.toml").table.encoder.prefix == 'a "a": '
 
 
@@ -91,6 +92,7 @@ def test_new_study_takes_the_encoders_limit_and_prompt(tmp_path, file, content, 
     assert encoder.prefix == prefix
     files = read_pinned(encoder, None)
     plain = encoder.model_copy(update={"prefix": None})
-    expected = Network(plain, files).embed(f"{prefix or ''}{'fever ' * 40}".encode())
+    prefixed_note = (prefix or "") + "fever " * 40
+    expected = Network(plain, files).embed(prefixed_note.encode())
     assert np.array_equal(Network(encoder, files).embed(b"fever " * 40), expected)
     assert b"prefix" not in plain.to_bytes()

@@ -50,12 +50,13 @@ def evaluate(outputs, outcomes, noise_sd, generator):
     is_number = outputs.shape[1] == 1
     if is_number:
         sums = ErrorSums()
+        outputs = outputs[:, 0]
     else:
-        sums = RiskSums(outputs.shape[1], noise_sd > 0)
+        sums = RiskSums(outputs.shape[1], is_noised=noise_sd > 0)
     state = sums.initial_state()
     # SHARES has each round's share of the budget. The noise's variance is inversely proportional to that share.
     for index, sd in enumerate(noise_sd / np.sqrt(SHARES)):
-        total = sums.sum_rows(index, state, outputs[:, 0] if is_number else outputs, outcomes, np.ones(len(outcomes)))
+        total = sums.sum_rows(index, state, outputs, outcomes, np.ones(len(outcomes)))
         state |= sums.step(index, state, Total(total + generator.normal(0, sd, sums.size), sd))
     if is_number:
         return evaluate_errors(read_error_moments(state))
@@ -134,10 +135,11 @@ def test_row_bound_holds_for_any_state_and_prediction(classes, generator):
             name: np.clip(np.nan_to_num(tensor), -1e100, 1e100)
             for name, tensor in hostile_state(sums.initial_state(), generator).items()
         }
-        values = generator.choice([np.nan, np.inf, -1e300, -1.0, 0.0, 1e-20, 0.3, 1.0, 7.0], (1, classes or 2))
+        extremes = [np.nan, np.inf, -1e300, -1.0, 0.0, 1e-20, 0.3, 1.0, 7.0]
         if classes:
-            row = (values, generator.integers(classes, size=1))
+            predicted = generator.choice(extremes, (1, classes))
+            observed = generator.integers(classes, size=1)
         else:
-            row = (values[:, 0], values[:, 1])
-        norms += [np.linalg.norm(sums.sum_rows(index, state, *row, np.ones(1))) for index in (0, 1)]
+            predicted, observed = generator.choice(extremes, (2, 1))
+        norms += [np.linalg.norm(sums.sum_rows(index, state, predicted, observed, np.ones(1))) for index in (0, 1)]
     assert 0.95 < np.max(norms) <= 1 + 1e-12

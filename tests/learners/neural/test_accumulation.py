@@ -10,6 +10,7 @@ from fedbucket.protocol.errors import SettingsError
 from tests.support.neural.tasks import make_task, separable, study, train_rounds
 
 X, Y = separable()
+IGNORED_LABEL = -100  # torch's default `ignore_index`
 
 
 def train(labels=Y, **settings):
@@ -29,7 +30,9 @@ def train(labels=Y, **settings):
     return train_rounds(task, study("none", **settings)), outputs
 
 
-@pytest.mark.parametrize("labels", [Y, Y.masked_fill(X[:, 1] > -0.5, -100)], ids=["all count", "most are ignored"])
+@pytest.mark.parametrize(
+    "labels", [Y, Y.masked_fill(X[:, 1] > -0.5, IGNORED_LABEL)], ids=["all count", "most are ignored"]
+)
 @pytest.mark.parametrize(
     "settings", [{}, {"batch_size": 40, "local_epochs": 2, "proximal_mu": 0.5, "gradient_clip": 0.3}]
 )

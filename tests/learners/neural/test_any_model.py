@@ -52,7 +52,7 @@ def join_graphs(examples):
 def run_packed(gru, x):
     packed = nn.utils.rnn.pack_padded_sequence(x[:, None], [1] * len(x), batch_first=True)
     _, hidden = gru(packed)
-    return 3 * hidden[0]
+    return 3 * hidden[0]  # widen the GRU's range of (-1, 1), to serve as logits
 
 
 def dice(output, target):
@@ -100,9 +100,10 @@ def assert_equals_plain_loop(task):
     module = task.model(0)
     load_into(module, model)
     weights = [tensor for tensor in module.parameters() if tensor.requires_grad]
+    collate = getattr(task.module, "collate", default_collate)
     expected = 0
     for example in task.data("", "train"):
-        inputs, targets = getattr(task.module, "collate", default_collate)([example])
+        inputs, targets = collate([example])
         module.zero_grad()
         task.loss(module(inputs), targets).backward()
         gradient = torch.cat([tensor.grad.to_dense().flatten() for tensor in weights]).double()
@@ -162,7 +163,8 @@ def test_checkpoint_digest_covers_graph_tensors():
     first, same, other = (
         digest_rows(*private_rows(task, [(nodes + shift, label)], "cpu", None)) for shift in (0, 0, 1)
     )
-    assert first == same != other
+    assert first == same
+    assert same != other
 
 
 @pytest.mark.parametrize("privacy", ["example", "dp-sgd"])
@@ -223,7 +225,7 @@ class WithExtraState(nn.Linear):
 @pytest.mark.parametrize(
     ("layer", "expected"),
     [
-        (lambda: nn.Linear(4, 2, dtype=torch.complex64), "layer.weight of model.. has the dtype complex64"),
+        (lambda: nn.Linear(4, 2, dtype=torch.complex64), r"layer.weight of model\(\) has the dtype complex64"),
         (lambda: nn.Linear(4, 2).to(torch.float8_e4m3fn), "has the dtype float8"),
         (lambda: nn.Linear(4, 2, device="meta"), "meta device"),
         (lambda: nn.ParameterList([torch.eye(2).to_sparse()]), "is sparse"),
@@ -237,6 +239,7 @@ def test_a_weight_that_cannot_be_exchanged_is_refused_by_name(layer, expected):
 
 @pytest.fixture
 def keras_task(monkeypatch, tmp_path):
+    """Return a factory for Keras tasks. Its argument builds the middle layer, given the module `keras.layers`."""
     monkeypatch.setenv("KERAS_BACKEND", "torch")
     monkeypatch.setenv("KERAS_HOME", str(tmp_path))
     import keras
@@ -274,7 +277,8 @@ def test_keras_dropout_follows_torch_seed_and_mode(keras_task):
         torch.manual_seed(seed)
         return module(X).tolist()
 
-    assert output(1) == output(1) != output(2)
+    assert output(1) == output(1)
+    assert output(1) != output(2)
     module.eval()
     assert output(1) == output(2)
 

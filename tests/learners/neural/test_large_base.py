@@ -54,7 +54,10 @@ class FrozenBaseModel(nn.Module):
         self.base = nn.Parameter(base, requires_grad=False)
         self.head = nn.Linear(8, 2)
         # Create a reference cycle, so that only the garbage collector can free this model.
-        self.head.register_forward_hook(lambda *_: self and None)
+        self.head.register_forward_hook(self.ignore_output)
+
+    def ignore_output(self, *_):
+        pass
 
     def forward(self, inputs):
         return self.head(inputs * self.base[:8].float())

@@ -89,7 +89,7 @@ def test_frozen_digest_is_independent_of_the_rows(tmp_path: Path):
     )
     settings = minibatch_settings()
     digests = set()
-    for token in "12":  # data() fills all rows with this token
+    for token in ("1", "2"):  # data() fills all rows with this token
         client = client_settings("birch", settings).model_copy(update={"data": token})
         digests.add(LocalTraining(client, tmp_path, no_noise, no_noise).run_preflight(settings).frozen)
     assert len(digests) == 1
@@ -137,11 +137,11 @@ def test_metrics_score_the_global_model_on_validation_rows(tmp_path: Path):
 def test_validation_rows_are_not_read_without_sharing(tmp_path: Path):
     write_data(tmp_path / "own.npz")
     train_split_only = """
-        whole = data
+        original_data = data
 
         def data(source, split):
             assert split == "train"
-            return whole(source, split)
+            return original_data(source, split)
         """
     first = initial_model(task(tmp_path, train_split_only), federation_settings())
     update = learning(tmp_path, federation_settings())(assigned(federation_settings(), first))
@@ -163,16 +163,16 @@ def test_without_a_validation_split_nothing_is_shared(tmp_path: Path):
 
 
 @pytest.mark.parametrize(
-    ("gave", "named"),
+    ("metrics_code", "pattern"),
     [("{'m' * 101: 0.5}", "{'m{101}': 0.5}"), ("{f'at {k}': 0.5 for k in range(33)}", "33")],
     ids=["a long name", "too many"],
 )
-def test_oversized_metrics_are_refused(tmp_path: Path, gave: str, named: str):
+def test_oversized_metrics_are_refused(tmp_path: Path, metrics_code: str, pattern: str):
     write_data(tmp_path / "own.npz")
     settings = federation_settings(metrics={"share": "open"})
-    first = initial_model(task(tmp_path, f"def metrics(output, target): return {gave}"), settings)
+    first = initial_model(task(tmp_path, f"def metrics(output, target): return {metrics_code}"), settings)
     with pytest.raises(
-        TaskError, match=rf"metrics\(\) gave {named}, expected .* at most 32, with names of at most 100"
+        TaskError, match=rf"metrics\(\) gave {pattern}, expected .* at most 32, with names of at most 100"
     ):
         learning(tmp_path, settings)(assigned(settings, first))
 
@@ -223,7 +223,7 @@ def test_row_count_mismatch_is_logged_once(tmp_path: Path, caplog: pytest.LogCap
     assert "birch: 50 examples are declared ([[client]], examples), but there are 12 to train on" in message
 
 
-STANDARDISED = """
+SCALED_BY_MAXIMUM = """
 def data(source, split):
     with np.load(source) as arrays:
         inputs, targets = arrays["train_inputs"], arrays["train_targets"]
@@ -234,7 +234,7 @@ def data(source, split):
 def test_dependent_rows_are_refused_on_every_attempt(tmp_path: Path):
     write_data(tmp_path / "own.npz")
     settings = federation_settings(privacy=PRIVATE | {"unit": "example"})
-    first = initial_model(task(tmp_path, STANDARDISED), settings)
+    first = initial_model(task(tmp_path, SCALED_BY_MAXIMUM), settings)
     mechanism = mechanism_of(settings, "birch")
     client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
     training = LocalTraining(client, tmp_path, no_noise, np.random.default_rng(0).random, tells=True)
@@ -243,13 +243,13 @@ def test_dependent_rows_are_refused_on_every_attempt(tmp_path: Path):
             training(Assignment(client.agreement[0], settings, 0, first, mechanism, NO_CHECKPOINTS))
 
 
-@pytest.mark.parametrize(("keeps", "rows"), [(1000, 12), (100, 7)], ids=["small enough", "too large"])
-def test_only_small_datasets_are_cached_between_rounds(tmp_path: Path, keeps: int, rows: int):
-    """`keeps` is the cache size in bytes. Twelve examples take 192 bytes. Once cached, they are not read again."""
+@pytest.mark.parametrize(("cache_bytes", "rows"), [(1000, 12), (100, 7)], ids=["small enough", "too large"])
+def test_only_small_datasets_are_cached_between_rounds(tmp_path: Path, cache_bytes: int, rows: int):
+    """Twelve examples take 192 bytes. Once cached, they are not read again."""
     settings = federation_settings()
     first = initial_model(task(tmp_path), settings)
     client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
-    training = LocalTraining(client, tmp_path, no_noise, no_noise, keeps=keeps, tells=True)
+    training = LocalTraining(client, tmp_path, no_noise, no_noise, keeps=cache_bytes, tells=True)
     for examples in (12, 7):
         write_data(tmp_path / "own.npz", examples)
         training(assigned(settings, first))
@@ -289,7 +289,7 @@ def test_custom_train_is_refused_under_example_level_dp(tmp_path: Path):
         learning(tmp_path, settings)(Assignment(agreement, settings, 0, first, mechanism, NO_CHECKPOINTS))
 
 
-OVERFLOWING = """
+NAN_LOSS = """
 def loss(output, target):
     return torch.nn.BCELoss()((output[:, 0] * torch.nan).sigmoid(), (target > 0).float())
 """
@@ -298,7 +298,7 @@ def loss(output, target):
 def test_overflow_gives_a_zero_update_under_client_level_dp(tmp_path: Path):
     settings = federation_settings(privacy=PRIVATE | {"unit": "client"})
     write_data(tmp_path / "own.npz", examples=EXAMPLES)
-    assignment = assigned(settings, initial_model(task(tmp_path, OVERFLOWING), settings))
+    assignment = assigned(settings, initial_model(task(tmp_path, NAN_LOSS), settings))
     with pytest.raises(TaskError, match="between 0 and 1"):  # this assignment has no DP mechanism, so it may raise
         learning(tmp_path, settings)(assignment)
     mechanism = mechanism_of(settings, "birch")
@@ -323,7 +323,8 @@ def model():
     return Tables([torch.nn.Embedding(50, 3), torch.nn.Embedding(1, 3)])
 
 def data(source, split):
-    x = torch.stack([torch.arange(50.0), torch.arange(50) == 20], 1)
+    x = torch.stack([torch.arange(50.0), torch.zeros(50)], 1)
+    x[20, 1] = 1  # the only index that is out of range
     return torch.utils.data.TensorDataset(x, torch.arange(50) % 3) if split == "train" else None
 """
 BCE_ON_LOGITS = """
@@ -479,9 +480,9 @@ class Jittered(torch.utils.data.Dataset):
         inputs, target = self.inner[index]
         return inputs + torch.rand(2), target
 
-whole = data
+original_data = data
 def data(source, split):
-    return Jittered(whole(source, split))
+    return Jittered(original_data(source, split))
 """
 
 

@@ -19,7 +19,7 @@ def train_with(make: Any) -> list[Tensor]:
     for step in range(6):
         optimizer.zero_grad()
         hidden = model[:2](torch.randn(8, 5))
-        output = model[2](hidden) if step % 3 else hidden
+        output = hidden if step in (0, 3) else model[2](hidden)
         output.square().mean().backward()
         optimizer.step()
     return [parameter.detach() for parameter in model.parameters()]
@@ -49,6 +49,6 @@ for kind in ("sgd", "adam"):
     optimizer.zero_grad()
     weight.square().sum().backward()
     optimizer.step()
-sys.exit("torch._dynamo" in sys.modules)
+assert "torch._dynamo" not in sys.modules
 """
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -41,17 +41,24 @@ def test_a_task_is_loaded_from_its_file(tmp_path: Path):
 
 
 def test_error_names_the_missing_file(tmp_path: Path):
-    (tmp_path / "task.txt").write_text("model = data = print")
+    (tmp_path / "task.txt").write_text(TASK)  # a valid task with the wrong suffix
     for path in (tmp_path / "nothing.py", tmp_path, tmp_path / "task.txt"):
         with pytest.raises(TaskError) as caught:
             load_task(path)
         assert_error_names(caught, path, "expected a Python file with model() and data()")
-        assert ("no such file" in str(caught.value)) == (not path.exists())
+        if path.exists():
+            assert "no such file" not in str(caught.value)
+        else:
+            assert "no such file" in str(caught.value)
 
 
 @pytest.mark.parametrize(
     ("text", "missing"),
-    [("", "model and data missing"), ("def model(): ...", "data missing"), ("model = 3\ndef data(): ...", "model m")],
+    [
+        ("", "model and data missing"),
+        ("def model(): ...", "data missing"),
+        ("model = 3\ndef data(): ...", "model missing"),
+    ],
 )
 def test_missing_functions_are_named(tmp_path: Path, text: str, missing: str):
     path = tmp_path / "task.py"

@@ -71,12 +71,13 @@ def test_sum_is_unchanged_without_the_write_counter(monkeypatch):
 
 def test_renamed_tensor_registries_are_still_found():
     layer = nn.Linear(2, 2)
+    # Imitate a torch release that gives another name to the module's dict of parameters.
     renamed = vars(layer).pop("_parameters")
     vars(layer)["weights"] = renamed
     assert any(registry is renamed for registry in torch_internals.find_tensor_registries(layer))
 
 
-def test_distribution_checks_return_without_the_private_flag(monkeypatch):
+def test_distribution_checks_are_restored_without_the_private_flag(monkeypatch):
     monkeypatch.delattr(Distribution, "_validate_args")
     with torch_internals.skip_distribution_checks():
         Normal(0.0, -1.0)

@@ -31,7 +31,7 @@ GENERATOR = np.random.default_rng(3)
 INPUTS = GENERATOR.standard_normal((8, 2)).astype(np.float32)
 TARGETS = (INPUTS @ [[1.0], [-2.0]] + 0.5 + GENERATOR.standard_normal((8, 1))).astype(np.float32)
 DATA = TensorDataset(torch.from_numpy(INPUTS), torch.from_numpy(TARGETS))
-START = np.array([0.3, -0.1, 0.2])
+START = np.array([0.3, -0.1, 0.2])  # the two initial weights, then the bias
 RATE = 0.05
 STEPS = 5
 
@@ -40,6 +40,7 @@ Vector = NDArray[np.float64]
 
 @pytest.fixture
 def squares(tmp_path: Path) -> Task:
+    """Return a task with the least-squares loss."""
     return task(tmp_path, LOSS)
 
 
@@ -136,7 +137,7 @@ def test_each_epoch_takes_each_example_once(squares: Task):
     fit(squares, initial_module(), DATA, TrainSettings(learning_rate=RATE, batch_size=3), 1, 4, "cpu")
     batches = squares.module.seen
     assert [len(batch) for batch in batches] == [3, 3, 2] * 4
-    epochs = [[value for batch in batches[3 * epoch : 3 * epoch + 3] for value in batch] for epoch in range(4)]
+    epochs = np.concatenate(batches).reshape(4, len(DATA)).tolist()
     assert all(sorted(epoch) == sorted(TARGETS[:, 0].tolist()) for epoch in epochs)
     assert len({tuple(epoch) for epoch in epochs}) > 1  # the order differs between epochs
 
@@ -230,9 +231,9 @@ def test_whole_torch_generator_state_is_secret():
     assert torch.empty(700, dtype=torch.int32).random_().tolist() == expected.tolist()
 
 
-@pytest.mark.parametrize(("shape", "together"), [((3,), 1024), ((3, 224, 224), 16), ((512,), 128)])
-def test_large_examples_are_evaluated_a_few_at_a_time(squares: Task, shape: tuple[int, ...], together: int):
-    """`together` is the expected batch size. The activations of a thousand photographs would take gigabytes."""
+@pytest.mark.parametrize(("shape", "batch_size"), [((3,), 1024), ((3, 224, 224), 16), ((512,), 128)])
+def test_large_examples_are_evaluated_a_few_at_a_time(squares: Task, shape: tuple[int, ...], batch_size: int):
+    """The activations of a thousand photographs would take gigabytes."""
     batch_sizes = []
 
     class Mean(torch.nn.Module):
@@ -240,5 +241,5 @@ def test_large_examples_are_evaluated_a_few_at_a_time(squares: Task, shape: tupl
             batch_sizes.append(len(inputs))
             return inputs.flatten(1).mean(1, keepdim=True)
 
-    evaluate(squares, Mean(), TensorDataset(torch.zeros(together + 1, *shape), torch.zeros(together + 1, 1)), "cpu")
-    assert batch_sizes == [1, together, 1]  # the first call, on one row, measures the size of the outputs
+    evaluate(squares, Mean(), TensorDataset(torch.zeros(batch_size + 1, *shape), torch.zeros(batch_size + 1, 1)), "cpu")
+    assert batch_sizes == [1, batch_size, 1]  # the first call, on one row, measures the size of the outputs

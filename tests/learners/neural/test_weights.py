@@ -32,7 +32,7 @@ class Everything(Module):
         self.empty = torch.nn.Parameter(torch.zeros(0, 3))
         self.register_buffer("running", draw(3))
         self.register_buffer("count", torch.tensor(seed))
-        self.register_buffer("mask", torch.tensor([bool(seed % 2), True]))
+        self.register_buffer("mask", torch.tensor([seed % 2 == 1, True]))
 
 
 def state(module: Module) -> dict[str, torch.Tensor]:

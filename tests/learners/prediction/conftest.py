@@ -17,6 +17,7 @@ def trained(tmp_path_factory):
             patch.setattr("fedbucket.local.run.Pool", Simulator)
             return run_study(tmp_path_factory.mktemp("study"), model, target)
 
+    # The defaults are filled in outside the cache, so that trained() and trained("additive") share one run.
     return lambda model="additive", target="binary": run(model, target)
 
 

@@ -72,8 +72,9 @@ def test_logistic_model_loads_as_a_module_or_table_model(tmp_path, awkward):
     bucket = tmp_path / "run/buckets/parent"
     public = bucket / "study/public"
     weights = bucket / "study/public/models/000002.safetensors"
-    modules = fedbucket.open(bucket.as_uri()).model(), fedbucket.load(weights, task=public / "federation.json")
-    assert all(torch.equal(module.weight, fedbucket.open(tmp_path / "run").model().weight) for module in modules)
+    trained_weight = fedbucket.open(tmp_path / "run").model().weight
+    assert torch.equal(fedbucket.open(bucket.as_uri()).model().weight, trained_weight)
+    assert torch.equal(fedbucket.load(weights, task=public / "federation.json").weight, trained_weight)
     expected = outputs(run_predict(bucket.as_uri(), awkward))
     np.testing.assert_array_equal(fedbucket.load(weights).predict_proba(pd.read_csv(awkward)), expected)
     with pytest.raises(TaskError, match="no fitted round"):

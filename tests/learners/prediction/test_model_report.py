@@ -37,12 +37,11 @@ def test_classification_metrics_order():
 @pytest.mark.filterwarnings("ignore:.*outside the learned range")
 def test_effects_are_log_odds_over_original_units(trained):
     effects = summary_of(trained())["effects"]
-    assert [effect["importance"] for effect in effects] == sorted(
-        (effect["importance"] for effect in effects), reverse=True
-    )
+    importances = [effect["importance"] for effect in effects]
+    assert importances == sorted(importances, reverse=True)
     assert effects[0]["column"] == "age"
     ages = effects[0]["at"]
-    size = len(effects[0]["at"])
+    size = len(ages)
     frame = {"age": ages, "dose": [1] * size, "ward": ["north"] * size, "seen": ["01.01.2015"] * size}
     risk = fedbucket.open(trained()).model().predict_proba(frame)
     log_odds = np.log(risk[:, 1] / risk[:, 0])
@@ -67,9 +66,10 @@ def test_a_bucket_shows_the_same_model_as_its_run(trained, tmp_path):
     summary = summary_of(trained())
     reported = cli("report", bucket, "--out", tmp_path / "page.html")
     expected = ["ROC curve", "Calibration", *(f"Effect of {effect['column']}" for effect in summary["effects"])]
-    auc = format_ratio(Estimate(**summary["evaluation"]["metrics"]["auc"])).split()[0]
+    auc_with_interval = format_ratio(Estimate(**summary["evaluation"]["metrics"]["auc"]))
+    auc = auc_with_interval.split()[0]
     for page in (tmp_path / "page.html", trained() / "report.html"):
-        assert charts(page.read_text())[:6] == expected
+        assert charts(page.read_text())[:6] == expected  # two charts of performance, and the four inputs' effects
         assert f"an AUC of {auc}<" in page.read_text()
     assert json.loads(cli("status", bucket, "--json").stdout)["evaluation"] == summary["evaluation"]
     for printed in (reported.stderr, cli("status", bucket).stdout, results_in_words(RunFolder(trained()), summary)):

@@ -46,8 +46,10 @@ def personalize(run, target, folder):
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("model", "target"), [*EVERY_MODEL, *(("stack", target) for target in TARGETS)])
 def test_onnxruntime_on_raw_columns_agrees_with_predict(trained, tmp_path, model, target):
-    awkward = [[*line.split(","), ""] for line in [*AWKWARD.splitlines()[1:], "8,inf,5,NULL, 01.01.2012 "]]
-    table = write_table(tmp_path / "new.csv", [*awkward, *rows(200, target, 4)])
+    _, *awkward_lines = AWKWARD.splitlines()
+    awkward_lines.append("8,inf,5,NULL, 01.01.2012 ")
+    awkward = [[*line.split(","), ""] for line in awkward_lines]  # with an empty outcome
+    table = write_table(tmp_path / "new.csv", [*awkward, *rows(200, target, seed=4)])
     if model == "stack":
         source = personalize(trained("additive", target), target, tmp_path)
     else:
@@ -57,6 +59,7 @@ def test_onnxruntime_on_raw_columns_agrees_with_predict(trained, tmp_path, model
     frame = pd.read_csv(table, dtype=str, keep_default_na=False)
     feed = {name: frame[name].to_numpy(object) for name in ("ward", "seen")}
     feed |= {name: pd.to_numeric(frame[name], errors="coerce").to_numpy(float) for name in ("age", "dose")}
+    # The last output holds the probabilities or predicted values. A classifier's first output holds the classes.
     onnx_outputs = session.run(None, feed)
     scored = run_predict(source, table)
     np.testing.assert_allclose(onnx_outputs[-1].reshape(len(frame), -1), outputs(scored), rtol=0, atol=1e-7)
@@ -65,7 +68,8 @@ def test_onnxruntime_on_raw_columns_agrees_with_predict(trained, tmp_path, model
     for part in (slice(1, 2), slice(0)):  # one row of empty cells, and no row
         partial_feed = {name: values[part] for name, values in feed.items()}
         assert session.run(None, partial_feed)[-1] == pytest.approx(onnx_outputs[-1][part])
-    assert ("NOT covered" if model == "stack" else "ε = 4") in session.get_modelmeta().custom_metadata_map["privacy"]
+    expected_privacy = "NOT covered" if model == "stack" else "ε = 4"
+    assert expected_privacy in session.get_modelmeta().custom_metadata_map["privacy"]
 
 
 @pytest.mark.parametrize(
@@ -74,7 +78,7 @@ def test_onnxruntime_on_raw_columns_agrees_with_predict(trained, tmp_path, model
 )
 def test_the_graph_reads_dates_as_the_table_reader_does(form):
     draw = random.Random(0)
-    moments = [datetime(1890, 1, 1, tzinfo=UTC) + timedelta(draw.uniform(0, 80_000)) for _ in range(500)]
+    moments = [datetime(1890, 1, 1, tzinfo=UTC) + timedelta(days=draw.uniform(0, 80_000)) for _ in range(500)]
     if form:
         forms = [form]
     else:

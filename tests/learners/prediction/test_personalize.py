@@ -1,6 +1,7 @@
 """`fedbucket client personalize`, its file, and personalised models in the results of `run`."""
 
 import json
+import re
 import shutil
 
 import numpy as np
@@ -32,7 +33,8 @@ def contents(folder):
 def local_client(run, folder):
     """Copy site a's settings into `folder`, with a table of reversed outcomes, and return the path of the copy."""
     shutil.copy(run.parents[1] / "study/clients/a.toml", folder)
-    write_table(folder / "a.csv", ([*row[:-1], {"no": "yes", "yes": "no"}[row[-1]]] for row in rows(600)))
+    opposite = {"no": "yes", "yes": "no"}
+    write_table(folder / "a.csv", ([*cells, opposite[outcome]] for *cells, outcome in rows(600)))
     return folder / "a.toml"
 
 
@@ -79,7 +81,11 @@ def test_predict_load_and_onnx_take_the_file_and_mark_it(trained, tmp_path, mode
     (tmp_path / "risks.csv").touch(0o644)
     cli("predict", file, table, "--out", tmp_path / "risks.csv")
     assert {(tmp_path / name).stat().st_mode & 0o777 for name in ("own.onnx", "risks.csv")} == {0o600}
-    assert isinstance(fedbucket.load(file, run / "summary.json"), torch.nn.Module) == (model == "logistic")
+    loaded_with_task = fedbucket.load(file, task=run / "summary.json")
+    if model == "logistic":
+        assert isinstance(loaded_with_task, torch.nn.Module)
+    else:
+        assert not isinstance(loaded_with_task, torch.nn.Module)
     with pytest.raises(InvalidTensorFile, match="personalised"):
         given_weights(file)
 
@@ -89,6 +95,7 @@ def test_model_without_a_schema_keeps_the_privacy_notice(trained, tmp_path):
     run = trained("logistic")
     file = tmp_path / "own.safetensors"
     client = local_client(run, tmp_path)
+    # A copy of the built-in task counts as a custom task, whose model file has no table schema.
     client.write_text(client.read_text().replace('"table"', '"task.py"'))
     shutil.copy(BUILT_IN["table"], tmp_path / "task.py")
     cli("client", "personalize", client, "--run", run, "--out", file)
@@ -113,8 +120,8 @@ def test_only_a_personalised_model_is_overwritten(trained, tmp_path, monkeypatch
 
 def test_settings_that_the_client_has_not_pinned_are_refused(trained, tmp_path):
     client = deploy(trained(), tmp_path)
-    # The file ends with the 64 digits of the pinned settings digest, a quote and a newline. Make the digits zeros.
-    client.write_text(client.read_text()[:-66] + "0" * 64 + '"')
+    wrong_digest = "0" * 64
+    client.write_text(re.sub(r'settings_sha256 = "\w+"', f'settings_sha256 = "{wrong_digest}"', client.read_text()))
     assert "settings_sha256" in cli("client", "personalize", client, status=1).stderr
 
 
@@ -158,6 +165,7 @@ def test_losers_are_counted_before_and_after_personalisation():
         return client_result(name, {"metrics": {"federated": {"accuracy": 0.8}}, **gains})
 
     text = describe_worse_off_clients([client("a", -0.05), client("b", -0.01), client("c", 0.09)], "accuracy")
+    # The sentence on personalised models starts with "With ".
     before, after = " ".join(text.split()).split("With ")
     assert "three sites do better" in before
     # Sites a and b still lose, and only a's interval excludes 0. The mean gain is (-5 - 1 + 9) / 3 = 1 point.

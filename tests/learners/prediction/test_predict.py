@@ -37,12 +37,13 @@ def test_every_row_is_scored_in_order_across_blocks(trained, tmp_path, monkeypat
 @pytest.mark.parametrize(("model", "target"), EVERY_MODEL[3:])  # all but the additive models
 def test_dense_models_agree_with_their_torch_module(trained, tmp_path, model, target):
     run = trained(model, target)
-    label = next(rows(1, target))[-1]
+    *_, label = next(rows(1, target))  # any valid outcome
     header, *lines = AWKWARD.splitlines()
     path = tmp_path / "new.csv"
     path.write_text("\n".join([f"{header},outcome", *(f"{line},{label}" for line in lines)]))
     table = read_federation(run.parents[1] / "study/federation.toml").table
-    raw = fedbucket.open(run).model()(torch.from_numpy(read_rows(path, table).inputs)).detach()
+    module = fedbucket.open(run).model()
+    raw = module(torch.from_numpy(read_rows(path, table).inputs)).detach()
     # A regression's output is mapped from [-1, 1] to the target's range [-50, 200].
     expected = raw.softmax(1) if table.classes else -50 + (raw + 1) * 125
     np.testing.assert_allclose(outputs(run_predict(run, path)), expected, rtol=1e-5, atol=1e-5)
@@ -58,7 +59,7 @@ def test_all_model_locations_give_the_same_predictions(trained, awkward, monkeyp
 
 
 def test_unusable_cells_are_counted_on_standard_error(trained, awkward):
-    awkward.write_text(AWKWARD.replace("attic", "\x1b[2J"))
+    awkward.write_text(AWKWARD.replace("attic", "\x1b[2J"))  # an unknown ward that would clear the terminal
     done = cli("predict", trained(), awkward)
     assert "'ward': 1 of 7 values in an unknown category" in done.stderr
     assert "'seen': 2 of 7 values not readable as a date" in done.stderr
@@ -70,7 +71,7 @@ def test_unusable_cells_are_counted_on_standard_error(trained, awkward):
 
 
 def test_wrong_unit_is_refused_from_twenty_rows(trained, tmp_path):
-    in_days = [[row[0], 365 * row[1], *row[2:]] for row in rows(20)]
+    in_days = [[row_id, 365 * age, *rest] for row_id, age, *rest in rows(20)]
     table = write_table(tmp_path / "new.csv", in_days)
     out = tmp_path / "out.csv"
     out.write_text("earlier")
@@ -83,7 +84,7 @@ def test_wrong_unit_is_refused_from_twenty_rows(trained, tmp_path):
 
 
 def test_dates_in_another_format_are_refused(trained, tmp_path):
-    table = write_table(tmp_path / "new.csv", [[*row[:4], "2015-01-01", row[5]] for row in rows(30)])
+    table = write_table(tmp_path / "new.csv", [[*cells, "2015-01-01", outcome] for *cells, _seen, outcome in rows(30)])
     assert "'seen': 30 of 30 values not readable" in cli("predict", trained(), table, status=1).stderr
 
 
@@ -98,11 +99,13 @@ def test_a_missing_column_is_named(trained, awkward):
 
 
 def test_kept_text_is_unchanged_but_formulas_do_not_run(trained, tmp_path):
-    identifiers = ["007", "1,50", "-3.5", "-", " é ", "=1+1", "@SUM(A1)", "-1+2", " +cmd|x"]
+    harmless = ["007", "1,50", "-3.5", "-", " é "]
+    formulas = ["=1+1", "@SUM(A1)", "-1+2", " +cmd|x"]  # a leading apostrophe makes a spreadsheet show these as text
+    identifiers = harmless + formulas
     table = tmp_path / "new.csv"
     table.write_text("id;age;dose;ward;seen\n" + "".join(f"{cell};30,5;1;north;\n" for cell in identifiers))
     scored = run_predict(trained(), table, "--keep", "id", "--keep", "age")
-    assert [row["id"] for row in scored] == [*identifiers[:5], *(f"'{cell}" for cell in identifiers[5:])]
+    assert [row["id"] for row in scored] == [*harmless, *(f"'{cell}" for cell in formulas)]
     assert scored[0]["age"] == "30,5"
 
 

@@ -81,6 +81,7 @@ def test_rows_that_lack_an_input_are_left_out_and_counted():
 
 @pytest.mark.parametrize("ties", ["efron", "breslow"])
 def test_stratified_cox_with_ties_matches_statsmodels(ties):
+    # Rounding up to half years creates ties.
     sites = with_columns(simulate_sites("survival"), years=lambda values: np.ceil(values["years"] * 2) / 2)
     frame = pool(sites)
     reference = smf.phreg(f"years ~ {TERMS}", frame, status=frame["y"], strata=frame["site"], ties=ties).fit()
@@ -99,17 +100,18 @@ def test_curves_match_kaplan_meier_and_greenwood():
         survival = reference.surv_prob[index]
         error = reference.surv_prob_se[index]
         # The lower end of the 95% interval, which is computed on the log scale.
-        assert (point.survival, point.low) == pytest.approx((survival, survival * np.exp(-1.959964 * error / survival)))
+        assert point.low == pytest.approx(survival * np.exp(-1.959964 * error / survival))
+        assert point.survival == pytest.approx(survival)
 
 
 @pytest.mark.parametrize(
     ("change", "rounds", "expected"),
     [
         ({"weight": lambda values: 2 * values["age"] + 1}, 10, "Collinear terms.*: age, weight\\."),
-        ({"weight": lambda values: 0 * values["age"] + 70}, 10, "Collinear terms.*: weight\\."),
+        ({"weight": lambda values: np.full_like(values["age"], 70)}, 10, "Collinear terms.*: weight\\."),
         ({"y": lambda values: (values["age"] > 60).astype(np.int32)}, 10, "Separation.*age"),
         ({"y": lambda values: np.where(values["stage"] == 2, 0, values["y"])}, 10, "Separation.* stage: 3 grow"),
-        ({"y": lambda values: 0 * values["y"]}, 10, "no events"),
+        ({"y": lambda values: np.zeros_like(values["y"])}, 10, "no events"),
         ({}, 2, "not converged after 2"),
     ],
 )
@@ -148,7 +150,9 @@ def test_robust_errors_and_fit_statistics_equal_statsmodels(family):
     reference = fit_statsmodels(family, pool(sites), cov_type="HC0")
     assert_equals_reference([coefficient.model_dump() for coefficient in results.coefficients], reference)
     expected = [reference.llf, reference.deviance, reference.aic, reference.pearson_chi2 / reference.df_resid]
-    assert [results.log_likelihood, results.deviance, results.aic, results.dispersion] == pytest.approx(expected, 1e-6)
+    assert [results.log_likelihood, results.deviance, results.aic, results.dispersion] == pytest.approx(
+        expected, rel=1e-6
+    )
 
 
 def test_robust_cox_errors_equal_single_row_clusters():
@@ -205,11 +209,12 @@ def test_site_effects_equal_a_category_of_sites(family):
 @pytest.mark.parametrize("eventless", [0, 2])
 def test_site_without_events_is_left_out_of_the_fit(eventless):
     sites = simulate_sites("binomial")
-    sites[eventless] = with_columns([sites[eventless]], y=lambda values: 0 * values["y"])[0]
+    sites[eventless] = with_columns([sites[eventless]], y=lambda values: np.zeros_like(values["y"]))[0]
     results = estimate(fit(*with_sites("binomial", sites)))
     frame = pool(sites)
     reference = fit_statsmodels("binomial", frame[frame["site"] != eventless], f"{TERMS} + C(site)")
     by_term = {coefficient.term: coefficient for coefficient in results.coefficients}
+    # Site 2 is compared with the reference, site 0. That has no estimate if either of them lacks events.
     assert "site: 2" not in by_term
     assert (by_term["age"].estimate, by_term["age"].standard_error) == pytest.approx(
         (reference.params["age"], reference.bse["age"])
@@ -220,7 +225,7 @@ def test_site_without_events_is_left_out_of_the_fit(eventless):
 @pytest.mark.parametrize(("robust", "warns"), [(False, True), (True, False)])
 def test_site_without_events_does_not_hide_overdispersion(robust, warns):
     sites = with_columns(simulate_sites("poisson"), y=lambda values: 2 * values["y"])  # doubles the dispersion
-    sites[0] = with_columns([sites[0]], y=lambda values: 0 * values["y"])[0]
+    sites[0] = with_columns([sites[0]], y=lambda values: np.zeros_like(values["y"]))[0]
     results = estimate(fit(*with_sites("poisson", sites, robust=robust)))
     assert results.dispersion < 1.2
     assert results.notes[0].startswith("Warning: The dispersion may be understated") == warns
@@ -228,7 +233,7 @@ def test_site_without_events_does_not_hide_overdispersion(robust, warns):
 
 def test_aic_counts_a_site_without_rows_and_says_so():
     sites = simulate_sites("poisson")
-    sites[2] = with_columns([sites[2]], weight=lambda values: np.nan * values["weight"])[0]
+    sites[2] = with_columns([sites[2]], weight=lambda values: np.full_like(values["weight"], np.nan))[0]
     results = estimate(fit(*with_sites("poisson", sites)))
     reference = fit_statsmodels("poisson", pool(sites[:2]), f"{TERMS} + C(site)")
     assert results.aic == pytest.approx(reference.aic + 2)  # AIC adds 2 for the parameter of the empty site

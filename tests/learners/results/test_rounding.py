@@ -43,12 +43,14 @@ def test_an_estimate_has_two_digits_of_its_intervals_width(numbers, expected):
 
 
 @given(st.floats(1e-12, 1e12), st.floats(1e-6, 10), st.sampled_from([rounding.format_estimate, rounding.format_ratio]))
-def test_rounding_error_is_within_half_the_interval(value, reach, write):
-    estimate = estimate_from_bounds(value, value / (1 + reach), value * (1 + reach))
-    text = plain(write(estimate)).replace(",", "").replace("(", "").replace(")", "").replace("to ", "")
-    numbers = [float(word) for word in text.split()]
-    assert numbers[1] < numbers[2]
-    assert numbers == pytest.approx([value, *estimate.ends], abs=(estimate.high - estimate.low) / 2)
+def test_rounding_error_is_within_half_the_interval(value, relative_margin, formatter):
+    estimate = estimate_from_bounds(value, value / (1 + relative_margin), value * (1 + relative_margin))
+    text = plain(formatter(estimate)).replace(",", "").replace("(", "").replace(")", "").replace("to ", "")
+    shown_value, shown_low, shown_high = (float(word) for word in text.split())
+    assert shown_low < shown_high
+    assert [shown_value, shown_low, shown_high] == pytest.approx(
+        [value, *estimate.ends], abs=(estimate.high - estimate.low) / 2
+    )
 
 
 @pytest.mark.parametrize(
@@ -85,6 +87,7 @@ def test_a_computed_epsilon_is_rounded_up():
 
 
 def test_total_covers_despite_parts_clipped_at_zero(generator):
+    """The total's 95% interval contains the true total, although `within(0)` raises negative counts to 0."""
     counts = np.array([0, 0, 0, 3, 900])
     noise = np.array([6.0, 6, 6, 6, 8])
     totals = []

@@ -25,6 +25,7 @@ from tests.compatibility.make_fixtures import open_fixture
 from tests.compatibility.table_studies import CONSORTIUMS, COUNTING, STUDIES
 from tests.support.studies.member_folders import run
 
+DEFAULT_COMMIT = "92789b4a"
 ALL = [(commit, name) for commit, names in STUDIES.items() for name in names if name not in CONSORTIUMS]
 ANSWERS = {
     "additive": r"predicts outcome = well with an AUC of 0\.\d\d \(95 % CI 0\.\d\d to 0\.\d\d\) on about \d+ held-out",
@@ -45,7 +46,7 @@ def unpack(tmp_path, monkeypatch):
     """Return a function that unpacks a stored study, and returns its run folder."""
     monkeypatch.chdir(tmp_path)
 
-    def unpack(name, commit="92789b4a", state="finished"):
+    def unpack(name, commit=DEFAULT_COMMIT, state="finished"):
         with open_fixture(f"{commit}/{name}-{state}") as content:
             content.extractall()
         if name in COUNTING:
@@ -60,11 +61,10 @@ def test_page_leads_with_the_answer_and_folds_the_protocol(commit, name, unpack)
     study = read_recorded_run(unpack(name, commit))
     page = render_recorded(study)
     result = study.result
-    positions = [
-        page.index(part)
-        for part in ('class="answer"', 'class="journal"', 'id="flow"', 'id="methods"', 'id="downloads"', "SHA-256")
-        if part != 'id="flow"' or result.flow
-    ]
+    sections = ['class="answer"', 'class="journal"', 'id="flow"', 'id="methods"', 'id="downloads"', "SHA-256"]
+    if not result.flow:
+        sections.remove('id="flow"')
+    positions = [page.index(section) for section in sections]
     assert positions == sorted(positions)
     assert page.index('<details id="protocol">') < page.index("SHA-256")
     assert len(plain(result.answer).split()) <= 40
@@ -78,7 +78,7 @@ def test_the_answer_states_the_studys_own_figure(name, unpack):
     assert re.search(ANSWERS[name], plain(read_recorded_run(unpack(name)).result.answer))
 
 
-@pytest.mark.parametrize("name", [name for name in STUDIES["92789b4a"] if name not in (*COUNTING, "consortium")])
+@pytest.mark.parametrize("name", [name for name in STUDIES[DEFAULT_COMMIT] if name not in (*COUNTING, "consortium")])
 def test_a_run_ends_in_fifteen_lines_besides_its_warnings(name, unpack):
     folder = RunFolder(Path(unpack(name)).resolve())
     summary = json.loads(folder.summary.read_text())
@@ -100,6 +100,7 @@ def test_word_and_svg_exports_match_the_page(name, unpack):
     first_table = next(result.list_tables())
     written = [[cell.text for cell in row.cells] for row in document.tables[0].rows]
     assert written[0] == list(first_table.head)
+    # Subheadings have a label and no cells, and are not compared.
     assert [row for row in written[1:] if row[1]] == [[row.label, *row.cells] for row in first_table.rows if row.cells]
 
     files = run("export", folder, "--to", "svg", "--out", "figures").stdout.split()
@@ -157,13 +158,14 @@ def test_an_unfinished_study_has_no_answer_and_exports_no_document(unpack):
     assert not list(Path().rglob("*.docx"))
 
 
-@pytest.mark.parametrize(("commit", "warning_count"), [("d0f592f", 1), ("92789b4a", 0)])
+@pytest.mark.parametrize(("commit", "warning_count"), [("d0f592f", 1), (DEFAULT_COMMIT, 0)])
 def test_a_private_regression_of_version_1_is_warned_of_once(commit, warning_count, unpack):
     warnings = read_recorded_run(unpack("glm", commit)).result.warnings
     assert sum("version 1" in warning for warning in warnings) == warning_count
 
 
 def test_outdated_holdout_rule_reports_its_true_epsilon(unpack):
+    """Under its old hold-out rule, this study's guarantee is weaker than the ε in its settings."""
     result = read_recorded_run(unpack("additive")).result
     assert any("ε = 6.0" in warning for warning in result.warnings)
     assert "ε = 6.0" in result.methods[-1]

@@ -33,6 +33,12 @@ def plain(text):
     return str(text).replace("\N{NO-BREAK SPACE}", " ")
 
 
+def write_sites(rows):
+    """Write the first half of the 900 rows to a.csv, and the second half to b.csv."""
+    rows[:450].to_csv("a.csv", index=False)
+    rows[450:].to_csv("b.csv", index=False)
+
+
 @pytest.fixture
 def rows(tmp_path, monkeypatch):
     """Write two sites' files, and return their pooled rows."""
@@ -43,8 +49,7 @@ def rows(tmp_path, monkeypatch):
     log_odds = 0.04 * (table.age - 60) + 0.5 * np.log(table.dose) + 0.6 * (table.ward == "south")
     risk = 1 / (1 + np.exp(-log_odds))
     table["ill"] = np.where(random.random(900) < risk, "yes", "no")
-    table[:450].to_csv("a.csv", index=False)
-    table[450:].to_csv("b.csv", index=False)
+    write_sites(table)
     return table
 
 
@@ -74,8 +79,8 @@ def test_scaled_ratios_match_statsmodels_main_input_first(rows):
         "--no-site-effects",
     )
     result = fit(*GLM, *inputs, "--main-input", "age", "--label", "age=Age", "--unit", "age=years", "--noun", "patient")
-    formula = "I((ill == 'yes') * 1) ~ age + np.log(dose) + C(ward, Treatment('north'))"
-    reference = smf.logit(formula, rows).fit(disp=0)
+    formula = "is_ill ~ age + np.log(dose) + C(ward, Treatment('north'))"
+    reference = smf.logit(formula, rows.assign(is_ill=(rows.ill == "yes").astype(int))).fit(disp=0)
     ward = "C(ward, Treatment('north'))[T.{}]"
     assert [(row.label, row.cells[:1]) for row in result.exhibits[0].rows] == [
         ("Age, per 10 years", (format_ratio(reference, "age", 10),)),
@@ -100,7 +105,7 @@ def test_a_main_input_with_an_interaction_gets_no_single_ratio(rows):
 @pytest.mark.lengthy
 def test_methods_state_criteria_exclusions_and_clipping(rows):
     rows.loc[:9, "dose"] = np.nan
-    rows[:450].to_csv("a.csv", index=False)
+    write_sites(rows)
     result = fit("--model", "glm", "--target", "age", "--bounds", "30", "90", "--include", "ward in east, south")
     methods = plain(" ".join(result.methods))
     for fact in (
@@ -129,7 +134,7 @@ def test_hostile_labels_stay_text_everywhere(rows):
 @pytest.mark.lengthy
 def test_an_exact_table_equals_pandas_and_marks_small_counts(rows):
     rows.loc[:2, "age"] = np.nan
-    rows[:450].to_csv("a.csv", index=False)
+    write_sites(rows)
     run("new", "study", "--target", "ill", "--no-privacy", "--from", "a.csv", "b.csv")
     printed = run("statistics", "study/federation.toml").stdout
     lines = [" ".join(line.split()) for line in printed.splitlines()]
@@ -148,7 +153,7 @@ def test_relabelling_a_table_does_not_count_again(rows):
     settings = Path("study/federation.toml")
     settings.write_text(settings.read_text().replace("ward = { ", 'ward = { label = "Hospital ward", '))
     after = run("statistics", "study/federation.toml").stdout
-    assert after.split()[:8] == before.split()[:8]
+    assert after.split()[:8] == before.split()[:8]  # the headline, whose count would change with new noise
     assert "Hospital ward" in after
     assert len(list(Path("runs/study").glob("study-counts-*"))) == 1
 
@@ -190,7 +195,8 @@ def test_a_wide_table_continues_in_blocks_that_fit_the_terminal():
     lines = describe_table(table)
     assert max(map(len, lines)) <= COLUMNS
     medians = [line.split("  ") for line in lines if line.startswith("  Median")]
-    assert tuple(cell.strip() for line in medians for cell in line if "(" in cell) == cells
+    printed_cells = [cell.strip() for line in medians for cell in line if "(" in cell]
+    assert printed_cells == list(cells)
 
 
 def test_word_table_repeats_its_header_and_fits_short_columns():
@@ -209,18 +215,17 @@ def test_mechanism_none_drops_the_privacy_parameters(rows):
 def test_small_quartiles_of_a_skewed_column_keep_their_digits(rows):
     rows["dose"] = np.resize([0.01, 0.01, 0.01, 0.02, 0.02, 0.02, 0.04, 0.04, 0.04, 12.0], 900)
     rows["dose"] += np.linspace(0, 1e-4, 900)
-    rows[:450].to_csv("a.csv", index=False)
-    rows[450:].to_csv("b.csv", index=False)
+    write_sites(rows)
     run("new", "study", "--target", "ill", "--no-privacy", "--from", "a.csv", "b.csv")
     assert "0.020 (0.010 to 0.040)" in plain(run("statistics", "study/federation.toml").stdout)
 
 
 @pytest.mark.lengthy
 def test_a_rare_flag_is_reported_per_whole_unit(rows):
+    """A 0/1 column that is declared numeric is reported per unit, however small its standard deviation."""
     rows["flag"] = (rows.index % 300 == 0).astype(int)
     rows["age"] += 30 * rows.flag
-    rows[:450].to_csv("a.csv", index=False)
-    rows[450:].to_csv("b.csv", index=False)
+    write_sites(rows)
     options = ("--model", "glm", "--target", "age", "--no-privacy", "--input", "flag", "--no-site-effects")
     run("new", "study", *options, "--from", "a.csv", "b.csv")
     file = Path("study/federation.toml")
@@ -237,8 +242,7 @@ def test_a_rare_flag_is_reported_per_whole_unit(rows):
 @pytest.mark.lengthy
 def test_stage_zero_is_the_reference_beside_roman_stages(rows):
     rows["stage"] = rows.ward.map({"east": "stage 0", "north": "stage I", "south": "stage II"})
-    rows[:450].to_csv("a.csv", index=False)
-    rows[450:].to_csv("b.csv", index=False)
+    write_sites(rows)
     result = fit(*GLM, "--input", "stage", "--no-site-effects")
     assert [row.label for row in result.exhibits[0].rows if "1 (reference)" in row.cells] == ["stage 0"]
 

@@ -5,6 +5,7 @@ The stack is the site's personalised model: a weighted combination of the federa
 
 from dataclasses import replace
 from functools import cache
+from typing import NamedTuple
 
 import numpy as np
 import pytest
@@ -24,10 +25,18 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.training_rows import read_training_rows
 
 pytestmark = pytest.mark.lengthy
-LEVELS = ["", "ny", "abcdef"]  # the target's classes, one letter each: a regression, two classes and six classes
+# The target's classes, one letter each.
+REGRESSION = ""
+LEVELS = [REGRESSION, "ny", "abcdef"]
 
 
-def make_table(levels="", **more):
+class FittedSite(NamedTuple):
+    site_models: object
+    stack: object
+    test_rows: Columns
+
+
+def make_table(levels=REGRESSION, **more):
     if levels:
         target = {"kind": "category", "levels": list(levels)}
     else:
@@ -70,11 +79,12 @@ def fit(levels, **differences):
     table = make_table(levels)
     rows = draw(table, 1, **differences)
     site_models = fit_own_models(table, rows, np.arange(len(rows)))
-    _, stack = personalize_additive(fit_without_noise(table, draw(table, 0, 2000)), site_models)
-    return site_models, stack, draw(table, 2, 2000, **differences)
+    _, stack = personalize_additive(fit_without_noise(table, draw(table, seed=0, count=2000)), site_models)
+    return FittedSite(site_models, stack, draw(table, seed=2, count=2000, **differences))
 
 
 def load(table, tensors):
+    """Write the tensors as site a's personalised model file, and load that file."""
     data = dump_personalized(Personalized(tensors, "", 1), layout.dump({"w": np.zeros(1)}, {}), "a", table)
     return AdditiveKind.load(read_model_file(data, "own"), "own")
 
@@ -93,8 +103,8 @@ def test_the_trees_are_as_good_as_those_of_scikit_learn(levels):
 
 @pytest.mark.parametrize("levels", LEVELS)
 def test_cross_validation_chooses_trees_only_where_inputs_interact(levels):
-    assert fit(levels, is_crossed=True)[0].better_name == "boosting"
-    assert fit(levels)[0].better_name == "additive"
+    assert fit(levels, is_crossed=True).site_models.better_name == "boosting"
+    assert fit(levels).site_models.better_name == "additive"
 
 
 @pytest.mark.parametrize("levels", LEVELS)
@@ -113,7 +123,7 @@ def test_the_stack_is_as_good_as_its_best_part(levels, differences):
         assert stacked >= 0.9 * federated_loss  # a typical site has little to gain
 
 
-@pytest.mark.parametrize(("levels", "factor"), [("", 1e9), ("ny", 100), ("abcdef", 100)])
+@pytest.mark.parametrize(("levels", "factor"), [(REGRESSION, 1e9), ("ny", 100), ("abcdef", 100)])
 def test_stack_survives_a_ruined_federated_model(levels, factor):
     site_models, usual, test = fit(levels, is_crossed=True)
     _, stack = personalize_additive(replace(usual.federated, effects=factor * usual.federated.effects), site_models)
@@ -123,8 +133,8 @@ def test_stack_survives_a_ruined_federated_model(levels, factor):
 def test_trees_get_no_credit_for_recognising_persons():
     table = make_table()
     persons = np.repeat(np.arange(60), 10)
-    rows = draw(table, 1, 60).take(persons)
-    federated = fit("")[1].federated
+    rows = draw(table, seed=1, count=60).take(persons)
+    federated = fit(REGRESSION).stack.federated
     _, folds_by_person = personalize_additive(federated, fit_own_models(table, rows, persons))
     _, folds_by_row = personalize_additive(federated, fit_own_models(table, rows, np.arange(600)))
     # weights[2] is the trees' weight. If a person's identical rows are in several folds, memorising them pays off.
@@ -142,7 +152,7 @@ def test_a_sites_own_person_column_serves_if_the_study_has_none(tmp_path):
 
 
 def test_a_stack_warns_at_another_site_than_its_own():
-    stack = fit("")[1]
+    stack = fit(REGRESSION).stack
     elsewhere = load(stack.table, stack.to_tensors()).at_site("b")
     assert "personalised for a, and predicts for that site instead of b" in elsewhere.warnings[0]
     assert elsewhere.at_site("a").warnings == ()
@@ -151,8 +161,9 @@ def test_a_stack_warns_at_another_site_than_its_own():
 def test_pooled_trees_know_the_site():
     table = make_table()
     sites = [(draw(table, seed, 300, shift=4 * seed), np.arange(300)) for seed in (0, 1)]
+    first_site_rows, _ = sites[0]
     low, high = (
-        model.outputs(sites[0][0].values).mean() for model in fit_pooled_boosting(table, sites, knows_site=True)
+        model.outputs(first_site_rows.values).mean() for model in fit_pooled_boosting(table, sites, knows_site=True)
     )
     assert high - low == pytest.approx(200, rel=0.2)  # the shift of 4, times the factor 50 in `draw`
 
@@ -162,13 +173,15 @@ def test_degenerate_site_gets_a_usable_model(levels):
     _, usual, test = fit(levels)
     values = {"x": np.full(12, np.nan), "ward": np.zeros(12, int), "y": np.zeros(12, int if levels else float)}
     site_models = fit_own_models(usual.table, Columns(values, np.ones(12)), np.arange(12))
-    model = load(usual.table, personalize_additive(usual.federated, site_models)[0].tensors)
+    personalized, _ = personalize_additive(usual.federated, site_models)
+    model = load(usual.table, personalized.tensors)
     assert np.isfinite(model.predictor.outputs(test.values)).all()
     assert model.ranges == load(usual.table, usual.federated.to_tensors()).ranges
 
 
 @pytest.mark.parametrize("levels", LEVELS)
 def test_current_and_earlier_files_round_trip(levels):
+    """A personalised file holds a stack. In earlier releases, it held a single additive model."""
     _, stack, test = fit(levels, is_crossed=True)
     for model in (stack, stack.federated):
         loaded = load(stack.table, model.to_tensors())
@@ -176,11 +189,11 @@ def test_current_and_earlier_files_round_trip(levels):
 
 
 def test_a_damaged_file_is_refused():
-    stack = fit("ny")[1]
+    stack = fit("ny").stack
     tensors = stack.to_tensors()
     for name, tensor in tensors.items():
         others = {key: value for key, value in tensors.items() if key != name}
-        for damaged in ({}, {name: tensor * np.nan}, {name: tensor[None]}):
+        for damaged in ({}, {name: tensor * np.nan}, {name: tensor[None]}):  # missing, NaN, wrong shape
             with pytest.raises(InvalidTensorFile):
                 load(stack.table, others | damaged)
     with pytest.raises(InvalidTensorFile, match="out of range"):

@@ -99,6 +99,7 @@ def test_a_mean_names_its_range_and_the_share_outside_it():
 
 
 def test_empty_learned_level_has_no_mean_and_no_name():
+    """A *learned* column's levels come from one site's data and are not agreed yet, so their names may be sensitive."""
     inputs = RANGED | {"ward": {"kind": "category", "levels": ["a", "b", "c", "secret"]}}
     table = tabulate(study_of(inputs, baseline={"by": "ward"}, learned=["ward"]))
     assert table["groups"][-1] == "ward: (other or missing)"
@@ -107,6 +108,7 @@ def test_empty_learned_level_has_no_mean_and_no_name():
 
 
 def test_plan_is_unchanged_without_a_baseline_section():
+    """The plan is a single round of histograms, with 57 sums and the whole privacy budget."""
     learner = study_of(RANGED).learner
     assert [(planned.size, planned.share) for planned in learner.plan] == [(57, 1.0)]
     assert "statistics.groups" not in learner.initial_state()

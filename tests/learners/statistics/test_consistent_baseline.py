@@ -78,6 +78,7 @@ def test_a_level_that_nobody_has_is_rarely_called_present(tables):
     def has_false_level(table):
         """Return whether the table reports missing values, although FRAME has none."""
         rows = [row for row in table.tabulate("", "").rows if "missing" in row.label.lower()]
+        # A count that may be zero is printed as "0 to N". The last cell holds the margin of the noise.
         return any(not cell.startswith("0 to") for row in rows for cell in row.cells[:-1])
 
     assert sum(map(has_false_level, tables)) <= 4
@@ -85,14 +86,16 @@ def test_a_level_that_nobody_has_is_rarely_called_present(tables):
 
 def test_forecast_matches_the_margins_and_gives_a_remedy(tables):
     (notice,) = forecast_study(tables[0].names.settings).notices
-    measured = np.median([100 * margin_of(table.columns["sign4"][0].cells[0].share_estimate) for table in tables])
+    # The overall share of the first level of sign4, which is near 50%.
+    shares = [table.columns["sign4"][0].cells[0].share_estimate for table in tables]
+    measured = np.median([100 * margin_of(share) for share in shares])
     forecast = float(re.search(r"±(\d+) overall", notice.sentence)[1])  # in percentage points, like `measured`
     assert measured <= forecast <= 1.8 * measured
     assert "an agreed range" in notice.remedy
 
 
 def test_a_forecast_charges_nothing(tmp_path):
-    tabulate(tmp_path, is_private=True, runs=0)
+    tabulate(tmp_path, is_private=True, runs=0)  # only drafts the study
     done = run("statistics", tmp_path / "study/federation.toml", "--by", "ARM", "--forecast", "--out", tmp_path / "run")
     assert "Expect margins" in done.stdout
     assert not (tmp_path / "run").exists()

@@ -26,12 +26,17 @@ FRAME = pd.DataFrame(
         "y": DRAW.integers(2, size=302),
     }
 )
-NUMBERS = list(FRAME.columns[:5])
+NUMBERS = ["skewed", "signed", "offset", "outlier", "constant"]
 INPUTS = dict.fromkeys(NUMBERS, NUMERIC) | {"arm": {"kind": "category", "levels": ["a", "b", "single", "empty"]}}
 INPUTS["skewed"] = {"kind": "numeric", "range": [0, 10]}
 # The name of each statistic in the baseline table, and in pandas' describe().
-STATISTICS = {"mean": "mean", "standard deviation": "std", "lower quartile": "25%", "median": "50%"}
-STATISTICS["upper quartile"] = "75%"
+STATISTICS = {
+    "mean": "mean",
+    "standard deviation": "std",
+    "lower quartile": "25%",
+    "median": "50%",
+    "upper quartile": "75%",
+}
 
 
 def run(answering=lambda round_: (0, 1, 2)):
@@ -80,6 +85,7 @@ def test_histograms_count_every_row_in_adapted_bins():
 @pytest.mark.parametrize(
     ("answering", "row_step"),
     [(lambda round_: () if round_ in (1, 2) else (0, 1, 2), 1), (lambda round_: (0, 1, 2) if round_ < 3 else (0,), 3)],
+    ids=["all sites miss two rounds", "two sites leave"],
 )
 def test_median_is_bracketed_or_withheld_after_absences(answering, row_step):
     lines = lines_of(baseline_table(*run(answering)))

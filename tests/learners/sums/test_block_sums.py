@@ -84,6 +84,7 @@ def study(source):
 
 @pytest.fixture(autouse=True)
 def root(monkeypatch, tmp_path):
+    """Make even small tables use blocks, and return the folder of the block files."""
     return use_tiny_blocks(monkeypatch, tmp_path)
 
 
@@ -121,7 +122,7 @@ def test_the_sum_over_blocks_is_the_sum_in_memory(study, source, name):
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
         if name == "trees" and round_ > 8 and not planned.held_out:
-            continue
+            continue  # to save time: later boosting rounds repeat the same computation
         sums = [sum_round(table_sums, settings, round_, state) for table_sums in (on_blocks, in_memory)]
         actual, expected = (read_digits(learner, round_, total) for total in sums)
         np.testing.assert_allclose(actual, expected, rtol=1e-11, atol=1e-9, err_msg=f"round {round_}")
@@ -179,9 +180,10 @@ def test_min_rows_and_warnings_cover_the_whole_site(study, source, name, person)
 
 
 def test_a_cell_is_refused_by_its_size_in_all_blocks(study, source):
+    """The site has three rows with the rare outcome. `min_rows` applies to that total, and not to each block."""
     settings = study("exact GLM of few events")
     assert sum_round(TableSums(client_with(source, min_rows=3), Path(), None), settings).any()
-    with pytest.raises(TaskError, match=r"three.rows with rare"):
+    with pytest.raises(TaskError, match=r"three\srows with rare"):
         sum_round(TableSums(client_with(source, min_rows=4), Path(), None), settings)
 
 

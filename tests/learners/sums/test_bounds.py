@@ -18,17 +18,17 @@ from tests.support.learners.sensitivity import INPUTS, largest_moves
 
 TABLES = {
     "binary": table_of(INPUTS),
-    "multiclass": table_of(INPUTS, 4),
-    "regression": table_of(INPUTS, 0),
+    "multiclass": table_of(INPUTS, classes=4),
+    "regression": table_of(INPUTS, classes=0),
     "categories": table_of({"ward": INPUTS["ward"]}),
     "statistics": table_of(INPUTS, model="statistics"),
     "statistics with means": table_of(INPUTS, model="statistics", baseline={}),
     "statistics by group": table_of(INPUTS, model="statistics", baseline={"by": "ward"}),
 }
 TABLES |= {f"{name}, method 2": table.model_copy(update={"method": 2}) for name, table in TABLES.items()}
-TABLES["multiclass, solver 2"] = table_of(INPUTS, 4, method=2, solver=2)
-TABLES["log link"] = table_of(INPUTS, 0, method=2, link="log")
-TABLES["exposure"] = table_of(INPUTS, 0, method=2, link="log", exposure_column="free")
+TABLES["multiclass, solver 2"] = table_of(INPUTS, classes=4, method=2, solver=2)
+TABLES["log link"] = table_of(INPUTS, classes=0, method=2, link="log")
+TABLES["exposure"] = table_of(INPUTS, classes=0, method=2, link="log", exposure_column="free")
 
 
 def learner_of(name, noise_sd=2.0):
@@ -51,7 +51,7 @@ def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
 @pytest.mark.parametrize("name", ["binary", "multiclass", "regression"])
 def test_search_detects_unscaled_rows(name, monkeypatch):
     monkeypatch.setattr(fit_sums.NodeDesign, "lengths", property(lambda design: np.ones(design._rows)))
-    assert largest_moves(learner_of(name), 6).max() > 1.5
+    assert largest_moves(learner_of(name), probes=6).max() > 1.5
 
 
 @pytest.mark.parametrize("name", ["binary", "multiclass", "regression"])

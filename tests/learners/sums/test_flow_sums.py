@@ -45,19 +45,20 @@ def test_the_flow_adds_up_to_the_rows_in_the_files(name, seed):
     rounds = 2 if name in ("additive", "trees", "glm", "cox") else 1
     study = table_settings("ab", rounds, privacy={"mechanism": "none"}, table=table)
     generator = np.random.default_rng(seed)
-    usual = [
-        f"q{row},{generator.integers(20, 90)},{generator.random():.3f},{'ab'[row % 2]},{row % 3 % 2}"
-        for row in range(150)
-    ]
+    usual = []
+    for row in range(150):
+        ward = "a" if row % 2 == 0 else "b"
+        outcome = 1 if row % 3 == 1 else 0
+        usual.append(f"q{row},{generator.integers(20, 90)},{generator.random():.3f},{ward},{outcome}")
     awkward = [[generator.choice(cells) for cells in CELLS] for _ in range(100)]
+    awkward_lines = [",".join(row) for row in awkward if any(row)]
     with tempfile.TemporaryDirectory() as folder:
         federation = TableFederation(Path(folder), study, rows=0)
         for file, site_lines in zip(federation.files.values(), (usual, usual[:5]), strict=True):
-            lines = [",".join(row) for row in awkward if any(row)]
-            file.write_text("\n".join(["id,age,ph,ward,y", *site_lines, *lines]) + "\n")
+            file.write_text("\n".join(["id,age,ph,ward,y", *site_lines, *awkward_lines]) + "\n")
         federation.start().run()
     fields = kind_of(study).read_results(federation.parent_bucket, study.total_rounds)
-    total = 155 + 2 * len(lines)  # the two sites have 150 and 5 usual rows, and both have the awkward rows
+    total = 155 + 2 * len(awkward_lines)  # the two sites have 150 and 5 usual rows, and both have the awkward rows
     assert sum(count["value"] for count in fields["row_flow"]["counts"].values()) == pytest.approx(total)
     first, *later = read_findings(study, fields).flow.stages
     assert first.count == str(total)

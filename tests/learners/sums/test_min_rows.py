@@ -33,7 +33,8 @@ STUDIES = {
 
 def open_site(folder, persons_in_c, min_rows, privacy=None, **table):
     """Return a site with 30 persons in each of the wards a and b, and `persons_in_c` with 25 visits each in ward c."""
-    rows = [f"p{n},0.{n + 10},{1 + n % 7},{'ab'[n % 2]},{n // 2 % 2}" for n in range(60)]
+    wards_and_outcomes = [("a", 0), ("b", 0), ("a", 1), ("b", 1)] * 15
+    rows = [f"p{n},0.{n + 10},{1 + n % 7},{ward},{y}" for n, (ward, y) in enumerate(wards_and_outcomes)]
     rows += [f"q{n},0.5,3,c,{n % 2}" for n in range(persons_in_c)] * 25
     (folder / "rows.csv").write_text("\n".join(["id,age,days,ward,y", *rows]))
     study = table_settings(
@@ -66,7 +67,8 @@ def test_a_group_with_too_few_persons_stops_every_round(tmp_path, table):
 @pytest.mark.parametrize("table", STUDIES.values(), ids=STUDIES)
 @pytest.mark.parametrize("persons_in_c", [0, 5])
 def test_empty_and_large_enough_groups_get_the_unaltered_sum(tmp_path, table, persons_in_c):
-    with_minimum, without = (send(open_site(tmp_path, persons_in_c, least, **table)) for least in (5, None))
+    with_minimum = send(open_site(tmp_path, persons_in_c, min_rows=5, **table))
+    without = send(open_site(tmp_path, persons_in_c, min_rows=None, **table))
     np.testing.assert_array_equal(with_minimum, without)
 
 
@@ -78,6 +80,7 @@ def test_the_visits_of_one_patient_do_not_meet_the_minimum(tmp_path):
 
 @pytest.mark.parametrize(("min_rows", "fits"), [(None, True), (3, True), (4, False)])
 def test_review_reports_and_checks_the_smallest_cell(tmp_path, min_rows, fits):
+    """The smallest cell is a crossed one, which only warns. The three persons in ward c decide the check."""
     site = open_site(tmp_path, 3, min_rows, **STUDIES["baseline groups"])
     findings = check_table(assess(site.source, site.table), site.access.client, site.settings, site)
     assert findings["smallest_cell"] == {"name": "ward = 'c' and y = '1'", "size": 1, "unit": "person"}
@@ -94,11 +97,13 @@ def test_a_private_study_has_no_minimum(tmp_path):
 
 
 def test_high_minimum_allows_regression_on_a_category(tmp_path):
+    """For a regression term, the minimum is capped at MAX_FOR_A_TERM, so wards of 30 persons pass."""
     assert send(open_site(tmp_path, persons_in_c=0, min_rows=50, **STUDIES["regression levels"])).any()
 
 
 @pytest.mark.parametrize(("declared", "as_declared"), [(70, True), (20, False)])
 def test_exact_study_accepts_a_declared_person_count(tmp_path, declared, as_declared):
+    """The site has 70 persons in 310 rows."""
     site = open_site(tmp_path, persons_in_c=10, min_rows=5, **STUDIES["baseline groups"])
     settings = table_settings(
         table=site.table.model_dump(mode="json"), privacy={"mechanism": "none"}, examples=declared, rounds=1
@@ -123,14 +128,15 @@ def test_minimum_uses_the_members_person_column(tmp_path, table):
         return open_without_person(tmp_path, rows, table, person)
 
     with pytest.raises(TaskError, match=r"four\spersons"):
-        send(open_with([*"pqrs", ""]))
+        send(open_with(["p", "q", "r", "s", ""]))  # rows without an identifier count as no person
     np.testing.assert_array_equal(send(open_with("pqrst")), send(open_with("pqrst", person=None)))
 
 
 @pytest.mark.parametrize(("measured", "fits"), [(0, True), (1, False), (5, True)])
 def test_minimum_applies_to_non_missing_values_per_group(tmp_path, measured, fits):
     """Both wards have 20 rows. All rows of ward a have a value in `days`, but only `measured` rows of ward b do."""
-    rows = [f"{n},0.5,{3 if n < 20 + measured else ''},{'ab'[n // 20]},{n % 2}" for n in range(40)]
+    days_and_wards = [("3", "a")] * 20 + [("3", "b")] * measured + [("", "b")] * (20 - measured)
+    rows = [f"{n},0.5,{days},{ward},{n % 2}" for n, (days, ward) in enumerate(days_and_wards)]
     site = open_without_person(tmp_path, rows, STUDIES["baseline groups"])
     assert check_table(assess(site.source, site.table), site.access.client, site.settings, site).fits == fits
     if not fits:

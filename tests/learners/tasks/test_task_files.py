@@ -46,7 +46,8 @@ def test_folder_digest_covers_only_modules_and_requirements(tmp_path):
 
 def test_tasks_run_the_modules_read_at_load_time(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(write(tmp_path / "stray", nets="SCALE = 7"))
-    first, second = (load_array_task(write(tmp_path / f"v{n}", nets=f"SCALE = {n}") / "task.py") for n in (1, 2))
+    first = load_array_task(write(tmp_path / "v1", nets="SCALE = 1") / "task.py")
+    second = load_array_task(write(tmp_path / "v2", nets="SCALE = 2") / "task.py")
     write(tmp_path / "v1", nets="SCALE = 9")
     assert first.module.train() == 1
     assert second.module.train() == 2
@@ -87,11 +88,11 @@ def test_a_member_has_a_task_only_with_the_same_modules(tmp_path, place, form):
     assert approved not in list_task_files(member)
 
 
-@pytest.mark.parametrize("in_root", [False, True])
+@pytest.mark.parametrize("is_member_package", [False, True])
 @pytest.mark.parametrize("form", ["", "task.py"])
-def test_a_package_has_the_task_with_its_digest_and_no_data(tmp_path, form, in_root):
+def test_a_package_has_the_task_with_its_digest_and_no_data(tmp_path, form, is_member_package):
     task = write(tmp_path / "project", PROJECT | {"requirements.txt": "einops==0.8.1", "rows.csv": "1"}) / form
-    if in_root:
+    if is_member_package:
         add_tasks(tmp_path, [task], None)
         build_package(tmp_path, "gcp", None, print)
     else:
@@ -101,7 +102,11 @@ def test_a_package_has_the_task_with_its_digest_and_no_data(tmp_path, form, in_r
         archive.extractall(function)
     path = function / list_approvable_files(function)[digest(task)]
     assert load_array_task(path, None, digest(task)).module.initial_weights() == 6
-    assert ("einops==0.8.1" in (function / "requirements.txt").read_text()) == task.is_dir()
+    requirements = (function / "requirements.txt").read_text()
+    if task.is_dir():
+        assert "einops==0.8.1" in requirements
+    else:
+        assert "einops==0.8.1" not in requirements
     assert not list(function.rglob("*.csv"))
 
 

@@ -16,7 +16,8 @@ TAIL = "\ndef initial_weights(): pass\ndef train(): return helper.VERSION\n"
 ADD_SRC = "sys.path.insert(0, str(HERE / 'src'))\n"
 BY_PATH = (
     "spec = importlib.util.spec_from_file_location('helper', HERE / 'src/helper.py')\n"
-    "spec.loader.exec_module(helper := importlib.util.module_from_spec(spec))"
+    "helper = importlib.util.module_from_spec(spec)\n"
+    "spec.loader.exec_module(helper)"
 )
 IMPORTS = {
     "inserted": ADD_SRC + "import helper",
@@ -26,7 +27,9 @@ IMPORTS = {
     "by path": BY_PATH,
     "by loader": "from importlib.machinery import SourceFileLoader\n"
     "loader = SourceFileLoader('helper', str(HERE / 'src/helper.py'))\n"
-    "loader.exec_module(helper := type(sys)('helper'))",
+    "from types import ModuleType\n"
+    "helper = ModuleType('helper')\n"
+    "loader.exec_module(helper)",
 }
 
 

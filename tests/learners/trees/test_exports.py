@@ -25,7 +25,7 @@ CASES = [(0, False, 1500), (2, False, 1500), (3, False, 1500), (2, True, 1500), 
 def fit_export_case(classes, is_bounded, count):
     """Return a model, a frame with edge cases, and the model's outputs for that frame."""
     table = tree_table(classes, BOUNDED if is_bounded else INPUTS)
-    _, state = fit(table, [generate(count, classes)], 6)
+    _, state = fit(table, [generate(count, classes)], rounds=6)
     model = load_trees(TableModelFile(table, state, "none"), "test")
     rows = generate(600, classes, seed=5).values
     a = rows["a"].copy()
@@ -64,15 +64,17 @@ def test_xgboost_predictions_match_and_shap_values_add_up(case):
 
 
 def test_importances_equal_the_gains_that_xgboost_reads():
-    model, _, _ = fit_export_case(*CASES[1])
+    model, _, _ = fit_export_case(classes=2, is_bounded=False, count=1500)
     gains = xgboost.Booster(model_file=bytearray(model.to_xgboost())).get_score(importance_type="total_gain")
-    assert model.importances == pytest.approx({name: gain / sum(gains.values()) for name, gain in gains.items()}, 1e-4)
+    assert model.importances == pytest.approx(
+        {name: gain / sum(gains.values()) for name, gain in gains.items()}, rel=1e-4
+    )
     assert list(model.importances)[-1] == "ward"
 
 
 @pytest.mark.parametrize("name", ["model.losses", "model.increments"])
 def test_a_damaged_file_is_refused(name):
-    model, _, _ = fit_export_case(*CASES[1])
+    model, _, _ = fit_export_case(classes=2, is_bounded=False, count=1500)
     with_nan = {**model.state, name: model.state[name] * np.nan}
     without_tensor = {key: tensor for key, tensor in model.state.items() if key != name}
     for state in (with_nan, without_tensor):

@@ -28,8 +28,10 @@ def quality(model, rows):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("classes", [0, 2, 4])
 def test_thirty_rounds_are_as_good_as_pooled_boosting(classes):
-    rows, held_out, test = (generate(count, classes, seed) for seed, count in enumerate((3000, 750, 10_000)))
-    model, _ = fit(tree_table(classes), [rows], 26, [held_out])
+    rows = generate(3000, classes, seed=0)
+    held_out = generate(750, classes, seed=1)
+    test = generate(10_000, classes, seed=2)
+    model, _ = fit(tree_table(classes), [rows], rounds=26, held_out=[held_out])
     if classes:
         peer = HistGradientBoostingClassifier
     else:
@@ -45,8 +47,8 @@ def test_model_is_independent_of_the_split_into_sites(classes):
     table = tree_table(classes)
     rows = generate(900, classes)
     order = np.argsort(rows.values["a"])
-    _, whole = fit(table, [rows], 8)
-    _, divided = fit(table, [rows.take(part) for part in np.split(order, [1, 8, 500])], 8)
+    _, whole = fit(table, [rows], rounds=8)
+    _, divided = fit(table, [rows.take(part) for part in np.split(order, [1, 8, 500])], rounds=8)
     assert whole["model.gains"].any()
     assert {name for name in whole if whole[name].tobytes() != divided[name].tobytes()} == set()
 
@@ -56,10 +58,10 @@ def test_fitting_sums_are_multiples_of_the_step():
     table = tree_table()
     rows = generate(500)
     # The only site is absent from round 4 on, so the trees stay as that round receives them.
-    _, state = fit(table, [rows], 4, absent=lambda round_: (0,) if round_ > 3 else ())
+    _, state = fit(table, [rows], rounds=4, absent=lambda round_: (0,) if round_ > 3 else ())
     total = TreesLearner(StudyParameters(table, rounds=4, rows=500, noise_sd=0.0)).row_sum(4, state, Split(rows, rows))
     assert np.count_nonzero(total % 1) > 100  # whole numbers would pass the next check trivially
-    assert not (total / STEP % 1).any()
+    np.testing.assert_array_equal(total / STEP, np.round(total / STEP))
 
 
 @pytest.mark.lengthy
@@ -67,7 +69,7 @@ def test_many_trees_on_one_column_do_not_overshoot():
     random = np.random.default_rng(0)
     x = random.uniform(0, 10, 6000)
     rows = columns_of(x=x, y=np.sin(3 * x) + random.normal(0, 0.1, len(x)))
-    model, state = fit(tree_table(0, {"x": NUMERIC}), [rows], 26)
+    model, state = fit(tree_table(0, {"x": NUMERIC}), [rows], rounds=26)
     training_losses = state["model.losses"][:, 0]
     assert np.diff(training_losses).max() < 1e-3
     assert quality(model, rows) > 0.975
@@ -76,7 +78,7 @@ def test_many_trees_on_one_column_do_not_overshoot():
 def test_early_stopping_ends_a_fit_to_noise():
     random = np.random.default_rng(0)
     rows, held_out = (columns_of(x=random.normal(size=400), y=random.integers(2, size=400)) for _ in range(2))
-    _, state = fit(tree_table(2, {"x": NUMERIC}), [rows], 8, [held_out])
+    _, state = fit(tree_table(2, {"x": NUMERIC}), [rows], rounds=8, held_out=[held_out])
     assert state["model.kept_steps"][0] <= 2 < state["model.fitted_rounds"][0]
 
 
@@ -86,13 +88,13 @@ def test_a_void_round_and_an_absent_site_cost_little(void):
     sites = [generate(500, seed=seed) for seed in range(3)]
     test = generate(3000, seed=9)
     # All sites miss the void round. Otherwise they take turns to be absent, and every fourth round has all three.
-    model, state = fit(table, sites, 6, absent=lambda round_: range(3) if round_ == void else [round_ % 4])
+    model, state = fit(table, sites, rounds=6, absent=lambda round_: range(3) if round_ == void else [round_ % 4])
     assert state["model.fitted_rounds"][0] == (5 if void > 1 else 6)  # round 1 only places bins
     assert quality(model, test) > 0.9
 
 
 def test_nothing_is_fitted_without_the_binning_round():
-    _, state = fit(tree_table(), [generate(300)], 2, absent=lambda round_: (0,) if round_ == 0 else ())
+    _, state = fit(tree_table(), [generate(300)], rounds=2, absent=lambda round_: (0,) if round_ == 0 else ())
     assert state["model.fitted_rounds"][0] == 0
 
 
@@ -100,7 +102,7 @@ def test_nothing_is_fitted_without_the_binning_round():
 def test_a_threshold_is_found_at_any_scale(offset, unit):
     steps = np.arange(600) % 60
     rows = columns_of(x=offset + unit * steps.astype(float), y=steps >= 37)
-    model, _ = fit(tree_table(2, {"x": NUMERIC}), [rows], 3)
+    model, _ = fit(tree_table(2, {"x": NUMERIC}), [rows], rounds=3)
     assert quality(model, rows) == 1
 
 

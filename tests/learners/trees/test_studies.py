@@ -53,12 +53,12 @@ def test_new_requires_no_privacy_and_masks_from_three_sites(tmp_path):
     assert refused.exit_code != 0
     assert "--no-privacy" in text(refused)
     assert not (tmp_path / "private").exists()
-    for count in (2, 3):
+    for count, is_masked in ((2, False), (3, True)):
         folder = tmp_path / f"of-{count}"
         assert WARNING in text(run("new", folder, "--model", "trees", "--no-privacy", "--from", *files[:count]))
         settings = read_federation(folder / "federation.toml")
         assert settings.total_rounds == 30
-        assert (settings.secure_aggregation is not None) == (count == 3)
+        assert (settings.secure_aggregation is not None) == is_masked
     assert {key.stat().st_mode & 0o777 for key in folder.glob("clients/*.key")} == {0o600}
 
 

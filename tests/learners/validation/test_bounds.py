@@ -48,9 +48,10 @@ def largest_moves(learner, pinned=None, probes=24):
     typical = generate_rows(table, 200, generator)
     for round_, planned in enumerate(learner.plan):
         round_moves = []
-        for state in (honest, honest, *({**hostile_state(honest, generator), **pinned_state} for _ in range(probes))):
+        hostile_states = [{**hostile_state(honest, generator), **pinned_state} for _ in range(probes)]
+        for state in (honest, honest, *hostile_states):  # each state is tried with new random rows
             rows = generate_rows(table, 21, generator, extreme=0.15)
-            position = generator.integers(22)
+            position = generator.integers(len(rows) + 1)
             extra = generate_rows(table, 1, generator, extreme=0.25)
             extended = join_columns([rows.take(slice(position)), extra, rows.take(slice(position, None))])
             without, with_extra = (
@@ -65,14 +66,15 @@ def largest_moves(learner, pinned=None, probes=24):
 
 def choose_model(kind, count, scale):
     """Return the file of a fitted model with `count` classes. The parent has multiplied its weights by `scale`."""
-    model_section = {"glm": {"glm": {"family": "binomial", "version": 2}}}.get(kind, {})
+    model_section = {"glm": {"family": "binomial", "version": 2}} if kind == "glm" else {}
     settings = table_settings(
         rounds=8, table=schema(INPUTS, count, model=kind, **model_section), privacy={"mechanism": "none"}
     )
     rows = generate_rows(settings.table, 300, np.random.default_rng(1))
     state = dict(run_in_memory(kind_of(settings).learner, Split(rows, rows)))
-    for name in [name for name in state if name.split(".")[-1] in ("coefficients", "weights", "effects", "increments")]:
-        state[name] = state[name] * scale
+    for name, tensor in state.items():
+        if name.split(".")[-1] in ("coefficients", "weights", "effects", "increments"):
+            state[name] = tensor * scale
     return model_file(settings, state, {"federation": "study", "round": "1"})
 
 
@@ -99,7 +101,7 @@ def test_search_detects_an_unscaled_part(monkeypatch):
 
 def test_a_count_has_the_bound_too():
     table = table_of(INPUTS, model="counts", method=2)
-    assert 0.99 < largest_moves(learner_for(StudyParameters(table, 1, 2000, 2.0))).item() <= 1
+    assert 0.99 < largest_moves(learner_for(StudyParameters(table, rounds=1, rows=2000, noise_sd=2.0))).item() <= 1
 
 
 def test_unpinned_model_is_refused_for_any_rows():

@@ -70,7 +70,8 @@ def test_summary_with_a_failing_site_matches_statsmodels(failing, section):
         np.array([failing, *find_poisson_limits(failing)]) / 60, abs=5e-3
     )
     corrected = np.maximum(events, 0.5)  # a continuity correction, so that zero events have a logarithm
-    expected = combine_effects(np.log(corrected / 60), 1 / corrected, "dl")
+    variances = 1 / corrected  # of the logarithm of a Poisson count
+    expected = combine_effects(np.log(corrected / 60), variances, method_re="dl")
     assert pooled.sites == 4
     assert (np.log(pooled.mean.value), pooled.i_squared) == pytest.approx(
         (expected.mean_effect_re, expected.i2), abs=0.01
@@ -108,4 +109,6 @@ def test_every_figure_covers_with_three_events(is_survival, epsilon):
     for name, covers in judge_sites(3, is_survival, epsilon, runs=12):
         trials[name].append(covers)
     assert None not in trials[RATIO]  # None marks a withheld figure
-    assert min(np.mean([covers is not False for covers in outcomes]) for outcomes in trials.values()) >= 0.9
+    for name, outcomes in trials.items():
+        is_covered_or_withheld = [covers is not False for covers in outcomes]
+        assert np.mean(is_covered_or_withheld) >= 0.9, name

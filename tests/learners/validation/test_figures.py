@@ -26,6 +26,7 @@ from fedbucket.learners.validation.results import ValidationResults
 from fedbucket.tables.rows.columns import join_columns
 from tests.support.data.tables import columns_of, table_settings
 
+NO_PRIVACY = None  # the ε of an exact study
 TABLES = {
     "classes": lambda **more: make_table(is_class=True, **more),
     "values": lambda **more: make_table(is_class=False, **more),
@@ -39,7 +40,7 @@ def generate(outcome, rows, seed):
     x = random.gamma(2, size=rows) - 2 + seed / 3
     g = random.integers(2, size=rows)
     if outcome == "values":
-        return columns_of(y=500 + 40 * x + 30 * random.standard_t(6, rows), p=505 + 35 * x, t=0.0 * x, g=g)
+        return columns_of(y=500 + 40 * x + 30 * random.standard_t(6, rows), p=505 + 35 * x, t=np.zeros_like(x), g=g)
     risk = 1 / (1 + np.exp(1 - x))
     event = random.exponential(np.exp(1 - x / 2))
     censoring = random.uniform(0, 4, rows)
@@ -61,7 +62,7 @@ def test_exact_figures_overall_by_site_and_by_group(outcome):
     pooled = join_columns(list(sites.values()))
     groups = {f"group {level}": pooled.take(pooled.values["g"] == level) for level in (0, 1)}
     subsets = {ALL: pooled, **sites, **groups}
-    results = run_study(table, sites, None, np.random.default_rng(0))
+    results = run_study(table, sites, NO_PRIVACY, np.random.default_rng(0))
     for name, rows in subsets.items():
         assert results[name].rows.value == pytest.approx(len(rows))
         for figure, exact in compute_exact(table, rows).items():
@@ -73,12 +74,12 @@ def test_r2_of_a_site_stays_precise_beside_a_site_with_larger_values():
     sites = sites_of("values", 1000, 1000)
     for column in ("y", "p"):
         sites["site-1"].values[column] *= 10
-    results = run_study(TABLES["values"](), sites, None, np.random.default_rng(0))
+    results = run_study(TABLES["values"](), sites, NO_PRIVACY, np.random.default_rng(0))
     assert results["site-0"].figures["r2"].width < 0.25
 
 
 def test_summary_of_r2_ends_at_one():
-    results = run_study(TABLES["values"](), sites_of("values", 100, 100), None, np.random.default_rng(0))
+    results = run_study(TABLES["values"](), sites_of("values", 100, 100), NO_PRIVACY, np.random.default_rng(0))
     overall = results.pop(ALL)
     summary = ValidationResults(overall, results, {}, "rows", ()).summarise("r2")
     assert summary.mean.high == 1
@@ -88,7 +89,7 @@ def test_summary_of_r2_ends_at_one():
 def test_auc_is_exact_for_tightly_clustered_predictions(squeeze):
     sites = sites_of("classes", 900, 300)
     sites["site-1"].values["p"] = squeeze(sites["site-1"].values["p"])
-    results = run_study(TABLES["classes"](), sites, None, np.random.default_rng(0))
+    results = run_study(TABLES["classes"](), sites, NO_PRIVACY, np.random.default_rng(0))
     for name, rows in {**sites, ALL: join_columns(list(sites.values()))}.items():
         exact = compute_exact(TABLES["classes"](), rows)["auc"]
         assert results[name].figures["auc"].value == pytest.approx(exact, abs=1e-3)
@@ -97,7 +98,7 @@ def test_auc_is_exact_for_tightly_clustered_predictions(squeeze):
 def test_rmse_interval_matches_the_bootstrap():
     rows = generate("values", 2000, 0)
     random = np.random.default_rng(0)
-    low, high = run_study(TABLES["values"](), {"a": rows}, None, random)[ALL].figures["rmse"].ends
+    low, high = run_study(TABLES["values"](), {"a": rows}, NO_PRIVACY, random)[ALL].figures["rmse"].ends
     squared_errors = np.square(rows.values["y"] - rows.values["p"])
     resampled = np.sqrt(random.choice(squared_errors, (500, 2000)).mean(axis=1))
     assert high - low == pytest.approx(2 * 1.96 * resampled.std(), rel=0.25)
@@ -105,20 +106,23 @@ def test_rmse_interval_matches_the_bootstrap():
 
 def test_site_concordance_is_harrells_c():
     sites = sites_of("survival", 200, 80)
-    results = run_study(TABLES["survival"](), sites, None, np.random.default_rng(0))
+    results = run_study(TABLES["survival"](), sites, NO_PRIVACY, np.random.default_rng(0))
     for name, rows in sites.items():
         y, p, t = (rows.values[column] for column in "ypt")
         # A pair is comparable if its first row has an event before the second row's time, or at its censoring time.
         # It counts 1 if the first row has the higher prediction, and 1/2 for a tie.
-        is_pair = (y[:, None] == 1) & ((t[:, None] < t) | ((t[:, None] == t) & (y == 0)))
-        exact = ((1 + np.sign(p[:, None] - p)) / 2)[is_pair].mean()
+        ends_earlier = t[:, None] < t
+        ends_at_censoring = (t[:, None] == t) & (y == 0)
+        is_comparable = (y[:, None] == 1) & (ends_earlier | ends_at_censoring)
+        credit = np.select([p[:, None] > p, p[:, None] == p], [1.0, 0.5], default=0.0)
+        exact = credit[is_comparable].mean()
         assert results[name].figures["concordance"].value == pytest.approx(exact)
 
 
 def test_a_site_with_one_class_gets_a_reason_instead_of_an_auc():
     sites = sites_of("classes", 400, 200)
     sites["site-1"] = sites["site-1"].take(sites["site-1"].values["y"] == 0)
-    figures = run_study(TABLES["classes"](), sites, None, np.random.default_rng(0))["site-1"].figures
+    figures = run_study(TABLES["classes"](), sites, NO_PRIVACY, np.random.default_rng(0))["site-1"].figures
     assert isinstance(figures["auc"], str)
     assert isinstance(figures["sensitivity_at_0.5"], str)
     assert figures["specificity_at_0.5"].value > 0.5
@@ -129,7 +133,7 @@ def test_a_site_with_one_class_gets_a_reason_instead_of_an_auc():
 def test_intervals_cover_the_noise_and_the_sampling(outcome):
     trials = defaultdict(list)
     table = TABLES[outcome]()
-    private = judge_study(table, sites_of(outcome, 3000, 150, 800), 4.0, 40)
+    private = judge_study(table, sites_of(outcome, 3000, 150, 800), epsilon=4.0, runs=40)
     for kind, covers in (*private, *judge_sampling(table, generate(outcome, 20000, 1), 500, 100)):
         trials[kind].append(covers)
     for kind, outcomes in trials.items():
@@ -152,8 +156,9 @@ def test_the_random_effects_summary_is_dersimonian_and_lairds():
 
 @pytest.mark.parametrize("epsilon", [None, 4.0])
 def test_an_outcome_that_is_mostly_zero_needs_a_range(epsilon, generator):
-    claims = generator.gamma(4, 250, 5000) * (generator.random(5000) < 0.04)
-    sites = {"insurer": columns_of(y=claims, p=claims / 2, t=0 * claims, g=np.zeros(5000, int))}
+    claims = generator.gamma(4, 250, 5000)
+    claims[generator.random(5000) >= 0.04] = 0
+    sites = {"insurer": columns_of(y=claims, p=claims / 2, t=np.zeros_like(claims), g=np.zeros(5000, int))}
     table = TABLES["values"]()
     figures = run_study(table, sites, epsilon, generator)[ALL].figures
     assert all("`range`" in figure for figure in figures.values())
@@ -175,7 +180,7 @@ def test_a_site_without_error_is_pooled_like_a_very_precise_one():
 def test_private_rmse_is_withheld_for_a_long_tail(sigma, is_withheld, generator):
     costs = generator.lognormal(5, sigma, 10_000)
     predictions = np.full(len(costs), costs.mean())
-    sites = {"insurer": columns_of(y=costs, p=predictions, t=0 * costs, g=np.zeros(len(costs), int))}
+    sites = {"insurer": columns_of(y=costs, p=predictions, t=np.zeros_like(costs), g=np.zeros(len(costs), int))}
     figures = run_study(TABLES["values"](), sites, 2.0, generator)[ALL].figures
     assert isinstance(figures["rmse"], str) == is_withheld
     assert figures["mae"].low < np.abs(costs - predictions).mean() < figures["mae"].high
@@ -183,7 +188,7 @@ def test_private_rmse_is_withheld_for_a_long_tail(sigma, is_withheld, generator)
 
 def test_a_withheld_rmse_gets_a_notice(generator):
     table = TABLES["values"]()
-    overall = run_study(table, sites_of("values", 500), None, generator)[ALL]
+    overall = run_study(table, sites_of("values", 500), NO_PRIVACY, generator)[ALL]
     overall = overall._replace(figures={**overall.figures, "rmse": "the reason"})
     summary = ValidationResults(overall, {}, {}, "rows", ()).to_fields()
     settings = table_settings(rounds=1, table=table.model_dump(mode="json", exclude_unset=True))
@@ -196,7 +201,7 @@ def test_range_over_sites_has_a_caveat_if_the_intervals_overlap(bias, has_caveat
     table = TABLES["values"]()
     sites = sites_of("values", 200, 200)
     sites["site-1"].values["p"] += bias
-    results = run_study(table, sites, None, generator)
+    results = run_study(table, sites, NO_PRIVACY, generator)
     overall = results.pop(ALL)
     summary = ValidationResults(overall, results, {}, "rows", ()).to_fields()
     settings = table_settings(rounds=1, table=table.model_dump(mode="json", exclude_unset=True))
@@ -215,7 +220,7 @@ def test_private_intervals_allow_for_clipped_outliers(generator):
     outcomes = predictions + generator.normal(size=len(predictions))
     outcomes[:40] += 16
     mean_square = np.mean((outcomes - predictions) ** 2)
-    rows = columns_of(y=outcomes, p=predictions, t=0 * outcomes, g=np.zeros(len(outcomes), int))
+    rows = columns_of(y=outcomes, p=predictions, t=np.zeros_like(outcomes), g=np.zeros(len(outcomes), int))
     figures = run_study(TABLES["values"](), {"bank": rows}, 2.0, generator)[ALL].figures
     assert figures["r2"].low < 1 - mean_square / outcomes.var() < figures["r2"].high
     assert figures["rmse"].low < np.sqrt(mean_square) < figures["rmse"].high

@@ -15,4 +15,5 @@ from fedbucket.learners.validation.presentation import _format_extremes
     ],
 )
 def test_extremes_are_rounded_alike(name, lowest, highest, expected):
+    """`lowest` and `highest` are each a site's figure and its standard error."""
     assert _format_extremes(name, estimate_from_sd(*lowest), estimate_from_sd(*highest)) == expected

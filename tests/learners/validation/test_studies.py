@@ -53,7 +53,8 @@ def test_column_and_score_figures_match_scikit_learn(frames, tmp_path, source):
     validation = summary["validation"]
     pooled = pd.concat(frames.values())
     parts = [(validation["overall"], pooled), (validation["groups"]["ward: b"], pooled[pooled.ward == "b"])]
-    for part, frame in [*parts, *((validation["sites"][site], frame) for site, frame in frames.items())]:
+    parts += [(validation["sites"][site], frame) for site, frame in frames.items()]
+    for part, frame in parts:
         rows = frame[frame.age >= 30]
         assert part["rows"]["value"] == pytest.approx(len(rows))
         assert part["metrics"]["auc"]["value"] == pytest.approx(roc_auc_score(rows.ill == "yes", rows.risk), abs=1e-3)
@@ -85,12 +86,12 @@ def test_model_validation_warns_of_training_sites(frames, model):
 @pytest.mark.lengthy
 def test_wrong_units_and_incomplete_rows_are_reported(frames):
     run_exact_study("fitted", "--model", "glm", "--input", "age", "--input", "ward")
+    # North records ages in months, and 30 of east's 400 rows lack an age.
     frames["north"].assign(age=12 * frames["north"].age).to_csv("north.csv", index=False)
     frames["east"].assign(age=frames["east"].age.mask(frames["east"].index < 30)).to_csv("east.csv", index=False)
     _, summary = run_exact_study("check", "--validate", "fitted")
-    assert [warning.partition(" have")[0] for warning in summary["model_warnings"][1:]] == [
-        "About 100 % of the rows at north"
-    ]
+    _training_sites_warning, unit_warning = summary["model_warnings"]
+    assert unit_warning.startswith("About 100 % of the rows at north have")
     assert summary["validation"]["sites"]["east"]["rows"]["value"] == pytest.approx(370)
     assert ["left out: input missing, unlisted or not valid (age and ward)", 30] in summary["tables"][-1]["rows"]
 
@@ -115,11 +116,11 @@ def test_percentages_are_refused_as_risks(frames, tmp_path):
     assert not (tmp_path / "check").exists()
 
 
-def test_per_site_results_exclude_masks_and_training():
-    for more in ({"model": "statistics", "masked": True}, {"model": "additive", "masked": False}):
-        table = schema(PATIENTS, model=more["model"], method=2, per_site=True)
+def test_per_site_results_exclude_secure_aggregation_and_training():
+    for model, masked in (("statistics", True), ("additive", False)):
+        table = schema(PATIENTS, model=model, method=2, per_site=True)
         with pytest.raises(SettingsError, match=r"table\.per_site"):
-            table_settings(rounds=1, quorum=3, masked=more["masked"], table=table)
+            table_settings(rounds=1, quorum=3, masked=masked, table=table)
 
 
 @pytest.mark.lengthy
@@ -141,7 +142,7 @@ def test_a_private_count_takes_one_round_and_a_small_epsilon(frames, tmp_path):
     run("new", "study", "--from", "east.csv", "north.csv", "west.csv")
     statistics = read_json("statistics", "study/federation.toml", "--counts", "--per-site")
     assert statistics["epsilon"] == 0.5
-    assert len(list(tmp_path.glob("runs/study/*/buckets/parent/**/models/*"))) == 2
+    assert len(list(tmp_path.glob("runs/study/*/buckets/parent/**/models/*"))) == 2  # the initial and the final model
     for site, count in statistics["eligible"]["sites"].items():
         assert count["error"] == pytest.approx(7.03, abs=0.05), "the full noise of ε = 0.5 at δ = 1e-5"
         assert count["value"] == pytest.approx(len(frames[site]), abs=40)
@@ -160,7 +161,7 @@ def test_consortium_validates_and_counts_at_a_new_member(tmp_path):
     assert "alder, birch took part in training" in text(run("start", "--validate", "first", *options))
     requirement = read_requirement(consortium.bucket, "grove.first-validation")
     assert requirement.version == read_requirement(consortium.bucket, "grove.first").version, (
-        "members read the model's schema"
+        "members must read the validated model's schema, so they need the release that its study needed"
     )
     counts = ("--statistics", "--counts", "--per-site")
     assert DISCLOSURE in text(run("start", "--from", "first", "--name", "size", *counts, *options))

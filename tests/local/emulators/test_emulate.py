@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import sys
 
@@ -30,6 +31,11 @@ from tests.support.studies.member_folders import read_json, run
 EMULATE = [sys.executable, "-m", "fedbucket", "emulate"]
 
 
+def read_storage_address(emulator):
+    """Return the value of STORAGE_EMULATOR_HOST that the emulator has printed."""
+    return re.search(r"_HOST=(\S+)", emulator.output)[1]
+
+
 def score_as_deployed(folder, emulated):
     """Return the AUC on site a's held-out rows, which are chosen with the secret key in its ledger."""
     access = SiteAccess(folder.clients["a"], folder.client_folder, state=emulated.state("a"))
@@ -44,13 +50,13 @@ def test_rejection_is_printed_and_a_stop_keeps_the_uploads(tmp_path, monkeypatch
     behind_proxy = os.environ | {"http_proxy": f"http://127.0.0.1:{free_port()}", "no_proxy": ""}
     with Emulating([*EMULATE, "loop/federation.toml"], tmp_path, behind_proxy) as emulator:
         emulator.wait_for("model 0 written")
-        monkeypatch.setenv("STORAGE_EMULATOR_HOST", emulator.output.partition("_HOST=")[2].split()[0])
+        monkeypatch.setenv("STORAGE_EMULATOR_HOST", read_storage_address(emulator))
         open_store("gs://fedbucket-emulator").create("loop/updates/north/000000.safetensors", b"no weights")
         emulator.wait_for("round 1/2: upload of north rejected, not-safetensors")
         second = run("emulate", tmp_path / "loop/federation.toml", "--out", tmp_path / "runs/loop")
         assert "another process" in second.stderr
         assert "only when it ends" in " ".join(run("status", tmp_path / "runs/loop").stderr.split())
-        assert emulator.stop(signal.SIGTERM) == 130
+        assert emulator.stop(signal.SIGTERM) == 130  # the exit status of an interrupted command
     assert "north rejected" in run_successfully("status", tmp_path / "runs/loop")
 
 
@@ -61,7 +67,7 @@ def test_early_stopping_of_scripts_saves_the_best_model(tmp_path, monkeypatch):
     settings.write_text(settings.read_text() + "\n[stop]\npatience = 1\n")
     with Emulating([*EMULATE, settings], tmp_path, os.environ) as emulator:
         emulator.wait_for("model 0 written")
-        monkeypatch.setenv("STORAGE_EMULATOR_HOST", emulator.output.partition("_HOST=")[2].split()[0])
+        monkeypatch.setenv("STORAGE_EMULATOR_HOST", read_storage_address(emulator))
         sites = [fedbucket.connect(file, quiet=True) for file in tmp_path.glob("runs/loop/clients/*.toml")]
         for accuracy in (0.5, 0.9, 0.6):
             for site in sites:
@@ -79,6 +85,7 @@ def test_a_killed_emulator_leaves_no_process(tmp_path):
     with Emulating([*EMULATE, "loop/federation.toml"], tmp_path, os.environ | {"TMPDIR": str(tmp_path)}) as emulator:
         emulator.wait_for("model 0 written")
         assert len(emulator.list_processes()) > 3
+        # stop() also checks that no child process is left.
         assert emulator.stop(signal.SIGKILL) == -signal.SIGKILL
 
 

@@ -1,5 +1,6 @@
 """The preflight refuses tasks that would waste their privacy budget, and passes sound tasks."""
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -62,7 +63,7 @@ def linear_task(targets=Y, inputs=X, **functions):
 
 
 def first_round(task, settings, model=None):
-    """Train as a deployed client does before its first charge."""
+    """Train as a deployed client does before its privacy ledger is first charged."""
     training = trainer(task, settings, deployed=True)
     model = model or initial_model(task, settings)
     return training(assignment(settings, model, 0, is_first=True))
@@ -100,6 +101,7 @@ def test_task_faults_fail_the_check_and_the_first_round(fault):
         first_round(task, study(privacy))
 
 
+# Each entry has the targets and a loss that the preflight accepts.
 SOUND = {
     "sum": (Y, nn.CrossEntropyLoss(reduction="sum")),
     "smoothing": (Y, nn.CrossEntropyLoss(label_smoothing=0.1)),
@@ -117,7 +119,7 @@ SOUND = {
 
 @pytest.mark.filterwarnings("ignore:There is a performance drop")
 @pytest.mark.parametrize("loss", SOUND)
-def test_a_loss_that_is_a_sum_over_rows_passes(loss):
+def test_a_loss_that_works_on_single_rows_passes(loss):
     targets, function = SOUND[loss]
     assert trainer(linear_task(targets, loss=function), study("dp-sgd")).run_preflight(study("dp-sgd")).notes == []
 
@@ -125,7 +127,8 @@ def test_a_loss_that_is_a_sum_over_rows_passes(loss):
 @pytest.mark.parametrize("privacy", ["none", "client"])
 @pytest.mark.parametrize("fault", ["cox", "class weights"])
 def test_batch_losses_pass_without_example_level_dp(fault, privacy):
-    assert trainer(REFUSED[fault][0], study(privacy)).run_preflight(study(privacy)).notes == []
+    task, _, _ = REFUSED[fault]
+    assert trainer(task, study(privacy)).run_preflight(study(privacy)).notes == []
 
 
 @pytest.mark.parametrize("value", [0.0, 1e30])
@@ -134,7 +137,7 @@ def test_preflight_ignores_the_parents_weights(value):
     sound = linear_task(loss=nn.CrossEntropyLoss())
     weighted = linear_task(loss=nn.CrossEntropyLoss(WEIGHTS))
     weights = layout.load(initial_model(sound, settings))
-    hostile = layout.dump({name: 0 * array + value for name, array in weights.items()}, {})
+    hostile = layout.dump({name: np.full_like(array, value) for name, array in weights.items()}, {})
     assert first_round(sound, settings, hostile).difference
     with pytest.raises(TaskError, match="class weights"):
         first_round(weighted, settings, hostile)
@@ -160,6 +163,7 @@ ROW_FAULTS = {
 
 @pytest.mark.parametrize("fault", ROW_FAULTS)
 def test_data_faults_fail_the_check_but_no_round(fault):
+    """A round must not fail because of a row's values, since the coordinator would see the failure."""
     task, privacy, message = ROW_FAULTS[fault]
     with pytest.raises(TaskError, match=message):
         trainer(task, study(privacy)).run_preflight(study(privacy))

@@ -31,7 +31,7 @@ def data(source, split):
 """
 CUT = "rows = rows[:cut] if is_train else rows[cut:]"
 SHUFFLED = f"random.Random(0).shuffle(rows)\n{CUT}"
-FIXED = "\n".join(POSITIONAL_SPLIT.snippet)  # the split by content that the notice recommends
+BY_CONTENT = "\n".join(POSITIONAL_SPLIT.snippet)  # the split that the notice recommends
 
 
 def prepare(folder, rule):
@@ -44,7 +44,7 @@ def prepare(folder, rule):
 @pytest.mark.parametrize(
     "rule",
     [
-        "rows = [row for place, row in enumerate(rows) if bool(place % 5) == is_train]",
+        "rows = [row for index, row in enumerate(rows) if index % 5 != 0] if is_train else rows[::5]",
         CUT,
         SHUFFLED,
         "rows = rows[:500] if is_train else rows[500:]",
@@ -58,12 +58,14 @@ def test_a_split_by_position_is_found_and_a_round_only_warns(tmp_path, rule):
     assert POSITIONAL_SPLIT.sentence in check_row_independence(*prepare(tmp_path, rule))
 
 
-@pytest.mark.parametrize("rule", [FIXED, f"random.Random(0).shuffle(rows)\n{FIXED}", f"{FIXED}\nrows *= 2", "pass"])
+@pytest.mark.parametrize(
+    "rule", [BY_CONTENT, f"random.Random(0).shuffle(rows)\n{BY_CONTENT}", f"{BY_CONTENT}\nrows *= 2", "pass"]
+)
 def test_a_split_by_content_passes(tmp_path, rule):
     assert find_dependence(*prepare(tmp_path, rule)) is None
 
 
-@pytest.mark.parametrize(("rule", "expected"), [(SHUFFLED, POSITIONAL_SPLIT), (FIXED, None)])
+@pytest.mark.parametrize(("rule", "expected"), [(SHUFFLED, POSITIONAL_SPLIT), (BY_CONTENT, None)])
 def test_a_folder_with_one_file_per_example_is_tried(tmp_path, rule, expected):
     task, _ = prepare(tmp_path, rule)
     (tmp_path / "files").mkdir()
@@ -82,7 +84,7 @@ def test_a_folder_with_one_file_per_example_is_tried(tmp_path, rule, expected):
         (SHUFFLED, "positional-split"),
         (f"{SHUFFLED}\nrows = numpy.array(rows) - numpy.mean(rows)", "dependent-rows"),
         (f"rows = numpy.array(rows) / max(rows)\n{CUT}", "dependent-rows"),
-        (FIXED, None),
+        (BY_CONTENT, None),
     ],
 )
 def test_arrays_and_parquet_are_tried_and_a_round_only_warns(tmp_path, name, reader, rule, code):
@@ -94,11 +96,12 @@ def test_arrays_and_parquet_are_tried_and_a_round_only_warns(tmp_path, name, rea
     task = load_task(tmp_path / "task.py")
     data = str(tmp_path / name)
     notice = find_dependence(task, data)
-    assert (notice and notice.code) == code
     warning = check_row_independence(task, data)
     if code:
+        assert notice.code == code
         assert notice.sentence in warning
     else:
+        assert notice is None
         assert warning is None
 
 
@@ -122,6 +125,7 @@ def test_positional_split_fails_check_and_voids_the_epsilon(tmp_path, monkeypatc
 @pytest.mark.parametrize("delimiter", [",", ";", "\t", " "])
 def test_scaling_by_the_maximum_is_found_despite_empty_cells(tmp_path, delimiter):
     frame = pd.DataFrame({"note": "plain", "other": 1.0, "x": np.arange(50.0)})
+    # Row 30 has the maximum of x, as well as a delimiter inside a cell and a missing value.
     frame.loc[30, ["note", "x"]] = [f"a{delimiter}b", 900.0]
     frame.loc[[20, 30], "other"] = np.nan
     frame.to_csv(tmp_path / "rows.csv", sep=delimiter, index=False, na_rep="NA")

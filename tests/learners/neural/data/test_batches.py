@@ -43,7 +43,8 @@ def shuffled_options(dataset: Dataset[Any]) -> dict[str, Any]:
 )
 @pytest.mark.parametrize("options", [shuffled_options, lambda _: {"batch_size": 64}], ids=["drawn", "in order"])
 def test_batches_are_those_of_a_plain_loader(dataset: Dataset[Any], options: Any):
-    plain, ours = (list(loader(dataset, **options(dataset))) for loader in (DataLoader, batches))
+    plain = list(DataLoader(dataset, **options(dataset)))
+    ours = list(batches(dataset, **options(dataset)))
     for expected, actual in zip(plain, ours, strict=True):
         assert all(torch.equal(one, other) for one, other in zip(expected, actual, strict=True))
         assert [tensor.stride() for tensor in expected] == [tensor.stride() for tensor in actual]
@@ -68,4 +69,4 @@ def test_mixed_shapes_are_loaded_by_row_except_under_example_privacy():
     (parts,) = load_batches(task, mixed, batch_size=200)
     assert [part.inputs.shape for part in parts] == [(103, 5), (2, 7)]
     with pytest.raises(TaskError, match="rows of one shape"):
-        private_rows(task, Subset(mixed, range(104)), "cpu", micro_batch=None)
+        private_rows(task, Subset(mixed, range(len(ROWS) + 1)), "cpu", micro_batch=None)

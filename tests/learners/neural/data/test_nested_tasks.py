@@ -51,6 +51,7 @@ class Bag(nn.Linear):
 
 
 def bags(*_):
+    """Return examples whose inputs are bags of one, two or three identical tiles."""
     return [(x.repeat(1 + index % 3, 1), y) for index, (x, y) in enumerate(zip(X, Y, strict=True))]
 
 
@@ -113,15 +114,13 @@ def test_ragged_rows_give_the_loss_of_the_padded_batch():
         return (output[:, 0] * target).std()
 
     module = Bag(4, 2)
-    tasks = [
-        make_task(**TASKS[kind], **functions)
-        for functions in ({}, {"loss": spread})
-        for kind in ("different lengths", "collate")
-    ]
-    default_ragged, default_padded, spread_ragged, spread_padded = (
-        compute_loss(task, module, collate_examples(task, bags()[:10]), "cpu").item() for task in tasks
-    )
-    assert (default_ragged, spread_ragged) == pytest.approx((default_padded, spread_padded))
+
+    def batch_loss(kind, **functions):
+        task = make_task(**TASKS[kind], **functions)
+        return compute_loss(task, module, collate_examples(task, bags()[:10]), "cpu").item()
+
+    assert batch_loss("different lengths") == pytest.approx(batch_loss("collate"))
+    assert batch_loss("different lengths", loss=spread) == pytest.approx(batch_loss("collate", loss=spread))
 
 
 def test_under_privacy_collate_never_sees_two_rows_in_training():
@@ -133,6 +132,7 @@ def test_under_privacy_collate_never_sees_two_rows_in_training():
 
     task = make_task(**TASKS["collate"] | {"collate": recording_collate})
     settings = study("dp-sgd")
+    # These flags include the checks that a real site runs before its first round.
     trainer(task, settings, deployed=True)(assignment(settings, initial_model(task, settings), is_first=True))
     assert sizes == {1}
 
@@ -151,7 +151,8 @@ def test_collated_examples_of_one_shape_share_passes():
 def test_repeated_rows_of_an_example_count_once():
     module = nn.Linear(4, 2)
     task = make_task(**TASKS["several rows"])
-    single, fourfold = ([(x.repeat(times, 1), y) for x, y in zip(X, Y, strict=True)] for times in (1, 4))
+    single = [(x.repeat(1, 1), y) for x, y in zip(X, Y, strict=True)]
+    fourfold = [(x.repeat(4, 1), y) for x, y in zip(X, Y, strict=True)]
     assert score(task, module, fourfold) == score(task, module, single)
     assert count_correct(task, module, bags(), "cpu", np.arange(96)) == (module(X).argmax(1) == Y).sum()
 
@@ -159,7 +160,7 @@ def test_repeated_rows_of_an_example_count_once():
 @pytest.mark.parametrize("privacy", ["none", "client"])
 def test_changing_a_frozen_weight_fails_the_round(privacy):
     def train(module, _, round_):
-        module[0].requires_grad_(round_ == 2)
+        module[0].requires_grad_(round_ == 2)  # unfreeze the batch norm in the third round
         functional.cross_entropy(module(X), Y).backward()
         torch.optim.SGD(module.parameters(), lr=0.1).step()
 
@@ -190,13 +191,13 @@ def test_private_training_holds_few_lazy_rows():
             alive_counts.append(len(alive))
             return row, index % 2
 
-    def unbatched(examples):
+    def collate_one(examples):
         ((row, label),) = examples
         batch = row[None]
         alive.add(batch)
         return batch, torch.tensor([label])
 
-    task = make_task(model=lambda: nn.Linear(2**16, 2), data=lambda *_: Files(), collate=unbatched)
+    task = make_task(model=lambda: nn.Linear(2**16, 2), data=lambda *_: Files(), collate=collate_one)
     settings = study("example", 400)
     trainer(task, settings)(assignment(settings, initial_model(task, settings)))
     assert len(alive_counts) >= 400
@@ -214,19 +215,20 @@ def test_evaluation_skips_ignored_labels_and_limits_memory():
     tokens = torch.arange(80).reshape(20, 4)
     labels = torch.where(tokens % 4 < 2, tokens, -100)  # torch ignores the label -100: here, half of each row
     labels[0, 0] = 7  # the only wrong prediction among the 40 labels that count
-    task = make_task(model=Copy, data=print)  # data() is never called
+    task = make_task(model=Copy, data=lambda *_: None)
     assert evaluate(task, Copy(), TensorDataset(tokens, labels), "cpu") == {"accuracy": 39 / 40}
     assert max(sizes) == 8  # a batch may have 2²² output elements, and a row has 4·2¹⁷
 
 
 def test_custom_metrics_get_padded_outputs_and_labels():
     data = [(torch.ones(length, 2), torch.ones(length).long()) for length in (1, 3)]
-    output, target = predictions(make_task(model=nn.Identity, data=print), nn.Identity(), data, "cpu")
+    output, target = predictions(make_task(model=nn.Identity, data=lambda *_: None), nn.Identity(), data, "cpu")
     assert output.sum(dim=2).tolist() == [[2, 0, 0], [2, 2, 2]]
     assert target.tolist() == [[1, -100, -100], [1, 1, 1]]
 
 
 def pretrained():
+    """Return a model whose first layer is a frozen batch norm with non-default statistics."""
     with torch.random.fork_rng([]):
         torch.manual_seed(0)
         norm = nn.BatchNorm1d(4)
@@ -242,7 +244,7 @@ def test_a_frozen_batch_norm_trains_and_keeps_its_statistics(privacy):
     assert module[0].running_var.tolist() == [2.0] * 4
 
 
-class Mixed(nn.Sequential):
+class MixedPrecision(nn.Sequential):
     def forward(self, x):
         with torch.autocast("cpu", torch.bfloat16):
             return super().forward(x).float()
@@ -250,7 +252,8 @@ class Mixed(nn.Sequential):
 
 def test_a_model_under_autocast_trains_privately():
     task = make_task(
-        model=lambda: Mixed(nn.Linear(4, 8), nn.LayerNorm(8), nn.Linear(8, 2)), data=lambda *_: TensorDataset(X, Y)
+        model=lambda: MixedPrecision(nn.Linear(4, 8), nn.LayerNorm(8), nn.Linear(8, 2)),
+        data=lambda *_: TensorDataset(X, Y),
     )
     assert final_metrics(task, study("dp-sgd", learning_rate=0.5))["accuracy"] > 0.8
     assert not torch.is_autocast_enabled("cpu")

@@ -28,7 +28,7 @@ TCP_LISTEN = "0A"  # the state of a listening socket in /proc/net/tcp
 update = SiteUpdates.__call__
 sum_over_ranks = DividedSums.__call__
 sum_span = RowSums.sum_span
-studies = []
+studies = []  # the names of the studies so far, the current one last; only rank 0 learns them
 
 
 def record(kind, **fields):
@@ -61,9 +61,10 @@ def observe_update(self, assignment):
 def observe_sum(self, sample, slots, saves):
     divided = sum_over_ranks(self, sample, slots, saves)
     undivided = self._local_sums(sample, slots, NO_CHECKPOINTS)
-    first, second = (torch.cat([part.flatten() for part in total.tensors.values()]) for total in (divided, undivided))
-    error = float((first - second).norm() / second.norm())
-    record("sum", study=studies[-1], error=error, zeros=[divided.non_finite, undivided.non_finite])
+    actual = torch.cat([part.flatten() for part in divided.tensors.values()])
+    expected = torch.cat([part.flatten() for part in undivided.tensors.values()])
+    error = float((actual - expected).norm() / expected.norm())
+    record("sum", study=studies[-1], error=error, non_finite=[divided.non_finite, undivided.non_finite])
     return divided
 
 

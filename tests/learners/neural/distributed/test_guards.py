@@ -37,7 +37,8 @@ def test_several_machines_need_a_trusted_network():
     assert choose_rendezvous(launch, Torchrun(trusted_network=True), {}) is None
 
 
-def test_ranks_do_not_meet_in_a_folder_that_others_can_change(tmp_path):
+def test_rendezvous_needs_a_private_folder(tmp_path):
+    """The ranks find each other through torchrun's log folder, which is derived from the error file's path."""
     launch = Launch(rank=0, size=2, local_rank=0, local_size=2)
     tmp_path.chmod(0o777)
     for file in ("", str(tmp_path / "attempt_0/0/error.json")):
@@ -99,6 +100,6 @@ def test_the_timeout_ends_a_silent_rank_but_not_an_idle_one(tmp_path, monkeypatc
         group._timeout = timedelta(seconds=0.05)
         with pytest.raises(RankLost, match=r"torchrun\.timeout"):
             group.read_reply(1)
-        del group
+        del group  # closes rank 0's connection
         may_reply.set()
         assert isinstance(rank_1.exception(PATIENCE), RankLost)

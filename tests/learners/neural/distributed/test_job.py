@@ -48,6 +48,7 @@ PERSONS = """
 def rows(): return [(X[i : i + 1 + i % 3], Y[i : i + 1 + i % 3]) for i in range(290)]
 def collate(persons): return tuple(map(torch.cat, zip(*persons)))
 """
+# Branching on a value forces the general path, which computes one example at a time. The value 777 marks a bad row.
 GENERAL = """
 X[200:240, 0] = 777
 class Branching(nn.Linear):
@@ -58,6 +59,7 @@ class Branching(nn.Linear):
 def model(): return Branching(4, 3)
 """
 SPECTRAL = "def model(): return nn.utils.parametrizations.spectral_norm(nn.Linear(4, 3))\n"
+# Each rank pairs the labels with different inputs.
 OTHER_ROWS = "def rows(): return TensorDataset(X.roll(int(os.environ['RANK']), 0), Y)\n"
 # In its first launch, rank 1 kills itself in the middle of the gradient sum.
 DYING = """
@@ -147,6 +149,7 @@ def job(tmp_path_factory):
         finally:
             process.terminate()
     (folder / "job.log").write_text(log)
+    # The job fails because of the study "other-rows". Its last log entry lists the failures.
     assert process.returncode == 1, log
     (failure,) = json.loads(log.splitlines()[-1])["message"].split("; ")  # all other studies have recovered
     assert "other-rows: round 0 has failed" in failure
@@ -172,7 +175,7 @@ def test_two_ranks_give_the_sum_of_one_process(job, study):
 
 def test_examples_that_fail_are_counted_over_all_ranks(job):
     # GENERAL has 40 bad rows. The two counts are those of the divided sum and of a single process.
-    assert select(job, kind="sum", study="general")[0]["zeros"] == [40, 40]
+    assert select(job, kind="sum", study="general")[0]["non_finite"] == [40, 40]
     assert "40 of 301 examples count as 0" in job.log
 
 
@@ -181,7 +184,7 @@ def test_a_dead_rank_is_an_error_and_the_round_resumes_at_once(job):
     assert "round 0 of dying resumes from checkpoint" in job.log
     assert "round 0 of sgd-lazy resumes from checkpoint" in job.log
     (resumed,) = select(job, kind="sum", study="dying")
-    assert resumed["error"] < 1e-5  # the checkpoint has other slots, which round differently
+    assert resumed["error"] < 1e-5  # the checkpoint orders the rows differently, which changes rounding errors
 
 
 def test_rounds_are_charged_once_and_only_rank_0_opens_buckets(job):
@@ -213,6 +216,7 @@ def test_gloo_listens_on_loopback_and_torchrun_nowhere(job):
     assert listeners["torchrun"] == []
 
 
+# Rank 1 sends SIGHUP to torchrun, its parent process.
 HANGING_UP = """
 import signal, time
 loads = []

@@ -92,10 +92,9 @@ def base(tmp_path_factory):
     return str(folder)
 
 
-def train_and_export(folder, base, body, label=None):
+def train_and_export(folder, base, body):
     """Return the task, a model whose trainable weights have moved, the preflight's notes and the result of `export`."""
-    if not label:
-        label = 1 if "classifier" in body else [1, 2, 3]
+    label = 1 if "classifier" in body else [1, 2, 3]
     (folder / "task.py").write_text(TASK.format(base=base, body=body, label=label))
     task = load_task(folder / "task.py")
     settings = study("none", 4)
@@ -146,7 +145,8 @@ def test_modified_base_is_exported_too(tmp_path, base, kind):
         assert_same_outputs(peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "adapter"), trained)
 
 
-def test_built_base_is_compared_before_pissa(tmp_path, base):
+def test_pissa_does_not_count_as_modifying_a_built_base(tmp_path, base):
+    """PiSSA changes the base's weights when it initialises the adapter. That is no reason to export the base."""
     task, trained, _, result = train_and_export(
         tmp_path, base, "m = get_peft_model(built(), lora(init_lora_weights='pissa'))"
     )

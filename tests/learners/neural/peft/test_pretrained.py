@@ -34,7 +34,7 @@ def model():
     return get_peft_model(base(), LoraConfig(r=2, lora_alpha=ALPHA, target_modules=["c_attn"], fan_in_fan_out=True))
 
 def data(source, split):
-    return [{"input_ids": [at % 12, 3, 4], "labels": [-100, -100, 4]} for at in range(32)]
+    return [{"input_ids": [row % 12, 3, 4], "labels": [-100, -100, 4]} for row in range(32)]
 """
 
 
@@ -64,7 +64,9 @@ def test_private_adapter_loads_in_peft_and_in_a_federation(tmp_path):
     assert not torch.equal(loaded(input_ids=tokens).logits, task.module.base().eval()(input_ids=tokens).logits)
     for source in (adapter, adapter / "adapter_model.safetensors"):
         initial = layout.load(first_model_of(task, settings, source))
-        assert all("lora_" in name and (trained.state_dict()[name].numpy() == initial[name]).all() for name in initial)
+        for name, weight in initial.items():
+            assert "lora_" in name
+            assert (trained.state_dict()[name].numpy() == weight).all()
     with pytest.raises(TaskError, match=r"lora_alpha is 8, model\(\) has 4"):
         first_model_of(write_task(tmp_path, alpha=4), settings, adapter)
     with pytest.raises(InvalidTensorFile, match="--task"):
@@ -112,6 +114,7 @@ def resnet():
 
 
 def images(*_):
+    """Return constant images, whose pixels are -1 for class 0 and +1 for class 1."""
     return [
         {"pixel_values": torch.full((3, 16, 16), 2.0 * (index % 2) - 1), "labels": index % 2} for index in range(32)
     ]
@@ -150,6 +153,7 @@ def data(source, split):
 
 @pytest.mark.parametrize(("classes", "has_pooler", "needs_base"), [(2, True, False), (3, True, True), (2, False, True)])
 def test_an_exported_classifier_loads_without_further_arguments(tmp_path, classes, has_pooler, needs_base):
+    """The base is exported too if the saved encoder lacks a pooler, or its default of two classes does not fit."""
     sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8}
     encoder = transformers.BertModel(transformers.BertConfig(vocab_size=12, **sizes), add_pooling_layer=has_pooler)
     encoder.save_pretrained(tmp_path / "encoder")

@@ -11,6 +11,7 @@ from fedbucket.learners.neural.per_example.layer_hooks import Taps
 from tests.support.neural.clipped import clipped_gradient_sum, one_by_one
 
 CAUSAL_MASK = torch.ones(5, 5, dtype=torch.bool).triu(1)
+# Each function takes an example, and returns keyword arguments for `MultiheadAttention.forward`.
 CALLS = {
     "plain": lambda x: {},
     "causal": lambda x: {"attn_mask": CAUSAL_MASK, "is_causal": True},
@@ -35,8 +36,9 @@ class Attending(nn.Module):
         self.layer = nn.MultiheadAttention(12, 3, **options)
 
     def forward(self, x: Tensor) -> Tensor:
-        defaults = dict.fromkeys(("query", "key", "value"), x[0]) | {"need_weights": False}
-        arguments = defaults | self.call(x[0])
+        example = x[0]  # the batch has one example
+        defaults = {"query": example, "key": example, "value": example, "need_weights": False}
+        arguments = defaults | self.call(example)
         outputs = self.layer(**arguments)
         return torch.cat([output.view(-1) for output in outputs if output is not None])[None]
 

@@ -68,7 +68,10 @@ class Attention(nn.Module):
 
 
 class InPlace(nn.Module):
-    """Overwrites two layers' inputs in place, which works because torch copies them, and also a `no_grad` output."""
+    """Modifies tensors in place: the inputs of two layers, and an output that was computed under `no_grad`.
+
+    Autograd allows this because torch copies those inputs.
+    """
 
     def __init__(self):
         super().__init__()
@@ -143,8 +146,9 @@ class Words(nn.Module):
         self.head = nn.Linear(5, 3)
 
     def forward(self, x):
-        words = self.words((x * 2).abs().long() % 4)
-        return self.head((words * torch.arange(1, 7)[:, None]).mean(dim=1))
+        tokens = (x * 2).abs().long() % 4  # six tokens from a vocabulary of four, so some repeat
+        position_weights = torch.arange(1, 7)[:, None]
+        return self.head((self.words(tokens) * position_weights).mean(dim=1))
 
 
 class Recurrent(nn.Module):
@@ -156,12 +160,13 @@ class Recurrent(nn.Module):
         self.head = nn.Linear(width, 3)
 
     def forward(self, x):
-        return self.head(self.layer(x.reshape(len(x), 3, 2))[0][:, -1])
+        outputs, _ = self.layer(x.reshape(len(x), 3, 2))
+        return self.head(outputs[:, -1])
 
 
-def recurrent_weight_names(*places):
-    """Return the hooked weights of a `Recurrent` model. `places` are torch's layer suffixes, such as "l0_reverse"."""
-    return {"head.weight", *(f"layer.weight_{kind}_{place}" for place in places for kind in ("ih", "hh"))}
+def recurrent_weight_names(*suffixes):
+    """Return the hooked weights of a `Recurrent` model. `suffixes` are torch's layer suffixes, such as "l0_reverse"."""
+    return {"head.weight", *(f"layer.weight_{kind}_{suffix}" for suffix in suffixes for kind in ("ih", "hh"))}
 
 
 class Frames(nn.Module):
@@ -271,6 +276,11 @@ MODELS = {
 }
 
 
+def build_model(name):
+    build, _ = MODELS[name]
+    return build()
+
+
 def batch(generator, size=7):
     x = torch.tensor(generator.standard_normal((size, 6)), dtype=torch.float32)
     return x, torch.tensor(generator.integers(3, size=size))
@@ -298,7 +308,7 @@ print({"torch._dynamo", "sympy"} & sys.modules.keys())  # importing these would 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_the_sum_is_that_of_examples_taken_one_by_one(generator, name, clip_norm, dtype):
     torch.manual_seed(1)
-    model = MODELS[name][0]().to(dtype)
+    model = build_model(name).to(dtype)
     x, y = batch(generator)
     x = x.to(dtype)
     expected = one_by_one(model, x, y, clip_norm)
@@ -314,10 +324,10 @@ def test_the_sum_is_that_of_examples_taken_one_by_one(generator, name, clip_norm
 @pytest.mark.parametrize("clip_norm", [0.2, 1e6])
 def test_float32_sum_matches_within_the_slack(generator, name, clip_norm):
     torch.manual_seed(1)
-    model = MODELS[name][0]()
+    model = build_model(name)
     x, y = batch(generator, 20)
     slots = random_slots(20, 32, generator.random)
-    with narrow_sums():
+    with narrow_sums():  # sum in float32, although the model is small
         sums = clipped_gradient_sum(model, functional.cross_entropy, x, y, clip_norm, slots=slots).tensors
     torch.testing.assert_close(sums, one_by_one(model, x, y, clip_norm), rtol=1e-4, atol=2e-5)
 
@@ -331,6 +341,10 @@ def test_wide_embedding_is_clipped_per_example_in_chunks():
     torch.testing.assert_close(sums, one_by_one(model, x, y, 100.0))
 
 
+def loss_with_positional_reduction(output, y):
+    return functional.cross_entropy(output, y, None, None, -100, None, "none")[0]
+
+
 LOSSES = {
     "class weights": nn.CrossEntropyLoss(weight=torch.tensor([0.5, 2.0, 1.0])),
     "an ignored class": partial(functional.cross_entropy, ignore_index=1),
@@ -339,9 +353,7 @@ LOSSES = {
     "a target changed in place": lambda output, y: functional.cross_entropy(output, y.mul_(1)),
     "a sum": partial(functional.cross_entropy, reduction="sum"),
     "no reduction": lambda output, y: functional.cross_entropy(output, y, reduction="none")[0],
-    "no reduction, by position": lambda output, y: functional.cross_entropy(output, y, None, None, -100, None, "none")[
-        0
-    ],
+    "no reduction, by position": loss_with_positional_reduction,
 }
 
 
@@ -350,9 +362,11 @@ def test_the_loss_is_that_of_a_batch_of_one(generator, name):
     model = nn.Linear(6, 3)
     loss = LOSSES[name]
     x, y = batch(generator, 20)
-    expected = sum(
-        torch.autograd.grad(loss(model(x[i : i + 1]), y[i : i + 1]), model.bias)[0].nan_to_num() for i in range(20)
-    )
+    expected = torch.zeros(3)
+    for i in range(20):
+        row_loss = loss(model(x[i : i + 1]), y[i : i + 1])
+        (gradient,) = torch.autograd.grad(row_loss, model.bias)
+        expected += gradient.nan_to_num()
     bias_sum = clipped_gradient_sum(model, loss, x, y, clip_norm=1e6).tensors["bias"]
     torch.testing.assert_close(bias_sum.float(), expected)
 
@@ -399,7 +413,7 @@ def test_sum_is_correct_if_the_model_changes_after_its_trial(generator, later):
 @pytest.mark.parametrize("micro_batch", [1, 2, 7, 100])
 def test_the_result_does_not_depend_on_the_micro_batch(generator, micro_batch):
     torch.manual_seed(1)
-    model = MODELS["convolutions"][0]()
+    model = build_model("convolutions")
     x, y = batch(generator)
     whole = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.5).tensors
     sums = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.5, micro_batch).tensors
@@ -453,7 +467,7 @@ def test_default_micro_batch_follows_the_model_size(generator, layers, batches):
 
 def test_one_example_moves_the_sum_by_at_most_the_clip_norm(generator):
     torch.manual_seed(1)
-    model = MODELS["convolutions"][0]()
+    model = build_model("convolutions")
     x, y = batch(generator, 20)
     x = x * torch.logspace(-3, 3, 20)[:, None]
     slots = random_slots(20, 32, generator.random)
@@ -492,7 +506,10 @@ def test_bound_holds_for_weights_that_magnify_rounding(generator, hidden):
 
 
 def test_a_zero_in_one_row_changes_no_formula_for_the_others():
-    """If no factor is zero, torch's gradient divides the product by each factor. Here the product has underflowed."""
+    """Torch has two formulas for the gradient of prod(), and chooses by whether any factor in the batch is zero.
+
+    One formula divides the product by each factor. Here the product underflows to zero, so the formulas disagree.
+    """
     model = nn.Linear(1, 2)
     model.load_state_dict({"weight": torch.tensor([[0.0], [-0.01]]), "bias": torch.tensor([1e-44, 0.01])})
     x = torch.eye(64, 1)  # only row 0 has the input 1, which makes its second output exactly zero
@@ -506,7 +523,7 @@ def test_clipped_norm_is_just_below_the_bound(generator):
     torch.manual_seed(1)
     for name in ("all linear", "convolutions", "attention"):
         x, y = batch(generator, 1)
-        sums = clipped_gradient_sum(MODELS[name][0](), functional.cross_entropy, x, y, 1e-3).tensors
+        sums = clipped_gradient_sum(build_model(name), functional.cross_entropy, x, y, 1e-3).tensors
         norm = math.sqrt(sum(float(total.square().sum()) for total in sums.values()))
         assert 1e-3 * (1 - 1e-11) < norm <= 1e-3
 
@@ -519,7 +536,7 @@ def test_a_large_gradient_is_clipped_in_every_precision(generator, name, dtype):
 
     torch.manual_seed(1)
     x, y = batch(generator, 1)
-    sums = clipped_gradient_sum(MODELS[name][0]().to(dtype), steep, x.to(dtype), y, 1.0).tensors
+    sums = clipped_gradient_sum(build_model(name).to(dtype), steep, x.to(dtype), y, 1.0).tensors
     assert 1 - 1e-9 < math.sqrt(sum(float(total.square().sum()) for total in sums.values())) <= 1
 
 
@@ -527,16 +544,19 @@ def test_a_large_gradient_is_clipped_in_every_precision(generator, name, dtype):
 @pytest.mark.parametrize("name", ["all linear", "convolutions"])
 def test_non_finite_gradient_counts_as_zero(generator, name, bad):
     torch.manual_seed(1)
-    model = MODELS[name][0]()
+    model = build_model(name)
     x, y = batch(generator)
     expected = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.5).tensors
-    corrupted = torch.cat([x[:3], torch.full((1, 6), bad) * torch.tensor([1, 1, -1, 1, -1, 1]), x[3:]])
-    clipped = clipped_gradient_sum(model, functional.cross_entropy, corrupted, torch.cat([y[:3], y[:1], y[3:]]), 0.5)
+    bad_row = torch.tensor([[bad, bad, -bad, bad, -bad, bad]])
+    inputs = torch.cat([x[:3], bad_row, x[3:]])
+    targets = torch.cat([y[:3], y[:1], y[3:]])
+    clipped = clipped_gradient_sum(model, functional.cross_entropy, inputs, targets, 0.5)
     assert clipped.non_finite == 1
     for parameter in expected:
         torch.testing.assert_close(clipped.tensors[parameter], expected[parameter], rtol=1e-5, atol=1e-7)
 
 
+# Losses for which torch validates the input, and raises an error on NaN.
 VALIDATING_LOSSES = {
     "binary cross entropy": nn.BCELoss(),
     "a target that the model gives": lambda output, y: nn.BCELoss()(output, (y + output.detach()) / 2),
@@ -574,6 +594,8 @@ def test_out_of_range_index_in_one_row_raises_no_error():
 
 @pytest.mark.parametrize("rows", [15, 16])
 def test_failure_on_padding_is_independent_of_the_row_count(rows):
+    """Of the 16 slots, 15 rows leave one for padding and 16 rows leave none. Both cases must fail alike."""
+
     def from_one(output, y):
         """Expect labels that count from 1, and so fail on padding, whose label is 0."""
         return functional.cross_entropy(output, y - 1)
@@ -624,7 +646,7 @@ class FirstSeen(nn.Module):
         return self.linear(x - self.seen)
 
 
-class Replaced(nn.Module):
+class RunningMean(nn.Module):
     """Keeps a running mean in a buffer that it replaces."""
 
     def __init__(self):
@@ -649,7 +671,7 @@ class Centred(nn.Module):
         return rows - 0.5 * rows.mean(dim=0)
 
 
-@pytest.mark.parametrize("model", [FirstSeen, Replaced, Centred])
+@pytest.mark.parametrize("model", [FirstSeen, RunningMean, Centred])
 def test_no_state_passes_between_examples(generator, model):
     x, y = batch(generator, 40)
     x = 3 * x + 2
@@ -663,7 +685,8 @@ def test_no_state_passes_between_examples(generator, model):
 
 
 def test_a_buffer_carries_no_row_into_the_count_of_later_ones():
-    model = Replaced()
+    """If the infinite row 0 reached the running mean, later rows would be classified wrongly too."""
+    model = RunningMean()
     x = torch.zeros(640, 6)
     y = torch.ones(640).long()
     model.linear.bias.data = torch.tensor([0.0, 1.0, 0.0])
@@ -680,12 +703,13 @@ def test_count_falls_back_if_the_model_fails_on_padding():
 
 def test_sum_is_correct_if_the_synthetic_trial_fails(generator):
     def picky(output, target):
+        # Real examples arrive wrapped by vmap, and the trial's synthetic row does not.
         if not torch._C._functorch.is_functorch_wrapped_tensor(target):
             raise ValueError("expected a real example")
         return functional.cross_entropy(output, target)
 
     torch.manual_seed(1)
-    model = MODELS["all linear"][0]()
+    model = build_model("all linear")
     x, y = batch(generator)
     sums = clipped_gradient_sum(model, picky, x, y, 0.25).tensors
     for name, expected in one_by_one(model, x, y, 0.25).items():
@@ -693,7 +717,7 @@ def test_sum_is_correct_if_the_synthetic_trial_fails(generator):
 
 
 def test_the_model_is_left_as_it_was(generator):
-    model = MODELS["convolutions"][0]()
+    model = build_model("convolutions")
     before = {name: tensor.clone() for name, tensor in model.state_dict().items()}
     clipped_gradient_sum(model, functional.cross_entropy, *batch(generator), 1.0)
     assert all((tensor == before[name]).all() for name, tensor in model.state_dict().items())

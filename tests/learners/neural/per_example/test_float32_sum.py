@@ -1,6 +1,6 @@
 """When gradients are summed in float32, even an adversarial example moves the sum by at most the clip norm.
 
-`target` is the clip norm. Clipping aims lower by the fraction `SLACK`, to leave room for rounding errors.
+Clipping aims below the clip norm by the fraction `SLACK`, to leave room for rounding errors.
 """
 
 import math
@@ -14,30 +14,31 @@ from fedbucket.learners.neural.per_example.gradients import linear_gradient
 from tests.support.neural.clipped import clipped_gradient_sum
 
 
-def clip_and_add(gradients: Tensor, present: Tensor, target: float = 1.0) -> tuple[Tensor, int]:
+def clip_and_add(gradients: Tensor, present: Tensor, clip_norm: float = 1.0) -> tuple[Tensor, int]:
     """Return the clipped sum of gradients of shape (slots, 2, width), and the number that were not finite."""
     sums = {"weight": torch.zeros(gradients.shape[1:], dtype=torch.float64)}
     # With the identity matrix as its output gradient, a linear layer's weight gradient equals its input.
     product = linear_gradient("weight", None, gradients, torch.eye(2).expand(len(gradients), 2, 2))
-    return sums["weight"], float32_sum.add_clipped(sums, [product], present, target)
+    non_finite = float32_sum.add_clipped(sums, [product], present, clip_norm)
+    return sums["weight"], non_finite
 
 
-def movement(gradients: Tensor, slot: int, target: float = 1.0) -> float:
+def movement(gradients: Tensor, slot: int, clip_norm: float = 1.0) -> float:
     """Return how far the example in a slot moves the sum, as a multiple of the clip norm."""
     slots = torch.arange(len(gradients))
-    with_example, _ = clip_and_add(gradients, slots >= 0, target)
-    without_example, _ = clip_and_add(gradients, slots != slot, target)
-    return float((with_example - without_example).norm()) / target
+    with_example, _ = clip_and_add(gradients, torch.ones_like(slots, dtype=torch.bool), clip_norm)
+    without_example, _ = clip_and_add(gradients, slots != slot, clip_norm)
+    return float((with_example - without_example).norm()) / clip_norm
 
 
-@pytest.mark.parametrize("target", [2.0**-20, 1.0, 2.0**20])
+@pytest.mark.parametrize("clip_norm", [2.0**-20, 1.0, 2.0**20])
 @pytest.mark.parametrize("size", [1e-44, 1e-23, 1e-6, 1.0, 1e18, 1e20, 3e38])
-def test_any_finite_gradient_is_clipped_to_the_bound(size: float, target: float) -> None:
+def test_any_finite_gradient_is_clipped_to_the_bound(size: float, clip_norm: float) -> None:
     gradients = torch.rand(48, 2, 300, generator=torch.Generator().manual_seed(0))
     gradients[20] *= size
-    moved = movement(gradients, 20, target)
+    moved = movement(gradients, 20, clip_norm)
     assert moved <= 1
-    assert moved == pytest.approx(min(1, float(gradients[20].double().norm()) / target), abs=1e-4)
+    assert moved == pytest.approx(min(1, float(gradients[20].double().norm()) / clip_norm), abs=1e-4)
 
 
 def test_bound_holds_when_all_later_terms_round_up() -> None:
@@ -50,6 +51,7 @@ def test_bound_holds_when_all_later_terms_round_up() -> None:
 
 
 def test_norm_includes_tiny_coordinates() -> None:
+    """The square of 2⁻¹² is lost when added to 1 in float32, but two million such squares change the norm."""
     gradients = torch.full((1, 2, 2**20), 2.0**-12)
     gradients[0, 0, :64] = 1.0
     assert 0.9999 < movement(gradients, 0) <= 1
@@ -60,7 +62,7 @@ def test_non_finite_gradient_counts_like_padding(value: float) -> None:
     gradients = torch.ones(16, 2, 3)
     slots = torch.arange(16)
     gradients[3, 0, 0] = value
-    total, non_finite = clip_and_add(gradients, slots >= 0)
+    total, non_finite = clip_and_add(gradients, torch.ones_like(slots, dtype=torch.bool))
     expected, non_finite_with_padding = clip_and_add(gradients, slots != 3)
     assert torch.equal(total, expected)
     assert non_finite == 1

@@ -40,7 +40,8 @@ class Stateful(nn.Module):
         self.nested = {"inner": (Slotted(),)}
         self.weight = nn.Parameter(torch.ones(1))
         # A small frozen weight is restored from a copy. `base` is too large for that, and is watched for writes.
-        self.frozen, self.base = (nn.Parameter(torch.ones(size), requires_grad=False) for size in (1, 20_000))
+        self.frozen = nn.Parameter(torch.ones(1), requires_grad=False)
+        self.base = nn.Parameter(torch.ones(20_000), requires_grad=False)
         self.buffer = nn.Buffer(torch.ones(1))
         self.expanded = torch.ones(1).expand(3)
         self.array = np.ones(1)
@@ -54,11 +55,14 @@ class Stateful(nn.Module):
     def forward(self, x):
         if x > 0:
             self.misbehave(self)
+        # Every factor of `tensors` and `others` is 1 until `misbehave` changes it.
         tensors = self.buffer * self.frozen * self.base[7] * self.expanded[1]
         others = self.attribute * (-1) ** len(self.seen) * self.nested["inner"][0].sign * float(self.array[0])
-        return (sum(self.draw()) / 5 * tensors * others * getattr(self, "new", 1) * self.weight**2).sum()
+        mean_draw = sum(self.draw()) / 5
+        return (mean_draw * tensors * others * getattr(self, "new", 1) * self.weight**2).sum()
 
 
+# Ways in which `Stateful` can record an input in its state.
 REMEMBERS = {
     "buffer": lambda model: model.buffer.neg_(),
     "buffer in the graph": lambda model: model.buffer.mul_(-model.weight),
@@ -89,30 +93,30 @@ MISBEHAVES = REMEMBERS | {
 ROWS = [(torch.tensor([1.0 - index]), torch.zeros(1)) for index in range(40)]
 
 
-def own_output(output, _):
-    """Use the model's output as the loss."""
+def output_as_loss(output, _):
     return output
 
 
 def add_up(model, slots, rows=ROWS, saves=NO_CHECKPOINTS, own=None, seed=0):
     torch.manual_seed(seed)
-    gradients = LazyClippedGradients(model, own_output, 1.0, own)
+    gradients = LazyClippedGradients(model, output_as_loss, 1.0, own)
     return gradients(LazyRows(len(rows), rows.__getitem__, 16), slots, saves).tensors["weight"]
 
 
 def sum_neighbours(make, rows=ROWS):
     """Return the sums with and without row 0, and of that row alone."""
     slots = np.arange(len(rows))
-    return [
-        add_up(make(), np.where(is_present, slots, PADDING_SLOT), rows) for is_present in (True, slots != 0, slots == 0)
-    ]
+    whole = add_up(make(), slots, rows)
+    without = add_up(make(), np.where(slots != 0, slots, PADDING_SLOT), rows)
+    alone = add_up(make(), np.where(slots == 0, slots, PADDING_SLOT), rows)
+    return whole, without, alone
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("case", MISBEHAVES)
 def test_an_example_changes_the_sum_by_its_own_term_alone(case):
     whole, without, alone = sum_neighbours(lambda: Stateful(MISBEHAVES[case]))
-    assert without > 25  # each of the other 39 rows adds up to 1
+    assert without > 25  # each of the other 39 rows contributes between 0 and 1
     assert alone.abs() <= 1
     assert (whole - without - alone).abs() < 1e-12
 
@@ -165,9 +169,9 @@ class PausesOnce:
     def latest(self):
         return self.saved
 
-    def step_done(self, now):
+    def step_done(self, make_checkpoint):
         if self.saved is None:
-            self.saved = now()
+            self.saved = make_checkpoint()
             raise TrainingPaused("time is up")
 
 
@@ -211,7 +215,7 @@ def test_path_depends_only_on_the_shape(widths, value, weight):
     model = Widths()
     own_model = copy_trained(model)
     model.weight.data.fill_(weight)
-    chooser = PathChooser(GeneralPath(model, own_output), own_model, is_typical_length)
+    chooser = PathChooser(GeneralPath(model, output_as_loss), own_model, is_typical_length)
     paths = {width: chooser.is_vectorised((torch.full((1, width), value), torch.zeros(1))) for width in widths}
     assert paths == {1: True, 2: False, 37: False, 64: True}  # vmap fails at width 2, and 37 is not a typical length
     assert model.weight.item() == weight
@@ -250,7 +254,7 @@ def test_fixed_length_is_vectorised_only_if_correct(model, expected):
 
 
 @pytest.mark.parametrize(("pool", "expected"), [(lambda x: x.mean(1), False), (lambda x: x[:, -1], True)])
-def test_a_series_of_a_round_length_is_vectorised_and_a_bag_is_not(pool, expected):
+def test_a_series_of_typical_length_is_vectorised_and_a_bag_is_not(pool, expected):
     """A model that ignores the order of its input vectors takes a bag, whose size is assumed to vary by example."""
     general = GeneralPath(nn.Linear(3, 2), lambda output, target: functional.cross_entropy(pool(output), target))
     row = torch.zeros(1, 64, 3), torch.zeros(1).long()

@@ -85,9 +85,10 @@ def movement_of_sum():
 
 
 def movement_of_count():
+    """Compare the counts of correct predictions. All labels are 1, which `Magnifier` predicts only after a fault."""
     task = Task(Path("task.py"), SimpleNamespace())
     first, second = (
-        correct_count.count_correct(task, Magnifier(), TensorDataset(x, 1 - y), "cpu", slots)
+        correct_count.count_correct(task, Magnifier(), TensorDataset(x, torch.ones_like(y)), "cpu", slots)
         for x, y, slots in neighbours()
     )
     return abs(first - second)
@@ -113,6 +114,7 @@ def test_only_models_with_the_faulty_operation_slow_down():
 @pytest.mark.usefixtures("faulty_build")
 def test_a_fault_in_the_gradient_alone_is_found(monkeypatch):
     def exact_forward(rows):
+        """Return the exact sine, with the gradient of `faulty_sin`."""
         faulty = faulty_sin(rows)
         return rows.sin().detach() + (faulty - faulty.detach())
 
@@ -141,7 +143,7 @@ def test_gradients_are_row_independent_on_this_build(scale, monkeypatch):
 
     def record_deltas(_sums, gradients, *_):
         deltas.append(gradients[0].deltas)
-        return 0
+        return 0  # the number of non-finite gradients
 
     monkeypatch.setattr(clipped_sum, "add_clipped", record_deltas)
     torch.manual_seed(0)
@@ -149,7 +151,8 @@ def test_gradients_are_row_independent_on_this_build(scale, monkeypatch):
     x = torch.randn(ROWS, 3, 7)
     slots = in_order(ROWS)
     x[1::2] *= scale
-    for rows in (slots, np.where(slots % 2, PADDING_SLOT, slots)):
+    even_rows_only = np.where(slots % 2 == 0, slots, PADDING_SLOT)
+    for rows in (slots, even_rows_only):
         torch.manual_seed(1)
         clipped_gradient_sum(model, lambda output, _: output.sum(), x, torch.zeros(ROWS), 1.0, slots=rows)
     with_all, with_even = torch.cat(deltas).chunk(2)

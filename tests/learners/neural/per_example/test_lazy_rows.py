@@ -22,7 +22,7 @@ CLIP = 0.5
 
 
 class Text(nn.Module):
-    """Also subtracts the mean of its batch, which must not let one row affect another."""
+    """A text classifier that uses its batch's mean, so that rows would affect each other in an ordinary batch."""
 
     def __init__(self):
         super().__init__()
@@ -132,7 +132,8 @@ def test_rows_of_one_example_are_clipped_together(block, shares_passes):
         flat = torch.cat([gradient.flatten() for gradient in gradients]).double()
         expected += flat * min(1, CLIP / flat.norm())
     slots = random_slots(len(batches) + 1, 48, np.random.default_rng(0).random)
-    total = flat_sum(model, grouped(batches + patients([0])), slots, block, shares_passes)
+    with_empty_patient = batches + patients([0])
+    total = flat_sum(model, grouped(with_empty_patient), slots, block, shares_passes)
     torch.testing.assert_close(total, expected, atol=1e-4, rtol=1e-3)
 
 
@@ -151,13 +152,13 @@ def test_example_adds_only_its_own_clipped_gradient(sizes, scale, outlier, seed)
     with torch.no_grad():
         for parameter in model.parameters():
             parameter.mul_(scale)
-    batches[0][0].mul_(outlier)
+    first_images, _ = batches[0]
+    first_images.mul_(outlier)
     rows = grouped(batches)
     slots = random_slots(len(sizes), 48, np.random.default_rng(seed).random)
-    whole, without, alone = (
-        flat_sum(model, rows, np.where(is_present, slots, PADDING_SLOT), 16, shares_passes=True)
-        for is_present in (True, slots != 0, slots == 0)
-    )
+    whole = flat_sum(model, rows, slots, 16, shares_passes=True)
+    without = flat_sum(model, rows, np.where(slots != 0, slots, PADDING_SLOT), 16, shares_passes=True)
+    alone = flat_sum(model, rows, np.where(slots == 0, slots, PADDING_SLOT), 16, shares_passes=True)
     assert (whole - without).norm() <= CLIP
     assert (whole - without - alone).norm() < 1e-12
 
@@ -166,7 +167,8 @@ def test_shared_passes_keep_positions_and_use_float64(monkeypatch):
     # Each row is filled with its own index, so that it can be recognised in a pass.
     rows = [(torch.full((1, 1 + index % 8, 2), float(index)), torch.tensor([0])) for index in range(100)]
     slots = random_slots(100, 128, np.random.default_rng(0).random)
-    ((_, passes, _),) = LazyRows(100, rows.__getitem__, 16, shares_passes=True).plan_work(slots, lambda _: True)
+    (work,) = LazyRows(100, rows.__getitem__, 16, shares_passes=True).plan_work(slots, lambda _: True)
+    _, passes, _ = work
     placements = []
     for shared_pass in passes:
         for position, row in enumerate(shared_pass.slots):
@@ -175,7 +177,9 @@ def test_shared_passes_keep_positions_and_use_float64(monkeypatch):
     assert sorted(placements) == sorted((row, slot % 16) for slot, row in enumerate(slots) if row != PADDING_SLOT)
     assert len(passes) < 30  # without sharing, each of the 8 blocks would need a pass for each of up to 8 shapes
     monkeypatch.setattr(
-        float32_sum, "is_supported", lambda *_: pytest.fail("its bound needs rows to stay in their passes")
+        float32_sum,
+        "is_supported",
+        lambda *_: pytest.fail("the float32 sum's error bound does not cover shared passes"),
     )
     text_slots = slots.clip(max=39)  # texts() has only 40 rows
     assert flat_sum(Text(), texts(), text_slots, 16, shares_passes=True).any()
@@ -183,6 +187,7 @@ def test_shared_passes_keep_positions_and_use_float64(monkeypatch):
 
 def test_rows_on_the_general_path_do_not_cut_shared_passes_short():
     rows = LazyRows(96, texts(96).__getitem__, 16, shares_passes=True)
+    # The predicate selects the rows to vectorise. The other rows take the general path, one at a time.
     mixed = rows.plan_work(np.arange(96), lambda row: row[0]["tokens"].shape[1] < 3)
     # `done` is the number of slots that are finished after a portion of work.
     assert [work.done for work in mixed] == [96]

@@ -166,15 +166,15 @@ def test_optimizer_sees_only_the_noised_gradient(generator, settings, reference)
 def test_the_proximal_pull_goes_back_to_where_training_began():
     """Only step 1 has noise. The other two steps each shrink its effect by a factor 1 - learning_rate · proximal_mu."""
     model = nn.Linear(50, 1, bias=False)
-    steps = iter([1.0, 0.0, 0.0])
+    noise_by_step = iter([1.0, 0.0, 0.0])
 
-    def one_kick(count):
-        return np.full(count, next(steps))
+    def next_noise(count):
+        return np.full(count, next(noise_by_step))
 
     settings = replace(SETTINGS, steps=3, proximal_mu=0.5)
-    pulled = run(model, torch.zeros(1, 50), torch.zeros(1).long(), settings, one_kick, sample_none)
-    kick = -0.8 * 0.5 / 10  # -learning_rate · the noise's standard deviation / the expected batch size
-    assert pulled["weight"] == pytest.approx(kick * (1 - 0.8 * 0.5) ** 2, rel=1e-5)
+    pulled = run(model, torch.zeros(1, 50), torch.zeros(1).long(), settings, next_noise, sample_none)
+    first_step = -0.8 * 0.5 / 10  # -learning_rate · the noise's standard deviation / the expected batch size
+    assert pulled["weight"] == pytest.approx(first_step * (1 - 0.8 * 0.5) ** 2, rel=1e-5)
 
 
 def test_difference_equals_the_change_of_the_model(generator, normals):
@@ -226,7 +226,7 @@ def test_audited_epsilon_is_within_the_claim():
     settings = replace(SETTINGS, sampling_probability=1.0, noise_multiplier=0.5)
     x = torch.tensor([[1.0]])
     y = torch.zeros(1)
-    own_model = OwnModel()  # so that the path is chosen once
+    own_model = OwnModel()  # shared by all trials, so that the check for vectorisation runs only once
 
     def weight_after(canary_present):
         model = nn.Linear(1, 1, bias=False)

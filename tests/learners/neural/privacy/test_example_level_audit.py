@@ -30,7 +30,8 @@ CLIP = 0.1
 EPSILON = 10.0  # for all rounds together; this is μ = 2 in Gaussian DP, where an audit with few runs has the most power
 DELTA = 1e-5
 # The row that the attacker tries to detect: a mislabelled outlier, whose gradient is always clipped.
-CANARY = np.array([3.0, -3.0], np.float32), 1
+CANARY_INPUTS = np.array([3.0, -3.0], np.float32)
+CANARY_LABEL = 1
 
 
 def rows(canary_present: bool) -> tuple[NDArray[np.float32], NDArray[np.int64]]:
@@ -38,7 +39,7 @@ def rows(canary_present: bool) -> tuple[NDArray[np.float32], NDArray[np.int64]]:
     inputs = generator.standard_normal((ROWS - 1, 2)).astype(np.float32)
     targets = generator.integers(3, size=ROWS - 1)
     if canary_present:
-        return np.vstack([inputs, CANARY[0]]), np.append(targets, CANARY[1])
+        return np.vstack([inputs, CANARY_INPUTS]), np.append(targets, CANARY_LABEL)
     return inputs, targets
 
 
@@ -105,23 +106,24 @@ def score(federation: PrivateFederation) -> float:
     total = 0.0
     models = [layout.load(model) for model in federation.models]
     for round_, model in enumerate(models[:-1]):
-        canary = step(model, CANARY[0][None], np.array([CANARY[1]]))
+        canary = step(model, CANARY_INPUTS[None], np.array([CANARY_LABEL]))
         assert np.linalg.norm(canary) == pytest.approx(RATE * CLIP / ROWS)
         # The midpoint between the expected uploads with and without the canary.
-        expected = flat(model) + step(model, *others) + canary / 2
-        total += float((flat(federation.update("alder", round_)[0]) - expected) @ canary)
+        midpoint = flat(model) + step(model, *others) + canary / 2
+        uploaded_weights = federation.update("alder", round_)[0]
+        total += float((flat(uploaded_weights) - midpoint) @ canary)
     assert federation.statement("alder", ROUNDS - 1)["epsilon_federation"] == pytest.approx(EPSILON, rel=1e-6)
     return total
 
 
-def assert_honest(audit_result: AuditResult, least: float) -> None:
+def assert_near_claim(audit_result: AuditResult, least: float) -> None:
     """Assert that the audited ε is within the claim, and above the fraction `least` of it, so the audit has power."""
     assert least * EPSILON < audit_result.epsilon <= EPSILON, audit_result
 
 
 @pytest.mark.slow
 def test_a_federation_is_audited_below_what_it_claims(tmp_path: Path):
-    assert_honest(audit(game(tmp_path, seed=1), trials=120, delta=DELTA), least=0.2)
+    assert_near_claim(audit(game(tmp_path, seed=1), trials=120, delta=DELTA), least=0.2)
 
 
 @pytest.mark.lengthy
@@ -133,4 +135,4 @@ def test_audit_detects_a_halved_sensitivity(tmp_path: Path, monkeypatch: pytest.
 
 @pytest.mark.slow
 def test_a_federation_is_audited_just_below_what_it_claims(tmp_path: Path):
-    assert_honest(audit(game(tmp_path, seed=3), trials=1500, delta=DELTA), least=0.75)
+    assert_near_claim(audit(game(tmp_path, seed=3), trials=1500, delta=DELTA), least=0.75)

@@ -111,14 +111,29 @@ def make_data(kind, rows=ROWS, canary=CANARY, **own_functions):
     return make_task(**functions | own_functions), dataset
 
 
+def assert_took_path(own_model, path):
+    was_vectorised = all(own_model.verdicts.values())
+    if path == "general":
+        assert not was_vectorised
+    else:
+        assert was_vectorised
+
+
 def take_one_step(*arguments, own):
     step = partial(one_step, learning_rate=ROWS, clip_norm=1.0, declared_examples=ROWS, micro_batch=16)
     return step(*arguments, slots=np.arange(ROWS), own=own)
 
 
 def take_dp_sgd_steps(*arguments, own):
-    # The clip norm, the noise multiplier and the sampling probability are all 1.
-    settings = DpSgd(1.0, 1.0, 1.0, STEPS, learning_rate=ROWS / STEPS, declared_examples=ROWS, micro_batch=16)
+    settings = DpSgd(
+        clip_norm=1.0,
+        noise_multiplier=1.0,
+        sampling_probability=1.0,
+        steps=STEPS,
+        learning_rate=ROWS / STEPS,
+        declared_examples=ROWS,
+        micro_batch=16,
+    )
     return dp_sgd(*arguments, settings, normals=np.zeros, uniforms=np.zeros, own=own)
 
 
@@ -137,13 +152,14 @@ def test_one_row_moves_a_step_by_one_clip_norm(memory, path, data_set, train):
     # The learning rate cancels the division by ROWS, so the difference is minus the canary's clipped gradient.
     assert difference["layer.weight"].ravel() == pytest.approx([-1, 0], abs=0.01)
     assert model.calls == 0
-    assert all(own_model.verdicts.values()) == (path != "general")  # the intended path was taken
+    assert_took_path(own_model, path)
 
 
 @pytest.mark.parametrize("data_set", DATA_SETS)
 @pytest.mark.parametrize("path", ["tapped", "general"])
 @pytest.mark.parametrize("memory", MEMORIES)
 def test_one_row_changes_no_other_answer_of_a_noised_accuracy(memory, path, data_set):
+    """Every prediction is correct, unless the model remembers the canary and subtracts it from later rows."""
     task, dataset = make_data(data_set, rows=448, canary=300)
     model = Remembering(MEMORIES[memory], path)
     assert count_correct(task, model, dataset, "cpu", np.arange(448)) == 448
@@ -164,7 +180,7 @@ def test_a_loss_remembers_no_row(kind, path, data_set, train):
     assert difference["layer.weight"].ravel() == pytest.approx([-1, 0], abs=0.01)
     assert loss.calls == 0
     assert loss.mean == 0
-    assert all(own_model.verdicts.values()) == (path != "general")
+    assert_took_path(own_model, path)
 
 
 def make_linear_task(loss):
@@ -186,6 +202,7 @@ def test_a_loss_keeps_its_state_without_privacy():
 
 
 def test_restoring_a_loss_skips_its_connection(tmp_path):
+    """A loss object may refer to the study's connection, whose state must not be rolled back with the loss's state."""
     model = nn.Linear(4, 2)
     fedbucket.new_from_model(tmp_path / "loop", model, EXAMPLES, rounds=2)
     federation = Federation(tmp_path)

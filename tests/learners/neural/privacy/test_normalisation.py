@@ -43,6 +43,11 @@ def pretrained():
     return layer
 
 
+def measure_spectral_norm(layer):
+    """Return the largest singular value of the matrix that a linear layer without a bias applies."""
+    return torch.linalg.matrix_norm(layer(torch.eye(8)), ord=2).item()
+
+
 def treatments(model):
     """Count a model file's batch norms by treatment: replaced by GroupNorm ("group"), or fixed ("stored")."""
     return count_treatments(layout.load(model), keeps_statistics=True)
@@ -153,7 +158,7 @@ def test_converted_layer_keeps_its_other_behaviour(layer, expected):
 @pytest.mark.lengthy
 def test_a_loaded_layer_has_the_spectral_norm_one(norm, privacy):
     module = train_rounds(task_with(lambda: norm(nn.Linear(8, 8, bias=False))), study(privacy)).eval()
-    assert torch.linalg.matrix_norm(module[1](torch.eye(8)), 2).item() == pytest.approx(1, abs=1e-3)
+    assert measure_spectral_norm(module[1]) == pytest.approx(1, abs=1e-3)
 
 
 @pytest.mark.parametrize("norm", SPECTRAL_NORMS)
@@ -166,7 +171,8 @@ def test_spectral_vectors_are_recomputed_on_loading(norm):
     }
     module = task.model(1)
     load_into(module, layout.dump(stale, {}))
-    assert torch.linalg.matrix_norm(module.eval()[1](torch.eye(8)), 2).item() == pytest.approx(1, abs=1e-3)
+    assert measure_spectral_norm(module.eval()[1]) == pytest.approx(1, abs=1e-3)
+    # A model file leaves out the singular vectors, so torch's own loader refuses it.
     with pytest.raises(RuntimeError, match="Missing key"):
         module.load_state_dict(load(initial_model(task, study("example"))))
 
@@ -176,7 +182,7 @@ class Centred(nn.Module):
         super().__init__()
         self.centre = nn.Buffer(torch.zeros(8))
         self.constant = nn.Buffer(torch.ones(8))
-        self.layer = SPECTRAL_NORMS[1](nn.Linear(8, 8))
+        self.layer = nn.utils.parametrizations.spectral_norm(nn.Linear(8, 8))
 
     def forward(self, x):
         if self.training:
@@ -187,7 +193,10 @@ class Centred(nn.Module):
 @pytest.mark.parametrize("privacy", ["example", "client", "none"])
 def test_the_preflight_names_the_buffers_whose_changes_are_lost(privacy):
     notes = str(trainer(task_with(Centred), study(privacy)).run_preflight(study(privacy)))
-    assert ("privacy: 1.centre." in notes) == (privacy != "none")
+    if privacy == "none":
+        assert "privacy: 1.centre." not in notes
+    else:
+        assert "privacy: 1.centre." in notes
 
 
 @pytest.mark.parametrize(
@@ -201,6 +210,8 @@ def test_the_preflight_names_the_buffers_whose_changes_are_lost(privacy):
     ],
 )
 def test_the_preflight_warns_of_inputs_that_stay_unscaled(position, privacy, choice, variance, warns):
+    """Under DP, a batch norm on the inputs cannot learn their scale. A stored variance of 2 marks it as pretrained."""
+
     def model():
         layer = nn.BatchNorm1d(4)
         layer.running_var.fill_(variance)
@@ -215,7 +226,8 @@ COUNTING_MODEL = """
 
 class Counting(torch.nn.Linear):
     def forward(self, x):
-        self.calls += self.training
+        if self.training:
+            self.calls += 1
         return super().forward(x)
 
 def model():
@@ -264,7 +276,10 @@ def test_run_reports_the_conversion_and_loading_needs_it(tmp_path, monkeypatch, 
     assert "replaced by GroupNorm" in (tmp_path / run.place / "report.html").read_text()
     file = tmp_path / run.place / "model.safetensors"
     rows = torch.tensor(np.loadtxt("study/data/test.csv", delimiter=",", skiprows=1, dtype="f"))
-    accuracy = (fedbucket.load(file, task)(rows[:, :8]).argmax(1) == rows[:, 8]).double().mean().item()
+    module = fedbucket.load(file, task)
+    inputs = rows[:, :8]
+    labels = rows[:, 8]
+    accuracy = (module(inputs).argmax(1) == labels).double().mean().item()
     assert accuracy == pytest.approx(run.summary["metrics"]["federated"]["accuracy"])
     with pytest.raises(RuntimeError, match=GROUPS):
         load_task(task).model(0).load_state_dict(load(file.read_bytes()))

@@ -108,7 +108,8 @@ def start(prepared, **changes):
 
 @pytest.mark.parametrize("fields", [GLM, SURVIVAL])
 def test_the_default_adjusts_for_site_and_older_members_can_run_it(fields):
-    adjusted, declined = (prepare(simulate(), **fields, site_effects=choice) for choice in (None, False))
+    adjusted = prepare(simulate(), **fields, site_effects=None)
+    declined = prepare(simulate(), **fields, site_effects=False)
     adjusted_result = fit(adjusted)
     confounded_result = fit(declined)
     adjusted_ratio = read_data(adjusted_result, "coefficients").ratio["treated: 1"]
@@ -153,7 +154,7 @@ def test_pilot_draft_gets_site_effects_if_affordable():
 
 
 @pytest.mark.parametrize("choice", [True, False])
-def test_a_draft_without_the_default_keeps_its_choice(choice):
+def test_explicit_choice_of_site_effects_survives_a_low_budget(choice):
     plan = start(prepare(simulate(100), **GLM, site_effects=choice), **{"privacy.epsilon": 0.1})
     assert bool(plan.settings.table.glm.site_effects) == choice
 
@@ -203,7 +204,7 @@ def test_private_fit_withholds_the_site_level_term():
 def test_per_site_estimates_and_their_summary_equal_statsmodels(family):
     frame = simulate(200)
     # Site c gets the opposite effect, for heterogeneity. Site d treats everyone, so it has no estimate of its own.
-    frame.loc[frame.site == "c", "treated"] ^= 1
+    frame.loc[frame.site == "c", "treated"] = 1 - frame.treated
     prepared = prepare(
         pd.concat([frame, frame.tail(50).assign(site="d", treated=1)]), **FAMILIES[family], private=False, per_site=True
     )
@@ -219,7 +220,8 @@ def test_per_site_estimates_and_their_summary_equal_statsmodels(family):
     wider_interval = max(plain_interval, hartung_knapp_interval, key=np.ptp)
     assert (summary.low, summary.high) == pytest.approx(wider_interval, rel=1e-4)
     (forest,) = (table for table in result.list_tables() if table.name == "by-site")
-    assert forest.rows[4].cells[0] == "not fitted: constant or collinear"
+    site_d_row = forest.rows[4]
+    assert site_d_row.cells[0] == "not fitted: constant or collinear"
     assert "whole fit" in read_notices(prepared, "per-site")
 
 
@@ -232,6 +234,7 @@ def test_random_effects_interval_covers_the_mean_effect():
     [(True, True, False), (True, False, False), (False, True, False), (False, False, True)],
 )
 def test_when_site_effects_count_as_weaker_protection(was_per_site, is_private, is_weaker):
+    """Exact site effects reveal figures per site. That weakens protection unless the earlier study did so too."""
     earlier = prepare(simulate(100), **SURVIVAL, private=False, per_site=was_per_site)
     later = prepare(simulate(100), **GLM, private=is_private, site_effects=True)
     assert bool(list_weakenings(earlier.settings, later.settings)) == is_weaker
@@ -239,6 +242,7 @@ def test_when_site_effects_count_as_weaker_protection(was_per_site, is_private, 
 
 def test_only_separation_in_the_main_input_drops_a_site():
     frame = simulate(300).assign(rare=lambda rows: (rows.index % 20 == 0).astype(int))
+    # A group without deaths causes separation: in the main input at site a, and in a covariate at site b.
     frame.loc[frame.eval("(site == 'a' and treated == 1) or (site == 'b' and rare == 1)"), "died"] = 0
     prepared = prepare(frame, **GLM | {"inputs": ["treated", "age", "rare"]}, private=False, per_site=True)
     by_site = read_data(fit(prepared), "by-site")
@@ -249,7 +253,8 @@ def test_only_separation_in_the_main_input_drops_a_site():
 
 def test_per_site_study_runs_verifies_and_obeys_min_rows():
     frame = simulate(100)
-    prepare(frame.assign(age=frame.age.where(frame.site != "c")), **GLM, private=False, per_site=True).trial.write()
+    frame.loc[frame.site == "c", "age"] = np.nan
+    prepare(frame, **GLM, private=False, per_site=True).trial.write()
     result = read_result(json.loads(run("run", "study/federation.toml", "--json").stdout))
     assert "sites (a and b)" in result.methods[0]
     assert "33" in read_notices(result, "rows-left-out")  # per cent: all rows of site c lack an age
@@ -288,7 +293,8 @@ def test_survival_result_has_ratio_medians_and_horizon():
     prepared = prepare(frame, **SURVIVAL, private=False, horizon=1000)
     result = fit(prepared)
     grid = prepared.settings.table.survival.grid
-    assert result.answer.key.startswith(f"{np.exp(fit_reference('cox', frame)[0]):.2f}")
+    log_hazard_ratio, _ = fit_reference("cox", frame)
+    assert result.answer.key.startswith(f"{np.exp(log_hazard_ratio):.2f}")
     assert "stratified by site" in result.answer.after
     assert result.context[0].startswith("At 1000 days, unadjusted")
     assert {365, 730} < set(grid)

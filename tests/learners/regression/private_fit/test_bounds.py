@@ -19,18 +19,20 @@ from tests.support.data.tables import NUMERIC, table_of
 from tests.support.learners.regression import with_regression_changes, with_target_range
 from tests.support.learners.sensitivity import INPUTS, largest_moves
 
-PAIRS = {"interactions": [["free", "ward"], ["free", "agreed"]]}
+INTERACTIONS = {"interactions": [["free", "ward"], ["free", "agreed"]]}
 CURVES = {"time": "years", "event": "1", "grid": [20, 40, 70], "group": "ward"}
+TINY = 5e-324  # the smallest positive float
+HUGE = 1.7e308  # nearly the largest float
 
 
-TIMED = INPUTS | {"years": NUMERIC}
+INPUTS_WITH_TIME = INPUTS | {"years": NUMERIC}
 TABLES = {
-    "binomial": table_of(INPUTS, model="glm", glm={"family": "binomial"} | PAIRS),
-    "gaussian": with_target_range(table_of(INPUTS, 0, model="glm", glm={"family": "gaussian"}), 10, 90),
+    "binomial": table_of(INPUTS, model="glm", glm={"family": "binomial"} | INTERACTIONS),
+    "gaussian": with_target_range(table_of(INPUTS, classes=0, model="glm", glm={"family": "gaussian"}), 10, 90),
     "poisson": with_target_range(
-        table_of(TIMED, 0, model="glm", glm={"family": "poisson", "exposure": "years"}), 0, 90
+        table_of(INPUTS_WITH_TIME, classes=0, model="glm", glm={"family": "poisson", "exposure": "years"}), 0, 90
     ),
-    "survival": table_of(TIMED, model="survival", survival=CURVES | PAIRS),
+    "survival": table_of(INPUTS_WITH_TIME, model="survival", survival=CURVES | INTERACTIONS),
 }
 
 
@@ -58,17 +60,17 @@ def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
 @pytest.mark.parametrize("name", ["binomial", "gaussian", "poisson"])
 def test_search_detects_weights_that_ignore_the_response(name, monkeypatch):
     monkeypatch.setattr(PrivateSums, "largest_residual", lambda _, mean: np.full(len(mean), 0.01))
-    assert largest_moves(learner_of(name), 6).max() > 1.2
+    assert largest_moves(learner_of(name), probes=6).max() > 1.2
 
 
 def test_search_detects_unbounded_information(monkeypatch):
     monkeypatch.setattr(_Rows, "traces", lambda rows: np.zeros(len(rows.weights)))
-    assert largest_moves(learner_of("gaussian 2"), 6).max() > 1.2
+    assert largest_moves(learner_of("gaussian 2"), probes=6).max() > 1.2
 
 
 @pytest.mark.parametrize("name", ["binomial 2", "poisson 2", "poisson 3", "survival 2"])
 def test_person_bound_holds_across_chunks(name, monkeypatch):
-    monkeypatch.setattr(Columns.chunks, "__defaults__", (25,))  # so that the 40 rows of person 0 span several chunks
+    monkeypatch.setattr(Columns.chunks, "__defaults__", (25,))  # chunks of 25 rows split the 40 rows of person 0
     learner = learner_of(name)
     generator = np.random.default_rng(0)
     moves = []
@@ -77,9 +79,9 @@ def test_person_bound_holds_across_chunks(name, monkeypatch):
             persons = generator.permutation(np.append(np.zeros(40, int), generator.integers(1, 20, 40)))
             rows = generate_rows(TABLES[name], len(persons), generator, extreme=generator.choice([0, 0.1]))
             rows = replace(rows, persons=persons, weights=person_weights(persons))
-            with_person, without = (
-                learner.row_sum(round_, state, Split(part, part)) for part in (rows, rows.take(persons > 0))
-            )
+            others = rows.take(persons != 0)
+            with_person = learner.row_sum(round_, state, Split(rows, rows))
+            without = learner.row_sum(round_, state, Split(others, others))
             moves.append(np.linalg.norm(with_person - without))
     assert 0.9 < np.max(moves) <= 1
 
@@ -88,21 +90,15 @@ def test_person_bound_holds_across_chunks(name, monkeypatch):
 @pytest.mark.parametrize(
     "table",
     [
-        *(
-            with_regression_changes(TABLES["survival"], grid=grid)
-            for grid in [(1e-300,), (5e-324, 1.0), (1e-300, 1.7e308)]
-        ),
-        *(with_target_range(TABLES["poisson"], 0, high) for high in (5e-324, 1.7e308)),
-        *(
-            with_target_range(TABLES["gaussian"], *ends)
-            for ends in [(0, 5e-324), (-1.7e308, 1.7e308), (1e308, 1.7e308)]
-        ),
+        *(with_regression_changes(TABLES["survival"], grid=grid) for grid in [(1e-300,), (TINY, 1.0), (1e-300, HUGE)]),
+        *(with_target_range(TABLES["poisson"], 0, high) for high in (TINY, HUGE)),
+        *(with_target_range(TABLES["gaussian"], *ends) for ends in [(0, TINY), (-HUGE, HUGE), (1e308, HUGE)]),
     ],
 )
 def test_extreme_settings_keep_the_bound(table, version):
     table = with_regression_changes(table, version=version)
     learner = choose_method(StudyParameters(table, rounds=6, rows=2000, noise_sd=2.0))
-    assert (largest_moves(learner, 2) <= 1).all()
+    assert (largest_moves(learner, probes=2) <= 1).all()
 
 
 @pytest.mark.parametrize("noise_sd", [0.0, 2.0])

@@ -23,7 +23,9 @@ def stays(family, version):
     emergency = np.arange(1500) % 16 == 0
     log_days = random.normal(2, np.where(emergency, 1.2, 0.5))
     days = np.minimum(np.round(np.exp(log_days)), 120)
-    table = table_of({"emergency": FLAG, "insured": FLAG}, 0, model="glm", glm={"family": family, "version": version})
+    table = table_of(
+        {"emergency": FLAG, "insured": FLAG}, classes=0, model="glm", glm={"family": family, "version": version}
+    )
     rows = columns_of(emergency=emergency, insured=random.integers(2, size=1500), y=days)
     return with_target_range(table, 0, 120), [rows]
 
@@ -31,16 +33,19 @@ def stays(family, version):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("family", ["gaussian", "poisson"])
 def test_version_3_covers_the_effect_that_version_2_misses(family):
-    assert measure_coverage(*stays(family, 2), NOISE, studies=10).by_term()["emergency: 1"] <= 0.6
-    assert measure_coverage(*stays(family, 3), NOISE, studies=20).by_term()["emergency: 1"] >= 0.85
+    assert measure_coverage(*stays(family, version=2), NOISE, studies=10).by_term()["emergency: 1"] <= 0.6
+    assert measure_coverage(*stays(family, version=3), NOISE, studies=20).by_term()["emergency: 1"] >= 0.85
 
 
 @pytest.mark.lengthy
 def test_zero_inflated_outcome_is_covered():
     random = np.random.default_rng(0)
     keen = random.random(700) < 0.4
-    trips = np.minimum(keen * np.round(random.lognormal(1, 1.2, 700)), 90)
-    table = with_target_range(table_of({"keen": FLAG}, 0, model="glm", glm={"family": "gaussian", "version": 3}), 0, 90)
+    trips = np.minimum(np.round(random.lognormal(1, 1.2, 700)), 90)
+    trips[~keen] = 0
+    table = with_target_range(
+        table_of({"keen": FLAG}, classes=0, model="glm", glm={"family": "gaussian", "version": 3}), 0, 90
+    )
     coverage = measure_coverage(
         table, [columns_of(keen=keen, y=trips)], total_noise(1.0, masked=False, clients=2), studies=20
     )
@@ -55,7 +60,7 @@ def test_rare_costs_are_not_clipped_away():
     amounts = np.minimum(random.lognormal(2, 0.5, 2500), 30)
     costs = np.where(has_costs, amounts, 0.0)
     table = with_target_range(
-        table_of({"frail": FLAG}, 0, model="glm", glm={"family": "gaussian", "version": 3}), 0, 30
+        table_of({"frail": FLAG}, classes=0, model="glm", glm={"family": "gaussian", "version": 3}), 0, 30
     )
     assert measure_coverage(table, [columns_of(frail=frail, y=costs)], NOISE, studies=20).by_term()["frail: 1"] >= 0.85
 
@@ -67,7 +72,7 @@ def test_interval_allows_for_outliers_hidden_by_noise():
     visits = random.poisson(3, 4000).astype(float)
     visits[[0, 2]] = 500
     table = with_target_range(
-        table_of({"treated": FLAG}, 0, model="glm", glm={"family": "poisson", "version": 3}), 0, 500
+        table_of({"treated": FLAG}, classes=0, model="glm", glm={"family": "poisson", "version": 3}), 0, 500
     )
     coverage = measure_coverage(
         table, [columns_of(treated=treated, y=visits)], total_noise(4.0, masked=False, clients=3), studies=20
@@ -77,13 +82,14 @@ def test_interval_allows_for_outliers_hidden_by_noise():
 
 @pytest.mark.parametrize(("share", "is_given"), [(1.0, True), (0.2, False)])
 def test_low_measured_information_withholds_intervals(share, is_given):
-    table, (rows,) = stays("gaussian", 3)
+    table, (rows,) = stays("gaussian", version=3)
     state = fit(table, rows).state
     sums = ClippedSums(Design(table))
     solution = ClippedNewton(sums, NOISE).solve(state)
     # "late.information" is the information matrix that the late fitting rounds have measured.
     conclusion = conclude(sums, {**state, "late.information": share * state["late.information"]}, solution)
-    assert list(conclusion["model.withheld"] == Withheld.GIVEN) == [is_given] * 3
+    has_interval = conclusion["model.withheld"] == Withheld.GIVEN
+    assert has_interval.tolist() == [is_given] * 3  # the intercept and the two inputs
 
 
 @pytest.mark.parametrize(("version", "warns"), [(2, True), (3, False)])

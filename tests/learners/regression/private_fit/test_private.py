@@ -58,7 +58,9 @@ def test_low_noise_fit_matches_the_pooled_fit(kind):
     ridge = 30.0 if kind == "binomial" else 0.0
     table = simulated_table(kind, public_scales=False, interactions=[["age", "sex"]], ridge=ridge)
     rows = simulate_rows(kind, 3000, np.random.default_rng(0))[0]
-    pairs = zip(estimate(fit(table, rows, 0.01)).coefficients, fit_pooled(table, [rows]).coefficients, strict=True)
+    pairs = zip(
+        estimate(fit(table, rows, noise_sd=0.01)).coefficients, fit_pooled(table, [rows]).coefficients, strict=True
+    )
     for private, pooled in pairs:
         assert private.estimate == pytest.approx(pooled.estimate, abs=0.7 * pooled.standard_error), pooled.term
         assert private.standard_error == pytest.approx(pooled.standard_error, rel=0.15), pooled.term
@@ -70,7 +72,9 @@ def test_persons_count_by_their_rows_and_errors_are_clustered():
     persons = np.repeat(np.arange(len(rows)), sizes)
     rows = replace(rows.take(persons), persons=persons, weights=person_weights(persons))
     table = table.model_copy(update={"person": "id"})
-    pairs = zip(estimate(fit(table, rows, 0.01)).coefficients, fit_pooled(table, [rows]).coefficients, strict=True)
+    pairs = zip(
+        estimate(fit(table, rows, noise_sd=0.01)).coefficients, fit_pooled(table, [rows]).coefficients, strict=True
+    )
     for private, pooled in pairs:
         assert private.estimate == pytest.approx(pooled.estimate, abs=0.3 * pooled.standard_error)
         assert private.standard_error == pytest.approx(pooled.standard_error, rel=0.1)
@@ -97,10 +101,16 @@ def test_reference_level_with_three_events_gets_no_interval():
     died = np.where(order < 700, order < 3, order % 20 == 0)
     rows = replace(rows, values={**rows.values, "treated": treated.astype(int), "y": died.astype(int)})
     coverage = measure_coverage(table, [rows], NOISE, studies=25)
-    assert coverage.is_given.sum(axis=0)[1:].tolist() == [25, 0]  # studies with an interval for `marker`, `treated`
+    _, marker_intervals, treated_intervals = coverage.is_given.sum(axis=0)
+    assert marker_intervals == 25
+    assert treated_intervals == 0
 
 
-@pytest.mark.parametrize("marker", [lambda x: 2015 + np.round(3 * np.log(x)), lambda x: 5e3 * x * (x > 1.5)])
+@pytest.mark.parametrize(
+    "marker",
+    [lambda x: 2015 + np.round(3 * np.log(x)), lambda x: np.where(x > 1.5, 5e3 * x, 0.0)],
+    ids=["years", "sparse"],
+)
 def test_calendar_years_and_sparse_columns_get_intervals(marker):
     table, rows = make_misspecified("binomial", 8000, spread=0.4)
     rows = replace(rows, values={**rows.values, "marker": marker(rows.values["marker"])})
@@ -137,8 +147,9 @@ def test_the_predicted_risk_matches_the_true_one():
 
 @pytest.mark.parametrize(("void", "is_given"), [((3,), True), ((18, 28), True), (range(23, 29), False)])
 def test_a_few_void_rounds_cost_no_interval_and_many_do(void, is_given):
+    """`void` lists the rounds that end without a total."""
     table, rows = make_misspecified("binomial", spread=0.3)
-    learner = choose_method(StudyParameters(table, 25, len(rows), NOISE))
+    learner = choose_method(StudyParameters(table, rounds=25, rows=len(rows), noise_sd=NOISE))
     random = np.random.default_rng(0)
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
@@ -159,8 +170,9 @@ def test_a_few_void_rounds_cost_no_interval_and_many_do(void, is_given):
     [(1, 3000, True), (1, 4000, True), (2, 4000, True), (2, 3000, False), (2, 4000, False)],
 )
 def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_person, first_rows, has_gaps):
+    """The rounds for ranges and totals see only `first_rows` of the 4,000 rows. Later rounds see all of them."""
     table, rows = make_misspecified(kind, 4000)
-    table = table.model_copy(update={"method": 2})
+    table = table.model_copy(update={"method": 2})  # method 2 counts the rows that are used and left out
     random = np.random.default_rng(0)
     if has_gaps:
         rows.values["marker"][::3] = np.nan
@@ -168,7 +180,7 @@ def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_perso
         table = table.model_copy(update={"person": "id"})
         persons = np.arange(len(rows)) // rows_per_person
         rows = replace(rows, persons=persons, weights=person_weights(persons))
-    study = StudyParameters(table, 10, 4000, NOISE)
+    study = StudyParameters(table, rounds=10, rows=4000, noise_sd=NOISE)
     learner = learner_for(study)
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
@@ -185,6 +197,7 @@ def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_perso
     warns_of_outcome = any("outcome was counted in" in note for note in notes)
     if table.person:
         assert not warns_of_rows
+        # The warning compares the persons counted for the outcome with those fitted, so missing inputs trigger it too.
         assert warns_of_outcome == (has_grown or has_gaps)
     else:
         assert warns_of_rows == has_grown
@@ -192,11 +205,11 @@ def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_perso
 
 
 @pytest.mark.parametrize("kind", ["binomial", "poisson", "survival"])
-def test_the_stated_noise_of_the_cases_is_their_spread(kind):
+def test_stated_noise_of_the_event_count_matches_its_spread(kind):
     table = simulated_table(kind)
     random = np.random.default_rng(0)
     rows = simulate_rows(kind, 500, random)[0]
-    study = StudyParameters(table, 25, 500, NOISE)
+    study = StudyParameters(table, rounds=25, rows=500, noise_sd=NOISE)
     learner = learner_for(study)
     state = learner.initial_state()
     sd = study.noise_at(learner.plan[0].share)
