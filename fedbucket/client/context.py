@@ -56,7 +56,7 @@ class Client:
     Attributes:
         settings: the client's own settings.
         open_parent: returns the parent bucket of an agreement.
-        inbox: the client's bucket for tickets; None if it has no inbox.
+        inbox: the client's bucket for tickets, which announce open rounds; None if it has no inbox.
         state: the client's private state.
         learn: the local training.
         normals: draws standard normal values for the noise; `client.privacy.noise.system_normals` in production.
@@ -70,9 +70,10 @@ class Client:
         has_external_weights: whether `learn` returns weights from the user's own training loop. If True, the client
             trains only for federations with `trainer = "external"`. If False, it trains only for the others.
         downloaded_model: the round's global model, if the caller has read it already.
-        on_release: called after this process has stored a round's release; not if another process stored it first.
+        on_release: called after this process has stored a round's update (its release) in private state. It is not
+            called if another process stored the update first.
         contents: a cache of the small objects that this instance has read or written.
-        models: finds the newest model for a sweep.
+        models: finds the newest model for a sweep, the periodic check for unanswered rounds.
     """
 
     settings: ClientSettings

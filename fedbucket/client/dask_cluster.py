@@ -54,12 +54,14 @@ class Cluster:
     def __init__(self, settings: DaskSettings, folder: Path, scratch: Path) -> None:
         self._settings = settings
         with self._explaining_failures(), ExitStack() as stack:
-            address: Any = settings.scheduler or stack.enter_context(_start_workers(settings, scratch))
+            scheduler: Any = settings.scheduler  # Dask's `Client` takes an address or a local cluster
+            if not scheduler:
+                scheduler = stack.enter_context(_start_workers(settings, scratch))
             security = None
             if settings.uses_tls:
                 security = _read_security(settings, folder)
             self.client = Client(
-                address, security=security, timeout=settings.timeout, set_as_default=False, direct_to_workers=False
+                scheduler, security=security, timeout=settings.timeout, set_as_default=False, direct_to_workers=False
             )
             stack.callback(self.client.close)
             self._resources = stack.pop_all()
@@ -73,7 +75,7 @@ class Cluster:
     def map(self, function: Callable[[Item], Result], items: Sequence[Item]) -> Iterator[Result]:
         """Yield one result per item, in order. Dask repeats a lost worker's tasks. Any other failure raises."""
         with self._explaining_failures():
-            workers = self._check_workers()
+            threads_by_address = self._check_workers()
             software = describe_software()
             # Without TLS, restrict tasks to the hosts that were just checked. A worker that joins later from another
             # machine would send its sums unencrypted. Our own local cluster (no `scheduler`) always uses TLS.
@@ -81,13 +83,13 @@ class Cluster:
             if is_encrypted:
                 hosts = None
             else:
-                hosts = list({urlsplit(address).hostname for address in workers})
+                hosts = list({urlsplit(address).hostname for address in threads_by_address})
 
             # A lazy generator: each task is submitted only when it is taken from here.
             futures = (
                 self.client.submit(run_task, software, function, item, pure=False, workers=hosts) for item in items
             )
-            max_pending = _TASKS_PER_THREAD * sum(workers.values())
+            max_pending = _TASKS_PER_THREAD * sum(threads_by_address.values())
             pending = deque(islice(futures, max_pending))
             while pending:
                 result = self._wait_for(pending.popleft())
@@ -107,6 +109,7 @@ class Cluster:
                     f"--host {_LOOPBACK}"
                 )
 
+        # Each worker returns its version, or the exception that it met instead.
         versions = self.client.run(resolve_name, "fedbucket:__version__", on_error="return")
         for address, version in versions.items():
             has_died = isinstance(version, OSError)
@@ -139,7 +142,7 @@ class Cluster:
             try:
                 return future.result(timeout=self._settings.timeout)
             except TimeoutError:
-                if future.done():
+                if future.done():  # the task has just finished, or has itself raised the TimeoutError
                     return future.result()
                 self._check_workers()
 

@@ -93,6 +93,7 @@ def find_query_digest(folder: Path, data: str, identities: Sequence[Identity] = 
         objects = list_objects(store, name)
     except NotFound:
         return None
+    # A single object is examined whatever its suffix. Under a prefix, only the Parquet files are.
     candidates = [info for info in objects.values() if info.key == name or info.key.lower().endswith(_PARQUET)]
     return combine_digests({read_object_digest(store, info) for info in candidates})
 
@@ -124,7 +125,8 @@ def fetch(store: Store, name: str, cache: Path) -> Path:
     copy = mirror(store, name, objects, cache)
     is_single_object = any(info.key == name for info in objects.values())
     if is_single_object:
-        return copy / next(iter(objects))
+        file_name = next(iter(objects))
+        return copy / file_name
     return copy
 
 
@@ -289,17 +291,17 @@ def _is_in_versioned_table(store: Store, name: str) -> bool:
     """
     parts = name.strip("/").split("/")
 
-    def list_sibling(folder: str) -> Iterator[ObjectInfo]:
-        return store.list("/".join([*parts, folder]) + "/")
+    def list_folder(*path: str) -> Iterator[ObjectInfo]:
+        return store.list("/".join(path) + "/")
 
     # Walk up through the partition folders, such as year=2024, and through Iceberg's folder "data".
     while parts and ("=" in parts[-1] or parts[-1] == "data"):
-        folder = parts.pop()
+        folder = parts.pop()  # `parts` is now the path of this folder's parent
         with suppress(AccessDenied):
             if folder == "data":
-                has_log = any(info.key.endswith(".metadata.json") for info in list_sibling("metadata"))
+                has_log = any(info.key.endswith(".metadata.json") for info in list_folder(*parts, "metadata"))
             else:
-                has_log = any(any(list_sibling(log_folder)) for log_folder in LOG_FOLDERS)
+                has_log = any(any(list_folder(*parts, log_folder)) for log_folder in LOG_FOLDERS)
             if has_log:
                 return True
     return False

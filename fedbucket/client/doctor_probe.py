@@ -67,7 +67,7 @@ def _permissions(client: Client) -> Iterator[Permission]:
         yield from _parent_permissions(client.settings.id, agreement.federation, client.open_parent(agreement))
 
     for membership in client.settings.consortium:
-        study = keys.study_name(membership.name, "probe")
+        study = keys.study_name(membership.name, "probe")  # stands for any study, and need not exist
         parent = client.open_parent(Agreement(federation=study, task="", parent=membership.parent))
         if client.inbox is not None:
             yield Permission(client.inbox, "list", keys.tickets(study))

@@ -28,8 +28,8 @@ def public_holdout_key(client: str, seed: int = 0) -> bytes:
 def derive_holdout_key(settings: FederationSettings, client: ClientSettings, state: Store | None = None) -> bytes:
     """Return the site's hold-out key for a study.
 
-    Under differential privacy, the key is derived from the settings' digest and from the random nonce in the first
-    entry (the genesis) of the ledger that the study is charged to.
+    With differential privacy and `table.holdout = "secret"`, the key is derived from the settings' digest and from the
+    random nonce in the first entry (the genesis) of the ledger that the study is charged to.
 
     A client gets the public key if it has no private state, or if the study needs a ledger for another privacy unit
     that does not exist yet. In both cases, the client cannot have released anything to the study.

@@ -123,7 +123,8 @@ class PrivateFolder(FileStore):
     def _require_no_link(self, path: str) -> None:
         """Raise StoreError if `path` passes through a symbolic link, whose target others might control."""
         part = str(self.root)
-        names_below_root = path[len(part) :].split("/")[1:]
+        below_root = path[len(part) :]  # such as "/ledger/data"
+        _, *names_below_root = below_root.split("/")
         for name in names_below_root:
             part = f"{part}/{name}"
             if Path(part).is_symlink():

@@ -99,6 +99,7 @@ def compute_release(
     else:
         is_trainer = not client.has_external_weights
     began_earlier = False  # whether an older version of fedbucket has already sent an update for this federation
+    # Only the setting `min_rows` depends on that: see `Assignment.began_earlier`.
     if settings.sends_exact_sums and client.settings.min_rows is not None:
         began_earlier = predates_without_dp_records(client.state, client.settings.dataset, settings.name)
     training = _Training(client, agreement, settings, round_, parent, account, table_sha256=table)

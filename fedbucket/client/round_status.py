@@ -53,7 +53,9 @@ def has_answered(client: Client, parent: Store, federation: str, round_: int, *,
         is_likely: whether the answer probably exists. This only selects the cheaper request: a metadata request finds
             an existing update, while a single listing rules out both an update and a record of skipping the round.
     """
-    answers = [str(keys.Answer(federation, client.settings.id, round_, withdrawn)) for withdrawn in (False, True)]
+    update = keys.Answer(federation, client.settings.id, round_)
+    withdrawal = keys.Answer(federation, client.settings.id, round_, withdrawn=True)
+    answers = [str(update), str(withdrawal)]
     if is_likely:
         return any(exists(parent, answer) for answer in answers)
     prefix = keys.Answer.prefix(federation=federation, client=client.settings.id, round=round_)

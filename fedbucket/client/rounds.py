@@ -232,6 +232,7 @@ def _read_ticket(client: Client, key: keys.Ticket) -> Ticket | None:
     if client.inbox is None:
         return None
     ticket = Ticket.from_bytes(client.inbox.read(str(key)), str(key))
-    if ticket.last is not None and ticket.last != "averaged":
-        log.warning("%s: round %d ended for %s: %s", key.federation, key.round - 1, client.settings.id, ticket.last)
+    outcome = ticket.last  # what became of the client's answer to the previous round
+    if outcome is not None and outcome != "averaged":
+        log.warning("%s: round %d ended for %s: %s", key.federation, key.round - 1, client.settings.id, outcome)
     return ticket

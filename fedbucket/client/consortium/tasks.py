@@ -38,11 +38,13 @@ class Installed(Document):
 def list_task_files(folder: Path) -> dict[str, str]:
     """Return the relative path of each task in `folder`/tasks, by its SHA-256.
 
-    A task's files may lie in tasks/ itself or in a subfolder. Only these tasks may be run in a preflight, before a
-    person has approved their digest.
+    A task's files may lie in tasks/ itself or in a subfolder. Only these tasks may be run in a preflight, the trial
+    run that precedes a person's approval.
     """
     tasks = folder / "tasks"
-    return _list_tasks(folder, [tasks, *sorted(tasks.glob("*/*.py")), *sorted(tasks.glob("*"))])
+    modules_in_subfolders = sorted(tasks.glob("*/*.py"))
+    children = sorted(tasks.glob("*"))
+    return _list_tasks(folder, [tasks, *modules_in_subfolders, *children])  # a whole folder can be one task
 
 
 def list_approvable_files(folder: Path) -> dict[str, str]:

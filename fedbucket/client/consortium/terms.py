@@ -66,7 +66,6 @@ def study_client(member: Member, settings: FederationSettings, approval: Approva
     check_approval(member, settings, approval)
     _check_opening(settings, approval, opening)
     task = find_task(detect_installed(member), settings)
-    # `fix_table` checks the table, and also records it as final.
     terms = StudyTerms(
         opening.masking_keys,
         opening.masking_context,
@@ -74,14 +73,14 @@ def study_client(member: Member, settings: FederationSettings, approval: Approva
         approved_rounds=_count_approved_rounds(member, settings, approval, opening),
         check_ledger=partial(require_complete_ledger, member.client, settings.name, in_round=True),
         check_table=partial(require_bound_table, member, settings),
-        fix_table=partial(require_bound_table, member, settings, is_releasing=True),
+        fix_table=partial(require_bound_table, member, settings, is_releasing=True),  # also records the table as final
     )
     return replace(
         member.client,
         settings=study_settings(member, settings, task, approval.other_budget),
         open_key=lambda _: read_masking_key(member.masking_keys, settings.name),
         study=terms,
-        known_entries=member.client.entries,
+        known_entries=member.client.entries,  # share the member's cache of ledger entries
     )
 
 

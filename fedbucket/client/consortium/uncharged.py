@@ -90,9 +90,9 @@ def compare_ledger(client: Client, membership: Membership, *, in_round: bool = F
     """Record each study of a consortium whose charges are missing, and copy its settings. Reads the parent bucket.
 
     Args:
-        in_round: whether to skip the studies that this process already knows to be charged or to cost nothing. This is
-            safe within a round, which lists the ledgers again before its charge, and repeats this comparison if they
-            have lost an entry.
+        in_round: whether the caller is answering a round. Studies are then skipped if the cache shows that they are
+            charged or cost nothing. A stale cache does no harm: the round lists the ledgers again before its charge,
+            and repeats this comparison if they have lost an entry.
     """
     parent = client.open_parent(Agreement(federation=membership.name, task="", parent=membership.parent))
     uploads = _list_uploads(parent, membership.name, client.settings.id)
@@ -123,7 +123,7 @@ def _record_if_uncharged(
     has_copy = exists(client.state, settings_key)
     settings = read_settings(client.state if has_copy else parent, study)
     if uploaded and not settings.uses_dp and settings.name == study:
-        # The study has no DP, so it has a note instead of charges. A restored backup may lack that note too.
+        # The study has no DP, so it has a `WithoutDp` record instead of charges. A restored backup may lack that too.
         record_without_dp(client.state, _find_ledger(client, settings), settings)
 
     uncharged = _make_uncharged_record(client, parent, settings, study, uploaded)
@@ -131,6 +131,7 @@ def _record_if_uncharged(
         if not settings.uses_dp:  # without DP, nothing is charged
             client.entries.free_studies[study] = uploaded
         return
+    # The record leaves out uploads that never had a charge, so the ledgers may cover the study after all.
     if ledgers.covers(study, uncharged.uploaded_rounds):
         return
 
@@ -194,6 +195,7 @@ def _drop_known_studies(client: Client, uploads: dict[str, tuple[int, ...]]) -> 
         return uploads
     remaining = {}
     for study, uploaded in uploads.items():
+        # A study stays known as free only while its uploads are the same as when it was examined.
         is_free = client.entries.free_studies.get(study) == uploaded
         if not is_free and not ledgers.covers(study, uploaded):
             remaining[study] = uploaded
@@ -249,7 +251,7 @@ def _make_uncharged_record(
     else:
         approved_rounds = settings.total_rounds
     last_uploaded = max(charged_uploads, default=0)
-    rounds = max(approved_rounds, last_uploaded + 1)
+    rounds = max(approved_rounds, last_uploaded + 1)  # rounds are numbered from 0
     return Uncharged(federation=study, settings_sha256=digest, approved_rounds=rounds, uploaded_rounds=charged_uploads)
 
 

@@ -29,7 +29,7 @@ def describe_caveats(state: Store, snapshot: LedgerSnapshot, chain: Chain, delta
     # `copied_settings` is a cache of the federations that earlier calls have seen, by the digest of their settings.
     newly_charged = chain.federations.keys() - entries.copied_settings.keys()
     if newly_charged:
-        # Refresh `entries.newest_releases`: another process may have made a federation's first release in this step.
+        # Refresh `entries.newest_releases`: another process may have just stored a federation's first release.
         list_newest_headers(state, entries)
     releases = list(entries.newest_releases.values())
     copies = _read_copied_settings(state, entries, chain)
@@ -42,7 +42,7 @@ def describe_caveats(state: Store, snapshot: LedgerSnapshot, chain: Chain, delta
 
     with_open_metrics = {name for name, copy in copies.items() if copy.shares_open_metrics}
     federations_without_copy = set(chain.federations.values()) - copies.keys()
-    if federations_without_copy:
+    if federations_without_copy:  # their settings are unknown, so judge by the releases
         with_open_metrics |= select_open_metrics(chain, releases)
     holdout_caveat = compute_true_bound(chain, delta, has_disjoint_sets)
     caveats = [

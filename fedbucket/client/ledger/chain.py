@@ -238,7 +238,10 @@ class Chain:
         return any(round_ in self._list_unpaid(settings_sha256, rounds) for rounds in reservation.rounds)
 
     def reserves_both_totals(self, settings_sha256: str) -> bool:
-        """Return whether a study reserved the sum of its training and evaluation costs, and not only the larger."""
+        """Return whether a study reserved the sum of its training and evaluation costs.
+
+        Normally, only the larger of the two costs counts (see `totals`).
+        """
         reservation = self.reservations.get(settings_sha256)
         # Rounds marked `held_out` are totalled apart from the others. To make all rounds add up, such a reservation
         # marks none of them.
@@ -284,7 +287,7 @@ class Chain:
                 entry.add_to(self.costs)
             case Released() if entry.charge in self.charges and entry.charge not in self.released:
                 self.released[entry.charge] = entry.sha256
-            case PrunedReleases() if self.charges.keys() >= set(entry.charges):
+            case PrunedReleases() if all(charge in self.charges for charge in entry.charges):
                 self.pruned.update(entry.charges)
             case UnmaskedCohort():
                 if (entry.settings_sha256, entry.round) in self.unmasked:
@@ -321,7 +324,7 @@ def _parse(data: bytes, source: str) -> Entry:
         content = json.loads(data)
     except ValueError:
         content = None  # `from_bytes` reports the problem below
-    entry_class: type[Entry] = Charge
+    entry_class: type[Entry] = Charge  # also the fallback for an unknown kind, which it then rejects
     if isinstance(content, dict) and isinstance(content.get("kind"), str):
         entry_class = _KINDS.get(content["kind"], Charge)
     return entry_class.from_bytes(data, source)

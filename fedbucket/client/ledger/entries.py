@@ -24,7 +24,7 @@ def is_extension(folder: Folder, earlier: Folder) -> bool:
 
 
 class ReleaseHeader(NamedTuple):
-    """The privacy-related metadata of a release.
+    """The privacy-related metadata of a release: a round's update, as the client keeps it in private state.
 
     Attributes:
         entry: the SHA-256 of its charge; None if it has none.
@@ -49,7 +49,7 @@ class CopiedSettings(NamedTuple):
 
 
 class Entries:
-    """The entries of all ledgers in a private state.
+    """A process's cache of all ledger entries in a private state, and of related facts about studies and releases.
 
     Attributes:
         chains: for each ledger's prefix, the entries that were last read, and the `Chain` that was parsed from them.

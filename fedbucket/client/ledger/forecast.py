@@ -22,7 +22,7 @@ def forecast(
         require_same_unit(genesis, f"the study {federation.name}", mechanism.privacy)
     paid_rounds = {charge.round for charge in charges if charge.settings_sha256 == federation.sha256}
     unpaid_rounds = [round_ for round_ in range(federation.total_rounds) if round_ not in paid_rounds]
-    next_round = min(unpaid_rounds, default=0)
+    next_round = min(unpaid_rounds, default=0)  # if all rounds are paid, forecast one more at the cost of round 0
 
     # Normally, only the larger of the training cost and the evaluation cost counts. Under an outdated hold-out rule, a
     # row can be used for both, so a consortium's study pays their sum.
@@ -55,7 +55,8 @@ def describe_shortfall(
     if needed <= budget.epsilon:
         return None
     # A further round never lowers ε, so a binary search finds the most rounds that stay within the budget.
-    affordable = bisect_right(range(1, len(rounds)), budget.epsilon, key=epsilon_after)
+    round_counts = range(1, len(rounds))
+    affordable = bisect_right(round_counts, budget.epsilon, key=epsilon_after)
     return (
         f"the privacy budget of {client.id} covers only {affordable} of the {len(rounds)} remaining rounds: all of "
         f"them would take {client.dataset!r} to ε = {needed:.4g} of {budget.epsilon:g} ({budget.in_words}). "

@@ -3,6 +3,9 @@
 Entry n + 1 is a create-only object that holds the SHA-256 of entry n. Two charges therefore cannot take the same
 position, and changing an entry breaks the chain. The spent ε is computed from the entries and never stored.
 A ledger starts with an explicit genesis entry, so an empty state bucket is an error and not a fresh budget.
+
+Each method that appends passes a function `decide` to `Ledger._append`. That function returns the entry to write, or a
+string if nothing needs to be written.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -105,7 +108,7 @@ class Ledger:
             )
 
         verified_folder, chain = self.entries.chains.get(prefix, ({}, None))
-        if chain is not None and folder is verified_folder:
+        if chain is not None and folder is verified_folder:  # the cache returns the same object if nothing has changed
             return chain
         if not is_extension(folder, verified_folder):
             chain = None  # an entry was changed or removed, so start from the genesis
@@ -279,9 +282,10 @@ class Ledger:
         """Append an entry safely while other processes may append too, and return the digest that `decide` reports.
 
         Args:
-            decide: given the current chain, returns the entry to append, or a digest to end the loop. It is called
-                again after every write. If the write succeeded, it must find its entry in the chain and return a
-                digest. If another process appended first, it repeats its checks on the longer chain.
+            decide: given the current chain, returns the entry to append, or a digest once nothing is left to append
+                (`chain.last` if the caller needs no result). It is called again after every write. If the write
+                succeeded, it must find its entry in the chain and return a digest. If another process appended first,
+                it repeats its checks on the longer chain.
         """
         while True:
             chain = self.chain()
@@ -346,5 +350,5 @@ def list_chains(state: Store, snapshot: LedgerSnapshot) -> list[Chain]:
         for key in map(keys.parse, folder):
             if isinstance(key, keys.LedgerEntry):
                 datasets.append(key.dataset)
-                break
+                break  # all entries in a folder belong to one ledger
     return [Ledger(state, dataset, snapshot.entries, snapshot).chain() for dataset in sorted(datasets)]

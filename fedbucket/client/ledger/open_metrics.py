@@ -19,7 +19,8 @@ def list_open_metrics(state: Store, chain: Chain) -> list[str]:
     federations = {charge.federation for charge in chain.charges.values()}
     with_copy = {name for name in federations if exists(state, str(keys.Settings(name)))}
     names = {name for name in with_copy if shares_open_metrics(read_settings(state, name))}
-    if federations - with_copy:
+    without_copy = federations - with_copy
+    if without_copy:
         names |= select_open_metrics(chain, list_newest_headers(state, Entries(state)))
     return sorted(names)
 

@@ -22,7 +22,10 @@ def describe_other_unit_spending(state: Store, budget: Budget) -> list[str]:
     for dataset in sorted({entry.dataset for entry in entries}):
         chain = Ledger(state, dataset).chain()
         genesis = chain.genesis
-        is_other_unit = genesis.unit != budget.unit and "person" in (genesis.unit, budget.unit)
+        if budget.unit == "person":
+            is_other_unit = genesis.unit != "person"
+        else:
+            is_other_unit = genesis.unit == "person"
         is_masking_ledger = dataset.endswith(".masks")  # only for secure aggregation, and never charged
         if not is_other_unit or is_masking_ledger:
             continue

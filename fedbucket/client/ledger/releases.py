@@ -72,7 +72,7 @@ def list_newest_headers(state: Store, entries: Entries) -> list[ReleaseHeader]:
     for releases in _list_releases(state):
         for key, version in zip(reversed(releases.keys), reversed(releases.versions), strict=True):
             if not key.endswith(".safetensors"):
-                continue
+                continue  # a withdrawal, which has no header
             with suppress(InvalidTensorFile):
                 headers.append(_read_header(state, entries, key, version))
                 break
@@ -202,6 +202,7 @@ def _list_releases(state: Store) -> Iterator[Listing]:
     """Yield the releases of each federation, and of each study of a consortium."""
     prefixes = [keys.releases(folder) for folder in state.folders() if f"{folder}/" != keys.LEDGERS]
     for listing in request_concurrently(state, partial(list_versions, state), prefixes):
+        # A consortium's listing has one folder per study. Cut it at the folders' boundaries.
         start = 0
         for _, in_folder in groupby(listing.keys, key=_folder_of):
             end = start + len(list(in_folder))
@@ -226,5 +227,5 @@ def _parse_header(key: str, metadata: Mapping[str, str]) -> ReleaseHeader:
 def _open_in_reverse(store: Store, object_keys: Sequence[str]) -> Iterator[WeightFile]:
     for key in reversed(object_keys):
         if key.endswith(".safetensors"):
-            with suppress(InvalidTensorFile):  # an invalid upload of another tool, which names no entry
+            with suppress(InvalidTensorFile):  # a damaged file, or an invalid upload of another tool
                 yield open_weights(store, key)

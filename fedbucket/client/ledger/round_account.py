@@ -105,7 +105,7 @@ class RoundAccount:
         }
 
     def accuracy(self, correct: int, normals: NoiseSource) -> float:
-        """Return the noised accuracy. Its privacy cost is part of the round's charge."""
+        """Return the noised accuracy, given the number of `correct` predictions. The round's charge covers its cost."""
         return self.mechanism.release_accuracy(correct, normals)
 
     def chain(self) -> Chain:

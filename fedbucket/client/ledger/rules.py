@@ -82,7 +82,8 @@ def _same_events(earlier: Sequence[Charged], events: Sequence[Charged]) -> bool:
     for paid, planned in zip(earlier, events, strict=True):
         if not math.isclose(paid.noise_multiplier, planned.noise_multiplier, rel_tol=_MULTIPLIER_TOLERANCE):
             return False
-        if paid.model_copy(update={"noise_multiplier": planned.noise_multiplier}) != planned:
+        with_equal_multiplier = paid.model_copy(update={"noise_multiplier": planned.noise_multiplier})
+        if with_equal_multiplier != planned:  # another field differs
             return False
     return True
 

@@ -1,7 +1,8 @@
 """Record how many clients share the noise of a study's sampled rounds, which each use a Poisson sample of the rows.
 
 Under secure aggregation, each of h clients adds only 1/h of the noise's variance. The spent ε depends on the total
-noise, and not on h. But if secure aggregation fails, only a client's own part protects it, so that ε needs h.
+noise, and not on h. But if secure aggregation fails, only a client's own part of the noise protects its rows. The ε
+for that case depends on h.
 
 h (`shared_by`) is stored in a *note*, a file outside the ledger's hash chain, because earlier versions refuse an entry
 with a further field.
@@ -53,23 +54,23 @@ def apply_shared_noise(chain: Chain, dataset: str, entries: Entries, earlier: Ch
     """
     num_new_charges = len(chain.charges) - len(earlier.charges)
     new_charges = islice(reversed(chain.charges.items()), num_new_charges)
-    charges = {digest: charge for digest, charge in new_charges if _is_sampled(charge)}
+    sampled_charges = {digest: charge for digest, charge in new_charges if _is_sampled(charge)}
     reservations = []
     for digest, reservation in chain.reservations.items():
         is_new = reservation is not earlier.reservations.get(digest)
         if is_new and any(map(_is_sampled, reservation.rounds)):
             reservations.append(reservation)
-    if not charges and not reservations:
+    if not sampled_charges and not reservations:
         return
 
     shared_by = _read_notes(dataset, entries)
-    for digest, charge in charges.items():
+    for digest, charge in sampled_charges.items():
         if charge.settings_sha256 in shared_by:
             chain.charges[digest] = _with_sharing(charge, shared_by[charge.settings_sha256])
         elif charge.mechanism == _SHARING_MECHANISM:
             raise InvalidDocument(f"{keys.SharedNoise(dataset, charge.settings_sha256)} is missing; restore it")
 
-    # Add the new charges to the totals again, because they were first added without `shared_by`.
+    # Rebuild the totals from the earlier ones, because the new charges were first counted without `shared_by`.
     chain.costs = earlier.costs.copy()
     for charge in islice(chain.charges.values(), len(earlier.charges), None):
         charge.add_to(chain.costs)

@@ -83,7 +83,7 @@ def masked_file(
 def _encode_update(party: Party, difference: Mapping[str, NDArray[np.float64]], model: bytes) -> Words:
     """Return the update as one flat array of fixed-point words, without masks."""
     settings = party.settings
-    sum_round = planned_round(settings, party.binding.round)
+    sum_round = planned_round(settings, party.binding.round)  # None if the study trains weights instead of sums
     if sum_round:
         return _to_fixed_point(
             settings, sum_fixed_point(settings, sum_round), difference, scale=1, counts={SUM: sum_round.size}
@@ -139,7 +139,7 @@ def deal_shares(
             client itself).
     """
     num_clients = len(party.settings.client)
-    own_number = party.settings.roster.index(party.client) + 1
+    own_number = party.settings.roster.index(party.client) + 1  # clients are numbered from 1
     # Indexed by secret, and then by the point of its Shamir polynomial: 0 is the secret, and k is client k's share.
     commitments = np.zeros((num_clients + 1, num_clients + 1, HASH_BYTES), np.uint8)
     rows = [bytearray() for _ in range(num_clients)]

@@ -129,7 +129,7 @@ def epsilon_of_repeated(
             mus += [math.sqrt(event.steps) / event.noise_multiplier] * times
         else:
             step_counts[event.sampling_probability, event.noise_multiplier] += event.steps * times
-    mu = math.hypot(*mus)
+    mu = math.hypot(*mus)  # √Σμ² composes the Gaussian releases
     if not step_counts:
         return gaussian_epsilon(mu, delta) if mu else 0.0
 
@@ -159,4 +159,5 @@ def epsilon_of_repeated_without_masks(repeated: Sequence[tuple[PrivacyEvent, int
         unmasked_event = replace(event, noise_multiplier=event.own_multiplier, shared_by=1)
         unmasked_events.append((unmasked_event, times))
     has_sampled_rounds = any(isinstance(event, SampledSteps) for event in shared_events)
+    # A coarse discretisation is faster, and still gives an upper bound.
     return epsilon_of_repeated(unmasked_events, delta, is_coarse=has_sampled_rounds)

@@ -1,7 +1,9 @@
 """Empirical privacy audit: a lower bound on a mechanism's ε, from a membership inference game.
 
-The mechanism runs on two neighbouring data sets, with and without a canary. Each run gives a score that is higher if
-the canary is more likely present, and a threshold turns the score into a guess. The guarantee limits how well the two
+The mechanism runs on two neighbouring data sets, with and without a *canary*: a record that is easy to detect.
+
+Each run gives a score that is higher if the canary is more likely present, and a threshold turns the score into a
+guess, with a true positive rate (TPR) and a false positive rate (FPR). The privacy guarantee limits how well the two
 cases can be distinguished, so the attack's success gives a lower bound on the privacy loss (Nasr et al., "Tight
 Auditing of Differentially Private Machine Learning", USENIX Security 2023):
 
@@ -97,8 +99,9 @@ def audited_epsilon(
     false_positive = float(_upper_bound(above_out, len(test_out), tail))
 
     mu = max(0.0, float(norm.ppf(true_positive) - norm.ppf(false_positive)))
-    epsilon = gaussian_epsilon(mu, delta) if mu else 0.0
-    if not gaussian:
+    if gaussian:
+        epsilon = gaussian_epsilon(mu, delta) if mu else 0.0
+    else:
         # (ε, δ)-DP limits both guesses: TPR ≤ e^ε·FPR + δ for "present", and 1 − FPR ≤ e^ε·(1 − TPR) + δ for "absent".
         epsilon = max(
             _epsilon_from_rates(true_positive, false_positive, delta),

@@ -80,7 +80,8 @@ def lattice_step(noise_sd: float) -> float:
     if not _SMALLEST_SD <= require_positive("noise_sd", noise_sd) <= _LARGEST_SD:
         raise ValueError(f"noise_sd: expected a number from 2⁻⁹⁰⁰ to 2⁹⁰⁰, got {noise_sd!r}")
     _, exponent = math.frexp(noise_sd)  # noise_sd = m·2^exponent with ½ ≤ m < 1
-    return math.ldexp(1.0, exponent - 1 - _BITS)
+    floor_log2 = exponent - 1
+    return math.ldexp(1.0, floor_log2 - _BITS)
 
 
 def check_fits_lattice(bound: float, noise_sd: float) -> None:
@@ -108,7 +109,8 @@ def padded_sensitivity(sensitivity: float, noise_multiplier: float, dimension: i
 
     Calibrate the noise with Δ', and state Δ' in the update's metadata.
 
-    g is at most zΔ'·2⁻³⁰, so Δ' = Δ / (1 − 2z√d·2⁻³⁰) is enough.
+    Δ is `sensitivity`, z is `noise_multiplier` and d is `dimension`. The lattice's step g is at most zΔ'·2⁻³⁰,
+    so Δ' = Δ / (1 − 2z√d·2⁻³⁰) is enough.
 
     Raises:
         ValueError: a number is out of range, or z and d are so large that 2z√d reaches 2³⁰.

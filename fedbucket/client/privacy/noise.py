@@ -40,8 +40,8 @@ def system_normals(count: int, /) -> NDArray[np.float64]:
     rare = np.flatnonzero(tail < _TAIL_PROBABILITY)
     jitter = system_uniforms(len(rare)) + (2.0**-54 - 0.5)  # uniform on (−½, ½); 2⁻⁵⁴ is half a step, for symmetry
     tail[rare] += jitter * 2.0**-53
-    ndtri(tail, out=tail)
-    return np.copysign(tail, centred)
+    quantiles: NDArray[np.float64] = ndtri(tail, out=tail)  # Φ⁻¹, in place
+    return np.copysign(quantiles, centred)
 
 
 def system_bytes(count: int, /) -> bytes:

@@ -62,10 +62,8 @@ def estimate_noise_level(settings: FederationSettings, dimension: int) -> NoiseL
         total_weight += weight
         signal = bound  # the same for every client
 
-    sampling_factor = (
-        len(settings.client) / settings.clients_per_round
-    )  # K/N: all clients, divided by the clients per round
-    # The norm of the noise in the weighted mean. Averaging only N clients multiplies its variance by about K/N.
+    # Averaging only N of the K clients multiplies the variance of the weighted mean by about K/N.
+    sampling_factor = len(settings.client) / settings.clients_per_round
     noise = math.sqrt(sampling_factor * dimension * weighted_variance) / total_weight
     return NoiseLevel(noise, signal * settings.guarantee.round_sampling_rate)
 
@@ -151,7 +149,7 @@ def _can_learn(settings: FederationSettings, level: NoiseLevel) -> bool:
 def _describe_excess_noise(settings: FederationSettings, dimension: int) -> Notice:
     """Return a warning that nothing will be learned, with the ε from which learning may be possible."""
     guarantee = settings.guarantee
-    assert guarantee is not None, "there is noise"
+    assert guarantee is not None, "only a federation with DP has noise"
     for power, digit in product(range(-3, 12), (1, 2, 5)):  # ε = 0.001, 0.002, 0.005, 0.01, …
         epsilon = digit * 10.0**power
         if epsilon <= guarantee.epsilon:

@@ -40,7 +40,7 @@ def count_slots(declared_examples: int, sampling_probability: float = 1.0) -> in
     num_rows = num_examples
     if rate < 1:
         num_rows = _bound_sample_size(num_examples, rate)
-    num_groups = (num_rows + LANES - 1) // LANES
+    num_groups = (num_rows + LANES - 1) // LANES  # rounded up
     return LANES * max(1, num_groups)
 
 
@@ -82,7 +82,7 @@ def draw_round_slots(rows: int, declared_examples: int, share: float, uniforms: 
     sample = np.flatnonzero(is_sampled)
     slots = random_slots(len(sample), capacity, uniforms)
     is_filled = slots != PADDING_SLOT
-    slots[is_filled] = sample[slots[is_filled]]
+    slots[is_filled] = sample[slots[is_filled]]  # replace each position in the sample by its row's index
     return slots
 
 

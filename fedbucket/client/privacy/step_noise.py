@@ -69,12 +69,13 @@ class StepNoise:
         notices = []
         sentence = "The noise will probably swamp the signal."
         ratio = self.signal_to_noise(dimension) if dimension else math.inf
+        # `ratio` assumes gradients as large as the clip norm, which a generous clip norm makes too optimistic.
+        ratio_for_usual_gradients = ratio * _USUAL_GRADIENT / self.clip_norm
         if ratio < _MIN_SIGNAL_TO_NOISE:
             detail = f"Over all steps, the noise is at least {1 / ratio:.2g} times as large."
             remedy = "Train fewer weights (a head or an adapter on a frozen model), or use more examples or a larger ε."
             notices.append(Notice("excess-noise", sentence, detail, remedy))
-        # `ratio` assumes gradients as large as the clip norm. Repeat the test for gradients of the usual norm.
-        elif ratio * _USUAL_GRADIENT / self.clip_norm < _MIN_SIGNAL_TO_NOISE:
+        elif ratio_for_usual_gradients < _MIN_SIGNAL_TO_NOISE:
             detail = f"The noise grows with the clip norm, and few gradients reach a norm of {self.clip_norm:g}."
             remedy = "Lower the clip norm to about the median gradient norm, or to 1."
             notices.append(Notice("excess-noise", sentence, detail, remedy))
@@ -99,9 +100,8 @@ def find_step_noise(settings: FederationSettings) -> StepNoise | None:
 
     event = mechanism.event
     train = settings.train
-    examples_per_round = (
-        sum(entry.examples for entry in settings.client) * settings.clients_per_round / len(settings.client)
-    )
+    total_examples = sum(entry.examples for entry in settings.client)
+    examples_per_round = total_examples * settings.clients_per_round / len(settings.client)
     rates = [train.for_round(round_, settings.rounds).learning_rate for round_ in range(settings.rounds)]
     typical_rate = math.hypot(*rates) / math.sqrt(len(rates))  # root mean square, as the steps' variances add up
     step_size = None

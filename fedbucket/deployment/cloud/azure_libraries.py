@@ -57,6 +57,8 @@ def strip_symbols(name: str, content: bytes) -> bytes:
     """
     if not _STRIPPED_FILES.fullmatch(name) or not content.startswith(_ELF64_MAGIC):
         return content
+    # Find the end of the program header table and of its last segment. The comments give the ELF fields' names, and
+    # "32x" in a format skips 32 bytes.
     try:
         table_start, entry_size, count = struct.unpack_from("<32xQ14xHH", content)  # e_phoff, e_phentsize, e_phnum
         end = table_start + entry_size * count
@@ -68,7 +70,8 @@ def strip_symbols(name: str, content: bytes) -> bytes:
         raise SettingsError(name, ["is damaged: run deploy/azure-libraries.sh again"]) from None
     # The section headers are cut off, so zero the header fields that point to them: e_shoff (bytes 40 to 47), and
     # e_shnum and e_shstrndx (bytes 60 to 63).
-    return b"".join([content[:40], bytes(8), content[48:60], bytes(4), memoryview(content)[64:end]])
+    header = content[:40] + bytes(8) + content[48:60] + bytes(4)
+    return b"".join([header, memoryview(content)[64:end]])
 
 
 def _is_needed(name: PurePath) -> bool:

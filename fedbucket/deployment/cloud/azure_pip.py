@@ -35,7 +35,7 @@ def install_libraries(
         return installed
 
     announce("Installing the functions' libraries with pip, because Azure's remote build is limited to one minute.")
-    shutil.rmtree(cache, ignore_errors=True)
+    shutil.rmtree(cache, ignore_errors=True)  # drop the libraries of earlier requirements
     command = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *AZURE_PIP_OPTIONS]
     if has_torch:
         command += ["--extra-index-url", _TORCH_INDEX]

@@ -186,7 +186,8 @@ def list_left_out(found: Recorded, job: Job | None) -> tuple[str, ...]:
     if is_timed(found):
         return LEFT_OUT
     waiting = " and the jobs' waiting" if job else ""
-    return f"a round's computing time{waiting}, usually most of its cost: estimate that from a local run", *LEFT_OUT
+    computing = f"a round's computing time{waiting}, usually most of its cost: estimate that from a local run"
+    return (computing, *LEFT_OUT)
 
 
 def find_client_clouds(records: Recorded, otherwise: CloudName) -> dict[str, CloudName]:
@@ -234,7 +235,9 @@ def estimate_idle_month(
             dollars = starts * (cloud.requests(IDLE_REQUESTS[payer]) + job_prices.idle_seconds * per_second)
             yield Item("an idle month", payer, "job", f"{starts:,.0f} starts of {job_prices.idle_seconds:g} s", dollars)
         else:
-            dollars_per_firing = cloud.requests(IDLE_REQUESTS[payer]) + cloud.seconds(party, cloud.firing)
+            request_dollars = cloud.requests(IDLE_REQUESTS[payer])
+            compute_dollars = cloud.seconds(party, seconds=cloud.firing)
+            dollars_per_firing = request_dollars + compute_dollars
             yield Item(
                 "an idle month",
                 payer,
@@ -272,9 +275,9 @@ class _CostTotals:
         parent_prices = self._prices[self._parent_cloud]
         uploaded = [*line["cohort"], *line["left_out"], *line["rejected"]]  # the clients that sent an update
         answered = [*uploaded, *line["withdrawn"]]
-        parent_requests = {
-            kind: self._requests.round[kind] + len(answered) * self._requests.answer[kind] for kind in ROUND
-        }
+        parent_requests = {}
+        for kind, fixed_count in self._requests.round.items():
+            parent_requests[kind] = fixed_count + len(answered) * self._requests.answer[kind]
         # The unit is "", because requests are a plain count.
         self._add_item("parent", "requests", "", sum(parent_requests.values()), parent_prices.requests(parent_requests))
         client_requests = self._requests.own
@@ -335,7 +338,8 @@ class _CostTotals:
     def items(self, rounds: int) -> Iterator[Item]:
         """Yield each item's mean per round."""
         for (payer, what, unit), (count, dollars) in sorted(self._sums.items(), reverse=True):
-            yield Item("a round", payer, what, f"{_format_quantity(count / rounds)} {unit}".strip(), dollars / rounds)
+            quantity = f"{_format_quantity(count / rounds)} {unit}".strip()
+            yield Item("a round", payer, what, quantity, dollars / rounds)
 
     def _add_item(self, payer: str, what: str, unit: str, count: float, dollars: float) -> None:
         key = (payer, what, unit)

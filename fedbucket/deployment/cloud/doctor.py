@@ -82,7 +82,7 @@ class Visit:
         guide = _GUIDE.get(scheme.name, {}) if scheme else {}
         return guide.get(check, "check the functions and their logs")
 
-    look = advice_for  # the released name
+    look = advice_for  # this method's name in earlier releases
 
 
 def diagnose(path: Path | None, *, here: bool, wait: int, announce: Callable[[str], None]) -> list[Finding]:
@@ -97,12 +97,15 @@ def diagnose(path: Path | None, *, here: bool, wait: int, announce: Callable[[st
         SettingsError: these are not the settings of a deployment.
     """
     content = read_toml(path) if path else {}
-    if path is None or not content.keys() & {"bucket", "state"}:  # a local run's settings have neither
+    is_parent = "bucket" in content
+    is_client = "state" in content
+    if path is None or not (is_parent or is_client):  # a local run's settings have neither key
         raise SettingsError(str(path or "SETTINGS"), [_NOT_DEPLOYED])
-    open_party = _open_parent if "bucket" in content else _open_client
+    open_party = _open_parent if is_parent else _open_client
     responder, list_triggers = open_party(content, path)
     if here:
-        return list(responder.examine(secrets.token_hex(6)))
+        probe_name = secrets.token_hex(6)
+        return list(responder.examine(probe_name))
 
     _check_deployed(responder.home)
     visit = Visit(responder.home, list_triggers(), responder.package, wait)

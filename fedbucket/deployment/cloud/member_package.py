@@ -81,9 +81,10 @@ def add_tasks(folder: Path, tasks: Sequence[Path], requirements: Path | None) ->
 def has_encoders(folder: Path) -> bool:
     """Return whether a root's deployment runs pretrained encoders."""
     path = folder / "requirements.txt"
-    return path.exists() and any(
-        lines in read_requirements(path) for lines in (_ENCODER_REQUIREMENTS, _EARLIER_ENCODER_REQUIREMENTS)
-    )
+    if not path.exists():
+        return False
+    text = read_requirements(path)
+    return _ENCODER_REQUIREMENTS in text or _EARLIER_ENCODER_REQUIREMENTS in text
 
 
 def add_encoder_requirements(folder: Path) -> None:
@@ -116,8 +117,10 @@ def build_package(
         all_requirements.insert(0, requirements_file)
     variant = choose_variant(tasks, encoders=has_encoders(folder))
     # A job's image is built with the checkout's constraints.txt, so check for conflicts against that file.
-    constraints = folder.with_name("constraints.txt")
-    if not (has_job and constraints.is_file()):
+    image_constraints = folder.with_name("constraints.txt")
+    if has_job and image_constraints.is_file():
+        constraints = image_constraints
+    else:
         constraints = pin_file(cloud, variant)
     require_no_conflicts(cloud, constraints, all_requirements)
 

@@ -92,7 +92,7 @@ def package(
     # Google Cloud installs the tasks' requirements from the zip's requirements.txt. For Azure, they are bundled.
     appended_files = requirement_files if cloud == "gcp" else given_files
     extra_requirements = "".join(f"\n{read_requirements(file)}" for file in appended_files).encode()
-    if encoders and brought and not all((brought / name).is_dir() for name in ("transformers", "PIL")):
+    if encoders and brought and not _has_encoder_libraries(brought):
         advice = "fill it with deploy/azure-libraries.sh --encoders"
         raise SettingsError(str(brought), [f"lacks transformers or pillow, which encoders need: {advice}"])
 
@@ -109,6 +109,10 @@ def package(
     for path, entries in zips.items():
         _write_zip(path, entries, extra_requirements if path == client_zip else b"")
     return list(zips)
+
+
+def _has_encoder_libraries(folder: Path) -> bool:
+    return (folder / "transformers").is_dir() and (folder / "PIL").is_dir()
 
 
 def needs_torch(tasks: Sequence[Path]) -> bool:

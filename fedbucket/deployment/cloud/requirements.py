@@ -29,6 +29,7 @@ PIN_FILES = {"tables": "requirements-tables.txt", "torch": REQUIREMENTS, "encode
 PYTHONS = {"gcp": "3.12", "azure": "3.13"}  # as in infra/modules/functions-*
 
 _COMMENT = re.compile(r"(^|\s)#.*")
+# Matches a line that includes another file (-r, -c), or that installs from a local path, with or without -e.
 _LOCAL_REFERENCE = re.compile(r"(-r|-c|--requirement|--constraint)|(-e\s*|--editable[\s=]+)?(\.|/|~|file:)")
 _ADVICE = (
     "Remove or relax these lines. A study's digest covers its task's requirements.txt, so ask the coordinator for a "

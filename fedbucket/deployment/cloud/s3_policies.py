@@ -21,7 +21,7 @@ def s3_policies(parent: str, members: Members) -> dict[str, str]:
     # paths too, such as BUCKET/probe-*, so there the prefix goes after every "BUCKET/".
     root = f"{bucket}/{prefix}/" if prefix else f"{bucket}/"
     policies = {"parent.json": _fill("parent", {"BUCKET/": root, "FEDERATION": members.consortium, "BUCKET": bucket})}
-    folder = f"{prefix}/{members.consortium}".lstrip("/")
+    folder = f"{prefix}/{members.consortium}".lstrip("/")  # the prefix may be empty
     for client in members.signing_keys:
         policies[f"client-{client}.json"] = _fill("client", {"BUCKET": bucket, "FEDERATION": folder, "CLIENT": client})
     return policies

@@ -59,7 +59,8 @@ class _PartyCard(Document):
 
     @model_validator(mode="after")
     def _check_one_cloud(self) -> Self:
-        if (self.gcp is None) == (self.azure is None):
+        identities = [identity for identity in (self.gcp, self.azure) if identity is not None]
+        if len(identities) != 1:
             raise ValueError("expected an identity in either gcp or azure")
         return self
 
@@ -102,8 +103,10 @@ def check_parent_card(invitation: Invitation, client: str, known: dict[str, Any]
     if card.client not in (None, client):
         raise SettingsError(source, [f"is the reply to {card.client}: ask the coordinator for the reply to {client}"])
     content = card.model_dump(mode="json")
-    if known and content == known | {"access": None, "client": None}:  # a reply adds only these two fields
-        return known
+    if known:
+        known_without_reply = known | {"access": None, "client": None}  # a reply adds only these two fields
+        if content == known_without_reply:
+            return known
     return content
 
 

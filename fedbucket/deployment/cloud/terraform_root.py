@@ -154,7 +154,7 @@ class Root:
         output = self._read_all_outputs().get("operators", {})
         applied = set(output.get("value", ()))
         configured = set(variables["operators"] or ())
-        if applied - configured:
+        if not applied.issubset(configured):
             variables |= {"operators": sorted(configured | applied), "applier_is_operator": True}
             _write_json(self.folder / _VARIABLES, variables)
 
@@ -169,7 +169,7 @@ class Root:
                 state = json.loads(self._run("state", "pull", capture=True) or "{}")
         except SettingsError:  # Terraform is not installed, or the backend is not initialised
             if has_backend:
-                return True
+                return True  # the remote state is unknown, so assume that it has storage
         resources = state.get("resources", ())
         return any(
             resource["mode"] == "managed" and resource["type"] in _STORAGE_RESOURCE_TYPES for resource in resources

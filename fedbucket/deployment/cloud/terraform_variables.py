@@ -17,7 +17,7 @@ from fedbucket.protocol.stores.urls import in_bucket
 _UUID = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _EMAIL = r"[^@ :]+@[^@ ]+"
 _GOOGLE_REGION = (r"[a-z]+-[a-z]+[0-9]+", "a region, such as europe-west1")
-_LOCATION_VARIABLES = {  # by cloud: (variable, option, pattern, example)
+_LOCATION_VARIABLES = {  # by cloud: (variable, option, pattern, description) of the account, then of the region
     "gcp": (
         ("project_id", "--project", r"[a-z][a-z0-9-]{4,28}[a-z0-9]", "a project's id, such as hospital-a-fl"),
         ("region", "--region", *_GOOGLE_REGION),
@@ -99,12 +99,15 @@ def merge_variables(
     if placement.operators and record.cloud != "azure":
         raise SettingsError("--operator", ["applies only to Azure: in Google Cloud, grant the role Storage Admin"])
     if record.cloud == "azure":
-        stem = party.replace("-", "").lstrip("0123456789")[:_STEM_LENGTH] or "fedbucket"
+        alphanumeric = party.replace("-", "")
+        from_first_letter = alphanumeric.lstrip("0123456789")
+        stem = from_first_letter[:_STEM_LENGTH] or "fedbucket"
         variables.setdefault("name", stem + random_bytes(4).hex())
         new_operators = [
             _validate_option("--operator", operator.lower(), *_APPROVER["azure"]) for operator in placement.operators
         ]
-        variables["operators"] = sorted({*(existing.get("operators") or ()), *new_operators})
+        existing_operators = existing.get("operators") or ()
+        variables["operators"] = sorted({*existing_operators, *new_operators})
         variables.setdefault("applier_is_operator", True)
     return variables | _timer_variables(record, existing, placement)
 

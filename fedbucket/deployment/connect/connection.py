@@ -98,7 +98,8 @@ class Connection:
 
         If the `with` block has raised an exception, exit at once.
         """
-        if kind is None and self._owes_shares():
+        has_raised = kind is not None
+        if not has_raised and self._owes_shares():
             for _attempt in self._attempts("the request to unmask the sum", timeout=None):
                 self._poll()
                 if not self._owes_shares():
@@ -267,6 +268,7 @@ class Connection:
         if client is None:
             return None
         # A time limit of 0 skips the wait for an earlier training attempt: no cloud function trains these rounds.
+        # `known_entries` lets the copy share the cache of ledger entries.
         return replace(client, time_limit=0, known_entries=client.entries)
 
     def _wait_for_round(self, after: int, timeout: float | None) -> int | None:
@@ -374,7 +376,7 @@ class Connection:
             self._rejected_rounds.add(number)
 
     def _report_ending(self) -> None:
-        assert self._finished is not None, "the wait has ended with the study"
+        assert self._finished is not None, "this is called only after the study has ended"
         num_rounds = self._finished.round
         reason = self._finished.reason
         outcome = public_outcome(self._parent, self.settings, num_rounds, reason, [self.id])

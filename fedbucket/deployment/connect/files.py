@@ -86,9 +86,10 @@ def _require_fresh_file(
     """
     names_study = metadata.get("federation") == fetched.federation
     names_other_round = names_study and metadata.get("round") not in (None, str(fetched.round))
+    has_earlier_fetch = len(records) > 1  # otherwise no file can be left over
     if names_other_round:
         evidence = "its metadata name another round"
-    elif len(records) > 1 and _is_older(path, records[-1]):  # a leftover file needs an earlier fetch
+    elif has_earlier_fetch and _is_older(path, records[-1]):
         evidence = "it is older than the last fetch"
     else:
         return
@@ -100,4 +101,5 @@ def _require_fresh_file(
 
 def _is_older(path: Path, record: ObjectInfo) -> bool:
     """Return whether the file predates the record. Comparing ages makes the store's clock offset irrelevant."""
-    return time.time() - path.stat().st_mtime > record.age + _CLOCK_SLACK
+    file_age = time.time() - path.stat().st_mtime
+    return file_age > record.age + _CLOCK_SLACK

@@ -64,6 +64,7 @@ def take_step(
         total = sum_clipped(function, weights, columns, slots, mechanism.privacy.clip_norm, uniforms)
     total *= -settings.train.learning_rate / (sampling_probability * declared)
 
+    # Cut the flat step into one part per tensor.
     ends = np.cumsum([weights[name].size for name in trained])
     parts = np.split(total, ends[:-1])
     difference = {name: part.reshape(weights[name].shape) for name, part in zip(trained, parts, strict=True)}
@@ -114,7 +115,7 @@ def sum_clipped(
         seeds = (uniforms(batch_size) * _NUM_SEEDS).astype(np.uint32)
         gradients = function(weights, _fill_batch(columns, rows), seeds)
         with np.errstate(all="ignore"):
-            norms = np.sqrt(np.einsum("ij,ij->i", gradients, gradients))
+            norms = np.sqrt(np.einsum("ij,ij->i", gradients, gradients))  # each row's L2 norm
         is_example = rows != PADDING_SLOT
         is_counted = is_example & np.isfinite(norms)
         num_non_finite += int(np.count_nonzero(is_example & ~is_counted))

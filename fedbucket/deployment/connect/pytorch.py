@@ -56,7 +56,7 @@ class ModuleTrainer:
                 )
             require_trained([*learned.difference, *model_ties], trained)
 
-        uploaded_names = {model_ties.get(name, name) for name in trained}
+        uploaded_names = {model_ties.get(name, name) for name in trained}  # with aliases resolved
         difference = {name: step for name, step in learned.difference.items() if name in uploaded_names}
         return replace(learned, difference=difference)
 

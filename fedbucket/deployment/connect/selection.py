@@ -58,7 +58,7 @@ class Participant:
         elif wanted in agreed:
             candidates = [wanted]
         else:
-            candidates = [name for name in agreed if name.endswith(f".{wanted}")]
+            candidates = [name for name in agreed if name.endswith(f".{wanted}")]  # CONSORTIUM.STUDY
         if not candidates:
             expected = repr(wanted) if wanted else f'a study with trainer = "{EXTERNAL}"'
             problem = (

@@ -138,10 +138,10 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
         _check_values(local_weights, global_weights, is_private=assignment.mechanism is not None)
         if assignment.mechanism is None and settings.secure_aggregation is None:
             return Learned(difference={}, weights=local_weights)  # without DP or masks, the weights are sent as is
-        distinct = [name for name in global_weights if name not in tied]
+        names_without_aliases = [name for name in global_weights if name not in tied]
         difference = {
             name: np.asarray(np.subtract(local_weights[name], global_weights[name], dtype=np.float64))
-            for name in distinct
+            for name in names_without_aliases
         }
         if settings.guarantee is not None:  # updates are clipped only with DP
             _warn_of_clipping(difference, settings.guarantee.clip_norm)
@@ -164,6 +164,7 @@ def _read_expected(file: LazyTensors, expected: Arrays, tied: Mapping[str, str])
 def _fill_tied_names(arrays: Arrays, tied: Mapping[str, str]) -> Arrays:
     """Return the arrays with each tied weight under all of its names, if it was given under at least one name."""
     filled = dict(arrays)
+    # Copy from any given alias to the weight's first name, and then from there to all other aliases.
     for name, first_name in tied.items():
         if name in filled:
             filled.setdefault(first_name, filled[name])
@@ -199,8 +200,9 @@ def _warn_of_undeclared_ties(local_weights: Arrays, declared: Mapping[str, str])
 
 def _warn_of_clipping(difference: Arrays, clip_norm: float) -> None:
     """Warn in the site's own log if the update will be clipped. Its norm is private, and is never sent."""
-    norm = math.hypot(*(float(np.linalg.norm(tensor.ravel())) for tensor in difference.values()))
-    if clip_norm < norm < math.inf:
+    tensor_norms = [float(np.linalg.norm(tensor.ravel())) for tensor in difference.values()]
+    norm = math.hypot(*tensor_norms)
+    if math.isfinite(norm) and norm > clip_norm:  # `_check_values` reports weights that are not finite
         _warn(
             f"the update has a norm of {norm:.3g}, and is clipped to {clip_norm:g} (privacy.clip_norm)",
             remedy="Train less per round, or agree on a larger clip norm, which adds more noise",

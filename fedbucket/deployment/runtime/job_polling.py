@@ -46,11 +46,12 @@ class JobPolling:
             raise SettingsError(_LIMIT_VARIABLE, [f"expected whole seconds, such as {LONG_WAIT}, got {limit!r}"])
         self._clock = clock
         self._sleep = sleep
-        self._wait_after_answer = SHORT_WAIT if environment.get("FEDBUCKET_QUEUE_URL") else LONG_WAIT
+        is_triggered_by_tickets = bool(environment.get("FEDBUCKET_QUEUE_URL"))
+        self._wait_after_answer = SHORT_WAIT if is_triggered_by_tickets else LONG_WAIT
         self._last_progress_at = clock()
         self._ends_at = self._last_progress_at + int(limit)
         self._wait = SHORT_WAIT
-        self._start_expected_until = -inf
+        self._start_expected_until = -inf  # how long to poll for a study that may start soon; -inf if there is none
         self._is_running = False  # whether the latest sweep found a running study
 
     def observe(self, client: Client, agreement: Agreement, has_answered: bool) -> None:

@@ -50,8 +50,8 @@ def _check_table(
 ) -> None:
     """Locate the table, and raise if it lacks a column that the study reads or exceeds the size limits."""
     if table.encoder is not None and table.encoder.reads == "image":
-        # With None as its store, the cache keeps the digests in memory only.
-        source = locate_images(folder, client, cache, DigestCache(None, settings.name), after_download=lambda *_: None)
+        digests_in_memory = DigestCache(state=None, federation=settings.name)
+        source = locate_images(folder, client, cache, digests_in_memory, after_download=lambda *_: None)
         if Path(source).is_dir() and find_manifest(Path(source)) is None:
             return  # there is no header, and each file is a row
     else:
@@ -82,6 +82,6 @@ def _check_size(
     if can_use_blocks and is_large(source, len(table.read_columns)):
         choose_engine(client, folder)  # raises if the engine cannot be used
         root = scratch_root(client.scratch)
-        with temporary_folder(root):
+        with temporary_folder(root):  # fails unless the scratch disk is writable
             needed_bytes = RowPlan(table).disk_per_row * count_rows(source)
             require_space(root, needed_bytes)

@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedbucket.client.blocks import ClientBlocks, close_clusters
+from fedbucket.client.consortium.approvals import drop_closed_studies, find_approval, has_ended
+from fedbucket.client.consortium.copies import read_copied_proposal
 from fedbucket.client.context import Client
 from fedbucket.client.data import list_copies
 from fedbucket.client.table_choice import select_table
@@ -82,17 +84,11 @@ def _is_running(client: Client, member: "Member | None", study: str) -> bool:
         return _is_unfinished(client, agreement)
     if member is None or client.settings.membership_of(keys.consortium_of(study)) is None:
         return False
-    from fedbucket.client.consortium.approvals import has_ended  # needs the extra "secure"
-
     return not has_ended(member, study)
 
 
 def _list_tables_of_studies(member: "Member") -> Iterator[str]:
     """Yield the `data` of each study whose approval is in force."""
-    # These modules need the extra "secure".
-    from fedbucket.client.consortium.approvals import drop_closed_studies, find_approval, has_ended
-    from fedbucket.client.consortium.copies import read_copied_proposal
-
     for membership in member.client.settings.consortium:
         studies = list_studies(member.state, membership.name)
         for study in drop_closed_studies(member, membership.name, studies):

@@ -76,7 +76,8 @@ def choose_rendezvous(launch: Launch, settings: Torchrun, environment: Mapping[s
         SettingsError: the ranks span several machines without `trusted_network`, or other users can access the file's
             folder.
     """
-    if launch.local_size != launch.size:
+    spans_machines = launch.local_size != launch.size
+    if spans_machines:
         if not settings.trusted_network:
             raise SettingsError("FEDBUCKET_CLIENT", [_SEVERAL_MACHINES])
         return None

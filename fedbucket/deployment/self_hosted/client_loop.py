@@ -71,6 +71,7 @@ class Participation:
         save_model: Callable[[Store, Finished, str], None] | None = None,
         check_libraries: Callable[[FederationSettings], None] | None = None,
     ) -> None:
+        # `known_entries` lets the copy share the cache of ledger entries.
         self._client = replace(client, learn=_with_logging(client.learn), known_entries=client.entries)
         self._is_sole_process = alone
         self._describe_evaluation = at_end
@@ -83,7 +84,7 @@ class Participation:
         self._table_errors: dict[str, str] = {}  # the last message by federation, so that it is logged once
         self._problems: dict[str, Problem] = {}
         self._idle_reported: set[str] = set()
-        self._status = AS_INTENDED
+        self._status = AS_INTENDED  # the exit status of the poll itself: PAUSED if it was interrupted
         self._has_ledger = False
         self._ended: list[str] = []
         self._rejected: dict[str, set[int]] = {}  # by federation, the rounds whose rejection was logged
@@ -404,7 +405,7 @@ class Participation:
                 log.warning("%s: the per-site evaluation failed: %s", name, error)
 
     def _require_ledger(self, agreement: Agreement) -> None:
-        """Raise LedgerError if the agreement allows DP but the client has no ledger, without waiting for a round."""
+        """Raise LedgerError if the agreement allows DP but the client has no ledger. This fails before any round."""
         allows_privacy = any(mechanism != "none" for mechanism in agreement.mechanisms)
         if allows_privacy and not self._has_ledger:
             Ledger(self._client.state, self._client.settings.dataset).read()

@@ -101,7 +101,8 @@ def run_parent(
         earlier_progress = cache.progress
         try:
             unfinished = _poll(parent, cache)
-            all_finished = bool(cache.newest) and not unfinished
+            has_seen_federation = bool(cache.newest)
+            all_finished = has_seen_federation and not unfinished
             is_done = _is_done(parent.store, until, all_finished)
         except StoreUnavailable as error:
             log.warning("%s; retrying at the next poll", error)
@@ -126,7 +127,7 @@ def finish_stopped(parent: Parent, name: str) -> None:
     If the open round has already fixed its cohort (the updates to average), that round must close first, and no
     model is committed here.
     """
-    open_study(parent.store, read_settings(parent.store, name))
+    open_study(parent.store, read_settings(parent.store, name))  # ends a study's wait for approvals
     round_ = newest_model(parent.store, name) or 0
     is_final = final_reason(open_model(parent.store, name, round_)) is not None
     if not is_final and not exists(parent.store, str(keys.Cohort(name, round_))):
@@ -173,7 +174,8 @@ def report_outcomes(store: Store, finished_before: Collection[str]) -> int:
     finished = list_finished(store)
     names = [name for name in finished if name not in finished_before]
     started = list_federations(store)
-    if not names and finished and set(started) <= set(finished):
+    is_any_running = any(name not in finished for name in started)
+    if finished and not names and not is_any_running:
         names = [max(finished, key=lambda name: store.stat(str(keys.Finished(name))).created)]
     return report_federations(store, names)
 
@@ -274,7 +276,7 @@ def _describe_error(error: Exception) -> str:
     """Return the error's class and text; for a missing library, the command that installs it."""
     if isinstance(error, ModuleNotFoundError):
         try:
-            with wrap_user_errors():
+            with wrap_user_errors():  # replaces the error by one with installation advice, if it knows the library
                 raise error
         except (FedbucketError, ModuleNotFoundError) as explained:
             return str(explained)

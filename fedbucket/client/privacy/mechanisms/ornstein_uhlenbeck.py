@@ -28,7 +28,7 @@ def make_ornstein_uhlenbeck(
     shared_by = count_honest_clients(settings) if settings.secure_aggregation else 1
     event: PrivacyEvent
     # If rounds sample the rows, the settings state the multiplier, and `client.consent` checks that it gives the
-    # stated ε. `round_sampling_rate` is the sampling probability.
+    # stated ε.
     if privacy.noise_multiplier is not None:
         event = SampledSteps(privacy.round_sampling_rate, privacy.noise_multiplier, steps=1, shared_by=shared_by)
     else:
@@ -62,7 +62,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         if metric_multiplier is not None:
             # The metric is a count with sensitivity 1. Before noise is added, it is rounded to the lattice's step, a
             # power of two of at most multiplier·2⁻³⁰. A step below 1 leaves integers, and so the sensitivity,
-            # unchanged. This call is only here to ensure that: it raises for a multiplier of 2²⁹ or more.
+            # unchanged. This call keeps the step below 1, by raising for a multiplier of 2²⁹ or more.
             padded_sensitivity(1.0, metric_multiplier, dimension=1)
             largest_count = max(entry.validation_examples or 0 for entry in self.settings.client)
             check_fits_lattice(largest_count, metric_multiplier)
@@ -159,11 +159,12 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         return calibrate(self.event.noise_multiplier, sensitivity, self.privacy.theta, self.privacy.time)
 
     def _debias_factor(self, process: OrnsteinUhlenbeck, dimension: int) -> float:
+        # If rounds sample the rows, assume a sample of the expected size.
+        update_bound = self.update_bound * self.privacy.round_sampling_rate
         return release_scale(
             self.privacy.debias,
             process,
             dimension=dimension,
             clients=self.settings.clients_per_round,
-            update_bound=self.update_bound
-            * self.privacy.round_sampling_rate,  # the bound for a sample of the expected size
+            update_bound=update_bound,
         )
