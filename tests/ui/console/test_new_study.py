@@ -47,7 +47,9 @@ def post(visitor, page, fields):
 
 def read_hidden(page):
     """Return the hidden fields of a page's last form or, on a preview page, of the form that proposes the study."""
-    form = page.text.split("<form")[-2 if "Propose it?" in page.text else -1]
+    forms = page.text.split("<form")
+    is_preview = "Propose it?" in page.text
+    form = forms[-2] if is_preview else forms[-1]
     pairs = re.findall(r'<input type="hidden" name="([^"]+)" value="([^"]*)"', form)
     return MultiDict([(name, html.unescape(value)) for name, value in pairs])
 
@@ -81,7 +83,12 @@ def test_only_the_previewed_study_is_published_once(hospitals, coordinator):
 def test_an_uploaded_file_gives_the_study_that_the_command_proposes(hospitals, coordinator, file):
     name = file.partition(".")[0]
     form = post(coordinator, "new", {"upload": (io.BytesIO((hospitals.root / "parent" / file).read_bytes()), file)})
-    fields = {"draft": read_hidden(form)["draft"], "kind": "baseline", "described": list("01234"), "by": KIDNEY}
+    fields = {
+        "draft": read_hidden(form)["draft"],
+        "kind": "baseline",
+        "described": [AGE, DIED, KIDNEY, MONTHS, READMITTED],
+        "by": KIDNEY,
+    }
     from_form = propose(hospitals, coordinator, new_name=name, **fields)
     options = "--statistics --by kidney_disease --set table.outcome_required=false"
     hospitals.parent(f"start federation.toml --purpose Why? --name {name}-2 {options}")
@@ -97,7 +104,7 @@ def test_error_names_an_invalid_upload(coordinator, content):
 
 
 def test_each_kind_gets_its_fields_and_its_epsilon(hospitals, coordinator):
-    at_least_65 = {"column": [AGE, ""], "condition": [">=", "="], "value": ["65", ""]}
+    at_least_65 = {"column": [AGE, ""], "condition": [">=", "="], "value": ["65", ""]}  # the second row is blank
     count = propose(hospitals, coordinator, per_site="yes", **at_least_65)
     assert count.table.model == "counts"
     assert count.guarantee.epsilon == 0.5
@@ -216,7 +223,8 @@ def test_the_form_keeps_the_whole_of_an_uploaded_draft(hospitals, coordinator, n
     draft |= {"client": [{"id": "c0", "examples": 100}], "round": {"quorum": 1, "deadline": "3h"}}
     table = draft["table"]
     table.pop("holdout", None)
-    table |= ANALYSES[name] | {"model": next(iter(ANALYSES[name])), "noun": "patient"}
+    (model,) = ANALYSES[name].keys()  # an analysis has one section, which is named after its model
+    table |= ANALYSES[name] | {"model": model, "noun": "patient"}
     if name == "poisson":
         table |= {"task": "regression", "target": "months"}
     used = {"age", "kidney_disease", table["target"]}
@@ -257,5 +265,7 @@ def test_prediction_has_pairs_and_site_effects_by_default(hospitals, coordinator
     fields = {"kind": "prediction", "target": READMITTED, "inputs": [AGE, KIDNEY]}
     default = propose(hospitals, coordinator, **fields).table
     plain = propose(hospitals, coordinator, **fields, no_pairs="yes", no_site_effects="yes").table
-    assert (default.pairs, default.site_effects) == ("auto", True)
-    assert (plain.pairs, plain.site_effects) == (False, False)
+    assert default.pairs == "auto"
+    assert default.site_effects is True
+    assert plain.pairs is False
+    assert plain.site_effects is False

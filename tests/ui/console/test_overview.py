@@ -85,7 +85,7 @@ def test_an_empty_console_says_what_to_do_next(tmp_path):
 def test_studies_are_compared_side_by_side(alder, coordinator):
     for visitor in (alder, coordinator):
         address = f"{visitor.guard.prefix}/compare"
-        assert visitor.browser.get(address).text.count('name="study"') == 3
+        assert visitor.browser.get(address).text.count('name="study"') == 3  # one choice per finished study
         assert visitor.browser.get(f"{address}?study=grove.exact&chosen=yes").status_code == 422
         assert visitor.browser.get(f"{address}?study=grove.exact&study=..").status_code == 404
         page = text(visitor.browser.get(f"{address}?study=grove.exact&study=grove.b-old"))

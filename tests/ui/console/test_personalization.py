@@ -21,9 +21,9 @@ def write_rows(folders, at_risk):
 
 def test_member_personalizes_and_scores_locally(tmp_path):
     folders = MemberFolders(tmp_path, clients=("birch",))
-    write_rows(folders, "yes")
+    write_rows(folders, at_risk="yes")
     finish(folders, table=TABLE, client=[{"id": "birch", "examples": 2000}], privacy={"mechanism": "none"}, rounds=4)
-    write_rows(folders, "no")  # now the study's model is wrong for this site
+    write_rows(folders, at_risk="no")  # now the study's model is wrong for this site
     birch = Visitor(folders.file("birch"))
     before = list_files(tmp_path)
     assert birch.address("personalize") in birch.get().text
@@ -40,12 +40,14 @@ def test_member_personalizes_and_scores_locally(tmp_path):
     run("client", "personalize", folders.file("birch"), "--out", tmp_path / "same.safetensors")
     assert (tmp_path / "same.safetensors").read_bytes() == file.read_bytes()
 
-    assert birch.get("score?model=own").text.count('name="model" value="own"') == 2
+    assert (
+        birch.get("score?model=own").text.count('name="model" value="own"') == 2
+    )  # in the forms for a case and a file
     risk = re.search(r"estimated risk is (\d+) %", text(birch.post("score/case", input0="0", model="own")))[1]
     assert int(risk) == pytest.approx(80, abs=6)
     for model, prediction in (("own", "yes"), ("", "no")):
         scored = birch.post("score/table", table=(io.BytesIO(b"smoker\nno\n"), "new.csv"), model=model).text
         encoded = re.search(r'base64,([^"]+)', scored)[1]
-        first_row = base64.b64decode(encoded).decode().split()[1]
+        _header, first_row, *_ = base64.b64decode(encoded).decode().split()
         assert first_row.startswith(prediction)
     assert Visitor(folders.bucket.url).post("personalize").status_code == 404

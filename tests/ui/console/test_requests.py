@@ -56,7 +56,7 @@ def count_requests(monkeypatch):
 @pytest.mark.lengthy
 def test_a_second_overview_of_50_studies_makes_at_most_100_requests(tmp_path, monkeypatch):
     folders = MemberFolders(tmp_path, clients=("alder",))
-    monkeypatch.setattr(folders, "sweep", lambda client: None)
+    monkeypatch.setattr(folders, "sweep", lambda client: None)  # `start` would poll for birch, which is no member here
     names = []
     for number in range(49):
         privacy = {"mechanism": "none"} if number % 10 == 0 else PRIVACY | {"epsilon": 0.5}
@@ -113,7 +113,7 @@ def test_a_snapshot_reads_single_objects_where_it_may_not_list(monkeypatch):
     store.create("a/one", b"1")
     monkeypatch.setattr(store, "list", deny)
     snapshot = Snapshot(store, {}, {})
-    snapshot.group(["a/"])
+    snapshot.group(["a/"])  # asks the snapshot to cover this prefix with one listing
     assert snapshot.read("a/one") == b"1"
     with pytest.raises(NotFound):
         snapshot.stat("a/two")

@@ -51,6 +51,7 @@ def test_every_output_lists_the_classes_by_name(kind):
 
 
 def test_an_older_party_changes_the_event_and_not_the_order():
+    """Version 0.4 always takes the last class as the event, so the study gives up its choice of the rarer class."""
     settings = fedbucket.new(LOANS, sites=2, target="loan").settings
     liveness = Liveness(required_version="0.5.0", parent=SimpleNamespace(version="0.4.0"), members={})
     reduced, (notice,) = adapt_to_older_parties(settings, liveness, ())

@@ -100,8 +100,9 @@ def test_predict_accepts_sites_and_warns_in_sklearn_terms(frame):
     with pytest.warns(UserWarning, match="no effect for the site 'Mars'"):
         model.predict(inputs, "Mars")
 
-    with pytest.warns(UserWarning, match="of 900 values outside"):
-        model.predict(inputs.assign(age=frame.age.where(frame.hospital != "Zürich", 900)), frame.hospital)
+    impossible_in_zurich = np.where(frame.hospital == "Zürich", 900, frame.age)
+    with pytest.warns(UserWarning, match=f"of {len(frame)} values outside"):
+        model.predict(inputs.assign(age=impossible_in_zurich), frame.hospital)
     with pytest.raises(TaskError, match="set_params"):
         model.predict(inputs.assign(age=900))
     assert model.set_params(allow_out_of_range=True).predict(inputs.assign(age=900)).all()
@@ -110,4 +111,5 @@ def test_predict_accepts_sites_and_warns_in_sklearn_terms(frame):
 def test_too_few_rows_cause_only_a_warning(frame):
     with pytest.warns(fedbucket.StudyWarning, match="too few rows for this noise"):
         model = FederatedClassifier(epsilon=0.1, n_sites=2).fit(frame[INPUTS][:60], frame.died[:60])
-    assert model.predict(frame[INPUTS] * [1e30, 1]).shape == (900,)
+    with_huge_ages = frame[INPUTS] * [1e30, 1]
+    assert model.predict(with_huge_ages).shape == (900,)

@@ -138,7 +138,8 @@ def test_a_run_is_validated_and_a_horizon_takes_a_frame(frame):
 def test_an_error_names_the_argument_and_leaves_no_file(frame, scratch, arguments, message):
     with pytest.raises(FedbucketError, match=message) as caught:
         fedbucket.new(frame, **{"site": "hospital", "target": "died"} | arguments)
-    assert not re.search(f" --|{scratch}", str(caught.value))
+    assert " --" not in str(caught.value)  # no command-line flag
+    assert str(scratch) not in str(caught.value)
     assert list(scratch.glob("*/*")) == []
 
 
@@ -162,7 +163,7 @@ def test_no_copy_of_the_rows_outlasts_a_call(frame, scratch):
     assert list(scratch.glob("*/*")) == []
     run = study.run()
     (run_folder,) = scratch.glob("*/*")
-    assert run_folder.stat().st_mode & 0o077 == 0
+    assert run_folder.stat().st_mode & 0o077 == 0  # no access for group or others
     assert list(run_folder.rglob("*.parquet")) == []
     assert "all rows are on this machine, and no real budget is charged" in run.result.privacy
     del run
@@ -173,7 +174,7 @@ def test_no_copy_of_the_rows_outlasts_a_call(frame, scratch):
     study.save("whole", rows=True)
     assert {path.stat().st_mode & 0o777 for path in Path("whole/data").glob("*.parquet")} == {0o600}
     assert fedbucket.run("whole", simulate=True).result.answer
-    with pytest.raises(FedbucketError, match="expected a new folder"):
+    with pytest.raises(FedbucketError, match="expected a new folder"):  # the run above has created runs/study
         study.run(out="runs/study")
 
 
@@ -188,7 +189,8 @@ def test_notebook_html_is_complete_and_escaped(frame):
 def test_only_a_long_run_shows_progress():
     out = io.StringIO()
     # The clock reads 0 s at the start, 1 s at the first write, and 9 s at the second.
-    stream = DelayedStream(out, iter([0, 1, 9]).__next__)
+    times = iter([0, 1, 9])
+    stream = DelayedStream(out, lambda: next(times))
     stream.writelines(["early", "late"])
     assert out.getvalue() == "late"
 
@@ -216,7 +218,7 @@ def test_a_model_scores_typed_columns_as_it_was_fitted_on_them(frame):
         typed.set_index("code"),
         arrow_backed,
         pa.table(typed),
-        pl.from_pandas(typed.astype({"wave": "M8[s]"})),
+        pl.from_pandas(typed.astype({"wave": "datetime64[s]"})),
     ):
         assert model.predict(form) == pytest.approx(typed.score.to_numpy(), abs=0.01)
 

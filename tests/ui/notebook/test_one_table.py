@@ -27,8 +27,8 @@ def read_sites():
 
 def test_site_column_splits_rows_and_is_not_an_input(frame):
     sizes = sorted(frame.hospital.value_counts())
-    frame.loc[::2, "hospital"] = frame.hospital.str.upper() + " "
-    frame["city"] = frame.hospital.str[:2].str.lower()
+    frame.loc[::2, "hospital"] = frame.hospital.str.upper() + " "  # another spelling of the same sites
+    frame["city"] = frame.hospital.str[:2].str.lower()  # one value per site
     assert "only names the site" in new(frame, "--site-column", "Hospital")
     assert sorted(read_sites()) == ["sao-paulo", "st-mary-s", "zurich"]
     assert sorted(map(len, read_sites().values())) == sizes
@@ -59,7 +59,9 @@ def test_european_file_with_missing_and_tiny_sites(frame):
 def test_random_sites_keep_persons_together(frame):
     frame["patient_id"] = np.arange(900) % 300
     assert "occur at" not in new(frame, "--sites", "5", "--target", "died")
-    assert [(len(rows), rows.patient_id.nunique()) for rows in read_sites().values()] == [(180, 60)] * 5
+    sites = read_sites().values()
+    assert [len(rows) for rows in sites] == [180] * 5
+    assert [rows.patient_id.nunique() for rows in sites] == [60] * 5
 
 
 def test_persons_at_several_sites_get_their_combined_epsilon(frame):
@@ -73,8 +75,12 @@ def test_persons_at_several_sites_get_their_combined_epsilon(frame):
 @pytest.mark.parametrize(("is_masked", "sensitivity"), [(False, 2), (True, 4)])
 def test_the_combined_epsilon_is_that_of_the_gaussian_mechanism(is_masked, sensitivity):
     """A person at four sites has √4 times the sensitivity in four separate sums, and 4 times in one masked total."""
-    expected = dp_accounting.get_epsilon_gaussian(dp_accounting.get_sigma_gaussian(2, 1e-5) / sensitivity, 1e-5)
-    assert combine_epsilon(2, 1e-5, 4, is_masked) == pytest.approx(expected, rel=1e-6)
+    epsilon = 2
+    delta = 1e-5
+    sites = 4
+    sigma = dp_accounting.get_sigma_gaussian(epsilon, delta)
+    expected = dp_accounting.get_epsilon_gaussian(sigma / sensitivity, delta)
+    assert combine_epsilon(epsilon, delta, sites, is_masked) == pytest.approx(expected, rel=1e-6)
 
 
 def test_one_file_alone_gets_a_hint(frame):

@@ -31,7 +31,7 @@ def reload(value):
 def test_private_pickle_holds_no_exact_figure(rows):
     fitted = fedbucket.FederatedClassifier().fit(rows[[AGE]], rows.ill, sites=rows.site)
     stored = {value for _, value, _ in pickletools.genops(pickle.dumps(fitted)) if isinstance(value, int | float | str)}
-    loaded = reload(reload(fitted))
+    loaded = reload(reload(fitted))  # twice, because a loaded estimator must be picklable too
 
     # Keep only figures with many decimals, because a round figure such as 0.5 may be in the pickle by coincidence.
     exact = {value for value in fitted.result_.tables["comparison"].frame().value if value != round(value, 3)}

@@ -50,7 +50,8 @@ def test_only_a_prediction_of_the_same_target_inherits_the_link():
     table, _ = propose(COSTS, {"height": HEIGHTS})
     assert PredictionRequest().propose_from_schema(table, Scope()).has_log_link
     other = PredictionRequest().propose_from_schema(table, Scope("height"))
-    assert (other.link, other.never_negative) == ("identity", False)
+    assert other.link == "identity"
+    assert other.never_negative is False
     assert StatisticsRequest().propose_from_schema(table, Scope()).link == "identity"
 
 
@@ -68,10 +69,10 @@ def test_an_exposure_stays_a_number_and_must_be_positive():
         ([80, 160, 160, 110, 50, 20, 8], 0, "regression"),
         ([550, 45, 5], 0, "regression"),
         ([400, 210, 330, 180, 90, 30, 20, 9, 9], 0, "regression"),
-        ([400, 60, 200, 40, 150, 30, 20], 0, "classification"),
-        ([60] * 10, 0, "classification"),
-        ([200, 160, 120, 80, 60], 0, "classification"),
-        ([400, 120, 40, 20], 1, "classification"),
+        ([400, 60, 200, 40, 150, 30, 20], 0, "classification"),  # several peaks
+        ([60] * 10, 0, "classification"),  # evenly spread
+        ([200, 160, 120, 80, 60], 0, "classification"),  # the largest value is still common
+        ([400, 120, 40, 20], 1, "classification"),  # no zero
     ],
 )
 def test_only_a_count_with_a_tail_is_a_number(frequencies, first, task):
@@ -83,7 +84,7 @@ def test_only_a_count_with_a_tail_is_a_number(frequencies, first, task):
 
 def test_classes_on_request_warn_of_the_rows_that_are_left_out():
     table, notices = propose(np.repeat(range(5), [400, 120, 40, 9, 2]), task="classification")
-    assert table.solver == 2
+    assert table.solver == 2  # the current solver for three classes or more
     assert "warning: The study leaves out eleven\xa0rows" in notices
 
 
@@ -91,8 +92,8 @@ def test_classes_on_request_warn_of_the_rows_that_are_left_out():
     ("y", "options", "event"),
     [
         (["bad"] * 100 + ["good"] * 500, {}, "bad"),
-        (["bad"] * 250 + ["good"] * 350, {}, "good"),
-        (["no"] * 100 + ["yes"] * 500, {}, "yes"),
+        (["bad"] * 250 + ["good"] * 350, {}, "good"),  # neither class is rare
+        (["no"] * 100 + ["yes"] * 500, {}, "yes"),  # a known pair
         (pd.Categorical(["bad"] * 100 + ["good"] * 500, ordered=True), {}, "good"),
         (["bad"] * 100 + ["good"] * 500, {"target": "y=good"}, "good"),
         (["bad"] * 100 + ["good"] * 500, {"model": "glm"}, "good"),
@@ -179,7 +180,8 @@ def test_an_unsupported_request_names_the_nearest_option(options, error, nearest
 @pytest.mark.parametrize(("first", "is_warned"), [(2010, True), (1, False)])
 def test_a_calendar_year_as_an_input_gets_a_warning(first, is_warned):
     _, notices = propose(HEIGHTS, {"policy_year": first + np.arange(600) % 13})
-    assert ("cannot be extrapolated" in notices) == is_warned
+    has_warning = "cannot be extrapolated" in notices
+    assert has_warning == is_warned
 
 
 @pytest.mark.parametrize(
@@ -194,7 +196,8 @@ def test_a_calendar_year_as_an_input_gets_a_warning(first, is_warned):
 )
 def test_an_amount_with_a_few_refunds_names_the_log_link(y, options, is_warned):
     _, notices = propose(y, **options)
-    assert ("pass link='log'" in notices) == is_warned
+    has_warning = "pass link='log'" in notices
+    assert has_warning == is_warned
 
 
 @pytest.mark.parametrize(("y", "options"), [(COSTS, {"model": "trees", "privacy": False}), (["a", "b", "c"] * 200, {})])
@@ -210,4 +213,5 @@ def test_a_dominant_outlier_is_warned_of_under_privacy(factor, options, is_warne
     costs = COSTS.copy()
     costs[0] = factor * costs[costs > 0].mean()
     _, notices = propose(costs, **options)
-    assert ("A few huge values" in notices) == is_warned
+    has_warning = "A few huge values" in notices
+    assert has_warning == is_warned

@@ -30,7 +30,8 @@ def list_forked_clients(study, monkeypatch, training_seconds):
     forked = []
 
     def fork(worker, run, jobs):
-        forked.append([client for _, (client, _) in jobs])
+        job_arguments = [arguments for _future, arguments in jobs]
+        forked.append([client for client, _ in job_arguments])
         for future, arguments in jobs:  # run the jobs here, because this process's other threads make forking unsafe
             future.set_result(worker.attempt("answer", *arguments))
         return Mock()

@@ -21,8 +21,9 @@ X = pd.DataFrame(
         "opened": pd.Timestamp("2021-01-01") + pd.to_timedelta(RANDOM.integers(0, 900, 1500), "D"),
     }
 )
-VALUES = X.rate + 10 * (SITES == "South") + RANDOM.normal(-5, 1, 1500)
-LOANS = np.where(X.rate + 4 * (SITES == "South") + RANDOM.logistic(size=1500) > 10, "bad", "good")
+VALUES = X.rate + np.where(SITES == "South", 10, 0) + RANDOM.normal(-5, 1, 1500)
+_RISK_SCORES = X.rate + np.where(SITES == "South", 4, 0) + RANDOM.logistic(size=1500)
+LOANS = np.where(_RISK_SCORES > 10, "bad", "good")
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +44,8 @@ def test_cross_validation_scores_each_row_at_its_site(has_scorer):
 def test_a_scorer_needs_the_sites_and_the_classes_stay_sorted(classifier):
     assert classifier.model_.outcome_class == "bad"
     expected = roc_auc_score(LOANS == "good", classifier.predict_proba(X, SITES)[:, 1])
-    assert fedbucket.SiteScorer("roc_auc")(classifier, X, LOANS, sites=SITES) == expected > 0.9
+    assert expected > 0.9
+    assert fedbucket.SiteScorer("roc_auc")(classifier, X, LOANS, sites=SITES) == expected
     with pytest.raises(UnusableInput, match="enable_metadata_routing"):
         fedbucket.SiteScorer("roc_auc")(classifier, X, LOANS)
 
