@@ -75,9 +75,9 @@ def _holdup_before_start(store: Store, settings: FederationSettings, status: Sta
     opening = decide_opening(settings, decisions, is_late=False, stopped=False)
     if opening is None:
         return _Holdup(Blocking("decision", decisions.silent, status.age, status.deadline), parent_due)
-    silent_clients = list_awaited(store, settings, opening)
-    if silent_clients:
-        return _Holdup(Blocking("heartbeat", silent_clients, status.age, status.deadline), parent_due)
+    offline_clients = list_awaited(store, settings, opening)  # they have approved, but stopped sending heartbeats
+    if offline_clients:
+        return _Holdup(Blocking("heartbeat", offline_clients, status.age, status.deadline), parent_due)
 
     # The parent has been able to open the study since the newest decision or departure.
     ages = _read_ages(store, [keys.Decision(settings.name, client) for client in settings.roster])

@@ -33,19 +33,19 @@ def _permissions(parent: Parent) -> Iterator[Permission]:
     for federation in parent.store.folders():
         members = read_members(parent.store, federation)
         if members is not None:
-            tickets = keys.tickets(keys.study_name(federation, "probe"))  # the ticket folder of a placeholder study
+            ticket_prefix = keys.tickets(keys.study_name(federation, "probe"))  # "probe" is a placeholder study
             for member in members.members:
                 if member.inbox:
-                    yield from _inbox_permissions(parent.open_inbox(member.inbox), tickets)
+                    yield from _inbox_permissions(parent.open_inbox(member.inbox), ticket_prefix)
         if exists(parent.store, str(keys.Settings(federation))):
             for entry in read_settings(parent.store, federation).client:
                 if entry.inbox is not None:
                     yield from _inbox_permissions(parent.open_inbox(entry.inbox), keys.tickets(federation))
 
 
-def _inbox_permissions(inbox: Store, tickets: str) -> Iterator[Permission]:
+def _inbox_permissions(inbox: Store, ticket_prefix: str) -> Iterator[Permission]:
     """Yield the tests: the parent may list and create tickets, but not delete them or list the bucket."""
-    yield Permission(inbox, "list", tickets)
-    yield Permission(inbox, "create in", tickets)
-    yield Permission(inbox, "delete from", tickets, granted=False)
+    yield Permission(inbox, "list", ticket_prefix)
+    yield Permission(inbox, "create in", ticket_prefix)
+    yield Permission(inbox, "delete from", ticket_prefix, granted=False)
     yield Permission(inbox, "list", "", granted=False)  # "": the whole bucket

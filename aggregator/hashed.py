@@ -35,8 +35,9 @@ class HashedObject:
         self._store = store
         self._digests = bytearray()
         object_hash = hashlib.sha256()
-        for begin in range(0, self.info.size, _BLOCKS_PER_READ * _BLOCK_BYTES):
-            data = self._read(begin, min(begin + _BLOCKS_PER_READ * _BLOCK_BYTES, self.info.size))
+        read_bytes = _BLOCKS_PER_READ * _BLOCK_BYTES
+        for begin in range(0, self.info.size, read_bytes):
+            data = self._read(begin, min(begin + read_bytes, self.info.size))
             object_hash.update(data)
             self._digests += _hash_blocks(data)
         self.sha256 = object_hash.hexdigest()
@@ -57,7 +58,7 @@ class HashedObject:
             raise StoreError(f"{self.info.key} in {self.url}: ends before byte {end}")
 
         first_block = offset // _BLOCK_BYTES
-        end_block = (end + _BLOCK_BYTES - 1) // _BLOCK_BYTES
+        end_block = (end + _BLOCK_BYTES - 1) // _BLOCK_BYTES  # rounded up
         data = self._read(first_block * _BLOCK_BYTES, min(end_block * _BLOCK_BYTES, self.info.size))
         expected_digests = self._digests[_DIGEST_BYTES * first_block : _DIGEST_BYTES * end_block]
         if _hash_blocks(data) != expected_digests:

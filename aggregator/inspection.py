@@ -286,11 +286,11 @@ def _verify_round(store: Store, settings: FederationSettings, round_: int, worke
 
     # Check the summary too: reports and tickets repeat it, and the next round depends on it.
     if read_summary(store, settings.name, round_) != planned.summary(settings, cohort, change):
-        key = str(keys.Summary(settings.name, round_))
+        summary_key = str(keys.Summary(settings.name, round_))
         return Verdict(
             round_,
             "bad",
-            f"{key} differs from the summary recomputed from its updates, the model and the previous summary",
+            f"{summary_key} differs from the summary recomputed from its updates, the model and the previous summary",
         )
     if settings.secure_aggregation is not None:
         from fedbucket.aggregator.verify_outcome import find_outcome_discrepancy  # needs the extra "secure"

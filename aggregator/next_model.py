@@ -72,7 +72,8 @@ class NextModel:
     @property
     def size(self) -> int:
         """The size of the model's file, in bytes."""
-        return len(self.header) + self.model.layout.size - self.model.layout.data_begin
+        data_size = self.model.layout.size - self.model.layout.data_begin  # the same as in the previous model
+        return len(self.header) + data_size
 
     def write(self, out: Out, workers: int, state_out: Out = discard) -> Change | None:
         """Write the files, and return the change from the previous model; None for a void round."""

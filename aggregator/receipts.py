@@ -324,7 +324,10 @@ def _read_head(update: WeightFile) -> bytes:
 
 
 def _measure_stripe(update: WeightFile, model: WeightFile, pieces: list[Piece]) -> tuple[list[memoryview], float]:
-    """Return the bytes of a stripe of the update, and its squared distance from the model; raises UpdateRejected."""
+    """Return the bytes of a stripe of the update, and its squared distance from the model; raises UpdateRejected.
+
+    A stripe is a run of consecutive values that is read at once. `pieces` lists its part of each tensor.
+    """
     chunks = list(update.read_raw(pieces))
     with np.errstate(invalid="ignore", over="ignore"):  # a signalling NaN is rejected below, without a warning
         values = _concatenate([layout.decode(dtype, data) for dtype, data in chunks])

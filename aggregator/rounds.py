@@ -204,7 +204,7 @@ def aggregate(parent: Parent, federation: str, round_: int, event_id: str) -> No
         CohortUnreadable: a frozen update is missing or changed.
     """
     models = list_models_near(parent.store, federation, round_ + 1)
-    if round_ + 1 in models:
+    if round_ + 1 in models:  # the round has already ended
         return
     settings = read_settings(parent.store, federation)
     model_info = models.get(round_) or parent.store.stat(str(keys.Model(federation, round_)))
@@ -214,9 +214,7 @@ def aggregate(parent: Parent, federation: str, round_: int, event_id: str) -> No
 
     cohort = frozen.record
     if settings.secure_aggregation is None:
-        must_aggregate = frozen.is_responsibility_of(
-            event_id, parent.time_limit
-        )  # false while another call is responsible
+        must_aggregate = frozen.is_responsibility_of(event_id, parent.time_limit)
     else:
         must_aggregate = _unmask(parent, settings, frozen, event_id)
     if must_aggregate:
@@ -284,7 +282,7 @@ def _log_ending(finished: Finished) -> None:
     fields = {"event_type": "federation_ended"} | finished.model_dump(include={"federation", "round", "reason"})
     # "void" means three void rounds in a row, and "abandoned" that too few clients remained for a quorum.
     # A federation that ends at model 0 has completed no round.
-    if finished.reason in {"void", "abandoned"} or not finished.round:
+    if finished.reason in {"void", "abandoned"} or finished.round == 0:
         level = logging.WARNING
     else:
         level = logging.INFO
@@ -332,7 +330,7 @@ def _send_heartbeat(parent: Parent, folder: str) -> None:
     member_lists = list_member_lists(parent.store, folder)
     if not member_lists:
         return
-    now = parent.store.stat(str(member_lists[0])).now
+    now = parent.store.stat(str(member_lists[0])).now  # the store reports its time with any object's metadata
     parent.heartbeats.send(parent.store, folder, client=None, now=now)
 
 

@@ -154,9 +154,12 @@ class Unmasking:
 
     def _make_dealt(self, member_index: int, row: bytes, commitments: bytes) -> Dealt:
         """Return one member's part of a request: the recipient's sealed shares (`row`), and their commitments."""
-        body = self.files[member_index].layout.metadata[BODY]
+        body_sha256 = self.files[member_index].layout.metadata[BODY]
         return Dealt(
-            client=self.members[member_index], body_sha256=body, row=b64encode(row), commitments=b64encode(commitments)
+            client=self.members[member_index],
+            body_sha256=body_sha256,
+            row=b64encode(row),
+            commitments=b64encode(commitments),
         )
 
     def _match_commitments(self, dealer: str, point: int, shares: Shares) -> bool:

@@ -115,7 +115,7 @@ def solve(inputs: Inputs, total: Total | None, summary: Summary, metadata: Mappi
     new_metadata.update(metadata)
     if total:
         new_metadata[SUM_DIGEST] = sha256(total.values.astype("<f8").tobytes())
-    if inputs.settings.table is not None and inputs.settings.table.method > 1:  # method 1 does not record absences
+    if inputs.settings.table is not None and inputs.settings.table.method > 1:  # older studies record no absences
         new_metadata[ABSENCES] = _add_absences(inputs, summary).to_bytes().decode()
     return SolvedModel(model_file(inputs.settings, state, new_metadata), summary)
 
@@ -131,14 +131,14 @@ def _add_absences(inputs: Inputs, summary: Summary) -> Absences:
     return absences.after_round(purpose, inputs.settings.roster, summary.averaged)
 
 
-def _unmask(inputs: Inputs, planned: SumRound) -> NDArray[np.float64]:
+def _unmask(inputs: Inputs, sum_round: SumRound) -> NDArray[np.float64]:
     """Add up the masked integers, subtract the masks that did not cancel, and convert the total to floats."""
     from fedbucket.protocol.masking.streams import add_mask  # needs cryptography, which only masked federations install
 
-    fixed_point = sum_fixed_point(inputs.settings, planned)
-    words = np.zeros(planned.size, fixed_point.unsigned)
+    fixed_point = sum_fixed_point(inputs.settings, sum_round)
+    words = np.zeros(sum_round.size, fixed_point.unsigned)
     for file in inputs.files:
-        (masked,) = file.read([Piece("masked", 0, planned.size)])
+        (masked,) = file.read([Piece("masked", 0, sum_round.size)])
         words += masked
     for mask in inputs.masks or ():
         add_mask(words, mask.kind, mask.secret, first=0, sign=-mask.sign)

@@ -123,7 +123,9 @@ class StrayLog:
         else:
             federations = list_studies(self._store, folder)
         unfinished = [name for name in federations if not exists(self._store, str(keys.Finished(name)))]
-        return unfinished or federations[-1:]
+        if unfinished:
+            return unfinished
+        return federations[-1:]  # empty if the folder has no federation
 
     def _log(self, federation: str, strays: list[StrayUploads]) -> None:
         for stray in strays:

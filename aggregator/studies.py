@@ -159,7 +159,8 @@ def _has_too_few_rounds(settings: FederationSettings, round_limits: list[int | N
     """Return whether the clients have approved too few rounds for a model. A limit of None approves all rounds."""
     # If every client has approved all rounds, a model can be impossible only because there are too few clients. The
     # callers check that separately, so it must not be reported as too few rounds.
-    return any(round_limits) and not can_give_model(settings, round_limits)
+    has_partial_approval = any(round_limits)
+    return has_partial_approval and not can_give_model(settings, round_limits)
 
 
 def list_awaited(store: Store, settings: FederationSettings, opening: Opening) -> list[str]:
@@ -170,7 +171,7 @@ def list_awaited(store: Store, settings: FederationSettings, opening: Opening) -
     if opening.outcome != "started":
         return []
     consortium = keys.consortium_of(settings.name) or ""
-    now = store.stat(proposal_key(settings.name)).now
+    now = store.stat(proposal_key(settings.name)).now  # the store reports its time with any object's metadata
     offline = [client for client in opening.ready if read_presence(store, consortium, client, now).is_silent]
     round_limits = [decision.rounds for client, decision in opening.ready.items() if client not in offline]
     if len(round_limits) < settings.needed_to_start or _has_too_few_rounds(settings, round_limits):
@@ -267,7 +268,8 @@ def _write_first_model(store: Store, federation: str, metadata: dict[str, str]) 
     """Copy the study's initial model to global model 0, with `metadata` added."""
     initial = open_weights(store, str(keys.InitialModel(federation)))
     header = model_header(initial, {**initial.layout.metadata, **metadata})
-    size = len(header) + initial.layout.size - initial.layout.data_begin
+    data_size = initial.layout.size - initial.layout.data_begin
+    size = len(header) + data_size
     with suppress(AlreadyExists), store.writer(str(keys.Model(federation, 0)), size) as out:
         out.write(header)
         write_data(initial, rule=None, out=out.write)

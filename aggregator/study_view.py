@@ -115,7 +115,7 @@ def _read_standings(
     """
     if opening is None and not readable:
         return []
-    decisions = opening or read_decisions(store, settings)
+    decisions = opening or read_decisions(store, settings)  # both have `ready`, `declined` and `silent`
     clients = settings.roster if opening else readable
     standings = []
     for client in clients:
@@ -189,10 +189,10 @@ def _copied_outcome(
     releases: dict[keys.Release, ObjectInfo],
 ) -> RunOutcome:
     """Return a finished study's result from a member's copies. Only that member can be listed as never averaged."""
-    rounds = finished.round
+    completed_rounds = finished.round
     if finished.reason in DISCARDING:  # stopped or abandoned, so the answers to the last round were discarded
-        rounds -= 1
-    answers = [key for key in releases if key.round < rounds]
+        completed_rounds -= 1
+    answers = [key for key in releases if key.round < completed_rounds]
     # Old releases can be deleted. If that of round 0 is missing, an answer that was averaged may be missing too.
     has_all_answers = any(key.round == 0 for key in answers)
 

@@ -26,7 +26,7 @@ def summarise(
     """Return the summary of the cohort's round: a pure function of the arguments.
 
     Args:
-        change: how far the round moved the model; None for a void round.
+        change: how far the round moved the model; None for a void round, and if the change was not measured.
         before: the previous round's summary; None for round 0.
         left_out: the members that the strategy did not average, sorted.
         outcome: whether the cohort's masks could be removed; None without secure aggregation.

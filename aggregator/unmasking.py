@@ -123,7 +123,7 @@ def freeze_outcome(
 ) -> Frozen[Outcome] | None:
     """Return the round's outcome with its age, and write it if this call decides it; None while it is undecided."""
     key = str(keys.Outcome(settings.name, frozen.record.round))
-    if not frozen.is_new:
+    if not frozen.is_new:  # skip the read if this call has only just created the cohort
         stored_outcome = find_frozen(store, key, Outcome)
         if stored_outcome is not None:
             return stored_outcome

@@ -91,9 +91,10 @@ def find_ending_discrepancy(store: Store, settings: FederationSettings) -> str |
     if final_reason(model) is None:
         return f"{key} exists, but model {newest} is not marked as the last"
     expected = dict(make_finished(model, settings, newest, digest(model)))
-    differences = [
-        f"{name} = {value}, expected {expected[name]}" for name, value in finished if value != expected[name]
-    ]
+    differences = []
+    for name, value in dict(finished).items():
+        if value != expected[name]:
+            differences.append(f"{name} = {value}, expected {expected[name]}")
     if differences:
         return f"{key} does not match the settings and the last model: {'; '.join(differences)}"
     return None

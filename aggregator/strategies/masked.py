@@ -25,7 +25,7 @@ _STRIPE_ELEMENTS = 2**19
 
 def unmasked_mean(inputs: Inputs) -> Rule:
     """Return the rule that computes the weighted mean of a round's masked updates, one stripe at a time."""
-    offsets = {}  # the start of each tensor in the flat array of masked words
+    offsets = {}  # the start of each tensor in the flat array of masked integers
     num_elements = 0
     for tensor in in_order(inputs.model):
         if tensor.floating:
@@ -56,8 +56,8 @@ def _unmask_stripe(
     count = sum(piece.count for piece in pieces)
     total = np.zeros(count, fixed_point.unsigned)
     for file in inputs.files:
-        for words in file.read([Piece("masked", offset, count)], work.incoming):
-            total += words
+        for masked_integers in file.read([Piece("masked", offset, count)], work.incoming):
+            total += masked_integers
     for mask in inputs.masks or ():
         add_mask(total, mask.kind, mask.secret, first=offset, sign=-mask.sign)  # subtracts the mask
 

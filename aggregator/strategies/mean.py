@@ -56,7 +56,7 @@ def stepped_mean(inputs: Inputs, weights: str, optimizer: Optimizer) -> Aggregat
     """Plan one step of the server optimizer from the global model towards the weighted mean of a round's updates."""
     mean = weighted_mean(inputs, weights)
     # `reach` is the largest allowed L2 distance of the mean from the global model.
-    rule = Rule(mean.combine, mean.elements // _STRIPE_DIVISOR, optimizer.step, mean.reach)
+    rule = Rule(mean.combine, mean.elements // _STRIPE_DIVISOR, step=optimizer.step, reach=mean.reach)
     return AggregationPlan(rule, optimizer=optimizer)
 
 

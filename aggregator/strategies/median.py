@@ -6,5 +6,5 @@ from fedbucket.protocol.settings import Median
 
 
 def decide(strategy: Median, inputs: Inputs) -> AggregationPlan:
-    """Return the median of all updates."""
+    """Plan the median of all updates."""
     return AggregationPlan(median_of(inputs.files))

@@ -39,9 +39,9 @@ ExactMatrix = NDArray[np.object_]  # Python integers, which do not overflow
 
 
 def decide(strategy: MultiKrum, inputs: Inputs) -> AggregationPlan:
-    """Return the mean of the updates with the lowest scores; the others are left out."""
+    """Plan the mean of the updates with the lowest scores; the others are left out."""
     members = inputs.members
-    num_selected = strategy.select or len(members) - strategy.byzantine
+    num_selected = strategy.select or (len(members) - strategy.byzantine)
     norms = [member.record.unmasked_norm for member in members]
     indices = select_nearest(inputs.model, inputs.files, norms, strategy.byzantine, num_selected, inputs.workers)
     chosen = [members[index] for index in indices]

@@ -66,7 +66,9 @@ def _sort_and_reduce(
     """Sort each coordinate of a stripe across the updates, and `reduce` its sorted values to one value."""
     rows = gather(members, pieces)
     aggregate = work.values[: rows.shape[1]]
-    width = (_BLOCK // len(members)) | 1  # made odd, because a power-of-two stride would cause cache conflicts
+    width = _BLOCK // len(members)
+    if width % 2 == 0:
+        width += 1  # an odd width, because a power-of-two stride would cause cache conflicts
     for begin in range(0, rows.shape[1], width):
         block = rows[:, begin : begin + width].copy()
         block.sort(axis=0)
@@ -76,6 +78,7 @@ def _sort_and_reduce(
 
 
 def _median(block: Matrix) -> Values:
+    """Return the mean of a sorted block's two middle rows, which are the same row if the count is odd."""
     low = block[(len(block) - 1) // 2].astype(np.float64)
     high = block[len(block) // 2].astype(np.float64)
     middle: Values = low / 2 + high / 2  # halve first: the sum could overflow

@@ -223,9 +223,9 @@ def _compute_stripe(
             old_chunks = [old_values]
             new_values, state = rule.step(pieces, old_values, new_values)
 
-        data = layout.encode(dtype, new_values)
-        moved_square, old_square = _measure_change(old_chunks, dtype, data, work)
-        return _Stripe(data.data.cast("B"), state, moved_square, old_square, work.shift_square)
+        encoded = layout.encode(dtype, new_values)
+        moved_square, old_square = _measure_change(old_chunks, dtype, encoded, work)
+        return _Stripe(encoded.data.cast("B"), state, moved_square, old_square, work.shift_square)
     finally:
         workspaces.append(work)
 
@@ -235,9 +235,9 @@ def _copy_stripe(model: WeightFile, pieces: list[Piece]) -> _Stripe:
 
 
 def _measure_change(
-    old_chunks: Iterable[NDArray[Any]], dtype: str, data: NDArray[Any], work: Workspace
+    old_chunks: Iterable[NDArray[Any]], dtype: str, encoded: NDArray[Any], work: Workspace
 ) -> tuple[float, float]:
-    """Return a stripe's ‖new − old‖² and ‖old‖². `data` holds the new elements, already encoded in `dtype`."""
+    """Return a stripe's ‖new − old‖² and ‖old‖². `encoded` holds the new elements in `dtype`."""
     moved_square = old_square = 0.0
     start = 0
     for values in old_chunks:
@@ -246,7 +246,7 @@ def _measure_change(
             old_block = work.block[: len(block)]
             difference = work.other_block[: len(block)]
             old_block[:] = block
-            difference[:] = layout.decode(dtype, data[start : start + len(block)].data)
+            difference[:] = layout.decode(dtype, encoded[start : start + len(block)].data)
             difference -= old_block
             moved_square += _sum_of_squares(difference, scratch=difference)
             old_square += _sum_of_squares(old_block, scratch=old_block)

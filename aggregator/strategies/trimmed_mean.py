@@ -6,5 +6,5 @@ from fedbucket.protocol.settings import TrimmedMean
 
 
 def decide(strategy: TrimmedMean, inputs: Inputs) -> AggregationPlan:
-    """Return the mean of all updates without the extremes of each coordinate."""
+    """Plan the mean of all updates without the extremes of each coordinate."""
     return AggregationPlan(trimmed_mean_of(inputs.files, strategy.byzantine))
