@@ -108,7 +108,8 @@ class Plot:
         dot = tag("circle", class_=f"mean {class_}", cx=x, cy=self.y(mean), r=4.5)
         if not number:
             return [bar, dot]
-        below = round(max(bottom, self.y(mean) + 4) + 16, 1)
+        dot_bottom = self.y(mean) + 4
+        below = round(max(bottom, dot_bottom) + 16, 1)  # one line of text below both the bar and the dot
         return [bar, dot, text(format_share(mean), class_=f"small middle strong halo {class_}", x=x, y=below)]
 
     def band(self, begin: float, label: str) -> list[Markup]:

@@ -92,9 +92,9 @@ class _Residual(nn.Module):
 
 def resnet(*first: nn.Module) -> nn.Module:
     """Return ResNet-18 with group norm (11.2 million weights). The layers `first` map an image to 64 channels."""
-    # Each stage is (input channels, output channels, stride).
-    stages = [(64, 64, 1), (64, 64, 1), (64, 128, 2), (128, 128, 1), (128, 256, 2), (256, 256, 1), (256, 512, 2)]
-    blocks = [_Residual(*stage) for stage in [*stages, (512, 512, 1)]]
+    blocks = [_Residual(64, 64, stride=1), _Residual(64, 64, stride=1)]
+    for in_channels, channels in pairwise([64, 128, 256, 512]):
+        blocks += [_Residual(in_channels, channels, stride=2), _Residual(channels, channels, stride=1)]
     norm = [nn.GroupNorm(32, 64), nn.ReLU()]
     return nn.Sequential(*first, *norm, *blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(512, 10))
 

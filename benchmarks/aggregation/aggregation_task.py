@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-BYZANTINE = 10  # the percentage of Byzantine clients that the robust rules must tolerate
+BYZANTINE_PERCENT = 10  # the percentage of Byzantine clients that the robust rules must tolerate
 Vector = NDArray[np.float32]
 
 
@@ -17,7 +17,7 @@ def vector(seed: int, parameters: int) -> Vector:
 
 
 def examples(client: int) -> int:
-    """Return the number of examples that a client declares. The formula is arbitrary, and makes the weights unequal."""
+    """Return the number of examples that a client declares. The formula is arbitrary, and makes the counts unequal."""
     return 100 + 7 * (client % 13)
 
 
@@ -44,7 +44,7 @@ class Task:
     @property
     def byzantine(self) -> int:
         """The number of Byzantine clients that the robust rules must tolerate."""
-        return max(1, self.clients * BYZANTINE // 100)
+        return max(1, self.clients * BYZANTINE_PERCENT // 100)
 
     def parts(self, client: int) -> dict[str, Vector]:
         """Return a client's tensors. Number 0 is the global model."""

@@ -56,8 +56,8 @@ def fedbucket(task: Task) -> Prepared:
     class CopyingStore(MemoryStore):
         def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
             # NumPy releases the GIL while it copies, as a read from a socket does.
-            data = self.read(key, version, sys.maxsize)
-            np.frombuffer(buffer, np.uint8)[:] = np.frombuffer(data, np.uint8, len(buffer), offset)
+            data = self.read(key, version, limit=sys.maxsize)
+            np.frombuffer(buffer, np.uint8)[:] = np.frombuffer(data, np.uint8, count=len(buffer), offset=offset)
 
     store = CopyingStore(lambda: 0.0)
     store.create("model", layout.dump(task.parts(0), {}))

@@ -66,6 +66,7 @@ def main() -> None:
         weighted_rounds.append([([row], count) for row, count in zip(rows, examples, strict=True)])
         uniform_rounds.append([([row], 1) for row in rows])
 
+    # Flower returns a list of arrays. The model has only one, which [0] selects.
     means = [functions.aggregate(results)[0] for results in weighted_rounds]
     by_rule = {
         "fedavg": means,

@@ -57,10 +57,10 @@ class Bucket(FileStore):
         return replace(super().stat(key), forgeable=False)
 
 
-def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, count: int) -> None:
-    """Write the settings, a model of `count` tensors, and the updates and the cohort of round 0."""
-    shape = (megabytes * _FLOATS_PER_MB // count,)
-    shapes = {f"layer.{number:05d}": ("F32", shape) for number in range(count)}
+def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, num_tensors: int) -> None:
+    """Write the settings, a model of `num_tensors` tensors, and the updates and the cohort of round 0."""
+    shape = (megabytes * _FLOATS_PER_MB // num_tensors,)
+    shapes = {f"layer.{number:05d}": ("F32", shape) for number in range(num_tensors)}
     header = layout.encode_header(shapes, {"federation": settings.name, "round": "0"})
     bucket.create(str(keys.Settings(settings.name)), settings.to_bytes())
     model = bucket.root / str(keys.Model(settings.name, 0))
@@ -132,7 +132,7 @@ def computed_mib(strategy: str, clients: int, workers: int) -> float:
 @click.command()
 @click.option("--clients", default=100, show_default=True)
 @click.option("--megabytes", default=100, show_default=True, help="The size of each float32 weight file.")
-@click.option("--tensors", "count", default=20, show_default=True)
+@click.option("--tensors", "num_tensors", default=20, show_default=True)
 @click.option("--strategy", type=click.Choice(list(STRATEGIES)), default="fedavg", show_default=True)
 @click.option("--workers", default=1, show_default=True)
 @click.option("--folder", type=click.Path(path_type=Path), help="Where to put the bucket. Default: a temporary folder.")
@@ -141,7 +141,7 @@ def computed_mib(strategy: str, clients: int, workers: int) -> float:
 def main(
     clients: int,
     megabytes: int,
-    count: int,
+    num_tensors: int,
     strategy: str,
     workers: int,
     folder: Path | None,
@@ -163,7 +163,7 @@ def main(
     }
     with TemporaryDirectory(dir=folder) as scratch:
         bucket = FileStore(Path(scratch) / "bucket")
-        prepare(bucket, validate(FederationSettings, content, "benchmark"), megabytes, count)
+        prepare(bucket, validate(FederationSettings, content, "benchmark"), megabytes, num_tensors)
         command = [
             sys.executable,
             "-m",
@@ -174,11 +174,18 @@ def main(
             str(workers),
         ]
         process = subprocess.run(command, capture_output=True, text=True, check=True)
-    options = {"clients": clients, "megabytes": megabytes, "tensors": count, "strategy": strategy, "workers": workers}
+    options = {
+        "clients": clients,
+        "megabytes": megabytes,
+        "tensors": num_tensors,
+        "strategy": strategy,
+        "workers": workers,
+    }
     machine = {"python": platform.python_version(), "cores": os.cpu_count(), "store": "file://"}
     figures = options | machine | json.loads(process.stdout)
-    stripes_mib = computed_mib(strategy, clients, workers)
-    figures["computed_mib"] = round(figures["imported_mib"] + stripes_mib + _HANDLER_MIB + count * _MIB_PER_TENSOR, 1)
+    strategy_mib = computed_mib(strategy, clients, workers)
+    header_mib = num_tensors * _MIB_PER_TENSOR
+    figures["computed_mib"] = round(figures["imported_mib"] + strategy_mib + _HANDLER_MIB + header_mib, 1)
     publish(figures, out)
 
 

@@ -25,7 +25,7 @@ def draw(measurements: dict[str, Any]) -> str:
     accuracy_without_attack = {row["strategy"]: row["mean"] for row in rows if row["lie"] == "nobody lies"}
     fedavg_without_attack = accuracy_without_attack["mean"]  # here, "mean" is the name of a strategy
     parts = [text(_TITLE, class_="title", x=28, y=40), *_subtitle(conditions)]
-    for number, attack in enumerate(dict.fromkeys(row["lie"] for row in rows)):
+    for number, attack in enumerate(_list_attacks(rows)):
         grid_row, grid_column = divmod(number, 2)
         left = _LEFT + grid_column * WIDTH / 2
         top = _TOP + grid_row * _PANEL_HEIGHT
@@ -33,6 +33,11 @@ def draw(measurements: dict[str, Any]) -> str:
         parts += _panel(left, top, attack, attack_rows, fedavg_without_attack)
     parts += _notes(conditions)
     return picture(_TITLE, _description(conditions, rows), _HEIGHT, parts)
+
+
+def _list_attacks(rows: list[_Row]) -> list[str]:
+    """Return each attack once, in the order of the rows."""
+    return list(dict.fromkeys(row["lie"] for row in rows))
 
 
 def _subtitle(conditions: dict[str, Any]) -> list[Markup]:
@@ -49,7 +54,8 @@ def _panel(left: float, top: float, attack: str, rows: list[_Row], accuracy_with
     parts = [text(_panel_title(attack), class_="head", x=left - 164, y=top)]
     for number, row in enumerate(rows):
         y = top + 14 + _ROW_HEIGHT * number
-        colour = "first" if row["mean"] >= accuracy_without_attack - WITHIN else "second"
+        has_withstood = row["mean"] >= accuracy_without_attack - WITHIN
+        colour = "first" if has_withstood else "second"  # classes of the picture's style sheet
         parts.append(text(row["strategy"], class_="small dim end", x=left - 8, y=y + 13))
         parts.append(_line(left, left + _BAR_WIDTH * row["mean"], y + 9, f"bar {colour}"))
         low = round(left + _BAR_WIDTH * min(row["accuracies"]), 1)
@@ -93,7 +99,7 @@ def _notes(conditions: dict[str, Any]) -> list[Markup]:
 
 def _description(conditions: dict[str, Any], rows: list[_Row]) -> str:
     sentences = []
-    for attack in dict.fromkeys(row["lie"] for row in rows):
+    for attack in _list_attacks(rows):
         scores = ", ".join(f"{row['strategy']} {format_share(row['mean'], 3)}" for row in rows if row["lie"] == attack)
         sentences.append(f"{_panel_title(attack)}: {scores}.")
     return f"Mean accuracy after {conditions['rounds']} rounds. " + " ".join(sentences)

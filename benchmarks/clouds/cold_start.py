@@ -28,18 +28,20 @@ _PACKAGE_VARIANTS = ("parent", "client", "client --tables")
 MEASURE = """
 import json, sys, time
 
-def peak():
+def peak_mib():
     # Not ru_maxrss, which a new process inherits from its parent.
     with open("/proc/self/status") as status:
         (line,) = [line for line in status if line.startswith("VmHWM")]
-    return int(line.split()[1]) / 1024
+    _name, kibibytes, _unit = line.split()
+    return int(kibibytes) / 1024
 
 rows = []
 start = time.perf_counter()
-bare = peak()
+interpreter_mib = peak_mib()
 for module in sys.argv[1:]:
     __import__(module)
-    rows.append({"seconds": time.perf_counter() - start, "mib": peak() - bare, "torch": "torch" in sys.modules})
+    seconds = time.perf_counter() - start
+    rows.append({"seconds": seconds, "mib": peak_mib() - interpreter_mib, "torch": "torch" in sys.modules})
 print(json.dumps(rows))
 """
 

@@ -134,14 +134,18 @@ class Deployment:
             # The emulator lacks the API …/BUCKET/notificationConfigs, so it is answered here.
             bucket = request.path.split("/")[-2]
             topic = f"//pubsub.googleapis.com/projects/emulated/topics/{bucket}"
-            return _json({"items": [{"topic": topic}] if bucket not in self.silent else []})
+            if bucket in self.silent:
+                return _json({"items": []})
+            return _json({"items": [{"topic": topic}]})
 
         return handle
 
     def _subscriptions(self, request: Asked) -> Answer:
         """Answer Pub/Sub's request …/TOPIC/subscriptions. Each topic has the name of its bucket."""
         bucket = request.path.split("/")[-2]
-        return _json({"subscriptions": [f"{bucket}-objects"] if bucket not in self.unsubscribed else []})
+        if bucket in self.unsubscribed:
+            return _json({"subscriptions": []})
+        return _json({"subscriptions": [f"{bucket}-objects"]})
 
     def _start_functions(self, party: str, environment: Mapping[str, str], running: ExitStack) -> None:
         task = self.folder / "task.py"
@@ -174,9 +178,11 @@ def _grants() -> Iterator[Grant]:
     """Yield the permissions that the Terraform modules in `infra/` grant."""
     yield from (Grant("operator", "own", bucket) for bucket in ("parent", "inbox", "state"))
     for who, bucket in (("parent", "parent"), ("client", "state")):
-        yield from [*viewer(who, bucket), Grant(who, "create", bucket)]
+        yield from viewer(who, bucket)
+        yield Grant(who, "create", bucket)
     yield from viewer("client", "inbox")
-    yield from [*viewer("parent", "inbox", f"{NAME}/inbox/"), TICKETS]
+    yield from viewer("parent", "inbox", f"{NAME}/inbox/")
+    yield TICKETS
     for folder in (f"{NAME}/public/", f"{NAME}/updates/{CLIENT}/"):
         yield from viewer(_CLIENT_PRINCIPAL, "parent", folder)
     yield UPDATES

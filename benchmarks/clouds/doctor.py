@@ -184,7 +184,7 @@ def main(plant: tuple[str, ...], only_list: bool, out: Path | None) -> None:
         deployment = Deployment(Path(folder))
         with deployment.running():
             alarms = _list_false_alarms(deployment)
-            for name in dict.fromkeys(plant or FAULTS):
+            for name in dict.fromkeys(plant or FAULTS):  # each chosen fault once, or all faults if none was chosen
                 fault = FAULTS[name]
                 with fault.inject(deployment):
                     failures[name] = _run_doctor(deployment, fault.party, fault.wait)

@@ -158,22 +158,23 @@ def download_rows(address: str, size: int, repeats: int) -> list[dict[str, objec
 
 def fold_rows(members: int, workers: int, repeats: int) -> list[dict[str, object]]:
     """Time FedAvg over `members` updates ("fetch and fold"), and the same reads without arithmetic ("fetch")."""
-    store: Any = RecordingStore(open_store("gs://bucket"))
-    file = open_weights(store, "object")
-    store.reads.clear()
+    store = open_store("gs://bucket")
+    recorder: Any = RecordingStore(store)
+    file = open_weights(recorder, "object")
+    recorder.reads.clear()
 
     def mean() -> None:
         weighted_files = [(file, weight) for weight in range(1, members + 1)]
         write_data(file, mean_of(weighted_files), discard, workers)
 
     mean()  # record the reads, which `fetch` then repeats
-    reads = list(store.reads)
+    reads = list(recorder.reads)
     longest_read = max(length for _, _, length, _ in reads)
     buffers = [memoryview(bytearray(longest_read)) for _ in range(workers)]
 
     def fetch_share(worker: int) -> None:
         for key, offset, length, version in reads[worker::workers]:
-            store.store.read_into(key, offset, buffers[worker][:length], version)
+            store.read_into(key, offset, buffers[worker][:length], version)
 
     def fetch() -> None:
         with ThreadPoolExecutor(workers) as pool:

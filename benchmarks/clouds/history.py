@@ -62,7 +62,7 @@ def record_round(state: Store, entries: Entries, number: int) -> None:
     ledger.note_released(charge, sha256(release))
     # A real client unmasks in a later call, which checks the ledger again.
     ledger = Ledger(state, "data", entries, snapshot_checked_ledgers(state, entries))
-    ledger.note_unmasked(digest, round_, digest)
+    ledger.note_unmasked(settings_sha256=digest, round_=round_, cohort_sha256=digest)
 
 
 def measure_run(rounds: int) -> dict[str, float]:
@@ -107,7 +107,7 @@ def main(lengths: tuple[int, ...], sizes: tuple[int, ...], out: Path | None) -> 
     logging.disable(logging.WARNING)
     measure_run(_WARM_UP)  # so that the time of the imports is not measured
     runs = [measure_run(rounds) for rounds in lengths]
-    ledgers = [measure_ledger(entries) for entries in sizes]
+    ledgers = [measure_ledger(size) for size in sizes]
     publish({"runs": runs, "ledgers": ledgers}, out)
 
 

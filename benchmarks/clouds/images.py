@@ -86,9 +86,9 @@ def answer_round(state: Store, time_limit: float, scratch: Path) -> None:
     client = read_client(Path("skin/clients/pilot.toml")).model_copy(update={"data": "gs://photos/skin/"})
     kind = kind_of(settings)
     pace = pace_of_function(time.monotonic, time_limit)
-    # `training` returns the fields by which a checkpoint is matched to its training. Calling `dict` gives none.
+    # `training` returns the fields by which a checkpoint is matched to its training. None are needed here.
     checkpoints = Checkpoints(
-        state, settings.name, round_=0, training=dict, pace=pace, begun=time.monotonic(), is_open=lambda: True
+        state, settings.name, round_=0, training=lambda: {}, pace=pace, begun=time.monotonic(), is_open=lambda: True
     )
     site = kind.open_site(SiteAccess(client, Path(), scratch, is_deployed=True, state=state))
     model = kind.initial_model()
@@ -106,8 +106,7 @@ def measure(name: str, work: Callable[[Path], object]) -> None:
 
     start = time.monotonic()
     invocations = 0
-    stored_bytes = None
-    while stored_bytes is None:
+    while True:
         invocations += 1
         with TemporaryDirectory() as scratch, patch.object(CloudStore, "read_into", count_and_read):
             try:
@@ -115,6 +114,7 @@ def measure(name: str, work: Callable[[Path], object]) -> None:
             except TrainingPaused:
                 continue
             stored_bytes = sum(path.stat().st_size for path in Path(scratch).rglob("*.png"))
+            break
     seconds = time.monotonic() - start
     click.echo(f"| {name} | {seconds:.0f} | {invocations} | {reads['.png']:,} | {stored_bytes / 1e6:.0f} |")
 

@@ -84,7 +84,8 @@ def measure(case: Case, scratch: Path) -> dict[str, Any]:
     parent_requests: list[Request] = []
     client_requests: list[Request] = []
     with claim_folder(run, keep_earlier=False), ExitStack() as stack:
-        _, model = prepare_run(placement, run, None, print)
+        initial_weights = None  # use those that the study defines
+        _, model = prepare_run(placement, run, initial_weights, print)
         router = stack.enter_context(Router())
         emulators = stack.enter_context(running_storage(placement, run, router, recorder.record_event))
         emulator_variables = list_variables(emulators)

@@ -34,7 +34,7 @@ from fedbucket.protocol.stores import Store, open_store
 from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.protocol.weights import layout
 
-WARM = 1 / 10  # after this share of the events, each process has finished its imports and memory should be flat
+_WARM_SHARE = 1 / 10  # after this share of the events, all imports are done, and memory should stay flat
 
 
 class Flood:
@@ -46,7 +46,7 @@ class Flood:
         self.failed_attempts = 0
         self._changed = Condition()
 
-    def holds(self, resource: Mapping[str, Any]) -> bool:
+    def hold_if_update(self, resource: Mapping[str, Any]) -> bool:
         """Keep a new object's event for later if the object is an update, and return whether the event was kept."""
         if not isinstance(keys.parse(resource["name"]), keys.Answer):
             return False
@@ -99,7 +99,7 @@ def main(clients: int, duplicates: int, seconds: float, parameters: int, instanc
         router = running.enter_context(Router(tell=flood.count_attempt))
 
         def on_created(resource: Mapping[str, Any]) -> None:
-            if not flood.holds(resource):
+            if not flood.hold_if_update(resource):
                 router.gcs_object(resource)
 
         environment = dict(running.enter_context(gcs(on_created)))
@@ -129,7 +129,7 @@ def _measure_flood(flood: Flood, router: Router, host: Host, duplicates: int, se
     """Send the events, and return how fast they were acknowledged and the memory of the largest process."""
 
     def measure_warm_mib() -> float:
-        flood.wait_for_acknowledged(int(WARM * len(flood.uploads) * duplicates))
+        flood.wait_for_acknowledged(int(_WARM_SHARE * len(flood.uploads) * duplicates))
         return max(memory(host.pid or 0, "VmRSS"))
 
     def send() -> tuple[int, float]:
@@ -189,7 +189,7 @@ def _upload(store: Store, clients: int, parameters: int) -> str:
         for bucket in (store, reference_store):
             bucket.create(str(key), update)
         rounds.record(parent, key)
-    rounds.aggregate(parent, NAME, 0, "once")
+    rounds.aggregate(parent, NAME, 0, event_id="once")
     return sha256(reference_store.read(str(keys.Model(NAME, 1)))).hexdigest()
 
 

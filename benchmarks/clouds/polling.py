@@ -44,15 +44,17 @@ class _Consortium:
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.parent = f"--parent {(root / 'bucket').as_uri()}"
+        self.parent_option = f"--parent {(root / 'bucket').as_uri()}"
         for party in ("parent", *_MEMBERS):
             _write_table(root / party / "rows.csv", party)
         self.run("parent", "new study --no-pairs --from rows.csv")
-        self.run("parent", f"invite study/federation.toml --name net --yes {self.parent}")
+        self.run("parent", f"invite study/federation.toml --name net --yes {self.parent_option}")
         for member in _MEMBERS:
             self.run(member, f"join ../parent/net.invitation.json --id {member} --data rows.csv --budget 10")
         cards = " ".join(f"../{member}/{member}.card.json" for member in _MEMBERS)
-        self.fingerprint = re.findall(r"fingerprint: (\S+)", self.run("parent", f"admit {cards} {self.parent}"))[0]
+        self.fingerprint = re.findall(r"fingerprint: (\S+)", self.run("parent", f"admit {cards} {self.parent_option}"))[
+            0
+        ]
 
     def run(self, party: str, line: str) -> str:
         with chdir(self.root / party):
@@ -65,13 +67,13 @@ class _Consortium:
     @property
     def proposal(self) -> str:
         """The command that proposes the study."""
-        return f"start {self.root}/parent/study/federation.toml --purpose Benchmark --yes {self.parent}"
+        return f"start {self.root}/parent/study/federation.toml --purpose Benchmark --yes {self.parent_option}"
 
     @property
     def loops(self) -> dict[str, str]:
         """The command that runs each party's polling loop."""
         members = {member: f"client run {self.root / member}/client.toml" for member in _MEMBERS}
-        return {"parent": f"parent run {self.parent}"} | members
+        return {"parent": f"parent run {self.parent_option}"} | members
 
 
 class _Machines:
@@ -105,7 +107,8 @@ class _Machines:
     def sleep(self, seconds: float) -> None:
         """Add the calling thread's computing time and this pause to its clock, and wait for its next turn."""
         if current_thread() in self._clocks:
-            self._clocks[current_thread()] += time.monotonic() - self._resumed + seconds
+            computing_seconds = time.monotonic() - self._resumed
+            self._clocks[current_thread()] += computing_seconds + seconds
             self._await_turn()
 
     def _await_turn(self) -> None:
@@ -209,7 +212,7 @@ def _simulated_day() -> Iterator[list[str]]:
 
     def sleep(seconds: float) -> None:
         nonlocal slept
-        slept = slept + seconds
+        slept += seconds
         if slept >= _SECONDS_PER_DAY:
             raise _DayIsOver
 

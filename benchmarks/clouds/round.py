@@ -110,8 +110,9 @@ def _run_round(
         key = str(keys.Answer(NAME, client, 0))
         store.create(key, layout.dump(weights, {"federation": NAME, "round": "0", "client": client}))
     model = str(keys.Model(NAME, 1))
-    created.wait(model, 1)
-    return traffic_before, created.when[model] - created.when[key]
+    created.wait(model, count=1)
+    last_update = str(keys.Answer(NAME, client_id(clients - 1), 0))
+    return traffic_before, created.when[model] - created.when[last_update]
 
 
 def settings(clients: int) -> FederationSettings:
@@ -168,7 +169,8 @@ def memory(group: int, field: str) -> list[float]:
         try:
             if os.getpgid(int(status.parent.name)) == group:
                 lines = dict(line.split(":", 1) for line in status.read_text().splitlines())
-                sizes.append(int(lines[field].split()[0]) / 1024)
+                kibibytes, _unit = lines[field].split()
+                sizes.append(int(kibibytes) / 1024)
         except (OSError, KeyError):
             continue  # the process has exited
     return sizes

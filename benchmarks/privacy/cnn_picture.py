@@ -23,9 +23,10 @@ def draw(measurements: dict[str, Any]) -> str:
     parts = [text(_TITLE, class_="title", x=28, y=40), *_subtitle(conditions)]
     grid_accuracies = [tenths / 10 for tenths in range(round(10 * _LOWEST_ACCURACY), 11)]
     parts += plot.levels(grid_accuracies)
-    parts += plot.marks([(round_, f"{round_}") for round_ in (1, *range(5, conditions["rounds"] + 1, 5))])
+    marked_rounds = [1, *range(5, conditions["rounds"] + 1, 5)]
+    parts += plot.marks([(round_, str(round_)) for round_ in marked_rounds])
     parts.append(text("round", class_="dim", x=plot.left + plot.width + 22, y=plot.top + plot.height + 20))
-    for row, class_ in reversed(list(zip(rows, _CSS_CLASSES, strict=True))):
+    for row, class_ in reversed(list(zip(rows, _CSS_CLASSES, strict=True))):  # so that fedbucket's curve is on top
         points = list(enumerate(row["by_round"]))
         parts.append(plot.curve(points[1:], class_))  # without the initial model
         parts += plot.spread(conditions["rounds"], row["accuracies"], row["mean"], class_, number=False)

@@ -24,6 +24,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from itertools import islice
 from pathlib import Path
 
 import click
@@ -77,7 +78,7 @@ NETWORKS: dict[str, tuple[Callable[[], nn.Module], Callable[[], Tensor], int]] =
 """For each network: a function that builds it, a function that draws its inputs, and its number of classes."""
 
 
-def ours(model: nn.Module, x: Tensor, y: Tensor) -> Callable[[int], float]:
+def prepare_fedbucket(model: nn.Module, x: Tensor, y: Tensor) -> Callable[[int], float]:
     """Return a function that runs a number of fedbucket's steps, and returns the expected number of examples."""
     from fedbucket.client.privacy.noise import system_normals, system_uniforms
     from fedbucket.learners.neural.privacy.private_steps import DpSgd, dp_sgd
@@ -97,7 +98,7 @@ def ours(model: nn.Module, x: Tensor, y: Tensor) -> Callable[[int], float]:
     return run_steps
 
 
-def opacus(model: nn.Module, x: Tensor, y: Tensor, ghost: bool) -> Callable[[int], float]:
+def prepare_opacus(model: nn.Module, x: Tensor, y: Tensor, ghost: bool) -> Callable[[int], float]:
     """Return a function that runs a number of Opacus's steps, and returns the number of examples."""
     from opacus import PrivacyEngine
     from opacus.validators import ModuleValidator
@@ -121,7 +122,7 @@ def opacus(model: nn.Module, x: Tensor, y: Tensor, ghost: bool) -> Callable[[int
 
     def run_steps(steps: int) -> float:
         examples = 0
-        for _, (inputs, targets) in zip(range(steps), loader, strict=False):
+        for inputs, targets in islice(loader, steps):
             optimizer.zero_grad()
             criterion(private_model(inputs), targets).backward()
             optimizer.step()
@@ -140,9 +141,9 @@ def work(system: str, network: str, seconds: float) -> dict[str, float]:
     x = draw_inputs()
     y = torch.randint(classes, (EXAMPLES,))
     if system == "fedbucket":
-        run_steps = ours(model, x, y)
+        run_steps = prepare_fedbucket(model, x, y)
     else:
-        run_steps = opacus(model, x, y, ghost=system.endswith("ghost"))
+        run_steps = prepare_opacus(model, x, y, ghost=system.endswith("ghost"))
     start = time.process_time()
     run_steps(1)
     seconds_per_step = time.process_time() - start
@@ -165,7 +166,7 @@ def _measure_overheads(model: nn.Module, step_seconds: float) -> dict[str, float
 
     sums = {name: parameter.detach().double().numpy() for name, parameter in model.named_parameters()}
     start = time.process_time()
-    release_tensors(sums, 1.0, system_normals)
+    release_tensors(sums, noise_sd=1.0, normals=system_normals)
     noise_seconds = time.process_time() - start
     return {
         "slot_overhead": count_slots(EXAMPLES, BATCH / EXAMPLES) / BATCH - 1,

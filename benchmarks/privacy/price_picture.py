@@ -74,7 +74,7 @@ def _panel(
     parts += [text(f"{sizes['weights']:,} weights, {sizes['rounds']} rounds", class_="small dim", x=left, y=top + 20)]
     if budgets[-1] > _WEAK_EPSILON:
         parts += plot.band(log2(_WEAK_EPSILON), "weak privacy")
-    grid_step = 1 if y_min else 2  # the distance between horizontal grid lines, in tenths
+    grid_step = 2 if y_min == 0 else 1  # the distance between horizontal grid lines, in tenths
     parts += plot.levels([tenths / 10 for tenths in range(round(10 * y_min), 11, grid_step)])
     parts += plot.marks([(log2(budget), f"{budget:g}".removeprefix("0")) for budget in budgets])
     parts.append(text("ε", class_="dim strong", x=plot.left + plot.width + 8, y=plot.top + plot.height + 20))

@@ -39,7 +39,7 @@ def main(parameters: int, repeats: int) -> None:
     """Time the release of one update, which runs on one core."""
     difference = np.zeros(parameters)
     actions: dict[str, Callable[[], object]] = {
-        "release": lambda: release(difference, 1.0, system_normals),
+        "release": lambda: release(difference, noise_sd=1.0, normals=system_normals),
         "of that, os.urandom": lambda: [os.urandom(8 * _BLOCK) for _ in range(0, parameters, _BLOCK)],
     }
     rows = []

@@ -54,8 +54,9 @@ def _line(settings: FederationSettings, round_: int) -> dict[str, Any]:
     """Return the line of rounds.jsonl for a round in which two clients train at a time, for a second each."""
     absent = settings.roster[round_ % len(settings.roster)]
     present = [client for client in settings.roster if client != absent]
-    start = round_ * len(present) / 2
-    training_end = start + len(present) / 2
+    round_seconds = len(present) / 2
+    start = round_ * round_seconds
+    training_end = start + round_seconds
     # Each span is (step, client, start, end), in seconds since the run started.
     spans: list[Span] = [("aggregate", None, training_end, training_end + 0.1)]
     for number, client in enumerate(present):

@@ -31,8 +31,8 @@ from flwr.supercore.task_identity import TaskIdentity
 
 # A plain import would find the package's function of the same name, instead of the module.
 mod: Any = import_module("flwr.client.mod.secure_aggregation.secaggplus_mod")
-TIMED = 3  # the number of clients whose time is reported
-ALL_REAL = 20  # up to this many clients, all compute their masks
+TIMED_CLIENTS = 3  # the number of clients whose time is reported
+MAX_FULLY_MASKED = 20  # up to this many clients, all compute their masks
 EXAMPLES = 100
 
 
@@ -43,13 +43,13 @@ class Clients:
 
     Attributes:
         seconds: each client's CPU time.
-        sending: the CPU time spent on copying messages. It counts as neither client nor server time.
+        copying_seconds: the CPU time spent on copying messages. It counts as neither client nor server time.
         uploaded: the size of a masked update, in bytes.
     """
 
     def __init__(self, clients: int, dropped: int, parameters: int) -> None:
         self.seconds = [0.0] * clients
-        self.sending = 0.0
+        self.copying_seconds = 0.0
         self.uploaded = 0
         self.update = np.random.default_rng(0).uniform(-1, 1, parameters).astype(np.float32)
         self._dropped = dropped
@@ -65,14 +65,14 @@ class Clients:
 
     def timed(self) -> list[float]:
         """Return the CPU seconds of each timed client."""
-        return self.seconds[self._dropped : self._dropped + TIMED]
+        return self.seconds[self._dropped : self._dropped + TIMED_CLIENTS]
 
     def _answer(self, message: Message, stage: str) -> Message:
         node = message.metadata.dst_node_id
-        computes_masks = len(self._contexts) <= ALL_REAL or node < self._dropped + TIMED
+        computes_masks = len(self._contexts) <= MAX_FULLY_MASKED or node < self._dropped + TIMED_CLIENTS
         start = time.process_time()
         message.content = deepcopy(message.content)  # messages share their content, and a client modifies it in place
-        self.sending += time.process_time() - start
+        self.copying_seconds += time.process_time() - start
         start = time.process_time()
         with self._masks(computes_masks):
             answer = mod.secaggplus_mod(message, self._contexts[node], self._train)
@@ -122,7 +122,7 @@ def measure(clients: int, dropped: int, parameters: int) -> dict[str, float]:
     state.array_records["parameters"] = compat.parameters_to_arrayrecord(initial, keep_input=True)
     manager = SimpleNamespace(num_available=lambda: clients)
     context = LegacyContext(Context(1, 0, {}, state, {}), strategy=strategy, client_manager=manager)
-    workflow = SecAggPlusWorkflow(num_shares=1.0, reconstruction_threshold=0.7)
+    workflow = SecAggPlusWorkflow(num_shares=1.0, reconstruction_threshold=0.7)  # both are fractions of the clients
     TaskIdentity.run_id = 1
     TaskIdentity.node_id = clients
     TaskIdentity.task_id = 1
@@ -130,12 +130,12 @@ def measure(clients: int, dropped: int, parameters: int) -> dict[str, float]:
     workflow(grid, context)
     seconds = time.process_time() - start
     assert strategy.mean is not None, "the workflow was halted"
-    if clients <= ALL_REAL:
+    if clients <= MAX_FULLY_MASKED:
         # All clients send the same update, so their mean must equal it.
         np.testing.assert_allclose(strategy.mean, grid.update, atol=1e-3)
     return {
-        "client_s": sum(grid.timed()) / TIMED,
-        "server_s": seconds - sum(grid.seconds) - grid.sending,
+        "client_s": sum(grid.timed()) / TIMED_CLIENTS,
+        "server_s": seconds - sum(grid.seconds) - grid.copying_seconds,
         "upload_bytes": grid.uploaded,
     }
 

@@ -74,10 +74,11 @@ def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, abs
     header = layout.encode_header(shapes, {BODY: _BODY_DIGEST})
     for client in settings.roster[absent:]:
         party = parties[client]
-        # `deal_shares` takes one pair secret per client on the roster, with 0 in the client's own position.
+        # `deal_shares` takes the secret of the client's own mask, and then one pair secret per client on the roster.
+        # A client has no pair secret with itself, so that position holds 0.
         pair_secrets = [0 if other == client else party.pair_secret(other) for other in settings.roster]
-        self_secret = int.from_bytes(system_bytes(31))  # 31 bytes are always below Shamir's prime, 2²⁵⁵ − 19
-        shares_by_client, commitments = deal_shares(party, [self_secret, *pair_secrets], system_bytes)
+        own_secret = int.from_bytes(system_bytes(31))  # 31 bytes are always below Shamir's prime, 2²⁵⁵ − 19
+        shares_by_client, commitments = deal_shares(party, [own_secret, *pair_secrets], system_bytes)
         sealed = [
             party.seal(other, shares, _BODY_DIGEST)
             for other, shares in zip(settings.roster, shares_by_client, strict=True)
