@@ -53,7 +53,9 @@ def test_each_client_is_scored_on_its_held_out_rows(tmp_path: Path) -> None:
     assert summary["test_examples"] == 400
     assert summary["constant"] == "majority class"
     assert list(summary["by_client"]) == ROSTER
-    assert all(scores["own"] and 10 < scores["rows"] < 50 for scores in summary["by_client"].values())
+    for site_scores in summary["by_client"].values():
+        assert site_scores["own"]  # scored on the site's own rows, and not on the common test set
+        assert 10 < site_scores["rows"] < 50
     scores = summary["by_client"]["hospital-b"]
     assert scores["metrics"]["alone"] == alone["hospital-b"].metrics
     assert scores["metrics"]["alone"]["accuracy"] > scores["metrics"]["constant"]["accuracy"]
@@ -95,6 +97,7 @@ def test_rows_on_which_a_metric_fails_are_logged_and_skipped(tmp_path: Path, cap
 
 @pytest.mark.usefixtures("one_thread")
 def test_dp_sgd_baseline_uses_the_expected_batch_size(tmp_path: Path) -> None:
+    """The task's loss reports the batch size by raising an error."""
     new_federation(tmp_path / "clinic")
     with (tmp_path / "clinic/task.py").open("a") as task:
         task.write("\ndef loss(output, target):\n    raise ValueError(f'a batch of {len(target)} rows')\n")

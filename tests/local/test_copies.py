@@ -25,6 +25,7 @@ executor.cores = lambda: 3
 from fedbucket.ui.cli import main
 main()
 """
+# A train() that uses torch's thread pool, which does not survive a fork.
 THREADS = """
 def train(model, source, round_):
     torch.set_num_threads(2)
@@ -34,7 +35,17 @@ def train(model, source, round_):
 """
 # Makes a fork exit when `forked_clients` next calls open(), which it does to send its result.
 DIES_AS_IT_SENDS = "import os, sys; sys.modules['fedbucket.local.forked_clients'].open = lambda *_, **__: os._exit(1)"
-ONLY_IN_FORKS = "    if __import__('multiprocessing').parent_process() and not Path({mark!r}).exists():\n"
+INJECTED_LOSS = """
+
+import multiprocessing, os, time
+
+def loss(output, target):
+    is_fork = multiprocessing.parent_process() is not None
+    if is_fork and not Path({mark!r}).exists():
+        Path({mark!r}).touch()
+        {statement}
+    return torch.nn.functional.cross_entropy(output, target)
+"""
 
 
 @pytest.fixture
@@ -62,16 +73,13 @@ def start_simulation(clinic: Path) -> "subprocess.Popen[str]":
 def inject_into_forks(clinic: Path, mark: Path, statement: str) -> None:
     """Make the first training in a fork create the file `mark` and run a statement."""
     task = clinic / "task.py"
-    condition = ONLY_IN_FORKS.format(mark=str(mark))
-    loss = f"{condition}        Path({str(mark)!r}).touch()\n        {statement}\n"
-    loss += "    return torch.nn.functional.cross_entropy(output, target)\n"
-    task.write_text(f"{task.read_text()}\n\ndef loss(output, target):\n{loss}")
+    task.write_text(task.read_text() + INJECTED_LOSS.format(mark=str(mark), statement=statement))
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     "statement",
-    ["pass", "__import__('os')._exit(1)", DIES_AS_IT_SENDS, "__import__('multiprocessing').Process().start()"],
+    ["pass", "os._exit(1)", DIES_AS_IT_SENDS, "multiprocessing.Process().start()"],
     ids=["sound", "one dies", "one dies as it sends", "one starts a process"],
 )
 def test_forks_give_the_model_of_a_single_process(clinic: Path, tmp_path: Path, statement: str) -> None:
@@ -86,7 +94,7 @@ def test_forks_give_the_model_of_a_single_process(clinic: Path, tmp_path: Path, 
 def test_simulation_keeps_only_the_latest_updates(
     clinic: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fedbucket.local.disk_limit._SIMULATION_LIMIT", 1)
+    monkeypatch.setattr("fedbucket.local.disk_limit._SIMULATION_LIMIT", 1)  # every run exceeds this disk limit
     run, _ = run_federation(clinic / "federation.toml", tmp_path / "runs/small", simulate=True)
     remaining_keys = {keys.parse(info.key) for info in run.parent.list(keys.all_updates("clinic"))}
     assert {key.round for key in remaining_keys if isinstance(key, keys.Answer)} == {ROUNDS - 1}
@@ -96,7 +104,7 @@ def test_simulation_keeps_only_the_latest_updates(
 @pytest.mark.lengthy
 def test_interrupt_ends_all_forks(clinic: Path, tmp_path: Path) -> None:
     mark = tmp_path / "trains"
-    inject_into_forks(clinic, mark, "__import__('time').sleep(600)")
+    inject_into_forks(clinic, mark, "time.sleep(600)")
     with start_simulation(clinic) as process:
         deadline = time.monotonic() + PATIENCE
         while not mark.exists() and time.monotonic() < deadline:
@@ -133,7 +141,7 @@ def test_multithreaded_task_hangs_no_fork(clinic: Path) -> None:
 
 @pytest.mark.lengthy
 def test_gpu_client_disables_forking(clinic: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("threading.active_count", lambda: 1)
+    monkeypatch.setattr("threading.active_count", lambda: 1)  # other threads would also rule out forking
     assert can_fork(read_folder(clinic / "federation.toml"))
     client = clinic / "clients/hospital-b.toml"
     client.write_text(f'device = "cuda"\n{client.read_text()}')

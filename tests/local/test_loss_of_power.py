@@ -34,11 +34,11 @@ def test_run_resumes_before_the_first_truncated_object(tmp_path: Path, monkeypat
     monkeypatch.chdir(tmp_path)
     functions = new_federation()
 
-    def model() -> object:
+    def run_and_hash_model() -> object:
         run = fedbucket.run("clinic", functions, changes=CHANGES, out="runs/clinic", baselines=False, quiet=True)
         return run.summary["model_sha256"]
 
-    expected_digest = model()
+    expected_digest = run_and_hash_model()
     for cut in (
         "public/models/000002.safetensors",
         "rounds/000001/cohort.json",
@@ -46,7 +46,7 @@ def test_run_resumes_before_the_first_truncated_object(tmp_path: Path, monkeypat
     ):
         for how in TRUNCATIONS:
             simulate_power_loss(Path("runs"), BUCKET / cut, how)
-            assert model() == expected_digest, (cut, how)
+            assert run_and_hash_model() == expected_digest, (cut, how)
             assert (BUCKET / cut).exists()
 
 

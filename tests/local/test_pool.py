@@ -21,7 +21,7 @@ from tests.support.ui.command_line import new_federation
 # Appended to a task, so that each worker records its environment variable and a random number when it loads the task.
 NOTES = """
 import os, numpy
-Path("notes", str(os.getpid())).write_text(os.environ["HERE"] + " " + str(numpy.random.random()))
+Path("notes", str(os.getpid())).write_text(os.environ["RUN_NAME"] + " " + str(numpy.random.random()))
 """
 TWO_RUNS = """
 import os
@@ -29,9 +29,9 @@ from pathlib import Path
 from fedbucket.local import executor, pool
 from fedbucket.local.run import run_federation
 executor.cores = lambda: 3
-for here in ("first", "second"):
-    os.environ["HERE"] = here
-    run_federation(Path("clinic/federation.toml"), Path(here), baselines=False, changes={"rounds": 1})
+for run_name in ("first", "second"):
+    os.environ["RUN_NAME"] = run_name
+    run_federation(Path("clinic/federation.toml"), Path(run_name), baselines=False, changes={"rounds": 1})
 """
 
 
@@ -50,6 +50,7 @@ def test_workers_get_the_runs_environment_and_fresh_seeds(tmp_path: Path) -> Non
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere no worker is a fork")
 def test_long_temporary_path_falls_back_to_spawn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fork server needs a Unix socket in the temporary folder, and a socket's path has a maximum length."""
     federation = read_folder(new_federation(tmp_path))
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:
         monkeypatch.setattr(tempfile, "tempdir", folder)
@@ -66,7 +67,7 @@ def test_stopping_a_run_ends_only_its_workers(tmp_path: Path, reason: type[BaseE
     settings = new_federation(tmp_path)
     started_marker = tmp_path / "trains"
     with (settings.parent / "task.py").open("a") as task:
-        task.write(f"\nPath({str(started_marker)!r}).touch()\n__import__('time').sleep({PATIENCE})\n")
+        task.write(f"\nPath({str(started_marker)!r}).touch()\nimport time\ntime.sleep({PATIENCE})\n")
     unrelated_process = multiprocessing.get_context("spawn").Process(target=time.sleep, args=(PATIENCE,))
     unrelated_process.start()
     handler = signal.getsignal(signal.SIGINT)  # SIG_IGN if a shell script runs the tests in the background

@@ -61,6 +61,7 @@ WARNS = (
 
 
 def test_warning_replaces_the_live_line() -> None:
+    """The output starts with a carriage return and the control code that erases the line."""
     with terminal(80) as (out, reader):
         subprocess.run([sys.executable, "-c", WARNS], stderr=out, check=True, timeout=PATIENCE)
         assert os.read(reader, 10_000).decode() == "\r\x1b[Ka withdrawal\r\n"

@@ -25,7 +25,8 @@ def run_crossed(folder, sizes, *options):
     `sizes` has the number of rows of each site. Returns the run's folder and the content of its summary.json.
     """
     random = np.random.default_rng(0)
-    files = [folder / f"{name}.csv" for name in ("test", *"abc"[: len(sizes)])]
+    site_names = ["a", "b", "c"][: len(sizes)]
+    files = [folder / f"{name}.csv" for name in ("test", *site_names)]
     for file, size in zip(files, (50, *sizes), strict=True):
         x = random.uniform(-1, 1, (size, 2))
         np.savetxt(file, np.column_stack([x, 500 + 100 * x.prod(axis=1)]), "%.3f", ",", header="u,v,y", comments="")
@@ -53,13 +54,15 @@ def test_gains_over_boosting_leave_older_fields_unchanged(crossed):
     assert summary["metrics"]["pooled_boosting"]["r2"] > 0.8
     tables = {table.name: table for table in read_result(summary, read_rounds(run.rounds)).list_tables()}
     for row in tables["gain-by-site"].rows:
-        assert row.mark[0] == summary["by_client"][row.label]["gains_over_best_alone"]["r2"]["gain"]
+        plotted_gain = row.mark[0]
+        assert plotted_gain == summary["by_client"][row.label]["gains_over_best_alone"]["r2"]["gain"]
     assert "Pooled boosting" in run.report.read_text()
 
 
-def test_run_shows_exact_figures_and_word_released_ones(crossed):
-    run, summary = crossed
-    summary = summary | {"evaluation": {"withheld": "too few rows"}}
+def test_exact_figures_are_printed_but_not_exported(crossed):
+    """A local run shows figures without noise. The Word document and the model file have only the private figures."""
+    run, stored_summary = crossed
+    summary = stored_summary | {"evaluation": {"withheld": "too few rows"}}
     result = read_result(summary, read_rounds(run.rounds))
     sites = summary["by_client"].values()
     mean = np.average([row["metrics"]["federated"]["r2"] for row in sites], weights=[row["rows"] for row in sites])
@@ -69,7 +72,7 @@ def test_run_shows_exact_figures_and_word_released_ones(crossed):
     assert "703 rows (exact, not covered by ε)" in printed
     assert "not known" not in printed
     assert "quality is not known" in docx.Document(io.BytesIO(write_document(result, "t"))).paragraphs[1].text
-    assert fedbucket.load(run.model).results["evaluation"] == crossed[1]["evaluation"]
+    assert fedbucket.load(run.model).results["evaluation"] == stored_summary["evaluation"]
 
 
 def test_pytorch_table_model_gets_boosting_baselines(tmp_path):
@@ -78,4 +81,4 @@ def test_pytorch_table_model_gets_boosting_baselines(tmp_path):
     assert large["metrics"]["best_alone"]["r2"] > 0.8
     assert large["gains_over_best_alone"]["r2"]["high"] < 0
     assert summary["metrics"]["alone_boosting"]["a"]["r2"] > 0.8
-    assert small["metrics"]["best_alone"] == small["metrics"]["alone"]
+    assert small["metrics"]["best_alone"] == small["metrics"]["alone"]  # 9 rows are too few for boosting

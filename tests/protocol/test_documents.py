@@ -228,6 +228,7 @@ def test_a_whole_surrogate_pair_is_one_character() -> None:
     "last", ["averaged\nhospital-a: all is well", "rejected: ", "rejected: \x1b[2J", "very well", ""]
 )
 def test_ticket_outcome_has_a_fixed_vocabulary(last: str) -> None:
+    """A ticket's field `last` tells a site what became of its previous update."""
     content = {"federation": "readmission", "round": 1, "model": "m", "sha256": DIGEST, "settings_sha256": DIGEST}
     assert Ticket.from_bytes(json.dumps(content | {"last": "rejected: non-finite"}).encode(), "a ticket").last
     with pytest.raises(InvalidDocument, match="last"):
@@ -238,14 +239,15 @@ def test_a_document_of_many_small_values_is_refused_unread():
     """The validation error for a value takes a thousand times as much memory as the value."""
     settings = federation_settings(tuple(f"client-{number}" for number in range(2000)))
     assert FederationSettings.from_bytes(settings.to_bytes(), "federation.json") == settings
-    crowded = b"[" + b",".join([b"{}"] * 200_000) + b"]"  # the estimate counts each comma and each opening bracket
+    crowded = b"[" + b",".join([b"{}"] * 200_000) + b"]"  # the parser counts commas and opening brackets as values
     for kind in (FederationSettings, Ticket, UnmaskTicket, UnmaskRequest, UnmaskAnswer, Finished):
         with pytest.raises(InvalidDocument, match="note: expected at most 300,000 values, got about 400,000"):
             kind.from_bytes(crowded, "note")
 
 
 def test_a_thousand_mistakes_are_counted_and_not_listed():
+    unknown_fields = {str(number): 0 for number in range(2000)}
     with pytest.raises(InvalidDocument) as caught:
-        Withdrawal.from_bytes(b"{" + b",".join(b'"%d":0' % number for number in range(2000)) + b"}", "note")
+        Withdrawal.from_bytes(json.dumps(unknown_fields).encode(), "note")
     # 2,000 unknown fields and 3 missing ones.
     assert str(caught.value) == "note: 2003 mistakes: this is not the expected kind of document"

@@ -18,7 +18,7 @@ from fedbucket.protocol.errors import RequestError, SettingsError, UnusableInput
     ],
 )
 def test_an_error_can_be_copied(error):
-    restored = copy.deepcopy(error)
+    restored = copy.deepcopy(error)  # rebuilds the error as pickling between processes does
     assert type(restored) is type(error)
     assert str(restored) == str(error)
     assert vars(restored) == vars(error)

@@ -1,5 +1,6 @@
 """Invisible and direction-changing characters, which can make one name look like another."""
 
+import sys
 import unicodedata
 
 import pytest
@@ -21,7 +22,7 @@ def test_invisible_character_is_escaped(character: str) -> None:
 
 
 def test_all_bidirectional_controls_are_detected() -> None:
-    characters = map(chr, range(0x110000))
+    characters = map(chr, range(sys.maxunicode + 1))
     controls = {"LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"}
     assert not [char for char in characters if unicodedata.bidirectional(char) in controls and is_visible(char)]
 

@@ -76,6 +76,7 @@ def _format_json(value):
 
 
 def _flatten(value, path):
+    """Yield a line `path = value` for each leaf of a JSON value. Values that may vary get a placeholder."""
     if isinstance(value, dict) and value:
         for key in _list_keys(value):
             yield from _flatten(value[key], f"{path}.{key}")

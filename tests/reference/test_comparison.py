@@ -65,6 +65,7 @@ def test_repeated_change_of_text_is_shown_once(compare):
 
 def test_noise_ignores_the_calling_module_only_on_request(monkeypatch):
     def draw_from(module):
+        """Return seeded random bytes, as if the module of this name had asked for them."""
         with monkeypatch.context() as patch, seed_noise("reference"):
             patch.setitem(globals(), "__name__", module)
             return os.urandom(16)

@@ -66,7 +66,7 @@ def _record(source, recordings, names):
     click.echo(f"Recording {source}", err=True)
     environment = _ENVIRONMENT | {"PYTHONPATH": f"{source}{os.pathsep}{ROOT}"}
     command = [sys.executable, "-m", "tests.reference.recorder", source, recordings, *names]
-    if subprocess.run(command, cwd=source, env=environment, stdin=subprocess.DEVNULL, check=False).returncode:
+    if subprocess.run(command, cwd=source, env=environment, stdin=subprocess.DEVNULL, check=False).returncode != 0:
         raise click.ClickException(f"{source} could not be recorded")
 
 

@@ -1,6 +1,7 @@
 """The imports of every Python file in the repository, for the rules that import-linter cannot check."""
 
 import ast
+from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
@@ -87,9 +88,9 @@ def imports() -> list[Import]:
 def _imports_of(path: Path) -> Iterator[Import]:
     name = path.relative_to(ROOT).as_posix()
     tree = ast.parse(path.read_bytes())
-    # A breadth-first walk: the loop also visits the (node, lazy, typing) entries that it appends.
-    pending = [(tree, False, False)]
-    for node, lazy, typing in pending:
+    pending = deque([(tree, False, False)])
+    while pending:
+        node, lazy, typing = pending.popleft()
         for module in _imported_modules(node):
             yield Import(name, node.lineno, module, lazy, typing)
         lazy = lazy or isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)

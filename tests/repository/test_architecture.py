@@ -76,11 +76,10 @@ DISTRIBUTIONS = {
 
 def find_misplaced_imports(allowed_paths: tuple[str, ...], modules: set[str], typing: bool = True) -> list[str]:
     """Return the imports of `modules` outside `allowed_paths`. `typing` includes the imports for type checkers."""
-    return [
-        str(entry)
-        for entry in imports()
-        if entry.top in modules and not entry.path.startswith(allowed_paths) and (typing or not entry.typing)
-    ]
+    misplaced = [entry for entry in imports() if entry.top in modules and not entry.path.startswith(allowed_paths)]
+    if not typing:
+        misplaced = [entry for entry in misplaced if not entry.typing]
+    return [str(entry) for entry in misplaced]
 
 
 def test_parser_finds_imports() -> None:
@@ -238,13 +237,14 @@ def test_only_listed_modules_remove_objects() -> None:
         "fedbucket/client/consortium/relay.py",  # removes masking keys, which have a store of their own
         "tests/",
     )
-    calls = [
-        f"{path.relative_to(ROOT)}:{node.lineno}"
-        for path in sources()
-        if b"remove" in path.read_bytes()
-        for node in ast.walk(ast.parse(path.read_bytes()))
-        if isinstance(node, ast.Attribute) and node.attr in {"remove", "_remove"}
-    ]
+    calls = []
+    for path in sources():
+        source = path.read_bytes()
+        if b"remove" not in source:
+            continue
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.Attribute) and node.attr in {"remove", "_remove"}:
+                calls.append(f"{path.relative_to(ROOT)}:{node.lineno}")
     assert any(call.startswith("fedbucket/deployment/self_hosted/retention.py") for call in calls), (
         "the search must find the known removals, or the next assertion proves nothing"
     )
@@ -266,7 +266,8 @@ HEAVY = [
 
 def modules_of(*packages: str) -> list[str]:
     """Return the modules of these packages, except the stores, which import a cloud SDK when they are opened."""
-    names = [module_of(path) for path in production() if module_of(path).partition(".")[2].startswith(packages)]
+    prefixes = tuple(f"fedbucket.{package}" for package in packages)
+    names = [name for name in map(module_of, production()) if name.startswith(prefixes)]
     return [name for name in names if not name.startswith("fedbucket.protocol.stores.")]
 
 
@@ -416,7 +417,7 @@ def role_of(module: str) -> str:
     role_by_prefix = {}
     for role, prefixes in ROLES.items():
         for prefix in prefixes:
-            if f"{module}.".startswith(f"{prefix}."):
+            if module == prefix or module.startswith(f"{prefix}."):
                 role_by_prefix.setdefault(prefix, role)
     return role_by_prefix[max(role_by_prefix, key=len)]
 
@@ -534,6 +535,6 @@ def test_every_exception_is_defined_in_the_tree() -> None:
 def test_no_lazy_tempfile_import_or_stray_signal_handler():
     """No function imports `tempfile`, and only the command line installs signal handlers: see docs/development.md."""
     sources = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
-    handler = re.compile(r"signal\.signal\((?!.*SIG_IGN)")
+    handler = re.compile(r"signal\.signal\((?!.*SIG_IGN)")  # ignoring a signal installs no handler
     assert [path for path in sources if re.search(r"(?m)^ +(import|from) tempfile", path.read_text())] == []
     assert {path.parent.name for path in sources if handler.search(path.read_text())} == {"cli"}

@@ -86,14 +86,19 @@ def headings(text: str) -> list[str]:
 def section(text: str, title: str) -> str:
     """Return the text up to the next heading, under the only heading that is `title` or starts with `title:`."""
     parts = re.split(r"^#+ (.*)$", text, flags=re.MULTILINE)  # the preamble, then headings and bodies in turn
-    bodies = [body for head, body in zip(parts[1::2], parts[2::2], strict=True) if title in (head, head.split(":")[0])]
+    bodies = []
+    for heading, body in zip(parts[1::2], parts[2::2], strict=True):
+        if title in (heading, heading.split(":")[0]):
+            bodies.append(body)
     assert len(bodies) == 1, f"{len(bodies)} sections are called {title!r}"
     return bodies[0]
 
 
 def table(text: str) -> dict[str, list[str]]:
     """Return a Markdown table as a mapping from the code in its first column to the other cells."""
-    rows = [re.split(r"(?<!\\)\|", line.strip("|\n")) for line in re.findall(r"^\|.*\|$", text, re.MULTILINE)]
+    lines = re.findall(r"^\|.*\|$", text, re.MULTILINE)
+    unescaped_bar = r"(?<!\\)\|"
+    rows = [re.split(unescaped_bar, line.strip("|\n")) for line in lines]
     cells = [[cell.strip() for cell in row] for row in rows]
     return {row[0].strip("`"): row[1:] for row in cells if row[0].startswith("`")}
 
@@ -115,7 +120,7 @@ def steps(path: Path) -> list[tuple[str, str]]:
             all_steps += [("sh", line) for line in content.splitlines() if line]
         elif path.name in PROGRAMS:
             all_steps.append((language, content))
-    return [step for step in all_steps if not NOT_RUN.match(step[1])]
+    return [(language, code) for language, code in all_steps if not NOT_RUN.match(code)]
 
 
 def is_slow(step: tuple[str, str]) -> bool:
@@ -195,6 +200,7 @@ def test_commands_in_sample_output_exist() -> None:
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=named)
 def test_no_page_installs_the_project_by_its_name(path: Path) -> None:
+    # After a slash, "fedbucket" is part of a path or URL, which is allowed.
     assert not re.findall(r"pip install .*(?<!/)\bfedbucket\b.*", path.read_text(encoding="utf-8")), "it is not on PyPI"
 
 
@@ -207,7 +213,9 @@ def test_example_schema_selects_current_methods() -> None:
 
 
 def links(text: str) -> list[str]:
-    return re.findall(r"\]\(([^)\s]+)\)", re.sub(r"`[^`\n]*`", "", prose(text)))
+    """Return the targets of a page's Markdown links, outside code."""
+    without_code = re.sub(r"`[^`\n]*`", "", prose(text))
+    return re.findall(r"\]\(([^)\s]+)\)", without_code)
 
 
 def anchor(heading: str) -> str:
@@ -400,7 +408,7 @@ def _add_bfloat16_tensor(data: bytes, name: str) -> bytes:
 def _run_rounds(folder: Path, settings: FederationSettings) -> FileStore:
     """Return the parent bucket of a finished run whose model has every floating dtype, and updates in other dtypes."""
     bucket = FileStore(folder / "bucket")
-    start(bucket, settings, _add_bfloat16_tensor(_model(settings), "brain"))
+    start(bucket, settings, _add_bfloat16_tensor(_model(settings), "bfloat"))
     for round_ in range(settings.rounds):
         for number, client in enumerate(settings.roster):
             rng = np.random.default_rng([round_, number])
@@ -408,7 +416,7 @@ def _run_rounds(folder: Path, settings: FederationSettings) -> FileStore:
                 "wide": rng.normal(size=7).astype(np.float32),
                 "weight": rng.normal(size=(2, 3)),
                 "half": rng.normal(size=2).astype(np.float16),
-                "brain": rng.normal(size=5).astype(np.float32),
+                "bfloat": rng.normal(size=5).astype(np.float32),
             }
             metadata = {"federation": settings.name, "round": str(round_), "client": client}
             key = keys.Answer(settings.name, client, round_)
@@ -439,7 +447,7 @@ def test_docs_list_exactly_the_log_fields(caplog: pytest.LogCaptureFixture, monk
         "gs",
         lambda: [withdrawal],
         lambda: parent_rounds.STEPS,
-        lambda: dispatch.Side(None, "gs://parent", _log_error, print),
+        lambda: dispatch.Side(None, "gs://parent", _log_error, lambda _: None),
     )
     written = {name for line in caplog.text.splitlines() for name in json.loads(line)}
     pages = "\n".join(path.read_text(encoding="utf-8") for path in DOCUMENTS)
@@ -452,6 +460,7 @@ def test_docs_list_exactly_the_log_fields(caplog: pytest.LogCaptureFixture, monk
 
 
 def _log_error(_: ObjectCreated) -> None:
+    """Log an exception, so that the log also has the fields that only errors get."""
     try:
         raise ValueError("an example")
     except ValueError:

@@ -49,6 +49,7 @@ def test_a_private_run_in_worker_processes_repeats(tmp_path):
 
 
 def test_libraries_get_fresh_bytes_after_the_seeding_module_is_imported_twice():
+    """The child loads the module as sitecustomize, and again from tests.support. `uuid` must stay unseeded."""
     command = [sys.executable, "-c", "import tests.support.seeded, uuid; print(uuid.uuid4())"]
     with seed_noise("stream"):
         first = subprocess.check_output(command)

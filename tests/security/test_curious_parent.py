@@ -177,7 +177,7 @@ def test_repeatedly_aborted_training_releases_nothing(mechanism: str):
 
 def test_deleted_withdrawal_is_sent_again():
     federation = PrivateFederation(agreed_settings("client")).opened()
-    federation.set_budget(0.01)
+    federation.set_budget(0.01)  # too little for a round, so alder withdraws
     federation.train()
     (withdrawal_key,) = federation.uploads()
     federation.parent_bucket.remove(withdrawal_key)
@@ -220,12 +220,13 @@ def test_forged_ledger_reference_stops_only_its_client():
 @pytest.mark.parametrize("round_", [0, 1])
 def test_settings_changed_mid_run_are_refused(changes: dict[str, object], round_: int):
     federation = PrivateFederation(agreed_settings("client")).opened()
-    if round_:
+    if round_ == 1:
         federation.train()
         publish(federation, 1)
     state_before = answers(federation.states["alder"])
     uploads = federation.uploads()
-    weaker_settings = federation_settings(PAIR, **{"rounds": 2, "quorum": 2, "privacy": MECHANISMS["client"]} | changes)
+    agreed = {"rounds": 2, "quorum": 2, "privacy": MECHANISMS["client"]}
+    weaker_settings = federation_settings(PAIR, **(agreed | changes))
     federation.parent_bucket.replace(str(keys.Settings("orchard")), weaker_settings.to_bytes())
     with pytest.raises(ConsentRefused, match="settings_sha256 is pinned"):
         federation.train(round_=round_)
@@ -262,13 +263,13 @@ def test_renamed_federation_needs_a_new_agreement(mechanism: str):
 
 
 @pytest.mark.parametrize(
-    ("round_", "model_of"),
+    ("round_", "model_round"),
     [(0, 0), (1, 1), (1, 0), (2, 2), (999_999, 0)],
     ids=["old", "a copy", "stale", "next", "far"],
 )
 @pytest.mark.parametrize("fields", [{}, {"last": "rejected: norm", "model": "../../etc/passwd"}], ids=["", "odd"])
 def test_forged_ticket_gets_no_extra_release(
-    round_: int, model_of: int, fields: dict[str, str], caplog: pytest.LogCaptureFixture
+    round_: int, model_round: int, fields: dict[str, str], caplog: pytest.LogCaptureFixture
 ):
     """Alder has answered round 1, which is still open. Its inbox is empty, so the parent can create any ticket."""
     caplog.set_level(logging.WARNING)
@@ -277,10 +278,12 @@ def test_forged_ticket_gets_no_extra_release(
     federation.train()
     publish(federation, 1)
     federation.train(round_=1)
-    before = contents(federation.states["alder"]), federation.uploads()
-    model = model_file(federation.settings, model_of, FIRST)
+    state_before = contents(federation.states["alder"])
+    uploads_before = federation.uploads()
+    model = model_file(federation.settings, model_round, FIRST)
     deliver(federation, str(keys.Ticket("orchard", round_)), ticket(federation.settings, round_, model, **fields))
-    assert (contents(federation.states["alder"]), federation.uploads()) == before
+    assert contents(federation.states["alder"]) == state_before
+    assert federation.uploads() == uploads_before
 
 
 def test_parent_cannot_overwrite_or_leave_the_inbox():
@@ -293,7 +296,7 @@ def test_parent_cannot_overwrite_or_leave_the_inbox():
             bucket.read,
             bucket.stat,
             lambda key: bucket.create(key, b"{}"),
-            lambda key: [*bucket.list(key)],
+            lambda key: list(bucket.list(key)),
         ):
             with pytest.raises(AccessDenied):
                 attempt(key)
@@ -448,8 +451,7 @@ def release_without_noise(
     learn = federation.client("alder").learn
     releases: list[NoiselessRelease] = []
 
-    def learn_and_record(*arguments: Any) -> Learned:
-        (assignment,) = arguments
+    def learn_and_record(assignment: Any) -> Learned:
         learned = learn(assignment)
         # `np.zeros` stands in for the source of normal random numbers.
         difference, statement = assignment.mechanism.release(learned.difference, np.zeros)

@@ -21,11 +21,14 @@ from tests.support.patience import PATIENCE
 from tests.support.stores.behind import open_with_sdk
 
 ROOT = Path(__file__).parents[3]
+# Starts an emulator, prints its address, and waits.
 START = """
 import sys
 import emulation
 with emulation.{cloud}() as environment:
-    print(next(value for value in environment.values() if "http://" in value).partition("http://")[2], flush=True)
+    endpoint = next(value for value in environment.values() if "http://" in value)
+    _, _, address = endpoint.partition("http://")
+    print(address, flush=True)
     sys.stdin.read()
 """
 
@@ -96,7 +99,7 @@ def test_emulator_survives_an_absent_or_failing_listener(
     if cloud == "azure" and emulation.find_azurite() is None:
         pytest.skip("Azurite is not installed: make azurite (it needs Node)")
     start = {"gcs": emulation.gcs, "azure": emulation.azure}[cloud]
-    with start(None if listener == "absent" else refuse) as environment:
+    with start(None if listener == "absent" else failing_listener) as environment:
         for variable, value in environment.items():
             monkeypatch.setenv(variable, value)
         name = f"test-{uuid.uuid4().hex[:12]}"
@@ -137,7 +140,7 @@ def test_acknowledged_writes_survive_a_kill(cloud: str, tmp_path: Path, monkeypa
             store.create("key-0", b"again")
 
 
-def refuse(payload: object) -> None:
+def failing_listener(payload: object) -> None:
     raise RuntimeError("not now")
 
 

@@ -33,25 +33,25 @@ from tests.support.stores.behind import open_with_sdk
 ROOT = Path(__file__).parents[3]
 EVENTS = ROOT / "tests/protocol/triggers/payloads"
 
-# The functions of both clouds record each event in came.jsonl, and also in done.jsonl if they succeed. The object's key
+# The functions of both clouds record each event in calls.jsonl, and in done.jsonl if they succeed. The object's key
 # controls their behaviour: "fails-2" fails twice, "hangs" hangs the first time, and "naps" takes 20 ms.
 WORK = """
 import json, os, time
 
-def work(key, **came):
-    with open("came.jsonl", "a+") as file:
+def work(key, **details):
+    with open("calls.jsonl", "a+") as file:
         file.seek(0)
         before = sum(json.loads(line)["key"] == key for line in file)
-        file.write(json.dumps({"key": key, **came}) + "\\n")
+        file.write(json.dumps({"key": key, **details}) + "\\n")
     kind, _, number = key.rpartition("/")[2].partition("-")
-    if kind == "fails" and before < int(number.partition("-")[0]):
+    if kind == "fails" and before < int(number):
         raise RuntimeError(f"{key}: told to fail")
     if kind == "hangs" and before == 0:
         time.sleep(600)
     if kind == "naps":
         time.sleep(0.02)
     with open("done.jsonl", "a") as file:
-        file.write(json.dumps({"key": key, **came}) + "\\n")
+        file.write(json.dumps({"key": key, **details}) + "\\n")
 """
 GCP = """
 import functions_framework
@@ -149,7 +149,7 @@ class Cloud:
         if not path.exists():
             return []
         lines = [json.loads(line) for line in path.read_text().splitlines()]
-        return [line for line in lines if key in (None, line["key"])]
+        return [line for line in lines if key is None or line["key"] == key]
 
 
 def write_folder(folder: Path, **files: str) -> Path:
@@ -224,7 +224,7 @@ def test_new_object_triggers_the_function(cloud: Cloud) -> None:
         version = cloud.create("updates/a.bin", b"12345")
         until(lambda: cloud.lines("done.jsonl", "updates/a.bin"))
         until(lambda: router.idle)
-    (line,) = cloud.lines("came.jsonl", "updates/a.bin")
+    (line,) = cloud.lines("calls.jsonl", "updates/a.bin")
     event = event_of(cloud, line)
     assert event.bucket == cloud.bucket
     assert event.key == "updates/a.bin"
@@ -241,7 +241,7 @@ def test_an_object_may_have_any_name(cloud: Cloud) -> None:
         name = "a cat/ü%2F&?#+.txt"
         open_with_sdk(cloud.url).replace(name, b"data")
         until(lambda: cloud.lines("done.jsonl", name))
-    assert {event_of(cloud, line).key for line in cloud.lines("came.jsonl", name)} == {name}
+    assert {event_of(cloud, line).key for line in cloud.lines("calls.jsonl", name)} == {name}
 
 
 def test_object_in_another_bucket_triggers_nothing(cloud: Cloud) -> None:
@@ -251,7 +251,7 @@ def test_object_in_another_bucket_triggers_nothing(cloud: Cloud) -> None:
         open_store(f"{cloud.url}-2").create("elsewhere", b"data")
         cloud.create("after-it")
         until(lambda: cloud.lines("done.jsonl", "after-it"))
-    assert cloud.lines("came.jsonl", "elsewhere") == []
+    assert cloud.lines("calls.jsonl", "elsewhere") == []
 
 
 def test_an_overwritten_object_is_an_event_of_its_own(cloud: Cloud) -> None:
@@ -304,7 +304,7 @@ def test_large_object_triggers_once_when_complete(cloud: Cloud) -> None:
             for start in range(0, size, 2**20):
                 out.write(bytes(min(2**20, size - start)))
         until(lambda: cloud.lines("done.jsonl", "large"))
-    (line,) = cloud.lines("came.jsonl", "large")
+    (line,) = cloud.lines("calls.jsonl", "large")
     if cloud.name == "gcs":
         assert resource_of(line)["size"] == str(size)
     else:
@@ -316,14 +316,15 @@ def test_large_object_triggers_once_when_complete(cloud: Cloud) -> None:
 def test_the_recorded_requests_of_google_reach_the_function(only_gcs: Cloud, shape: str) -> None:
     payload = json.loads((EVENTS / f"{shape}.json").read_bytes())
     assert post(only_gcs.host, "/", payload["body"], payload["headers"]) == 200
-    assert event_of(only_gcs, only_gcs.lines("came.jsonl")[-1]).id == "8675309012345678"
+    # The expected id is the one in the recorded payload.
+    assert event_of(only_gcs, only_gcs.lines("calls.jsonl")[-1]).id == "8675309012345678"
 
 
 @pytest.mark.parametrize("shape", ["queue_message", "queue_message_cloud_events"])
 def test_the_recorded_messages_of_a_queue_reach_the_function(only_azure: Cloud, shape: str) -> None:
     message = json.loads((EVENTS / f"{shape}.json").read_bytes())
     assert post(only_azure.host, "/queue/objects", message, {}) == 200
-    line = only_azure.lines("came.jsonl")[-1]
+    line = only_azure.lines("calls.jsonl")[-1]
     assert event_of(only_azure, line).id == "831e1650-001e-001b-66ab-eeb76e069631"
     assert line["id"] == message["MessageId"]
     assert line["dequeue_count"] == 1
@@ -361,7 +362,7 @@ def test_a_function_that_raises_is_called_again_until_it_returns(cloud: Cloud) -
         (500, "again"),
         (200, "done"),
     ]
-    lines = cloud.lines("came.jsonl", "fails-2")
+    lines = cloud.lines("calls.jsonl", "fails-2")
     assert len({event_of(cloud, line).id for line in lines}) == 1
 
 
@@ -399,7 +400,7 @@ def test_persistent_failure_becomes_a_dead_letter(cloud: Cloud, tmp_path: Path) 
     assert letter.where == ("objects-dead" if cloud.name == "gcs" else "objects-poison")
     (line,) = (tmp_path / "dead.jsonl").read_text().splitlines()
     assert json.loads(line)["created"]["key"] == "fails-99"
-    lines = cloud.lines("came.jsonl", "fails-99")
+    lines = cloud.lines("calls.jsonl", "fails-99")
     attempt_numbers = [
         line["body"]["deliveryAttempt"] if cloud.name == "gcs" else line["dequeue_count"] for line in lines
     ]
@@ -425,20 +426,20 @@ def test_a_host_killed_while_it_works_gets_the_event_again(cloud: Cloud) -> None
         settings = {"lease": 0.1} if cloud.name == "azure" else {}
         cloud.deliver(router, **settings)
         cloud.create("hangs")
-        until(lambda: cloud.lines("came.jsonl", "hangs"))
+        until(lambda: cloud.lines("calls.jsonl", "hangs"))
         assert not router.idle
         cloud.host.restart()
         until(lambda: cloud.lines("done.jsonl", "hangs"))
-    assert len(cloud.lines("came.jsonl", "hangs")) == 2
+    assert len(cloud.lines("calls.jsonl", "hangs")) == 2
 
 
 def test_a_router_stops_though_a_function_never_returns(cloud: Cloud) -> None:
     with Router() as router:
         cloud.deliver(router)
         cloud.create("a/hangs")
-        until(lambda: cloud.lines("came.jsonl", "a/hangs"))
+        until(lambda: cloud.lines("calls.jsonl", "a/hangs"))
     cloud.host.restart()
-    assert len(cloud.lines("came.jsonl", "a/hangs")) == 1
+    assert len(cloud.lines("calls.jsonl", "a/hangs")) == 1
 
 
 # Chaos
@@ -453,7 +454,7 @@ def test_chaos_doubles_and_reorders_and_loses_nothing(cloud: Cloud) -> None:
             cloud.create(name)
         until(lambda: {line["key"] for line in cloud.lines("done.jsonl")} >= set(names))
         until(lambda: router.idle)
-    deliveries = [line for line in cloud.lines("came.jsonl") if line["key"] in names]
+    deliveries = [line for line in cloud.lines("calls.jsonl") if line["key"] in names]
     # Each attempt that was answered is a delivery; one without an answer may have reached the function, or not.
     answered = [attempt for attempt in attempts if attempt.status]
     assert len(names) < len(answered) <= len(deliveries) <= len(attempts)

@@ -32,7 +32,7 @@ def compare(session: requests.Session, url: str, case: dict[str, Any], variables
     """Send a request, and describe how its answer differs. Values that later requests need go into `variables`."""
     method, path = case["request"].split(" ", 1)
     for name, value in variables.items():
-        path = path.replace(f"{{{name}}}", value)
+        path = path.replace("{" + name + "}", value)
     if "zeros" in case:
         body = bytes(case["zeros"])
     else:
@@ -76,12 +76,16 @@ def test_unusual_requests_lose_no_data() -> None:
         assert send("POST", f"{upload}?uploadType=media&name=old", data=b"precious") == 200
         assert send("POST", f"{upload}?uploadType=media&name=new", data=iter([b"abc", b"def"])) == 200  # in chunks
         assert session.get(f"{objects}/new?alt=media").content == b"abcdef"
+
+        # An upload that is cut off creates no object.
         with socket.create_connection((urlsplit(url).hostname, urlsplit(url).port)) as sender:
             path = f"/upload/storage/v1/b/{bucket}/o?uploadType=media&name=cut"
             sender.sendall(f"POST {path} HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n".encode())
             sender.shutdown(socket.SHUT_WR)
             sender.recv(1)  # wait until the server closes the connection
         assert send("GET", f"{objects}/cut") == 404
+
+        # A failed precondition changes nothing. Generation 0 means "must not exist", and no object has generation 1.
         assert send("DELETE", f"{objects}/old?generation=1") == 404
         for copy in ("rewriteTo", "copyTo"):
             assert send("POST", f"{objects}/new/{copy}/b/{bucket}/o/old?ifGenerationMatch=0") == 412
@@ -91,9 +95,11 @@ def test_unusual_requests_lose_no_data() -> None:
             assert send("POST", f"{objects}/none/{copy}/b/{bucket}/o/old?ifSourceGenerationMatch=1") == 404
         parts = {"sourceObjects": [{"name": "new"}]}
         assert send("POST", f"{objects}/old/compose?ifGenerationMatch=0", json=parts) == 412
-        old = {"sourceObjects": [{"name": "new", "objectPreconditions": {"ifGenerationMatch": "1"}}]}
-        assert send("POST", f"{objects}/old/compose", json=old) == 412
+        stale_parts = {"sourceObjects": [{"name": "new", "objectPreconditions": {"ifGenerationMatch": "1"}}]}
+        assert send("POST", f"{objects}/old/compose", json=stale_parts) == 412
         assert session.get(f"{objects}/old?alt=media").content == b"precious"
+
+        # Selected fields, invalid names, and the options of a listing.
         assert session.get(f"{objects}?fields=items/name").json() == {"items": [{"name": "new"}, {"name": "old"}]}
         assert session.get(f"{objects}/old?fields=name,size").json() == {"name": "old", "size": "8"}
         assert send("GET", f"{objects}/old", headers={"Range": "bytes=9-"}) == 200  # metadata requests ignore Range
@@ -113,5 +119,7 @@ def test_unusual_requests_lose_no_data() -> None:
         assert session.get(f"{objects}/old").json()["contentType"] == "text/plain"
         assert send("POST", f"{objects}/whole/compose", json=parts) == 200
         assert session.get(f"{objects}/whole?alt=media").content == b"abcdef"
+
+        # An upload that announces 9 bytes cannot end after 1.
         resumable = session.post(f"{upload}?uploadType=resumable&name=short", headers={"X-Upload-Content-Length": "9"})
         assert send("PUT", resumable.headers["Location"], data=b"x", headers={"Content-Range": "bytes 0-0/1"}) == 400

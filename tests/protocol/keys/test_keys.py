@@ -16,6 +16,7 @@ folders = identifiers.filter(lambda name: name != "ledger")
 awkward = st.sampled_from(["models", "requests", "rejections", "receipts", "public", "000007", "study", "masks"])
 federations = folders | st.builds(keys.study_name, folders, identifiers | awkward)
 rounds = st.integers(0, keys.MAX_ROUND)
+serial_numbers = st.integers(0, 9999)
 withdrawn = st.booleans()
 
 KINDS: dict[type[Key], st.SearchStrategy[Key]] = {
@@ -40,22 +41,22 @@ KINDS: dict[type[Key], st.SearchStrategy[Key]] = {
     keys.OptimizerState: st.builds(keys.OptimizerState, federations, rounds),
     keys.Release: st.builds(keys.Release, federations, rounds, withdrawn),
     keys.Agreed: st.builds(keys.Agreed, federations),
-    keys.Attempt: st.builds(keys.Attempt, federations, rounds, st.integers(0, 9999)),
+    keys.Attempt: st.builds(keys.Attempt, federations, rounds, serial_numbers),
     keys.ImageDigests: st.builds(keys.ImageDigests, federations, rounds),
     keys.Embeddings: st.builds(keys.Embeddings, federations, rounds),
-    keys.Checkpoint: st.builds(keys.Checkpoint, federations, rounds, st.integers(0, 9999)),
+    keys.Checkpoint: st.builds(keys.Checkpoint, federations, rounds, serial_numbers),
     keys.LedgerEntry: st.builds(keys.LedgerEntry, identifiers, rounds),
     keys.WithoutDp: st.builds(keys.WithoutDp, identifiers, federations),
     keys.DisjointSets: st.builds(keys.DisjointSets, identifiers, federations),
     keys.SharedNoise: st.builds(keys.SharedNoise, identifiers, st.binary(min_size=32, max_size=32).map(bytes.hex)),
     keys.Members: st.builds(keys.Members, folders, rounds),
     keys.Installed: st.builds(keys.Installed, folders, rounds),
-    keys.Offer: st.builds(keys.Offer, folders, identifiers, identifiers | awkward, st.integers(0, 9999)),
-    keys.KeptOffer: st.builds(keys.KeptOffer, folders, identifiers | awkward, st.integers(0, 9999)),
-    keys.TableApproval: st.builds(keys.TableApproval, federations, st.integers(0, 9999)),
-    keys.ApprovedDeclarations: st.builds(keys.ApprovedDeclarations, federations, st.integers(0, 9999)),
+    keys.Offer: st.builds(keys.Offer, folders, identifiers, identifiers | awkward, serial_numbers),
+    keys.KeptOffer: st.builds(keys.KeptOffer, folders, identifiers | awkward, serial_numbers),
+    keys.TableApproval: st.builds(keys.TableApproval, federations, serial_numbers),
+    keys.ApprovedDeclarations: st.builds(keys.ApprovedDeclarations, federations, serial_numbers),
     keys.ReleasedDeclarations: st.builds(keys.ReleasedDeclarations, federations),
-    keys.SeenTable: st.builds(keys.SeenTable, federations, st.integers(0, 9999)),
+    keys.SeenTable: st.builds(keys.SeenTable, federations, serial_numbers),
     keys.ReleasedTable: st.builds(keys.ReleasedTable, federations),
     keys.SigningKey: st.builds(keys.SigningKey, folders),
     keys.Proposal: st.builds(keys.Proposal, folders, identifiers),
@@ -163,10 +164,8 @@ def test_a_key_parses_back_to_itself_and_to_no_other_kind(key: Key) -> None:
     assert is_key(str(key))
 
 
-@given(st.integers(0, 2**70), st.integers(0, 2**70))
+@given(st.integers(0, 999_999), st.integers(0, 999_999))
 def test_keys_sort_as_their_rounds_do(one: int, other: int) -> None:
-    one = one % 10**6
-    other = other % 10**6
     assert (str(keys.Model("f", one)) < str(keys.Model("f", other))) == (one < other)
 
 

@@ -12,22 +12,22 @@ from tests.support.data.tables import table_settings
 from tests.support.federations.masked import masked_settings
 from tests.support.settings import PRIVATE, federation_settings
 
-TEN = [f"client-{number}" for number in range(10)]
-EXAMPLE = PRIVATE | {"unit": "example", "epsilon": 1.0}
+TEN_CLIENTS = [f"client-{number}" for number in range(10)]
+EXAMPLE_DP = PRIVATE | {"unit": "example", "epsilon": 1.0}
 
 
 def test_if_masks_fail_one_share_of_the_noise_is_left() -> None:
-    settings = masked_settings(TEN, quorum=9, rounds=40, privacy=EXAMPLE)
+    settings = masked_settings(TEN_CLIENTS, quorum=9, rounds=40, privacy=EXAMPLE_DP)
     unit = "(unit: one example, add-or-remove; δ = 1e-05)"
     assert format_promised_epsilon(settings) == f"ε = 1 {unit}; if secure aggregation fails, ε = 3.186 {unit}"
-    mechanism = mechanism_of(settings, TEN[0])
+    mechanism = mechanism_of(settings, TEN_CLIENTS[0])
     assert mechanism is not None
     all_events = mechanism.events * settings.rounds
     assert epsilon(all_events, 1e-5) == pytest.approx(1.0)
     assert epsilon_without_masks(all_events, 1e-5) == pytest.approx(epsilon_if_masks_fail(settings))
 
 
-def test_without_masks_there_is_one_epsilon() -> None:
+def test_without_secure_aggregation_there_is_one_epsilon() -> None:
     assert format_promised_epsilon(federation_settings()) is None
     assert (
         format_promised_epsilon(federation_settings(privacy=PRIVATE))

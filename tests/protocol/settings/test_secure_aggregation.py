@@ -2,6 +2,7 @@
 
 The threshold `t` is the number of clients whose answers are needed to remove a mask. The lattice is the grid of
 fixed-point numbers to which updates are rounded. Its step is a power of two, and the setting `lattice` is the exponent.
+A *word* is the integer that holds one such number.
 """
 
 from itertools import combinations, combinations_with_replacement, product
@@ -26,7 +27,7 @@ from tests.support.federations.masked import FIVE, masked_settings
 from tests.support.settings import PRIVATE, federation_settings
 
 TEN = [f"client-{number}" for number in range(10)]
-EXAMPLE = PRIVATE | {"unit": "example", "epsilon": 1.0}
+EXAMPLE_DP = PRIVATE | {"unit": "example", "epsilon": 1.0}
 UNIFORM = {"name": "fedavg", "weights": "uniform"}
 LOW_ORDER_OR_NON_CANONICAL_KEYS = (
     "0" * 64,
@@ -77,7 +78,7 @@ def test_every_readable_sum_has_the_promised_noise(clients: int) -> None:
 
 
 def test_noise_share_and_lattice_step() -> None:
-    settings = masked_settings(TEN, quorum=9, privacy=EXAMPLE)
+    settings = masked_settings(TEN, quorum=9, privacy=EXAMPLE_DP)
     assert count_honest_clients(settings) == 8
     assert threshold(settings) == 8
     assert noise_share_sd(settings) == pytest.approx(noise_sd(settings, 1) / 8**0.5)
@@ -91,16 +92,16 @@ def test_words_have_64_bits_without_dp() -> None:
 
 
 def test_sum_that_could_overflow_gets_64_bit_words() -> None:
-    settings = masked_settings(privacy=EXAMPLE | {"epsilon": 1e12})
+    settings = masked_settings(privacy=EXAMPLE_DP | {"epsilon": 1e12})
     assert fixed_point_of(settings).dtype == "U64"
 
 
 def test_lattice_out_of_range_is_refused() -> None:
-    default_exponent = fixed_point_of(masked_settings(privacy=EXAMPLE)).exponent
-    finer = masked_settings(privacy=EXAMPLE, secure_aggregation={"colluding": 1, "lattice": default_exponent - 2})
+    default_exponent = fixed_point_of(masked_settings(privacy=EXAMPLE_DP)).exponent
+    finer = masked_settings(privacy=EXAMPLE_DP, secure_aggregation={"colluding": 1, "lattice": default_exponent - 2})
     assert fixed_point_of(finer).exponent == default_exponent - 2
     for invalid_exponent in (default_exponent + 1, -60, -2000):
-        settings = masked_settings(privacy=EXAMPLE, secure_aggregation={"colluding": 1, "lattice": invalid_exponent})
+        settings = masked_settings(privacy=EXAMPLE_DP, secure_aggregation={"colluding": 1, "lattice": invalid_exponent})
         with pytest.raises(
             SettingsError, match=rf"lattice: expected from -\d+ to {default_exponent}, got {invalid_exponent}"
         ):
@@ -113,14 +114,14 @@ def test_lattice_out_of_range_is_refused() -> None:
         ({"strategy": {"name": "median"}}, "needs individual updates, which secure aggregation hides"),
         ({"strategy": {"name": "trimmed-mean", "byzantine": 1}}, "needs individual updates"),
         ({"round": {"max_update_norm": 1.0}}, "cannot be checked"),
-        ({"privacy": EXAMPLE, "strategy": {"name": "fedavg", "weights": "precision"}}, "needs individual updates"),
-        ({"privacy": EXAMPLE, "strategy": UNIFORM}, 'needs strategy.weights = "examples"'),
+        ({"privacy": EXAMPLE_DP, "strategy": {"name": "fedavg", "weights": "precision"}}, "needs individual updates"),
+        ({"privacy": EXAMPLE_DP, "strategy": UNIFORM}, 'needs strategy.weights = "examples"'),
         ({"privacy": PRIVATE}, 'needs strategy.weights = "uniform"'),
-        ({"privacy": EXAMPLE, "train": {"local_epochs": 2}}, "one step per round"),
-        ({"privacy": EXAMPLE | {"debias": "none"}}, 'debias = "exact"'),
+        ({"privacy": EXAMPLE_DP, "train": {"local_epochs": 2}}, "one step per round"),
+        ({"privacy": EXAMPLE_DP | {"debias": "none"}}, 'debias = "exact"'),
         (
             {
-                "privacy": EXAMPLE | {"mechanism": "dp-sgd", "sampling_probability": 0.1},
+                "privacy": EXAMPLE_DP | {"mechanism": "dp-sgd", "sampling_probability": 0.1},
                 "secure_aggregation": {"lattice": -20},
             },
             "lattice: applies to shared noise",
@@ -136,20 +137,19 @@ def test_incompatible_settings_are_refused(sections: dict[str, object], expectat
 
 def test_each_client_needs_a_valid_distinct_key() -> None:
     entries = [entry.model_dump(mode="json", exclude_none=True) for entry in masked_settings().client]
+    alder, _birch, *others = entries
     with pytest.raises(SettingsError, match="the same one for birch, alder"):
-        federation_settings(
-            FIVE, quorum=4, secure_aggregation={}, client=[entries[0] | {"id": "birch"}, *entries[:1], *entries[2:]]
-        )
+        federation_settings(FIVE, quorum=4, secure_aggregation={}, client=[alder | {"id": "birch"}, alder, *others])
     with pytest.raises(SettingsError, match="is missing for alder"):
         federation_settings(
             FIVE, quorum=4, secure_aggregation={}, client=[{"id": "alder", "examples": 1}, *entries[1:]]
         )
     with pytest.raises(SettingsError, match="which is missing"):
-        federation_settings(FIVE, quorum=4, client=entries)
+        federation_settings(FIVE, quorum=4, client=entries)  # keys, but no [secure_aggregation] section
     for weak in LOW_ORDER_OR_NON_CANONICAL_KEYS:
         with pytest.raises(SettingsError, match="fedbucket keygen"):
             federation_settings(
-                FIVE, quorum=4, secure_aggregation={}, client=[entries[0] | {"key": f"x25519:{weak}"}, *entries[1:]]
+                FIVE, quorum=4, secure_aggregation={}, client=[alder | {"key": f"x25519:{weak}"}, *entries[1:]]
             )
 
 

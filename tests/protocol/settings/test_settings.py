@@ -498,11 +498,14 @@ def test_sample_lies_between_quorum_and_roster_size(sample: int) -> None:
 
 def test_a_changed_copy_has_a_roster_and_a_digest_of_its_own() -> None:
     settings = federation()
-    before = settings.sha256, settings.roster
+    digest = settings.sha256  # fills the cache, which a changed copy must not inherit
+    roster = settings.roster
     other = settings.model_copy(update={"client": settings.client[:1]})
     assert other.roster == [settings.client[0].id]
     assert other.sha256 != settings.sha256
-    assert (settings.sha256, settings.roster) == before == (settings.model_copy().sha256, settings.model_copy().roster)
+    for unchanged in (settings, settings.model_copy()):
+        assert unchanged.sha256 == digest
+        assert unchanged.roster == roster
 
 
 def test_any_other_setting_gives_another_digest() -> None:
@@ -615,6 +618,7 @@ def test_any_other_strategy_gives_another_digest() -> None:
 
 
 def test_settings_without_a_strategy_keep_their_digest() -> None:
+    """Earlier releases published settings without a strategy section."""
     settings = federation()
     section = b'  "strategy": {\n    "name": "fedavg",\n    "weights": "examples"\n  },\n'
     earlier = settings.to_bytes().replace(section, b"")

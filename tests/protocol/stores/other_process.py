@@ -16,7 +16,7 @@ STREAMED = 2**20  # the size in bytes of a streamed object in a race, and of eac
 def content(racer: str, index: int) -> bytes:
     """Return a racer's content for a key. Odd indices get large objects, which are streamed."""
     unit = f"{racer:>4}".encode()
-    if index % 2:
+    if index % 2 == 1:
         return unit * (STREAMED // len(unit))
     return unit * 250
 
@@ -28,7 +28,7 @@ def race(store: Store, prefix: str, racer: str, count: int) -> list[int]:
         key = f"{prefix}/{index:03d}"
         data = content(racer, index)
         try:
-            if index % 2:
+            if index % 2 == 1:
                 with store.writer(key, len(data)) as out:
                     out.write(data[: STREAMED // 2])
                     out.write(data[STREAMED // 2 :])

@@ -18,6 +18,7 @@ from tests.support.stores.backends import BACKENDS, Bucket
 @pytest.fixture
 def bucket(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bucket]:
     """An emulated bucket to which every stream is uploaded in blocks of 256 KiB."""
+    # Turn off buffering in memory, and uploads in a single request.
     monkeypatch.setattr(AzureStore, "single", 0)
     monkeypatch.setattr("fedbucket.protocol.stores.azure.PUT_BLOB_LIMIT", 0)
     monkeypatch.setattr(parts, "PART", 2**18)

@@ -19,7 +19,7 @@ from tests.support.stores.watched import CountingStore, Crash, CrashingStore
 
 @pytest.fixture
 def store():
-    store = MemoryStore(count().__next__)
+    store = MemoryStore(count().__next__)  # a clock that advances by one second per reading
     store.create("a", b"first")
     return store
 
@@ -35,7 +35,7 @@ def test_a_later_step_confirms_the_version_and_downloads_nothing(store):
     cache = ContentCache()
     for _ in range(2):
         view = StepView(CrashingStore(store, log), cache)
-        assert read_range(view, "a", 1, 2) == b"ir"
+        assert read_range(view, "a", offset=1, length=2) == b"ir"
         assert view.read("a") == b"first"
     assert log.calls == ["stat a", "read_into a", "stat a"]
 
@@ -97,7 +97,7 @@ def test_limits_apply_to_cached_content(store):
     with pytest.raises(ObjectTooLarge):
         view.read("a", limit=4)
     with pytest.raises(StoreError):
-        read_range(view, "a", offset=1)
+        read_range(view, "a", offset=1)  # ends beyond the object's five bytes
 
 
 def test_a_large_object_is_streamed(store):
@@ -107,7 +107,7 @@ def test_a_large_object_is_streamed(store):
     view = StepView(counting, ContentCache())
     assert read_range(view, "large") == b"start"
     assert read_range(view, "large", len(content) - 5) == b"end.."
-    assert counting.asked < SMALL_OBJECT / 10
+    assert counting.asked < SMALL_OBJECT / 10  # the bytes requested from the store
     assert view.read("large") == content
 
 

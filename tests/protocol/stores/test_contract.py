@@ -192,9 +192,9 @@ def test_a_missing_object_raises_not_found(bucket: Bucket) -> None:
         for ask in (
             bucket.store.read,
             bucket.store.stat,
-            lambda key: bucket.store.read(key, "1"),
+            lambda key: bucket.store.read(key, version="1"),
             lambda key: read_range(bucket.store, key, 0, 1),
-            lambda key: read_range(bucket.store, key, 0, 1, "1"),
+            lambda key: read_range(bucket.store, key, 0, 1, version="1"),
         ):
             with pytest.raises(NotFound):
                 ask(bucket.key(name))

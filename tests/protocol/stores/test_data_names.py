@@ -17,12 +17,13 @@ CLOUDS = [name for name in BACKENDS if name in ("gcs", "s3", "azure")]
 def test_prefix_is_copied_without_directory_markers(bucket, tmp_path):
     for name in NAMES:
         bucket.replace(bucket.key(f"my lake/{name}"), name.encode())
+    # Some tools mark a folder with an empty object of the same name.
     for marker in ("my lake", "my lake/year=2024"):
         bucket.replace(bucket.key(marker), b"")
     copy = fetch(bucket.store, bucket.key("my lake"), tmp_path / "copies")
     files = {path.relative_to(copy).as_posix(): path.read_bytes() for path in copy.rglob("*") if path.is_file()}
     assert files == {name: name.encode() for name in NAMES}
-    assert bucket.listed() == []
+    assert bucket.listed() == []  # the protocol's own listing skips these names
 
 
 @pytest.mark.parametrize("name", ["../outside", "a/../../outside", "/outside", "a//b", "x" * 300])

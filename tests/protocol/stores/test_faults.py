@@ -1,4 +1,7 @@
-"""Faults between a cloud's SDK and its store: transient ones are retried, and lasting ones raise StoreUnavailable."""
+"""Faults between a cloud's SDK and its store: transient ones are retried, and lasting ones raise StoreUnavailable.
+
+The proxy's `plan` lists a fault, or None, for each of the next requests. Its `always` is a lasting fault.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +80,8 @@ def proxied(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
         with faulty(upstream) as proxy:
             for name, value in environment.items():
                 monkeypatch.setenv(name, value.replace(upstream, proxy.url))
-            yield ProxiedStore(open_store(url), proxy, bytes(range(256)) * (part // 256) + b"and one part more")
+            first_part = bytes(range(256)) * (part // 256)
+            yield ProxiedStore(open_store(url), proxy, first_part + b"and one part more")
 
 
 @pytest.mark.lengthy
@@ -252,7 +256,10 @@ def test_refusal_maps_to_its_error_type(proxied: ProxiedStore, status: int) -> N
         with pytest.raises(StoreError, match=f"refused with {status} ") as caught:
             act()
         assert type(caught.value) is {400: Refused, 401: StoreError, 403: AccessDenied}[status]
-        assert ("permissions" in str(caught.value)) == (status != 400)
+        if status == 400:
+            assert "permissions" not in str(caught.value)
+        else:
+            assert "permissions" in str(caught.value)
 
 
 # Every credential is "hush". The endpoints name a closed port, so that every request fails.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import resource
 import shutil
@@ -30,7 +31,7 @@ def test_unreadable_file_raises_access_denied(store: FileStore, monkeypatch: pyt
     store.create("a", b"data")
 
     def denied(*_: object, **__: object) -> None:
-        raise PermissionError(13, "Permission denied")
+        raise PermissionError(errno.EACCES, "Permission denied")
 
     monkeypatch.setattr(Path, "open", denied)  # chmod would not do, because the tests may run as root
     with pytest.raises(AccessDenied, match="Permission denied; ask its owner for read permission"):
@@ -58,7 +59,7 @@ def test_an_object_is_a_plain_file_that_others_may_read(store: FileStore) -> Non
 
 
 def current_umask() -> int:
-    mask = os.umask(0)
+    mask = os.umask(0)  # the mask can be read only by setting it
     os.umask(mask)
     return mask
 

@@ -89,7 +89,7 @@ def test_add_only_role_streams_70_mb_in_one_request():
         with bucket.store.writer("model", 12 * len(DATA)) as out:
             for _ in range(12):
                 out.write(DATA)
-        peak = tracemalloc.get_traced_memory()[1]
+        _, peak = tracemalloc.get_traced_memory()
         tracemalloc.stop()
         assert peak < 6 * len(DATA)
         assert contract.read_range(bucket.store, "model", 11 * len(DATA), len(DATA)) == DATA
@@ -155,6 +155,8 @@ def test_uncommitted_blocks_do_not_prevent_a_put_blob():
 @pytest.mark.parametrize("short_write", [False, True])
 def test_a_spool_moves_to_memory_when_the_disk_is_full(short_write, monkeypatch):
     class SmallDisk(io.BytesIO):
+        """Has room for five bytes. Beyond that, a write either fails or stores only the bytes that fit."""
+
         def write(self, data):
             if self.tell() + len(data) > 5 and not short_write:
                 raise OSError(errno.ENOSPC, "No space left on device")
@@ -215,6 +217,7 @@ def test_multipart_upload_restarts_after_a_conflict(rival_wins):
 
 
 def test_listing_tells_a_missing_s3_key_from_a_denial():
+    """S3 can answer 403 for a missing key too, so the store lists the key to find out whether it exists."""
     with bucket_behind_proxy("s3") as proxy:
         store = open_store(proxy.url)
         store.create("ab", b"")

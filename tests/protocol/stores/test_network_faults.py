@@ -52,6 +52,7 @@ def answering(status, headers=HTML, body=b"<html>Blocked</html>"):
 
 @pytest.fixture
 def connect(monkeypatch):
+    """Return a function that opens a store at a given endpoint, optionally through a proxy, and without retries."""
     monkeypatch.setattr(retries, "PAUSES", ())
 
     def open_at(url, endpoint, proxy=""):
@@ -152,8 +153,9 @@ def test_service_perimeter_error_includes_its_identifier(connect):
 def test_doctor_reports_a_storage_firewall(connect, tmp_path):
     with answering(403, {"x-ms-error-code": "AuthorizationFailure"}, b"") as endpoint:
         store = connect("az://account/bucket", endpoint)
-        # `list` stands in for the callbacks `permissions` and `checks`, and so returns none of either.
-        _identity, finding = ProbeResponder(store, list, list, tmp_path, time.time).examine("a")
+        no_further_checks = list  # a callback that returns an empty list
+        responder = ProbeResponder(store, no_further_checks, no_further_checks, tmp_path, time.time)
+        _identity, finding = responder.examine("a")
     # `sound` is whether the check passed, `came` is the observation, and `todo` is the remedy.
     assert finding.sound is False
     assert "network rules" in finding.came

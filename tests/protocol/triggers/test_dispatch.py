@@ -162,6 +162,7 @@ def test_an_object_in_another_bucket_is_not_handled(lines: Any) -> None:
 
     on_object("gs", lambda: [ObjectCreated("other", UPDATE.key, "event")], steps, side(never))
     on_object("az", lambda: [UPDATE], steps, side(never))
+    # Each event logs an error, and then the end of its step.
     assert [line["severity"] for line in lines()] == ["ERROR", "INFO"] * 2
 
 

@@ -54,7 +54,8 @@ PARSE: dict[str, Parse] = {
 
 def changed(payload: str, path: str, value: Any) -> Any:
     """Return a copy of the named payload with `value` at a path such as `0.data.eTag`. MISSING deletes the field."""
-    content = node = copy.deepcopy(PAYLOADS[payload])
+    content = copy.deepcopy(PAYLOADS[payload])
+    node = content
     *parents, name = [int(part) if part.isdigit() else part for part in path.split(".")]
     for parent in parents:
         node = node[parent]
@@ -381,5 +382,8 @@ def test_changed_payload_parses_or_is_malformed(cloud: str, data: st.DataObject)
         events = PARSE[cloud](content)
     except InvalidEvent:
         return
-    assert all(isinstance(part, str) and part for event in events for part in (event.bucket, event.key, event.id))
-    assert all(event.version for event in events)
+    for event in events:
+        assert event.version
+        for field in (event.bucket, event.key, event.id):
+            assert isinstance(field, str)
+            assert field != ""

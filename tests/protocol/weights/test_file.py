@@ -6,6 +6,7 @@ A stripe is a run of consecutive elements that are read together. It has one pie
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -58,7 +59,7 @@ def weights(dtypes: Mapping[str, str], order: list[str] | None = None) -> bytes:
         }
         offset += len(data)
         parts.append(data)
-    header = str(entries).replace("'", '"').encode()
+    header = json.dumps(entries).encode()
     return len(header).to_bytes(8, "little") + header + b"".join(parts)
 
 

@@ -111,8 +111,9 @@ def test_a_file_without_tensors_is_read() -> None:
     assert parsed.metadata == {"a": "b"}
 
 
+characters = st.characters(exclude_categories=["Cs"])  # no surrogates, which UTF-8 cannot encode
 arrays_of_any_kind = st.dictionaries(
-    st.text(st.characters(exclude_categories=["Cs"]), max_size=8).filter(lambda name: name != layout.METADATA),
+    st.text(characters, max_size=8).filter(lambda name: name != layout.METADATA),
     st.sampled_from(DTYPES).flatmap(
         lambda dtype: npst.arrays(
             layout.NUMPY_DTYPES[dtype], npst.array_shapes(min_dims=0, max_dims=4, min_side=0, max_side=4)
@@ -120,9 +121,7 @@ arrays_of_any_kind = st.dictionaries(
     ),
     max_size=5,
 )
-any_metadata = st.dictionaries(
-    st.text(st.characters(exclude_categories=["Cs"])), st.text(st.characters(exclude_categories=["Cs"])), max_size=3
-)
+any_metadata = st.dictionaries(st.text(characters), st.text(characters), max_size=3)
 
 
 @given(arrays_of_any_kind, any_metadata)
@@ -427,10 +426,15 @@ def outcomes(data: bytes) -> tuple[bool, bool]:
     return package_accepts, we_accept
 
 
+def assert_no_laxer_than_the_package(data: bytes) -> None:
+    package_accepts, we_accept = outcomes(data)
+    if not package_accepts:
+        assert not we_accept
+
+
 @given(st.binary(max_size=200))
 def test_no_laxer_than_the_package_on_random_bytes(data: bytes) -> None:
-    package_accepts, we_accept = outcomes(data)
-    assert package_accepts or not we_accept
+    assert_no_laxer_than_the_package(data)
 
 
 # A change is (position, number of bytes to remove, bytes to insert).
@@ -445,8 +449,7 @@ def test_no_laxer_than_the_package_on_changed_bytes(
     data = VALID
     for position, removed, inserted in changes:
         data = data[:position] + inserted + data[position + removed :]
-    package_accepts, we_accept = outcomes(data)
-    assert package_accepts or not we_accept
+    assert_no_laxer_than_the_package(data)
 
 
 TOKENS = [
@@ -466,8 +469,7 @@ def test_no_laxer_than_the_package_on_changed_tokens(changes: dict[int, str], in
     parts = list(PARTS)
     for index, token in changes.items():
         parts[index] = token + parts[index] if insert else token
-    package_accepts, we_accept = outcomes(file_of("".join(parts).encode(), VALID[8 + HEADER_LENGTH :]))
-    assert package_accepts or not we_accept
+    assert_no_laxer_than_the_package(file_of("".join(parts).encode(), VALID[8 + HEADER_LENGTH :]))
 
 
 @pytest.mark.parametrize("name", MALFORMED)
@@ -479,7 +481,8 @@ def test_stricter_than_the_package_only_in_known_cases(name: str) -> None:
         "more dimensions than an array has", "a tensor that is a list", "dtype 'F8_E4M3'", "one name twice",
         "one name twice, once escaped", f"shape [{2**63},0]",
     }  # fmt: skip
-    assert not package_accepts or name in stricter
+    if package_accepts:
+        assert name in stricter
 
 
 # Numbers

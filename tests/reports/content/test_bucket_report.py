@@ -27,6 +27,7 @@ def run_with_incidents() -> Federation:
         federation_settings(metrics={"share": "open"}),
         metrics=lambda client, round_: {"accuracy": ACCURACY[client] - 0.1 * round_, "auc": 0.5},
     )
+    # These actions replace a client's normal answer in a round. Uploading None is a withdrawal.
     federation.instead = {
         ("alder", 0): lambda: federation.upload("alder", 0, b"garbage"),
         ("birch", 1): lambda: federation.upload("birch", 1, None),
@@ -50,12 +51,14 @@ def test_rounds_record_cohorts_and_incidents() -> None:
     assert [line["absent"] for line in lines] == [[], [], ["cedar"]]
     # Birch and cedar are weighted by their 50 and 7 declared examples.
     assert lines[0]["shared_mean"]["accuracy"] == pytest.approx((0.75 * 50 + 1.0 * 7) / 57)
-    assert all(line["norms"].keys() == set(line["cohort"]) and line["relative_change"] > 0 for line in lines)
+    for line in lines:
+        assert line["norms"].keys() == set(line["cohort"])
+        assert line["relative_change"] > 0
 
 
 def test_unreadable_update_does_not_prevent_the_report() -> None:
     federation = Federation(federation_settings(privacy=PRIVATE | {"unit": "example"})).run()
-    federation.parent_bucket.closed = {str(keys.Answer("orchard", "cedar", 2))}
+    federation.parent_bucket.closed = {str(keys.Answer("orchard", "cedar", 2))}  # reading this key is denied
     summary, lines = read_bucket(federation.parent_bucket, "orchard")
     assert summary["rounds"] == 3
     assert len(lines) == 3

@@ -12,7 +12,7 @@ from tests.support.federations.masked import FIVE, MaskedFederation, masked_sett
 from tests.support.reports.report_runs import Page, masked, page
 from tests.support.settings import PRIVATE
 
-SHARED = {"privacy": PRIVATE, "strategy": {"name": "fedavg", "weights": "uniform"}}  # clients share the noise
+SHARED_NOISE = {"privacy": PRIVATE, "strategy": {"name": "fedavg", "weights": "uniform"}}
 
 
 def test_the_page_names_both_epsilons_wherever_it_names_one() -> None:
@@ -32,15 +32,16 @@ def test_faults_are_listed_by_round_and_client() -> None:
     # One row per round, without its number: who was masked, who unmasked the sum, the time taken, and the faults.
     rows = [row[1:] for row in page(masked()).rows if len(row) > 1 and row[1].startswith(("all five", "nobody"))]
     assert rows[0] == ["all five sites", "all but client-05", "0.50 s", "none"]
-    assert rows[2][3] == f"void: {VOID_REASONS['shares']}; client-02 and client-04 dispute a share"
+    faults = [row[3] for row in rows[:5]]
+    assert faults[2] == f"void: {VOID_REASONS['shares']}; client-02 and client-04 dispute a share"
     assert (
-        rows[4][3]
+        faults[4]
         == "client-03 dealt inconsistent shares; client-05 sent secret shares that differ from those it received"
     )
 
 
 def test_bucket_report_shows_unmasking_and_wrong_shares() -> None:
-    federation = MaskedFederation(masked_settings(rounds=1, **SHARED)).start()
+    federation = MaskedFederation(masked_settings(rounds=1, **SHARED_NOISE)).start()
     federation.deliver_until(keys.UnmaskTicket("orchard", 0))
     federation.clock.advance(7)
     for client in FIVE:

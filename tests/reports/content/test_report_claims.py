@@ -71,10 +71,12 @@ def test_first_screen_names_clients_never_averaged() -> None:
     assert "Never averaged: client-01 and client-02." in first_screen(page((summary, rounds)).text)
 
 
-@pytest.mark.parametrize(("finished", "wrong"), [("rounds", False), ("patience", False), ("void", True), (None, True)])
-def test_abnormal_ending_is_highlighted(finished: str | None, wrong: bool) -> None:
+@pytest.mark.parametrize(
+    ("finished", "is_abnormal"), [("rounds", False), ("patience", False), ("void", True), (None, True)]
+)
+def test_abnormal_ending_is_highlighted(finished: str | None, is_abnormal: bool) -> None:
     report = page_with_changes(plain(), finished={"reason": finished, "round": 40})
-    assert ('class="ending wrong"' in report.source) == wrong
+    assert ('class="ending wrong"' in report.source) == is_abnormal
 
 
 @pytest.mark.parametrize(
@@ -109,6 +111,7 @@ def test_the_terminal_has_the_tables_of_the_page() -> None:
 
 
 def test_a_site_misses_only_rounds_that_asked_it() -> None:
+    """client-01 is in no round's cohort, but only round 0 asked it and so lists it as absent."""
     summary, rounds = plain()
     rounds = [line | {"cohort": names(10)[1:4]} for line in rounds]
     rounds[0] |= {"cohort": names(10)[1:3], "absent": ["client-01"]}
@@ -122,6 +125,7 @@ def test_stored_absences_of_a_sampled_study_include_unsampled_rounds() -> None:
 
 
 def test_small_count_in_the_details_gets_a_notice() -> None:
+    """A dagger marks an exact count from 1 to 4."""
     table = Table("at-risk", "At risk", ("Year", "Rows"), (Row("5", ("3†",)),))
     result = _mark_small_counts(StudyResult("Survival", details=(table,)))
     assert [notice.code for notice in result.notices] == ["small-counts"]

@@ -42,9 +42,10 @@ def series(draw, values=FINITE, size=6):
 @st.composite
 def scores(draw):
     """Draw one to six pairs of (round, score), in which a score may be missing or not finite."""
-    values = draw(series())[: draw(st.integers(1, 6))]
+    values = draw(series())
+    count = draw(st.integers(1, 6))
     points = []
-    for round_, value in enumerate(values):
+    for round_, value in enumerate(values[:count]):
         may_be_missing = draw(st.booleans())
         score = draw(st.just(value) | MISSING) if may_be_missing else value
         points.append((round_, score))

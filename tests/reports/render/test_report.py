@@ -1,7 +1,7 @@
 """The content of the report page, for usual and unusual runs.
 
 The runs and their numbers are made up in tests/support/reports/report_runs.py. A page's "answer" is the sentence with
-its main result. The tests read it from the description, which is the page's last `content` attribute.
+its main result.
 
 `rows` holds the rows of all the page's tables. In the table of rounds, the columns are: 0 the round, 1 the number of
 averaged sites, 2 the metric, 3 the change, 4 the norms, 5 the bytes, 6 the time, and from 7 on the missing sites.
@@ -41,12 +41,18 @@ from tests.support.reports.report_runs import (
     untrained,
 )
 
+EPSILON_WITH_A_VALUE = r"ε\W{0,3}\d"
 FULLY_STATED_EPSILON = (
     r"ε = [\d.]+ \(unit: one (?:example|client)(?:, [a-z-]+)?; δ = 1e-5\)"
     r"|ε = [\d.]+ and δ = 1e-5 for adding or removing one example"
     r"|(?<=at one site \() ?ε = [\d.]+ if secure aggregation failed"
 )
 every_run = pytest.mark.parametrize("run", RUNS.values(), ids=RUNS)
+
+
+def read_answer(report: Any) -> str:
+    """Return the page's answer from its description, which is its last `content` attribute."""
+    return report.attributes("content")[-1]
 
 
 @cache
@@ -57,7 +63,7 @@ def page_of(run: Any) -> Any:
 
 @every_run
 def test_every_element_of_the_page_is_closed_in_order(run: Any) -> None:
-    assert page_of(run).open == []
+    assert page_of(run).open == []  # the elements that were left unclosed
 
 
 @every_run
@@ -110,14 +116,14 @@ def test_sections_are_in_order(run: Any) -> None:
 def test_no_epsilon_is_printed_without_its_unit_and_delta(run: Any) -> None:
     report = page_of(run)
     for text in (report.text, *report.attributes("content"), *report.attributes("aria-label")):
-        values = re.findall(r"ε\W{0,3}\d", text)
+        values = re.findall(EPSILON_WITH_A_VALUE, text)
         stated = re.findall(FULLY_STATED_EPSILON, text)
         assert len(values) == len(stated)
 
 
 def test_the_answer_compares_the_leading_metric_with_the_baselines() -> None:
     answer = "On 449 test rows, the federated model's AUC was 0.994, against 0.810 for local-only models and 0.997 for"
-    assert page(plain()).attributes("content")[-1].startswith(answer)
+    assert read_answer(page(plain())).startswith(answer)
 
 
 def test_first_tables_have_all_metrics_and_gains() -> None:
@@ -222,6 +228,7 @@ def test_identical_ledgers_share_one_row() -> None:
 
 
 def test_different_ledgers_get_separate_rows() -> None:
+    """The values of `spent` repeat over the three sites, so the first and the third site have spent the same."""
     report = page_with_changes(private(), privacy=make_privacy(names(3), spent=(3.0, 2.0)))
     assert [row[:3] for row in report.rows if row[-1] == "1e-5"] == [
         ["client-01 and client-03", "3.000", "1.000"],
@@ -229,7 +236,7 @@ def test_different_ledgers_get_separate_rows() -> None:
     ]
 
 
-def test_spent_is_rounded_up_and_left_down() -> None:
+def test_spent_epsilon_rounds_up_and_the_remainder_down() -> None:
     report = page_with_changes(private(), privacy=make_privacy(names(10), spent=(3.9911,)))
     assert ["all ten sites", "3.992", "0.008", "4.000", "1e-5"] in report.rows
 
@@ -260,7 +267,7 @@ def test_a_budget_without_its_unit_or_delta_is_refused(missing: str) -> None:
     privacy = make_privacy(names(10)) | {missing: None, "by_client": {}}
     report = page_with_changes(private(), privacy=privacy)
     assert "the privacy guarantee cannot be stated" in report.text
-    assert not re.search(r"ε\W{0,3}\d", report.text)
+    assert not re.search(EPSILON_WITH_A_VALUE, report.text)
 
 
 def test_a_large_budget_is_called_weak() -> None:
@@ -372,7 +379,7 @@ def test_tooltips_match_the_table() -> None:
 
 def test_the_facts_identify_the_run() -> None:
     text = page(plain()).text
-    for fact in ("5e" * 32, "a7" * 32, "Training seed 0", "41.2 s"):
+    for fact in ("5e" * 32, "a7" * 32, "Training seed 0", "41.2 s"):  # the first two are SHA-256 digests
         assert fact in text
 
 
@@ -417,7 +424,7 @@ def test_site_rows_lead_if_as_many_as_the_test_set(rows, is_first) -> None:
         gains = {"accuracy": {"gain": 0.8 - alone, "low": 0.75 - alone, "high": 0.85 - alone}}
         by_client[client] = {"rows": rows, "own": True, "metrics": metrics, "gains": gains}
     report = page_with_changes(plain(), by_client=by_client)
-    answer = report.attributes("content")[-1]
+    answer = read_answer(report)
     assert answer.startswith("On their own held-out rows, 3 of 10 sites did better") == is_first
     # The local-only mean is (3 × 70 % + 7 × 90 %) / 10 = 84 %.
     assert ("was 80.0 %, against 84.0 % for local-only" in " ".join(answer.split())) == is_first
@@ -429,7 +436,8 @@ def test_site_rows_lead_if_as_many_as_the_test_set(rows, is_first) -> None:
 def test_ties_and_exact_scores_are_marked(make_run, is_private) -> None:
     metrics = {"alone": {"auc": 0.644}, "federated": {"auc": 0.644}}
     scores = {"rows": 500, "own": True, "metrics": metrics, "gains": {"auc": {"gain": 0.0}}}
-    report = page_with_changes(make_run(), by_client=dict.fromkeys(make_run()[0]["by_client"], scores))
+    summary, _ = make_run()
+    report = page_with_changes(make_run(), by_client=dict.fromkeys(summary["by_client"], scores))
     assert "both scored the same" in report.text
     site_table = report.text.split("AUC at each site")[1].split("Measured on")[0]
     assert "+0.0" not in site_table

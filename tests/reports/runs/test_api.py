@@ -16,7 +16,7 @@ from tests.support.patience import PATIENCE
 from tests.support.reports.recorded_runs import CLIENTS, command_output, write_run
 from tests.support.ui.python_api import new_federation
 
-ROUNDS = {"rounds": 2}
+TWO_ROUNDS = {"rounds": 2}
 
 
 @pytest.fixture(autouse=True)
@@ -34,7 +34,7 @@ def test_import_loads_no_heavy_library() -> None:
 def test_functions_and_task_file_give_the_same_model() -> None:
     functions = new_federation()
     threads = torch.get_num_threads()
-    run = fedbucket.run("clinic", functions, changes=ROUNDS, baselines=False, quiet=True)
+    run = fedbucket.run("clinic", functions, changes=TWO_ROUNDS, baselines=False, quiet=True)
     command_output("run", "clinic/federation.toml", "--set", "rounds=2", "--no-baselines", "--out", "by-command")
     assert run.summary["model_sha256"] == fedbucket.open("by-command").summary["model_sha256"]
     assert torch.get_num_threads() == threads, "the run must not change the caller's number of threads"
@@ -52,7 +52,8 @@ def test_script_needs_no_main_guard_and_no_torch() -> None:
     """A worker process must not import the script, because that would start the run again with more workers."""
     new_federation()
     Path("script.py").write_text(
-        f"import sys, fedbucket\nprint(fedbucket.run('clinic', changes={ROUNDS}, baselines=False, quiet=True).ending)\n"
+        "import sys, fedbucket\n"
+        f"print(fedbucket.run('clinic', changes={TWO_ROUNDS}, baselines=False, quiet=True).ending)\n"
         "print('torch' in sys.modules)"
     )
     done = subprocess.run([sys.executable, "script.py"], capture_output=True, text=True, timeout=PATIENCE)
@@ -65,8 +66,15 @@ def test_run_exposes_plain_objects_and_frames() -> None:
     frame = run.metrics.frame()
     assert frame[frame.name == "shared/accuracy"].client.dropna().unique().tolist() == [CLIENTS[1]]
     assert run.ledger.frame().to_dict("records") == [
-        {"client": CLIENTS[0], "epsilon_spent": 2.5, "epsilon_budget": 9.0}
-        | {"unit": "example", "adjacency": "add-or-remove", "delta": 1e-6, "epsilon_spent_if_masks_fail": None}
+        {
+            "client": CLIENTS[0],
+            "epsilon_spent": 2.5,
+            "epsilon_budget": 9.0,
+            "unit": "example",
+            "adjacency": "add-or-remove",
+            "delta": 1e-6,
+            "epsilon_spent_if_masks_fail": None,
+        }
     ]
 
 
@@ -127,7 +135,7 @@ def add_one(model: torch.nn.Module, source: str, round_: int) -> None:
 def test_custom_train_determines_the_update() -> None:
     functions = new_federation() | {"train": add_one, "data": lambda source, split: None}
     Path("clinic/local.toml").unlink()  # the file names a test set, but this task reads no data
-    run = fedbucket.run("clinic", functions, changes=ROUNDS, quiet=True)
+    run = fedbucket.run("clinic", functions, changes=TWO_ROUNDS, quiet=True)
     for name, weights in run.weights().items():
         np.testing.assert_allclose(weights, run.weights(0)[name] + 2, rtol=1e-5)
 
@@ -142,7 +150,7 @@ def test_custom_train_is_seeded_per_client_and_round() -> None:
     functions = new_federation() | {"train": draw, "data": lambda source, split: None}
     Path("clinic/local.toml").unlink()
     for out in ("one", "two"):
-        fedbucket.run("clinic", functions, changes=ROUNDS, out=out, quiet=True)
+        fedbucket.run("clinic", functions, changes=TWO_ROUNDS, out=out, quiet=True)
     # Each run makes six draws: three clients in two rounds.
     assert sorted(draws[:6]) == sorted(draws[6:])
     assert len({number for *_, number in draws}) == 6
@@ -166,7 +174,7 @@ def test_custom_train_works_under_client_level_dp() -> None:
     for settings in Path("private").rglob("*.toml"):
         text = settings.read_text().replace('unit = "example"', 'unit = "client"')
         settings.write_text(text.replace("add-or-remove", "replace-one"))
-    run = fedbucket.run("private", functions, changes=ROUNDS, quiet=True)
+    run = fedbucket.run("private", functions, changes=TWO_ROUNDS, quiet=True)
     assert {account.unit for account in run.ledger} == {"client"}
     weight_changes = np.concatenate(
         [(run.weights(1)[name] - weights).ravel() for name, weights in run.weights(0).items()]

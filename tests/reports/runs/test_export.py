@@ -14,12 +14,12 @@ from tests.support.reports.recorded_runs import CLIENTS, command_output, write_r
 from tests.support.settings import PRIVATE
 from tests.support.stores.buckets import contents
 
-EPSILON = "epsilon/one-example-add-or-remove/delta-1e-06/client-01"  # the name of the metric for a client's spent ε
+SPENT_EPSILON_METRIC = "epsilon/one-example-add-or-remove/delta-1e-06/client-01"
 
 
 @pytest.fixture(autouse=True)
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folder of a private run, in the current folder's runs/."""
+    """The folder of a private run, at runs/clinic. Its study is named "digits"."""
     monkeypatch.chdir(tmp_path)
     return write_run("clinic", spent=3.25, privacy=PRIVATE)
 
@@ -86,7 +86,7 @@ def test_tensorboard_export_is_readable_and_idempotent(run: Path) -> None:
     for name, values in recorded_series(run).items():
         assert [event.value for event in events.Scalars(name)] == [float(np.float32(value)) for value in values]
         assert [event.step for event in events.Scalars(name)] == list(range(len(values)))
-    assert [event.value for event in events.Scalars(EPSILON)] == [3.25]
+    assert [event.value for event in events.Scalars(SPENT_EPSILON_METRIC)] == [3.25]
     assert b"train.learning_rate" in events.SummaryMetadata("_hparams_/session_start_info").plugin_data.content
 
 
@@ -104,7 +104,7 @@ def test_mlflow_defaults_to_a_local_database(run: Path, monkeypatch: pytest.Monk
     for name, values in recorded_series(run).items():
         history = sorted(client.get_metric_history(mlflow_run.info.run_id, name), key=lambda point: point.step)
         assert [point.value for point in history] == values
-    assert mlflow_run.data.metrics[EPSILON] == 3.25
+    assert mlflow_run.data.metrics[SPENT_EPSILON_METRIC] == 3.25
     assert mlflow_run.data.params["train.learning_rate"] == "0.1"
     assert mlflow_run.data.tags["fedbucket.settings_sha256"] == "5e" * 32
     assert [artifact.path for artifact in client.list_artifacts(mlflow_run.info.run_id)] == ["model.safetensors"]

@@ -55,7 +55,7 @@ def test_poll_reports_waiting_clients_metrics_and_time_left() -> None:
 
 def test_poll_reports_the_age_of_each_state() -> None:
     federation = Federation().start()
-    federation.upload("alder", 0, None)
+    federation.upload("alder", 0, None)  # a withdrawal
     federation.clock.advance(107)  # 7 s past the deadline
     view = Watch(federation.parent_bucket, "orchard", None).poll()
     answers = {answer.client: answer for answer in view.status.answers}
@@ -71,7 +71,7 @@ def test_reported_epsilon_matches_the_ledger() -> None:
     _, charges, _ = ledger.read()
     spent = epsilon(events_of(charges), PRIVATE["delta"])
     # In Gaussian DP, the rounds' μ² add up. One of three equal rounds therefore has the study's μ divided by √3.
-    assert spent == pytest.approx(gaussian_epsilon(3**-0.5 * gaussian_mu(8.0, 1e-5), 1e-5), rel=1e-3)
+    assert spent == pytest.approx(gaussian_epsilon(gaussian_mu(8.0, 1e-5) / 3**0.5, 1e-5), rel=1e-3)
     statement = Watch(federation.parent_bucket, "orchard", None).poll().privacy
     assert statement == f"ε = {spent:.3g} of the agreed ε = 8 (unit: one client, replace-one; δ = 1e-05)"
 
@@ -127,7 +127,9 @@ def test_terminal_is_redrawn_until_the_federation_ends(tmp_path: Path) -> None:
         assert max(len(line) for line in re.split(r"\r\n|\x1b\[H\x1b\[J", drawn)) < 60
         finished_run = contents(Federation(federation.settings).run().parent_bucket)
         # Add the models last, because a new model marks its round as complete.
-        for key in sorted(finished_run.keys() - contents(bucket).keys(), key=lambda key: "/models/" in key):
+        new_keys = finished_run.keys() - contents(bucket).keys()
+        model_keys = {key for key in new_keys if "/models/" in key}
+        for key in [*sorted(new_keys - model_keys), *sorted(model_keys)]:
             bucket.create(key, finished_run[key])
         read_until("finished after 3 rounds", reader)
         assert process.wait(PATIENCE) == 0
@@ -154,7 +156,7 @@ def test_without_a_terminal_prints_once_or_refuses(tmp_path: Path, monkeypatch: 
 def test_live_page_is_local_and_polls_until_finished() -> None:
     buckets = [after_one_round().parent_bucket, Federation().run().parent_bucket]
     snapshots = [Recorded(*read_bucket(bucket, "orchard"), {}) for bucket in buckets]
-    with page_server(lambda: snapshots.pop(0), 5) as server:
+    with page_server(lambda: snapshots.pop(0), pause=5) as server:
         Thread(target=server.serve_forever, daemon=True).start()
         try:
             under_way, finished = (get_page(server.server_port) for _ in range(2))

@@ -50,7 +50,7 @@ from tests.support.settings import federation_settings
 federation = Federation(federation_settings()).start()
 key = str(keys.Question("orchard", 0))
 federation.parent_bucket.create(key, Question(federation="orchard", asked="why").to_bytes())
-side = Side(None, "gs://parent", lambda event: rounds.handle(federation.parent, event), print)
+side = Side(None, "gs://parent", lambda event: rounds.handle(federation.parent, event), lambda _: None)
 headers = {"type": "google.cloud.storage.object.v1.finalized", "id": "1"}
 body = {"bucket": "parent", "name": key, "generation": "1"}
 on_object("gs", lambda: from_gcs(headers, body), lambda: rounds.STEPS, lambda: side)

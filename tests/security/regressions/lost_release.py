@@ -68,7 +68,9 @@ def ask_again(
         if new_models:
             other_weights = {name: tensor + tensor.dtype.type(attempt + 1) for name, tensor in FIRST.items()}
             federation.parent_bucket.replace(MODEL, model_file(federation.settings, 0, other_weights))
-    return federation.charges().count(("orchard", 0)), len(federation.uploads()[UPDATE]), refused_by
+    charge_count = federation.charges().count(("orchard", 0))
+    uploaded_digests = federation.uploads()[UPDATE]
+    return charge_count, len(uploaded_digests), refused_by
 
 
 if __name__ == "__main__":

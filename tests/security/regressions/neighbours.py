@@ -52,9 +52,10 @@ def compare_neighbours(name: str, released: Released) -> dict[str, Any]:
 
         with uneven_rounding(trial >= NATIVE_TRIALS):
             # `in_order` fills the positions without gaps, so removing row 0 moves every other row.
-            control = max(control, movement(in_order(rows), in_order(rows - 1, rows)))
+            control = max(control, movement(in_order(rows), in_order(rows - 1, declared=rows)))
             for _ in range(ASSIGNMENTS_PER_TRIAL):
-                slots = random_slots(rows, count_slots(rows), np.random.default_rng(random.getrandbits(32)).random)
+                generator = np.random.default_rng(random.getrandbits(32))
+                slots = random_slots(rows, count_slots(rows), generator.random)
                 seen = max(seen, movement(slots, slots_without_row(slots, 0)))
         if control > BROKEN:
             break

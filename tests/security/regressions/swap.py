@@ -125,7 +125,7 @@ def attack(bucket: FileStore, way: Callable[[Path], "contextmanager[Replace]"]) 
     rounds.start(bucket, SETTINGS, model)
     upload(bucket, "alder", 0.1)
     admitted = upload(bucket, "birch", 0.2)
-    replaced = admitted[: -len(INVALID_WEIGHTS)] + INVALID_WEIGHTS
+    replaced = admitted[: -len(INVALID_WEIGHTS)] + INVALID_WEIGHTS  # the same header and size
     with way(bucket.root / str(_REPLACED_KEY)) as write:
         for client in SETTINGS.roster:
             rounds.record(parent, keys.Answer(SETTINGS.name, client, 0))

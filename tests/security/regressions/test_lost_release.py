@@ -66,17 +66,17 @@ def without_its_entry(state: Bucket) -> bytes:
 CORRUPTIONS = [truncated, emptied, of_the_round_before, without_its_entry]
 
 
-@pytest.fixture(params=["noted", "not noted"])
+@pytest.fixture(params=["digest recorded", "digest missing"])
 def answered(request: pytest.FixtureRequest) -> PrivateFederation:
     """A federation in which alder has released two rounds, and whose parent has lost the second answer.
 
-    "not noted" means that the ledger lacks that release's digest, because of a crash or a truncation.
+    "digest missing" means that the ledger lacks that release's digest, because of a crash or a truncation.
     """
     federation = PrivateFederation(agreed_settings("example", rounds=3))
     federation.start()
     federation.deliver_until(keys.Answer("orchard", "alder", 1))
     federation.parent_bucket.remove(str(keys.Answer("orchard", "alder", 1)))
-    if request.param == "not noted":
+    if request.param == "digest missing":
         federation.states["alder"].remove(f"{LEDGER}000004.json")  # the entry with the digest of round 1's release
     return federation
 
@@ -110,7 +110,7 @@ def test_stored_release_is_uploaded_again_unchanged(answered: PrivateFederation)
     answered.train(round_=1)
     assert answered.uploads() == uploads
     assert answered.charges() == charges
-    assert answered.learners["alder"].calls == [0, 1]
+    assert answered.learners["alder"].calls == [0, 1]  # each round was trained only once
 
 
 def test_release_without_its_charge_is_not_uploaded(answered: PrivateFederation) -> None:
@@ -127,7 +127,7 @@ def test_a_lost_withdrawal_is_made_again_and_costs_nothing() -> None:
         federation.train()
         federation.states["alder"].remove(WITHDRAWN)
         federation.parent_bucket.remove(str(keys.Answer("orchard", "alder", 0, withdrawn=True)))
-    assert [len(digests) for digests in federation.uploads().values()] == [1]
+    assert [len(digests) for digests in federation.uploads().values()] == [1]  # the same bytes both times
     assert federation.charges() == []
     federation.set_budget(50.0)
     federation.train()

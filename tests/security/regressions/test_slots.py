@@ -7,7 +7,7 @@ from tests.security.regressions.place import clipped_sum
 
 def test_one_row_changes_the_sum_by_at_most_the_clip_norm():
     report = compare_neighbours("place", clipped_sum)
-    assert report["seen"] <= 1.001
+    assert report["seen"] <= 1.001  # with a margin for the comparison's own rounding
     assert report["control"] > BROKEN
 
 

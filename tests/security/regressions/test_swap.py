@@ -78,6 +78,7 @@ def not_finite(original: bytes) -> bytes:
 
 
 def mislabelled(original: bytes) -> bytes:
+    """Swap the two tensors' names in the header, and leave their bytes in place."""
     forged = file_of("birch", ["right", "left"])
     assert len(forged) == len(original)
     assert forged != original
@@ -144,7 +145,7 @@ def test_replaced_update_is_refused_or_has_no_effect(
     )
     # An honest round counts the parent's reads of the update. The loop then replaces it before each read in turn.
     start_with_uploads(FileStore(tmp_path / "honest"), settings)
-    store, requests = intercept_reads(FileStore(tmp_path / "honest"), lambda: None, 0)
+    store, requests = intercept_reads(FileStore(tmp_path / "honest"), lambda: None, at=0)
     honest_model = close_round(store)
     assert honest_model is not None
     assert requests
@@ -161,7 +162,7 @@ def test_replaced_update_is_refused_or_has_no_effect(
     assert refusal_count >= len(requests) / 2
 
 
-def closed(folder: Path) -> FileStore:
+def bucket_after_one_round(folder: Path) -> FileStore:
     """Return a bucket with a round that was closed."""
     bucket = FileStore(folder)
     start_with_uploads(bucket, federation_settings(CLIENTS, rounds=2, quorum=5, inboxes=False))
@@ -178,7 +179,7 @@ def verdict(bucket: FileStore) -> str:
 def test_verify_finds_what_was_replaced_after_the_round(
     way: Any, key: keys.Answer | keys.Model, tmp_path: Path
 ) -> None:
-    bucket = closed(tmp_path)
+    bucket = bucket_after_one_round(tmp_path)
     assert verdict(bucket) == "good"
     with way(bucket.root / str(key)) as write:
         write(not_finite(bucket.read(str(key))))
@@ -187,7 +188,7 @@ def test_verify_finds_what_was_replaced_after_the_round(
 
 def test_verify_detects_a_cohort_with_an_unvalidated_update(tmp_path: Path) -> None:
     """A forged cohort lists the digest of a corrupted update, while the receipt has the digest of the valid one."""
-    bucket = closed(tmp_path / "first")
+    bucket = bucket_after_one_round(tmp_path / "first")
     key = str(keys.Cohort("orchard", 0))
     cohort = Cohort.from_bytes(bucket.read(key), key)
     forged = FileStore(tmp_path / "second")
