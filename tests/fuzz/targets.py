@@ -76,9 +76,10 @@ def settings(data: bytes) -> None:
     """Settings in JSON or TOML are parsed or cleanly refused, and published settings survive a round trip."""
     try:
         published = FederationSettings.from_bytes(data, "fuzz").to_bytes()
-        assert FederationSettings.from_bytes(published, "again").to_bytes() == published
     except InvalidDocument:
         pass
+    else:
+        assert FederationSettings.from_bytes(published, "again").to_bytes() == published
     with suppress(SettingsError):
         client_from_environment({"FEDBUCKET_CLIENT": data.decode(errors="replace")})
 
