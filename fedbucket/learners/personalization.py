@@ -90,7 +90,8 @@ def choose_candidate(global_loss: float, losses: Iterable[float]) -> int | None:
     best_loss = float("inf")
     stalled_candidates = 0
     for index, loss in enumerate(losses):
-        if loss + _MIN_IMPROVEMENT * abs(loss) < best_loss:
+        required_fall = _MIN_IMPROVEMENT * abs(loss)
+        if loss + required_fall < best_loss:
             stalled_candidates = 0
         else:
             stalled_candidates += 1
@@ -134,4 +135,6 @@ def measure_loss(scores: Floats, targets: NDArray[Any]) -> tuple[float, Floats]:
     loss = -float(log_probabilities[true_class].sum())
     residuals = np.exp(log_probabilities)
     residuals[true_class] -= 1
-    return loss, residuals[:, -outputs:]  # without the first class's column, if it was added above
+    if outputs == 1:
+        residuals = residuals[:, 1:]  # drop the first class's column, which was added above
+    return loss, residuals

@@ -93,7 +93,7 @@ def watch_frozen(task: Task, module: Module) -> Iterator[None]:
     rescaled = set()
     for name, layer in module.named_modules():
         if getattr(layer, "max_norm", None):
-            rescaled.add(f"{name}.weight".lstrip("."))
+            rescaled.add(f"{name}.weight".lstrip("."))  # the root module's name is empty
     # Keras keeps its random state in frozen weights, which change at every draw.
     watched = {name: tensor for name, tensor in list_frozen(module).items() if not name.endswith(SEED_NAME)}
     checksums = {name: checksum_of(tensor) for name, tensor in watched.items() if name not in rescaled}

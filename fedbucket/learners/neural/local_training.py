@@ -107,7 +107,7 @@ class LocalTraining:
             examples = self._data.load_examples(task, source, settings)
         return check_site(task, source, examples, settings, self._client)
 
-    look = run_preflight  # the released name
+    look = run_preflight  # an earlier name, kept for existing callers
 
     def _learn_from_examples(self, task: Task, source: str, assignment: Assignment) -> Learned:
         """Load the examples and train on them. If training fails, add a diagnosis of the data to the error."""

@@ -73,9 +73,9 @@ class GlobalModels:
     ) -> tuple[Module, OwnModel | None]:
         """Return the module with the global weights and, under example-level privacy, the task's initial weights."""
         is_per_example = settings.guarantee is not None and settings.guarantee.unit == "example"
-        # The global model records which batch norms became group norms, and a parent could change that between rounds.
-        # A verdict is tested on the converted model, so the conversions are part of the cache key. Otherwise a cached
-        # verdict would depend on the round in which its shape first appeared, and so on the site's other examples.
+        # A verdict also depends on which batch norms became group norms, which a parent can change between rounds.
+        # So these conversions are part of the cache key. Otherwise one example, by getting a verdict cached in an
+        # earlier round, could affect how other examples of its shape are computed.
         conversions = [(name, array.tobytes()) for name, array in layout.load(model).items() if name.endswith(GROUPS)]
         verdicts = None
         if is_per_example:

@@ -173,7 +173,7 @@ class RoundTrainer:
         after = views_of({name: state[name] for name in floating_names})
         self._warn_of_divergence(state[name] for name in floating_names)
         if not sends_difference:
-            return Learned({}, weights=after)  # send the weights themselves instead of a difference
+            return Learned(difference={}, weights=after)
         difference = {name: np.subtract(weights, before[name], dtype=np.float64) for name, weights in after.items()}
         if not is_private:
             return Learned(difference)

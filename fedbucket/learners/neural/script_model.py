@@ -70,7 +70,7 @@ def load_global_model(model: Any, content: bytes) -> Module:
         task = _build_task({"model": _make_builder(model), "data": lambda *_: None}, "load_into()")
         with keep_generators():
             module = task.model(seed=0)
-    elif has_keras_layers(model) and not layout.load(content).keys() <= model.state_dict().keys():
+    elif has_keras_layers(model) and not set(layout.load(content)).issubset(model.state_dict()):
         raise TaskError(
             "load_into(): this Keras model has other weight names than the global model. Keras numbers the layers of "
             "each new model, so pass the function that builds it: model = global_model.load_into(build_model)"
@@ -148,12 +148,12 @@ def _build_task(functions: dict[str, Any], name: str) -> Task:
 
 def _to_dataset(dataset: Any) -> Any:
     """Return a script's Dataset, or a Dataset of its tuple (inputs, targets); raise TaskError for anything else."""
-    if hasattr(dataset, "to_numpy"):
+    if hasattr(dataset, "to_numpy"):  # a data frame or a series
         raise TaskError(
             "round.train(): expected a tuple (inputs, targets), such as (frame[columns], frame[target]), got one "
             f"{type(dataset).__name__}. Nothing was charged or sent"
         )
-    is_array_tuple = isinstance(dataset, tuple) and dataset and all(getattr(part, "shape", ()) for part in dataset)
+    is_array_tuple = isinstance(dataset, tuple) and dataset and all(map(_has_axes, dataset))
     if is_array_tuple:
         if len({len(part) for part in dataset}) > 1:
             raise TaskError("round.train(): expected inputs and targets of one length. Nothing was charged or sent")
@@ -166,6 +166,10 @@ def _to_dataset(dataset: Any) -> Any:
     if not len(dataset):
         raise TaskError("round.train(): the data set has no examples. Nothing was charged or sent")
     return dataset
+
+
+def _has_axes(value: Any) -> bool:
+    return bool(getattr(value, "shape", ()))
 
 
 def _to_tensor(part: Any) -> torch.Tensor:

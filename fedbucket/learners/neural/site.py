@@ -126,7 +126,8 @@ class NeuralSite(Site[Module]):
         return notice
 
     def list_model_notices(self) -> list[Notice]:
-        if not self.settings.uses_dp or self.schema is not None or self._task.trains_itself:
+        is_built_in_task = self.schema is not None
+        if not self.settings.uses_dp or is_built_in_task or self._task.trains_itself:
             return []
         try:
             notes = check_lost_state(self._task, self._training_rows(), self.settings, self._device)
@@ -158,7 +159,7 @@ class NeuralSite(Site[Module]):
         # `dataset` stops at the declared number of examples, so it may be shorter than `rows`.
         outputs = model.outputs(rows.values)[: len(cast(Sized, dataset))]
         if table.classes:
-            log_probabilities = np.log(np.maximum(outputs, np.finfo(np.float64).tiny))
+            log_probabilities = np.log(np.maximum(outputs, np.finfo(np.float64).tiny))  # avoids log(0)
             return score_output(self._task, dataset, log_probabilities)
         low, high = range_ends(table.columns[table.target])
         scaled = np.clip(2 * (outputs - low) / (high - low) - 1, -1, 1)  # map the agreed range to [−1, 1]
@@ -232,8 +233,8 @@ class NeuralSite(Site[Module]):
     def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, Module]:
         """Adapt the global model in `data` to this site's training rows. Return the result and its module."""
         module = self._task.model(seed=0)
-        # The search keeps doubling the number of fine-tuning steps, so each doubling takes as long as all the training
-        # before it. One that started after half the time would not finish in time.
+        # `personalize_module` keeps doubling the number of fine-tuning steps, so each doubling takes as long as all the
+        # training before it. A doubling that started after half the time would not finish in time.
         half_time = self.access.clock() + seconds / 2
         train = limit_micro_batch(self.settings.train, self.access.client.micro_batch)
         batch_sizes = [size for size in (train.batch_size, train.micro_batch) if size]

@@ -84,11 +84,11 @@ class Task:
                 f"{self.path}: model() has a lazy layer, whose weights {lazy[0]!r} have no size yet: specify its "
                 "input size, as in Linear(64, 10) for LazyLinear(10)"
             )
-        self._refuse_unsupported_state(model)
+        self._require_supported_state(model)
         trained = [weight for weight in model.parameters() if weight.requires_grad]
         if not any(weight.is_floating_point() and weight.numel() > 0 for weight in trained):
             raise TaskError(f"{self.path}: model() has no weights to train, expected at least one floating parameter")
-        self._refuse_unsupported_base(model)
+        self._require_supported_base(model)
         if has_large_base(model):
             _large_modules.add(model)
         return model
@@ -108,7 +108,7 @@ class Task:
         with new_keras_session(seed):
             return self.module.model()
 
-    def _refuse_unsupported_state(self, model: Module) -> None:
+    def _require_supported_state(self, model: Module) -> None:
         """Raise TaskError if the state holds anything but tensors, or a trained weight of an unsupported type."""
         with self.blamed("the state_dict() of model()"):
             state = model.state_dict(keep_vars=True)
@@ -131,7 +131,7 @@ class Task:
                     f"bfloat16, float16, float32 or float64: {remedy}"
                 )
 
-    def _refuse_unsupported_base(self, model: Module) -> None:
+    def _require_supported_base(self, model: Module) -> None:
         """Raise TaskError if a frozen weight, or a buffer in `state_dict()`, has an unsupported type."""
         frozen = [(name, weight) for name, weight in model.named_parameters() if not weight.requires_grad]
         stored = model.state_dict(keep_vars=True)
@@ -156,7 +156,7 @@ class Task:
             raise TaskError(
                 f"{self.path}: data() returned {type(dataset).__name__}, expected a torch Dataset with a length"
             )
-        self._refuse_other_than_pairs(dataset, call)
+        self._require_numeric_pair(dataset, call)
         return take_first(cast(Dataset[Any], dataset), limit)
 
     @property
@@ -183,8 +183,8 @@ class Task:
     def loss(self) -> Loss:
         """The function loss(output, target), which returns a batch's mean loss.
 
-        Private training resets any state of the loss between examples (`ModelState`). Its search for that state enters
-        the arguments of a `partial`, but not closures or Python modules, so the task's loss is bound as an argument.
+        Private training uses `ModelState` to reset any state of the loss between examples. `ModelState` can find that
+        state in the arguments of a `partial`, but not in a closure or a Python module, so this returns a `partial`.
         """
         return partial(self._call_loss, getattr(self.module, "loss", default_loss))
 
@@ -253,7 +253,7 @@ class Task:
             inputs = dict(inputs)
         return inputs, target
 
-    def _refuse_other_than_pairs(self, dataset: Any, call: str) -> None:
+    def _require_numeric_pair(self, dataset: Any, call: str) -> None:
         """Raise TaskError unless the first example is a pair of numeric values."""
         if not len(dataset) or self.has_own_collate:  # a custom collate() may accept examples of any form
             return

@@ -84,6 +84,7 @@ def fit(
     loss_sums = progress.get("totals", [0.0] * epochs)
     with task.blamed("training"):
         for epoch in range(epochs):
+            # After resuming, skip the batches of this epoch that the checkpoint already includes.
             finished_batches = max(0, steps - epoch * steps_per_epoch)
             sampler = _ResumedSampler(dataset, batch_size, shuffle_generator, finished_batches, drop_last)
             for loss, rows in _differentiate_batches(task, module, dataset, sampler, settings, initial_weights, device):
@@ -119,8 +120,9 @@ def seed_secretly(uniforms: NoiseSource) -> None:
     torch's CPU generator uses only 32 bits of a seed, few enough for an attacker to try every seed. This function
     therefore sets the whole state of that Mersenne Twister, which has 624 words.
     """
-    # This seed matters only for GPUs, whose generators use all 53 random bits of a float64.
-    seed_torch(int(uniforms(1)[0] * 2.0**53))
+    # A uniform float64 has 53 random bits, and a GPU's generator uses all of them.
+    gpu_seed = int(uniforms(1)[0] * 2.0**53)
+    seed_torch(gpu_seed)
     state = torch.get_rng_state().view(torch.int64)
     words = uniforms(len(state[TWISTER_WORDS])) * 2.0**32  # each word has 32 bits
     state[TWISTER_WORDS] = torch.from_numpy(words.astype(np.int64))

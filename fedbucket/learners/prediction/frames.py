@@ -38,7 +38,7 @@ def frame_blocks(table: Table, frame: Any) -> Iterator[Block]:
             name: _format_cells(table.columns.get(name), values[start : start + _BLOCK_ROWS])
             for name, values in columns.items()
         }
-        if table.version == 1:  # version 1 takes cells as text, and version 2 parses them first
+        if table.version == 1:  # the older schema version takes cells as text, without parsing them first
             yield block
         else:
             raw = RawBlock({name: RawColumn(cells) for name, cells in block.items()}, separator="")
@@ -70,13 +70,15 @@ def open_as_file(table: Any, argument: str) -> Iterator[str | Path]:
 def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
     """Return the values of each of the model's inputs, from a pandas frame, an Arrow stream or a mapping."""
     # A pandas frame can be an Arrow stream too. It has `keys`, and is handled by the next branch.
-    if not hasattr(frame, "keys") and hasattr(frame, "__arrow_c_stream__") and hasattr(frame, "schema"):
+    is_arrow_stream = hasattr(frame, "__arrow_c_stream__") and hasattr(frame, "schema")
+    if is_arrow_stream and not hasattr(frame, "keys"):
         import pyarrow
 
         arrow_table = pyarrow.table(frame)
         frame = dict(zip(arrow_table.column_names, arrow_table.columns, strict=True))
     elif hasattr(frame, "reset_index") and hasattr(frame, "columns"):  # a named index counts as a column
-        frame = frame.reset_index([name for name in frame.index.names if name is not None and name not in frame])
+        index_names = [name for name in frame.index.names if name is not None and name not in frame]
+        frame = frame.reset_index(index_names)
     if not hasattr(frame, "keys"):
         raise TaskError(f"expected a data frame or a dict of columns, got {type(frame).__name__}")
 
@@ -165,7 +167,7 @@ def _format_cell(value: Any, date_format: str | None = None) -> str:
 
 
 def _format_date(value: date, date_format: str | None) -> str:
-    if value != value:  # pandas' NaT
+    if value != value:  # pandas' missing date, NaT, is unequal to itself
         return ""
     if date_format:
         return value.strftime(date_format)

@@ -120,18 +120,20 @@ class InputCheck:
             heading = f"{source}: most values of a column do not fit the model, probably another unit or format:"
             raise TaskError("\n".join([heading, *problems, f"{remedy}, or score it as it is with {override}."]))
 
-    refuse_mismatch = require_matching_values  # the released name
+    refuse_mismatch = require_matching_values  # an earlier name, kept for existing callers
 
     def _find_later_dates(self, name: str, values: Floats) -> np.ndarray:
         """Return a mask of the dates or calendar years that lie after the model's range.
 
         They are counted separately from other out-of-range values, because they are expected: a model is usually
-        applied to rows that are newer than its training data.
+        applied to rows that are newer than its training data. Values from `LAST_YEAR` on are implausible, and are left
+        out of the mask.
         """
         _, high = self._ranges[name]
         if isinstance(self._table.columns[name], Date):
             return (values > high) & (values < date(LAST_YEAR, 1, 1).toordinal())
-        if YEAR_NAME.search(name) and high > FIRST_YEAR:
+        holds_calendar_years = YEAR_NAME.search(name) and high > FIRST_YEAR
+        if holds_calendar_years:
             return (values > high) & (values < LAST_YEAR)
         return np.zeros(len(values), bool)
 

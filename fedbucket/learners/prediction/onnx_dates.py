@@ -23,6 +23,7 @@ def _spell_months(names: Sequence[str]) -> dict[str, int]:
     return numbers
 
 
+# The lists of `calendar` start with an empty entry, which is skipped.
 _MONTHS = {"%b": _spell_months(calendar.month_abbr[1:]), "%B": _spell_months(calendar.month_name[1:])}
 _UP_TO_59 = "[0-5]?[0-9]"
 _PATTERNS = {
@@ -141,7 +142,7 @@ def _read_field(graph: Graph, text: str, field: str) -> dict[str, str]:
 def _count_months(graph: Graph, numbers: dict[str, str]) -> str:
     """Return the months since March of year 0. Counting from March puts the leap day at the end of a year."""
     year = numbers.get("%Y", 1900)  # the default year of `strptime`
-    if "%y" in numbers:  # 69 is 1969, and 68 is 2068
+    if "%y" in numbers:  # as in `strptime`, 69 to 99 mean 1969 to 1999, and 00 to 68 mean 2000 to 2068
         since_1969 = graph.op("Mod", graph.op("Add", numbers["%y"], 100 - 69), 100)
         year = graph.op("Add", since_1969, 1969)
     months = graph.op("Add", graph.op("Mul", year, 12), numbers.get("%m", 1))

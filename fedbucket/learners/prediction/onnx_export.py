@@ -31,6 +31,7 @@ _OPSET = 20  # the first version with StringSplit and RegexFullMatch
 # Both are keyed by the opset version of ai.onnx.ml that the graph needs.
 _IR_VERSIONS = {2: 9, 5: 10}  # the version of the ONNX file format
 _OLDEST_RUNTIMES = {2: "1.17", 5: "1.21"}  # the oldest version of onnxruntime that runs the file
+_MAX_DECIMAL_ZEROS = 6  # the level "1" may be written as "1.0", "1.00" and so on, with up to this many zeros
 # The texts that `cell_to_level` recognises in any mixture of lower and upper case.
 _CASELESS = ("true", "false", "", "na", "n/a", "nan", "null", "<na>", "#n/a", "?")
 
@@ -79,7 +80,7 @@ def oldest_runtime(content: bytes) -> str:
 def describe_inputs(model: TableModel, declared: FileFormat | None = None) -> Iterator[str]:
     """Yield one line per input of the graph, which describes the accepted values and the handling of other values."""
     declared = _effective_declaration(model, declared)
-    version = model.table.version
+    accepts_other_spellings = model.table.version > 1  # other cases of a level, and ISO dates
     for name, column in model.table.features.items():
         in_file = declared.column(name)
         codes = _list_missing_codes(declared, name)
@@ -90,11 +91,11 @@ def describe_inputs(model: TableModel, declared: FileFormat | None = None) -> It
             accepted = f"float64{unit}; NaN is missing"
         elif isinstance(column, Category):
             levels = ", ".join(map(repr, dict.fromkeys([*(in_file.levels or ()), *column.levels])))
-            cases = " (also in lower, upper or title case)" if version > 1 else ""
+            cases = " (also in lower, upper or title case)" if accepts_other_spellings else ""
             accepted = f"string, one of {levels}{cases}; other spellings may count as an unknown category"
         else:
             formats = _date_format(declared, name, column) or "%Y-%m-%d"
-            if version > 1 and formats != "%Y-%m-%d":
+            if accepts_other_spellings and formats != "%Y-%m-%d":
                 formats += " or %Y-%m-%d"
             accepted = f"string, a date as {formats}; other spellings may count as missing"
 
@@ -166,7 +167,8 @@ def _list_spellings(name: str, column: Category, version: int, declared: FileFor
     spellings = {level.strip() for level in levels}
     for level in levels:
         spellings.add(cell_to_level(level))
-        spellings.update(cell_to_level(level) + "." + "0" * zeros for zeros in range(1, 7))
+        for zeros in range(1, _MAX_DECIMAL_ZEROS + 1):
+            spellings.add(cell_to_level(level) + "." + "0" * zeros)
     for text in _CASELESS:  # in every mixture of lower and upper case
         letter_choices = zip(text, text.upper(), strict=True)
         spellings.update("".join(letters) for letters in product(*letter_choices))
@@ -181,7 +183,7 @@ def _list_spellings(name: str, column: Category, version: int, declared: FileFor
         # Parse each spelling as `predict` would, so that the graph gives it the same level.
         block = RawBlock({name: RawColumn(sorted(spellings))}, separator="")
         parsed = parse_raw({name: column}, block, declared)
-        cells = parsed[name]
+        cells = parsed[name]  # still iterates as the texts, but also carries their parsed levels
     indices = zip(cells, parse_level_indices(column, cells).tolist(), strict=True)
     return {text: index for text, index in indices if index < len(column.levels)}
 

@@ -19,7 +19,7 @@ class Graph:
         """Add a node and return its output. An input that is not a `str` becomes a constant."""
         names = [value if isinstance(value, str) else self.constant(value) for value in inputs]
         output = f"fedbucket/node{len(self.nodes)}"
-        if kind == "StringSplit":
+        if kind == "StringSplit":  # ONNX requires a second output, the number of parts, which is not used
             outputs = [output, f"{output}/counts"]
         else:
             outputs = [output]
@@ -69,4 +69,5 @@ class Graph:
 
     def _part(self, parts: str, index: int) -> str:
         """Return one column of the output of `_split`, without the last row, which belongs to the dummy text."""
-        return self.op("Slice", self.op("Gather", parts, index, axis=1), [0], [-1])
+        column = self.op("Gather", parts, index, axis=1)
+        return self.op("Slice", column, [0], [-1])  # column[0:-1]

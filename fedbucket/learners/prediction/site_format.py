@@ -16,9 +16,12 @@ from fedbucket.tables.formats.sources import Source
 
 def find_client_file(model: str, client: Path | None) -> Path | None:
     """Return the client.toml that `--client` names, or else `model` if that is the path of a client.toml."""
+    if client is not None:
+        return client
     # Of the settings files, only a client's has an `id`.
-    is_client = client is None and model.endswith(".toml") and "id" in read_toml(Path(model))
-    return Path(model) if is_client else client
+    if model.endswith(".toml") and "id" in read_toml(Path(model)):
+        return Path(model)
+    return None
 
 
 def list_unapplied(

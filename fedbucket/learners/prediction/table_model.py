@@ -274,7 +274,8 @@ class TableModel:
     def decide(self, outputs: Floats) -> NDArray[Any]:
         """Return the predictions for the outputs of `score_block`, which have the shape (n, classes) or (n, 1)."""
         if self.classes:
-            return np.asarray(np.array(self.classes, object)[outputs.argmax(axis=1)])
+            class_names = np.array(self.classes, object)
+            return np.asarray(class_names[outputs.argmax(axis=1)])
         return outputs[:, 0]
 
     def require_fitted(self, source: str) -> None:

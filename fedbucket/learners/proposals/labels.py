@@ -40,7 +40,8 @@ def add_labels(table: Table, scope: Scope, available: Collection[str]) -> Table:
                 raise RequestError(field, f"expected one of the columns ({examples}), got {name!r}")
     if scope.noun is not None:
         content["noun"] = scope.noun
-    return build_table(content, {"label": "labels", "unit": "units"})
+    field_by_setting = {"label": "labels", "unit": "units"}  # so that an error names the scope's field
+    return build_table(content, field_by_setting)
 
 
 def _check_unit(name: str, column: dict[str, Any], unit: str) -> None:

@@ -202,7 +202,8 @@ class PredictionRequest(ModelRequest):
                 content[name] = default if chosen is None else chosen
             elif chosen:
                 raise RequestError(name, f"needs the {DEFAULT_MODEL} model, got {content['model']}", related=["model"])
-        table = build_table(content, {name: name for name in section or ()})
+        field_by_setting = {name: name for name in section or ()}  # so that an error names the request's field
+        table = build_table(content, field_by_setting)
         kind_named(table.model).refuse_too_wide(table)
         return table
 

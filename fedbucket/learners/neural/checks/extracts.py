@@ -90,6 +90,7 @@ def _parse_numbers(lines: Sequence[bytes], delimiter: bytes | None) -> list[NDAr
     def remove_delimiters(quoted: re.Match[bytes]) -> bytes:
         return quoted[0].replace(delimiter or b" ", b"")
 
+    # The key is a cell's column, and the position of a number within that cell.
     series: dict[tuple[int, int], NDArray[np.float64]] = defaultdict(lambda: np.full(len(lines), np.nan))
     for row, line in enumerate(lines):
         cells = _QUOTED.sub(remove_delimiters, line).split(delimiter)

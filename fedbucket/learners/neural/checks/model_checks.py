@@ -41,7 +41,7 @@ def check_declared_rows(task: Task, present: int, settings: FederationSettings, 
 
 
 def is_finite(tensor: Tensor) -> bool:
-    """Return whether all values are finite. Checking only the minimum and the maximum is much faster."""
+    """Return whether all values are finite. For speed, only the extremes are checked: a NaN makes them NaN too."""
     if tensor.numel() == 0:
         return True
     minimum, maximum = tensor.aminmax()

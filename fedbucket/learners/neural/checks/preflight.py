@@ -9,6 +9,7 @@ the row *counts as 0*. Without these checks, a broken task could thus spend its 
 
 Rows' gradients are either computed in vectorised batches, or one at a time by plain autograd: the *general path*.
 A *synthetic row* has the shapes of a real row, but made-up values. A *note* is a warning for the site's operator.
+`own_model.load_base` reloads the task's frozen weights, in case a row changes them.
 """
 
 import re
@@ -124,7 +125,7 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
         total = sum_rows(sample=None, slots=slots, saves=NO_CHECKPOINTS)
     reason = _explain_zeros(task, sum_rows.lazy.error)  # `lazy.error` is the last error that a row raised
     zeros_note = f"{total.non_finite} of {len(sample)} rows that were tried count as 0, {reason}"
-    if 2 * total.non_finite > len(sample):  # most rows failed
+    if total.non_finite > len(sample) / 2:
         raise TaskError(f"{task.path}: {zeros_note}; nothing was charged")
 
     if sum_rows.lazy.singles:  # some rows were computed one at a time, on the general path
@@ -135,7 +136,8 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
 
     # If rows have a gradient together but not singly, the loss compares rows. Private training cannot learn from it.
     largest_norm = max(tensor.norm().item() for tensor in total.tensors.values())
-    if largest_norm < _NO_GRADIENT and _has_gradient_in_batch(task, module, sample, client.device):
+    lacks_row_gradients = largest_norm < _NO_GRADIENT
+    if lacks_row_gradients and _has_gradient_in_batch(task, module, sample, client.device):
         raise UnsupportedModel(f"{task.path}: {COMPARES_ROWS}; nothing was charged")
 
     notes = [zeros_note] if total.non_finite else []
@@ -219,7 +221,8 @@ def _check_on_synthetic_row(trial: _Trial) -> tuple[str, ...]:
     is_per_example = guarantee is not None and guarantee.unit == "example"
     if is_per_example and trial.device != "mps":  # training itself refuses example-level privacy on "mps"
         with task.blamed("training"):
-            _raise_if_programming_error(PathChooser(general, own_model).find_constant_error(trial.synthetic_row))
+            error_of_every_row = PathChooser(general, own_model).find_constant_error(trial.synthetic_row)
+            _raise_if_programming_error(error_of_every_row)
     can_stack = has_only_tensors((inputs, targets)) and all(tensor.ndim > 0 for tensor in list_tensors(row))
     needs_trial_batch = is_per_example or bool(list_frozen(module))
     if needs_trial_batch and can_stack:
@@ -253,7 +256,7 @@ def _explain_zeros(task: Task, error: BaseException | None) -> str:
     if error is None:
         return f"as their gradients are not finite: {_NON_FINITE_ADVICE}"
     try:
-        with task.blamed("training"):
+        with task.blamed("training"):  # wraps the error in one that names the task's line
             raise error
     except FedbucketError as blamed:
         return "as " + str(blamed).removeprefix(f"{task.path}: ")

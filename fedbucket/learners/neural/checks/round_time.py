@@ -69,17 +69,20 @@ class RoundTimer:
             return RoundTime(setup_seconds + seconds_per_row * _count_rows(rows) * train.local_epochs, [])
 
         sum_rows = partial(self._sum_clipped, module, own_model)
+        # Run a trial sum to find out how the gradients are computed.
         # Batched computation also spends time on padding (empty slots). The general path computes only real rows.
         uses_general_path = sum_rows(_sample_evenly(rows, min(_FIRST_ROWS, declared)))
         if isinstance(privacy, DpSgdPrivacy) or self.settings.samples_rounds:
-            sampling_probability = privacy.round_sampling_rate
-            steps = 1
             if isinstance(privacy, DpSgdPrivacy):
                 sampling_probability = privacy.sampling_probability
                 steps = count_steps(train.local_epochs, sampling_probability)
-            slots = count_slots(declared, sampling_probability)
+            else:
+                sampling_probability = privacy.round_sampling_rate
+                steps = 1
             if uses_general_path:
                 slots = ceil(sampling_probability * _count_rows(rows))
+            else:
+                slots = count_slots(declared, sampling_probability)
             step_seconds = slots * self._time_per_row(sum_rows, rows, slots) + self._time_noise(module)
             return RoundTime(setup_seconds + steps * step_seconds, [])
 
@@ -95,7 +98,9 @@ class RoundTimer:
         """Return notes if a round over all rows could not resume from a checkpoint, or if sampling would save hours."""
         notes = []
         sample = _sample_evenly(rows, _FIRST_ROWS)
-        if self._digest(sample) != self._digest(sample):
+        first_digest = self._digest(sample)
+        second_digest = self._digest(sample)
+        if first_digest != second_digest:
             notes.append(
                 "data() gives different values each time, so a round that exceeds a function's time limit restarts "
                 "instead of resuming: draw the random numbers of an augmentation from torch"
@@ -140,7 +145,8 @@ class RoundTimer:
             clip_norm = 1.0  # its value does not affect the time
             sum_rows = bind_rows(module, self.task.loss, clip_norm, self.client.micro_batch, inputs, targets, own_model)
             sum_rows(sample=None, slots=slots, saves=NO_CHECKPOINTS)
-        return 2 * sum_rows.lazy.singles > _count_rows(sample)  # `singles` counts the rows computed one at a time
+        general_path_count = sum_rows.lazy.singles
+        return general_path_count > _count_rows(sample) / 2
 
     def _digest(self, sample: Dataset[Any]) -> str:
         with self.task.blamed("data()"):

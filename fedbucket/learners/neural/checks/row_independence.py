@@ -28,9 +28,9 @@ log = logging.getLogger(__name__)
 
 _TRIES = 5  # this many rows are removed in turn, so that at least one is likely to be a training row
 _LARGE_EXTRACT_ROWS = 20_000  # for a task that holds out the rows beyond a fixed position
-# For these formats, a round only warns of dependent rows. Version 0.3.0 did not check them, so a refusal
-# could stop a study that it started.
-_WARNED_FORMATS = (".npy", ".parquet")
+# For these formats, a round only warns of dependent rows. fedbucket 0.3.0 did not check them, so a refusal could stop a
+# running study when a site upgrades.
+_WARNING_ONLY_FORMATS = (".npy", ".parquet")
 
 POSITIONAL_SPLIT = Notice(
     "positional-split",
@@ -77,7 +77,7 @@ def check_row_independence(task: Task, source: str) -> str | None:
     effect = _find_removal_effect(task, source)
     notice = _describe(task, source, effect)
     if effect == "values":
-        if Path(source).suffix in _WARNED_FORMATS:
+        if Path(source).suffix in _WARNING_ONLY_FORMATS:
             return str(notice)
         raise UnsupportedModel(f"{str(notice).removesuffix('.')}; nothing was charged")
     if effect == "several":

@@ -39,9 +39,10 @@ def depends_on_order(general: GeneralPath, rows: Sequence[Row]) -> bool:
     def sketch(inputs: Any, targets: Any) -> Tensor:
         """Return a short summary of a row's gradient: the sum of its equal-sized chunks, and the remainder."""
         gradient = general.differentiate(inputs, targets).nan_to_num_(nan=0, posinf=0, neginf=0)
-        folded_length = len(gradient) // _SKETCH_SIZE * _SKETCH_SIZE
-        sums = gradient[:folded_length].view(-1, _SKETCH_SIZE).sum(dim=0)
-        return torch.cat([sums, gradient[folded_length:]])
+        chunk_count = len(gradient) // _SKETCH_SIZE
+        remainder_start = chunk_count * _SKETCH_SIZE
+        chunks = gradient[:remainder_start].view(-1, _SKETCH_SIZE)
+        return torch.cat([chunks.sum(dim=0), gradient[remainder_start:]])
 
     with keep_generators(), warnings.catch_warnings(action="ignore"):
         forwards = [general.run(sketch, row, _SEED_KEY) for row in rows]
@@ -123,6 +124,8 @@ def note_unscaled_inputs(general: GeneralPath, row: Row) -> Iterator[str]:
 
 def _differ(first: Tensor | None, second: Tensor | None) -> bool:
     """Return whether two gradient sketches differ by more than rounding. None stands for a row that failed."""
+    if first is None and second is None:
+        return False
     if first is None or second is None:
-        return first is not second
+        return True
     return bool((first - second).norm() > _ROUNDING_TOLERANCE * first.norm())

@@ -107,12 +107,14 @@ def _loses_gradient(task: Task, module: Module, inputs: Any, output: Any, target
 
         def gradient_norm(rows: Tensor) -> Tensor:
             loss = task.loss(call_model(module, select_rows(inputs, rows)), select_rows(targets, rows))
-            return torch.stack([tensor.square().sum() for tensor in _differentiate(loss, weights)]).sum().sqrt()
+            squared_norms = [gradient.square().sum() for gradient in _differentiate(loss, weights)]
+            return torch.stack(squared_norms).sum().sqrt()
 
         rows = torch.arange(_ROWS)
         batch_gradient_norm = gradient_norm(rows)
         threshold = _NEGLIGIBLE_SHARE * batch_gradient_norm
-        return bool(batch_gradient_norm > 0) and not any(gradient_norm(row[None]) > threshold for row in rows)
+        single_row_norms = (gradient_norm(row) for row in rows.split(1))  # type: ignore[no-untyped-call, unused-ignore]
+        return bool(batch_gradient_norm > 0) and not any(norm > threshold for norm in single_row_norms)
     except Exception:  # noqa: BLE001 - a task need not accept made-up values
         return False
 
@@ -126,16 +128,18 @@ def _loses_class_weights(task: Task, output: Any, like: Any, generator: torch.Ge
     """
     if not isinstance(output, Tensor) or not isinstance(like, Tensor):
         return False
-    if like[0].numel() != 1 or output.ndim > 2:
+    has_one_label_per_row = like[0].numel() == 1 and output.ndim <= 2
+    if not has_one_label_per_row:
         return False
 
     if like.is_floating_point():
-        classes = 2
+        classes = 2  # float targets are taken for binary labels
     else:
         classes = max(2, min(_MAX_CLASSES, output[0].numel()))
-    labels = (torch.arange(2 * classes) % classes).reshape(-1, *like.shape[1:]).to(like)  # each class occurs twice
+    each_class_twice = torch.arange(classes).repeat(2)
+    labels = each_class_twice.reshape(-1, *like.shape[1:]).to(like)
     uniforms = torch.rand((len(labels), *output.shape[1:]), generator=generator)
-    scores = (0.25 + uniforms / 2).to(output)  # valid as logits and as probabilities
+    scores = (0.25 + uniforms / 2).to(output)  # from 0.25 to 0.75, so valid both as logits and as probabilities
     try:
         (batch_gradient,), (row_gradient,) = _output_gradients(task, scores, labels)
     except Exception:  # noqa: BLE001 - a task need not accept made-up values

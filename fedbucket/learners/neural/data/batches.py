@@ -40,7 +40,7 @@ def in_memory(dataset: Dataset[Any]) -> tuple[Tensor, ...] | None:
         if tensors is None:
             return None
         indices = dataset.indices
-        if isinstance(indices, range) and indices.step == 1 and indices.start >= 0:
+        if isinstance(indices, range) and indices.step == 1 and indices.start >= 0:  # a slice avoids a copy
             return tuple(tensor[indices.start : indices.stop] for tensor in tensors)
         return tuple(tensor[list(indices)] for tensor in tensors)
     if type(dataset) is ConcatDataset:

@@ -44,7 +44,8 @@ def align_classes(output: Any, target: Any, predicts_next: bool = False) -> tupl
 
 
 def _has_classes_second(scores: Tensor, target: Tensor) -> bool:
-    return target.shape == scores.shape[:1] + scores.shape[2:]
+    rows, _, *positions = scores.shape
+    return target.shape == (rows, *positions)
 
 
 def predicts_next_token(module: Module, inputs: Any) -> bool:

@@ -72,7 +72,7 @@ def mark_row_lists(rows: Sequence[int], first: Any, *others: Any) -> Any:
         lengths = [len(batch) for batch in (first, *others)]
         if lengths == list(rows) and not isinstance(first, Mapping):
             return RowList(first)
-        if len(set(lengths)) > 1:  # such as one output per time step
+        if len(set(lengths)) > 1:  # the batches' entries cannot be paired, as with one output per time step
             return first
     return _map_parts(partial(mark_row_lists, rows), first, *others)
 
@@ -200,7 +200,7 @@ def call_arguments(module: Module, inputs: Any) -> tuple[tuple[Any, ...], dict[s
     if not isinstance(inputs, Mapping | tuple | list):
         return (inputs,), {}
 
-    forward = getattr(module.forward, "__func__", module.forward)
+    forward = getattr(module.forward, "__func__", module.forward)  # unbound, so that the cache keeps no model alive
     names, positional_count, takes_kwargs = _read_signature(forward)
     if isinstance(inputs, Mapping):
         all_keys_are_parameters = inputs.keys() <= names
@@ -231,7 +231,7 @@ def _read_signature(forward: Callable[..., Any]) -> tuple[set[str], float, bool]
     if inspect.Parameter.VAR_POSITIONAL in kinds:
         positional_count = float("inf")
     else:
-        positional_count = sum(map(kinds.count, _POSITIONAL))
+        positional_count = sum(kind in _POSITIONAL for kind in kinds)
     return {parameter.name for parameter in parameters}, positional_count, inspect.Parameter.VAR_KEYWORD in kinds
 
 

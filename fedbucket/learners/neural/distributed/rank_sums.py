@@ -59,7 +59,7 @@ def _request_all(ranks: Ranks, frames: Frames) -> None:
 def save_if_rank_is_lost(saves: Checkpointer, now: Callable[[], Checkpoint]) -> Iterator[None]:
     """Save the finished steps before RankLost propagates.
 
-    `saves.step_done` saves only if a checkpoint is due. One is due here, because a job treats a lost rank like SIGTERM.
+    `saves.step_done` saves only if a checkpoint is due. A job makes one due when it loses a rank, as on SIGTERM.
     The TrainingPaused that follows the save is suppressed, so that the caller sees RankLost.
 
     Args:
@@ -81,8 +81,12 @@ def divide_slots(start: int, stop: int, micro_batch: int, ranks: int) -> list[sl
         [(0, 192), (192, 400)]
     """
     batches_per_rank = max(1, (stop - start) / (ranks * micro_batch))
-    edges = [min(stop, start + micro_batch * round(rank * batches_per_rank)) for rank in range(ranks)]
-    return [slice(*ends) for ends in pairwise([*edges, stop])]
+    edges = []
+    for rank in range(ranks):
+        batches_before = round(rank * batches_per_rank)
+        edges.append(min(stop, start + micro_batch * batches_before))
+    edges.append(stop)
+    return [slice(span_start, span_stop) for span_start, span_stop in pairwise(edges)]
 
 
 class DividedSums:
@@ -124,6 +128,7 @@ class DividedSums:
         # The tensor shares memory with `rows`, so resuming also restores the saved assignment of rows to slots.
         checkpointed = {**sums, SLOTS: torch.from_numpy(rows)}
         resumed = resume(saves, checkpointed, optimizer=None)
+        # "slots" counts the slots summed so far, and "non_finite" the examples among them that counted as 0.
         progress = {name: resumed.get(name, 0) for name in ("slots", "non_finite")}
         take_snapshot = partial(snapshot, checkpointed, optimizer=None, place=progress)
         unsent_weights = list_changing_tensors(self._model)  # only a sum's first requests carry the weights

@@ -45,9 +45,9 @@ def load_published_base(adapted: Adapted) -> Any | None:
     has_same_settings = all(
         getattr(base.config, key, None) == getattr(published.config, key, None) for key in _DECISIVE_SETTINGS
     )
-    if has_same_settings or not is_classifier(adapted):
-        return published
-    return None
+    if is_classifier(adapted) and not has_same_settings:
+        return None
+    return published
 
 
 def build_plain_base(task: Task) -> Any:

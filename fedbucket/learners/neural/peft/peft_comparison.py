@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from fedbucket.learners.neural.peft.peft_models import Adapted
 from fedbucket.protocol.visible import escape_invisible
 
+_ROWS = 2  # the batch size of a layer's synthetic input
 _TOKENS = 12  # the length of a synthetic text
 _TOLERANCE = 1e-4  # the allowed relative L2 error
 _MIN_TOLERANCE_EPSILONS = 4  # the tolerance is at least this many machine epsilons, which matters for half precision
@@ -111,9 +112,9 @@ def _draw_layer_input(layer: nn.Module) -> Tensor | None:
     inner: Any = layer.get_base_layer()
     if isinstance(inner, nn.Conv1d | nn.Conv2d | nn.Conv3d):
         receptive_field = [size * step for size, step in zip(inner.kernel_size, inner.dilation, strict=True)]
-        shape = (2, inner.in_channels, *receptive_field)
+        shape = (_ROWS, inner.in_channels, *receptive_field)
     elif isinstance(inner, nn.Linear) or type(inner).__name__ == "Conv1D":  # GPT-2's linear layer
-        shape = (2, _TOKENS, getattr(inner, "in_features", len(inner.weight)))
+        shape = (_ROWS, _TOKENS, getattr(inner, "in_features", len(inner.weight)))
     else:
         return None
     if not inner.weight.is_floating_point():

@@ -70,7 +70,8 @@ class Adapted:
         addresses = {tensor.data_ptr() for tensor in saved.values()}  # PEFT renames tensors, so match them by memory
         heads = _HEADS.get(self.config.task_type, ())  # PEFT expects them in the file, trained or not
         for name, weight in self.base.named_parameters():
-            is_needed = weight.requires_grad or name.partition(".")[0] in heads
+            top_layer, _, _ = name.partition(".")
+            is_needed = weight.requires_grad or top_layer in heads
             is_missing = is_needed and weight.data_ptr() not in addresses
             # An `original_module` is a layer that PEFT has replaced with a trained copy.
             if is_missing and ".original_module." not in name:
@@ -81,8 +82,9 @@ class Adapted:
         """Load tensors that are named as in an adapter's file. This is the inverse of `collect_weights`."""
         from peft import set_peft_model_state_dict
 
-        prefix = "" if self.is_wrapped else _FILE_PREFIX
-        renamed = {name.removeprefix(prefix): tensor for name, tensor in weights.items()}
+        renamed = dict(weights)
+        if not self.is_wrapped:
+            renamed = {name.removeprefix(_FILE_PREFIX): tensor for name, tensor in weights.items()}
         set_peft_model_state_dict(self.model, renamed, self.name)
 
     def write(self, folder: Path) -> None:
@@ -116,7 +118,7 @@ def find_adapted(task: Task, module: Module) -> Adapted:
     for name, part in module.named_modules():
         prefix = f"{name}." if name else ""
         is_adapted = isinstance(part, peft.PeftModel) or "peft_config" in vars(part)
-        is_nested = prefix.startswith(tuple(parts))  # inside a part that was already found
+        is_nested = any(prefix.startswith(outer_prefix) for outer_prefix in parts)
         if is_adapted and not is_nested:
             parts[prefix] = part
 

@@ -65,6 +65,7 @@ _NON_FINITE_WARNING = (
     "%d of %d examples count as 0: their gradients are not finite. Look for NaN in the data, an index beyond its "
     "embedding, or BCELoss on numbers outside 0 to 1"
 )
+_NO_TAPS = "general"  # a checkpoint's key for whether the interrupted sum tapped no layer; unrelated to `general_path`
 SLOTS = ".slots"  # the slots' key in a checkpoint; no parameter's name begins with a dot
 
 
@@ -194,8 +195,7 @@ class ClippedGradients:
         progress = resume(saves, checkpointed, optimizer=None)
         non_finite: int = progress.get("non_finite", 0)
         slots_done = progress.get("slots", 0)
-        # A checkpoint's key "general" means that the interrupted sum tapped no layer. It does not mean `general_path`.
-        if progress.get("general"):
+        if progress.get(_NO_TAPS):
             self._layers = {}
 
         while slots_done < len(slots):
@@ -212,7 +212,7 @@ class ClippedGradients:
             del gradients  # otherwise two micro-batches would be in memory
 
             slots_done = batch.stop
-            progress = {"slots": slots_done, "non_finite": non_finite, "general": not self._layers}
+            progress = {"slots": slots_done, "non_finite": non_finite, _NO_TAPS: not self._layers}
             saves.step_done(partial(snapshot, checkpointed, optimizer=None, place=progress))
         return non_finite
 
@@ -257,12 +257,12 @@ class ClippedGradients:
     def _list_trained(self) -> dict[str, Tensor]:
         return {name: weight for name, weight in self._model.named_parameters() if weight.requires_grad}
 
-    def _lay_out_trained(self) -> dict[str, Tensor]:
+    def _arrange_trained_in_memory(self) -> dict[str, Tensor]:
         """Return the trained weights in the memory layout for one pass.
 
         Call this again for every pass: some of the results are copies, which `ModelState` would not restore.
         """
-        return {name: _lay_out(weight.detach()) for name, weight in self._list_trained().items()}
+        return {name: _arrange_in_memory(weight.detach()) for name, weight in self._list_trained().items()}
 
     def _find_tapped_layers(self, state: ModelState, inputs: Any, targets: Any) -> dict[str, Layer]:
         """Find the layers to tap. The trial runs on zeros, so the choice does not depend on any example.
@@ -275,15 +275,15 @@ class ClippedGradients:
         )
         x, y = map_tensors(lambda examples: examples[0].clone(), (zero_inputs, zero_targets))
         with state.isolate():  # restores the model's state afterwards
-            layers = find_layers(self._model, self._loss, self._lay_out_trained(), as_batch(x), as_batch(y))
-        if not layers:  # `find_layers` suppresses the model's errors, so run it again to raise them
+            layers = find_layers(self._model, self._loss, self._arrange_trained_in_memory(), as_batch(x), as_batch(y))
+        if not layers:  # `find_layers` may have suppressed an error of the model, so run the model again to raise it
             with guard_memory(1, self._list_trained(), layers):
                 self._compute_gradients(state, zero_inputs, zero_targets)
         return layers
 
     def _compute_gradients(self, state: ModelState, inputs: Any, targets: Any) -> list[Gradient | Product]:
         """Return the unclipped per-example gradients of one micro-batch."""
-        parameters = self._lay_out_trained()
+        parameters = self._arrange_trained_in_memory()
         layers = self._layers or {}
         tapped = {}
         for name, layer in layers.items():
@@ -341,7 +341,7 @@ def _differentiate_example(
 ) -> Any:
     """Differentiate one example's loss.
 
-    This replaces `torch.func.grad`, which takes a second to import torch's compiler. `vjp` serves only to enable
+    This replaces `torch.func.grad`, whose import of torch's compiler takes a second. `vjp` serves only to enable
     autograd under `vmap`, and the gradients are passed out as its auxiliary result.
 
     The backward pass must run under `vmap` too. On a whole batch, torch chooses some formulas from all rows together.
@@ -377,7 +377,7 @@ def _backward(loss: Tensor, leaves: list[Tensor], *, create_graph: bool) -> tupl
     return torch.autograd.grad(loss, leaves, retain_graph=False, create_graph=create_graph, materialize_grads=True)
 
 
-def _lay_out(parameter: Tensor) -> Tensor:
+def _arrange_in_memory(parameter: Tensor) -> Tensor:
     """Return a parameter in aligned memory, with the channels last if it is a convolution kernel.
 
     The channels-last strides are set even for a single channel. PyTorch then lays out all activations in the same way,
@@ -387,4 +387,4 @@ def _lay_out(parameter: Tensor) -> Tensor:
     if not is_kernel:
         return aligned(parameter)
     channels_last = parameter.permute(0, 2, 3, 1).clone(memory_format=torch.contiguous_format)
-    return channels_last.permute(0, 3, 1, 2)
+    return channels_last.permute(0, 3, 1, 2)  # restore the order of the axes, without moving any value in memory

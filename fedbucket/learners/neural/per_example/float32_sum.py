@@ -72,7 +72,8 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
     group = _GroupSum(sums, products)
     max_norm = target * (1 - SLACK)
     for slots in torch.split(torch.arange(len(present)), _SLOTS_PER_GROUP):
-        for slot in slots[present[slots]].tolist():
+        occupied_slots = slots[present[slots]]
+        for slot in occupied_slots.tolist():
             squares[slot], factors[slot] = group.add(slot, float(squares[slot]), max_norm)
         group.flush()
 
@@ -115,9 +116,10 @@ class _GroupSum:
         """
         for layer, deltas, inputs in self._layers:
             # The weight's gradient is δᵀ·inputs. `rows` takes a batch, which here holds a single example.
-            torch.mm(deltas[slot], layer.rows(inputs[slot])[0], out=self._gradient_parts[layer.weight])
+            input_rows = layer.rows(inputs[slot])[0]
+            torch.mm(deltas[slot], input_rows, out=self._gradient_parts[layer.weight])
             if layer.bias is not None:
-                torch.sum(deltas[slot], 1, out=self._gradient_parts[layer.bias])
+                torch.sum(deltas[slot], dim=1, out=self._gradient_parts[layer.bias])
 
         square = self._squared_norm()
         scale = 1.0

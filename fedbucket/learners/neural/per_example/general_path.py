@@ -28,7 +28,7 @@ Result = TypeVar("Result")
 
 
 def draw_key() -> bytes:
-    """Return 256 bits from torch's generator, which `training.seed_secretly` has made secret."""
+    """Return 32 random bytes from torch's generator, which `training.seed_secretly` has made secret."""
     return bytes(torch.randint(256, (32,)).tolist())
 
 

@@ -155,7 +155,9 @@ class Product:
 
 def linear_gradient(weight: str, bias: str | None, seen: Tensor, delta: Tensor) -> Outer | Product:
     """Return a linear layer's gradient from its inputs `seen`, shape (examples, …, in), and δ, (examples, …, out)."""
-    return _choose_form(weight, bias, _flatten_middle_axes(seen), _flatten_middle_axes(delta), lambda rows: rows)
+    inputs = _flatten_middle_axes(seen)
+    deltas = _flatten_middle_axes(delta)
+    return _choose_form(weight, bias, inputs, deltas, to_rows=lambda rows: rows)
 
 
 def convolution_gradient(
@@ -168,10 +170,12 @@ def convolution_gradient(
     """
 
     def extract_patches(images: Tensor) -> Tensor:
-        patches = unfold(images.flatten(0, 1)).transpose(1, 2)
-        return patches.reshape(len(images), -1, patches.shape[2])
+        all_images = images.flatten(0, 1)  # (examples·images, channels, …)
+        patches = unfold(all_images).transpose(1, 2)  # (examples·images, T, elements per patch)
+        return patches.reshape(len(images), -1, patches.shape[2])  # (examples, images·T, elements per patch)
 
-    deltas = delta.flatten(3).transpose(2, 3).flatten(1, 2)  # (examples, images·T, channels)
+    deltas_by_image = delta.flatten(3).transpose(2, 3)  # (examples, images, T, channels)
+    deltas = deltas_by_image.flatten(1, 2)  # (examples, images·T, channels)
     return _choose_form(weight, bias, seen, deltas, extract_patches)
 
 

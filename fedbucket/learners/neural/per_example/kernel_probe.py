@@ -34,6 +34,7 @@ OPERATIONS: dict[str, Callable[[Tensor], Tensor]] = {
     **{name: getattr(torch, name) for name in _ELEMENTWISE},
     **{name: getattr(functional, name) for name in _ACTIVATIONS},
     "log_sigmoid": functional.logsigmoid,
+    # The constants 1.7 and 0.7 below are arbitrary. They are not round, so that the results need rounding.
     "pow": lambda rows: rows.abs().pow(1.7),
     "atan2": lambda rows: rows.atan2(rows + 1),
     "softmax": lambda rows: rows.softmax(1),
@@ -81,7 +82,7 @@ def couples_rows(name: str, device: torch.device) -> bool:
 
 def _depends_on_other_rows(operation: Callable[[Tensor], Tensor], dtype: torch.dtype, device: torch.device) -> bool:
     """Return whether the even rows' results change when the odd rows are replaced by extreme values."""
-    shape = (len(_EXTREME_VALUES), _ROWS, _WIDTH)
+    shape = (len(_EXTREME_VALUES), _ROWS, _WIDTH)  # one group of rows for each extreme value
     indices = np.arange(np.prod(shape)).reshape(shape)
     rows = np.sin(indices) * _MAGNITUDES[indices % len(_MAGNITUDES)]  # irregular values
     perturbed_rows = rows.copy()

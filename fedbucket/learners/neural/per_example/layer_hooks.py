@@ -84,6 +84,7 @@ class Taps(TorchFunctionMode):
             functional.multi_head_attention_forward: partial(multi_head_attention, self),
             torch.lstm: partial(lstm, self),
         }
+        # For each entry of `seen`, torch's count of in-place writes when it was recorded; None if it is unknown.
         self._write_counts: dict[str, int | None] = {}
         self.seen: dict[str, Tensor] = {}
         self.layers: dict[str, Layer] = {}
@@ -120,7 +121,7 @@ class Taps(TorchFunctionMode):
             bias = bias.detach()
         return weight.detach(), bias
 
-    cut = detach_parameters  # the released name
+    cut = detach_parameters  # an earlier name, kept for existing callers
 
     def tap(self, output: Tensor, weight: Tensor, bias: Tensor | None, seen: Tensor, gradient: Any) -> Tensor:
         """Record a layer's input `seen` and its `Layer.gradient`, and return its output with the tap added."""
@@ -159,7 +160,7 @@ class Taps(TorchFunctionMode):
             self.seen[name] = seen
             self._write_counts[name] = count_writes(seen)
 
-    saw = record_input  # the released name
+    saw = record_input  # an earlier name, kept for existing callers
 
     def overwritten(self) -> set[str]:
         """Return the names of the weights whose recorded input the model may since have changed in place."""

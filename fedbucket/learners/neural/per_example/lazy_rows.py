@@ -115,7 +115,8 @@ class LazyRows:
                 if _has_no_inputs(row):
                     continue  # treated as an empty slot
                 if is_vectorised(row):
-                    _assign_to_pass(waiting[describe_layout(row), len(block_slots)], position, row)
+                    matching_passes = waiting[describe_layout(row), len(block_slots)]
+                    _assign_to_pass(matching_passes, position, row)
                 else:
                     singles[block.start + position] = row
                 waiting_bytes += sum(tensor.numel() * tensor.itemsize for tensor in list_tensors(row))
@@ -136,7 +137,7 @@ def split_stacked(inputs: Any, targets: Any) -> LazyRows:
     """Return a tensor of inputs and a tensor of targets as lazy rows."""
 
     def load_row(index: int) -> Row:
-        return inputs[index, None], targets[index, None]
+        return inputs[index, None], targets[index, None]  # a batch of one row
 
     return LazyRows(len(inputs), load_row, _GENERAL_BLOCK)
 
@@ -216,6 +217,7 @@ class LazyClippedGradients:
         """
         clip_norm = self._clip_norm * (1 - rounding_margin(all_slots, len(total)))
         checkpointed = {**sums, SLOTS: torch.from_numpy(slots.copy())}
+        # "slots" counts the finished slots. "key" seeds the random numbers of the rows on the general path.
         progress: dict[str, Any] = {"slots": 0, "non_finite": 0, "key": draw_key().hex()}
         progress |= resume(saves, checkpointed, optimizer=None)
         secret_key = bytes.fromhex(progress["key"])
@@ -279,8 +281,9 @@ class RowSums:
         if self.stacked is not None:
             gradients, inputs, targets = self.stacked
             requested_size = gradients.find_micro_batch(inputs, targets)
+        # `micro_batches` rounds the requested size, so measure a batch that it makes.
         first_batch = next(micro_batches(slots=requested_size, micro_batch=requested_size))
-        micro_batch = first_batch.stop  # the requested size after rounding
+        micro_batch = first_batch.stop - first_batch.start
         if self.rows.shares_passes:
             return micro_batch, _SHARED_SLOTS
         return micro_batch, _SPAN_BATCHES * max(micro_batch, _GENERAL_BLOCK)

@@ -54,7 +54,8 @@ def lstm(
             final_hidden.append(hidden)
             final_cells.append(cell)
         sequence = torch.cat(outputs, dim=-1)
-        if dropout and train and layer < layers - 1:
+        is_last_layer = layer == layers - 1
+        if dropout and train and not is_last_layer:
             sequence = functional.dropout(sequence, dropout)
 
     if batch_first:
@@ -67,9 +68,10 @@ def _run_direction(
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Run one direction of a layer, with time first. Return all outputs, and the last hidden and cell state."""
     input_weight, hidden_weight, *optional = weights  # `optional`: two biases and a projection, if the layer has them
-    input_bias, hidden_bias = optional[:2] if has_biases else (None, None)
-    has_projection = len(optional) % 2 == 1
-    projection = optional[-1] if has_projection else None
+    input_bias = hidden_bias = None
+    if has_biases:
+        input_bias, hidden_bias, *optional = optional
+    projection = optional[0] if optional else None
 
     # A layer can be tapped only once, but the hidden-to-hidden layer runs at every time step. Its output is added to
     # that step's entry of `input_terms`, and the two terms of a sum have the same gradient δ. So a single tap on
@@ -83,6 +85,7 @@ def _run_direction(
 
     hidden, cell = state
     previous_hidden = []
+    outputs = []
     for input_term in input_terms.unbind(0):
         previous_hidden.append(hidden)
         gates = input_term + functional.linear(hidden, detached_weight)  # shape (batch, 4 × cell size)
@@ -92,6 +95,7 @@ def _run_direction(
         hidden = output_gate * cell.tanh()
         if projection is not None:
             hidden = functional.linear(hidden, projection)
+        outputs.append(hidden)
 
     taps.record_input(hidden_weight, torch.stack(previous_hidden))  # the recurrent layer's inputs are known only now
-    return torch.stack([*previous_hidden[1:], hidden]), hidden, cell
+    return torch.stack(outputs), hidden, cell

@@ -110,7 +110,7 @@ class _Containers:
         if has_same_lengths and all(map(is_, current_items, self._items)):
             return
         for container, contents in self._filled:
-            if not all(map(_has_items, _list_views(container), contents)):
+            if not all(map(_holds_same_objects, _list_views(container), contents)):
                 _refill(container, contents)
 
 
@@ -231,7 +231,7 @@ def _without_repeats(tensor: Tensor) -> Tensor:
 
     torch refuses to write to an expanded tensor, because many of its elements share one memory location.
     """
-    if tensor.layout != torch.strided or all(tensor.stride()):
+    if tensor.layout != torch.strided or 0 not in tensor.stride():
         return tensor
     index = tuple(slice(1) if stride == 0 else slice(None) for stride in tensor.stride())
     return tensor[index]
@@ -258,7 +258,7 @@ def _list_views(container: Any) -> list[Any]:
     return [container]
 
 
-def _has_items(view: Any, items: list[Any]) -> bool:
+def _holds_same_objects(view: Any, items: list[Any]) -> bool:
     return len(view) == len(items) and all(map(is_, view, items))
 
 

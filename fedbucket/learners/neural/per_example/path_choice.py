@@ -62,7 +62,7 @@ def copy_trained(model: nn.Module) -> OwnModel:
 
 def is_typical_length(length: int) -> bool:
     """Return whether data are commonly cut or padded to a length: 2ᵏ, 3·2ᵏ or a multiple of 50."""
-    power_of_two = length & -length  # the lowest set bit
+    power_of_two = length & -length  # the largest power of two that divides the length
     odd_factor = length // power_of_two
     return odd_factor in (1, 3) or length % 50 == 0
 
@@ -147,12 +147,14 @@ class PathChooser:
             return False
         if bag.ndim != 3 or bag.shape[1] <= _SHORT_AXIS:  # a bag has the shape (1, vectors, width)
             return False
-        return self.passes("order", self._ignores_order, (bag[:, :_SHORT_AXIS], targets))
+        short_bag = bag[:, :_SHORT_AXIS]  # so that bags of all sizes share one cached trial
+        return self.passes("order", trial=self._ignores_order, like=(short_bag, targets))
 
     def _ignores_order(self, row: Row) -> bool:
         """Return whether reversing a bag's vectors leaves the gradient unchanged."""
         bag, targets = row
         self._general.model.eval()  # with dropout, the two gradients would differ whatever the order
+        # Clone the first gradient, because the second overwrites its buffer.
         forwards = self._general.differentiate(bag.clone(), ungroup_rows(targets)).clone()
         self._general.model.zero_grad()
         backwards = self._general.differentiate(bag.flip(1), ungroup_rows(targets))
@@ -170,7 +172,7 @@ class PathChooser:
             if self._is_common(length):
                 continue
             resized_row = map_tensors(partial(_round_up_axes, length), row)
-            if self.passes("autograd", self._has_gradient, resized_row):
+            if self.passes("autograd", trial=self._has_gradient, like=resized_row):
                 return True
         return False
 
@@ -197,7 +199,7 @@ class PathChooser:
         inputs, targets = row
         actual, actual_parts = allocate_sums(general.model)
         vectorised.add_to(actual_parts, inputs, targets, slots=np.array([0]))
-        general.restore()
+        general.restore()  # this also removes the task's initial weights, so they are set again
         with self._at_own_weights():
             expected = general.run(general.differentiate, row, _TRIAL_KEY)
 

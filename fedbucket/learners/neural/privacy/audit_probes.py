@@ -72,8 +72,9 @@ def make_probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
     """
     generator = torch.Generator().manual_seed(seed)
     for number in range(count):
-        # The shape () draws a single number.
-        tokens, width, hidden = (int(torch.randint(5, 40, (), generator=generator)) for _ in range(3))
+        tokens = _draw_size(generator)
+        width = _draw_size(generator)
+        hidden = _draw_size(generator)
         distinct_rows = torch.randn(_DISTINCT_ROWS, tokens, width, generator=generator)
         first_layer = nn.Linear(width, hidden)
         norm = nn.LayerNorm(hidden)
@@ -81,8 +82,8 @@ def make_probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
         head = nn.Linear(tokens * hidden, 2)
 
         # The first probes scale the weights, and the next has no active neuron. All later probes make one layer's
-        # weights orthogonal to its inputs. Every fourth probe uses the first layer for that, if the layer is wide
-        # enough. The others use the head.
+        # weights orthogonal to its inputs. Every fourth probe uses the first layer for that, which is possible only if
+        # a row has fewer tokens than the layer has inputs. The others use the head.
         with torch.no_grad():
             if number < len(_WEIGHT_SCALES):
                 first_layer.weight.mul_(_WEIGHT_SCALES[number])
@@ -97,6 +98,10 @@ def make_probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
         order = torch.randperm(_DISTINCT_ROWS, generator=generator).repeat(repeats)[:rows]
         classes = torch.randint(2, (_DISTINCT_ROWS,), generator=generator)
         yield Probe(nn.Sequential(body, head), distinct_rows[order], classes[order])
+
+
+def _draw_size(generator: torch.Generator) -> int:
+    return int(torch.randint(low=5, high=40, size=(), generator=generator))
 
 
 def _make_orthogonal(head: nn.Linear, features: Tensor, generator: torch.Generator) -> None:

@@ -63,7 +63,7 @@ def apply_recorded_conversion(model: nn.Module, arrays: Mapping[str, NDArray[Any
     """Convert the layers that a weight file records as GroupNorm; raises InvalidTensorFile for impossible groups."""
     layer: Any
     for path, layer in model.named_modules():
-        name = f"{path}.{GROUPS}".lstrip(".")
+        name = f"{path}.{GROUPS}".lstrip(".")  # the root module's path is empty
         if name not in arrays or not (is_batch_norm(layer) or is_instance_norm(layer)):
             continue
         groups = arrays[name]
@@ -88,8 +88,10 @@ def _needs_groups(layer: Any, choice: BatchNormChoice) -> bool:
     """Return whether a layer must become a GroupNorm. "auto" converts layers whose statistics were never trained."""
     if not layer.track_running_stats or layer.running_var is None:
         return True
-    if choice != "auto":
-        return choice == "group"
+    if choice == "group":
+        return True
+    if choice == "stored":
+        return False
     if isinstance(layer, nn.BatchNorm1d) and layer.num_features < _MIN_FEATURES:
         return False
     return _is_untrained(layer)

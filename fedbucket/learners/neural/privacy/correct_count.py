@@ -107,7 +107,8 @@ def _count_singly(task: Task, general: GeneralPath, rows: Mapping[int, Row], key
 
     def is_correct(inputs: Any, targets: Any) -> bool:
         scores = _find_scores(call_model(general.model, inputs))
-        return bool(_are_correct(task, scores[None], group_rows(targets)))
+        one_example = scores[None]  # shape (1, rows, classes)
+        return bool(_are_correct(task, one_example, group_rows(targets)))
 
     with keep_generators(), torch.no_grad():
         # Errors on real rows are suppressed, because a failure would reveal the row. So a synthetic row, with the label

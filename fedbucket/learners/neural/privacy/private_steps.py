@@ -129,7 +129,7 @@ def dp_sgd(
         ValueError: more examples than were declared.
         TrainingPaused, RoundClosed: from `saves`.
     """
-    _refuse_undeclared(inputs, settings.declared_examples)
+    _require_at_most_declared(inputs, settings.declared_examples)
     expected_batch_size = settings.sampling_probability * settings.declared_examples
     local_sums = bind_rows(model, loss, settings.clip_norm, settings.micro_batch, inputs, targets, own)
     sum_clipped = divide(local_sums) if divide else local_sums
@@ -190,17 +190,16 @@ def one_step(
         UnsupportedModel: a layer keeps statistics of the batch, or nothing is to be trained.
         ValueError: more examples than were declared, or a number out of its range.
     """
-    rate = require_positive("learning_rate", learning_rate) / require_positive_integer(
-        "declared_examples", declared_examples
-    )
-    _refuse_undeclared(inputs, declared_examples)
+    learning_rate = require_positive("learning_rate", learning_rate)
+    rate = learning_rate / require_positive_integer("declared_examples", declared_examples)
+    _require_at_most_declared(inputs, declared_examples)
     local_sums = bind_rows(model, loss, clip_norm, micro_batch, inputs, targets, own)
     sum_clipped = divide(local_sums) if divide else local_sums
     clipped_sums = sum_clipped(None, slots, saves).tensors  # no sample is given, so `slots` index the rows directly
     return {name: -rate * total.cpu().numpy() for name, total in clipped_sums.items()}
 
 
-def _refuse_undeclared(inputs: Tensor | LazyRows, declared_examples: int) -> None:
+def _require_at_most_declared(inputs: Tensor | LazyRows, declared_examples: int) -> None:
     if len(inputs) > declared_examples:
         raise ValueError(f"inputs: expected at most the {declared_examples} declared examples, got more")
 
