@@ -1,7 +1,8 @@
 """Compare a run's final model with baselines, on the test set and on each client's held-out rows.
 
-The constant baseline is always scored. The local-only and pooled models are trained to convergence, unless local.toml
-turns them off. The scores are stored in comparison.json, so that a finished run does not recompute them.
+The constant baseline is always scored. The local-only and pooled models are trained until they converge or their time
+is up, unless local.toml turns them off. The scores are stored in comparison.json, so that a finished run does not
+recompute them.
 """
 
 from collections.abc import Mapping, Sequence
@@ -33,8 +34,8 @@ class Comparison(Document):
         pooled: the scores of one model trained on all clients' rows.
         alone: by client, the scores of its local-only model.
         personalized: by client, the scores of the final model adapted to its data. The models are not kept.
-        own: by client, the scores of boosted trees fitted on its rows, and of the better of those trees and an
-            additive model, by cross-validation. Only table studies have them.
+        own: by client, the scores of two further local-only models. One is boosted trees. The other is whichever wins
+            a cross-validation between those trees and an additive model. Only table studies have them.
         pooled_boosting: the scores of boosted trees fitted on all clients' rows. Only table studies have them.
     """
 
@@ -181,7 +182,8 @@ def _summarize_personalized(comparison: Comparison) -> dict[str, Any]:
 
 def _summarize_client(comparison: Comparison, client: str) -> dict[str, Any] | None:
     """Return each model's metrics for one client; None if nothing was measured."""
-    set_name = client if client in comparison.federated else _TEST_SET
+    has_held_out_rows = client in comparison.federated
+    set_name = client if has_held_out_rows else _TEST_SET
     federated = comparison.federated.get(set_name)
     if federated is None:
         return None
@@ -196,11 +198,13 @@ def _summarize_client(comparison: Comparison, client: str) -> dict[str, Any] | N
         "pooled_boosting": comparison.pooled_boosting.get(set_name),
     }
     metrics = {name: scores.metrics for name, scores in models.items() if scores}
-    row: dict[str, Any] = {"rows": federated.rows, "own": set_name == client, "metrics": metrics, "gains": {}}
-    for model, field in (("alone", "gains"), (BEST_ALONE, "gains_over_best_alone")):
-        if model in local:
-            row[field] = _dump_gains(federated, local[model])
-        if model in local and personalized:
+    row: dict[str, Any] = {"rows": federated.rows, "own": has_held_out_rows, "metrics": metrics, "gains": {}}
+    gain_fields = {"alone": "gains", BEST_ALONE: "gains_over_best_alone"}
+    for model, field in gain_fields.items():
+        if model not in local:
+            continue
+        row[field] = _dump_gains(federated, local[model])
+        if personalized:
             row[f"personalized_{field}"] = _dump_gains(personalized, local[model])
     if client in comparison.own:
         row["best_alone_model"] = comparison.own[client].better_name

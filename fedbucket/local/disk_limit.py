@@ -8,7 +8,7 @@ from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.wording import size
 
-_COPIES_PER_UPDATE = 2  # each update is stored twice: in the parent's bucket, and as the client's release
+_COPIES_PER_UPDATE = 2  # each update is stored twice: in the parent's bucket, and in the client's private state
 _SIMULATION_LIMIT = 2**28  # the limit of a simulation, in bytes; its updates are discarded when it ends anyway
 
 
@@ -17,7 +17,8 @@ class DiskLimit:
 
     Args:
         clients: the run's clients, by id.
-        keep_bytes: the limit for updates and releases together. Each client's newest round is kept regardless.
+        keep_bytes: the limit for the updates and for the clients' copies of them (releases), taken together. Each
+            client's newest round is kept regardless.
     """
 
     def __init__(self, run: RunFolder, federation: str, clients: Mapping[str, ClientSettings], keep_bytes: int) -> None:

@@ -51,7 +51,9 @@ def measure_curves(federation: FederationFolder, run: RunFolder) -> Evaluation |
     first_class = 1 if len(model.classes) == 2 else 0
     predicted = np.concatenate(outputs)[:, first_class:].ravel()
     scored_classes = np.arange(first_class, len(model.classes))
-    is_event = (rows.values[model.table.target][:, None] == scored_classes).ravel()
+    labels = rows.values[model.table.target]
+    one_hot = labels[:, None] == scored_classes  # (rows, scored classes)
+    is_event = one_hot.ravel()
     if is_event.all() or not is_event.any():
         return None
     return Evaluation(

@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 
 _PARENT = "parent"  # the name of the parent bucket in events; a client's bucket has its client's id
 _PARALLEL_TICKETS = 8  # inboxes that are written concurrently: a disk syncs this many files as fast as one
-_MAX_THREADS = 4  # the limit on aggregation threads; one further thread must hash or write the output of all of them
+_MAX_THREADS = 4  # more aggregation threads would only wait for the single thread that hashes or writes their output
 _TIMER_SECONDS = 0.5  # the pause between sweeps while the run is idle
 
 
@@ -146,6 +146,7 @@ class LocalFederation:
     def _resume(self, init: bytes | None, newest: int) -> None:
         """Prepare to continue after model `newest`; raises DifferentContent if the settings or `init` have changed."""
         settings = self._settings
+        # The settings and model 0 exist already, so writing them again only checks that their content is the same.
         put(self._store, str(keys.Settings(settings.name)), settings.to_bytes())
         if init is not None:
             parent_rounds.start(self._store, settings, init)
@@ -281,7 +282,8 @@ class LocalFederation:
         This concerns only clients with a real ledger, whose state outlives a run. A client never uploads to a round
         that it has helped to unmask, so this run would wait for the update forever.
         """
-        if all(named.id != client for named in self._run.named_state):
+        has_real_ledger = any(settings.id == client for settings in self._run.named_state)
+        if not has_real_ledger:
             return
         name = self._settings.name
         state = self._run.state(client)
@@ -289,7 +291,10 @@ class LocalFederation:
         upload = str(keys.Answer(name, client, round_))
         receipt = str(keys.Receipt(name, round_, client))
         is_answered = exists(self._store, upload) or exists(self._store, receipt)
-        if is_answered or not exists(state, str(keys.Unmasked(name, round_))):
+        if is_answered:
+            return
+        has_helped_to_unmask = exists(state, str(keys.Unmasked(name, round_)))
+        if not has_helped_to_unmask:
             return
         # If this run asked the client to unmask, the client finished the round here, and there is no update to copy.
         if exists(self._store, str(keys.UnmaskRequest(name, client, round_))):
@@ -404,7 +409,7 @@ class LocalFederation:
 
 
 def create_ledgers(clients: Mapping[str, ClientSettings], state: Callable[[str], Store]) -> None:
-    """Create a privacy ledger for each client that has a budget. Each local run starts with empty ledgers.
+    """Create an empty privacy ledger for each client that has a budget and no ledger yet.
 
     Args:
         state: returns a client's private state.

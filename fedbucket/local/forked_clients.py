@@ -43,7 +43,7 @@ def can_fork(federation: FederationFolder) -> bool:
 
 @contextmanager
 def forking() -> Iterator[None]:
-    """Defer Ctrl-C while the caller starts forks, so that it knows all of them when it has to clean up.
+    """Defer Ctrl-C while the caller starts forks, so that no fork is missing from its list when it cleans up.
 
     The forks themselves never receive Ctrl-C. This process ends them instead.
     """
@@ -103,6 +103,11 @@ def _receive_objects(connection: Connection, sizes: Sequence[int]) -> list[bytes
     return contents
 
 
+def _answer_all(worker: Worker, jobs: Sequence[tuple[Any, ...]]) -> list[JobResult]:
+    worker.learner.kind.set_threads(1)
+    return [worker.attempt("answer", *arguments) for arguments in jobs]
+
+
 def _run_jobs(worker: Worker, run: MemoryRun, jobs: Sequence[tuple[Any, ...]], connection: Connection) -> None:
     """Run jobs in a fork, and send back their outcomes and all new objects."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the main process decides when this one ends
@@ -111,8 +116,8 @@ def _run_jobs(worker: Worker, run: MemoryRun, jobs: Sequence[tuple[Any, ...]], c
     run.created.clear()
     # GNU OpenMP keeps a thread pool per calling thread. A fork inherits the pool but not its threads, so a parallel
     # torch operation would wait for them forever. Run the jobs in a new thread, which gets a new pool.
-    with ThreadPoolExecutor(1, initializer=worker.learner.kind.set_threads, initargs=(1,)) as thread:
-        outcomes = thread.submit(lambda: [worker.attempt("answer", *arguments) for arguments in jobs]).result()
+    with ThreadPoolExecutor(max_workers=1) as thread:
+        outcomes = thread.submit(_answer_all, worker, jobs).result()
     # A client stores the same bytes object twice: in its private state, and as its update in the parent bucket. Send
     # each distinct object only once, and refer to it by its index in `contents`.
     contents: list[bytes] = []

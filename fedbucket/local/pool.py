@@ -122,7 +122,8 @@ class Pool(Executor):
             shutdown.join(_SHUTDOWN_SECONDS)
 
     def _create_executor(self) -> ProcessPoolExecutor:
-        # multiprocessing unblocks Ctrl-C when it starts its resource tracker. This context restores the signal mask.
+        # Creating the executor starts multiprocessing's resource tracker, which unblocks Ctrl-C as a side effect.
+        # Leaving this context restores the signal mask, so a caller that defers Ctrl-C still does so afterwards.
         with _starting_workers():
             return ProcessPoolExecutor(
                 self.size,

@@ -52,8 +52,9 @@ def require_identical_task_copies(tasks: Mapping[str, Path]) -> None:
     for client, path in tasks.items():
         if path not in copies:
             continue
-        first = first_client_by_code.setdefault(copies[path].code, client)
-        actual = copies[path].others
+        main_module = copies[path].code
+        first = first_client_by_code.setdefault(main_module, client)  # the first client with the same main module
+        actual = copies[path].others  # the supporting files, by name
         expected = copies[tasks[first]].others
         names = sorted(name for name in actual.keys() & expected.keys() if actual[name] != expected[name])
         if names:

@@ -15,7 +15,7 @@ _CLEAR = "\r\x1b[K"  # return to the start of the line, and erase it
 _DEFAULT_COLUMNS = 1000  # for a terminal that reports no size
 _MAX_METRICS = 2  # the line shows this many metrics if accuracy is not measured
 _MAX_DOTS = 20  # the line shows one dot per client, unless there are more clients than this
-_LOGGED_ROUNDS = 5  # without a terminal, this many rounds get a line
+_LOGGED_PARTS = 5  # without a terminal, the run is divided into this many equal parts, and each ends with a line
 
 
 def log_above_progress_line() -> None:
@@ -59,16 +59,20 @@ class Progress:
         head = f"round {round_ + 1}/{self._rounds}  "
         answered = f"{len(clients)}/{len(asked)} answered"
         tail = self._describe_state(round_, now)
-        self._draw(f"{head}{dots}{answered}{tail}", f"{head}{answered}{tail}", f"{head}{answered}")
+        full_line = f"{head}{dots}{answered}{tail}"
+        shorter_line = f"{head}{answered}{tail}"
+        shortest_line = f"{head}{answered}"
+        self._draw(full_line, shorter_line, shortest_line)
 
     def evaluated(self, round_: int, metrics: Metrics) -> None:
         """Record a closed round's metrics. Without a terminal, print a line after each fifth of the rounds."""
         self._metrics = metrics or self._metrics
-        part = _LOGGED_ROUNDS * (round_ + 1) // max(self._rounds, 1)
-        if not self._is_terminal and part > self._logged_part:
-            self._logged_part = part
-            state = self._describe_state(round_ + 1, time.monotonic())
-            self._write(f"round {round_ + 1}/{self._rounds}{state}\n")
+        rounds_done = round_ + 1
+        parts_done = _LOGGED_PARTS * rounds_done // max(self._rounds, 1)
+        if not self._is_terminal and parts_done > self._logged_part:
+            self._logged_part = parts_done
+            state = self._describe_state(rounds_done, time.monotonic())
+            self._write(f"round {rounds_done}/{self._rounds}{state}\n")
 
     def voided(self, round_: int) -> None:
         """Warn of a round that averaged nothing."""

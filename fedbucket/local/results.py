@@ -1,4 +1,4 @@
-"""Writes the results of a finished run: summary.json, model.safetensors and report.html."""
+"""Write the results of a finished run: summary.json, model.safetensors and report.html."""
 
 import logging
 import os
@@ -162,7 +162,7 @@ def _add_exact_evaluation(
         return
     if summary.by_client:
         # Count only the clients' held-out rows. The common test set is stored under the name "", and is skipped.
-        held_out = sum(scores.rows for client, scores in comparison.federated.items() if client)
+        held_out = sum(scores.rows for client, scores in comparison.federated.items() if client != "")
         summary.exact_rows = pool.call("count_training_rows") + held_out
     if summary.evaluation.get("withheld"):
         curves = measure_curves(federation, run)

@@ -30,7 +30,8 @@ def count_local_rows(federation: FederationFolder, run: RunFolder, round_: int) 
         split = read_split(source, settings.table)
         used = min(len(split.training), settings.declared(client.id).examples)
         counts.update(split.left_out._asdict())
-        counts.update(undeclared=len(split.training) - used, used=used, held_out=len(split.held_out))
+        beyond_declared_size = len(split.training) - used
+        counts.update(undeclared=beyond_declared_size, used=used, held_out=len(split.held_out))
     exact_counts = {category: estimate_from_sd(count, error=0.0) for category, count in counts.items()}
     absences = read_absences(run.parent, settings, plan=(), round_=round_)
     return describe_flow(settings, exact_counts, absences, is_local=True)

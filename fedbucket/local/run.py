@@ -125,7 +125,7 @@ def run_federation(
 
         extra_fields = _NO_TASK_FILE if tasks is not None else None
         summary = write_results(folder, run, pool, progress, extra_fields, announce, report=report)
-        _remove_working_files(run, settings)  # last, because the baselines use the embeddings
+        _remove_working_files(run, settings)  # last, because the baselines still read the cached embeddings
         return run, summary
 
 
@@ -188,6 +188,7 @@ def _print_launch_notes(
         elif not has_started:
             progress.note(notice.line)
 
+    # A folder other than the default one suggests that this is one of several runs on the same data.
     has_other_folder = run.path != Path("runs", settings.name).resolve()
     opens_scratch_ledgers = settings.uses_dp and not has_started and not is_charged
     if opens_scratch_ledgers and has_other_folder:

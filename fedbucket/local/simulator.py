@@ -44,12 +44,12 @@ class Simulator(Executor):
         self._learner = LocalSites(federation, run, tasks)
         self._worker = Worker(federation, run, self._learner)
         self._jobs: list[Job] = []
-        assumed_seconds = _MIN_FORK_SECONDS
+        assumed_seconds = _MIN_FORK_SECONDS  # until a job has been timed, assume that forking is worthwhile
         if federation.settings.uses_sums and not self._learner.kind.needs_torch:
             assumed_seconds = _FIRST_SUM_SECONDS
         # With secure aggregation, a long batch of training jobs alternates with a short batch of unmasking jobs. A
-        # batch's time is therefore predicted from the same batch of the previous round. The deque holds one round's
-        # timings, so that batch is its oldest entry.
+        # batch's time is therefore predicted from the same batch of the previous round. The deque holds exactly one
+        # round's timings, so its oldest entry always predicts the next batch.
         batches_per_round = 1 if federation.settings.secure_aggregation is None else 2
         self._seconds_per_client = deque([assumed_seconds] * batches_per_round, maxlen=batches_per_round)
         self._forked_batches = 0
@@ -147,6 +147,6 @@ def _split_by_client(jobs: Sequence[Job], parts: int) -> list[list[Job]]:
         _, arguments = job
         client = arguments[0]
         if client not in part_of:
-            part_of[client] = len(part_of) % parts
+            part_of[client] = len(part_of) % parts  # assign new clients round-robin
         jobs_by_part[part_of[client]].append(job)
     return jobs_by_part

@@ -172,14 +172,14 @@ def _plan_study(
     def has_started(study: Counting) -> bool:
         return (home / study.settings.name).exists()
 
-    first_method = plan_statistics_study(settings, epsilon, baseline, method=1)
-    suits_first_method = first_method.guarantee is not None and not per_site and not only_counts
-    if suits_first_method and has_started(first_method):
-        return first_method
+    oldest_variant = plan_statistics_study(settings, epsilon, baseline, method=1)
+    can_reuse_oldest = oldest_variant.guarantee is not None and not per_site and not only_counts
+    if can_reuse_oldest and has_started(oldest_variant):
+        return oldest_variant
     plan = partial(plan_statistics_study, settings, epsilon, baseline, per_site=per_site, only_counts=only_counts)
-    earlier_method = plan(separates_missing=False)
-    if has_started(earlier_method):
-        return earlier_method
+    previous_variant = plan(separates_missing=False)
+    if has_started(previous_variant):
+        return previous_variant
     return plan()
 
 
@@ -219,7 +219,7 @@ def _record_local_run(run: RunFolder, study: Counting, content: dict[str, Any], 
     from_bucket, _ = read_bucket(run.parent, study.settings.name)
     summary = parse_run_summary(from_bucket)
     summary.name = content["federation"]
-    summary.source = None
+    summary.source = None  # report it as a local run, although it was read like a deployed study's bucket
     if summary.statistics is not None:
         summary.statistics = content
     summary.privacy.ledgers = "scratch" if content["scratch_ledgers"] else "named"
@@ -259,6 +259,7 @@ def _build_content(parent: Store, study: Counting, table: Table) -> dict[str, An
         columns[name] = column | table.columns[name].model_dump(mode="json", exclude=hidden)
 
     guarantee = study.guarantee
+    # The result omits the learned ranges and levels, so its privacy statement need not warn of them.
     public_table = table.model_copy(update={"learned": ()})
     statement = privacy_statement(study.settings.model_copy(update={"table": public_table}))
     return figures | {

@@ -78,7 +78,7 @@ def is_near_constant(summary: Mapping[str, Any]) -> bool:
     gains = fields.gains.get("constant", {})
     for name in federated_values:
         lowest_gain = gains.get(name, {}).get("low")  # the lower end of the gain's confidence interval
-        is_significant = lowest_gain is None or lowest_gain > 0
+        is_significant = lowest_gain is None or lowest_gain > 0  # without an interval, only the gain's size counts
         if is_significant and _is_better(name, fmean(federated_values[name]), fmean(constant_values[name])):
             return False
     return True

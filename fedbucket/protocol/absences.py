@@ -40,8 +40,11 @@ def purpose_of(plan: Sequence[SumRound], round_: int) -> Purpose:
     """
     if any(planned.kind == FIT for planned in plan):
         determines_result = plan[round_].kind in (FIT, PAIRS)  # PAIRS rounds fit interactions
+    elif plan:
+        last_round = len(plan) - 1
+        determines_result = round_ >= last_round
     else:
-        determines_result = round_ >= len(plan) - 1
+        determines_result = True
     return "fitting" if determines_result else "other"
 
 

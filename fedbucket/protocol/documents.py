@@ -49,7 +49,7 @@ class Document(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False)
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
-        """Restore a document from an estimator that a user has saved. Fields added since then get their defaults."""
+        """Unpickle a document, such as in a saved estimator. Fields added since it was saved get their defaults."""
         super().__setstate__(state)
         for name, field in type(self).model_fields.items():
             if name not in vars(self) and not field.is_required():

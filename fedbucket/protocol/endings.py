@@ -110,7 +110,7 @@ class RunOutcome:
         return " ".join(sentences) or None
 
     def _describe_model_problems(self) -> Iterator[str]:
-        """Yield the problems of the last model. If no update was averaged, report only a study that did not start."""
+        """Yield the problems of the last model. A study that averaged no update has no model to check."""
         if not self.rounds:
             yield "The study did not start, so there is no model and no budget was spent."
         if not self.learned:

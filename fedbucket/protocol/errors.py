@@ -61,7 +61,7 @@ class FedbucketError(Exception):
 
 
 def _restore_error(error_type: type[FedbucketError], args: tuple[object, ...]) -> FedbucketError:
-    return error_type.__new__(error_type, *args)
+    return error_type.__new__(error_type, *args)  # sets `args` without calling the subclass's constructor
 
 
 class SettingsError(FedbucketError):

@@ -177,7 +177,7 @@ class ProbeResponder:
         """
         try:
             if exists(self.home, keys.probe("", name)):  # "": at the bucket's top level
-                with suppress(AlreadyExists):
+                with suppress(AlreadyExists):  # another call has created the marker
                     marker_key = keys.probe("", f"{name}-{trigger}-begun")
                     self.home.create(marker_key, b"")
                     permission_probe_name = f"{name}-{trigger}-right"

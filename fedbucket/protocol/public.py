@@ -53,7 +53,9 @@ def list_federations(store: Store) -> list[str]:
 
 def starting_clients(store: Store, settings: FederationSettings) -> list[str]:
     """Return the clients with which the run started, sorted. In a consortium, only clients that approved it count."""
-    if not settings.in_consortium or settings.secure_aggregation is not None:
+    if not settings.in_consortium:
+        return settings.roster
+    if settings.secure_aggregation is not None:
         # A study with secure aggregation starts only if its whole roster has approved it.
         return settings.roster
     opening = read_opening(store, settings.name)

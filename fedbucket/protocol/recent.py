@@ -29,12 +29,13 @@ def find_newest_model_from(store: Store, federation: str, round_: int) -> int | 
     if not models:
         return newest_model(store, federation)
     newest = max(models)
-    if newest % 10 != 9:  # not the last of the ten rounds, so the listing would have included a newer model
+    is_last_of_ten = newest % 10 == 9
+    if not is_last_of_ten:  # the listing would have included a newer model
         return newest
-    models = list_models_near(store, federation, newest + 1)
-    if newest + 10 in models:  # the next ten models exist too: one full listing is cheaper than many short ones
+    next_ten = list_models_near(store, federation, newest + 1)
+    if newest + 10 in next_ten:  # even more models may follow: one full listing is cheaper than many short ones
         return newest_model(store, federation)
-    return max(models, default=newest)
+    return max(next_ten, default=newest)
 
 
 class ModelFinder:

@@ -217,6 +217,7 @@ class Shares(Document):
         pairs: for each absent client, the share of the secret that the member has in common with that client.
     """
 
+    # These are not digests. A share only has the format of one: 32 bytes, as 64 hexadecimal digits.
     own: Sha256
     pairs: dict[Identifier, Sha256]
 

@@ -41,7 +41,7 @@ def list_missing_tools() -> dict[str, str]:
         if shutil.which("node") is None or shutil.which("npm") is None:
             missing["Node.js with npm (this command is Debian's)"] = "sudo apt-get install nodejs npm"
         missing["Azurite, the Azure Storage emulator"] = format_azurite_command()
-    if find_spec("azure_functions_runtime") is None:  # it declares Python 3.13, but runs on 3.11
+    if find_spec("azure_functions_runtime") is None:  # its metadata requires Python 3.13, but it runs on 3.11
         pip = [sys.executable, "-m", "pip", "install", "--no-deps", "--ignore-requires-python", *RUNTIME_PINS]
         missing["The Azure Functions runtime"] = shlex.join(pip)
     return missing

@@ -26,7 +26,7 @@ from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.tables.blocks.scratch import delete_abandoned, scratch_root
 
 _QUEUE = "objects"
-_TIMER_SECONDS = 5.0  # the time between two sweeps; a real cloud uses minutes, because each sweep costs money
+_TIMER_SECONDS = 5.0  # the time between two timer calls; a real cloud uses minutes, because each call costs money
 _POLL_SECONDS = "1"  # the polling interval of a client on its own hardware
 _ONE_THREAD = {"OMP_NUM_THREADS": "1"}  # as in a local run, so that torch adds its sums in the same order
 _PARENT_INSTANCES = 2  # two instances of the emulated Google function, so that they race as in the real cloud
@@ -67,8 +67,8 @@ class Functions:
         """Run all functions within the context. The clients accept only the `published` settings."""
         with ExitStack() as running:
             with ThreadPoolExecutor(os.cpu_count()) as pool:
-                starts = pool.map(lambda start: start(running), self._list_starters(published))
-                list(starts)  # waits for all parties, and raises the first error
+                results = pool.map(lambda start_party: start_party(running), self._list_starters(published))
+                list(results)  # waits for all parties, and raises the first error
             yield
 
     def _list_starters(self, published: FederationSettings) -> Iterator[Callable[[ExitStack], None]]:
@@ -157,7 +157,7 @@ def _lease_scratch(running: ExitStack) -> dict[str, str]:
     The folder holds the party's copies of its data, and gunicorn's socket.
     """
     folder = running.enter_context(private_scratch())
-    # A killed client may leave copies outside this folder, in the folder that its `scratch` setting names.
+    # A client's `scratch` setting can name another folder. Also delete the copies that a killed client leaves there.
     running.callback(delete_abandoned, scratch_root(folder))
     return dict.fromkeys(("TMPDIR", "FEDBUCKET_SCRATCH", "XDG_RUNTIME_DIR"), str(folder))
 

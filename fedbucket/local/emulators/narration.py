@@ -15,7 +15,7 @@ from fedbucket.protocol.stores import Store
 from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.wording import join_first_few
 
-_REJECTION = ": rejected, "  # marks a log line about a rejected upload. Such lines are skipped: the receipt is shown
+_REJECTION = ": rejected, "  # marks a log line about a rejected upload, which `Narrator` already reports
 _MAX_NAMED_SITES = 6
 
 
@@ -54,10 +54,14 @@ class Narrator:
     def _describe_step(self, key: keys.Key) -> str | None:
         """Describe a round's new object, or return None. Only the first ticket and first unmask request get a line."""
         match key:
-            case keys.Ticket() if self._increment("ticket", key.round) == 1:
+            case keys.Ticket():
+                if self._increment("ticket", key.round) > 1:
+                    return None
                 clients = participants(self._parent, self._settings, key.round)
                 return f"sites triggered: {join_first_few(clients, _MAX_NAMED_SITES)}"
-            case keys.UnmaskRequest() if self._increment("request", key.round) == 1:
+            case keys.UnmaskRequest():
+                if self._increment("request", key.round) > 1:
+                    return None
                 return "sites asked to unmask the sum"
             case keys.Answer():
                 return self._describe_ignored(key)

@@ -19,7 +19,7 @@ Cloud = Literal["gcp", "azure"]
 Place = Literal["gcp", "azure", "own hardware"]
 _URL_PREFIXES = {"gcp": f"{GOOGLE.name}://", "azure": f"{AZURE.name}://{ACCOUNT}/", "own hardware": "s3://"}
 KEY = "FEDBUCKET_KEY"  # the variable with a client's private key for secure aggregation
-# A function's time limit, in seconds. It is short, because the sweep waits this long to redo a killed function's work.
+# A function's time limit, in seconds. It is short, because a killed function's work is only redone after this time.
 TIME_LIMIT = 60
 
 

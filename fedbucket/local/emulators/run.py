@@ -79,8 +79,8 @@ def run_emulated(
         extra_fields = {
             "emulated": {"parent": parent, "clients": placement.places},
             "last_upload_to_model_seconds": results.seconds_to_model(watch.created, folder.settings.name),
-            **_compare_with_local(folder, run, model, progress),
         }
+        extra_fields |= _compare_with_local(folder, run, model, progress)
         with Pool(published, run) as pool:
             results.write_rounds(published, run, pool, started)
             return run, write_results(published, run, pool, progress, extra_fields)

@@ -63,11 +63,12 @@ def claim_folder(run: EmulatedRun, keep_earlier: bool) -> Iterator[Path | None]:
     run.path.mkdir(parents=True, exist_ok=True)
     with lock_run(run):
         earlier = _move_aside(run, existing)
-        if not keep_earlier or not (earlier / "buckets").exists():
+        is_kept = keep_earlier and (earlier / "buckets").exists()
+        if not is_kept:
             shutil.rmtree(earlier)
         (run.path / _MARK).touch()
         run.logs.mkdir()
-        yield earlier if earlier.exists() else None
+        yield earlier if is_kept else None
 
 
 def _move_aside(run: EmulatedRun, paths: list[Path]) -> Path:

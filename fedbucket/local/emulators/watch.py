@@ -39,7 +39,7 @@ class BucketRecorder:
             self._show(keys.parse(event.key))
             self._changed.notify_all()
 
-    saw = record_event  # the released name
+    saw = record_event  # the former name, kept for compatibility
 
     def wait_for(self, key: str, patience: float) -> bool:
         """Wait until `key` was created; return False if no object is created for `patience` seconds."""

@@ -19,7 +19,7 @@ def count_rounds_with_quorum(settings: FederationSettings, limits: Iterable[int 
     quorum = settings.round.quorum
     longest_first = sorted((min(limit or total, total) for limit in limits), reverse=True)
     if len(longest_first) >= quorum:
-        return longest_first[quorum - 1]
+        return min(longest_first[:quorum])  # the longest approvals form the quorum, which lasts until one of them ends
     return 0
 
 

@@ -78,7 +78,8 @@ class HeartbeatSender:
         try:
             newest_age = _send_if_due(store, keys.heartbeats(consortium, client), now)
             self._last_sent[consortium] = now - newest_age
-        except (StoreError, OSError) as error:  # expected before a member's admission; the sweep reports the cause
+        except (StoreError, OSError) as error:
+            # A member cannot write until it is admitted, so failures can be normal. The sweep reports their cause.
             # Pause heartbeats during an outage, because retrying each one would use up a minute of the sweep's time.
             if isinstance(error, StoreUnavailable):
                 # Backdate the last heartbeat, so that the next one is due after `_PAUSE_AFTER_OUTAGE`.
@@ -106,7 +107,9 @@ def list_old_heartbeats(store: Store, consortium: str) -> list[ObjectInfo]:
     Without any heartbeat, a silent party would be mistaken for one that runs version 0.2.0, which sends no heartbeats.
     """
     by_party: defaultdict[str, list[ObjectInfo]] = defaultdict(list)
-    for info in (*store.list(keys.heartbeats(consortium, client=None)), *store.list(f"{consortium}/updates/")):
+    parent_heartbeats = list(store.list(keys.heartbeats(consortium, client=None)))
+    member_uploads = list(store.list(f"{consortium}/updates/"))
+    for info in parent_heartbeats + member_uploads:
         if keys.is_heartbeat(info.key):
             folder, _, _ = info.key.rpartition("/")
             by_party[folder].append(info)

@@ -69,7 +69,8 @@ def read_liveness(store: Store, settings: FederationSettings, required_version: 
 def list_unseen_left_out(store: Store, settings: FederationSettings) -> list[MemberEntry]:
     """Return the consortium's members that are not on the study's roster, and whose version is unknown.
 
-    They matter because version 0.2.0 can approve no study once its consortium has a study that it cannot read.
+    They may run version 0.2.0. If that version cannot read one of its consortium's studies, it fails to approve any of
+    the others too.
     """
     consortium = keys.consortium_of(settings.name) or ""
     member_list = read_members(store, consortium)

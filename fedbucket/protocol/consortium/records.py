@@ -161,7 +161,8 @@ def list_studies(store: Store, consortium: str) -> list[str]:
 
 def proposal_key(federation: str) -> str:
     """Return the key of a study's proposal."""
-    return str(keys.Proposal(*federation.split(".")))
+    consortium, study = federation.split(".")
+    return str(keys.Proposal(consortium, study))
 
 
 def list_member_lists(store: Store, consortium: str) -> list[keys.Members]:

@@ -46,7 +46,7 @@ def _compile_pattern(pattern: str) -> re.Pattern[str]:
 def _field_expression(name: str, format_spec: str | None) -> str:
     if format_spec:  # a number: "06d" has six digits
         digits = int(format_spec.removesuffix("d"))
-        return f"[0-9]{{{digits}}}"
+        return "[0-9]" * digits
     if name == "withdrawn":  # this Boolean field is written as the file's suffix
         return _ANSWER_SUFFIX
     return _FIELD_PATTERNS[name]

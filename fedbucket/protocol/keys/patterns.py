@@ -5,11 +5,12 @@ from functools import cache
 from string import Formatter
 from typing import Any, ClassVar
 
-IDENTIFIER = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
+IDENTIFIER = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"  # at most 63 characters, without a hyphen at either end
 # "ledger" is reserved, so that a ledger's entry cannot be mistaken for a federation's object.
 FEDERATION = rf"(?!ledger(?:[/.]|\Z)){IDENTIFIER}"
 FEDERATION_OR_STUDY = rf"{FEDERATION}(?:\.{IDENTIFIER})?"
-# A ledger is named after its data set or, for secure aggregation without DP, its federation (`masking_ledger_name`).
+# The name of a privacy ledger. It is usually DATASET. For secure aggregation without DP, it is FEDERATION.masks or
+# CONSORTIUM.STUDY.masks (see `masking_ledger_name`).
 ACCOUNT = rf"{IDENTIFIER}(?:(?:\.{IDENTIFIER})?\.masks)?"
 MAX_ROUND = 999_999
 MAX_NUMBER = 9999  # the highest number of an attempt or a checkpoint

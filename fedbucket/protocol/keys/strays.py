@@ -7,7 +7,7 @@ from fedbucket.protocol.keys.parsing import parse
 from fedbucket.protocol.keys.patterns import FEDERATION
 from fedbucket.protocol.keys.probes import PROBES
 
-_UPLOAD = re.compile(rf"{FEDERATION}/updates/.*[^/]", re.ASCII | re.DOTALL)  # a final slash marks an empty folder
+_UPLOAD = re.compile(rf"{FEDERATION}/updates/.*[^/]", re.ASCII | re.DOTALL)  # excludes folder markers, ending in "/"
 
 
 def is_unknown_upload(name: str) -> bool:

@@ -67,7 +67,8 @@ class Binding:
             value: the share or the secret, as 32 bytes.
         """
         digest = _commitment_prefix(self, dealer).copy()
-        digest.update(_COMMITMENT_HEADER.pack(_SECRET_AND_PLACE_BYTES, secret, place, len(value)) + value)
+        header = _COMMITMENT_HEADER.pack(_SECRET_AND_PLACE_BYTES, secret, place, len(value))
+        digest.update(header + value)
         return digest.digest()
 
     @property

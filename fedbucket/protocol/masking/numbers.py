@@ -128,7 +128,8 @@ def sum_fixed_point(settings: FederationSettings, planned: SumRound) -> FixedPoi
     if not settings.uses_dp:
         declared_rows = sum(entry.examples for entry in settings.client)
         sum_exponent = _exponent_above(_NOISELESS_ROW_BOUND * declared_rows)
-        return FixedPoint("U64", max(_NOISELESS_EXPONENT, sum_exponent - _MAX_SUM_BITS))
+        finest_without_overflow = sum_exponent - _MAX_SUM_BITS
+        return FixedPoint("U64", max(_NOISELESS_EXPONENT, finest_without_overflow))
     return FixedPoint("U64", _coarsest_exponent(client_noise_sd(settings, planned)))
 
 
@@ -151,7 +152,7 @@ def max_sum_round_norm(settings: FederationSettings, planned: SumRound, num_exam
     sd = client_noise_sd(settings, planned)
     signal = max_noiseless_sum_norm(sum(num_examples))
     noise = _bound_noise_norm(sd, num_clients, planned.size)
-    largest_step = math.ldexp(sd, -_LOG2_STEPS_PER_SD)
+    largest_step = sd / 2**_LOG2_STEPS_PER_SD
     rounding = num_clients * largest_step * math.sqrt(planned.size)
     return _MAX_NOISE_PADDING * (signal + noise + rounding)
 
@@ -257,9 +258,11 @@ def masked_tensors(
     # The uploading client has clients + 1 secrets: number 0 for its own mask, and j for its pair mask with client j.
     # "commit" holds a hash of each secret and of every client's share of it. "sealed" holds one row of encrypted shares
     # for each client.
+    secrets = clients + 1
+    hashes_per_secret = 1 + clients
     expected = {
         "masked": (word_dtype, (num_words,)),
-        "commit": ("U8", (clients + 1, clients + 1, HASH_BYTES)),
-        "sealed": ("U8", (clients, SHARE_BYTES * (clients + 1) + SEAL_BYTES)),
+        "commit": ("U8", (secrets, hashes_per_secret, HASH_BYTES)),
+        "sealed": ("U8", (clients, SHARE_BYTES * secrets + SEAL_BYTES)),
     }
     return {name: Tensor(name, dtype, shape, begin=0, end=0) for name, (dtype, shape) in expected.items()}

@@ -38,7 +38,8 @@ def weights_at_zero(places: tuple[int, ...]) -> tuple[int, ...]:
             if other != place:
                 numerator = numerator * other % PRIME
                 denominator = denominator * (other - place) % PRIME
-        weights.append(numerator * pow(denominator, -1, PRIME) % PRIME)
+        inverse_denominator = pow(denominator, -1, PRIME)
+        weights.append(numerator * inverse_denominator % PRIME)
     return tuple(weights)
 
 

@@ -59,7 +59,8 @@ def gaussian_epsilon(mu: float, delta: float) -> float:
         return 0.0
     # The search ends at ε = μ²/2 + μ·tail, which is enough: there, δ(ε) ≤ Φ(μ/2 − ε/μ) = Φ(−tail) ≤ e^(−tail²/2) = δ.
     tail = math.sqrt(-2 * log_delta)
-    return _bisect(lambda epsilon: _log_delta(mu, epsilon) > log_delta, 0.0, mu * mu / 2 + mu * tail)
+    sufficient_epsilon = mu * mu / 2 + mu * tail
+    return _bisect(lambda epsilon: _log_delta(mu, epsilon) > log_delta, lower=0.0, upper=sufficient_epsilon)
 
 
 @lru_cache(maxsize=256)
@@ -122,7 +123,7 @@ def _log_normal_cdf(value: float) -> float:
     # The asymptotic series of Abramowitz and Stegun, 26.2.12, with the normal density φ:
     # Φ(x) ≈ φ(x)/|x| · (1 − 1/x² + 3/x⁴ − 15/x⁶ + 105/x⁸).
     square = value * value
-    series = (((105 / square - 15) / square + 3) / square - 1) / square
+    series = (((105 / square - 15) / square + 3) / square - 1) / square  # the terms after the 1, by Horner's rule
     return -square / 2 - math.log(-value) - math.log(2 * math.pi) / 2 + math.log1p(series)
 
 

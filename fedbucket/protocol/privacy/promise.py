@@ -45,7 +45,7 @@ def epsilon_if_masks_fail(settings: FederationSettings) -> float | None:
 
     mu = gaussian_mu(guarantee.epsilon, guarantee.delta)
     if settings.uses_sums:
-        # These rounds have different z. Dividing each by √h still multiplies the total μ = √(Σ 1/z²) by √h.
+        # The rounds of such a study differ in z. Dividing each z by √h multiplies the total μ = √(Σ 1/z²) by √h.
         return gaussian_epsilon(math.sqrt(count_honest_clients(settings)) * mu, guarantee.delta)
 
     metric_multiplier = settings.metrics.noise_multiplier
@@ -74,8 +74,8 @@ def can_cost_both_totals(settings: FederationSettings) -> bool:
     is_evaluated = table.holds_out_rows and not table.entry.is_report  # a report publishes figures, not a model
     if not is_evaluated:
         return False
-    counts_left_out_rows = table.method > 1
-    return counts_left_out_rows or table.divides_identical_rows
+    counts_unusable_rows = table.method > 1
+    return counts_unusable_rows or table.divides_identical_rows
 
 
 def epsilon_of_both_totals(guarantee: Guarantee) -> float:

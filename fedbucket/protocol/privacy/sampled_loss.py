@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 SAFETY_FACTOR = 1 + 1e-9  # safety factor on the noise, so that rounding never takes ε above the target
 _INTERVALS = (1e-3, 3e-4, 1e-4)  # discretisations of the privacy loss; the last is dp-accounting's default
-# An interval of this fraction of the standard deviation of a step's loss overstates ε by 0.01 %. The excess grows with
-# the square of the interval.
+# The desired interval, in standard deviations of one step's privacy loss. At this value, ε is overstated by 0.01 %. The
+# excess grows with the square of the interval.
 _SHARE_OF_LOSS = 0.028
 _TOLERANCE = 1.001  # relative precision of a sampled step's z; about 0.2 % of ε
 # A step has room for a fixed number of examples (`client.privacy.secret_slots`). This bounds the probability that its
@@ -74,8 +74,9 @@ def calibrate_sampled(epsilon: float, delta: float, sampling_probability: float,
         sampled = ((sampling_probability, multiplier, steps),)
         return pld_epsilon(0.0, sampled, delta, interval) <= epsilon  # μ = 0: there are no unsampled releases
 
-    guess = _find_smallest_multiplier(partial(is_enough, interval=_INTERVALS[0]), guess, _COARSE_STRIDE)
-    multiplier = _find_smallest_multiplier(is_enough, guess, _TOLERANCE)
+    is_enough_on_coarse_grid = partial(is_enough, interval=max(_INTERVALS))
+    coarse_multiplier = _find_smallest_multiplier(is_enough_on_coarse_grid, guess, stride=_COARSE_STRIDE)
+    multiplier = _find_smallest_multiplier(is_enough, coarse_multiplier, stride=_TOLERANCE)
     if multiplier == _LARGEST_MULTIPLIER:
         raise ValueError(f"epsilon: expected a value that the accountant can reach in {steps} steps, got {epsilon!r}")
     return multiplier
@@ -145,7 +146,7 @@ def _accurate_interval(mu: float, sampled: tuple[tuple[float, float, int], ...])
     """Return an interval that is small beside the privacy loss of every step, and of the Gaussian releases."""
     loss_sds = [_step_loss_sd(rate, multiplier) for rate, multiplier, _ in sampled]
     if mu:
-        loss_sds.append(mu)
+        loss_sds.append(mu)  # the privacy loss of μ-GDP has the standard deviation μ
     return _SHARE_OF_LOSS * min(loss_sds)
 
 
@@ -158,7 +159,7 @@ def _choose_interval(mu: float, sampled: tuple[tuple[float, float, int], ...]) -
     for interval in _INTERVALS:
         if interval <= accurate_interval:
             return interval
-    return _INTERVALS[-1]
+    return min(_INTERVALS)
 
 
 @lru_cache(maxsize=4096)  # a call takes up to a second, and all clients repeat the same calls in each round

@@ -46,10 +46,9 @@ def one_step_sensitivity(learning_rate: float, clip_norm: float, declared_exampl
     It holds for any model, because each example's gradient is computed separately and clipped. n is the declared number
     of examples: a public constant, which reveals nothing about who is in the data.
     """
-    rate = require_positive("learning_rate", learning_rate) / require_positive_integer(
-        "declared_examples", declared_examples
-    )
-    return rate * example_sensitivity(clip_norm, adjacency)
+    learning_rate = require_positive("learning_rate", learning_rate)
+    declared_examples = require_positive_integer("declared_examples", declared_examples)
+    return learning_rate / declared_examples * example_sensitivity(clip_norm, adjacency)
 
 
 def output_perturbation_sensitivity(
@@ -81,9 +80,8 @@ def output_perturbation_sensitivity(
     """
     if require_positive("learning_rate", learning_rate) > 2 / require_positive("smoothness", smoothness):
         raise ValueError(f"learning_rate: expected at most 2/smoothness = {2 / smoothness:g}, got {learning_rate!r}")
-    per_step = one_step_sensitivity(
-        learning_rate, require_positive("lipschitz", lipschitz), declared_examples, adjacency
-    )
+    gradient_bound = require_positive("lipschitz", lipschitz)
+    per_step = one_step_sensitivity(learning_rate, gradient_bound, declared_examples, adjacency)
     return require_positive_integer("steps", steps) * per_step
 
 

@@ -134,6 +134,7 @@ def _describe_moved_rows(table: Table, guarantee: Guarantee) -> tuple[str, str]:
     if table.holdout == "secret" and table.person is None and table.encoder is None:
         subject = "Rows corrected during the study, and a row that is erased while identical rows arrive or the reverse"
         return subject, f"{cost}; other added and erased rows, and late outcomes, are covered"
+    # Name the values that decide whether a row is held out.
     if table.person:
         cells = "Identifiers"
     elif table.version == 1:  # version 1 of [table] holds out a row by a hash of its cells

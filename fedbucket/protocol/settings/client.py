@@ -186,7 +186,8 @@ class ClientSettings(Document):
             raise ValueError(f"tables.{DEFAULT_TABLE}: that name is reserved for the table in `data`: choose another")
         tables = self.list_tables()
         for name, table in self.tables.items():
-            if table.budget not in (None, tables[name].budget):
+            ledger_budget = tables[name].budget
+            if table.budget is not None and table.budget != ledger_budget:
                 raise ValueError(
                     f"tables.{name}.budget: its ledger {tables[name].dataset!r} is shared with another table, which "
                     "determines the budget. Remove this budget or, if the table's persons are in no other table, set "
@@ -208,12 +209,12 @@ class ClientSettings(Document):
 
     def list_tables(self) -> dict[str, NamedTable]:
         """Return all tables by name, the default one first, each with the name and the budget of its ledger."""
-        default = NamedTable(
+        top_level = NamedTable(
             data=self.data, person=self.person, dataset=self.dataset, budget=self.budget, file=self.file
         )
-        tables = {DEFAULT_TABLE: default} | self.tables
         # After `with_table`, the top-level fields hold the selected table, and `self.tables` holds the real default.
-        default = tables[DEFAULT_TABLE]
+        default = self.tables.get(DEFAULT_TABLE, top_level)
+        tables = {DEFAULT_TABLE: default} | self.tables
 
         # A ledger has the budget of the first table that states one. The default ledger has the default table's.
         budgets = {default.dataset: default.budget}

@@ -64,7 +64,7 @@ class MetricsSettings(Document):
     """Which of their metrics of each global model the clients share."""
 
     share: Literal["none", "noised", "open"] = "none"
-    """Nothing; the noised accuracy, charged to the same ledger; or all metrics openly, outside any guarantee."""
+    """With "noised", the accuracy is noised and charged to the ledger. With "open", all metrics are sent without DP."""
     noise_multiplier: Positive | None = None
     """With "noised": the sd of the noise on the number of correct answers in each round."""
 
@@ -215,7 +215,7 @@ class FederationSettings(Message):
 
     @property
     def asked(self) -> int:
-        """The released name of `clients_per_round`."""
+        """The former name of `clients_per_round`, kept for compatibility."""
         return self.clients_per_round
 
     def entry(self, client: str) -> ClientEntry | None:
@@ -247,7 +247,8 @@ class FederationSettings(Message):
         guarantee = self.guarantee
         if guarantee is None or self.uses_sums:
             return True
-        return (guarantee.unit, guarantee.adjacency) != ("example", "add-or-remove")
+        would_double_sensitivity = guarantee.unit == "example" and guarantee.adjacency == "add-or-remove"
+        return not would_double_sensitivity
 
     @classmethod
     def from_bytes(cls, data: bytes, source: str) -> Self:
@@ -291,5 +292,6 @@ def with_default_learning_rate(content: Mapping[str, Any]) -> Mapping[str, Any]:
     uses_sums = isinstance(table, dict) and table.get("model") in SUM_MODELS
     is_rate_optional = uses_sums or content.get("trainer") == EXTERNAL
     if isinstance(train, dict) and is_rate_optional:
-        return {**content, "train": {"learning_rate": DEFAULT_LEARNING_RATE} | train}
+        defaults = {"learning_rate": DEFAULT_LEARNING_RATE}
+        return {**content, "train": defaults | train}
     return content

@@ -66,7 +66,8 @@ def line_of(text: str, path: Path) -> int | None:
             brackets, name = header.groups()
             section = tuple(name.split("."))
             if brackets == "[[":  # an entry of a list, such as [[client]]
-                section += (section_counts[name],)
+                index = section_counts[name]
+                section = (*section, index)
             section_counts[name] += 1
             if section in targets:
                 section_line = number
@@ -90,15 +91,15 @@ def _suggest_name(schema: Mapping[str, Any], path: Path) -> str | None:
     valid_names = set(_list_valid_names(schema, section_path))
     if name in valid_names:  # from another variant of the section: [privacy] has different settings per mechanism
         return f'"{name}" belongs to a different choice in [{path[0]}]'
-    if section_path and name in _list_valid_names(schema, path=()):
+    top_level_names = _list_valid_names(schema, path=())
+    if section_path and name in top_level_names:
         return f'"{name}" belongs at the top of the file, above the first section'
     similar_names = get_close_matches(name, valid_names, n=1)
     if similar_names:
         return f'did you mean "{similar_names[0]}"?'
-    # The path () is the top level of the file.
-    sections = [section for section in _list_valid_names(schema, ()) if name in _list_valid_names(schema, (section,))]
-    if sections:
-        return f'did you mean "{name}" in [{sections[0]}]?'
+    for section in top_level_names:
+        if name in _list_valid_names(schema, path=(section,)):
+            return f'did you mean "{name}" in [{section}]?'
     return None
 
 

@@ -338,7 +338,8 @@ Privacy = Annotated[NoPrivacy | OrnsteinUhlenbeckPrivacy | DpSgdPrivacy, Field(d
 
 
 def _collect_titles() -> dict[str, str]:
-    union, _ = get_args(Privacy)
+    """Map the name in each DP class's `mechanism: Literal[NAME]` annotation to that class's title."""
+    union, _discriminator = get_args(Privacy)
     titles = {}
     for settings_class in get_args(union):
         if issubclass(settings_class, Guarantee):

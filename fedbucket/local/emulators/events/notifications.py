@@ -48,7 +48,7 @@ def object_finalized(resource: Mapping[str, Any]) -> Notification:
         "objectGeneration": resource["generation"],
         "eventTime": resource["timeCreated"],
     }
-    message_id = str(uuid.uuid4().int)[:16]
+    message_id = str(uuid.uuid4().int)[:16]  # 16 random digits
     published = _format_now()
     message = {
         "attributes": attributes,

@@ -37,7 +37,7 @@ class Message:
         self.__dict__.update(fields)
 
     def WhichOneof(self, _group: str) -> str | None:
-        """Imitate protobuf: return the name of the field that holds the value. `name` is never that field."""
+        """Imitate protobuf: return which alternative of a `oneof` is set. That is the first field other than `name`."""
         return next((field for field in vars(self) if field != "name"), None)
 
 
@@ -147,7 +147,7 @@ def _check_bundle(app: App, settings: Mapping[str, Any]) -> None:
 
 def _expand_settings(text: str) -> str:
     """Expand each %NAME% in a binding to the app setting of that name."""
-    return re.sub("%(.+?)%", lambda name: os.environ.get(name[1], ""), text)
+    return re.sub("%(.+?)%", lambda match: os.environ.get(match[1], ""), text)
 
 
 # Arguments of functions
@@ -238,7 +238,8 @@ class WorkerLog(logging.StreamHandler[Any]):
 def main() -> None:
     logging.basicConfig(level=logging.INFO, handlers=[WorkerLog()], format="%(message)s")
     packages = Path(".python_packages/lib/site-packages").resolve()  # where Azure unpacks an app's requirements
-    sys.path[:0] = [str(Path.cwd()), str(packages)]
+    sys.path.insert(0, str(packages))
+    sys.path.insert(0, str(Path.cwd()))
     if Path("host.json").exists():
         settings = json.loads(Path("host.json").read_text())
     else:

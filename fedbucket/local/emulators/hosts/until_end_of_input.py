@@ -13,7 +13,8 @@ from threading import Thread
 
 
 def _end_with_input() -> None:
-    while os.read(0, 1024):  # not sys.stdin, whose lock a fork would inherit in the locked state
+    # Read file descriptor 0 directly. Reading sys.stdin holds a lock, which would stay locked in a forked child.
+    while os.read(0, 1024):
         pass
     os.killpg(os.getpid(), signal.SIGKILL)  # this process leads its group, so its id is also the group's id
 

@@ -87,7 +87,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
 
     def do_PUT(self) -> None:
         is_metadata_update = OBJECT.fullmatch(urlsplit(self.path).path) is not None
-        if is_metadata_update:
+        if is_metadata_update:  # served like a PATCH of the object's metadata
             self._serve_under_lock(super().do_PATCH)
         else:
             self._serve_under_lock(super().do_PUT)
@@ -209,7 +209,8 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
             headers = {"Range": f"bytes=0-{received - 1}"} if received else {}
             self._respond(_RESUME_INCOMPLETE, {}, headers)  # {}: the JSON body
             return
-        if completes_upload(content_range, received, end - received):
+        new_bytes = end - received
+        if completes_upload(content_range, received, new_bytes):
             error_status = self._check_upload_end(session, end)
             if error_status:
                 self._refuse(error_status)
@@ -225,7 +226,8 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         target, announced_length = self.sessions[session]
         if announced_length not in (None, str(length)):
             return HTTPStatus.BAD_REQUEST
-        if self._check_preconditions(target):
+        error_status = self._check_preconditions(target)
+        if error_status:
             return HTTPStatus.PRECONDITION_FAILED
         return None
 
@@ -270,7 +272,8 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
 
         for field in ("Generation", "Metageneration"):
             current = resource.get(field.lower(), "0")  # 0 stands for an object that does not exist
-            if query.get(f"if{field}Match", current) != current:
+            required = query.get(f"if{field}Match")
+            if required is not None and required != current:
                 return HTTPStatus.PRECONDITION_FAILED
             if query.get(f"if{field}NotMatch") == current:
                 if self.command == "GET":
@@ -296,7 +299,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         if bucket not in self.storage.buckets:
             self._refuse(HTTPStatus.NOT_FOUND)
             return
-        if not query.get("maxResults", "1").isdecimal():
+        if "maxResults" in query and not query["maxResults"].isdecimal():
             self._refuse(HTTPStatus.BAD_REQUEST)
             return
 

@@ -125,7 +125,8 @@ def filter_response(answer: bytes, fields: str) -> bytes:
     if not needs_filtering:
         return answer
     body = json.dumps(select_fields(json.loads(body), fields)).encode()
-    head = re.sub(rb"(?i)(content-length: )\d+", b"\\g<1>%d" % len(body), head)
+    new_length = str(len(body)).encode()
+    head = re.sub(rb"(?<=content-length: )\d+", new_length, head, flags=re.IGNORECASE)
     return head + b"\r\n\r\n" + body
 
 
@@ -133,12 +134,13 @@ def read_chunked_body(file: BinaryIO) -> bytes | None:
     """Return a request's body that comes in chunks (RFC 9112, section 7.1); None if the sender has disconnected."""
     body = b""
     while line := file.readline():
-        size = int(line.partition(b";")[0], 16)
+        hex_size, _, _extensions = line.partition(b";")
+        size = int(hex_size, 16)
         if size:
             body += file.read(size)
-            file.readline()
+            file.readline()  # the line break after the chunk
             continue
-        while file.readline().strip():  # trailers
+        while file.readline().strip():  # an empty chunk ends the body; skip the trailing headers
             pass
         return body
     return None
