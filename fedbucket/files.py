@@ -22,7 +22,7 @@ def replacing(path: Path, is_private: bool = False) -> Iterator[Path]:
     with ExitStack() as stack:
         try:
             folder = stack.enter_context(private_scratch() if is_special else staging_folder(target.parent))
-        except OSError as error:
+        except OSError as error:  # name the user's path in the error, instead of the temporary folder
             raise OSError(error.errno, error.strerror, str(path)) from error
         draft = folder / "draft"
         yield draft

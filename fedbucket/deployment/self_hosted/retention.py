@@ -1,7 +1,7 @@
 """Retention: the only code that removes updates, releases and working files.
 
-A *release* is a client's own copy of its update. Under DP, both name the ledger entry that paid for them, so the newest
-ones let the client notice if its privacy ledger has lost entries.
+A *release* is a client's own copy of its update. Under DP, an update and its release name the ledger entry that paid
+for them, so the newest ones let the client notice if its privacy ledger has lost entries.
 
 At the parent, this module removes only the updates of closed rounds. Models, cohorts, summaries, receipts and
 withdrawals stay. It first records a round's updates in `rounds/R/pruned.json`, create-only, and resumes from that
@@ -40,7 +40,7 @@ def list_removable_updates(store: Store, federation: str, before: int) -> dict[i
     returned. An update that arrived later was never recorded, and so must stay.
     """
     by_round: defaultdict[int, list[ObjectInfo]] = defaultdict(list)
-    newest: dict[str, int] = {}
+    newest: dict[str, int] = {}  # each client's newest round
     for info in store.list(keys.all_updates(federation)):
         match keys.parse(info.key):
             case keys.Answer(name, client, round_, withdrawn=False) if name == federation:
@@ -156,7 +156,7 @@ def remove_heartbeats(store: PrunableStore, heartbeats: Sequence[ObjectInfo]) ->
     return removed
 
 
-@cache
+@cache  # a repeated call with the same arguments does nothing
 def _warn_once(state: str, federation: str) -> None:
     message = (
         "%s: could not delete its checkpoints and embeddings in %s: "

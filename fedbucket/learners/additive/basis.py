@@ -98,12 +98,13 @@ def build_matrix(block: Block, knots: Floats, ends: Floats, mass: Floats, noise_
         matrix[:used_nodes, : used_nodes - 1] = _INDICATOR_SCALE * contrasts
         return matrix
 
-    frequencies = np.arange(1, matrix.shape[1])
+    frequencies = np.arange(1, matrix.shape[1])  # one per feature, except the last, which indicates a missing value
     ranks = rank_knots(np.clip(term.knots(knots), *ends), mass[:KNOTS])
     cosines = np.cos(np.pi * frequencies * ranks[:, None]) / frequencies
     matrix[:KNOTS, :-1] = _centre(cosines, mass[:KNOTS])
     if uses_last_node or term.column.missing == "column":  # "column" gives missing values their own indicator
-        missing_indicator = np.eye(term.size)[:, -1:]
+        missing_indicator = np.zeros((term.size, 1))
+        missing_indicator[-1] = 1.0
         matrix[:, -1:] = _centre(missing_indicator, mass)
     return matrix
 
@@ -116,7 +117,7 @@ def rank_knots(knots: Floats, mass: Floats) -> Floats:
     widths = np.diff(knots)
     rows_between = np.where(widths > 0, (mass[:-1] + mass[1:]) / 2, 0.0)
     spread = np.sqrt(rows_between * widths)
-    if not spread.sum() > 0:
+    if not spread.sum() > 0:  # also true for NaN
         return np.zeros(len(knots))
     # Mix each interval's share of the rows with its share of `spread`, which favours wide, sparse intervals.
     increments = (1 - _SPREAD_WEIGHT) * rows_between / rows_between.sum() + _SPREAD_WEIGHT * spread / spread.sum()

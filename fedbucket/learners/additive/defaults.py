@@ -31,7 +31,7 @@ _LEVEL_SHARE = 0.2  # for the rounds that correct the mean prediction under the 
 
 @dataclass(frozen=True)
 class BudgetShares:
-    """The share of the training rows' privacy budget (μ²) for each kind of round. The shares add up to 1.
+    """The share of the training rows' privacy budget (μ² in Gaussian DP) for each kind of round. They add up to 1.
 
     Attributes:
         ranges: for finding the range of each numeric column.

@@ -70,7 +70,9 @@ def _choose_points(model: AdditiveModel, term: Term) -> np.ndarray:
         # Most rows share one or two values, so the quantiles coincide. Add both ends of the plotted range.
         points = np.union1d(points, central[[0, -1]])
     gap = float(np.median(np.diff(points))) if len(points) > 1 else 1.0
-    decimals = int(np.clip(-np.floor(np.log10(1.5 * gap)), -20, 20))  # about enough to keep the points apart
+    # Round to about the gap's first digit, which keeps the points apart: a gap of 0.03 gives two decimals.
+    gap_exponent = np.floor(np.log10(1.5 * gap))
+    decimals = int(np.clip(-gap_exponent, -20, 20))
     return np.unique(points.round(decimals)) + 0.0  # adding 0 turns −0.0 into 0.0
 
 

@@ -106,6 +106,7 @@ class ExactNewton(Newton):
     def _estimate_penalties(self, weights: Floats, freedom: Floats, residual_variance: float) -> Floats:
         """Apply MacKay's update: a group's penalty is the residual variance divided by the variance of its weights."""
         groups = self._groups
+        # Sum over each group's features. Feature 0, the constant, is in no group.
         squares = np.bincount(groups, (weights[1:] ** 2).sum(axis=1))  # `weights` has the shape (features, outputs)
         degrees = np.bincount(groups, freedom[1:])
 
@@ -131,7 +132,7 @@ class ExactNewton(Newton):
 
 def _has_loss_increased(fit: AdditiveState, loss: float) -> bool:
     """Return whether the penalised loss is higher at the current weights than before the last step."""
-    if not fit.accepted_loss:  # 0 means unknown: there was no earlier step, or clients were absent from it
+    if fit.accepted_loss == 0:  # 0 means unknown: there was no earlier step, or clients were absent from it
         return False
     # The weights have the shape (features, outputs), and there is one penalty per feature.
     penalty_increase = fit.penalties @ (fit.weights**2 - fit.accepted_weights**2).sum(axis=1) / 2

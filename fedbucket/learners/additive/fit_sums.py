@@ -58,7 +58,9 @@ class FitLayout:
     @property
     def size(self) -> int:
         """The number of elements: the gradient, one statistic, and the upper triangle of each matrix."""
-        return self.features * self.outputs + 1 + self.matrices * self.features * (self.features + 1) // 2
+        gradient_size = self.features * self.outputs
+        triangle_size = self.features * (self.features + 1) // 2
+        return gradient_size + 1 + self.matrices * triangle_size
 
     def pack(self, gradient: Floats, statistic: float, curvature: Floats) -> Floats:
         """Return the sum as one vector. A triangle is scaled to have the Frobenius norm of its matrix."""
@@ -161,7 +163,7 @@ class NodeDesign:
         """Return Xᵀ for a batch of rows, shape (features, rows), so that each feature is contiguous."""
         dense = np.ones((self._features, batch.stop - batch.start))
         for block, matrix, position in self._parts:
-            features = dense[block.features]
+            features = dense[block.features]  # a view, which is filled in place
             if position.is_at_nodes:
                 features[:] = matrix.T.take(position.lower[batch], axis=1)
                 continue
@@ -219,9 +221,10 @@ def fit_sum(
 
     # Keep one column of second derivatives for each curvature matrix of this round.
     curvatures = derivatives.curvatures  # shape (n, outputs)
-    if layout.matrices <= 1:  # the outputs share one matrix, or the round has none
+    if layout.matrices == 0:
+        curvatures = np.empty((len(curvatures), 0))
+    elif layout.matrices == 1:  # the outputs share one matrix
         curvatures = curvatures.sum(axis=1, keepdims=True)
-    curvatures = curvatures[:, : layout.matrices]
 
     row_weights = rows.weights[:, None]
     if not private:
@@ -311,10 +314,10 @@ def _tweedie_derivatives(scores: Floats, targets: Floats, state: State, private:
     # With r = √prediction, the residual is r − amount / r. It equals −threshold at `clipping_root`, the positive root
     # of r² + threshold·r − amount. For a smaller r the residual is clipped, so the loss continues as a straight line.
     clipping_root = 2 * amounts / (threshold + np.sqrt(threshold**2 + 4 * amounts))
-    # A score is log(prediction) = 2·log(r).
-    unclipped_scores = np.maximum(scores, 2 * np.log(np.maximum(clipping_root, _SMALLEST_SCALE)))
-    losses, residuals, curvatures = measure_tweedie_loss(unclipped_scores, amounts)
-    losses += threshold * (unclipped_scores - scores)
+    clipping_scores = 2 * np.log(np.maximum(clipping_root, _SMALLEST_SCALE))  # a score is log(prediction) = 2·log(r)
+    raised_scores = np.maximum(scores, clipping_scores)
+    losses, residuals, curvatures = measure_tweedie_loss(raised_scores, amounts)
+    losses += threshold * (raised_scores - scores)  # the straight part of the loss
     if private:
         # The curvature (r + amount / r) / 2 has the amounts' long tail. Use its expected value r instead, for which a
         # lower cap, and so less noise, is enough.

@@ -50,7 +50,7 @@ class AdditiveKind(SumKind):
 
     @classmethod
     def load(cls, file: TableModelFile, source: str) -> TableModel:
-        if file.is_personalized and WEIGHTS in file.state:
+        if file.is_personalized and WEIGHTS in file.state:  # a stack: a weighted blend of several models
             return load_stack(file, source)
         return load_additive(file, source)
 
@@ -121,7 +121,7 @@ class AdditiveKind(SumKind):
         return text
 
     def fit_without_noise(self, rows: Columns) -> AdditiveModel:
-        return fit_without_noise(self.table, Columns(rows.values, np.ones(len(rows))))
+        return fit_without_noise(self.table, Columns(rows.values, weights=np.ones(len(rows))))
 
     def site_class(self) -> type["SumSite"]:
         from fedbucket.learners.additive.site import AdditiveSite

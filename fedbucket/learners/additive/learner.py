@@ -263,9 +263,12 @@ class AdditiveLearner(SumLearner):
             for block, weights in zip(self._blocks, curve_corrections, strict=True):
                 effects[block.term.nodes, 0] += fit.pair_basis[block.term.nodes] @ weights
 
-        intercept = fit.target_centre + scale * (average[0] + intercept_corrections[-1])
+        site_corrections = intercept_corrections[:-1, None]
+        common_correction = intercept_corrections[-1]
+        constant_weights = average[0]
+        intercept = fit.target_centre + scale * (constant_weights + common_correction)
         if self._sites:
-            mean_site_effect, site_tensors = self._sites.publish(state, intercept_corrections[:-1, None])
+            mean_site_effect, site_tensors = self._sites.publish(state, site_corrections)
             intercept = intercept + mean_site_effect
             published |= site_tensors
         return published | {"model.effects": scale * effects, "model.intercept": intercept}
@@ -274,6 +277,7 @@ class AdditiveLearner(SumLearner):
 def _choose_newton(study: StudyParameters) -> type[Newton]:
     if not study.is_private:
         return ExactNewton
+    # Version 1 of the solver used `NoisyNewton` for three or more classes too, and older studies keep it.
     if study.table.has_solver_choice and study.table.solver > 1:
         return MulticlassNewton
     return NoisyNewton

@@ -88,9 +88,11 @@ class Marginals:
 
             # Keep only the counts of the occupied knots and of one neighbour at each end.
             first, last = occupied_span(counts[:KNOTS], noise_sd)
+            first_kept = max(first - 1, 0)
+            last_kept = last + 1
             knot_mass = mass[term.nodes][:KNOTS]  # a view, so the next two lines change `mass`
-            knot_mass[: max(first - 1, 0)] = 0.0
-            knot_mass[last + 2 :] = 0.0
+            knot_mass[:first_kept] = 0.0
+            knot_mass[last_kept + 1 :] = 0.0
             ranges[index] = _learned_range(term.knots(prior.knots), knot_mass, noise_sd)
         return {"model.mass": mass, "model.ranges": ranges}
 

@@ -177,7 +177,8 @@ class AdditiveModel:
         """The values of a numeric target within its learned range, and the share of the rows at each."""
         target = terms_of(self.table)[-1]
         rows = self.mass[target.nodes][:-1].clip(1e-12)  # without the node for missing values, and never all 0
-        return target.knots(self.knots).clip(*self.ranges[-1]), rows / rows.sum()
+        low, high = self.ranges[-1]
+        return target.knots(self.knots).clip(low, high), rows / rows.sum()
 
     @property
     def target_moments(self) -> tuple[float, float]:
@@ -212,5 +213,6 @@ class AdditiveModel:
         """Return the standard deviation of a column's effect over the training rows (root mean square over outputs)."""
         shares = term.shares(self.mass)
         effects = self.effects[term.nodes]
-        variances = shares @ (effects - shares @ effects) ** 2
+        means = shares @ effects
+        variances = shares @ (effects - means) ** 2
         return float(np.sqrt(variances.mean()))

@@ -84,6 +84,7 @@ class Newton(ABC):
         output_shares = np.ones(1)
         if self.study.table.classes:
             shares = (counts + _PSEUDO_COUNT) / (counts + _PSEUDO_COUNT).sum()
+            # Row 0 holds the constant's weights: the classes' logits or, for two classes, the log-odds of the second.
             if self.outputs > 1:
                 weights[0] = np.log(shares)
                 output_shares = shares * (1 - shares) / (shares @ (1 - shares))  # each class's share of the variance
@@ -94,7 +95,7 @@ class Newton(ABC):
 
         start = {
             "fit.basis": np.concatenate([matrix.ravel() for matrix in matrices]),
-            "fit.active": np.concatenate([[1.0], *is_active]),
+            "fit.active": np.concatenate([[1.0], *is_active]),  # the constant is always active
             "fit.length": np.array([feature_norm]),
             "fit.rows": np.array([self._estimate_rows(counts, noise_sds[-1])]),
             "fit.target": centre_and_scale,

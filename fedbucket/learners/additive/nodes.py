@@ -119,7 +119,7 @@ class Term:
         values = within_agreed_range(self.column, rows[self.name])
         missing = np.flatnonzero(np.isnan(values))
         values = np.clip(values, knots[0], knots[-1])
-        values[missing] = knots[0]
+        values[missing] = knots[0]  # a placeholder that gives the fraction 0; their node is set below
 
         # Counting the knots below each value is faster than a binary search, which mispredicts its branches.
         is_above = values > knots[1:-1, None]  # shape (inner knots, n)
@@ -129,7 +129,7 @@ class Term:
         # Turn the values into fractions of their intervals, in place.
         widths = np.diff(knots)
         values -= knots.take(lower)
-        values /= np.where(widths > 0, widths, np.inf).take(lower)
+        values /= np.where(widths > 0, widths, np.inf).take(lower)  # between equal knots, the fraction is 0
         lower[missing] = upper[missing] = KNOTS  # the index of the node for missing values
         return Position(lower, upper, fraction=values)
 

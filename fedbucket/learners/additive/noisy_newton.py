@@ -66,16 +66,16 @@ class NoisyNewton(Newton):
         gradient_share = (1 - _CURVATURE_SHARE - self.statistic_share) / rounds
         statistic_share = self.statistic_share / rounds
         round_curvature_share = _CURVATURE_SHARE / len(curvature_rounds) if has_curvature else 0.0
-        round_sampling_rate = math.fsum([gradient_share, statistic_share, round_curvature_share])
+        round_share = math.fsum([gradient_share, statistic_share, round_curvature_share])
         layout = FitLayout(
             self.features,
             self.outputs,
             matrices=1 if has_curvature else 0,
-            gradient_weight=math.sqrt(gradient_share / round_sampling_rate),
-            statistic_weight=math.sqrt(statistic_share / round_sampling_rate),
-            curvature_weight=math.sqrt(round_curvature_share / round_sampling_rate),
+            gradient_weight=math.sqrt(gradient_share / round_share),
+            statistic_weight=math.sqrt(statistic_share / round_share),
+            curvature_weight=math.sqrt(round_curvature_share / round_share),
         )
-        return layout, round_sampling_rate
+        return layout, round_share
 
     def own_state(self, start: State) -> State:
         fit = AdditiveState(start)
@@ -174,7 +174,7 @@ class NoisyNewton(Newton):
         floored_eigenvalues = np.maximum(eigenvalues[:, None] * fit.output_shares, floors)
         scales = floored_eigenvalues / rates + self._choose_penalty(fit, threshold)
         step = np.zeros((self.features, self.outputs))
-        step[active] = eigenvectors @ (eigenvectors.T @ gradient / scales)
+        step[active] = eigenvectors @ (eigenvectors.T @ gradient / scales)  # divide by the curvature in its eigenbasis
 
         newton_decrement = (gradient * step[active]).sum()
         # The gradient's noise has the variance (threshold·noise_sd)². On average, each direction adds that variance,

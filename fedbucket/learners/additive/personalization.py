@@ -71,6 +71,7 @@ def _weigh_log_rates(scores: Floats, offsets: Floats, amounts: Floats) -> tuple[
     if not amounts.any():
         return _PRIOR_WEIGHTS, np.zeros(1)
     _, residuals, curvatures = measure_tweedie_loss(scores + offsets, amounts)  # shape (models, n, 1)
+    # At a dispersion of 1, a residual's expected square equals its expected curvature, so their ratio estimates it.
     dispersions = (residuals**2).sum(axis=1) / curvatures.sum(axis=1)
     dispersion = max(float(dispersions.min()), 1e-100)  # above 0 even if a model fits perfectly
 
@@ -97,7 +98,7 @@ def _weigh_values(scores: Floats, targets: NDArray[Any]) -> tuple[Floats, Floats
     prior_weight = np.sqrt(_WEIGHT_PENALTY)
     design = np.vstack([centred.T / scale, prior_weight * np.eye(len(_PRIOR_WEIGHTS))])
     response = np.append(deviations / scale, prior_weight * _PRIOR_WEIGHTS)
-    norms = np.linalg.norm(design, axis=0)
+    norms = np.linalg.norm(design, axis=0)  # solve with columns of unit length, for numerical stability
     scaled_weights, _ = nnls(design / norms, response, maxiter=100)
     weights = scaled_weights / norms
     return weights, targets.mean() - weights @ means
@@ -121,7 +122,9 @@ def _weigh_scores(scores: Floats, measure: Callable[[Floats], tuple[float, Float
         model_weights, score_shift = np.split(parameters, [models])
         stacked = np.tensordot(model_weights, centred, 1) + base_score + score_shift
         loss, residuals = measure(stacked)
-        gradient = np.append(np.tensordot(centred, residuals), residuals.sum(axis=0))
+        weight_gradient = np.tensordot(centred, residuals)  # summed over rows and outputs
+        shift_gradient = residuals.sum(axis=0)
+        gradient = np.append(weight_gradient, shift_gradient)
         from_prior = parameters - prior
         return loss + float(penalties @ from_prior**2) / 2, gradient + penalties * from_prior
 

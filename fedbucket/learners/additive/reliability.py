@@ -77,7 +77,9 @@ def _find_clipped_tail(model: AdditiveModel, threshold: float) -> int:
     mean, deviation = model.target_moments
     median = values[np.searchsorted(np.cumsum(shares), 0.5)]
     mean_distance = shares @ np.abs(values - median)
-    if abs(mean - median) <= _SKEW_THRESHOLD * mean_distance or deviation < _VARIATION_THRESHOLD * abs(mean):
+    has_little_skew = abs(mean - median) <= _SKEW_THRESHOLD * mean_distance
+    varies_little = deviation < _VARIATION_THRESHOLD * abs(mean)
+    if has_little_skew or varies_little:
         return 0
     # The fit adapts the threshold to the size of the residuals, so a small threshold usually means that the inputs
     # explain the tail. But it is also small if most rows have the same target. The tail is then still clipped, which

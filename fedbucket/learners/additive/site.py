@@ -28,12 +28,12 @@ class AdditiveSite(SumSite):
         self, others: Sequence[Self] = (), seconds: float = inf, train: TrainSettings | None = None
     ) -> Predictor | None:
         """Fit this site's and the others' rows without noise, with site effects if the federated model has them."""
-        share = self.share_to_pool(others)
+        share = self.share_to_pool(others)  # large tables are sampled
         sites = {}
         for site in (self, *others):
             rows = site.table_rows.sample_share(share).training
             if len(rows):
-                sites[site.id] = Columns(rows.values, np.ones(len(rows)))
+                sites[site.id] = Columns(rows.values, weights=np.ones(len(rows)))
         if sites:
             return fit_sites_without_noise(self.table, sites)
         return None

@@ -71,7 +71,8 @@ class SiteEffects:
         # Noise can make a count negative, so each count is raised to at least half the noise's standard deviation.
         rows = np.maximum(total.values[-self.count :], total.noise_sd / 2) / math.sqrt(_COUNT_SHARE)
         # `coverage` is the share of the declared rows that the answering sites hold.
-        rows[self.find_absent(total)] = (1 - total.coverage) * self._study.rows / max(len(total.absent), 1)
+        absent_rows = (1 - total.coverage) * self._study.rows
+        rows[self.find_absent(total)] = absent_rows / max(len(total.absent), 1)
         weight = math.sqrt(1 - _COUNT_SHARE)
         marginals = replace(total, values=total.values[: -self.count] / weight, noise_sd=total.noise_sd / weight)
         return {"fit.site_rows": rows}, marginals
@@ -137,7 +138,7 @@ class SiteEffects:
 
         standard_errors = self._estimate_errors(fit, rows)
         # Shrink only a private fit's effects. The exact solver has already shrunk them through its penalty.
-        if self._study.noise_sd and is_known.any():
+        if self._study.noise_sd > 0 and is_known.any():
             effects[is_known] = _shrink(effects[is_known], standard_errors[is_known])
 
         scale = fit.target_scale
@@ -173,7 +174,8 @@ def _shrink(effects: Floats, errors: Floats) -> Floats:
     """
     # Average the shrinkage over the candidate spreads of the true effects, weighted by each candidate's likelihood.
     # `effects` has the shape (sites, outputs), and `variances` (spreads, sites, 1).
-    variances = errors**2 + (_CANDIDATE_SPREADS * errors.min())[:, None, None] ** 2
+    spreads = _CANDIDATE_SPREADS * errors.min()
+    variances = errors**2 + spreads[:, None, None] ** 2
     deviances = (np.log(variances) + effects**2 / variances).sum(axis=(1, 2))
     likelihoods = np.exp((deviances.min() - deviances) / 2)  # a deviance is −2·log(likelihood)
     shrinkage = np.average(errors**2 / variances, axis=0, weights=likelihoods)

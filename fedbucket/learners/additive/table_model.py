@@ -254,7 +254,7 @@ def _list_optional_shapes(file: TableModelFile) -> dict[str, tuple[int, ...]]:
     shapes: dict[str, tuple[int, ...]] = {name: (2 + outputs,) for name in file.state if name.startswith(SITE_TENSOR)}
     if file.table.has_log_link:
         shapes[CEILING] = (1,)
-    if file.state.keys() & PAIR_TENSORS:
+    if any(name in file.state for name in PAIR_TENSORS):
         pairs = count_pairs(len(inputs))
         shapes["model.pair_columns"] = (pairs, 2)
         shapes["model.pair_basis"] = (inputs[-1].nodes.stop, WIDTH)

@@ -64,8 +64,8 @@ class ArrayTask:
 
     @cached_property
     def template(self) -> Weights:
-        """Arrays with the names, order, shapes and dtypes of the task's weights. They take no memory."""
-        weights = self.initial_weights(0)
+        """Arrays with the names, order, shapes and dtypes of the task's weights. Each is a view of a single zero."""
+        weights = self.initial_weights(seed=0)
         return {name: np.broadcast_to(np.zeros((), array.dtype), array.shape) for name, array in weights.items()}
 
     def read_weights(self, model: bytes) -> Weights:
@@ -104,7 +104,7 @@ class ArrayTask:
             return None
         with self.running(f"evaluate(weights, {source!r}, {split!r})"):
             match self.module.evaluate(_copy(weights), source, split):
-                case None | (_, 0):
+                case None | (_, 0):  # no result, or a result for 0 rows
                     return None
                 case (Mapping() as metrics, int() | np.integer() as rows) if rows > 0:
                     return {str(name): float(value) for name, value in metrics.items()}, int(rows)
@@ -138,7 +138,7 @@ class ArrayTask:
                 "which protects the update as a whole, or use a PyTorch task or a table model"
             )
 
-    refuse_unsupported = check_privacy_settings  # the released name
+    refuse_unsupported = check_privacy_settings  # this method's name in earlier releases
 
     @contextmanager
     def running(self, call: str) -> Iterator[None]:

@@ -122,7 +122,7 @@ class ArrayTraining:
         shapes = {name: array.shape for name, array in before.items()}
         return PreflightResult(notes, shapes, frozen=None)
 
-    look = run_preflight  # the released name
+    look = run_preflight  # this method's name in earlier releases
 
     def _compute_shared_metrics(
         self, task: ArrayTask, weights: Weights, source: str, settings: FederationSettings
@@ -140,6 +140,7 @@ class ArrayTraining:
         """Log a failure of the task under differential privacy, and raise it otherwise.
 
         A parent can choose weights at which one row makes the task fail. A missing update would reveal that row.
+        An unreadable data file is always raised, because that failure depends on no row.
         """
         if assignment.mechanism is None or _cannot_open(error.__cause__, source):
             raise error

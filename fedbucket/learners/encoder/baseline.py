@@ -27,14 +27,15 @@ def fit_baseline(table: Table, rows: Columns) -> Head | None:
 
     The ridge penalty is chosen on a fifth of the rows. None is returned if no row has an embedding.
     """
-    rows = embedded_rows(table, Columns(rows.values, np.ones(len(rows))))
+    rows = embedded_rows(table, Columns(rows.values, weights=np.ones(len(rows))))
     if not len(rows):
         return None
     head = _fit_preprocessing(table, rows)
     features = head.features(rows.values[encoder_of(table).column].astype(np.float64))
     targets = rows.values[table.target]
 
-    is_validation = np.arange(len(rows)) % _VALIDATION_STRIDE == _VALIDATION_STRIDE - 1
+    row_numbers = np.arange(1, len(rows) + 1)
+    is_validation = row_numbers % _VALIDATION_STRIDE == 0
     best_loss = np.inf
     best_ridge = _RIDGES[0]
     best_weights = head.weights
@@ -58,7 +59,7 @@ def _fit_preprocessing(table: Table, rows: Columns) -> Head:
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
         if planned.kind in ("centre", "whiten"):
-            sums = learner.row_sum(round_, state, Split(rows, rows))
+            sums = learner.row_sum(round_, state, Split(rows, rows))  # these rounds do not read the held-out part
             state = learner.advance(round_, state, Total(sums, noise_sd=0.0))
     return Head.from_state(table, state)
 

@@ -94,7 +94,8 @@ class Embedder:
                 embeddings[row], is_new = self._embed_cell(cell, base)
                 if is_new:
                     num_computed += 1
-                    if num_computed % REPORTED_ROWS == 0 and row + 1 < len(cells):
+                    is_last_row = row + 1 == len(cells)  # which is logged below
+                    if num_computed % REPORTED_ROWS == 0 and not is_last_row:
                         self._log_progress(row + 1, len(cells))
                     after_row()
         finally:

@@ -194,7 +194,8 @@ def _explain_hub_error(error: BaseException) -> str:
         if getattr(response, "status_code", None) == HTTPStatus.TOO_MANY_REQUESTS:
             return "the Hub limits the requests from this address, as it often does for cloud functions"
         cause = cause.__cause__
-    return str(error).strip().partition("\n")[0].rstrip(".")
+    first_line, _, _ = str(error).strip().partition("\n")
+    return first_line.rstrip(".")
 
 
 def _read_files(folder: Folder, names: tuple[str, ...], source: str) -> dict[str, bytes]:
@@ -240,7 +241,8 @@ def _choose_tokens(config: Mapping[str, Any], instructions: Mapping[str, Mapping
 
     This is the length that the encoder states, or else a default. It never exceeds the number of position embeddings.
     """
-    # The architectures outside `_FULL_POSITIONS` reserve two of these positions.
+    # The architectures outside `_FULL_POSITIONS` reserve two of these positions. Without a stated length, two are
+    # left free in every architecture.
     positions = config.get("max_position_embeddings", 512)
     stated_length = instructions[_SENTENCES].get("max_seq_length")
     if isinstance(stated_length, int):

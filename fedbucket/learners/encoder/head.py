@@ -79,7 +79,8 @@ class Head:
         """Return the whitened embeddings and the constant feature, shape (n, width + 1), with norms of at most 1."""
         rows = self.centred(embeddings)
         # Shorten each row's component along each direction by that direction's share in `damping`.
-        removed = to_grid(rows @ self.directions * self.damping) @ self.directions.T
+        components = rows @ self.directions
+        removed = to_grid(components * self.damping) @ self.directions.T
         whitened = math.sqrt(1 - INTERCEPT**2) * normalize(rows - removed)  # the factor leaves room for the constant
         return to_grid(np.column_stack([whitened, np.full(len(rows), INTERCEPT)]))
 

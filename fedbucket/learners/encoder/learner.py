@@ -33,7 +33,7 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 MAX_CLASSES = 1000
-# Shares of the privacy budget μ². Fitting takes the rest.
+# Shares of the privacy budget (μ² in Gaussian DP). Fitting takes the rest.
 _CENTRE_SHARE = 0.06
 _WHITEN_SHARE = 0.10
 _CALIBRATE_SHARE = 0.04
@@ -79,7 +79,7 @@ class HeadLearner(SumLearner):
         whiten_share = _WHITEN_SHARE if self._whitens else 0.0
         self._fit_share = 1 - _CENTRE_SHARE - whiten_share - _CALIBRATE_SHARE
         self._weight_count = (self._width + 1) * self._classes  # each class also has an intercept
-        self._is_exact = not study.noise_sd
+        self._is_exact = study.noise_sd == 0
         self._evaluation = RiskSums(self._classes, is_noised=not self._is_exact)
 
     @cached_property

@@ -125,8 +125,11 @@ def _list_steps(step: Mapping[str, Any] | None) -> list[Mapping[str, Any]]:
 
 def _count_special_tokens(step: Mapping[str, Any]) -> int:
     """Return the number of tokens, such as [CLS], that a post-processing step adds to each text."""
-    if step["type"] in ("BertProcessing", "RobertaProcessing", "ByteLevel") and "single" not in step:
-        return 0 if step["type"] == "ByteLevel" else 2
+    has_template = "single" in step
+    if step["type"] == "ByteLevel" and not has_template:
+        return 0
+    if step["type"] in ("BertProcessing", "RobertaProcessing") and not has_template:
+        return 2  # one token before the text, and one after it
     pieces = step["single"]  # the template for one text, in which a "Sequence" piece stands for the text
     if sum("Sequence" in piece for piece in pieces) != 1:
         raise ValueError("its post-processor repeats the text")

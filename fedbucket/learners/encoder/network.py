@@ -41,7 +41,7 @@ class Network:
             if encoder.reads == "text":
                 self._tokenizer = _build_tokenizer(files[TOKENIZER], encoder.size)
                 self._max_characters = limit_text_length(json.loads(files[TOKENIZER]), encoder.size)
-                ids = self._tokenizer.encode("a short text").ids or [0]
+                ids = self._tokenizer.encode("a short text").ids or [0]  # the test input needs at least one token
                 probe = self._as_input(ids * encoder.size)  # repeated to the greatest length that a text can have
             else:
                 self._preprocessor = json.loads(files[PREPROCESSOR])

@@ -189,7 +189,8 @@ def _choose_classes(sites: Sites, target: str, counts: ValueCounts) -> list[str]
     # `holders` counts the persons with a value. `common` lists the values that enough persons share to be published.
     largest_classes = {text for text, _ in rows_by_value.most_common(2) if counts.holders(text) >= _MIN_CLASS_PERSONS}
     levels = sorted({*counts.common(), *largest_classes} - {""})  # an empty cell is a missing value, and not a class
-    covers_most_rows = 2 * sum(rows_by_value[level] for level in levels) >= rows_by_value.total()
+    covered_rows = sum(rows_by_value[level] for level in levels)
+    covers_most_rows = covered_rows >= rows_by_value.total() / 2
     # Accept a target with few classes even if most rows are in rare classes. Such a data set is small, and the warning
     # about excess noise then asks the user for more rows.
     has_few_classes = len(rows_by_value) <= _LISTED_CLASSES
@@ -224,6 +225,7 @@ def _measure_images(sites: Sites, column: str) -> int:
 def _propose_criteria_columns(sites: Sites, target: str, person: str | None, include: Sequence[str]) -> dict[str, Any]:
     """Return the schema of the columns that the inclusion criteria read, other than the target."""
     input_names = tuple(name for name in sites.names if name != target)
+    # A criterion is a text that starts with its column's name.
     if not any(criterion.startswith(input_names) for criterion in include):
         return {}
     proposal = propose(sites, target, DEFAULT_MODEL, person or "")

@@ -77,7 +77,7 @@ def _measure_unknown(texts: Sequence[str], known_scripts: set[str]) -> tuple[flo
         beginning = unicodedata.normalize("NFKC", text[:_SAMPLED_CHARACTERS])
         letters = Counter(script for script in map(_find_script, beginning) if script)
         unknown = Counter({script: number for script, number in letters.items() if script not in known_scripts})
-        if 2 * unknown.total() > letters.total():
+        if unknown.total() > letters.total() / 2:
             affected[_most_common(unknown)] += 1
     if not affected:
         return 0.0, ""
@@ -101,6 +101,7 @@ def _find_script(character: str) -> str | None:
 
 def _list_tokens(tokenizer: Mapping[str, Any]) -> Iterator[str]:
     """Yield the vocabulary as text, without the marks of a word's start or continuation."""
+    # Searching the settings as text also finds the step inside a nested sequence.
     is_byte_level = "ByteLevel" in str(tokenizer.get("pre_tokenizer"))
     for entry in tokenizer["model"].get("vocab", ()):
         token = entry if isinstance(entry, str) else entry[0]  # a unigram model lists tokens with their scores

@@ -80,7 +80,7 @@ class EncoderSite(SumSite):
         return sum(cell in self._unreadable for cell in cells)
 
     def list_unreadable_files(self) -> dict[str, str]:
-        return {cell: reason for cell, reason in self._unreadable.items() if cell}
+        return {cell: reason for cell, reason in self._unreadable.items() if cell}  # an empty cell names no file
 
     def list_input_warnings(self) -> list[Notice]:
         if self._encoder.reads != "text":
@@ -155,6 +155,7 @@ class EncoderSite(SumSite):
         source = self.source
         split = self._read_split(source)
         rows = self._embed(join_columns(list(split)), source)
+        # `join_columns` drops the persons, so add them again.
         if split.training.persons is not None and split.held_out.persons is not None:
             rows = replace(rows, persons=np.concatenate([split.training.persons, split.held_out.persons]))
 

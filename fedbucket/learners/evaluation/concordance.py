@@ -36,7 +36,8 @@ def count_concordant(risks: Floats, times: Floats, events: NDArray[Any]) -> tupl
         pairs[row] += len(wins)
     if not pairs.any():
         return 0.0, 0.0, 0.0
+    overall_concordance = concordant.sum() / pairs.sum()
     # Each row's concordant pairs, minus the number that the overall concordance predicts for it.
-    influences = concordant - concordant.sum() / pairs.sum() * pairs
+    influences = concordant - overall_concordance * pairs
     # Halve the counts, which include each pair twice.
     return float(concordant.sum() / 2), float(pairs.sum() / 2), float(np.square(influences).sum())

@@ -49,7 +49,7 @@ def present_effects(effects: Sequence[Effect], table: Table, names: Names) -> tu
     plots = [_plot_effect(effect, axis, table, names) for effect in effects]
     caption = f"What each column adds to {_describe_score(table, names)}, compared with an average {names.noun}"
     leading = [Figure("effects", caption, tuple(plots[:_LEADING_COLUMNS]), (_EFFECTS_NOTE,))]
-    if not plots[_LEADING_COLUMNS:]:
+    if len(plots) <= _LEADING_COLUMNS:
         return leading, []
     remaining = Figure("smaller-effects", "Effects of the less important columns", tuple(plots[_LEADING_COLUMNS:]))
     return leading, [remaining]
@@ -67,7 +67,7 @@ def present_pairs(pairs: Sequence[PairEffect], table: Table, names: Names) -> tu
     plots = tuple(_plot_pair(pair, colour_limit, table, names) for pair in pairs)
     caption = f"What each pair of columns adds to {_describe_score(table, names)}, beyond their own effects"
     leading = [Figure("interactions", caption, plots[:_LEADING_PAIRS], (_PAIRS_NOTE,))]
-    if not plots[_LEADING_PAIRS:]:
+    if len(plots) <= _LEADING_PAIRS:
         return leading, []
     return leading, [Figure("smaller-interactions", "The less important pairs", plots[_LEADING_PAIRS:])]
 

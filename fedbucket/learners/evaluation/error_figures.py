@@ -120,7 +120,7 @@ def _estimate_tail_variance(total: ErrorMoments, total_squares: float) -> float:
     fourth powers, which no study releases, so the largest row's share of the sum is used instead.
     """
     residual_squares = total.squared_errors.value
-    # The largest row lies near the limit, so it adds about 1 to the larger of the two sums.
+    # The sums are in units of limit². The largest row lies near the limit, so it adds about 1 to the larger sum.
     largest_share = 1 / max(total_squares, residual_squares, 1.0)
     variance = _LARGEST_ROW_FACTOR * largest_share
     if not total.fourth_powers or residual_squares <= 0:

@@ -10,8 +10,8 @@ from pydantic import Field
 from fedbucket.learners.results.intervals import Estimate
 from fedbucket.protocol.documents import Document
 
-# The two rounds' shares of the privacy budget (μ²). The first round chooses the histogram bins or the clipping limit
-# with which the second round measures the model.
+# The two rounds' shares of the privacy budget, which is measured as μ² of Gaussian DP. The first round chooses the
+# histogram bins or the clipping limit with which the second round measures the model.
 SHARES = (0.15, 0.85)
 LARGEST_ERROR = 0.125  # an AUC or r² with a larger standard error is withheld
 TOO_FEW = "too few rows to evaluate the model under this noise"
@@ -98,7 +98,10 @@ class Evaluation(Document):
 
 
 def gather_metrics(metrics: Mapping[str, Estimate | str], rows: Estimate) -> Evaluation:
-    """Build an evaluation. Each value of `metrics` is an estimate, or else the reason why it is withheld."""
+    """Build an evaluation. Each value of `metrics` is an estimate, or else the reason why it is withheld.
+
+    If no metric has an estimate, the whole evaluation is withheld with the reason `TOO_FEW`.
+    """
     estimates = {name: metric for name, metric in metrics.items() if isinstance(metric, Estimate)}
     if not estimates:
         return Evaluation(row_count=rows.within(0), withheld=TOO_FEW)

@@ -162,7 +162,7 @@ def _tabulate(evaluation: Evaluation, names: Names) -> exhibits.Table:
     """Return the table of metrics. No standard error is shown for the share above the cap, or for an upper bound."""
     rows = []
     for name in metric_order([*evaluation.metrics, *evaluation.withheld_metrics]):
-        heading = label(name) if name == "r2" else capitalize_first(label(name))
+        heading = label(name) if name == "r2" else capitalize_first(label(name))  # r² stays in lower case
         estimate = evaluation.metrics.get(name)
         if estimate is None:
             rows.append(Row(heading, (WITHHELD, "")))

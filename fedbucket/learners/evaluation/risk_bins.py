@@ -140,7 +140,8 @@ def _fit_normal(cell_middles: Floats, counts: Floats, noise_sd: float) -> Floats
 
     # Scale each candidate to the counts by least squares, and weight it by its likelihood.
     binned = densities.reshape(len(densities), -1, _CELLS_PER_BIN).sum(axis=2)  # shape (candidates, bins)
-    fitted_rows = np.maximum(binned @ counts / np.square(binned).sum(axis=1), noise_sd + 1)
+    least_squares_rows = binned @ counts / np.square(binned).sum(axis=1)
+    fitted_rows = np.maximum(least_squares_rows, noise_sd + 1)  # noise can make the estimate zero or negative
     variance = noise_sd**2 + 1 + (0.1 * counts.max()) ** 2  # the last term allows for log-odds that are not normal
     negative_log_likelihoods = np.square(counts - fitted_rows[:, None] * binned).sum(axis=1) / (2 * variance)
     # Multiply by `sds` as a prior that favours broad candidates: too wide bins do less harm than misplaced bins.

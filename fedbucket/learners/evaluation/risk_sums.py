@@ -164,7 +164,9 @@ def _read_bins(edges: Floats) -> RiskBins:
 def _read_offset_bounds(state: State, bins: RiskBins) -> Floats:
     """Return the bounds on a row's offsets in log loss and in risk. The bound for risk never clips a row."""
     ends = np.concatenate([[0.0], bins.edges, [1.0]])
-    risk_reach = max((ends[1:] - bins.risks).max(), (bins.risks - ends[:-1]).max())
+    to_upper_end = ends[1:] - bins.risks
+    to_lower_end = bins.risks - ends[:-1]
+    risk_reach = max(to_upper_end.max(), to_lower_end.max())
     loss_reach = np.clip(EvaluationState(state).loss_reach, _MIN_REACH, _LARGEST_LOSS)
     return np.array([loss_reach, risk_reach])
 
@@ -176,7 +178,7 @@ def _find_reach(counts: Floats, noise_sd: float, bins: RiskBins) -> float:
     `bins`.
     """
     # A bin is occupied if its count exceeds four standard deviations of noise, plus a tolerance for rounding.
-    # `counts` has the shape (outputs, 2, bins).
+    # `counts` has the shape (outputs, 2, bins), and summing over the outputs multiplies the noise by √outputs.
     is_occupied = counts.sum(axis=0) > 4 * noise_sd * math.sqrt(len(counts)) + 1e-3
     # The log loss of a very wrong prediction is about the magnitude of its log-odds, and `GRID` has the bins' edges in
     # log-odds. So a bin's worst loss is about its upper edge for a row without the outcome, and minus its lower edge

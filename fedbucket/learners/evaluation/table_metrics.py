@@ -85,7 +85,8 @@ def score_outputs(outputs: Floats, targets: NDArray[Any]) -> Scores:
     """Return the metrics on all rows and, for a jackknife, the metrics without each of 20 groups of rows."""
     rows = len(targets)
     # The fractional part of each multiple of the golden ratio picks a row's group.
-    groups = (np.arange(rows) * _GOLDEN_RATIO % 1 * _JACKKNIFE_GROUPS).astype(int)
+    fractions = (np.arange(rows) * _GOLDEN_RATIO) % 1
+    groups = (fractions * _JACKKNIFE_GROUPS).astype(int)
     left_out = np.unique(groups) if rows > 1 else ()
     partial = tuple(measure(outputs[groups != group], targets[groups != group]) for group in left_out)
     return Scores(rows=rows, metrics=measure(outputs, targets), partial=partial)
@@ -107,6 +108,7 @@ def score_constant(table: Table, trained: Iterable[Columns], rows: Columns) -> C
 
 def _calibration_error(risks: Floats, outcomes: NDArray[np.bool_]) -> float:
     """Return the mean gap between observed and predicted risk over quantile bins, weighted by the bins' rows."""
-    edges = np.quantile(risks, np.linspace(0, 1, _CALIBRATION_BINS + 1)[1:-1])
+    inner_quantiles = np.linspace(0, 1, _CALIBRATION_BINS + 1)[1:-1]
+    edges = np.quantile(risks, inner_quantiles)
     residual_sums = np.bincount(np.searchsorted(edges, risks), outcomes - risks)
     return float(np.abs(residual_sums).sum() / len(risks))

@@ -62,7 +62,7 @@ class AmountEvaluationSums:
         scaled_observed = (observed - centre) / scale
         errors = self._errors.sum_rows(index, state, scaled_predicted, scaled_observed, rows.weights)
         if index == 0:
-            return np.pad(errors, (0, len(WEIGHTS)))
+            return np.pad(errors, (0, len(WEIGHTS)))  # zeros in place of the totals
         totals = sum_totals(self._choose_cap(state), predicted, observed, rows.weights)
         return PART_WEIGHT * np.append(errors, totals)
 
@@ -84,7 +84,8 @@ class AmountEvaluationSums:
         if not self._study.is_private:
             return LARGEST_CAP * mean
         # The clients scale the observed total by `PART_WEIGHT` and the largest of `WEIGHTS`. Undo both for its noise.
-        noise_sd = self._study.noise_at(SHARES[-1]) / (PART_WEIGHT * WEIGHTS.max())
+        second_round_share = SHARES[-1]
+        noise_sd = self._study.noise_at(second_round_share) / (PART_WEIGHT * WEIGHTS.max())
         held_out_rows = fit.rows / (HELD_OUT - 1)  # one row in `HELD_OUT` is held out, and the others train
         rows_per_noise = held_out_rows / noise_sd
         return Amounts.from_state(state).choose_cap(mean, rows_per_noise, _NOISE_LIMITS)

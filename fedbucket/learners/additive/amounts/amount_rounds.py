@@ -86,7 +86,7 @@ class AmountRounds:
             "level.mean": np.array([amounts.mean]),
         }
         if self._study.is_private:
-            # Start at the mean positive amount, in units of the mean of all amounts.
+            # Start the clipping threshold at the mean positive amount, in units of the mean of all amounts.
             updates["fit.threshold"] = np.array([1 / amounts.positive_share])
         updates["level.caps"] = self._choose_caps({**state, **updates}, self.after_fit[0])
         return updates
@@ -98,7 +98,7 @@ class AmountRounds:
         """
         effects = AdditiveModel.from_state(self._study.table, state).site_effects
         # A study without noise needs no rescaling, because it clips only extreme residuals.
-        if client is None or client not in effects or not self._study.noise_sd:
+        if client is None or client not in effects or self._study.noise_sd == 0:
             return state
         factors = {site: math.exp(np.clip(effect[0], *_SITE_EFFECT_LIMITS)) for site, effect in effects.items()}
         factor = factors[client] * len(factors) / sum(factors.values())  # relative to the mean over the sites
@@ -163,6 +163,7 @@ class AmountRounds:
         """Return a column's histogram: its knots, clipped to its learned range, and the estimated row count at each."""
         term = self._terms[name]
         marginals = AmountState(state)
-        low, high = marginals.ranges[list(self._terms).index(name)]
+        term_index = list(self._terms).index(name)
+        low, high = marginals.ranges[term_index]
         knots = np.clip(term.knots(marginals.knots), low, high)
         return knots, marginals.mass[term.nodes][:KNOTS]

@@ -19,7 +19,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 MAGNITUDES = "magnitudes"
 CENTRES = 2.0 ** np.arange(-40, 61)  # the geometric centre of each bin
-_EDGES = math.sqrt(2) * CENTRES[:-1]
+_EDGES = math.sqrt(2) * CENTRES[:-1]  # the geometric mean of each two neighbouring centres
 _WINDOW_BINS = 5  # bins that are added up to find the bulk of the amounts
 
 # A count is significant if it exceeds this many standard deviations of noise.
@@ -112,12 +112,13 @@ def denoise_magnitudes(total: Total) -> Floats:
     """Return the counts of the bins that hold rows, and 0 for the others. All are 0 if noise hides the amounts."""
     counts = total.values
     noise_sd = max(total.noise_sd, _MIN_NOISE)
-    windows = np.convolve(counts, np.ones(_WINDOW_BINS), "same")
+    windows = np.convolve(counts, np.ones(_WINDOW_BINS), "same")  # the sum of the window around each bin
     is_occupied = counts > _CLEAR_BIN_SDS * noise_sd
     is_plausible = counts > _CLEAR_NEIGHBOUR_SDS * noise_sd
     # A window adds up independent bins, so its noise is √bins times that of one bin.
     if windows.max() > _CLEAR_WINDOW_SDS * math.sqrt(_WINDOW_BINS) * noise_sd:
-        in_fullest_window = np.abs(np.arange(len(counts)) - windows.argmax()) <= _WINDOW_BINS // 2
+        distances = np.abs(np.arange(len(counts)) - windows.argmax())
+        in_fullest_window = distances <= _WINDOW_BINS // 2
         is_occupied |= is_plausible & in_fullest_window
     # Extend the occupied bins to their plausible neighbours, by one bin per iteration.
     for _ in range(_WINDOW_BINS):
@@ -147,7 +148,8 @@ def describe_amounts(counts: Floats, rows: float, noise_sd: float) -> Amounts:
     mean = float(shares @ values)
     # The variance and the deviance are those of value / mean. `_MIN_LOG_SD` adds the spread within a bin.
     variance = float(shares @ (values / mean - 1) ** 2) + _MIN_LOG_SD**2
-    losses, _, _ = measure_tweedie_loss(np.zeros(len(values)), values / mean)
+    log_predictions = np.zeros(len(values))  # predict the mean, which is 1 in these units
+    losses, _, _ = measure_tweedie_loss(log_predictions, values / mean)
     deviance = 2 * float(shares @ losses) + _MIN_LOG_SD**2  # Tweedie's loss is half the deviance
     return Amounts(
         mean=mean,
@@ -165,6 +167,6 @@ def _find_log_quantile(counts: Floats, share: float) -> float:
     cumulative = np.cumsum(counts)
     rank = share * cumulative[-1]
     index = int(np.searchsorted(cumulative, rank))
-    share_above = (cumulative[index] - rank) / counts[index]
+    share_above = (cumulative[index] - rank) / counts[index]  # the share of this bin's rows above the quantile
     # On the log scale, a bin has the width log 2. Go half a width up to its edge, and `share_above` of a width back.
     return float(math.log(CENTRES[index]) + math.log(2) * (0.5 - share_above))

@@ -63,13 +63,15 @@ def build_basis(terms: list[Term], state: State, waves: Waves) -> Floats:
         if isinstance(term.column, Category):
             # Round, so that floating-point differences between machines cannot reorder equally frequent levels.
             frequent_levels = np.argsort(-shares.round(9), kind="stable")[:WIDTH]
-            matrix = (np.arange(term.size)[:, None] == frequent_levels).astype(np.float64)
+            matrix = (np.arange(term.size)[:, None] == frequent_levels).astype(np.float64)  # their indicators
         else:
             present_share = max(shares[:KNOTS].sum(), 1e-12)  # above 0 even if every value is missing
             shares = shares[:KNOTS] / present_share
             ranks = rank_knots(np.clip(term.knots(marginals.knots), *learned_range), shares)
             matrix = amplitudes * np.cos(np.pi * frequencies * ranks[:, None])
-        basis[term.nodes][: len(matrix), : matrix.shape[1]] = matrix - shares @ matrix
+        used_nodes, used_features = matrix.shape
+        means = shares @ matrix
+        basis[term.nodes][:used_nodes, :used_features] = matrix - means
     return basis
 
 

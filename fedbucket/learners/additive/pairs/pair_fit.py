@@ -63,7 +63,7 @@ class PairFit:
             "model.pair_basis": build_basis(self._terms, state, FITTED),
             "model.pair_columns": np.zeros((self.sums.pairs, 2)),
             "pairs.screening_basis": build_basis(self._terms, state, SCREENED),
-            "pairs.candidates": np.triu(np.ones((inputs, inputs)), 1),
+            "pairs.candidates": np.triu(np.ones((inputs, inputs)), 1),  # at first, every pair i < j
             "pairs.scales": np.zeros(self.sums.pairs),
             "pairs.curve_scales": np.zeros(inputs),
             "pairs.statistics": np.zeros(2),
@@ -94,14 +94,17 @@ class PairFit:
         length = self.sums.measure_lengths(state, mean_squares).item()  # the feature norm of a typical row
         penalty = length * self._choose_penalty(fit)
 
-        gradient = total.values - penalty * fit.lookahead  # the clients send the negative gradient, so steps add it
+        # The clients send the negative gradient at Nesterov's look-ahead point, so steps add it.
+        gradient = total.values - penalty * fit.lookahead
         has_no_rows = self._row_shares_by_level(state, total.absent) == 0
         self.sums.split(gradient).levels[has_no_rows] = 0.0  # `split` returns views, so this changes the gradient
         direction = self._precondition(state, gradient, spectra, length, penalty)
 
         # After an overshoot, halve the step size and restart the momentum.
         last_direction = self._precondition(state, fit.last_pair_gradient, spectra, length, penalty)
-        has_overshot = gradient @ last_direction < -_OVERSHOOT_SHARE * (fit.last_pair_gradient @ last_direction)
+        descent_before = fit.last_pair_gradient @ last_direction
+        descent_after = gradient @ last_direction
+        has_overshot = descent_after < -_OVERSHOOT_SHARE * descent_before
         step_size = fit.step_size
         momentum = _MOMENTUM
         if has_overshot:

@@ -59,10 +59,12 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     # Divide a row's squared feature norm among the best pairs, in proportion to their gains. If the gains are
     # uncertain, the pairs together get a smaller part of it.
     best = ranking[: sums.pairs]
-    shares = np.maximum(lower_bounds[best], 0.0)
+    assured_gains = np.maximum(lower_bounds[best], 0.0)
+    total_gain = assured_gains.sum()
     uncertainty = gain_sds[first[best], second[best]].sum()
-    confidence = shares.sum() / max(shares.sum() + uncertainty, _TINY)
-    shares *= confidence / max(shares.sum(), _TINY)
+    confidence = total_gain / max(total_gain + uncertainty, _TINY)
+    shares = assured_gains * (confidence / max(total_gain, _TINY))
+    # A pair's share counts for both of its columns.
     shares_by_column = np.bincount(pairs[best].ravel(), np.repeat(shares, 2), len(sums.terms))
     return {
         "pairs.candidates": is_shortlisted,
@@ -98,7 +100,8 @@ def _estimate_gains(
     gradient[sums.is_screened] = total.values[:-2]  # without the sums of the squared residuals and of the slopes
     gradient = rotation.T @ gradient @ rotation
 
-    product_variances = np.outer(variances, variances) * fit.candidates[np.ix_(sums.owners, sums.owners)]
+    in_candidate_pair = fit.candidates[np.ix_(sums.owners, sums.owners)]  # 1 or 0 for each two features
+    product_variances = np.outer(variances, variances) * in_candidate_pair
     # The clients divided each row's features by their length, and multiplied them by √(1 − STATISTICS_SHARE).
     # `row_scale` is the combined factor for a typical row. The small constants keep divisors above 0.
     mean_squared_length = max(product_variances.sum(), 1e-12)
@@ -112,7 +115,7 @@ def _estimate_gains(
     weights = typical_weight**2 * curvature / ((typical_weight * curvature) ** 2 + null_variance)
 
     # Add up the directions of each pair of columns.
-    membership = np.eye(len(sums.terms))[sums.owners]
+    membership = np.eye(len(sums.terms))[sums.owners]  # shape (features, inputs): 1 at each feature's own input
     gains = membership.T @ (weights * (gradient**2 - null_variance)) @ membership
     # Without an interaction, a normal gradient's square has the mean `null_variance` and the variance 2·null_variance².
     gain_sds = np.sqrt(2 * membership.T @ (weights * null_variance) ** 2 @ membership)

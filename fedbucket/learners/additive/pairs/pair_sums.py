@@ -80,7 +80,9 @@ class PairSums:
 
     def split(self, values: Floats) -> PairWeights:
         """Return views of the parts of a vector of `fitting_size`."""
-        pairs, curves, levels = np.split(values, [self.pairs * WIDTH**2, len(values) - self._levels])
+        curves_start = self.pairs * WIDTH**2
+        levels_start = len(values) - self._levels
+        pairs, curves, levels = np.split(values, [curves_start, levels_start])
         return PairWeights(pairs.reshape(-1, WIDTH, WIDTH), curves.reshape(-1, WIDTH), levels)
 
     def read_scales(self, state: State) -> tuple[Floats, Floats]:
@@ -104,6 +106,7 @@ class PairSums:
         fit = PairState(state)
         basis = np.clip(fit.screening_basis, -_LARGEST_FEATURE, _LARGEST_FEATURE)
         features = []
+        # With site effects, `positions` has an extra last entry for the site, which forms no pair.
         for term, position in zip(self.terms, positions, strict=False):
             width = count_features(term, SCREENED)
             features.append(position.interpolate(basis[term.nodes, :width]))
@@ -115,7 +118,8 @@ class PairSums:
 
         residuals, slopes = _differentiate(self._table, self._target, scores, rows, state, THRESHOLD_FACTOR)
         dense = np.hstack(features)  # shape (n, features)
-        products = dense.T @ (dense * (rows.weights * residuals / lengths)[:, None])
+        row_factors = rows.weights * residuals / lengths
+        products = dense.T @ (dense * row_factors[:, None])
         is_candidate = candidates[np.ix_(self.owners, self.owners)]
         gradient = np.where(is_candidate, products, 0.0)[self.is_screened]
         statistics = np.array([rows.weights @ residuals**2, rows.weights @ slopes])
@@ -131,7 +135,7 @@ class PairSums:
         lookahead = np.clip(fit.lookahead, -_LARGEST_WEIGHT, _LARGEST_WEIGHT)
         weights = self.scale(state, self.split(lookahead))
 
-        sites = rows.values.get(SITE, np.zeros(len(rows), np.int64))
+        sites = rows.values.get(SITE, np.zeros(len(rows), np.int64))  # without site effects, there is only level 0
         scores = scores + weights.levels[sites]
         for position, matrix, curve_weights in zip(positions, matrices, weights.curves, strict=False):
             scores += position.interpolate(matrix @ curve_weights[:, None])[:, 0]

@@ -109,7 +109,8 @@ def _best_constant(
     targets' mean, on the scale that the model predicts on. That scale is unknown, so the mean, its logarithm and its
     logit are compared by the task's own loss.
     """
-    if not target.is_floating_point() and output.ndim == target.ndim + 1 and output.shape[1] > 1:
+    predicts_classes = not target.is_floating_point() and output.ndim == target.ndim + 1 and output.shape[1] > 1
+    if predicts_classes:
         log_shares = _log_shares(training_targets, classes=output.shape[1]).to(output.dtype)
         trailing_axes = (1,) * (output.ndim - 2)  # the axes after (rows, classes)
         return log_shares.reshape(1, -1, *trailing_axes)

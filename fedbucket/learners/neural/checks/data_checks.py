@@ -104,7 +104,7 @@ def describe_mismatch(
 
 
 def _describe_default_loss_conflict(task: Task, output: Any, targets: Tensor) -> str | None:
-    if isinstance(output, Mapping) and {"loss", "logits"} & output.keys():
+    if isinstance(output, Mapping) and ("loss" in output or "logits" in output):
         return None
     if not isinstance(output, Tensor):
         remedy = "return the part to train on, or add a loss()"
