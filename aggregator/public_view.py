@@ -89,7 +89,8 @@ def public_outcome(
     """Return the outcome of a finished federation. `never_averaged` covers only `clients`.
 
     An update that was late, or left out by a robust strategy, counts as averaged here. A client can see only that the
-    update was uploaded and not rejected.
+    update was uploaded and not rejected. Nor can it read the round summaries, so this outcome does not report void
+    rounds at the end, or a model that never changed.
     """
     causes = {client: _explain_never_averaged(store, settings, client, rounds, reason) for client in clients}
     never_averaged = {client: cause for client, cause in causes.items() if cause}
