@@ -131,8 +131,9 @@ def _remove_missing_levels(columns: Mapping[str, Any]) -> None:
     That level may have no rows, and a regression could then not estimate its coefficient.
     """
     for column in columns.values():
-        if len(column.get("levels", ())) > 1 and not column["levels"][-1]:
-            column["levels"].pop()
+        levels = column.get("levels", [])
+        if len(levels) > 1 and levels[-1] == "":
+            levels.pop()
 
 
 def with_event(table: Table, level: str | None) -> Table:
@@ -146,6 +147,7 @@ def with_event(table: Table, level: str | None) -> Table:
     if not matches:
         first, second = table.classes
         raise RequestError("target", f"expected {first!r} or {second!r} as the event, got {level!r}")
+    # With `event_first` off, the last level is the event.
     changes = {"levels": tuple(put_last(table.classes, matches[0])), "reference": None}
     target = table.columns[table.target].model_copy(update=changes)
     return table.model_copy(update={"columns": table.columns | {table.target: target}, "event_first": False})

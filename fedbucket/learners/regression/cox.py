@@ -43,7 +43,8 @@ def partial_likelihood(
     # Efron's correction: the share of each event's tied group that has already left the risk set. Breslow uses 0.
     departed = np.zeros(len(event_rows))
     if efron:
-        departed = (np.arange(len(event_rows)) - group_starts[group]) / ties[group]
+        earlier_in_group = np.arange(len(event_rows)) - group_starts[group]
+        departed = earlier_in_group / ties[group]
     times_at_risk = np.searchsorted(event_times, times, "right")  # how many event times a row was at risk for
 
     def sum_ties(by_event: Floats) -> Floats:
@@ -55,17 +56,21 @@ def partial_likelihood(
     # A time's risk set is then its own rows and those of all later times: a cumulative sum from the end.
     by_last_time = _sum_by(times_at_risk, weighted, len(event_times) + 1)[1:]
     at_risk = np.cumsum(by_last_time[::-1], axis=0)[::-1]
-    totals = at_risk[group] - departed[:, None] * sum_ties(weighted[event_rows])[group]
+    tied_totals = sum_ties(weighted[event_rows])
+    totals = at_risk[group] - departed[:, None] * tied_totals[group]
     means = totals[:, 1:] / totals[:, :1]  # x̄ = S₁ / S₀
     log_likelihood = float(linear[event_rows].sum() - np.log(totals[:, 0]).sum())
 
     # Accumulate the baseline hazard dΛ = 1 / S₀ (column 0) and x̄·dΛ over each row's time at risk.
     increments = np.column_stack([np.ones(len(event_rows)), means]) / totals[:, :1]
-    by_time = np.vstack([np.zeros(increments.shape[1]), np.cumsum(sum_ties(increments), axis=0)])
+    before_first_event = np.zeros(increments.shape[1])
+    by_time = np.vstack([before_first_event, np.cumsum(sum_ties(increments), axis=0)])
     cumulative = by_time[times_at_risk]
     # At its own event time, a row is at risk only with the weight 1 − departed, so take back the rest.
     cumulative[event_rows] -= sum_ties(departed[:, None] * increments)[group]
-    expected_events, expected_means = np.hsplit(hazards[:, None] * cumulative, [1])
+    expected = hazards[:, None] * cumulative
+    expected_events = expected[:, :1]  # Σ hazard·dΛ
+    expected_means = expected[:, 1:]  # Σ x̄·hazard·dΛ
 
     # A row's score residual is x − x̄ at its own event, if any, minus Σ (x − x̄)·hazard·dΛ over its time at risk.
     scores = expected_means - expected_events * matrix
@@ -80,7 +85,7 @@ def baseline_hazard(linear: Floats, times: Floats, events: Floats, horizon: floa
     """Return Breslow's cumulative hazard at `horizon` of a row whose linear predictor is 0."""
     order = np.argsort(times)
     hazards = np.exp(linear[order])
-    hazard_at_risk = np.cumsum(hazards[::-1])[::-1]
+    hazard_at_risk = np.cumsum(hazards[::-1])[::-1]  # each row's hazard, plus the hazards of all later rows
     event_times = times[(events > 0) & (times <= horizon)]
     first_at_risk = np.searchsorted(times[order], event_times)
     return float((1 / hazard_at_risk[first_at_risk]).sum())

@@ -30,6 +30,7 @@ _SMALLEST_SCALE = 1e-100
 _VALUE = -1
 _IS_MISSING = -2
 _MISSING_SHARE = 0.25  # the assumed share of missing values, with which `balanced_matrix` standardises their indicator
+_UNCHANGED = (0.0, 1.0)  # the centre and scale that leave a factor as it is
 SITE = ""  # the key of each row's site index among the parsed columns. No real column has this name
 
 
@@ -103,7 +104,8 @@ class Design:
     @cached_property
     def terms(self) -> list[Term]:
         """The intercept, the main effects, interactions and site effects; raises SettingsError if they are too many."""
-        terms: list[Term] = [()]
+        intercept: Term = ()
+        terms = [intercept]
         for name, column in self.inputs.items():
             terms += [(factor,) for factor in self.factors_of(name)]
             missing_term = (Factor(self.source(name), _IS_MISSING),)
@@ -230,7 +232,7 @@ class Design:
         A missing number is replaced by its column's centre. Indicators are 0 or 1. If the rows have no site column,
         every site indicator is 1 / sites, which averages the sites' intercepts.
         """
-        terms = self._multiply_factors(state, parsed, standardise=lambda _: (0.0, 1.0))
+        terms = self._multiply_factors(state, parsed, standardise=lambda _: _UNCHANGED)
         return np.ascontiguousarray(terms.T)
 
     def balanced_matrix(self, state: State, parsed: Parsed) -> Floats:
@@ -246,7 +248,7 @@ class Design:
         scalings = self._read_scalings(state)
 
         def standardise(factor: Factor) -> tuple[float, float]:
-            return scalings[factor.column] if factor.is_value else (0.0, 1.0)
+            return scalings[factor.column] if factor.is_value else _UNCHANGED
 
         return self._expand_in_plain_terms(standardise)
 
@@ -279,6 +281,7 @@ class Design:
         term_indices = {term: index for index, term in enumerate(self.terms)}
         transform = np.zeros((len(self.terms), len(self.terms)))
         for index, term in enumerate(self.terms):
+            # `expansion` holds (plain term, weight) pairs. It starts as the constant 1, which is the intercept.
             expansion: list[tuple[Term, float]] = [((), 1.0)]
             for factor in term:  # (x − centre)/scale is the sum of x/scale and −centre/scale
                 centre, scale = standardise(factor)
@@ -292,7 +295,7 @@ class Design:
     def _balanced_centre_and_scale(self, factor: Factor) -> tuple[float, float]:
         """Return an indicator's mean and standard deviation if all levels were equally frequent."""
         if factor.is_value:
-            return 0.0, 1.0
+            return _UNCHANGED
         if factor.is_missing:
             share = _MISSING_SHARE
         elif factor.column == SITE:

@@ -82,11 +82,12 @@ class ExactLearner(SumLearner):
         self._design = Design(study.table)
         self.adds_up = study.table.survival is None  # Cox's risk sets cannot be summed block by block
         self._terms = len(self._design.terms)
-        first_free = 1 if study.table.survival else 0  # Cox's model has no intercept
-        self._fitted_terms = slice(first_free, self._terms)
+        first_fitted = 1 if study.table.survival else 0  # term 0 is the intercept, which Cox's model lacks
+        self._fitted_terms = slice(first_fitted, self._terms)
         self._standardised_columns = list(self._design.numbers)
         if study.table.family == "gaussian":
             self._standardised_columns.append(study.table.target)
+        # Robust and clustered standard errors need the "meat" of the sandwich covariance (see `_LikelihoodSums`).
         self._has_meat = bool(study.table.person or study.table.regression.robust)
         self._goodness_size = _GOODNESS_SIZE if study.table.regression.version > 1 else 0
         self._withholds_aliased = study.table.regression.version >= WITHHOLDING_VERSION
@@ -192,7 +193,9 @@ class ExactLearner(SumLearner):
             _, persons = np.unique(rows.persons, return_inverse=True)
         else:
             persons = np.arange(len(rows))
-        person_count = persons.max(initial=-1) + 1 if self._table.person else 0  # indices start at 0
+        person_count = 0
+        if self._table.person and len(persons):
+            person_count = persons.max() + 1  # indices start at 0
         person_scores = np.zeros((person_count, self._terms))
         responses = families.response_of(self._design, state, rows.values)
 
@@ -217,6 +220,7 @@ class ExactLearner(SumLearner):
 
         matrices = [information]
         if self._has_meat:
+            # Only one of the two terms was filled above: the first by rows, or the second by persons.
             matrices.append(meat + person_scores.T @ person_scores)
         counts = FitCounts(len(rows), responses.sum(), incomplete, persons=len(person_scores))
         packed = map(pack_symmetric, matrices)
@@ -340,7 +344,8 @@ class ExactLearner(SumLearner):
         objective = sums.log_likelihood - self._ridge @ np.square(fit.coefficients) / 2
         is_comparable = not is_first and last.rows == sums.counts.rows
         # If the last step lowered the objective by more than rounding error, take back half of that step.
-        if is_comparable and objective < last.objective - _LIKELIHOOD_TOLERANCE * (1 + abs(last.objective)):
+        rounding_error = _LIKELIHOOD_TOLERANCE * (1 + abs(last.objective))
+        if is_comparable and objective < last.objective - rounding_error:
             halfway = (fit.coefficients + fit.accepted_coefficients) / 2
             return _status_tensor(FitStatus.NOT_CONVERGED) | {"model.coefficients": halfway}
 
@@ -348,7 +353,7 @@ class ExactLearner(SumLearner):
         size = float(np.abs(step).max())
         is_diverging = fit.fitted_rounds >= _EARLY_ROUNDS and size > max(_DIVERGING_STEP, _SLOW_DECAY * last.size)
         if aliased.any() or is_diverging:
-            is_growing = np.abs(step) > size / 4  # the terms that move about as fast as the fastest term
+            is_growing = np.abs(step) > size / 4  # the terms that move at over a quarter of the fastest term's speed
             flagged = aliased | is_growing
             updates = _status_tensor(FitStatus.SEPARATED) | {"model.flagged": flagged.astype(np.float64)}
         elif size < _CONVERGED_STEP and not is_first:

@@ -131,8 +131,10 @@ class RegressionKind(SumKind):
         Args:
             summary: the sum of `summarize_block` over all blocks of the site's table.
         """
-        outcome_varies = len(summary) > 0 and summary.all()
-        if not outcome_varies:
+        if len(summary) == 0:  # this study needs no marker
+            return rows
+        zero_responses, non_zero_responses = summary
+        if zero_responses == 0 or non_zero_responses == 0:
             return rows
         return replace(rows, values={**rows.values, OUTCOME_VARIES: np.ones(len(rows), np.bool_)})
 

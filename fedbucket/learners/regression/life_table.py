@@ -79,16 +79,19 @@ class LifeTable:
         has_event &= times <= grid[-1]
 
         intervals = len(grid) - 1
+        # Interval k holds the times above grid[k] and up to grid[k + 1]. Other times go to the first or last interval.
         interval = np.clip(np.searchsorted(grid, times) - 1, 0, intervals - 1)
         observed_share = (np.minimum(times, grid[-1]) - grid[interval]) / np.diff(grid)[interval]
 
         # A group's cells are the events of each interval, followed by the exits at each time of the grid.
-        event_cell = groups[valid] * (intervals + len(grid)) + interval
-        exit_cell = event_cell + intervals
+        cells_per_group = intervals + len(grid)
+        event_cell = groups[valid] * cells_per_group + interval
+        start_exit_cell = event_cell + intervals
+        end_exit_cell = start_exit_cell + 1
         counts = np.zeros(self.size)
         counts += np.bincount(event_cell, weights * np.where(has_event, 1.0, 0.0), self.size)
-        counts += np.bincount(exit_cell, weights * np.where(has_event, 0.0, 1 - observed_share), self.size)
-        counts += np.bincount(exit_cell + 1, weights * np.where(has_event, 0.0, observed_share), self.size)
+        counts += np.bincount(start_exit_cell, weights * np.where(has_event, 0.0, 1 - observed_share), self.size)
+        counts += np.bincount(end_exit_cell, weights * np.where(has_event, 0.0, observed_share), self.size)
         return counts
 
     def step(self, total: Total) -> dict[str, Floats]:

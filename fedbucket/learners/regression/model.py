@@ -121,13 +121,14 @@ class RegressionModel:
         # errors·errorsᵀ is the slopes' block of the inverse information, which is proportional to their covariance.
         # So row i of `errors` expresses slope i's estimation error as a linear combination of independent errors.
         # Unlike the design, the fit orders its parameters with the slopes first.
-        errors = fit.whitening.T[: len(is_site)] @ eigenvectors / np.sqrt(np.maximum(eigenvalues, _MIN_INFORMATION))
+        slope_count = len(is_site)
+        errors = fit.whitening.T[:slope_count] @ eigenvectors / np.sqrt(np.maximum(eigenvalues, _MIN_INFORMATION))
 
         site_basis, _ = np.linalg.qr(errors[is_site].T)  # shape (parameters, site effects)
         explained_variances = np.square(errors @ site_basis).sum(axis=1)
         variances = np.maximum(np.square(errors).sum(axis=1), 1e-100)  # the floor prevents a division by 0
         shares = explained_variances / variances
-        return np.append(0.0, np.where(is_site, 0.0, shares))
+        return np.append(0.0, np.where(is_site, 0.0, shares))  # the leading 0 is for the overall intercept
 
     @property
     def goodness(self) -> Goodness | None:
@@ -214,7 +215,8 @@ class RegressionModel:
             risks = -np.expm1(-self.cumulative_hazard * ratios)
             return risks[:, None]
         offset = families.offset_of(self.design, parsed)
-        mean = families.mean_of(family, linear + np.where(np.isfinite(offset), offset, np.nan))
+        offset_or_nan = np.where(np.isfinite(offset), offset, np.nan)  # an exposure of 0 has the offset −∞
+        mean = families.mean_of(family, linear + offset_or_nan)
         if family == "binomial":
             if self.table.positive_class == self.table.classes[0]:
                 return np.column_stack([mean, 1 - mean])
@@ -239,8 +241,9 @@ class RegressionModel:
             _check_horizon(horizon, survival.grid[-1], "the end of the agreed time grid")
             grid = np.array([0.0, *survival.grid])
             intercept = self.tensors.coefficients[0]
-            rates = families.mean_of("poisson", intercept + self.tensors.log_hazards)
-            time_at_risk = np.clip(horizon - grid[:-1], 0, np.diff(grid))
+            rates = families.mean_of("poisson", intercept + self.tensors.log_hazards)  # a capped exponential
+            interval_starts = grid[:-1]
+            time_at_risk = np.clip(horizon - interval_starts, 0, np.diff(grid))  # within each interval
             return replace(self, cumulative_hazard=float(rates @ time_at_risk))
 
         if own_rows is None:

@@ -129,7 +129,7 @@ class RegressionTableModel(TableModel):
 
     def at_site(self, client: str) -> TableModel:
         if client not in self.predictor.design.sites:
-            client = make_id(str(client))
+            client = make_id(str(client))  # accept the name from which the client's id was made
         is_known = client in self.predictor.design.sites
         if not is_known and self.predictor.site is None:  # the model already predicts for the average site
             return self
@@ -138,6 +138,7 @@ class RegressionTableModel(TableModel):
         if not is_known:
             notices.append(_MEAN_SITE_NOTICE)
         site = client if is_known else None
+        # Clear `warnings`, or `__post_init__` would turn the text of a removed notice back into a notice.
         return replace(self, predictor=replace(self.predictor, site=site), notices=tuple(notices), warnings=())
 
     def decide(self, outputs: Floats) -> NDArray[Any]:

@@ -45,7 +45,8 @@ def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
     """
     rows = counted.value + others.value
     noise_sd = math.hypot(counted.error, others.error)
-    if rows < 0.5 or rows <= MIN_CLARITY * noise_sd:
+    rounds_to_zero = rows < 0.5
+    if rounds_to_zero or rows <= MIN_CLARITY * noise_sd:
         return None
     # The check above favours cases in which noise has raised `rows`. Widen the interval to allow for that selection.
     selection_factor = find_selection_factor(rows / noise_sd) if noise_sd else 1.0
@@ -57,7 +58,8 @@ def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
     # (hits − p·rows)² = Z² (p(1 − p)·rows + (1 − p)²·hits_variance + p²·(rows_variance − hits_variance)).
     quadratic_coefficient = rows**2 + Z**2 * (rows - rows_variance)
     centre = (hits * rows + Z**2 * (rows / 2 - hits_variance)) / quadratic_coefficient
-    half_width = math.sqrt(max(centre**2 - (hits**2 - Z**2 * hits_variance) / quadratic_coefficient, 0.0))
+    constant_term = hits**2 - Z**2 * hits_variance
+    half_width = math.sqrt(max(centre**2 - constant_term / quadratic_coefficient, 0.0))
     low = centre - half_width
     high = centre + half_width
 
@@ -96,6 +98,7 @@ def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) ->
     divisor_low_term = divisor_low / divisor * (2 - divisor_low / divisor)
     divisor_high_term = divisor_high / divisor * (2 - divisor_high / divisor)
     if events_low > 0:
+        # This form of the quadratic formula avoids dividing by `divisor_high_term`, which can be 0.
         low = events_low_term / (events + math.sqrt(max(events**2 - divisor_high_term * events_low_term, 0.0)))
     else:
         low = 0.0
@@ -112,7 +115,7 @@ def approximate_event_ratio(observed: Estimate, expected: Estimate, rows: float)
     the error is derived from the count's upper limit. The delta method would give almost no weight to a site whose
     events are lost in the noise.
     """
-    events = max(observed.value, observed.error / 2, 0.5)
+    events = max(observed.value, observed.error / 2, 0.5)  # at least half of the noise's sd, and half an event
     log_error = math.sqrt(_find_dispersion(events, rows) / events)
     if observed.error:
         _, events_high = _find_count_limits(events, observed.error, rows)

@@ -149,7 +149,7 @@ def add_counts(counts: Iterable[Estimate]) -> Estimate:
     counts = list(counts)
     recovered_total = sum(_undo_clipping(count) for count in counts)
     noise_sd = math.hypot(*(count.error for count in counts))
-    low, high = estimate_from_sd(recovered_total, noise_sd).within(0).ends
+    low, high = estimate_from_sd(recovered_total, noise_sd).within(least=0).ends
     value = sum(count.value for count in counts)
     return estimate_from_bounds(value, min(low, value), max(high, value))
 
@@ -184,7 +184,7 @@ def warn_of_left_out_rows(settings: FederationSettings, summary: Mapping[str, An
     if share is None:
         return
     share_low, _ = share.ends
-    if share_low <= MANY:
+    if share_low <= MANY:  # the share above which left-out rows need a warning
         return
     main_fate = max(counts.keys() & AFTER_INCLUSION.keys(), key=lambda name: (counts[name].value, name))
     columns = summary["row_flow"].get("columns") or list_columns(settings)

@@ -69,8 +69,9 @@ def describe_worse_off_clients(clients: Sequence[ClientResult], metric: str) -> 
         baseline = "the better local model"
     else:
         baseline = "local-only"
+    uncapitalized_text = federated_text[0].lower() + federated_text[1:]
     return (
-        f"Without personalisation, {federated_text[0].lower()}{federated_text[1:]} "
+        f"Without personalisation, {uncapitalized_text} "
         f"With personalisation{among}, {sites_do} better local-only{significance}, "
         f"and the unweighted mean gain over {baseline} is {mean_gain}."
     )

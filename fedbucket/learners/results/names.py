@@ -116,7 +116,8 @@ def _is_capitalized(word: str) -> bool:
 def _pluralize(noun: str) -> str:
     if noun in _IRREGULAR_PLURALS:
         return _IRREGULAR_PLURALS[noun]
-    if noun.endswith("y") and noun[-2:-1] not in "aeiou":
+    second_last_letter = noun[-2:-1]
+    if noun.endswith("y") and second_last_letter not in "aeiou":
         return f"{noun[:-1]}ies"
     if noun.endswith(("s", "x", "ch", "sh")):
         return f"{noun}es"

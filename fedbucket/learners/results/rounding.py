@@ -65,7 +65,8 @@ def round_margin(margin: float) -> float:
         return 0.0
     step = 10.0 ** _exponent(margin)
     # The tolerance keeps a floating-point error from rounding up.
-    return float(f"{math.ceil(margin / step - 1e-9) * step:.1g}")
+    leading_digit = math.ceil(margin / step - 1e-9)
+    return float(f"{leading_digit * step:.1g}")
 
 
 def format_margin(margin: float) -> str:
@@ -196,9 +197,10 @@ def format_by_margin(estimate: Estimate) -> str:
         return format_significant(value, 4)
     if abs(value) < margin / 1000:  # the value is negligible beside its margin
         return "0"
-    most_decimals = max(decimals_for(value, 4), 0)
+    # Start with the decimals that the margin supports, limited to about two to four significant digits.
+    most_decimals = max(decimals_for(value, digits=4), 0)
     decimals_by_margin = min(decimals_for(round_margin(margin)), most_decimals)
-    decimals = max(decimals_by_margin, decimals_for(value, 2))
+    decimals = max(decimals_by_margin, decimals_for(value, digits=2))
     max_error = margin / 4
     while abs(round(value, decimals) - value) > max_error and decimals < decimals_for(value, _MAX_DIGITS):
         decimals += 1
@@ -232,14 +234,15 @@ def round_epsilon(epsilon: float) -> float:
     """
     if not 0 < epsilon < math.inf:
         return epsilon
-    decimals = 2 - math.floor(math.log10(epsilon))
+    decimals = decimals_for(epsilon, digits=3)
     last_digit_units = math.ceil(epsilon * 10.0**decimals - _EPSILON_TOLERANCE)
     return round(last_digit_units / 10.0**decimals, decimals)
 
 
 def format_spent(epsilon: float) -> str:
     """Return a computed ε, rounded up to one decimal."""
-    return f"{math.ceil(10 * epsilon - 1e-6) / 10:.1f}"  # the tolerance keeps 4.00000001 from becoming 4.1
+    tenths = math.ceil(10 * epsilon - 1e-6)  # the tolerance keeps 4.00000001 from becoming 4.1
+    return f"{tenths / 10:.1f}"
 
 
 def _format_with_decimals(estimate: Estimate, decimals: int, interval_name: str) -> str:

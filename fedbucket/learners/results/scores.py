@@ -87,6 +87,7 @@ class Gain(Document):
 
 def is_error(metric: str) -> bool:
     """Return whether lower is better, by a metric's name: "mae", "log_loss" or "MSELoss", but not "neg_log_loss"."""
+    # Split at punctuation and at changes of case: "MSELoss" gives "mse" and "loss".
     words = {word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", metric)}
     if metric.lower().startswith("false"):  # as in "false_negative_rate", where "negative" is a class and not a sign
         return True

@@ -123,7 +123,9 @@ def fit_pooled_boosting(table: Table, sites: Sequence[tuple[Columns, Indices]], 
     rows = without_negative_amounts(table, rows)
     site_of_row = np.repeat(np.arange(len(sites)), [len(site_rows) for site_rows, _ in sites])
     persons = np.concatenate([site_persons for _, site_persons in sites])
-    persons = persons + site_of_row * (persons.max(initial=0) + 1)  # distinct across sites
+    # Every site numbers its persons separately, so shift each site's indices into a range of its own.
+    indices_per_site = persons.max(initial=0) + 1
+    persons = persons + site_of_row * indices_per_site
 
     schema = table
     if knows_site and len(sites) > 1:

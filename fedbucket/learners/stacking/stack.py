@@ -51,6 +51,7 @@ class Stack:
 
     def outputs(self, rows: Parsed) -> Floats:
         """Return class probabilities, shape (n, classes), or the predicted values of a regression, shape (n, 1)."""
+        # The trees' scores are standardised. Convert them to the scale of the other two models.
         boosted = self.boosting.centre + self.boosting.scale * self.boosting.scores(rows)
         parts = (self.federated.scores(rows), self.additive.scores(rows), boosted)
         scores = self.intercept

@@ -123,7 +123,7 @@ def _list_lines(
             lines += _describe_numbers(name, isinstance(column, Date), all_groups)
         if name == by:
             continue
-        counts = []
+        counts = []  # by part, level and group
         for groups, group_sizes in zip(parts, sizes, strict=True):
             counts.append(_count_levels(study, name, levels[name], groups, group_sizes, presence_z_score))
         for index, level in enumerate(levels[name]):
@@ -207,7 +207,7 @@ def _count_levels(
     else:
         residual = 0  # the level that is usually empty: here, the missing values
         value_bins = len(groups[0].histograms[name].counts) - 1
-        bins.append(list(range(value_bins)))
+        bins.append(list(range(value_bins)))  # the level "present": every bin except `_MISSING_BIN`
 
     counts = []
     for level_bins in bins:

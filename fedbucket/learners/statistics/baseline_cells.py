@@ -173,7 +173,8 @@ class BaselineTable(Document):
                 term = f"{line.column}: {term}"
             for group, cell in zip(self.groups, line.cells, strict=True):
                 if not isinstance(cell.value, str):
-                    rows.append((term, cell.value, cell.low, cell.high, None, group, cell.share))
+                    p_value = None
+                    rows.append((term, cell.value, cell.low, cell.high, p_value, group, cell.share))
         return DataTable("estimates", (*ESTIMATE_COLUMNS, "group", "share"), rows)
 
     def without_empty_groups(self) -> "BaselineTable":

@@ -64,10 +64,12 @@ def reconcile_sizes(sizes: Sequence[Estimate], residual: int | None, threshold: 
     Both `sizes` and the result start with the total. `reconcile_counts` describes the other arguments.
     """
     total, *group_sizes = sizes
-    total = total.within(0)
+    total = total.within(least=0)
     if not group_sizes:
         return [total]
-    groups = reconcile_counts([[Count(size)] for size in group_sizes], [total], residual, threshold)
+    # Treat the groups as the levels of one column, in a table without groups.
+    groups_as_levels = [[Count(size)] for size in group_sizes]
+    groups = reconcile_counts(groups_as_levels, [total], residual, threshold)
     return [total, *(count.rows for (count,) in groups)]
 
 
@@ -104,7 +106,8 @@ def reconcile_counts(
 
 def project_counts(values: Floats, total: float) -> Floats:
     """Return the nearest values that are not negative and add up to `total`."""
-    return np.asarray(np.maximum(values + _find_shifts(values[None], np.array([total])), 0))
+    shift = _find_shifts(matrix=values[None], totals=np.array([total]))  # a matrix with a single row
+    return np.asarray(np.maximum(values + shift, 0))
 
 
 def _project_table(values: Floats, sizes: Floats, is_used: NDArray[np.bool_]) -> Floats:
@@ -151,7 +154,7 @@ def _find_shifts(matrix: Floats, totals: Floats) -> Floats:
 
 
 def _replace_count(count: Count, value: float, size: Estimate, is_present: bool) -> Count:
-    rows = _replace_value(count.rows.within(0), value, is_present)
+    rows = _replace_value(count.rows.within(least=0), value, is_present)
     if count.share is None or not size.value:
         return Count(rows)
     share = _replace_value(count.share.within(0, 1), min(value / size.value, 1.0), is_present)

@@ -105,7 +105,7 @@ class HistogramLearner(SumLearner):
             values = rows.values[name]
             if name in edges:
                 bins = np.searchsorted(np.sort(edges[name]), values, "right")
-                bins[np.isnan(values)] = size - 1
+                bins[np.isnan(values)] = size - 1  # the last bin counts the missing values
             else:
                 bins = values
             counts.append(np.bincount(bins, rows.weights, size))

@@ -20,7 +20,9 @@ NARROW = 0.02  # a bin narrower than this share of the widest one is taken to ho
 def agreed_edges(column: Numeric | Date, bins: int = BINS) -> Floats:
     """Return the edges of equal bins over the agreed range. The last bin includes the range's end."""
     low, high = range_ends(column)
-    return np.append(np.linspace(low, high, bins + 1)[:-1], np.nextafter(high, math.inf))
+    lower_edges = np.linspace(low, high, bins + 1)[:-1]
+    just_above_high = np.nextafter(high, math.inf)
+    return np.append(lower_edges, just_above_high)
 
 
 def round_edges(column: Numeric | Date, low: float, high: float, bins: int = BINS) -> Floats:
@@ -71,8 +73,9 @@ def _find_cut(learned: Distribution, low: float, high: float, least_width: float
     """
     inner = learned.edges[(learned.edges > low) & (learned.edges < high)]
     if len(inner):
-        half = learned.rows_below(np.array([low, high])).mean()
-        return float(inner[np.argmin(np.abs(learned.rows_below(inner) - half))])
+        rows_below_middle = learned.rows_below(np.array([low, high])).mean()
+        distances = np.abs(learned.rows_below(inner) - rows_below_middle)
+        return float(inner[np.argmin(distances)])
     if high - low <= least_width:
         return None
     return round_between(low + 0.35 * (high - low), low + 0.65 * (high - low))  # a round number near the middle

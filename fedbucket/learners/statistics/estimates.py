@@ -237,7 +237,8 @@ def read_histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram
         for name, (edges, column_counts) in columns.items():
             if len(edges):
                 shown_edges[name] = edges
-                summaries[name] = BinnedColumn(edges, column_counts[:-1], of.error).summarise()
+                without_missing = column_counts[:-1]
+                summaries[name] = BinnedColumn(edges, without_missing, of.error).summarise()
     else:
         shown_edges = of.learner.shown_edges(counts)
         all_groups = list(range(len(of.learner.groups)))
@@ -271,7 +272,9 @@ def _merge_bins(edges: Floats, counts: Floats, shown_edges: Floats, sd: float) -
     """Merge a numeric column's bins into the coarser `shown_edges`. Return the counts and their noise sds."""
     # The index of the coarse bin for each fine bin. The first and last bins (below all edges, missing) are kept.
     merged_bins = np.concatenate([[0], np.searchsorted(shown_edges, edges, "right"), [len(shown_edges) + 1]])
-    return np.bincount(merged_bins, counts).astype(np.float64), sd * np.sqrt(np.bincount(merged_bins))
+    merged_counts = np.bincount(merged_bins, weights=counts).astype(np.float64)
+    fine_bins_per_coarse_bin = np.bincount(merged_bins)
+    return merged_counts, sd * np.sqrt(fine_bins_per_coarse_bin)
 
 
 def _bin_counts(column: Numeric | Date, edges: Floats, counts: Floats, sds: Floats) -> dict[str, Estimate]:
@@ -364,15 +367,17 @@ def _find_occupied_edges(counts: Floats, sd: float) -> range | None:
     The range rounds have already placed the bins where the rows are, so only clearly empty outer bins are left out.
     Returns None if noise could explain all the counts.
     """
-    inner = counts[1:-2]  # without the bins below the first edge, above the last edge, and for missing values
+    below_first_edge = counts[0]
+    inner = counts[1:-2]
+    from_last_edge = counts[-2]  # the count after it is for missing values
     could_total_be_noise = inner.sum() < _SIGNIFICANT_SDS * sd * math.sqrt(len(inner))
     could_each_bin_be_noise = inner.max() < _SIGNIFICANT_SDS * sd
     if could_total_be_noise and could_each_bin_be_noise:
         return None
     # From each end, drop the bins whose running total could be noise, but no more than 2 % of the rows.
     negligible = min(_EDGE_SDS * sd, inner.sum() / 50)
-    rows_up_to = np.cumsum(inner) + counts[0]
-    rows_from_end = np.cumsum(inner[::-1]) + counts[-2]
+    rows_up_to = np.cumsum(inner) + below_first_edge
+    rows_from_end = np.cumsum(inner[::-1]) + from_last_edge
     first = int(np.argmax(rows_up_to > negligible))
     last = len(inner) - int(np.argmax(rows_from_end > negligible))
     if first < last:

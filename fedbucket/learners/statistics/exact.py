@@ -33,6 +33,9 @@ _PARTS_LIMITS = (64, 512)
 _EXACT_WIDTH = 1e-7  # a bracket up to this relative width counts as a single value
 # Why a quantile is withheld.
 _UNSETTLED = "the rounds that search for this quantile were void, or different sites answered them"
+_MOMENTS = 3  # a column's count, its mean and its sum of squared deviations
+_MEAN = 1  # the mean's index among the moments
+_SIDES = 2  # a quantile has a bracket for the value below it (side 0), and one for the value above it (side 1)
 _LARGEST_TOTAL = 2.0**40  # a larger total of digits or counts cannot come from honest sites
 
 
@@ -44,14 +47,13 @@ class ExactStatisticsLearner(HistogramLearner):
     def __init__(self, study: StudyParameters) -> None:
         super().__init__(study, EQUAL_EDGES)
         row_sets = 1 if self._by is None else 1 + len(self.groups)
-        # Each row set and column has three moments: the count, the mean and the sum of squared deviations.
         self._shape = (row_sets, len(self._numeric))
-        self._brackets_shape = (*self._shape, len(QUANTILES), 2)  # 2: the values below and above the quantile
+        self._brackets_shape = (*self._shape, len(QUANTILES), _SIDES)
         bracket_count = math.prod(self._brackets_shape)
         self._parts = int(np.clip(_TARGET_SUM_SIZE // max(bracket_count, 1), *_PARTS_LIMITS))
 
         # A sum has the moments' digits, the counts below each bracket's edges and, in the last round, the histograms.
-        self._moments_end = 3 * DIGITS * math.prod(self._shape)
+        self._moments_end = _MOMENTS * DIGITS * math.prod(self._shape)
         self._search_end = self._moments_end + (self._parts + 1) * bracket_count
 
     @cached_property
@@ -65,7 +67,7 @@ class ExactStatisticsLearner(HistogramLearner):
     def initial_state(self) -> State:
         brackets = np.tile([-WIDEST, WIDEST], (*self._brackets_shape, 1))
         return {
-            "exact.moments": np.zeros((*self._shape, 3)),
+            "exact.moments": np.zeros((*self._shape, _MOMENTS)),
             "exact.brackets": brackets,
             "statistics.edges": self._choose_edges(brackets),
             "statistics.counts": np.zeros(sum(self._histogram_sizes)),
@@ -89,8 +91,8 @@ class ExactStatisticsLearner(HistogramLearner):
         """Return the moments, the counts below each bracket's cuts and, in the last round, the histograms."""
         groups = self._split_by_group(rows)
         row_sets = [rows] if self._by is None else [rows, *groups]
-        means = StatisticsState(state).moments[..., 1]  # shape (row sets, numeric columns)
-        moments = np.zeros((*self._shape, 3))
+        means = StatisticsState(state).moments[..., _MEAN]  # shape (row sets, numeric columns)
+        moments = np.zeros((*self._shape, _MOMENTS))
         counts_below = np.zeros((*self._brackets_shape, self._parts + 1))
         for row_set, members in enumerate(row_sets):
             for column, name in enumerate(self._numeric):
@@ -99,7 +101,7 @@ class ExactStatisticsLearner(HistogramLearner):
                 with np.errstate(over="ignore", invalid="ignore"):  # `widen` raises an error after an overflow
                     deviations = values - means[row_set, column]
                     moments[row_set, column] = len(values), deviations.sum(), np.square(deviations).sum()
-                for index in np.ndindex(len(QUANTILES), 2):
+                for index in np.ndindex(len(QUANTILES), _SIDES):
                     edges = self._cut_stored_bracket(state, (row_set, column, *index))
                     counts_below[row_set, column, *index] = np.searchsorted(values, edges)
 
@@ -117,10 +119,10 @@ class ExactStatisticsLearner(HistogramLearner):
         digits, counts_below, counts = np.split(values, [self._moments_end, self._search_end])
 
         # The sums are of deviations from the previous means.
-        # Each of the three has the shape (row sets, numeric columns).
-        sizes, sums, squares = np.moveaxis(narrow(digits).reshape(*self._shape, 3), -1, 0)
+        moment_totals = narrow(digits).reshape(*self._shape, _MOMENTS)
+        sizes, sums, squares = np.moveaxis(moment_totals, -1, 0)  # each of shape (row sets, numeric columns)
         shifts = sums / np.maximum(sizes, 1)
-        means = previous.moments[..., 1] + shifts
+        means = previous.moments[..., _MEAN] + shifts
         # Recentre the squares on the new means: Σ (deviation − shift)² = squares − sums·shift.
         moments = np.stack([sizes, means, squares - sums * shifts], axis=-1)
 
@@ -140,6 +142,7 @@ class ExactStatisticsLearner(HistogramLearner):
 
     def summarise(self, state: State, members: list[int]) -> dict[str, NumberSummary]:
         """Return the figures of one group or of all. Quantiles interpolate linearly, as in NumPy, pandas and R."""
+        # Row set 0 is all rows, and the groups follow it.
         row_set = 0 if len(members) == len(self.groups) else 1 + members[0]
         moments = StatisticsState(state).moments[row_set]
         brackets = StatisticsState(state).brackets[row_set]

@@ -77,7 +77,8 @@ class Curves:
         else:
             when = f"At {self.names.phrase(self.survival.time)} = {format_compact(time)}"
         if self.survival.group is None:
-            value, interval = format_share(shares[""], CI).split(" ", 1)
+            overall = shares[""]  # without a group column, the only curve has an empty name
+            value, interval = format_share(overall, CI).split(" ", 1)
             return Answer(f"{when}, ", f"unadjusted event-free survival was {value}", f" {interval}.")
 
         order = sorted(shares, key=lambda group: shares[group].value)
@@ -145,7 +146,7 @@ class Curves:
 
         medians = []
         for curve in self.groups.values():
-            medians += [_format_median(find_median(curve)), ""]
+            medians += [_format_median(find_median(curve)), ""]  # the column "At risk" stays empty
         rows.append(Row("Median time", tuple(medians), is_strong=True))
         notes = (_MEDIAN_NOTE, *notes)
         return Table("survival", "Unadjusted event-free survival over time", tuple(head), tuple(rows), notes)
@@ -184,14 +185,18 @@ class Curves:
 
         In the second case, one of `_regular_times` is preferred.
         """
-        common_times = [point.time for point in min(self.groups.values(), key=len)]
+        shortest_curve = min(self.groups.values(), key=len)
+        common_times = [point.time for point in shortest_curve]
         if self.survival.horizon is not None and self.survival.horizon in common_times:
             return self.survival.horizon
         mature_times = []  # never empty, because the first time qualifies
         for index, time in enumerate(common_times):
             if all(curve[index].at_risk >= _MIN_SHARE_AT_RISK * curve[0].at_risk for curve in self.groups.values()):
                 mature_times.append(time)
-        return max(set(mature_times) & set(self._regular_times), default=mature_times[-1])
+        regular_mature_times = set(mature_times) & set(self._regular_times)
+        if regular_mature_times:
+            return max(regular_mature_times)
+        return mature_times[-1]
 
     def _name_with_size(self, group: str) -> str:
         if group not in self.estimates.curve_rows:

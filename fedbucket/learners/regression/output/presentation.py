@@ -131,7 +131,8 @@ def _describe_uninformative_sites(terms: TermTable) -> Iterator[str]:
     if design.sites and terms.coefficients and design.table.survival is None:
         if estimates.coefficients[0].term == _INTERCEPT:
             site_terms = [term for term in design.terms if design.is_site_effect(term)]
-            uninformative += [terms.level(term[0]) for term in site_terms if term not in terms.coefficients]
+            absent_terms = [term for term in site_terms if term not in terms.coefficients]
+            uninformative += [terms.level(site_factor) for (site_factor,) in absent_terms]
         else:  # the intercept is missing, so the reference site itself added nothing
             uninformative.append(design.sites[0])
     if uninformative:
@@ -265,6 +266,7 @@ def _list_data(estimates: Estimates) -> Iterator[DataTable]:
 def _tabulate_estimates(estimates: Estimates) -> DataTable:
     """Return the coefficients with their ratios, or else the points of the curves."""
     if not estimates.coefficients and estimates.curves:
+        # A point of a curve has no p-value, so that cell is None.
         points = [(point.group, point.survival, point.low, point.high, None, point.time) for point in estimates.curves]
         return DataTable("estimates", (*ESTIMATE_COLUMNS, "time"), points)
 

@@ -151,7 +151,8 @@ class TermTable:
         for name in inputs:
             rows += self._list_rows(name, self.main_effects(name), is_main=name == main)
         for term in self.coefficients:
-            if len(term) > 1 or term[0].is_missing:
+            is_interaction = len(term) > 1
+            if is_interaction or term[0].is_missing:
                 label = " × ".join(map(self.name_factor, term))
                 rows.append(self._make_row(label, term))
         site_terms = [term for term in self.coefficients if self.design.is_site_effect(term)]

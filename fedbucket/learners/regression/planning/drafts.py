@@ -16,6 +16,8 @@ from fedbucket.protocol.settings.tables.regression import (
     order_sites,
 )
 
+_USUAL_VERSION = 2  # a private linear or Poisson regression gets a newer version (see `choose_version`)
+
 
 def complete_study(content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
     """Update the draft `content` in place: choose the method's version, and match its site effects to the roster.
@@ -46,9 +48,8 @@ def _update_version(content: dict[str, Any], section: dict[str, Any], changed: C
     """Set the model section's version, and the rounds that it needs, unless the user has set them."""
     is_private = not is_exact(content)
     version = choose_version(section.get("family"), is_private)
-    # Version 2 is the usual method, but a private linear or Poisson regression gets a newer one. Upgrade a version 2
-    # that the draft inherited, unless the user has set it. Any other stated version is kept.
-    if section.get("version") == 2 and "table.glm.version" not in changed:
+    # An inherited `_USUAL_VERSION` is upgraded if this study needs a newer one. Any other stated version is kept.
+    if section.get("version") == _USUAL_VERSION and "table.glm.version" not in changed:
         section["version"] = version
     if "version" not in section:
         section["version"] = version
@@ -57,7 +58,7 @@ def _update_version(content: dict[str, Any], section: dict[str, Any], changed: C
             content["rounds"] = max(rounds, PRIVATE_ROUNDS)
 
     model = content["table"]["model"]
-    has_default_version = section["version"] == 2 and f"table.{model}.version" not in changed
+    has_default_version = section["version"] == _USUAL_VERSION and f"table.{model}.version" not in changed
     if section.get("site_effects") == AUTO and not is_private and has_default_version:
         # The draft was checked only on pilot data. In the members' data, an input may be constant within sites, and so
         # collinear with the sites' intercepts. This version then gives no estimate for that input, instead of failing.

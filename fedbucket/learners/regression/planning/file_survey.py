@@ -52,7 +52,8 @@ def _find_invalid(source: Source, name: str, column: Numeric, lowest: float) -> 
     for block in read_raw(source, [name]):
         cells = parse_raw({name: column}, block, source.declared)[name]
         assert isinstance(cells, ParsedCells), "`parse_raw` parses every column"
-        invalid = np.flatnonzero(~(cells.values >= lowest) & ~cells.missing)
+        is_valid = cells.values >= lowest  # false for an unreadable cell, which is NaN
+        invalid = np.flatnonzero(~is_valid & ~cells.missing)
         if len(invalid) and not rows:
             example = cells[invalid[0]]
         rows += len(invalid)
@@ -80,7 +81,9 @@ def propose_grid(sites: Sites, time: str) -> list[float]:
     if not end > 0:
         raise RequestError("time", f"expected times above 0 in {time!r}, got none")
     # A round step that gives about `_INTERVALS` intervals.
-    step = round_between(0.7 * end / _INTERVALS, 1.4 * end / _INTERVALS)
+    shortest_step = 0.7 * end / _INTERVALS
+    longest_step = 1.4 * end / _INTERVALS
+    step = round_between(shortest_step, longest_step)
     times_in_grid = [step * index for index in range(1, round(end / step) + 1)]
     return [float(f"{value:.12g}") for value in times_in_grid]  # turns 0.30000000000000004 into 0.3
 
@@ -115,7 +118,7 @@ def describe_incomplete_rows(table: Table, parts: Iterable[Columns]) -> dict[str
         for name, column in design.inputs.items():
             cells = rows.values[design.source(name)]
             if isinstance(column, Category):
-                is_missing = cells == len(column.levels)
+                is_missing = cells == len(column.levels)  # the index of a missing or unlisted value
             else:
                 is_missing = np.isnan(cells)
             missing[name] += int(np.count_nonzero(is_missing))

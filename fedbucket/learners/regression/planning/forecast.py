@@ -161,7 +161,8 @@ def _list_remedies(settings: FederationSettings, fit: PlannedFit, unit: str) -> 
     larger = fit
     while not larger.expects_intervals and larger.rows < _MAX_SUGGESTED_ROWS:
         larger = replace(larger, rows=1.05 * larger.rows)  # search in steps of 5 %
-    needed_rows = round(larger.rows, 1 - int(math.log10(larger.rows)))  # two significant digits
+    magnitude = int(math.log10(larger.rows))
+    needed_rows = round(larger.rows, 1 - magnitude)  # two significant digits: 12,345 becomes 12,000
     yield f"about {needed_rows:,.0f} {unit}s"
 
     clients = len(settings.client)

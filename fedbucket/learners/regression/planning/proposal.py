@@ -288,7 +288,8 @@ def describe_regression(settings: FederationSettings) -> Iterator[str]:
         yield f"Survival curves of {outcome}, without inputs"
         return
     method, estimates = METHOD_NAMES[table.family]
-    terms = int((~Design(table).is_intercept).sum())
+    is_slope = ~Design(table).is_intercept
+    terms = int(is_slope.sum())
     yield f"{method} of {outcome} with {count(terms, 'term')}, for {estimates}"
     if table.survival and not settings.uses_dp:  # a Cox model without differential privacy
         yield "The model is stratified by site, so it needs no site effects."
@@ -334,8 +335,8 @@ def _adapt_grid(
     """
     if table.survival is None:
         return table
-    longest = [np.nanmax(part.values[table.survival.time], initial=0.0) for part in rows]
-    time_grid.check_horizon(np.array(longest), request.horizon)
+    longest_by_part = [np.nanmax(part.values[table.survival.time], initial=0.0) for part in rows]
+    time_grid.check_horizon(np.array(longest_by_part), request.horizon)
     grid = request.grid
     may_refine_grid = request.steps or not request.private
     if not is_given and may_refine_grid:

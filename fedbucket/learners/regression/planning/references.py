@@ -37,7 +37,7 @@ def choose_references(table: Table, rows: Columns | None = None, ordered: Collec
         else:
             counts = np.bincount(complete.values[name], minlength=len(column.levels))
         sizes = {column.levels[index]: int(counts[index]) for index in table.included_levels(name)}
-        sizes.pop("", None)
+        sizes.pop("", None)  # the level for missing values is not a candidate
         if len(sizes) < 2:
             continue
         reference = _choose_level(sizes, is_ordered=name in ordered)

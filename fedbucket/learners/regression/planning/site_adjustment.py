@@ -68,7 +68,9 @@ def find_inseparable_inputs(table: Table, sites: Sequence[StoredRows]) -> list[s
             within_scatter += scatter([site])
 
     variances = np.diag(pooled_scatter)
-    is_inseparable = _find_aliased(within_scatter, variances) & ~_find_aliased(pooled_scatter, variances)
+    is_aliased_within_sites = _find_aliased(within_scatter, variances)
+    is_aliased_when_pooled = _find_aliased(pooled_scatter, variances)
+    is_inseparable = is_aliased_within_sites & ~is_aliased_when_pooled
     inseparable_factors = chain.from_iterable(design.terms[index] for index in np.flatnonzero(is_inseparable))
     return sorted({design.source(factor.column) for factor in inseparable_factors})
 

@@ -191,7 +191,7 @@ def _select_inputs(
     section = content[content["model"]]
     outcomes = {content["target"]} | {name for name in (request.time, request.exposure) if name}
     if request.inputs:
-        inputs = {name for name in request.inputs if name}
+        inputs = set(request.inputs) - {""}  # [""] selects no inputs
     else:
         inputs = columns.keys() - outcomes
     if inputs and request.group:  # without inputs, the group only divides the survival curves

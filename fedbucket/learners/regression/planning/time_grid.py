@@ -38,6 +38,7 @@ _CALENDAR_STEPS: dict[str, Sequence[float]] = {
 
 def find_time_unit(text: str) -> str | None:
     """Return the unit of time in a name such as "os_months"; None unless the name contains exactly one unit."""
+    # Split the name at any character that is not a letter, and at the capitals of "followUpDays".
     words = {word.lower() for word in re.findall("[A-Z]?[a-z]+|[A-Z]+", text)}
     units = words & _CALENDAR_STEPS.keys()
     return units.pop() if len(units) == 1 else None
@@ -125,12 +126,15 @@ def _has_enough_events(grid: Sequence[float], events: Sequence[Floats]) -> bool:
         events: each group's event times.
     """
     groups = [times for times in events if len(times)]
+    if not groups:
+        return False
     for times in groups:
-        counts = np.diff(np.searchsorted(np.sort(times), [0, *grid], "right"))
+        events_so_far = np.searchsorted(np.sort(times), [0, *grid], "right")
+        counts = np.diff(events_so_far)  # the events in each step
         # Check the median too, because the mean would hide a long tail of steps with a single event.
         if counts.mean() < _EVENTS_PER_STEP or np.median(counts) < _EVENTS_PER_STEP / 2:
             return False
-    return bool(groups)
+    return True
 
 
 def _list_grids(end: float, unit: str | None, is_whole: bool) -> Iterator[list[float]]:

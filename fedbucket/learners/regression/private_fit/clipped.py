@@ -129,7 +129,7 @@ class ClippedLearner(SumLearner):
             yield from rows.chunks()
             return
         chunk_count = len(list(rows.chunks()))
-        groups = rows.persons % chunk_count
+        groups = rows.persons % chunk_count  # each row's chunk, which is the same for all rows of a person
         compact_groups = groups.astype(np.min_scalar_type(groups.max()))  # NumPy radix-sorts small integer types
         order = np.argsort(compact_groups, kind="stable")
         group_ends = np.cumsum(np.bincount(groups))
@@ -199,8 +199,9 @@ class ClippedLearner(SumLearner):
                 continue
             quantiles = distribution.quantiles(_QUANTILES)
             if name not in distributions:  # the input is the logarithm of a column
-                # Noise may have put the lower quantiles below 0, so raise them to a hundredth of the 84 % quantile.
-                floor = max(quantiles[-2], 1e-100) / 100
+                # Noise may have put the lower quantiles below 0, where they have no logarithm, so raise them.
+                _, _, _, upper_quantile, _ = quantiles
+                floor = max(upper_quantile, 1e-100) / 100
                 quantiles = np.log(np.maximum(quantiles, floor))
             centres[index], scales[index] = _choose_centre_and_scale(quantiles)
         return {**state, "design.centres": centres, "design.scales": scales}

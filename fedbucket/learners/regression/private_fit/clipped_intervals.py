@@ -44,6 +44,7 @@ def publish_point(sums: ClippedSums, state: State, point: Floats) -> dict[str, F
     """Return the model's coefficients for the parameters in `point`."""
     table = sums.design.table
     coefficients = sums.design.from_balanced() @ _to_terms(sums) @ point
+    # The fit divides exposures by `exposure_unit`. Convert the intercept back to the table's unit of exposure.
     coefficients[0] -= np.log(BoundedResponses(sums.design).exposure_unit(state))
     if table.survival is None:
         return {"model.coefficients": coefficients}
@@ -58,7 +59,7 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     fit = ClippedState(state)
     is_gaussian = design.table.family == "gaussian"
     to_terms = _to_terms(sums)
-    from_balanced = design.from_balanced()
+    from_balanced = design.from_balanced()  # the fit standardises the indicators, and this converts back to 0 and 1
 
     # The sampling covariance is the sandwich bread·meat·breadᵀ, with the meat's negative eigenvalues set to 0.
     bread = to_terms @ solution.bread  # shape (terms, parameters): maps a whitened score to a step in the terms
@@ -69,7 +70,8 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     noise = bread @ solution.noise @ bread.T * numeric_inflation
     step = to_terms @ solution.step
     # Half the square of the last step allows for incomplete convergence.
-    covariance = from_balanced @ (sampling + noise + np.outer(step, step) / 2) @ from_balanced.T
+    unconverged = np.outer(step, step) / 2
+    covariance = from_balanced @ (sampling + noise + unconverged) @ from_balanced.T
     withheld = _judge_terms(design, covariance, from_balanced @ step, from_balanced @ bread, solution.unmeasured)
 
     # Allow for a long tail of the response. `unseen` is the covariance of the score that clipping may have removed.

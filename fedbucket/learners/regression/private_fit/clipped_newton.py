@@ -157,6 +157,7 @@ class ClippedNewton:
         # Noise can make the count tiny or negative. Raise it to a floor, because later steps divide by it.
         rows = max(float(counted_rows), 10 * self.noise_sd, 1.0)
 
+        # `variances` is the summed variance of each piece's responses, which is the information on its intercept.
         # A count of events is raised to half a standard deviation of its noise, so that its logarithm is finite.
         if sums.design.table.family == "gaussian":
             intercepts = np.clip(responses / rows, -1, 1)
@@ -196,7 +197,8 @@ class ClippedNewton:
 
         # Raise the late rounds' threshold to allow for a long tail. This histogram's last bin counts all clipped units,
         # so read it separately from the bins of norms.
-        unclipped = Total(np.append(histogram.values[:-1], 0), histogram.noise_sd)
+        with_empty_last_bin = np.append(histogram.values[:-1], 0)
+        unclipped = Total(with_empty_last_bin, histogram.noise_sd)
         _, squared_norms = _read_histogram(unclipped)
         rows = ClippedState(state).scale.rows
         clipped_count = histogram.values[-1]
@@ -404,7 +406,8 @@ class ClippedNewton:
         for index, term in enumerate(numeric_terms):
             divisors[index] = math.prod(widenings.get(factor.column, 1.0) for factor in term)
         reach = np.zeros(self.sums.slopes)
-        reach[design.has_number[1:]] = estimate_reach(counts, sd, self.noise_sd) / divisors
+        is_numeric_slope = design.has_number[1:]  # term 0 is the intercept
+        reach[is_numeric_slope] = estimate_reach(counts, sd, beyond=self.noise_sd) / divisors
         scales = ClippedState(state).scales * [widenings.get(name, 1.0) for name in design.numbers]
         return {"fit.reach": reach, "design.scales": scales}
 
@@ -415,7 +418,7 @@ class ClippedNewton:
         `centring` subtracts the intercepts' mean, so a common shift of all intercepts is not damped. Nor are slopes.
         """
         centring = np.eye(self.sums.pieces) - 1 / self.sums.pieces
-        return np.pad(_PIECE_DAMPING * self.noise_sd * centring, (self.sums.slopes, 0))
+        return np.pad(_PIECE_DAMPING * self.noise_sd * centring, (self.sums.slopes, 0))  # zeros for the slopes
 
     @cached_property
     def _penalty(self) -> Floats:
@@ -423,7 +426,7 @@ class ClippedNewton:
         design = self.sums.design
         to_penalised_terms = design.from_balanced()[~design.is_intercept, 1:]  # shape (penalised terms, slopes)
         hessian = design.table.regression.ridge * to_penalised_terms.T @ to_penalised_terms
-        return np.pad(hessian, (0, self.sums.pieces))
+        return np.pad(hessian, (0, self.sums.pieces))  # zeros for the intercepts
 
     def _unpack(self, state: State, total: Total) -> Moments:
         """Return the penalised score, the penalised and damped information, and the meat."""
@@ -443,7 +446,7 @@ class ClippedNewton:
         regularisation = fit.whitening @ (self._damping + penalty) @ fit.whitening.T
         information = fit.caps.information * unpack_symmetric(packed_information, size) + regularisation
         meat = np.zeros((size, size))
-        if len(packed_meat):
+        if len(packed_meat):  # only late rounds sum the meat
             meat = fit.caps.meat * unsqueeze @ unpack_symmetric(packed_meat, size) @ unsqueeze.T
         return Moments(score, information, meat)
 
@@ -452,8 +455,8 @@ class ClippedNewton:
         # The information weights each row by its variance, so a whitened term has a typical size of 1 / √variance.
         length = float(np.linalg.norm(whitened_step) / np.sqrt(fit.scale.variance))
         step = whitening.T @ whitened_step / max(1.0, length)
-        slopes, pieces = np.split(step, [self.sums.slopes])
-        return np.append(slopes, np.clip(pieces, -_LONGEST_PIECE_STEP, _LONGEST_PIECE_STEP))
+        slope_steps, intercept_steps = np.split(step, [self.sums.slopes])
+        return np.append(slope_steps, np.clip(intercept_steps, -_LONGEST_PIECE_STEP, _LONGEST_PIECE_STEP))
 
 
 def _inverse_square_root(matrix: Floats) -> Floats:

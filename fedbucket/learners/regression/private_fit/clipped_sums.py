@@ -37,6 +37,7 @@ EDGES = 2.0 ** np.arange(-9, 10, 0.5)  # the upper ends of the bins of whitened 
 OUTLIER_SHARE = 2 / 3  # the share of the totals round's budget that counts outliers, if any term is numeric
 _MAX_MAGNITUDE = 1e12  # limits exposures and the parent's whitening, coefficients and caps, to keep products finite
 _LARGEST_LOG = 30.0  # limits a linear predictor on the log or logit scale
+_FIRST_TAIL_VERSION = 3  # the first `regression.version` that allows for a long tail of the response
 _TILE_ROWS = 1024  # `_multiply` handles this many rows (one tile) at a time, so that they stay in the CPU cache
 
 
@@ -131,7 +132,7 @@ class ClippedSums:
     @property
     def allows_for_tail(self) -> bool:
         """Whether the fit allows for a long tail of the response (see the module `long_tails`)."""
-        return self.may_have_tail and self.design.table.regression.version > 2
+        return self.may_have_tail and self.design.table.regression.version >= _FIRST_TAIL_VERSION
 
     @property
     def totals_share(self) -> float:
@@ -173,7 +174,8 @@ class ClippedSums:
         norms = np.sqrt(_squared_norms(evaluated.scores()))
         bins = np.searchsorted(EDGES, norms)
         if is_late and self.allows_for_tail:
-            bins[norms > ClippedState(state).caps.score] = len(EDGES) - 1
+            is_clipped = norms > ClippedState(state).caps.score
+            bins[is_clipped] = len(EDGES) - 1
         counts = np.bincount(bins, evaluated.weights, minlength=len(EDGES) + 1)
         return counts[:-1].astype(np.float64)  # norms beyond the last edge are not counted
 
@@ -215,7 +217,9 @@ class ClippedSums:
             # An event counts in the piece in which the row's follow-up ends. An event after the grid matches no piece.
             last_piece = np.maximum(np.searchsorted(ends, times) - 1, 0)
             is_last = last_piece == np.arange(self.pieces)[:, None]
-            time_at_risk = np.clip(times - ends[:-1, None], 0, np.diff(ends)[:, None])
+            piece_starts = ends[:-1, None]
+            piece_lengths = np.diff(ends)[:, None]
+            time_at_risk = np.clip(times - piece_starts, 0, piece_lengths)
             return np.where(is_last, responses, 0.0), time_at_risk / ends[-1]
         if table.exposure is None:
             return responses, np.ones_like(responses)
@@ -235,7 +239,9 @@ class ClippedSums:
         # One product gives the whitened terms and, in its last row, the linear predictor without the intercepts.
         terms = self.design.balanced_matrix(state, rows.values)[1:]  # shape (slopes, n)
         products = _multiply(np.vstack([whitening[:, :slopes], point[:slopes]]), terms)  # shape (parameters + 1, n)
-        linear = products[-1] + point[slopes:, None]  # shape (pieces, n)
+        whitened_terms = products[:-1]
+        intercepts = point[slopes:, None]
+        linear = products[-1] + intercepts  # shape (pieces, n)
         responses, exposures = self._outcomes(state, rows)
         if family != "gaussian":
             linear = np.clip(linear, -_LARGEST_LOG, _LARGEST_LOG)
@@ -247,7 +253,7 @@ class ClippedSums:
             persons, units = np.unique(rows.persons, return_inverse=True)
             weights = np.ones(len(persons))
         return _Rows(
-            inputs=products[:-1],
+            inputs=whitened_terms,
             pieces=whitening.T[slopes:, :, None],
             residuals=responses - means,
             variances=families.variance_of(family, means),

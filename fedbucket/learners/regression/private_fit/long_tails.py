@@ -141,11 +141,14 @@ class LongTail(_FittedResponse):
         """
         design = self.sums.design
         # A *balanced* indicator is standardised as if all levels were equally frequent (`Design.balanced_matrix`).
-        jumps = np.where(design.has_number, 0.0, np.diag(design.from_balanced()))[1:]
-        whitened_jumps = ClippedState(self.state).whitening[:, :-1] * jumps  # shape (parameters, slopes)
-        # A jump is the change in a balanced term when its indicator goes from 0 to 1. For a level with a share p of the
-        # rows, the squared whitened jump is 1/(p(1 − p)). Subtracting 3 approximates the level's leverage, (1 − p)/p:
-        # it is exact at p = ½, and about 1 too low for a rare level. All of these are in units of 1 / variance.
+        # Its *jump* is the change in its value when the plain indicator goes from 0 to 1.
+        term_jumps = np.where(design.has_number, 0.0, np.diag(design.from_balanced()))
+        slope_jumps = term_jumps[1:]  # the intercept is the first term
+        slope_whitening = ClippedState(self.state).whitening[:, :-1]  # but it is the last parameter
+        whitened_jumps = slope_whitening * slope_jumps  # shape (parameters, slopes)
+        # For a level with a share p of the rows, the squared whitened jump is 1/(p(1 − p)). Subtracting 3 approximates
+        # the level's leverage, (1 − p)/p: it is exact at p = ½, and about 1 too low for a rare level. All of these are
+        # in units of 1 / variance.
         leverages = np.square(whitened_jumps).sum(axis=0) - 3 / self._variance
         norms = self._largest_residual * np.sqrt(np.maximum(leverages, 0))
         return np.asarray(np.maximum(norms / threshold - _FULLY_COUNTED, 0))
@@ -223,7 +226,8 @@ def _estimate_level_tails(state: State, meat: Floats, noise_sd: float) -> Floats
     # Noise may hide `_UNSEEN_ROWS` × noise_sd rows of a level, each of which loses `excess` times the threshold.
     below_noise = np.square(_UNSEEN_ROWS * fit.caps.score * noise_sd * excess)
     level_meats = np.diag(directions.T @ meat @ directions)
-    surplus = np.maximum(level_meats - np.trace(meat) / len(meat), 0)
+    mean_meat = np.trace(meat) / len(meat)
+    surplus = np.maximum(level_meats - mean_meat, 0)
     # The surplus counts only as far as the level is clipped: not at all without an excess, and fully from 1 on.
     variances = below_noise + _UNSEEN_SURPLUS * np.minimum(excess, 1) * surplus
     return np.asarray((directions * variances) @ directions.T)

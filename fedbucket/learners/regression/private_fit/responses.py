@@ -38,7 +38,9 @@ class BoundedResponses:
         if self.design.table.family != "gaussian" or not isinstance(target, Numeric) or not target.range:
             return {"design.target": np.array([0.0, 1.0])}
         low, high = target.range
-        return {"design.target": np.array([low / 2 + high / 2, high / 2 - low / 2])}
+        centre = low / 2 + high / 2  # halving first avoids an overflow
+        scale = high / 2 - low / 2
+        return {"design.target": np.array([centre, scale])}
 
     def exposure_unit(self, state: State) -> float:
         """Return the exposure that counts as 1 in the first round's totals; 1 for a model without exposure."""

@@ -61,8 +61,10 @@ def _find_clear(counts: Floats, noise_sd: float) -> NDArray[np.bool_]:
     # A bin counts as a gap only if it misses `_CLEAR_SDS` by at least one standard deviation.
     has_no_gap_so_far = np.logical_and.accumulate(z_scores > _CLEAR_SDS - 1)
     continues_bulk = np.append([True], has_no_gap_so_far[:-1])
-    neighbours = np.maximum(np.append(z_scores[1:], 0), np.append(0, z_scores[:-1]))
-    is_pair = np.minimum(z_scores, neighbours) > _CLEAR_IN_PAIRS
+    next_z_scores = np.append(z_scores[1:], 0)
+    previous_z_scores = np.append(0, z_scores[:-1])
+    larger_neighbours = np.maximum(next_z_scores, previous_z_scores)
+    is_pair = np.minimum(z_scores, larger_neighbours) > _CLEAR_IN_PAIRS
     return np.asarray((continues_bulk & (z_scores > _CLEAR_SDS)) | is_pair | (z_scores > _CLEAR_ALONE))
 
 
