@@ -54,8 +54,9 @@ def list_draft_quorums(
     unmasked_quorum = min(draft_quorum or clients, clients)
     # Choose the smallest quorum to try with secure aggregation. If the draft's quorum was meant for secure aggregation,
     # start there. Otherwise raise it until only a few clients may be absent: a quorum of 2 of 10 becomes 8.
-    is_fallback = fallback_quorum is not None and are_masks_optional(draft, request.changes)
-    if "secure_aggregation" in content and not is_fallback:
+    is_unmasked_fallback = fallback_quorum is not None and are_masks_optional(draft, request.changes)
+    was_meant_for_masks = "secure_aggregation" in content and not is_unmasked_fallback
+    if was_meant_for_masks:
         smallest = unmasked_quorum
     else:
         absences = max(1, int(_ABSENT_SHARE * clients))
@@ -126,8 +127,8 @@ def warn_if_unmasked(plan: StudyPlan) -> StudyPlan:
         return plan
     reasons = [note.removeprefix(_NO_MASKS) for note in plan.notes if note.startswith(_NO_MASKS)]
     notes = tuple(note for note in plan.notes if not note.startswith(_NO_MASKS))
-    is_private = plan.settings.uses_dp
-    return StudyPlan(plan.settings, notes, notices=(warn_of_dropped_masks(reasons, is_private),))
+    warning = warn_of_dropped_masks(reasons, plan.settings.uses_dp)
+    return StudyPlan(plan.settings, notes, notices=(warning,))
 
 
 def _needs_all_clients(content: Mapping[str, Any]) -> bool:

@@ -183,7 +183,10 @@ def _without_training(original: Mapping[str, Any], model: Any) -> dict[str, Any]
 
 
 def _complete_table(content: dict[str, Any], changes: Mapping[str, Any]) -> None:
-    """Fill in the newest `method` and `holdout`, and the kind's defaults, for a model that is fitted from sums."""
+    """Fill in the defaults of a model that is fitted from sums.
+
+    They include the newest versions of its algorithm (`table.method`) and of its hold-out rule (`table.holdout`).
+    """
     if find_sum_model(content) is None:
         return
     table = content["table"]
@@ -192,7 +195,7 @@ def _complete_table(content: dict[str, Any], changes: Mapping[str, Any]) -> None
     if not keeps_holdout:
         table.pop("holdout", None)
     for name, method in methods.items():
-        table.setdefault(name, method)  # a draft may name an earlier method, for members that run 0.2.0
+        table.setdefault(name, method)  # a draft may name an earlier method, for members with fedbucket 0.2.0
     group_column = changes.get("table.baseline.by")
     if isinstance(group_column, str):
         table["baseline"]["by"] = match_name(group_column, table.get("columns", ()))

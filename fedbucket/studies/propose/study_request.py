@@ -12,7 +12,7 @@ from fedbucket.protocol.settings import FederationSettings
 
 @dataclass(frozen=True)
 class StudyRequest:
-    """The parent's options for a study, which change its draft or the earlier study.
+    """The coordinator's options for a study, which change its draft or the earlier study.
 
     Attributes:
         name: the study's name, without its consortium; None takes the draft's.

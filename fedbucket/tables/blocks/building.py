@@ -23,7 +23,7 @@ from fedbucket.tables.formats import limits
 from fedbucket.tables.formats.progress import track_reading
 from fedbucket.tables.formats.raw import Skipped
 from fedbucket.tables.formats.sources import fingerprint
-from fedbucket.tables.rows.left_out import USED, LeftOut
+from fedbucket.tables.rows.left_out import LeftOut
 from fedbucket.tables.rows.parsing import check_row_limit, read_blocks
 
 log = logging.getLogger(__name__)
@@ -88,20 +88,20 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
     build = folder / uuid4().hex
     block_rows = rows_within(limits.BLOCK_VALUES, len(plan.wanted))
     build.mkdir(0o700)
-    partitions = int(rows / (_FILL_SHARE * block_rows)) + 1
-    partitioner = Partitioner(build / "part", plan, partitions, block_rows)
+    partition_count = int(rows / (_FILL_SHARE * block_rows)) + 1
+    partitioner = Partitioner(build / "part", plan, partition_count, block_rows)
     skipped: list[Skipped] = []
-    for block in read_blocks(source, plan.table, plan.wanted, skipped, is_streamed=True):
-        partitioner.add(block)
+    for batch in read_blocks(source, plan.table, plan.wanted, skipped, is_streamed=True):
+        partitioner.add(batch)
     if fingerprint(Path(source)) != first_fingerprint:
         raise TaskError(f"{source} changed while it was read. Nothing was sent: try again when it is complete")
 
     blocks, left_out_persons = _encode_partitions(source, partitioner.finish(), engine)
     for leftover in build.glob("unfinished-*"):  # left by a worker that died
         leftover.unlink(missing_ok=True)
-    # `statuses` has the counts [malformed, excluded, without person, without outcome, used], and `LeftOut` takes the
-    # first four. The partitioner never sees malformed lines, so their count comes from `skipped` instead.
-    left_out_rows = LeftOut(len(skipped), *partitioner.statuses[1:USED].tolist())
+    # The partitioner never sees malformed lines, so their count comes from `skipped` instead.
+    _malformed, excluded, without_person, without_outcome, _used = partitioner.statuses.tolist()
+    left_out_rows = LeftOut(len(skipped), excluded, without_person, without_outcome)
     manifest = Manifest(
         build=build.name,
         blocks=blocks or [_write_empty_block(build, plan)],

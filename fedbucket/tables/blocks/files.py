@@ -59,7 +59,7 @@ class BlockFile(NamedTuple):
         """
         plan = self.plan
         info = self.info
-        path = self.folder / self.info.name
+        path = self.folder / info.name
         try:
             words = np.fromfile(path, np.uint64)
         except OSError as error:
@@ -97,7 +97,7 @@ def write_block(path: Path, rows: Columns, training: int) -> BlockInfo:
     checksum = 0
     with open_private(unfinished) as file:
         for array in arrays:
-            padding = bytes(-array.nbytes % WORD_BYTES)
+            padding = bytes(-array.nbytes % WORD_BYTES)  # zeros up to the next whole word
             data = array.tobytes() + padding
             size += file.write(data)
             checksum += int(np.frombuffer(data, np.uint64).sum())

@@ -2,6 +2,7 @@
 
 A partition stores each row as a *record* of 64-bit words, whose layout is defined in `plan.py`. A hash assigns all rows
 of a person to the same partition. In a table without persons, it keeps identical rows together instead.
+The type `Block` is a batch of input rows in memory, and not one of the block files that are written here.
 
 The hash is keyed, so that the coordinator cannot choose columns that send many distinct rows to one file. A file may
 still get any number of identical rows, so it is read in pieces, and only its distinct rows are kept in memory. No
@@ -44,7 +45,8 @@ class Partition(NamedTuple):
             raise describe_loss(self.path, "it is missing or incomplete")
         for start in range(0, self.rows, size):
             count = min(size, self.rows - start)
-            yield np.fromfile(self.path, np.uint64, count * width, offset=record_bytes * start).reshape(count, width)
+            words = np.fromfile(self.path, np.uint64, count * width, offset=record_bytes * start)
+            yield words.reshape(count, width)
 
     def read_pieces(self) -> Iterator[Words]:
         """Yield the records in pieces that fit into memory. Sets `IS_HELD_OUT` if rows are held out by their cells."""
@@ -105,7 +107,8 @@ class Partitioner:
         if not has_only_site_person_column:
             return self._list_partitions()
         # Partition a second time. The first pass grouped identical rows, as the hold-out split requires. This pass
-        # groups the rows by the site's own person column, so that the `min_rows` check counts each person once.
+        # groups the rows by the site's own person column, so that each person counts once towards the minimum size
+        # that the site sets with `min_rows`.
         by_person = Partitioner(self._stem.with_suffix(".own"), self._plan, len(self._paths), self._piece_rows)
         for partition in self._list_partitions():
             for records in partition.read_pieces():
@@ -184,7 +187,8 @@ def _make_records(plan: RowPlan, block: Block, is_used: np.ndarray) -> Words:
     splitter = Splitter(plan.table, holdout_key=plan.holdout_key)
     splitter.add(block)
     cells = list(splitter.parsed().values())
-    words = np.zeros((plan.record_width, len(cells[0])), np.uint64)
+    row_count = len(cells[0])
+    words = np.zeros((plan.record_width, row_count), np.uint64)  # filled field by field, and transposed at the end
     words[STATUS] = USED
     if plan.holds_out_by_content:
         cells += splitter.text_codes().values()

@@ -93,13 +93,13 @@ def temporary_folder(root: Path) -> Iterator[Path]:
         (lease.path / "files").mkdir(0o700)
         yield lease.path / "files"
     finally:
-        shutil.rmtree(lease.path / "files", ignore_errors=True)  # also if a fork still shares the lock
+        shutil.rmtree(lease.path / "files", ignore_errors=True)  # `release` skips this while a forked child runs
         lease.release()
 
 
 @contextmanager
 def staging_folder(parent: Path) -> Iterator[Path]:
-    """Yield a folder as `temporary_folder` does, but in `parent`, so that a file can be renamed into its place."""
+    """Yield a temporary folder inside `parent`, so that a finished file can be moved to `parent` by renaming it."""
     for earlier in parent.glob(f"{_STAGING_PREFIX}*"):
         _delete_if_private_and_unused(earlier)
     folder = parent / f"{_STAGING_PREFIX}{_random_name()}"
@@ -214,8 +214,8 @@ def _delete_if_private_and_unused(folder: Path) -> None:
             _delete_if_unused(folder)
 
 
-def _is_private(root: Path) -> bool:
-    status = root.lstat()
+def _is_private(folder: Path) -> bool:
+    status = folder.lstat()
     is_open_to_others = status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
     return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not is_open_to_others
 

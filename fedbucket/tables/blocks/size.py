@@ -11,8 +11,8 @@ from fedbucket.tables.formats.sources import declaration_of, detect_kind, list_s
 
 _MIN_VALUES_PER_ROW = 8  # a row's weight, person and hashes take about as much memory as this many values
 _CHUNK_BYTES = 2**22
-# A workbook or statistical file with fewer bytes counts as small, because counting its rows means reading it whole.
-_SMALL_FILE = 2**23
+# A workbook or statistical file below this size is assumed to fit, because counting its rows means reading it whole.
+_SMALL_FILE_BYTES = 2**23
 
 
 def rows_within(values: int, columns: int) -> int:
@@ -24,7 +24,7 @@ def is_large(source: str | Path, columns: int, most_values: int | None = None) -
     """Return whether `columns` columns of a table hold too many values for memory; raises TaskError if unreadable."""
     path = Path(source)
     # A "statistical" file is one from SAS, SPSS or Stata.
-    if path.is_file() and path.stat().st_size < _SMALL_FILE and detect_kind(path) in ("workbook", "statistical"):
+    if path.is_file() and path.stat().st_size < _SMALL_FILE_BYTES and detect_kind(path) in ("workbook", "statistical"):
         return False
     max_rows = rows_within(most_values or limits.LARGE_VALUES, columns)
     return any(rows > max_rows for rows in accumulate(_count_in_steps(source)))

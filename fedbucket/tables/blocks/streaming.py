@@ -31,7 +31,8 @@ def stream_rows(source: str | Path, table: Table) -> Iterator[Columns]:
         return
     for block in read_blocks(source, table, table.read_columns, is_streamed=True):
         is_selected = select_rows(table, block)
-        yield Columns(parse_block(table.columns, block), np.ones(len(is_selected))).take(is_selected)
+        rows = Columns(parse_block(table.columns, block), weights=np.ones(len(is_selected)))
+        yield rows.take(is_selected)
 
 
 class StoredRows:
@@ -69,7 +70,11 @@ class PooledRows(StoredRows):
             return join_columns(list(self))
         random = np.random.default_rng(0)  # noqa: TID251 - the same files must give the same proposal
         share = rows_within(limits.SAMPLE_VALUES, self._width) / self._rows
-        return join_columns([rows.take(random.random(len(rows)) < share) for rows in self])
+        sampled_parts = []
+        for rows in self:
+            is_sampled = random.random(len(rows)) < share
+            sampled_parts.append(rows.take(is_sampled))
+        return join_columns(sampled_parts)
 
     def _store(self, rows: Columns, source: str | Path) -> Callable[[], Columns]:
         """Keep rows in memory or on disk, and return the function that reads them."""
@@ -87,4 +92,4 @@ class PooledRows(StoredRows):
 
 def _read_part(file: SpillFile, locations: dict[str, tuple[int, np.dtype[Any]]], rows: int) -> Columns:
     values = {name: file.read(offset, dtype, rows) for name, (offset, dtype) in locations.items()}
-    return Columns(values, np.ones(rows))
+    return Columns(values, weights=np.ones(rows))

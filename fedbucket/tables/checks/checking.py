@@ -143,20 +143,22 @@ def check(
         groups.add(block)
         for name, tally in identifiers.items():
             tally.add(hash_identifiers(block[name]))
-    people = {name: tally.summarise() for name, tally in identifiers.items()}
+    identifier_counts = {name: tally.summarise() for name, tally in identifiers.items()}
     counts = cells.summarise() | groups.summarise()
 
-    person_columns = [name for name in people if name == table.person or names_person(name)]
+    person_columns = [name for name in identifier_counts if name == table.person or names_person(name)]
     unidentified = None
     if person_columns:
-        unidentified = counts["rows"] - max(people[name].total for name in person_columns)
+        identified_rows = max(identifier_counts[name].total for name in person_columns)
+        unidentified = counts["rows"] - identified_rows
+    most_rows_per_person = {name: summary.largest for name, summary in identifier_counts.items()}
     return Checked(
         missing_columns=missing,
         unknown_columns=unknown,
         **counts,
-        people={name: repeats.largest for name, repeats in people.items()},  # the count of the most frequent identifier
+        people=most_rows_per_person,
         skipped_lines=tuple(malformed.line for malformed in skipped),
-        persons=people[table.person].distinct if table.person else None,
+        persons=identifier_counts[table.person].distinct if table.person else None,
         unidentified=unidentified,
     )
 
@@ -262,6 +264,7 @@ def _count_rows(table: Table, block: Block) -> Mapping[str, int]:
     if isinstance(target, Category):
         class_indices = parse_level_indices(target, block[table.target])[included]
         counts = np.bincount(class_indices, minlength=len(target.levels))
+        # `counts` may end with the count of the cells that match no class. The non-strict `zip` drops it.
         totals |= {f"class {level}": int(count) for level, count in zip(target.levels, counts, strict=False)}
     return totals
 
@@ -287,7 +290,8 @@ def _count_invalid_cells(
     else:
         missing = np.array([is_absent(cell) for cell in cells], np.bool_)
     if isinstance(column, Category):
-        is_stray = (parse_level_indices(column, cells) == len(column.levels)) & ~missing
+        no_level_index = len(column.levels)
+        is_stray = (parse_level_indices(column, cells) == no_level_index) & ~missing
         counts = {"outside": int(is_stray.sum())}
     else:
         numbers = parse_values(column, cells)

@@ -36,11 +36,13 @@ def warn_of_many_exclusions(
     """
     included = sum(file.rows - file.excluded for file in checked)
     lost = incomplete + sum(file.without_target for file in checked)
-    if not MANY * included < lost < included:
+    loses_many = lost > MANY * included
+    loses_all = lost >= included
+    if not loses_many or loses_all:
         return
     gaps = Counter[str]()
-    causes = list(table.columns) if incomplete else [table.target]
-    for name in causes:
+    suspect_columns = list(table.columns) if incomplete else [table.target]
+    for name in suspect_columns:
         for file in checked:
             cells = file.columns[name]
             gaps[name] += cells.missing + cells.unreadable
@@ -83,7 +85,7 @@ class OutcomeLosses:
         """Yield a notice if the share of rows that are left out differs strongly between outcomes."""
         if not self.usable or not self.lost:
             return
-        contrast = max(self._list_contrasts(), default=None)
+        contrast = max(self._list_contrasts(), default=None)  # the outcome that loses the largest share
         if contrast is None:
             return
         lost_share, other_lost_share, outcome = contrast

@@ -61,11 +61,11 @@ def assess(source: str | Path, table: Table, is_private: bool = False, *, holdou
     """Return how a table fits the schema; raises TaskError if it is malformed under every declaration.
 
     Args:
-        is_private: whether the study has differential privacy. The inclusion criteria are then ignored, and the loss
-            of a few cells is only a note.
+        is_private: whether the study has differential privacy. A loss is then a problem only if it affects many
+            rows, counted without the inclusion criteria. Smaller losses become notes.
     """
     declared = declaration_of(source)
-    if table.version == 1:
+    if table.version == 1:  # the older reading rules, which ignore the declaration
         notes = []
         if declared.model_fields_set:
             notes.append("[file] in client.toml has no effect: it needs `version = 2` in [table]")
@@ -175,7 +175,7 @@ def list_implausible(checked: Checked, table: Table, declared: FileFormat) -> It
         if not isinstance(column, Numeric) or declared.column(name).accept:
             continue
         present = checked.rows - counts.missing
-        if 2 * counts.implausible > present:
+        if counts.implausible > present / 2:
             yield _format_loss(name, _describe_unfit(column, unreadable_examples=""))
 
 
@@ -200,7 +200,7 @@ def _describe_loss(checked: Checked, table: Table, name: str) -> str | None:
     invalid = counts.outside + counts.unreadable  # `outside` counts the cells outside the range or levels
     if name in table.non_negative and invalid:
         return f"{invalid} values are negative or not numbers: correct them, or declare `missing` codes"
-    has_many_outside = counts.outside >= FREQUENT or 2 * counts.outside > present
+    has_many_outside = counts.outside >= FREQUENT or counts.outside > present / 2
     if name == table.risk_column and has_many_outside:
         return f"{counts.outside} values are not risks from 0 to 1: for percentages, declare `factor = 0.01`"
     if table.survival is not None and name == table.outcome and strays:
@@ -238,7 +238,7 @@ def _describe_lost_levels(checked: Checked, table: Table, name: str, column: Cat
         lost_rows = _count_frequent(strays)
 
     # With an inclusion criterion on the column, rows with other values are left out on purpose.
-    loses_most = 2 * lost_rows > present and name not in table.include
+    loses_most = lost_rows > present / 2 and name not in table.include
     if loses_most or counts.outside == present:
         return f"most values, such as {examples}, are not among {list(column.levels[:8])}: {advice}"
     return None
@@ -283,12 +283,13 @@ def _loses_many_rows(checked: Checked, table: Table, name: str) -> bool:
     if name != table.outcome:
         present = checked.rows - counts.missing
         # With an inclusion criterion on the column, rows with other values are left out on purpose.
-        return 2 * _count_frequent(strays) > present and name not in table.include
+        return _count_frequent(strays) > present / 2 and name not in table.include
 
     class_sizes = [checked.classes[column.levels[index]] for index in table.included_levels(name)]
-    lacks_class = max(strays.values(), default=0) > _MISSPELLING_RATIO * min(class_sizes)
+    has_misspelled_class = max(strays.values(), default=0) > _MISSPELLING_RATIO * min(class_sizes)
     loses_most = counts.is_mostly_unfit(checked.rows) and name not in table.include
-    is_serious = lacks_class or loses_most or table.survival is not None  # an unknown event code is never harmless
+    holds_event_codes = table.survival is not None  # an unknown event code is never harmless
+    is_serious = has_misspelled_class or loses_most or holds_event_codes
     return counts.outside >= FREQUENT and is_serious
 
 

@@ -44,6 +44,11 @@ _DATE = re.compile(r"(?i)(19|20)\d\d-?(0\d|1[0-2]|w\d\d)(-?[0-3]\d)?|\d\d?-?([a-
 _SAMPLED_VALUES = 1000  # a column's pattern is judged by its first distinct values, up to this many
 _MANY_VALUES = 30  # a column with this many distinct values is not a plain category
 _MIN_FORM_SHARE = 0.9  # the share of a column's values that must follow a pattern
+_MAX_DISTINCT_SHARE = 0.9  # values repeat often if there are at most this many distinct values per cell
+# Numbers are sparse, and so rarely repeat by chance, if their span (largest minus smallest) exceeds both limits.
+_SPARSE_SPAN_PER_CELL = 20
+_MIN_SPARSE_SPAN = 10_000
+_MIN_REPEATS = 30  # fewer repeated cells are too few to judge a pattern
 _ATTRIBUTE_COLUMNS = 50  # a person's fixed attributes are sought among this many leading columns
 _MAX_IDENTIFIER_LENGTH = 128  # characters
 _MAX_SERIAL_DIGITS = 29
@@ -82,9 +87,8 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
     positions = locate_columns(header, study_columns, declared)
     name_in_file = {name: header[indices[0]] for name, indices in positions.items() if indices}
     unit_column = name_in_file.get(person) if person else None
-    unique_names = [
-        name for name, indices in locate_columns(header, header, source.declared).items() if len(indices) == 1
-    ]
+    header_positions = locate_columns(header, header, source.declared)
+    unique_names = [name for name, indices in header_positions.items() if len(indices) == 1]
     study_variables = {name for name in name_in_file.values() if not _has_identifier_name(name)}
     candidates = [name for name in unique_names if name != unit_column and name not in study_variables]
     if not candidates:
@@ -131,7 +135,7 @@ def _find_identifiers(
             once_per_unit = [cell for cell, _ in distinct_pairs]
         counts = Counter(cell for cell in once_per_unit if cell)
         # If most persons have a row with the value 1, the column is a visit number and not an identifier.
-        if units is not None and 2 * counts["1"] > len(set(units)):
+        if units is not None and counts["1"] > len(set(units)) / 2:
             continue
         most_units = max(counts.values(), default=0)
         if only_repeated and most_units <= 1:
@@ -219,7 +223,7 @@ def _may_identify(name: str, cells: Sequence[str]) -> bool:
     counts = Counter(cell for cell in cells if cell)
     if are_measurements(counts):
         return False
-    is_spread = 4 * max(counts.values(), default=0) <= counts.total()  # no value has more than a quarter of the rows
+    is_spread = max(counts.values(), default=0) <= counts.total() / 4  # no single value dominates
     has_codes = all(len(text) <= _MAX_IDENTIFIER_LENGTH for text in counts) and not _PLACES.search(name)
     return _has_identifier_name(name) or (is_spread and has_codes)
 
@@ -232,7 +236,7 @@ def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attr
         cells: the values in the file's order, once per unit.
         attributes: the leading columns, in which the rows of one person may agree.
     """
-    if names_person(name) and len(counts) > 2:
+    if names_person(name) and len(counts) > 2:  # a column with two values is a flag
         return True
     # A plain category has few values, k, and on average each occurs more than k times: total / k > k.
     is_plain_category = len(counts) < _MANY_VALUES and len(counts) ** 2 < counts.total()
@@ -245,12 +249,12 @@ def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attr
         return False
     if all(text.isdecimal() and len(text) <= _MAX_SERIAL_DIGITS for text in counts):
         return _are_serial_numbers(counts, cells, attributes)
-    # Without their digits, a series of identifiers (P-001, P-002) leaves few prefixes. Diagnosis codes leave many.
-    prefixes = {re.sub(r"\d+", "", text) for text in sample}
-    max_prefixes = 4 if _repeat_evenly(counts) else 2
-    is_series = len(prefixes) <= max_prefixes
     if _are_mostly(sample, _TOKEN.fullmatch):
         return True
+    # Without their digits, a series of identifiers (P-001, P-002) leaves few prefixes. Diagnosis codes leave many.
+    prefixes = {re.sub(r"\d+", "", text) for text in sample}
+    max_prefixes = 4 if _repeat_evenly(counts) else 2  # even repeats already suggest identifiers, so allow more
+    is_series = len(prefixes) <= max_prefixes
     return is_series and _are_mostly(sample, _CODE.fullmatch)
 
 
@@ -264,7 +268,7 @@ def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: 
     low = numbers[0]
     high = numbers[-1]
     are_years = low >= _FIRST_YEAR and high <= _LAST_YEAR
-    are_mostly_round = 2 * sum(number % 10 == 0 for number in numbers) > len(numbers)
+    are_mostly_round = sum(number % 10 == 0 for number in numbers) > len(numbers) / 2
     if are_years or are_mostly_round:
         return False
     if len(counts) >= _MANY_VALUES and _has_constant_attribute(cells, attributes):
@@ -278,8 +282,8 @@ def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: 
     if is_consecutive:
         counts_from_one = low <= 1 and (is_grouped or is_balanced)
         return low >= _MIN_LONG_SERIAL or counts_from_one
-    repeats_often = len(counts) <= _MIN_FORM_SHARE * counts.total()
-    is_sparse = high - low > max(20 * counts.total(), 10_000)  # so that values would rarely repeat by chance
+    repeats_often = len(counts) <= _MAX_DISTINCT_SHARE * counts.total()
+    is_sparse = high - low > max(_SPARSE_SPAN_PER_CELL * counts.total(), _MIN_SPARSE_SPAN)
     is_grouped_serial = is_grouped and low >= _MIN_LONG_SERIAL
     return repeats_often and (is_sparse or _repeat_evenly(counts) or is_grouped_serial)
 
@@ -291,7 +295,7 @@ def _repeat_evenly(counts: Counter[str]) -> bool:
     Poisson, with a variance of about their mean, or more. A much smaller variance suggests a schedule.
     """
     repeats = np.array(list(counts.values())) - 1
-    return bool(repeats.sum() >= _MANY_VALUES and repeats.var() < _EVEN_DISPERSION * repeats.mean())
+    return bool(repeats.sum() >= _MIN_REPEATS and repeats.var() < _EVEN_DISPERSION * repeats.mean())
 
 
 def _has_constant_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
@@ -302,11 +306,12 @@ def _has_constant_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -
     """
     if not attributes:
         return False
-    first_block = cells[: len(attributes[0])]
-    numbered = sorted((int(cell), row) for row, cell in enumerate(first_block) if cell)
-    order = [row for _, row in numbered]
-    is_repeat = np.array([before == after for (before, _), (after, _) in pairwise(numbered)], dtype=bool)
-    if is_repeat.sum() < _MANY_VALUES:
+    first_block = cells[: len(attributes[0])]  # the attributes cover only the first block
+    numbers_and_rows = sorted((int(cell), row) for row, cell in enumerate(first_block) if cell)
+    numbers = [number for number, _ in numbers_and_rows]
+    order = [row for _, row in numbers_and_rows]
+    is_repeat = np.array([before == after for before, after in pairwise(numbers)], dtype=bool)
+    if is_repeat.sum() < _MIN_REPEATS:
         return False
     for codes in attributes:
         values = codes[order]
@@ -315,6 +320,7 @@ def _has_constant_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -
             continue
         # Reaching each distinct value for the first time takes about one change. All other changes are returns.
         returns = changes.sum() - len(np.unique(values))
-        if returns >= _MIN_RETURN_SHARE * (~is_repeat).sum():
+        steps_to_new_number = (~is_repeat).sum()
+        if returns >= _MIN_RETURN_SHARE * steps_to_new_number:
             return True
     return False

@@ -49,7 +49,8 @@ class RowGroups:
         """Count the next rows."""
         table = self._table
         self._splitter.add(block)
-        if table.version == 1:  # its cells are text; the rows of version 2 are hashed later, by their parsed values
+        # The older reading rules (version 1) compare rows as text. Otherwise `_count_split` hashes the parsed values.
+        if table.version == 1:
             rows = zip(*(block[name] for name in table.columns), strict=True)
             self._row_hashes.add(np.fromiter(map(hash, rows), np.int64))
         identifiers = block[table.person] if table.person else None

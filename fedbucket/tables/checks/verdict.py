@@ -93,7 +93,7 @@ def has_too_many_malformed(malformed: int, rows: int) -> bool:
     The file is then probably not written as declared.
     """
     lines = rows + malformed
-    return malformed >= FREQUENT and 4 * malformed > lines
+    return malformed >= FREQUENT and malformed > lines / 4
 
 
 def _assess_strictly(source: str | Path, table: Table, checked: Checked) -> Fitness:
@@ -131,8 +131,8 @@ def _list_lost_columns(checked: Checked, table: Table) -> Iterator[str]:
             is_lost = table.version > 1 and _is_spelled_otherwise(checked, table, name)
         else:
             unfit = counts.far_outside + counts.unreadable
-            # Frequent, and more than half of the non-missing cells.
-            is_lost = unfit >= FREQUENT and 2 * unfit > checked.rows - counts.missing
+            present = checked.rows - counts.missing
+            is_lost = unfit >= FREQUENT and unfit > present / 2
         if is_lost:
             yield name
 

@@ -121,16 +121,16 @@ def _detect_decimal(detection: Detection, names: Sequence[str]) -> None:
     for name in names:
         if not original.column(name).decimal:
             # `present` returns the counts of a column's texts, without its missing values.
-            evidence = _list_marks(detection.survey.present(name), detection.least_cells)
+            evidence = _collect_decimal_evidence(detection.survey.present(name), detection.least_cells)
             evidence_by_column[name] = evidence
             proving_columns.update(evidence.keys() & {".", ","})
 
     is_undeclared = original.decimal is None and original.thousands is None
     if is_undeclared and proving_columns:
         if proving_columns[","] > proving_columns["."]:
-            detection.declare(None, decimal=",")  # None: for the whole file
+            detection.declare(column=None, decimal=",")
         elif separator == ";":  # without a declared mark, a file with semicolons has its 1,234 read as 1.234
-            detection.declare(None, decimal=".")
+            detection.declare(column=None, decimal=".")
 
     # Commas between the cells are a clue too: such a file usually has decimal points.
     has_no_clue = is_undeclared and not proving_columns and separator != ","
@@ -156,7 +156,8 @@ def _resolve_ambiguous_numbers(
     proven_marks = evidence.keys() & {".", ","}
     # Only a file with semicolons casts doubt on the point in 1.234. The comma in 1,234 is doubtful in any file.
     is_unclear = has_no_clue and (separator == ";" or "," in ambiguous)
-    if len(proven_marks) == 2 or is_unclear:
+    uses_both_marks = proven_marks == {".", ","}
+    if uses_both_marks or is_unclear:
         guess = "," if separator == ";" and "," in ambiguous else "."
         example = next(iter(ambiguous.values()))
         reason = f"has {example!r}, whose mark may be a decimal or a thousands mark"
@@ -166,8 +167,9 @@ def _resolve_ambiguous_numbers(
     # If the column proves its own decimal mark, check that the file's declaration reads the ambiguous cells to match.
     # For example, 1,5 proves a decimal comma, so 1,234 in that column must not be read as 1234.
     is_read_as_thousands = thousands_mark(detection.declared, name, separator) in ambiguous
-    has_thousands = bool(ambiguous.keys() - proven_marks)  # a mark other than the proven decimal mark groups digits
-    is_misread = is_read_as_thousands != has_thousands
+    # A mark other than the proven decimal mark groups digits.
+    should_read_as_thousands = any(mark not in proven_marks for mark in ambiguous)
+    is_misread = is_read_as_thousands != should_read_as_thousands
     if proven_marks and is_misread:
         detection.declare(name, decimal=proven_marks.pop())
 
@@ -178,7 +180,7 @@ def _resolve_ambiguous_numbers(
         detection.is_needed = True
 
 
-def _list_marks(texts: Counter[str], least_cells: int) -> dict[str, str]:
+def _collect_decimal_evidence(texts: Counter[str], least_cells: int) -> dict[str, str]:
     """Return an example of each kind of `decimal_evidence` that enough cells of a column give."""
     examples = {}
     cells = Counter[str]()
@@ -243,9 +245,9 @@ def _detect_dates(detection: Detection, study_formats: Mapping[str, str | None],
 def _need_no_format(texts: Mapping[str, int]) -> bool:
     """Return whether all texts are dates that need no format. Dotted dates may need one, to put the month first."""
     cells = sum(texts.values())
-    if cells == 0 or count_dates(texts, None) != cells:  # None: without a format
+    if cells == 0 or count_dates(texts, form=None) != cells:
         return False
-    has_dotted_date = any(text[:1].isdigit() and "." in text[:3] for text in texts)
+    has_dotted_date = any(text[:1].isdigit() and "." in text[:3] for text in texts)  # 1.2.2026 or 31.12.2026
     return not has_dotted_date
 
 
@@ -280,7 +282,7 @@ def _detect_encoding(detection: Detection, table: Table) -> None:
                 matches[encoding] += 1
     best = max(_ENCODINGS, key=lambda encoding: matches[encoding])
     if matches[best]:
-        detection.declare(None, encoding=best)  # None: for the whole file
+        detection.declare(column=None, encoding=best)
         detection.is_needed = True
 
 

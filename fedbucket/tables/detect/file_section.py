@@ -72,7 +72,8 @@ def update_declaration(text: str, declared: FileFormat, table: str = DEFAULT_TAB
         return tomlkit.dumps(document)
     if "file" not in document:
         ending = "\r\n" if "\r\n" in text else "\n"
-        return text.rstrip("\r\n") + f"\n\n{format_declaration(declared)}".replace("\n", ending)
+        section = f"\n\n{format_declaration(declared)}"
+        return text.rstrip("\r\n") + section.replace("\n", ending)
     _merge(document["file"], declared.model_dump(mode="json", exclude_defaults=True))
     return tomlkit.dumps(document)
 

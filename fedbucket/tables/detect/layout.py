@@ -53,7 +53,9 @@ def _find_sheet(path: Path, declared: FileFormat, agreed: Sequence[str]) -> dict
         rows = read_sheet(path, sheet)
         top_rows[sheet] = [list(map(typed_text, row)) for row in rows[:_HEADER_SEARCH_LINES]]
         keys = {name_key(cell) for row in top_rows[sheet] for cell in row}
-        scores[sheet] = (len(agreed_keys & keys), sum(map(len, rows)))
+        matching_columns = len(agreed_keys & keys)
+        cell_count = sum(map(len, rows))
+        scores[sheet] = (matching_columns, cell_count)
     sheet = max(sheets, key=lambda name: scores[name])
 
     top = top_rows[sheet]
@@ -79,7 +81,7 @@ def _split_first_lines(path: Path, declared: FileFormat) -> list[list[str]]:
     for separator in declared.separator or SEPARATORS:
         rows = (split_row(line, separator, declared.quoting) for line in lines)
         splits.append([row if isinstance(row, list) else [] for row in rows])  # a string reports a quoting error
-    return max(splits, key=_find_usual_width)
+    return max(splits, key=_find_usual_width)  # the most rows of equal width, and then the most columns
 
 
 class _UsualWidth(NamedTuple):
@@ -107,8 +109,8 @@ def _find_header(rows: list[list[str]]) -> dict[str, Any]:
     width = _find_usual_width(rows).cells
     line_numbers = [number for number, row in enumerate(rows) if _count_filled(row)]
     filled_rows = [rows[number] for number in line_numbers]
-    for index, row in enumerate(filled_rows[:-1]):
-        if 2 * _count_filled(row) <= width:  # at most half of the cells are filled
+    for index, row in enumerate(filled_rows[:-1]):  # a header needs a row below it
+        if _count_filled(row) <= width / 2:
             continue  # a title
         if _has_number(row):
             break  # a data row
@@ -178,7 +180,8 @@ def _list_alternatives(source: Source) -> Iterator[Source]:
         return
     footer = {"skip_malformed": True}
     for change in ({"quoting": False}, {"multiline": True}, footer, {"multiline": True} | footer):
-        if not change.keys() & source.declared.model_fields_set:
+        overrides_declaration = any(setting in source.declared.model_fields_set for setting in change)
+        if not overrides_declaration:
             yield Source.of(source, source.declared.model_copy(update=change))
 
 
@@ -188,9 +191,10 @@ def _is_plausible(declared: FileFormat, other: FileFormat, survey: Survey) -> bo
         return False
     if declared.quoting and not other.quoting:
         # If several cells still have quotation marks at both ends, the file does use quoting.
-        texts = list(survey.values)  # the column names, to which each column's distinct texts are added
-        for counts in survey.values.values():
-            texts += counts
+        texts = []
+        for column_name, counts in survey.values.items():
+            texts.append(column_name)
+            texts.extend(counts.keys())
         quoted = [text for text in texts if len(text) > 1 and text.startswith('"') and text.endswith('"')]
         return len(quoted) < 2
     if declared.skip_malformed:

@@ -17,6 +17,7 @@ from fedbucket.tables.formats.raw import RawColumn, Skipped, typed_text
 from fedbucket.tables.formats.sources import RawBlock, Source, read_raw
 
 _MAX_DISTINCT = 1500  # distinct values, beyond which a column is sampled
+_PROBED_ROWS = 2 * _MAX_DISTINCT  # rows that are inspected to decide on sampling; a shorter table is never sampled
 _SAMPLE_ROWS = 100  # rows that are counted per block, once a column is sampled
 _LARGE_DISTINCT = 150_000  # the budget of distinct values for a large table, shared by all its columns
 # The bounds on one column's share of `_LARGE_DISTINCT`.
@@ -69,8 +70,8 @@ class Survey:
             self._add_random_sample(name, cells)
             return
         # Start sampling once the earlier blocks, or the first cells of this block, have too many distinct values.
-        if name not in self.sampled and self.rows + len(cells) > _MAX_DISTINCT * 2:
-            first_cells = cells.take(np.arange(min(len(cells), _MAX_DISTINCT * 2)))
+        if name not in self.sampled and self.rows + len(cells) > _PROBED_ROWS:
+            first_cells = cells.take(np.arange(min(len(cells), _PROBED_ROWS)))
             distinct_texts, _ = first_cells.distinct()
             if max(len(counts), len(distinct_texts)) > _MAX_DISTINCT:
                 self.sampled.add(name)
@@ -128,6 +129,7 @@ class Survey:
         if days is None:
             return cells
         self.durations.add(name)
+        # A cell that is no duration has NaN days, for which `typed_text` is empty. It keeps its own text.
         return RawColumn([typed_text(day) or text for day, text in zip(days.tolist(), cells.texts(), strict=True)])
 
     def present(self, name: str) -> Counter[str]:
@@ -141,7 +143,7 @@ class Survey:
         """Return whether the fraction of a column's non-missing cells that are numbers is at least `share`."""
         present = self.present(name)
         numbers = sum(rows for text, rows in present.items() if not math.isnan(parse_number(text)))
-        required = share * present.total()
+        required = share * present.total()  # 0 for a column without values, which does not count as numeric
         return required > 0 and numbers >= required
 
 

@@ -61,7 +61,7 @@ class ArrowText(ArrowColumn):
                 cells[:64].cast(pa.float64())  # try a few cells first, because a failing cast of all is slow
                 values = _to_floats(cells)
         if values is None:
-            decimal_marks = ".,".replace(thousands, "")
+            decimal_marks = ".,".replace(thousands, "")  # the point and the comma, except the one that groups digits
             is_plain = compute.match_substring_regex(cells, f"^-?[0-9]+([{decimal_marks}][0-9]+)?$")
             plain = compute.if_else(is_plain, cells, None)  # the other cells become null
             if "," in decimal_marks:
@@ -117,14 +117,17 @@ class ArrowNumbers(ArrowColumn):
         is_exact = pa.types.is_float64(self._cells.type) or pa.types.is_integer(self._cells.type)
         # Convert other types via text, so that a float32 of 1.1 becomes 1.1 and not 1.100000024.
         cells = self._cells if is_exact else self._cells.cast(pa.string())
-        return _to_floats(cells), np.empty(0, np.intp)
+        unparsed_rows = np.empty(0, np.intp)
+        return _to_floats(cells), unparsed_rows
 
 
 def _normalise_number(text: str) -> str:
     """Return a number as `typed_text` does. An integer keeps all digits, since it may be an identifier."""
     whole, _, fraction = text.partition(".")
     is_integer = whole.removeprefix("-").isdigit() and not fraction.strip("0")
-    if is_integer or not text:
+    if not text:
+        return ""
+    if is_integer:
         return whole
     return typed_text(float(text))
 
@@ -149,7 +152,8 @@ def split_lines(text: str, separator: str, quoting: bool, width: int, places: Se
     used = [names[place] for place in dict.fromkeys(places)]
     # Arrow refuses a row that is longer than `block_size`. The caller then splits the lines itself.
     first_line_bytes = data.find(b"\n")
-    block_size = max(_CACHED_BYTES, min(_MIN_PARSED_LINES * first_line_bytes, len(data) + 1))
+    bytes_for_min_lines = min(_MIN_PARSED_LINES * first_line_bytes, len(data) + 1)
+    block_size = max(_CACHED_BYTES, bytes_for_min_lines)
     quote = '"' if quoting else False
     try:
         table = csv.read_csv(
@@ -194,6 +198,7 @@ def open_parquet(path: Path) -> RawTable:
         wanted = [names[place] for place in places]
         rows_read = 0
         try:
+            # Read legacy (INT96) timestamps in milliseconds. Nanoseconds would overflow for dates such as 9999-12-31.
             with parquet.ParquetFile(
                 path, coerce_int96_timestamp_unit="ms", buffer_size=_BUFFER_BYTES, pre_buffer=False
             ) as file:

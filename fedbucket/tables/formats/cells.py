@@ -69,9 +69,11 @@ def _parse_formatted_number(text: str) -> float:
     if _THOUSANDS.fullmatch(text):
         if "," in text and "." in text:  # the later one is the decimal mark
             point = max(text.rfind(","), text.rfind("."))
-        else:
+        else:  # all marks group digits, and there is no fraction
             point = len(text)
-        text = re.sub("[,.]", "", text[:point]) + "." + text[point + 1 :]
+        whole = re.sub("[,.]", "", text[:point])
+        fraction = text[point + 1 :]
+        text = f"{whole}.{fraction}"
     try:
         return float(text.replace(",", "."))
     except ValueError:

@@ -84,6 +84,7 @@ def open_text(path: Path, encoding: str | None, stored: IO[bytes] | None = None)
 
 @lru_cache
 def _cell_pattern(separator: str) -> re.Pattern[str]:
+    """Return the pattern of one cell. Its group `unclosed` matches if the text ends inside quotation marks."""
     escaped_separator = re.escape(separator)
     space = "" if separator == " " else " *+"
     content = r'(?P<quoted>(?:[^"]++|"")*+)'
@@ -110,7 +111,7 @@ def split_row(line: str, separator: str, quoting: bool = True) -> list[str] | st
             cells.append(cell.group())
         else:
             cells.append(cell["quoted"].replace('""', '"'))
-        position = cell.end() + 1
+        position = cell.end() + 1  # skip the separator
     return cells
 
 
@@ -121,9 +122,10 @@ def _find_header_line(file: IO[str], declared: FileFormat) -> tuple[str, str | N
     while line := file.readline(MAX_ROW):
         line_number += 1
         excel_hint = re.fullmatch(r'"?sep=(.)"?[,;]*\n', line)
+        has_content = bool(line.strip(f' \n"{SEPARATORS}'))  # more than spaces, quotation marks and separators
         if line_number == 1 and excel_hint:
             separator = separator or excel_hint[1]
-        elif line_number > declared.title_lines and line.strip(f' \n"{SEPARATORS}'):
+        elif line_number > declared.title_lines and has_content:
             break
     return line, separator, line_number
 
@@ -238,7 +240,7 @@ class _RowSplitter:
                 self._line += text.count("\n")
                 return columns
         cells_by_column: list[list[str]] = [[] for _ in places]
-        for line in text.split("\n")[:-1]:
+        for line in text.split("\n")[:-1]:  # the chunk ends with a line break, so the last piece is empty
             for row in self._parse_line(line):
                 for cells, place in zip(cells_by_column, places, strict=True):
                     cells.append(row[place])

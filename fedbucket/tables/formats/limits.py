@@ -15,8 +15,8 @@ MAX_ROWS = 10**8
 # The following limits count values: rows × used columns. A value takes up to 8 bytes.
 MAX_VALUES = 250_000_000  # the largest table that is held in memory
 LARGE_VALUES = 12_000_000  # a larger table is kept in blocks on disk, wherever that is possible
-# One process may simulate several sites. If they together declare more values than this, each of their tables with more
-# than `SAMPLE_VALUES` values counts as large.
+# One process may simulate several sites. If their declared sizes add up to more than this, each of their tables with
+# more than `SAMPLE_VALUES` values counts as large.
 CROWDED_VALUES = 18_000_000
 BLOCK_VALUES = 2_000_000  # the size of one block
 SAMPLE_VALUES = 3_000_000  # the sample of a large table, for computations that need all their rows in memory

@@ -20,7 +20,9 @@ _NO_NUMBER = _UNKNOWN | {"none", "nil", "-", "--", ".", "n.a."}
 _DASHES = "−‐‑‒–—"
 _APOSTROPHES = "‘’ʼ"
 _INVISIBLE = "\0\xad\u200b\u200e\u200f\u2060\ufeff"
-_PUNCTUATION = str.maketrans(dict.fromkeys(_DASHES, "-") | dict.fromkeys(_APOSTROPHES, "'") | dict.fromkeys(_INVISIBLE))
+_PUNCTUATION = str.maketrans(
+    dict.fromkeys(_DASHES, "-") | dict.fromkeys(_APOSTROPHES, "'") | dict.fromkeys(_INVISIBLE, "")
+)
 _DECIMAL = re.compile(r"(-?\d+)[.,](\d+)")
 _CURRENCY = r"(?:(?:us|[acr])?[$€£¥₹₩₽₺₪]|usd|eur|gbp|chf|jpy|cad|aud|sek|nok|dkk|pln|czk|inr|kr\.?|zł)"
 # A number with any comparison sign, currency or percent sign around it, such as <0.6, -$1,200 or 12 %.
@@ -32,7 +34,7 @@ _DECORATED = re.compile(
 )
 _GROUPED = re.compile(
     r"(?P<whole>[1-9]\d{0,2}(?P<mark>[.,' ])(?:\d{2,3}(?P=mark))*\d{3})"  # 1,234,567, or the Indian 12,34,567
-    r"(?:(?!(?P=mark))[.,](?P<fraction>\d*))?"
+    r"(?:(?!(?P=mark))[.,](?P<fraction>\d*))?"  # an optional fraction, after a different mark
 )
 _AMBIGUOUS = re.compile(r"[1-9]\d{0,2}(?P<mark>[.,])\d{3}")  # 1,234 or 1.234
 _RAISED_OR_LOWERED_DIGIT = re.compile("[⁰¹²³⁴-⁹₀-₉]")
@@ -164,7 +166,8 @@ def decimal_evidence(cell: str) -> str:
         return mark if exponent else f"?{mark}"
     grouped = _GROUPED.fullmatch(digits)
     if grouped and grouped["fraction"] is None:  # 1,234,567 groups with commas, which implies a decimal point
-        return {",": ".", ".": ","}.get(grouped["mark"], "")
+        decimal_by_group_mark = {",": ".", ".": ","}
+        return decimal_by_group_mark.get(grouped["mark"], "")
     marks = [character for character in digits if character in ".,"]
     return marks[-1] if marks else ""
 
@@ -173,7 +176,7 @@ def _split_number(cell: str) -> tuple[str, str, str]:
     """Return the sign, the digits with their marks, and the exponent. The digits are empty if it is not a number."""
     if _RAISED_OR_LOWERED_DIGIT.search(cell):  # folding would turn 10⁵, or 10 with footnote 5, into 105
         return "", "", ""
-    text = fold_text(cell).removeprefix("'")
+    text = fold_text(cell).removeprefix("'")  # spreadsheets mark a number that is stored as text with an apostrophe
     if text.startswith('="') and text.endswith('"'):  # exports write ="007" to keep Excel from converting the value
         text = text[2:-1]
     in_brackets = text.startswith("(") and text.endswith(")")

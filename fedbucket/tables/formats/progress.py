@@ -59,13 +59,13 @@ def show_reading(out: TextIO | None, clock: Callable[[], float] = time.monotonic
 
     def draw(path: Path, share: float) -> None:
         nonlocal is_drawn
-        if share >= 1 and not is_drawn:
-            return
-        is_drawn = share < 1
-        line = ""
-        if is_drawn:
-            line = _describe(path, share)[: shutil.get_terminal_size().columns - 1]
-        print(_CLEAR + line, end="", file=out, flush=True)
+        if share < 1:
+            is_drawn = True
+            max_width = shutil.get_terminal_size().columns - 1  # a full line could wrap
+            print(_CLEAR + _describe(path, share)[:max_width], end="", file=out, flush=True)
+        elif is_drawn:
+            is_drawn = False
+            print(_CLEAR, end="", file=out, flush=True)
 
     def log(path: Path, share: float) -> None:
         nonlocal logged_at

@@ -146,7 +146,8 @@ def typed_text(value: Any) -> str:
         return ""
     if isinstance(value, float):
         text = repr(float(value)).removesuffix(".0")
-        has_three_decimals = text[-4:-3] == "." and "e" not in text
+        _, _, decimals = text.partition(".")
+        has_three_decimals = len(decimals) == 3 and "e" not in text
         if has_three_decimals:  # with "." as the thousands mark, 1.234 would be read as 1234, but 1.2340 would not
             return f"{text}0"
         return text

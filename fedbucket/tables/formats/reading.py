@@ -140,7 +140,11 @@ def describe_missing(missing: Sequence[str], names: Sequence[str]) -> str:
 
 
 def _open_table(path: Path, wanted: Sequence[str] | None = None, every_row: bool = False) -> _OpenTable:
-    """Open a table. Cells outside the `wanted` columns may be left empty. `every_row` keeps empty rows too."""
+    """Open a table. Cells outside the `wanted` columns may be left empty.
+
+    Args:
+        every_row: keep empty rows, and accept a table of one column, as scoring requires.
+    """
     try:
         with path.open("rb") as file:
             head = file.read(4096)
@@ -213,7 +217,9 @@ def _replace_decimal_comma(cell: str) -> str:
 
 def _read_header(path: Path, encoding: str, separator: str) -> list[str]:
     with suppress(TaskError):  # with the wrong separator, quoted names do not parse
-        for _, cells in _read_records(path, encoding, separator):
+        first_record = next(_read_records(path, encoding, separator), None)
+        if first_record is not None:
+            _, cells = first_record
             return cells
     return []
 
@@ -232,7 +238,7 @@ def _read_records(
     with path.open(encoding=encoding, errors=WESTERN, newline="") as file, track_reading(path, size) as advance:
         rows = csv.reader(_without_nul(file), delimiter=separator, strict=True)
         line = 0
-        keeps_empty = False
+        is_past_header = False
         while True:
             line += 1
             if size and line % _REPORTED_LINES == 0:
@@ -250,8 +256,8 @@ def _read_records(
                 raise _unclosed_quote_error(path, line)
             if line == 1 and cells and re.fullmatch("sep=.?", cells[0]):  # Excel's hint at the separator
                 continue
-            if keeps_empty or any(cells):
-                keeps_empty = every_row  # the first row is the header, so empty rows count from here on
+            if any(cells) or (every_row and is_past_header):
+                is_past_header = True
                 yield line, cells
 
 

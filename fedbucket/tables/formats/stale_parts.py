@@ -35,7 +35,9 @@ def require_committed_parts(folder: Path, shards: Sequence[Path]) -> None:
     if any(file.is_file() for file in folder.glob("**/_temporary/**/*")):
         raise TaskError(f"{folder}: parts are still in _temporary: wait for the job to finish, or {_EXPORT_AGAIN}")
     for shard_folder, names in by_folder.items():
-        stale = sorted(_list_uncommitted(shard_folder, names) | (names & _list_removed(shard_folder)))
+        uncommitted = _list_uncommitted(shard_folder, names)
+        removed_but_present = names & _list_removed(shard_folder)
+        stale = sorted(uncommitted | removed_but_present)
         if stale:
             raise TaskError(
                 f"{folder}: {stale[0]!r} is from a Databricks job that was not committed or was overwritten, so rows "

@@ -94,6 +94,9 @@ def open_statistical(path: Path, declared: FileFormat) -> RawTable:
         except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, UnicodeError, OverflowError) as error:
             raise TaskError(f"{path}: expected an intact {path.suffix} file: {error}") from error
 
+    _, header = load(metadataonly=True)
+    names = list(header.column_names)
+
     def read(positions: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
         wanted = [names[position] for position in positions]
         values, metadata = load(usecols=list(dict.fromkeys(wanted)))
@@ -103,8 +106,6 @@ def open_statistical(path: Path, declared: FileFormat) -> RawTable:
             advance(start / num_rows)
             yield [_label_cells(values[name][start : start + BLOCK_ROWS], labels.get(name, {})) for name in wanted]
 
-    _, header = load(metadataonly=True)
-    names = list(header.column_names)
     return RawTable(names, read)
 
 

@@ -142,7 +142,8 @@ def code_persons(cells: Sequence[str]) -> NDArray[np.int64]:
 
 def person_weights(persons: NDArray[np.int64]) -> Floats:
     """Return each row's weight, given the index of its person. The weights of one person add up to 1."""
-    return 1 / np.bincount(persons)[persons]
+    rows_per_person = np.bincount(persons)
+    return 1 / rows_per_person[persons]
 
 
 def join_columns(parts: list[Columns]) -> Columns:

@@ -175,7 +175,7 @@ class Splitter:
     def parsed(self) -> dict[str, NDArray[Any]]:
         """Return the parsed cells of the rows so far, by column."""
         for parts in self._parsed.values():
-            if len(parts) > 1:
+            if len(parts) > 1:  # join them in place, so that the next call need not join them again
                 parts[:] = [np.concatenate(parts)]
         return {name: whole for name, (whole,) in self._parsed.items()}
 
@@ -274,15 +274,16 @@ def _encode(table: Table, parsed: Mapping[str, NDArray[Any]]) -> tuple[NDArray[n
     cells = parsed[table.target]
     features = table.features
     inputs = np.zeros((len(cells), encoded_width(table)), np.float32)
+    max_row_norm = np.sqrt(len(features))  # before scaling, each feature's inputs have a norm of at most 1
     start = 0
     for name, column in features.items():
         stop = start + _count_column_inputs(column)
         column_inputs = inputs[:, start:stop]
         start = stop
-        if isinstance(column, Category):
-            column_inputs[np.arange(len(column_inputs)), parsed[name]] = 1 / np.sqrt(len(features))
+        if isinstance(column, Category):  # one-hot
+            column_inputs[np.arange(len(column_inputs)), parsed[name]] = 1 / max_row_norm
         else:
-            column_inputs[:] = _encode_numbers(column, parsed[name]) / np.sqrt(len(features))
+            column_inputs[:] = _encode_numbers(column, parsed[name]) / max_row_norm
     if isinstance(target, Category):
         return inputs, cells.astype(np.int64)
     return inputs, _scale_to_range(target, cells).astype(np.float32)
@@ -389,7 +390,11 @@ def parse_level_indices(column: Category, cells: Sequence[str]) -> NDArray[np.in
     exact = {level.strip(): index for index, level in enumerate(column.levels)}
     # `cell_to_level` turns missing-value markers such as "NA" into "". A level that is itself called "NA" is therefore
     # matched only by its exact text. Otherwise it would capture every missing cell.
-    normalised = {cell_to_level(level): index for level, index in exact.items() if cell_to_level(level) or not level}
+    normalised = {}
+    for level, index in exact.items():
+        resembles_missing = level != "" and cell_to_level(level) == ""
+        if not resembles_missing:
+            normalised[cell_to_level(level)] = index
     texts = [cell.strip() for cell in cells]
     indices = dict(exact)
     for text in set(texts) - exact.keys():
@@ -406,7 +411,7 @@ def _count_column_inputs(column: Numeric | Category | Date) -> int:
 def _encode_numbers(column: Numeric | Date, numbers: Floats) -> Floats:
     """Return the inputs of a numeric or date column, shape (n, inputs of the column). No row has a norm above 1."""
     missing = np.isnan(numbers)
-    if isinstance(column, Numeric) and isinstance(column.missing, float):
+    if isinstance(column, Numeric) and isinstance(column.missing, float):  # a substitute for missing values
         numbers = np.where(missing, column.missing, numbers)
     scaled = np.nan_to_num(_scale_to_range(column, numbers), nan=0.0)
     if column.missing == "column":

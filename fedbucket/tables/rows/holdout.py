@@ -118,7 +118,7 @@ def held_out_persons(identifiers: Sequence[str]) -> NDArray[np.bool_]:
 
 def hash_rows_by_key(columns: Sequence[NDArray[Any]], key: bytes) -> Words:
     """Return a fast hash of each row's cells, seeded by a key. It spreads rows evenly, and is never disclosed."""
-    seed = blake2b(key=key, digest_size=8, person=b"partition").digest()
+    seed = blake2b(key=key, digest_size=8, person=b"partition").digest()  # `person` is BLAKE2's domain separator
     return _hash_rows(columns, int.from_bytes(seed))
 
 

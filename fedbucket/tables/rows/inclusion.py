@@ -104,7 +104,7 @@ def _parse_levels(column: Category, operator: str, text: str) -> tuple[str, ...]
     if operator not in ("=", "!=", "in", "not in"):
         raise ValueError("the column is a category: expected =, !=, in or not in")
     entries = [text]
-    if operator.endswith("in") and text not in column.levels:  # a level's own name may contain a comma
+    if operator in ("in", "not in") and text not in column.levels:  # a level's own name may contain a comma
         entries = _split_list(text)
     named_levels = []
     for entry in entries:
@@ -121,7 +121,8 @@ def _parse_levels(column: Category, operator: str, text: str) -> tuple[str, ...]
 
 def _split_list(text: str) -> list[str]:
     """Return the entries of a comma-separated list, which may stand in brackets."""
-    if text[0] + text[-1] in ("()", "[]"):
+    outer_characters = text[0] + text[-1]
+    if outer_characters in ("()", "[]"):
         text = text[1:-1]
     line = " ".join(text.splitlines())
     return next(csv.reader([line], skipinitialspace=True), [])

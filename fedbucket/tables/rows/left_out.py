@@ -88,4 +88,5 @@ class LeftOutCounter:
         """Return the counts so far. `malformed` is the number of lines that the reader skipped."""
         if self._per_person:
             return count_left_out(np.fromiter(self._status_by_person.values(), np.int64))
-        return LeftOut(malformed, *self._rows_by_status[_EXCLUDED:USED].tolist())
+        rows = self._rows_by_status.tolist()
+        return LeftOut(malformed, rows[_EXCLUDED], rows[_WITHOUT_PERSON], rows[_WITHOUT_OUTCOME])

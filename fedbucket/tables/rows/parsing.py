@@ -96,7 +96,7 @@ def read_blocks(
     for raw in read_raw(source, wanted, skipped):
         rows_before = rows
         rows += max(map(len, raw.columns.values()), default=0)
-        if rows_before <= recount_from < rows:
+        if rows_before <= recount_from < rows:  # true only for the block that crosses the threshold
             check_row_limit(source, wanted[0], max_rows)  # counts the rows, and raises only above the limit
         if observe is not None:
             observe(raw)
@@ -209,7 +209,8 @@ def _parse_dates(raw: RawColumn, date_format: str | None, codes: set[str]) -> Pa
     missing = np.isin(days, [parse_day(code, date_format) for code in codes])
     for index in np.flatnonzero(np.isnan(days)):
         missing[index] = _is_absent(texts[index], codes)
-    return ParsedCells(raw, np.where(missing, np.nan, days)[indices], missing[indices])
+    days[missing] = np.nan
+    return ParsedCells(raw, days[indices], missing[indices])
 
 
 def _is_absent(text: str, codes: set[str]) -> bool:
@@ -242,7 +243,9 @@ def _parse_levels(raw: RawColumn, column: Category, renamed: Mapping[str, str], 
         else:  # an agreed level such as "NA" is not missing, although `level_key` normalises it to ""
             keys.append(level_key(column.levels[index]))
             is_empty.append(column.levels[index] == "")
-    cells = ParsedCells(raw, np.array(level_indices, np.int64)[indices], np.array(is_empty, np.bool_)[indices])
+    values = np.array(level_indices, np.int64)[indices]
+    missing = np.array(is_empty, np.bool_)[indices]
+    cells = ParsedCells(raw, values, missing)
     cells.keys = keys
     cells.key_indices = indices
     return cells
@@ -259,7 +262,8 @@ def index_levels(levels: tuple[str, ...]) -> tuple[dict[str, int], dict[str, int
     # In reverse, so that the first of several levels with the same key wins.
     for level, index in reversed(index_by_text.items()):
         key = level_key(level)
-        if key or not level:  # a level such as "NA" also has the empty key, but must not match empty cells
+        resembles_missing = level != "" and key == ""  # a level such as "NA" must not match empty cells
+        if not resembles_missing:
             index_by_key[key] = index
     non_empty = {key: index for key, index in index_by_key.items() if key}
     if non_empty.keys() in ({"true", "false"}, {"yes", "no"}, {"0", "1"}):

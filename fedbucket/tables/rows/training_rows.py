@@ -34,7 +34,7 @@ def read_training_rows(
 
 def list_training_rows(split: Split, with_held_out: bool = False) -> tuple[Columns, NDArray[np.int64]]:
     """Return a split's training rows, each with weight 1, and the index of each row's person."""
-    parts = list(split) if with_held_out else [split.training]
+    parts = [split.training, split.held_out] if with_held_out else [split.training]
     rows = join_columns(parts)
     person_indices = [part.persons for part in parts if part.persons is not None]
     persons = np.concatenate(person_indices) if person_indices else np.arange(len(rows))
@@ -42,7 +42,7 @@ def list_training_rows(split: Split, with_held_out: bool = False) -> tuple[Colum
         # A person's index is the position of their first row. The code 0 marks a row without an identifier.
         _, first_rows, person_of_row = np.unique(rows.own_persons, return_index=True, return_inverse=True)
         persons = np.where(rows.own_persons == 0, persons, first_rows[person_of_row])
-    return Columns(rows.values, np.ones(len(rows))), persons
+    return Columns(rows.values, weights=np.ones(len(rows))), persons
 
 
 def read_all_rows(path: str | Path, table: Table) -> Columns:
@@ -52,4 +52,4 @@ def read_all_rows(path: str | Path, table: Table) -> Columns:
     for block in read_blocks(path, table, table.read_columns):
         splitter.add(block)
     parsed = splitter.parsed()
-    return Columns(parsed, np.ones(len(parsed[table.target])))
+    return Columns(parsed, weights=np.ones(len(parsed[table.target])))

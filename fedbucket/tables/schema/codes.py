@@ -10,7 +10,7 @@ from fedbucket.tables.schema.value_counts import count_numbers
 
 _CODE_NAME = re.compile(
     r"(?i)(^|[\W_])(zip|plz|postal|postleitzahl|(ms|apr)?drg|icd|cpt|hcpcs|ndc|snomed|sic|naics|nace|isco|fips|mcc)_?\d*$"
-    r"|(?<!of[ _])code_?\d*$"
+    r"|(?<!of[ _])code_?\d*$"  # "ward_code", but not "lines_of_code"
 )
 _MIN_CODES = 8  # fewer distinct values are taken for codes only if the column's name says so
 _MIN_DIGITS = 3
@@ -32,7 +32,7 @@ def find_numeric_codes(sites: Sites, table: Table) -> dict[str, int]:
         if not has_code_name and _ROWS_PER_CODE * distinct > cells:
             continue  # the values repeat too rarely for codes, so they need not be parsed
         rows_by_value = sum(count_numbers(sites, name), Counter[float]())
-        if len(rows_by_value) <= 2:
+        if len(rows_by_value) <= 2:  # two values give the same model as numbers and as categories
             continue
         if has_code_name or _are_scattered(rows_by_value):
             most_frequent, _ = rows_by_value.most_common(1)[0]
@@ -42,7 +42,9 @@ def find_numeric_codes(sites: Sites, table: Table) -> dict[str, int]:
 
 def _are_scattered(rows_by_value: Counter[float]) -> bool:
     """Return whether the values are integers with equally many digits that repeat often and have irregular gaps."""
-    if not _MIN_CODES <= len(rows_by_value) <= rows_by_value.total() / _ROWS_PER_CODE:
+    distinct = len(rows_by_value)
+    repeats_often = distinct <= rows_by_value.total() / _ROWS_PER_CODE
+    if distinct < _MIN_CODES or not repeats_often:
         return False
     if not all(value > 0 and value.is_integer() for value in rows_by_value):
         return False

@@ -47,6 +47,7 @@ _UNLIKELY_REPEATS = 20
 # Row numbers may have gaps, but n of them are assumed to span at most 100·n. Random integers in that span would still
 # have n² / (2·100·n) = n / 200 repeats, so counting repeats tells the two apart.
 _MAX_SPAN_PER_ROW = 100
+_ROWS_PER_TOLERATED_REPEAT = 1000  # row numbers may repeat once in this many rows, well below that n / 200
 _MIN_PHONE_NUMBER = 10**8
 _MAX_UNNAMED_COUNT = 10_000  # larger values are a count only if the column's name says what is counted
 # Values count as clustered if their interquartile range is below this share of their range. Evenly spread numbers, such
@@ -75,7 +76,7 @@ def propose_target(file: Path, name: str, counts: ValueCounts, task: str | None 
         )
     number_range = find_number_range(counts)
     numbers = [number for number in map(cell_to_number, counts.words) if not math.isnan(number)]
-    is_continuous = len(numbers) > _MAX_INTEGER_CLASSES or any(number % 1 for number in numbers)
+    is_continuous = len(numbers) > _MAX_INTEGER_CLASSES or not all(number.is_integer() for number in numbers)
     is_regression = task == "regression" or (task is None and is_continuous)
     if number_range and is_regression:
         return {"kind": "numeric", "range": number_range}
@@ -151,10 +152,10 @@ def _propose_category(counts: ValueCounts, *, is_requested: bool) -> dict[str, A
             return f"has {distinct:,} {MANY_CODES}"
     max_levels = None if is_requested else MAX_LEVELS
     frequent = dict(counts.words.most_common(max_levels))
-    common = [text for text in counts.common() if not text or text in frequent]
+    common = [text for text in counts.common() if text == "" or text in frequent]  # "" stands for missing cells
     persons_with_other_values = sum(counts.holders(text) for text in counts.words.keys() - common)
     is_nearly_constant = len(common) == 1 and persons_with_other_values < MIN_PERSONS
-    has_common_value = any(text != "" for text in common)  # "" stands for missing cells
+    has_common_value = any(text != "" for text in common)
     if not has_common_value or is_nearly_constant:
         return f"has fewer than two values that {MIN_PERSONS} persons share"
     return {"kind": "category", "levels": common}
@@ -173,11 +174,10 @@ def propose_sampled_input(
     max_span = rows * _MAX_SPAN_PER_ROW
     proposed = propose_input(name, counts, files, sampled_from=max_span, is_coded=is_coded, is_requested=is_requested)
     if proposed == ROW_NUMBER:
-        values = count_persons(sites.sources, name)  # counts any column's distinct values and rows
-        repeats = values.rows - values.count
-        # Row numbers do not repeat within a file, while random integers would have rows / (2·_MAX_SPAN_PER_ROW) repeats
-        # or more. Above a fifth of that, judge the column again, without allowing for the gaps that sampling leaves.
-        if repeats > values.rows / (10 * _MAX_SPAN_PER_ROW):
+        totals = count_persons(sites.sources, name)  # counts any column's distinct values and rows
+        repeats = totals.rows - totals.count
+        if repeats > totals.rows / _ROWS_PER_TOLERATED_REPEAT:
+            # Judge the column again, without allowing for the gaps that sampling leaves.
             return propose_input(name, counts, files, sampled_from=0, is_coded=is_coded, is_requested=is_requested)
     return proposed
 
@@ -203,7 +203,7 @@ def find_shared_format(sites: Sites, name: str) -> dict[str, str]:
         examples += [(text, iso) for text, iso in islice(iso_by_text.items(), _DATE_EXAMPLES) if iso]
     for date_format in FORMATS:
         # The format None reads ISO dates.
-        if all(cell_to_day(text, date_format) == cell_to_day(iso, None) for text, iso in examples):
+        if all(cell_to_day(text, date_format) == cell_to_day(iso, form=None) for text, iso in examples):
             return {"format": date_format} if date_format else {}
     return {}
 
@@ -233,7 +233,8 @@ def describe_doubt(counts: ValueCounts) -> str | None:
     """Return why a column that is proposed as a category may be numeric; None if nothing suggests that."""
     non_numeric_texts = sorted(text for text in counts.words if math.isnan(cell_to_number(text)))
     numeric_cells = counts.words.total() - sum(counts.words[text] for text in non_numeric_texts)
-    if non_numeric_texts and 2 * numeric_cells > counts.words.total() and not find_number_range(counts):
+    is_mostly_numeric = numeric_cells > counts.words.total() / 2
+    if non_numeric_texts and is_mostly_numeric and not find_number_range(counts):
         return f"is read as a category, though most cells are numbers: one exception is {non_numeric_texts[0]!r}"
     return None
 

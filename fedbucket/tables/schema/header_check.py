@@ -27,7 +27,7 @@ def require_header_of_names(file: Path, counts: Mapping[str, ValueCounts]) -> No
     if is_numbered:  # 0, 1, 2, … is a real header: pandas writes it for unnamed columns
         names = [name for name in names if not name.isdecimal()]
     suspicious_names = [name for name in names if _looks_like_cell(name, counts[name])]
-    if 2 * len(suspicious_names) >= len(counts) and not _are_named_after_levels(suspicious_names, counts):
+    if len(suspicious_names) >= len(counts) / 2 and not _are_named_after_levels(suspicious_names, counts):
         raise TaskError(
             f"{file}: expected column names in the first line, but it looks like a row of data: add a header line, "
             "or rename each column that is named after one of its values. Column names are published to all parties"
@@ -44,7 +44,7 @@ def _are_named_after_levels(suspicious_names: Sequence[str], counts: Mapping[str
         return False
     others = [name for name in counts if name not in suspicious_names]
     num_headings = sum(_looks_like_heading(name, counts[name]) for name in others)
-    return num_headings > 0 and 2 * num_headings >= len(others)
+    return num_headings > 0 and num_headings >= len(others) / 2
 
 
 def _looks_like_heading(name: str, counts: ValueCounts) -> bool:
@@ -52,14 +52,15 @@ def _looks_like_heading(name: str, counts: ValueCounts) -> bool:
 
     It must start with a letter and not occur in its column, and the column must hold only numbers or frequent values.
     """
-    # `counts.words` maps each of the column's values to its number of rows.
-    if not name[:1].isalpha() or is_absent(name) or counts.words[cell_to_level(name)]:
+    occurs_in_column = counts.words[cell_to_level(name)] > 0
+    if not name[:1].isalpha() or is_absent(name) or occurs_in_column:
         return False
     holds_numbers = not any(math.isnan(cell_to_number(text)) for text in counts.words)
     return holds_numbers or all(_is_frequent_level(text, counts) for text in counts.words)
 
 
 def _is_frequent_level(text: str, counts: ValueCounts) -> bool:
+    """Return whether more than `MIN_EVIDENCE` cells, and more than 1 % of the non-missing cells, have this text."""
     return counts.words[cell_to_level(text)] > max(MIN_EVIDENCE, counts.present / 100)
 
 
@@ -79,7 +80,7 @@ def _looks_like_cell(name: str, counts: ValueCounts) -> bool:
         return False
     # Dates and identifiers share a shape: P-417 and P-902 are both P-000. Does the name have the usual shape?
     shapes = Counter(_mask_digits(text) for text in islice(counts.words, 100))
-    return 2 * shapes[_mask_digits(name)] > shapes.total()
+    return shapes[_mask_digits(name)] > shapes.total() / 2
 
 
 def _mask_digits(text: str) -> str:

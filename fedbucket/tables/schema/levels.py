@@ -62,7 +62,8 @@ def find_baseline(levels: Sequence[str]) -> str | None:
     if event is not None:
         first, second = levels
         other = second if event == first else first
-        if _negates(other, event) and _BASELINES.fullmatch(_simplify(event)):  # as in "standard" and "non-standard"
+        # Of "standard" and "non-standard", `find_event` picks the name without the prefix, which is the baseline here.
+        if _negates(other, event) and _BASELINES.fullmatch(_simplify(event)):
             return event
         return other
     for level in levels:
@@ -95,7 +96,8 @@ def arrange_levels(levels: Sequence[str], orders: Iterable[Sequence[str]]) -> li
         ranks = {key: rank for rank, key in enumerate(sorter.static_order())}
     except CycleError:
         return None
-    if sum(level_key(level) in ranks for level in levels) < 2:
+    ranked_levels = [level for level in levels if level_key(level) in ranks]
+    if len(ranked_levels) < 2:
         return None
     return sorted(levels, key=lambda level: ranks.get(level_key(level), len(ranks)))
 

@@ -79,7 +79,7 @@ def are_measurements(values: Iterable[str]) -> bool:
     """Return whether distinct values look like measurements, because several are fractional or negative."""
     numbers = (parse_number(text) for text in islice(values, _SAMPLED_VALUES))
     small_numbers = [value for value in numbers if abs(value) < _MAX_MEASUREMENT]
-    return sum(value < 0 or value % 1 > 0 for value in small_numbers) >= _MIN_MEASUREMENTS
+    return sum(value < 0 or not value.is_integer() for value in small_numbers) >= _MIN_MEASUREMENTS
 
 
 def find_persons(sites: Sites, names: Sequence[str], wanted: str | None = None) -> Persons | None:
@@ -195,4 +195,5 @@ def _are_codes(values: Sequence[str]) -> bool:
     look_like_codes = all(_CODE.fullmatch(text) and not re.match(r"\d", text) for text in sample)
     if not look_like_codes:
         return False
-    return len({re.sub(r"\d+", "", text) for text in sample}) == 1
+    without_digits = {re.sub(r"\d+", "", text) for text in sample}
+    return len(without_digits) == 1

@@ -173,7 +173,7 @@ def propose(
     rare_levels, surplus_levels = _count_unused_levels(features, input_counts)
     return SchemaProposal(
         table=validate(Table, content, str(first_file)),
-        ignored=ignored | sites.partial,  # `partial` has the columns that were set aside before this function
+        ignored=ignored | sites.partial,  # `partial` has unusable columns, such as those that a file lacks
         rare=sorted(target_counts.words.keys() - classes) if classes else (),  # `words` counts rows by value
         unknown=target_counts.absent,
         doubtful=doubtful,
@@ -245,8 +245,9 @@ def _count_unused_levels(
         frequent = unused.intersection(counts[name].common())  # shared by enough persons to be published
         if frequent:
             surplus[name] = len(frequent)
-        if unused != frequent:
-            rare[name] = len(unused - frequent)
+        infrequent = unused - frequent
+        if infrequent:
+            rare[name] = len(infrequent)
     return rare, surplus
 
 

@@ -125,18 +125,21 @@ def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callab
     if person != "":
         persons = find_persons(whole, whole.names, person)
     if whole.is_large:
-        names = _number_sites(sites, persons.count if persons else MAX_SITES)
+        # Without persons, a large table has enough rows for any allowed number of sites.
+        names = _number_sites(sites, units=persons.count if persons else MAX_SITES)
         column = persons.column if persons else whole.names[0]  # without persons, only the column's length is used
         deal = partial(_deal_block, sites=sites, permute=permute, has_persons=persons is not None)
         return _divide_on_disk(whole, names, column, deal)
 
     # A unit is a person, or a single row without an identifier. Such rows are numbered above all persons.
-    units = np.arange(whole.detections[0].survey.rows)
+    row_count = whole.detections[0].survey.rows
+    row_numbers = np.arange(row_count)
+    units = row_numbers
     if persons is not None:
         cells = parse_identifiers(_read_column(whole.sources[0], persons.column))
         identifiers = np.array(cells.keys, object)[cells.key_indices]
         _, person_indices = np.unique(identifiers, return_inverse=True)
-        units = np.where(identifiers == "", len(units) + units, person_indices)
+        units = np.where(identifiers == "", row_count + row_numbers, person_indices)
     distinct_units, unit_of_row = np.unique(units, return_inverse=True)
     names = _number_sites(sites, len(distinct_units))
     site_of_unit = permute(len(distinct_units)) % sites
@@ -154,6 +157,7 @@ def _deal_block(cells: RawColumn, *, sites: int, permute: Callable[[int], Indice
     if not has_persons:
         return site_of_row
     persons = parse_identifiers(cells)
+    # The prefix makes this hash independent of the unkeyed hold-out split, which hashes the bare identifier.
     site_of_person = np.array([int(text_code(f"site of {key}")) % sites for key in persons.keys])
     return np.where(persons.missing, site_of_row, site_of_person[persons.key_indices])
 
@@ -208,7 +212,7 @@ def _divide_on_disk(
         for file in files:
             stack.callback(file.close)
         for block in read_raw(detection.source, whole.names):
-            rows = pa.table({name: _to_array(block.columns[name], bool(separator)) for name in whole.names})
+            rows = pa.table({name: _to_array(block.columns[name], is_text=bool(separator)) for name in whole.names})
             site_of_row = assign_sites(block.columns[column])
             assigned_sites = site_of_row[site_of_row != _NO_SITE]
             for site in np.unique(assigned_sites).tolist():
@@ -217,7 +221,7 @@ def _divide_on_disk(
     if not sizes.all():
         raise RequestError("sites", f"this table has too few persons for {len(names)} sites: choose fewer")
     contents = {name: ScratchTable(path, lease) for name, path in zip(names, paths, strict=True)}
-    return _build_division(detection, contents, detection.survey.rows - int(sizes.sum()))
+    return _build_division(detection, contents, rows_without_site=detection.survey.rows - int(sizes.sum()))
 
 
 def _open_site_file(path: Path, separator: str) -> CsvFile | ParquetFolder:
@@ -253,7 +257,8 @@ def _build_division(
 def _load(source: Source, names: Sequence[str]) -> Any:
     """Return the columns as an Arrow table, with the types that the file declares."""
     shards = list_shards(Path(source))
-    if shards == [Path(source)] and detect_kind(shards[0]) == "parquet":
+    is_single_file = shards == [Path(source)]
+    if is_single_file and detect_kind(shards[0]) == "parquet":
         places = {name: place for place, name in enumerate(read_names(source))}
         with parquet.ParquetFile(source, coerce_int96_timestamp_unit="ms") as file:
             return file.read().select([places[name] for name in names])
@@ -274,7 +279,8 @@ def _join_cells(parts: Sequence[RawColumn]) -> Any:
         for part, days in zip(parts, durations, strict=True):
             filled.append(np.full(len(part), np.nan) if days is None else days)
         microseconds = np.round(np.concatenate(filled) * _MICROSECONDS_PER_DAY)
-        return pa.array(microseconds, from_pandas=True).cast(pa.int64(), safe=False).cast(pa.duration("us"))
+        with_nulls = pa.array(microseconds, from_pandas=True)  # NaN becomes null
+        return with_nulls.cast(pa.int64(), safe=False).cast(pa.duration("us"))
     texts: list[str] = []
     for part in parts:
         distinct, indices = part.distinct()

@@ -208,7 +208,7 @@ class Sites:
         if not ranges:
             return
         lowest = min(ranges, key=lambda central_range: central_range.high)
-        highest = max(ranges)
+        highest = max(ranges)  # ranges compare by `low` first
         if lowest.high < highest.low:
             yield (
                 f"is mostly {lowest.low:g} to {lowest.high:g} in {lowest.file}, and {highest.low:g} to "
@@ -280,7 +280,10 @@ def _choose_spellings(counts: Counter[str]) -> dict[str, str]:
     for text, _ in counts.most_common():
         key = level_key(text)
         tidy = tidy_text(text)
-        spellings.setdefault(key, key if _PLAIN_NUMBER.fullmatch(tidy) else cell_to_level(tidy))
+        if _PLAIN_NUMBER.fullmatch(tidy):
+            spellings.setdefault(key, key)  # a number takes its normal form: 1.5 for 1,50
+        else:
+            spellings.setdefault(key, cell_to_level(tidy))
     merged = _merge_booleans(list(spellings))
     return spellings | {key: spellings.get(level, level) for key, level in merged.items()}
 
@@ -293,7 +296,7 @@ def _merge_booleans(keys: Sequence[str]) -> dict[str, str]:
     opposite occurs too: "t" without "f", or "n" without "y", may be a third level.
     """
     present = set(keys) - {""}
-    with_implied_words = set(present)
+    with_implied_words = set(present)  # below, 0 and 1 add the pair of words that they stand for
     if present & _ZERO_ONE:
         has_lone_letter = len(present & {"y", "n"}) == 1 or len(present & {"t", "f"}) == 1
         if len(present) <= 2 or has_lone_letter:  # up to two spellings are kept as the levels themselves
@@ -301,7 +304,9 @@ def _merge_booleans(keys: Sequence[str]) -> dict[str, str]:
         with_implied_words |= {"no", "yes"} if present & _YES_NO else {"false", "true"}
     for pair in (("no", "yes"), ("false", "true")):
         _, index_by_key = index_levels(pair)  # maps every Boolean spelling, such as "y" or "1", to its index in `pair`
-        if with_implied_words.issuperset(pair) and with_implied_words.issubset(index_by_key):
+        has_both_words = with_implied_words.issuperset(pair)
+        has_only_booleans = with_implied_words.issubset(index_by_key)
+        if has_both_words and has_only_booleans:
             return {key: pair[index_by_key[key]] for key in present}
     return {}
 

@@ -42,7 +42,7 @@ def is_count(name: str, counts: ValueCounts) -> bool:
         return False
     if not all(0 <= value <= _LARGEST_COUNT and value.is_integer() for value in rows_by_value):
         return False
-    frequencies = []
+    frequencies = []  # of the values 0, 1, 2, …, up to the first gap
     for value in range(_LARGEST_COUNT + 1):
         if value not in rows_by_value:
             break
@@ -106,7 +106,10 @@ def is_amount_with_refunds(by_site: Sequence[Counter[float]]) -> bool:
     paid = sum(value * rows for value, rows in pooled.items() if value > 0)
     if refunded > _REFUND_SHARE * paid:
         return False
-    return explain_log_link([site - negative for site in by_site]) is not None
+    without_refunds = []
+    for site in by_site:
+        without_refunds.append(Counter({value: rows for value, rows in site.items() if value >= 0 and rows > 0}))
+    return explain_log_link(without_refunds) is not None
 
 
 def has_dominant_outliers(by_site: Sequence[Counter[float]]) -> bool:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import date
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Any
 
 import numpy as np
@@ -145,6 +145,7 @@ def _record_persons(
             for name, value_counts in counts.items():
                 standard = spellings[name][file_index]
                 for text, keys in _group_persons(block.columns[name], identifiers):
+                    # The counts may come from a sample, so this pass over all rows can meet values that they lack.
                     was_counted = text in standard or cell_to_level(text) in value_counts.words or is_absent(text)
                     if was_counted:
                         persons = ((file_index, key) for key in keys)  # identifiers are not matched across files
@@ -173,7 +174,7 @@ def _may_be_category(counts: ValueCounts, is_requested: bool) -> bool:
 def has_common_codes(counts: ValueCounts) -> bool:
     """Return whether a column's most frequent values cover at least half of its rows."""
     common = [rows for _, rows in counts.words.most_common(MAX_LEVELS) if rows >= MIN_PERSONS]
-    return len(common) > 1 and 2 * sum(common) >= counts.present
+    return len(common) > 1 and sum(common) >= counts.present / 2
 
 
 def _group_persons(cells: RawColumn, identifiers: ParsedCells) -> Iterator[tuple[str, list[str]]]:
@@ -185,7 +186,7 @@ def _group_persons(cells: RawColumn, identifiers: ParsedCells) -> Iterator[tuple
     pair_codes = indices * person_count + identifiers.key_indices
     pairs = np.unique(pair_codes[~identifiers.missing])
     starts = np.searchsorted(pairs, np.arange(len(texts) + 1) * person_count).tolist()
-    for text, start, end in zip(texts, starts, starts[1:], strict=False):
+    for text, (start, end) in zip(texts, pairwise(starts), strict=True):
         sample = pairs[start : min(end, start + _SAMPLED_IDENTIFIERS)] % person_count
         yield text, [identifiers.keys[index] for index in sample.tolist()]
 

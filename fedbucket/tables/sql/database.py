@@ -114,7 +114,7 @@ class Database:
         spellings = set()
         for secret in self._list_secrets():
             spellings.update([secret, quote(secret), quote_plus(secret)])
-        for secret in sorted(spellings - {""}, key=len, reverse=True):
+        for secret in sorted(spellings - {""}, key=len, reverse=True):  # one secret may contain another
             text = text.replace(secret, "***")
         return text
 

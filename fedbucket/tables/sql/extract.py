@@ -87,8 +87,8 @@ def _warn_of_conversions(converter: RowConverter, rows: int) -> Iterator[str]:
 
 def _check_quoted_names(connection: Connection, query: Query) -> None:
     """Raise FedbucketError for an unknown column in double quotes, which SQLite would silently read as a string."""
-    with_backticks = query.quote_with_backticks()
-    if with_backticks == query.text:
+    with_backticks = query.quote_with_backticks()  # in backticks, an unknown name is an error
+    if with_backticks == query.text:  # it has no name in double quotes
         return
     try:
         connection.exec_driver_sql(f"EXPLAIN {with_backticks}", execution_options={"no_parameters": True}).close()
@@ -131,7 +131,8 @@ def _publishing(out: str) -> Iterator[Path]:
     location = in_bucket(out)
     if location is None:
         Path(out).parent.mkdir(parents=True, exist_ok=True)
-        with replacing(Path(out), is_private=not Path(out).exists()) as draft:
+        is_new = not Path(out).exists()  # a new file is private, and an existing one keeps its permissions
+        with replacing(Path(out), is_private=is_new) as draft:
             yield draft
             with draft.open("rb") as file:
                 os.fsync(file.fileno())

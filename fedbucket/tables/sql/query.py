@@ -12,10 +12,12 @@ from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import FedbucketError
 
 _COMMENT_OR_QUOTED = re.compile(r"""--[^\n]*|/\*.*?\*/|'[^']*'|"[^"]*"|`[^`]*`""", re.DOTALL)
+# Captures a name in double quotes. Comments and other quoted texts match too, so that quotes inside them are skipped.
 _SQLITE_QUOTED = re.compile(r"""--[^\n]*|/\*.*?\*/|'[^']*'|`[^`]*`|\[[^\]]*\]|"(?P<name>(?:[^"]|"")*)\"""", re.DOTALL)
 _PARENTHESES = re.compile(r"\([^()]*\)")
 # In the searched text, "#" stands for an expression in parentheses, as in TOP (10).
 _ROW_LIMIT = re.compile(r"\b(limit|offset|top|fetch\s+(?:first|next))\b\s*(?:\d|#|rows?\b)", re.IGNORECASE)
+# Matches a sampling clause, unless its method is BERNOULLI, which may follow the size: USING SAMPLE 10% (bernoulli).
 _SAMPLE = re.compile(r"\b(tablesample|using\s+sample)\b(?![\s\d.%(]*(?:percent[\s(]*)?bernoulli)", re.IGNORECASE)
 
 
@@ -37,8 +39,9 @@ class Query:
         assumes that it cannot. A limit counts only in the outermost query, and a sample counts anywhere. A Bernoulli
         sample does not count, because it draws each row independently.
         """
-        outer = _COMMENT_OR_QUOTED.sub(" ", self.text)
-        sample = _SAMPLE.search(outer)
+        code = _COMMENT_OR_QUOTED.sub(" ", self.text)
+        sample = _SAMPLE.search(code)
+        outer = code
         while _PARENTHESES.search(outer):  # replace subqueries and arguments by "#", from the inside out
             outer = _PARENTHESES.sub(" # ", outer)
         match = _ROW_LIMIT.search(outer) or sample

@@ -15,7 +15,8 @@ from fedbucket.protocol.errors import FedbucketError
 
 MYSQL_DIALECTS = ("mysql", "mariadb")
 _MYSQL = (
-    "SET SESSION TRANSACTION READ ONLY",  # TRUNCATE and DROP commit implicitly, and so escape a read-only transaction
+    # The whole session is read-only, because TRUNCATE and DROP commit implicitly, and so escape a single transaction.
+    "SET SESSION TRANSACTION READ ONLY",
     # Lift the limits on the number of rows (to 2⁶⁴ - 1), and on the length of a GROUP_CONCAT (to 1 GiB).
     "SET time_zone = '+00:00', sql_select_limit = 18446744073709551615, group_concat_max_len = 1073741824",
     "SET max_error_count = 65535, sql_notes = 0",  # keep as many warnings as possible for `read_warnings`

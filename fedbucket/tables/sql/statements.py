@@ -79,7 +79,7 @@ def require_one_query(text: str, backend: str, quoting: Mapping[str, list[str]])
     words = [word for word in _tokenize(text, backend, quoting) if word.text != ";"]
     if not words:
         raise FedbucketError("expected one SELECT statement, got none")
-    for word in words[1:]:
+    for word in words[1:]:  # the semicolons are removed, but `previous` still records them
         if word.previous == ";":
             _refuse(word.line, f"a second statement ({word.text[:30]})")
     _require_reading_statement(words, backend)
@@ -143,7 +143,8 @@ def _tokenize(text: str, backend: str, quoting: Mapping[str, list[str]]) -> Iter
     for token in tokens:
         comment = _EXECUTABLE_COMMENT.search(text, end, token.start)
         if comment and dialect_name == "mysql":
-            _refuse(text.count("\n", 0, comment.start()) + 1, f"a comment that the server executes ({comment[0]})")
+            line = text.count("\n", 0, comment.start()) + 1
+            _refuse(line, f"a comment that the server executes ({comment[0]})")
         end = token.end + 1  # `token.end` is inclusive
         word = text[token.start : end].upper()
         number = _ATTACHED_NUMBER.match(word)
@@ -170,7 +171,7 @@ def _find_writes(words: Sequence[_Word], query_keywords: set[str], backend: str)
         if word.text == "WITH" and word.previous in _BEFORE_STATEMENT:
             open_withs.add(word.depth)
         elif word.text == ")":
-            open_withs.discard(word.depth + 1)
+            open_withs.discard(word.depth + 1)  # any WITH clause inside these parentheses has ended
         elif is_name:
             continue
         # ORDER BY also shows that the main statement has started, as in `WITH … (SELECT …) ORDER BY …`.

@@ -153,7 +153,8 @@ class Commands(click.Group):
 
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands by role, with summaries that wrap instead of being cut off."""
-        width = max(len(name) for name in COMMANDS if name.startswith(self._prefix)) - len(self._prefix)
+        short_names = [name.removeprefix(self._prefix) for name in COMMANDS if name.startswith(self._prefix)]
+        width = max(map(len, short_names))
         for role, summaries in SUMMARIES.items():
             rows = [
                 (name.removeprefix(self._prefix).ljust(width), summary)

@@ -69,7 +69,8 @@ def _list_evaluable(settings: ClientSettings, path: Path) -> list[str]:
     for name in list_own_studies(settings):
         store = open_federation(settings, name, str(path))
         outcome = status_of(store, name, run=None).outcome
-        has_model = outcome is not None and outcome.learned and outcome.fitted  # `learned`: a round was averaged
+        # `learned` means that at least one round was averaged.
+        has_model = outcome is not None and outcome.learned and outcome.fitted
         if has_model and can_evaluate(read_settings(store, name)):
             names.append(name)
     if settings.consortium and not names:
