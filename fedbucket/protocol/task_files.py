@@ -166,7 +166,8 @@ def _resolve_import_from(node: ast.ImportFrom, package: list[str]) -> list[str]:
     """Return the absolute names of `a` and `a.b` for `from a import b`, because `b` may be a module too."""
     base = []
     if node.level:  # a relative import: each dot after the first goes up one package
-        depth = max(0, len(package) + 1 - node.level)
+        levels_up = node.level - 1
+        depth = max(0, len(package) - levels_up)
         base = package[:depth]
     if node.module:
         base.append(node.module)

@@ -112,11 +112,12 @@ def _satisfies(value: Any, schema: Schema | bool, definitions: Mapping[str, Sche
         _, _, name = schema["$ref"].rpartition("/")
         return _satisfies(value, definitions[name], definitions)
 
-    options = schema.get("anyOf", schema.get("oneOf", [True]))  # without a union, the only option is True
-    if not any(_satisfies(value, option, definitions) for option in options):
+    options = schema.get("anyOf", schema.get("oneOf"))
+    if options is not None and not any(_satisfies(value, option, definitions) for option in options):
         return False
-    if not all(holds(value, schema[keyword]) for keyword, holds in CONSTRAINTS.items() if keyword in schema):
-        return False
+    for keyword, holds in CONSTRAINTS.items():
+        if keyword in schema and not holds(value, schema[keyword]):
+            return False
     return all(_satisfies(part, expected, definitions) for part, expected in _list_parts(value, schema))
 
 

@@ -114,7 +114,8 @@ def list_stale_figures(settings: "FederationSettings") -> Iterator[str]:
     if privacy is None:
         return
     needed = {}
-    has_excess_noise = _STALE_FACTOR * compute_sampled_epsilon(settings, privacy.delta) < privacy.epsilon
+    actual_epsilon = compute_sampled_epsilon(settings, privacy.delta)
+    has_excess_noise = privacy.epsilon > _STALE_FACTOR * actual_epsilon
     if has_excess_noise:
         needed = calibrate_rounds(settings, privacy.round_sampling_rate)
     elif settings.shares_noise:
@@ -141,7 +142,8 @@ def _compute_unmasked_epsilon(
     assert secure is not None, "only masked rounds share their noise"
     clients = len(settings.client)
     quorum = settings.round.quorum
-    num_honest = min_honest_clients(clients, quorum, secure.colluding, secure.best_threshold(clients, quorum))
+    threshold = secure.best_threshold(clients, quorum)
+    num_honest = min_honest_clients(clients, quorum, secure.colluding, threshold)
     # The noise of `num_honest` clients adds up to the full variance, so one client has 1/√num_honest of the full sd.
     steps = ((sampling_probability, multiplier / math.sqrt(num_honest), settings.rounds),)
     return pld_epsilon(0.0, steps, delta, choose_coarse_interval(0.0, steps))  # μ = 0: there are no unsampled releases

@@ -29,10 +29,11 @@ class SecureAggregation(Document):
     """Seconds from the freezing of a cohort, after which the round is void if fewer than t clients have answered."""
 
     def best_threshold(self, clients: int, quorum: int) -> int:
-        """Return the threshold t: the configured value, or by default the quorum.
+        """Return the threshold t: the configured value, or else a default of at most the quorum.
 
-        With K clients of which f may collude, the default drops to K − 2f, so that f clients may be silent and f
-        Byzantine. It drops only if that needs no more noise, and still lets only one cohort per round be unmasked.
+        With K clients of which f may collude, t = K − 2f tolerates f silent and f Byzantine clients. That is the
+        default if it is below the quorum, needs no more noise, and lets only one cohort per round be unmasked.
+        Otherwise the default is the quorum.
 
         The condition for one cohort is 2t > K + f. Two cohorts would need 2t answers, but there are at most K + f,
         because an honest client answers for one cohort, and only a colluding client for both.
@@ -74,16 +75,21 @@ def min_honest_clients(clients: int, quorum: int, colluding: int, threshold: int
 
     There are K `clients`, of which f are `colluding`; q is the `quorum`, and t the `threshold`.
 
-    A parent may show each client a different cohort. The sum over a set A of honest clients can be read only if each
-    client in A has t − f honest answers that count it present, and each honest client outside A has t − f that count it
-    absent. The K − f honest clients answer once, each with at most K − q absentees. That makes at most (K − f)(K − q)
-    reports of an absence, and each honest client that is missing from A takes t − f of them:
+    A dishonest parent may show each client a different cohort, in order to unmask a sum over few honest clients.
+
+    - To leave an honest client out of the sum, it needs t answers that treat that client as absent. The colluding
+      clients supply f of these, so t − f must come from honest clients.
+    - Each of the K − f honest clients answers once, and treats at most K − q clients as absent. The parent therefore
+      collects at most (K − f)(K − q) honest reports of an absence.
+
+    Dividing these reports by the t − f that each omission needs gives the most honest clients that can be left out:
 
         h = (K − f) − ⌊(K − f)(K − q)/(t − f)⌋
     """
     honest_clients = clients - colluding
-    honest_answers = threshold - colluding
-    if honest_answers <= 0:
+    reports_per_omission = threshold - colluding
+    if reports_per_omission <= 0:
         return 0
-    most_missing = honest_clients * (clients - quorum) // honest_answers
+    absence_reports = honest_clients * (clients - quorum)
+    most_missing = absence_reports // reports_per_omission
     return honest_clients - most_missing

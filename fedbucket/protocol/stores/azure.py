@@ -109,7 +109,7 @@ class AzureStore(CloudStore):
         if not isinstance(error, HttpResponseError):
             if isinstance(error, ServiceRequestError | ServiceResponseError | HTTPError | OSError):
                 return Fault(NO_RESPONSE, type(error).__name__)
-            return Fault(400, type(error).__name__)
+            return Fault(400, type(error).__name__)  # treat any other error as a bad request
 
         response: Any = error.response
         header_code = response.headers.get("x-ms-error-code") if response else None
@@ -148,7 +148,7 @@ class AzureStore(CloudStore):
     def _overwrite(self, name: str, file: BinaryIO, size: int) -> None:
         blob = self._container.get_blob_client(name)
         blocks = []
-        for _ in range(0, size, PART):
+        for _offset in range(0, size, PART):
             block = _new_block_id()
             blob.stage_block(block, file.read(PART))
             blocks.append(BlobBlock(block))
@@ -215,6 +215,7 @@ class AzureStore(CloudStore):
         payload = token.split(".")[1]  # a JWT is header.payload.signature
         padding = "=" * (-len(payload) % 4)  # base64 needs a multiple of four characters, and a JWT omits the padding
         claims = json.loads(base64.urlsafe_b64decode(payload + padding))
+        # In order of preference: the user principal name, the object id and the subject.
         return str(claims.get("upn") or claims.get("oid") or claims.get("sub"))
 
     def _protection(self, name: str) -> Protection:
@@ -282,7 +283,7 @@ class _Blocks:
     def __init__(self, blob: Any, write_token: str) -> None:
         self._blob = blob
         self._write_token = write_token
-        self._block_ids = list[str]()
+        self._block_ids: list[str] = []
 
     def send(self, part: bytes) -> None:
         block = _new_block_id()

@@ -178,10 +178,11 @@ class CloudStore(ABC):
         """Create a probe object at `key`, try to replace it, and return whether the store refused."""
         with suppress(AlreadyExists):
             self.create(key, b"")
-        with suppress(AlreadyExists, AccessDenied):
+        try:
             self.create(key, b"x")
-            return False
-        return True
+        except (AlreadyExists, AccessDenied):
+            return True
+        return False
 
     def create(self, key: str, data: bytes) -> str:
         name = self._name(key)
@@ -298,9 +299,10 @@ class CloudStore(ABC):
     def _stat_version(self, key: str, version: str | None) -> ObjectInfo:
         """Return an object's metadata; raises VersionMismatch if it no longer has `version`."""
         info = self.stat(key)
-        # S3's full version is "ETAG:VERSION_ID", but a listing gives only "ETAG". Accept both. The appended colons
-        # keep a part of an ETag or id from matching.
-        if version is not None and not f"{info.version}:".startswith(f"{version}:"):
+        if version is None or version == info.version:
+            return info
+        # S3's full version is "ETAG:VERSION_ID", but a listing gives only "ETAG". Accept that too.
+        if not info.version.startswith(f"{version}:"):
             raise VersionMismatch(f"{key} in {self.url}: expected version {version}, found {info.version}")
         return info
 

@@ -1,4 +1,4 @@
-"""Checks that a bucket refuses to overwrite an object.
+"""Check that a bucket refuses to overwrite an object.
 
 Receipts, cohorts and privacy ledgers rely on conditional writes: of two writers of one key, exactly one succeeds. Some
 S3-compatible stores and proxies accept `If-None-Match: *` and ignore it.

@@ -234,7 +234,10 @@ def _read_settled_status(read_status: Callable[[], os.stat_result]) -> os.stat_r
     """
     status = read_status()
     for _ in range(round(_LINK_TIMEOUT / _POLL_INTERVAL)):
-        if status.st_nlink == 1 or time.time() - status.st_ctime > _LINK_TIMEOUT:  # noqa: TID251 - the store's clock
+        if status.st_nlink == 1:  # the temporary name is gone
+            break
+        age = time.time() - status.st_ctime  # noqa: TID251 - the store's clock
+        if age > _LINK_TIMEOUT:
             break
         time.sleep(_POLL_INTERVAL)
         status = read_status()

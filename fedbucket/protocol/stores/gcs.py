@@ -83,6 +83,7 @@ class GcsStore(CloudStore):
     def _put(self, name: str, data: bytes, write_token: str) -> str:
         blob = self._bucket.blob(name)
         blob.metadata = {"mark": write_token}
+        # Generation 0 means that the object must not exist yet.
         blob.upload_from_string(data, "application/octet-stream", if_generation_match=0, checksum="crc32c", **_NO_RETRY)
         return _generation(blob)
 
@@ -228,8 +229,9 @@ class _ResumableUpload:
             self._stored = self._request(f"bytes */{self._size}", b"")  # only asks how many bytes have arrived
         while self._stored < end:
             begin = self._stored
+            unsent = part[begin - self._sent :]
             self._stored = None  # stays unknown if the request fails
-            self._stored = self._request(f"bytes {begin}-{end - 1}/{self._size}", part[begin - self._sent :])
+            self._stored = self._request(f"bytes {begin}-{end - 1}/{self._size}", unsent)
             if self._stored <= begin:  # a partial write is normal, but without progress this would loop for ever
                 raise StoreUnavailable(
                     f"an upload of {self._size} bytes made no progress: the store kept {self._stored} of {end} bytes"

@@ -97,7 +97,7 @@ def _read_headers(error: BaseException) -> Mapping[str, str]:
 def _explain_connection(causes: list[BaseException]) -> str | None:
     """Explain a request without a response from its chain of errors; None if no cause is recognised."""
     for cause in causes:
-        if str(cause) == _PROXY_BLOCK:
+        if str(cause) == _PROXY_BLOCK:  # raised by `reject_proxy_page`
             return _PROXY_BLOCK
         if isinstance(cause, ssl.SSLCertVerificationError):
             return _CERTIFICATE.format(reason=getattr(cause, "verify_message", "verification failed"))

@@ -29,7 +29,7 @@ def try_action(act: Action, store: Store, prefix: str, name: str) -> None:
 
 
 def _list(store: Store, prefix: str, _: str) -> None:
-    next(iter(store.list(prefix)), None)
+    next(iter(store.list(prefix)), None)  # a listing is lazy: only asking for an entry sends the request
 
 
 def _create(store: Store, prefix: str, name: str) -> None:

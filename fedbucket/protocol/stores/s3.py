@@ -79,11 +79,12 @@ class S3Store(CloudStore):
         """
         if not super().refuses_overwrite(key):
             return False
-        with suppress(AlreadyExists, AccessDenied):
+        try:
             with self._writer_in_parts(key, size=1) as out:
                 out.write(b"x")
-            return False
-        return True
+        except (AlreadyExists, AccessDenied):
+            return True
+        return False
 
     def _fault(self, error: Exception) -> Fault:
         if isinstance(error, ClientError):

@@ -29,7 +29,7 @@ class StreamingAdapter(HTTPAdapter):
                 request.body = body
             if isinstance(options.get("timeout"), tuple):
                 _, read_timeout = options["timeout"]
-                options["timeout"] = read_timeout
+                options["timeout"] = read_timeout  # a single number also sets the connect timeout
 
         response = super().send(request, *arguments, **options)
         try:

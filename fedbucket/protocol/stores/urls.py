@@ -113,7 +113,8 @@ def whole_bucket() -> str:
     patterns = []
     for scheme in SCHEMES:
         if scheme.shared:
-            optional_slash = "/?" if scheme.extra else ""
+            is_cloud = scheme.extra is not None
+            optional_slash = "/?" if is_cloud else ""
             patterns.append(f"{scheme.name}://{scheme.bucket}{optional_slash}")
     return "|".join(patterns)
 

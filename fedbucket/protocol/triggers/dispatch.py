@@ -111,7 +111,7 @@ def _dispatch(bucket: str, event: ObjectCreated, steps: Callable[[], Steps[Any]]
     if probe is not None:
         with _logged("probe", event=event.id, attempt=event.attempt):
             _answer_probe(bucket, probe, _open_side(side))
-    elif keys.is_unknown_upload(event.key) and _serves_bucket(bucket, side()):
+    elif keys.is_unknown_upload(event.key) and _serves_bucket(bucket, side()):  # a misnamed upload
         side().report_stray(event.key)
 
 

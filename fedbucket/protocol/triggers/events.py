@@ -68,8 +68,9 @@ def from_gcs(headers: Mapping[str, Any], body: Any) -> list[ObjectCreated]:
     """
     if isinstance(body, Mapping) and "message" in body:
         return _from_notification(body)
-    attributes = {name.lower(): value for name, value in headers.items()}
-    attributes |= {name.removeprefix("ce-"): value for name, value in attributes.items() if name.startswith("ce-")}
+    lowered = {name.lower(): value for name, value in headers.items()}
+    from_ce_headers = {name.removeprefix("ce-"): value for name, value in lowered.items() if name.startswith("ce-")}
+    attributes = lowered | from_ce_headers
     if _read_text(attributes, "type", "a GCS event") != _EVENTARC_CREATED:
         return []
     created = ObjectCreated(

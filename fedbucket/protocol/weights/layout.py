@@ -156,7 +156,8 @@ def encode_header(
         entries[name] = {"dtype": dtype, "shape": list(shape), "data_offsets": [offset, end]}
         offset = end
     header = json.dumps(entries, separators=(",", ":"), ensure_ascii=False).encode()
-    header += b" " * (-len(header) % 8)  # aligns the data, as the format recommends
+    padding = -len(header) % 8  # up to the next multiple of 8 bytes, which aligns the data as the format recommends
+    header += b" " * padding
     return len(header).to_bytes(_LENGTH_BYTES, "little") + header
 
 
@@ -255,7 +256,8 @@ def fits(dtype: str, value: float) -> bool:
     margin = 1.0 if dtype == "F64" else 1 + _MEAN_ERROR
     with np.errstate(over="ignore"):
         largest_mean = np.array([value]) * margin
-    (stored_value,) = decode(dtype, encode(dtype, largest_mean).data)
+    stored_bytes = encode(dtype, largest_mean).data
+    (stored_value,) = decode(dtype, stored_bytes)
     return bool(np.isfinite(stored_value))
 
 
@@ -289,9 +291,10 @@ def _split_header(header: bytes) -> tuple[Any, bytes] | None:
         metadata, end = strict_json.parse_first_value(text, len(_METADATA_FIRST))
     except ValueError:
         return None  # the whole header is not JSON either, and is rejected later
-    if not text.startswith(',"', end):
+    rest = text[end:]
+    if not rest.startswith(',"'):  # no tensor's name follows directly
         return None
-    tensor_entries = text[end + 1 :].rstrip(" ")  # without the padding, whose length depends on the metadata
+    tensor_entries = rest.removeprefix(",").rstrip(" ")  # without the padding, whose length depends on the metadata
     return metadata, b"{" + tensor_entries.encode()
 
 

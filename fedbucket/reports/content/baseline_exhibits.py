@@ -101,7 +101,7 @@ def _tabulate_test_gains(run: RunFacts, headings: Mapping[str, str]) -> Iterator
     """
     with_gain = {model for result in run.results.values() for model in result.gains}
     baselines = [model for model in headings if model in with_gain]
-    if BEST_ALONE in baselines:
+    if BEST_ALONE in baselines:  # it replaces the two local models from which it was chosen
         baselines = [model for model in baselines if model not in ("alone", "alone_boosting")]
     if not baselines:
         return
@@ -154,7 +154,8 @@ def tabulate_sites(run: RunFacts, name: str) -> Table:
     if metric_index > 0:
         table_name += f"-{metric_index + 1}"
     caption = f"{_metric_heading(name)} at each site"
-    last_cell = len(head) - 2  # the first heading belongs to the rows' labels
+    cell_headings = head[1:]  # the first heading belongs to the rows' labels
+    last_cell = len(cell_headings) - 1
     return Table(table_name, caption, tuple(head), tuple(rows), notes, axis, plotted=last_cell)
 
 
@@ -224,7 +225,7 @@ def _has_interval(result: MetricComparison) -> bool:
 def _plot_metric(run: RunFacts, name: str) -> RoundsPlot:
     points = [(round_.number, run.measured(round_).get(name)) for round_ in run.rounds]
     result = run.results.get(name)
-    if result is None:
+    if result is None:  # there are no baselines to compare with, so show only the latest value
         values = [value for _, value in points if value is not None]
         result = MetricComparison(name, {"federated": values[-1]}, gains={})
     title = label(name)

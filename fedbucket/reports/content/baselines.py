@@ -52,6 +52,8 @@ def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult
     metrics = list_site_metrics(run)
     site_tables = [tabulate_sites(run, name) for name in metrics]
 
+    leading_site_table = site_tables[:1]  # empty if no site was scored
+    other_site_tables = site_tables[1:]
     answer = _answer_from_leading_metric(run)
     if _leads_with_own_rows(run):
         leading = metrics[0]
@@ -61,13 +63,13 @@ def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult
             context.append(str(answer))  # the result on the test set comes second
         answer = _answer_for_own_rows(run, leading)
     else:
-        exhibits = [*plot_rounds(run), *list_test_tables(run), *site_tables[:1]]
+        exhibits = [*plot_rounds(run), *list_test_tables(run), *leading_site_table]
         details = []
         context = list(_describe_wins_and_losses(run))
 
     if has_boosting(run):
         details.append(tabulate_baselines(run))
-    details += site_tables[1:]
+    details += other_site_tables
     if fields.gradients:
         details.append(tabulate_gradients(fields.gradients))
 
@@ -117,12 +119,13 @@ def _leads_with_own_rows(run: RunFacts) -> bool:
     there are at least as many held-out rows as test rows. The choice ignores which comparison is more favourable.
     """
     names = list_site_metrics(run)
-    if not names or len(run.by_client) < max(2, len(run.clients)):
+    scored_sites = len(run.by_client)
+    if not names or scored_sites < 2 or scored_sites < len(run.clients):
         return False
-    is_complete = len(gains_of(run.by_client, names[0])) == len(run.by_client)
+    all_have_gains = len(gains_of(run.by_client, names[0])) == scored_sites
     all_have_own_rows = all(client.own for client in run.by_client)
     held_out_rows = sum(client.rows for client in run.by_client)
-    return is_complete and all_have_own_rows and held_out_rows >= (run.test_examples or 0)
+    return all_have_gains and all_have_own_rows and held_out_rows >= (run.test_examples or 0)
 
 
 def _answer_for_own_rows(run: RunFacts, name: str) -> Answer:
@@ -224,7 +227,8 @@ def _format_significant(gains: Iterable[Difference]) -> str:
     intervals = _list_intervals(gains)
     if not intervals:
         return ""
-    significant = sum(not low <= 0 <= high for low, high in intervals)
+    including_zero = sum(low <= 0 <= high for low, high in intervals)
+    significant = len(intervals) - including_zero
     return f" ({significant or 'none'} significantly)"
 
 

@@ -109,7 +109,7 @@ def _add_times(summary: RunSummary, federation: str, newest: int, objects: _Obje
     if is_copy:  # a copy's creation time is when it was copied, which says nothing about the run's duration
         return
     seconds = newest_object.created - objects[keys.Model(federation, 0)].created
-    if seconds >= 0:
+    if seconds >= 0:  # in a copied bucket, model 0 may have been created last
         summary.seconds = round(seconds, 1)
 
 

@@ -21,7 +21,7 @@ def ending(run: RunFacts) -> str:
     if run.waiting:
         return "Waiting for approvals"
     if run.finished is not None and never_started(run):
-        return capitalize_first(endings.describe_run_end(0, run.finished))
+        return capitalize_first(endings.describe_run_end(rounds=0, reason=run.finished))
     if run.finished is None:
         if closed:
             return f"Not finished: {rounds} so far"

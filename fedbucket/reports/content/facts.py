@@ -103,7 +103,7 @@ class RunFacts:
     """`summary.json` and all rounds.
 
     Attributes:
-        warning: which clients were never averaged, and why.
+        warning: what went wrong in the run, such as clients that were never averaged; None if nothing did.
         finished: the reason why the run ended, such as "rounds". It is None while the run continues.
         results: the results on the common test set, by metric. Accuracy comes first.
         constant: the name of the constant baseline: majority class or mean.

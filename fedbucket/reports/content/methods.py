@@ -63,7 +63,7 @@ def describe_population(
         qualifier = "about " if left_out_share.error else ""
         yield f"That left out {qualifier}{format_percent(left_out_share.value)} of the included {names.nouns}."
         lowest_share, _ = left_out_share.ends  # of its confidence interval
-        has_lost_many_rows = lowest_share > MANY
+        has_lost_many_rows = lowest_share > MANY  # `MANY` is a share of the rows
         if has_lost_many_rows and len(clients) > 1 and not table.per_site:
             yield "The released counts do not show how much each site contributed."
     empty_sites = row_flow.get("empty_sites")

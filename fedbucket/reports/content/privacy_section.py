@@ -108,7 +108,7 @@ def _explain_guarantee(privacy: StatedPrivacy) -> str:
         subject = "the whole data set" if privacy.unit == "client" else "one example"
         change = f"Changing {subject} of one site"
 
-    bound = "exp(ε)"
+    bound = "exp(ε)"  # for a large ε, the number would be too large to be informative
     if privacy.epsilon <= WEAK_EPSILON:
         bound = _round_up(math.exp(privacy.epsilon))
     if privacy.delta:
@@ -122,7 +122,7 @@ def _explain_guarantee(privacy: StatedPrivacy) -> str:
 
 
 def _round_up(factor: float) -> str:
-    """Return a bound rounded up: to three digits below 10, and else to a whole number."""
+    """Return a bound rounded up: to two decimals if it is below 10, and otherwise to a whole number."""
     if factor < 10:
         return f"{math.ceil(100 * factor) / 100:.2f}"
     return group_digits(math.ceil(factor))
@@ -262,7 +262,8 @@ def _merge_identical(ledgers: list[SpentBudget]) -> list[SpentBudget]:
     """Return one row for each group of ledgers with the same figures, named after its clients."""
     groups: dict[SpentBudget, list[str]] = {}
     for ledger in ledgers:
-        groups.setdefault(replace(ledger, client=""), []).append(ledger.client)
+        figures = replace(ledger, client="")  # without its name, a ledger equals any other with the same figures
+        groups.setdefault(figures, []).append(ledger.client)
     if len(groups) == 1 and len(ledgers) > 1:
         return [replace(ledgers[0], client=all_of(len(ledgers), "site"))]
     return [replace(figures, client=series(clients)) for figures, clients in groups.items()]

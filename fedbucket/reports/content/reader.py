@@ -181,7 +181,7 @@ def _reconcile_answers(
         # `after` is the end of the answer's sentence, which follows the emphasised part.
         after = f"{comparison.answer.after.removesuffix('.')} (exact figures, not covered by ε)."
         comparison = replace(comparison, answer=comparison.answer._replace(after=after))
-    if not findings.estimates.keys() & {"auc", "r2"}:
+    if "auc" not in findings.estimates and "r2" not in findings.estimates:
         findings = replace(findings, answer=None, released_answer=findings.answer)
     return findings, comparison
 

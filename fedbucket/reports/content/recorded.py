@@ -66,7 +66,7 @@ class Spent:
     Attributes:
         unit: the unit of privacy, with the adjacency: "one example, add-or-remove".
         agreed: whether ε comes from the settings instead of a ledger.
-        epsilon_if_masks_fail: ε if secure aggregation fails, or None without secure aggregation.
+        epsilon_if_masks_fail: ε if secure aggregation fails; None unless each client adds only a share of the noise.
     """
 
     epsilon: float
@@ -87,6 +87,6 @@ def read_spent_privacy(privacy: Mapping[str, Any]) -> Spent | None:
         return Spent(privacy["epsilon"], unit, privacy["delta"], agreed=True, epsilon_if_masks_fail=if_masks_fail)
 
     epsilon, delta = max((ledger["epsilon_spent"], ledger["delta"]) for ledger in ledgers)
-    # A ledger without this figure counts as 0. If none has it, the 0 becomes None again below.
-    if_masks_fail = max(ledger.get("epsilon_spent_if_masks_fail") or 0.0 for ledger in ledgers)
-    return Spent(epsilon, unit, delta, agreed=False, epsilon_if_masks_fail=if_masks_fail or None)
+    fallback_epsilons = [ledger.get("epsilon_spent_if_masks_fail") for ledger in ledgers]
+    if_masks_fail = max((fallback for fallback in fallback_epsilons if fallback), default=None)
+    return Spent(epsilon, unit, delta, agreed=False, epsilon_if_masks_fail=if_masks_fail)

@@ -30,6 +30,7 @@ _MARGIN = 0.04  # the share of the data's range that is added on each side
 _MAX_TICKS = 6
 _TITLE_BASELINE = 38  # px from the bottom of a plot to the baseline of the axis's title
 _SMALLEST_RELATIVE_SPAN = 1e-9  # data that differ by less, relative to their size, are drawn as one value
+_SMALLEST_SPAN = 10 * SMALLEST  # the same limit as an absolute difference, for data near zero
 _SINGLE_VALUE_LOG_MARGIN = 0.1  # on each side of a logarithmic axis with one value: about 10 %
 _SMALLEST_RATIO = 0.01  # a logarithmic axis cuts off intervals below this ratio, and above `_LARGEST_RATIO`
 _LARGEST_RATIO = 100.0
@@ -127,7 +128,7 @@ def fit_axis(axis: Axis, values: Iterable[float | None]) -> FittedAxis:
 
     low = min(finite, default=0.0)
     high = max(finite, default=1.0)
-    is_one_value = high - low <= max(10 * SMALLEST, _SMALLEST_RELATIVE_SPAN * abs(high))
+    is_one_value = high - low <= max(_SMALLEST_SPAN, _SMALLEST_RELATIVE_SPAN * abs(high))
     if is_one_value:
         margin = constant_axis_margin(high)
         return FittedAxis(axis, low - margin, high + margin)
@@ -183,7 +184,7 @@ def _ratio_ticks(low: float, high: float) -> list[float]:
 
 def _date_ticks(low: float, high: float) -> list[tuple[float, str]]:
     """Return ticks on 1 January of evenly spaced years or, on a short axis, at two dates. Values are ordinal days."""
-    first_year = _to_date(low).year + 1
+    first_year = _to_date(low).year + 1  # the first year that starts after `low`
     last_year = _to_date(high).year
     years = []
     if last_year > first_year:

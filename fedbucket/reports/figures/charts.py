@@ -37,6 +37,7 @@ _LABEL_GAP = 16  # px between the labels at the curves' ends
 _BAR_GAP = 6  # px between the plot and an interval's bar, and between two bars
 _ROUND_AXIS_HEIGHT = 30  # px below the plot, for the round numbers
 _SMALLEST_RELATIVE_SPAN = 1e-4  # values that differ by less, relative to their size, are drawn as one value
+_SMALLEST_SPAN = 10 * SMALLEST  # the same limit as an absolute difference, for values near zero
 _WHOLE_PERCENT_SPAN = 0.05  # an accuracy axis with a wider range is labelled in whole percent
 
 
@@ -49,7 +50,7 @@ def choose_axis(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
     finite = [clamp(value) for value in needed if isfinite(value)]
     low = min(finite, default=0.0)
     high = max(finite, default=0.0)
-    room = high - low
+    room = high - low  # how far outside the needed values a `welcome` value may lie
     if _is_one_value(low, high):
         room = constant_axis_margin(high)
     near = [value for value in welcome if low - room <= value <= high + room]
@@ -70,7 +71,8 @@ def choose_axis(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
 
 def _is_one_value(low: float, high: float) -> bool:
     """Return whether two values are too close for an axis to label differently."""
-    return high - low <= max(10 * SMALLEST, _SMALLEST_RELATIVE_SPAN * max(abs(low), abs(high)))
+    magnitude = max(abs(low), abs(high))
+    return high - low <= max(_SMALLEST_SPAN, _SMALLEST_RELATIVE_SPAN * magnitude)
 
 
 def _blank_nonfinite(scored: Scores) -> Scores:
@@ -157,7 +159,8 @@ def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
     parts = level_axis(y_scale, height, _choose_tick_format(name, y_scale))
     parts += round_axis(x_scale, height, min(rounds), max(rounds))
     label_heights = spread_labels([y_scale.down(value, height) for value in final.values()], _LABEL_GAP)
-    for index, ((run, scored), y) in enumerate(zip(runs.items(), label_heights, strict=True)):
+    for index, (run, scored) in enumerate(runs.items()):
+        y = label_heights[index]
         colour = f"run-{index % RUN_COLOURS}"
         curve = _draw_curve(name, scored, x_scale, y_scale, height)
         parts.append(tag("svg", *curve, class_=f"clip {colour}", height=height))

@@ -31,6 +31,7 @@ _LINE_HEIGHT = 18  # px
 _SERIES_GAP = 7  # px between the marks in one row of a dot plot
 _ROW_PADDING = 16  # px in each row of a dot plot, besides the room for its marks
 _TOP_PADDING = 8  # px above a plot and its legend
+_LEGEND_DROP = 2  # px by which a legend is moved towards its plot
 _BAR_HEIGHT = 14  # px
 _HEIGHT_BY_NUM_PLOTS = {1: 280, 2: 240}  # px
 _SMALLEST_HEIGHT = 160  # px, in a figure with more plots
@@ -162,9 +163,11 @@ def _draw_legend(names: Sequence[str], has_lines: bool, above: int = 0) -> list[
     """
     if len(names) < 2:
         return []
+    legend_height = _LINE_HEIGHT * len(names)
+    first_y = _LEGEND_DROP - above - legend_height  # the first entry's centre in px; negative is above the plot
     entries = []
     for index, name in enumerate(names):
-        y = -above - _LINE_HEIGHT * (len(names) - index) + 2  # the entry's centre in px; negative is above the plot
+        y = first_y + _LINE_HEIGHT * index
         if has_lines:
             sample = tag("line", x1=0, x2=24, y1=y, y2=y, class_="path")
         else:
@@ -212,12 +215,14 @@ def _draw_dots(plot: DotPlot) -> Chart:
     height = row_height * len(plot.rows)
     parts = axis.draw_below(height)
     labels = [shorten_name(label, _LONGEST_LABEL) for label, _ in plot.rows]
-    for row_index, ((label, row), short_label) in enumerate(zip(plot.rows, labels, strict=True)):
+    for row_index, (label, row) in enumerate(plot.rows):
+        short_label = labels[row_index]
+        middle_series = (len(row) - 1) / 2
         middle = row_height * (row_index + 0.5)
         parts.append(text(tag("title", label), short_label, x=-10, y=middle + TEXT_DROP, class_="name end"))
         for index, mark in enumerate(row):
             if mark is not None:
-                y = middle + _SERIES_GAP * (index - (len(row) - 1) / 2)  # centre the series on the row's middle
+                y = middle + _SERIES_GAP * (index - middle_series)  # centre the series on the row's middle
                 if plot.has_bars:
                     shapes = [_draw_bar(mark, axis, y)]
                 else:

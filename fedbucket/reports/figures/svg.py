@@ -17,6 +17,7 @@ LETTER = 7.2  # an upper estimate of a character's width in a 12 px label, in px
 # The largest and smallest magnitudes that an axis shows. A difference of two such values cannot overflow.
 LARGEST = 1e300
 SMALLEST = 1e-300
+_NEAR_ZERO = 1000 * SMALLEST  # above this, a tenth of a value is still far larger than `SMALLEST`
 _MAX_OVERSHOOT = 1000  # a value is placed at most this many axis lengths outside its axis
 _SPREAD_PASSES = 20  # separating two labels can push one into a third, so `spread_labels` repeats
 _SMALLEST_RELATIVE_SPAN = 1e-12  # an axis that is shorter, relative to its values, gets a single tick
@@ -72,7 +73,7 @@ class Scale:
 
 def constant_axis_margin(value: float) -> float:
     """Return the margin for an axis whose data all equal `value`: a tenth of its magnitude, or 1 if it is near zero."""
-    if abs(value) > 1000 * SMALLEST:
+    if abs(value) > _NEAR_ZERO:
         return 0.1 * abs(value)
     return 1.0
 
@@ -115,7 +116,8 @@ def ticks(low: float, high: float, most: int, steps: Sequence[float] = (1, 2, 5)
     """Return at most `most` round values within [low, high]. Their spacing is one of `steps` times a power of ten."""
     low = clamp(low)
     high = clamp(high)
-    if high - low <= max(SMALLEST, _SMALLEST_RELATIVE_SPAN * max(abs(low), abs(high))):
+    magnitude = max(abs(low), abs(high))
+    if high - low <= max(SMALLEST, _SMALLEST_RELATIVE_SPAN * magnitude):
         return [low]
     exponent = floor(log10((high - low) / most)) - 1  # start with too fine a spacing, and widen it
     while True:

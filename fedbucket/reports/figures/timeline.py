@@ -106,7 +106,7 @@ def _group_into_rows(spans: Sequence[Span], clients: Sequence[str]) -> dict[tupl
 def _draw_time_axis(scale: Scale, bottom: int) -> list[Markup]:
     """Return grid lines at round numbers of seconds, minutes or hours."""
     unit_seconds, symbol = _choose_time_unit(scale.high)
-    tick_steps = (1, 2, 5) if symbol == "s" else (1, 2, 3, 5)
+    tick_steps = (1, 2, 5) if symbol == "s" else (1, 2, 3, 5)  # 30 min and 3 h are round durations too
     tick_values = ticks(0, scale.high / unit_seconds, most=6, steps=tick_steps)
     positions = [unit_seconds * value for value in tick_values]
 

@@ -60,7 +60,8 @@ def describe_page(recorded: Recorded, pause: int | None = None) -> dict[str, Any
 
 def keep_whole(text: str) -> Markup:
     """Return `text` as escaped HTML that cannot wrap inside an interval, or inside a term such as "ε = 4"."""
-    return Markup(_UNBROKEN.sub(r'<span class="whole">\g<0></span>', str(escape(text))))
+    escaped = str(escape(text))
+    return Markup(_UNBROKEN.sub(lambda match: f'<span class="whole">{match[0]}</span>', escaped))
 
 
 def _describe_protocol(run: RunFacts, summary: Mapping[str, Any]) -> dict[str, Any]:

@@ -114,9 +114,9 @@ def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int)
         title_height = _LINE_HEIGHT * max(map(len, titles))
         plot_top = top + title_height + max(chart.top for _, chart in row)
         heights = []
-        for column, (lines, (_, chart)) in enumerate(zip(titles, row, strict=True)):
+        for column, (_, chart) in enumerate(row):
             x = _MARGIN + column * column_width
-            for number, line in enumerate(lines):
+            for number, line in enumerate(titles[column]):
                 y = top + _TITLE_BASELINE + _LINE_HEIGHT * number
                 title_line = SubElement(root, "text", {"x": str(x), "y": str(y), "font-weight": "bold"})
                 title_line.text = line

@@ -84,7 +84,8 @@ def describe_table(table: Table) -> list[str]:
         indent = "  " if table_row.is_indented else ""
         rows.append([indent + table_row.label, *table_row.cells])
     lines = ["", one_line(table.caption)]
-    blocks = [slice(1, None)] if table.is_forest else _group_columns_by_width(rows)
+    all_value_columns = slice(1, None)  # column 0 has the labels, which every block repeats
+    blocks = [all_value_columns] if table.is_forest else _group_columns_by_width(rows)
     for number, columns in enumerate(blocks):
         if number:
             lines.append("")
@@ -95,9 +96,10 @@ def describe_table(table: Table) -> list[str]:
 def _group_columns_by_width(rows: Sequence[Sequence[str]]) -> Iterator[slice]:
     """Yield slices of consecutive columns. Each slice fits on a line beside the first column, which has the labels."""
     widths = [width + _GAP for width in _measure_columns(_clean_cells(rows))]
-    start = 1
-    for index in range(2, len(widths)):
-        if widths[0] + sum(widths[start : index + 1]) > COLUMNS:
+    start = 1  # the first column of the current slice, which it keeps even if that column is too wide
+    for index in range(start + 1, len(widths)):
+        used_width = widths[0] + sum(widths[start:index])
+        if used_width + widths[index] > COLUMNS:
             yield slice(start, index)
             start = index
     yield slice(start, None)
@@ -166,6 +168,6 @@ def _shorten(text: str, max_width: int) -> str:
     if _width(text) <= max_width:
         return text
     text = text[:max_width]
-    while _width(text) >= max_width:
+    while _width(text) >= max_width:  # leave one column for the ellipsis
         text = text[:-1]
     return f"{text}…"

@@ -126,7 +126,8 @@ def _add_notes(document: WordDocument, notes: Sequence[str]) -> None:
 
 def _add_grid(document: WordDocument, table: Table, columns: slice) -> None:
     """Add a Word table with the rows' labels and the value columns in the slice `columns`."""
-    head = [table.head[0], *table.head[1:][columns]]
+    label_heading, *value_headings = table.head
+    head = [label_heading, *value_headings[columns]]
     grid = document.add_table(0, len(head), "Table Grid")
     lines = [head]
     lines += [[row.label, *row.cells[columns]] for row in table.rows]
@@ -137,7 +138,7 @@ def _add_grid(document: WordDocument, table: Table, columns: slice) -> None:
     for column, width in zip(grid.columns, _share_width(column_texts, available), strict=True):
         column.width = Emu(width)
 
-    grid_element = document.element.xpath("w:body/w:tbl")[-1]
+    grid_element = document.element.xpath("w:body/w:tbl")[-1]  # the XML of `grid`, whose last child is its newest row
     # One empty row is cached per format, because copying a row is several times as fast as formatting a new one.
     blank_rows: dict[tuple[int, bool, bool], object] = {}
     for line, row in zip(lines, (None, *table.rows), strict=True):  # None stands for the heading
@@ -147,7 +148,7 @@ def _add_grid(document: WordDocument, table: Table, columns: slice) -> None:
         if row_format in blank_rows:
             grid_element.append(deepcopy(blank_rows[row_format]))
         else:
-            _add_blank_row(grid, *row_format, keep_with_next=len(lines) <= _MAX_UNBROKEN_ROWS)
+            _add_blank_row(grid, len(line), is_bold, is_indented, keep_with_next=len(lines) <= _MAX_UNBROKEN_ROWS)
             blank_rows[row_format] = deepcopy(grid_element[-1])
         run_elements = grid_element[-1].xpath("w:tc/w:p/w:r")  # the empty text run in each cell of the new row
         for run_element, content in zip(run_elements, line, strict=False):

@@ -68,8 +68,9 @@ class ParentBucket(RunBucket):
         self._private = private
 
     def create(self, key: str, data: bytes) -> str:
-        answer = keys.parse(key) if sys.platform == "linux" else None
-        if not isinstance(answer, keys.Answer):
+        answer = keys.parse(key)
+        can_reflink = sys.platform == "linux"
+        if not can_reflink or not isinstance(answer, keys.Answer):
             return super().create(key, data)
         # Before it uploads an answer, a client saves the same bytes in its private state. That copy is the release.
         release = self._private / answer.client / str(keys.Release(answer.federation, answer.round, answer.withdrawn))

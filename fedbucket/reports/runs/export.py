@@ -1,4 +1,4 @@
-"""Exports a run: as CSV, JSON, Word or SVG files, as TensorBoard events, or to MLflow."""
+"""Export a run: as CSV, JSON, Word or SVG files, as TensorBoard events, or to MLflow."""
 
 import json
 import os

@@ -67,10 +67,11 @@ class Criterion(Document):
         elif {"at_least", "above"} <= self.bounds.keys() or {"at_most", "below"} <= self.bounds.keys():
             yield "expected at most one lower and one upper bound"
         elif len(self.bounds) == 2:
-            low, high = map(bound_value, self.bounds.values())
+            low, high = map(bound_value, self.bounds.values())  # `COMPARISONS` lists the lower bounds first
             num_strict_bounds = len({"above", "below"} & self.bounds.keys())
             if kind == "date":  # dates are whole days, so each strict bound excludes one day
-                is_empty = high - low < num_strict_bounds
+                admitted_days = high - low + 1 - num_strict_bounds
+                is_empty = admitted_days < 1
             elif num_strict_bounds > 0:
                 is_empty = low >= high
             else:

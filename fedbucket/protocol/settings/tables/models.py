@@ -67,11 +67,11 @@ if TYPE_CHECKING:
 
 else:
     ModelName = Literal[tuple(MODELS)]
-    ModelSections = create_model(
-        "ModelSections",
-        __base__=Document,
-        **{name: (section | None, Field(None, exclude_if=absent_unless_used)) for name, section in SECTIONS.items()},
-    )
+    # One optional field per section, in the form that `create_model` takes: (type, default).
+    _SECTION_FIELDS = {
+        name: (section | None, Field(None, exclude_if=absent_unless_used)) for name, section in SECTIONS.items()
+    }
+    ModelSections = create_model("ModelSections", __base__=Document, **_SECTION_FIELDS)
 
 
 def allows_section(model: str, section: str) -> bool:

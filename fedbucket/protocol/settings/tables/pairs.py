@@ -72,4 +72,6 @@ def _estimate_noise(settings: FederationSettings) -> float:
     mu = float(f"{gaussian_mu(guarantee.epsilon, guarantee.delta):.9g}")  # nine digits are the same on every machine
     # Each client in a round adds noise with the standard deviation sensitivity/(μ·√num_honest), and the total of the
     # round's n clients has √n times that. If these are only a sample, their total is scaled up by clients/n.
-    return sensitivity / mu * clients / math.sqrt(settings.clients_per_round * max(num_honest, 1))
+    # The product of the three is sensitivity/μ · clients/√(n·num_honest).
+    full_sd = sensitivity / mu
+    return full_sd * clients / math.sqrt(settings.clients_per_round * max(num_honest, 1))

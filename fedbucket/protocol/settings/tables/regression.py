@@ -38,10 +38,13 @@ class Regression(Document):
     """What generalised linear models and survival models have in common."""
 
     version: Literal[1, 2, 3, 4] = Field(1, exclude_if=lambda version: version == 1)
-    """The method. With privacy, version 2 estimates the fit of the pooled rows; version 1 weights rows by their inputs,
-    and is biased unless the model is exactly right. Without privacy, version 2 adds deviance, AIC and dispersion.
-    Version 3 differs only in a private fit of a number or a count, where it allows for a long tail. Version 4
-    differs only in an exact fit, which withholds the terms that it cannot separate, instead of failing."""
+    """The version of the fitting method:
+
+    1. A private fit weights rows by their inputs, and is biased unless the model is exactly right.
+    2. A private fit estimates the fit of the pooled rows. An exact fit adds deviance, AIC and dispersion.
+    3. A private fit of a number or a count allows for a long tail.
+    4. An exact fit gives no estimate for collinear terms, instead of failing.
+    """
     inputs: tuple[Text, ...] | None = Field(None, exclude_if=absent_unless_used)
     """The columns that get coefficients, each as NAME or log(NAME); None takes all."""
     main_input: Text | None = Field(None, exclude_if=absent_unless_used)
@@ -69,7 +72,9 @@ class Regression(Document):
             for name, is_used in newer_settings.items():
                 if is_used:
                     yield f"{name}: needs version = 2 in this section"
-        for name, entries in (("inputs", self.inputs or ()), ("site_effects", self.site_effects)):
+        for name, entries in (("inputs", self.inputs), ("site_effects", self.site_effects)):
+            if entries is None or entries == AUTO:
+                continue
             if len(set(entries)) < len(entries):
                 yield f"{name}: expected every name once"
 
@@ -110,7 +115,7 @@ def source_column(name: str, columns: Collection[str]) -> str:
 
 def order_sites(examples: Mapping[str, int]) -> tuple[str, ...]:
     """Return the client ids in the order of `site_effects`: the client with the most `examples` first, as reference."""
-    reference = max(sorted(examples), key=lambda client: examples[client])
+    reference = max(sorted(examples), key=lambda client: examples[client])  # ties go to the first id
     return (reference, *sorted(examples.keys() - {reference}))
 
 
@@ -135,8 +140,9 @@ def resolve_site_effects(content: Mapping[str, Any]) -> Mapping[str, Any]:
         section = table.get(model)
         if not isinstance(section, dict) or section.get("site_effects") != AUTO:
             continue
-        is_fitted = table.get("model") == model and section.get("inputs") != []
-        is_supported = section.get("version", 1) != 1
+        has_inputs = section.get("inputs") != []  # an omitted list selects all columns
+        is_fitted = table.get("model") == model and has_inputs
+        is_supported = section.get("version", 1) != 1  # version 1, the default, has no site effects
         is_stratified = model == "survival" and is_exact  # an exact Cox model is stratified by site instead
         allows_site_effects = is_fitted and is_supported and not is_stratified
         sites: tuple[str, ...] = ()

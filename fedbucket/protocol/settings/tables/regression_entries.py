@@ -116,17 +116,19 @@ def _find_term_conflicts(table: Table, section: Regression, model: str) -> Itera
         yield from _find_per_site_conflicts(section, inputs, model)
     for name in sorted(inputs):
         source = source_column(name, table.columns)
-        is_exposure = source == name and name == table.exposure  # the exposure cannot be an input, but its log can
+        is_logarithm = source != name  # `name` is "log(SOURCE)"
+        is_exposure = name == table.exposure and not is_logarithm  # the exposure cannot be an input, but its log can
         if source not in table.features or is_exposure:
             yield f"table.{model}.inputs: expected names of [table.columns] other than the outcome's, got {name!r}"
-        elif source != name and not isinstance(table.columns[source], Numeric):  # `name` is "log(SOURCE)"
+        elif is_logarithm and not isinstance(table.columns[source], Numeric):
             yield f"table.{model}.inputs: {name} expects a numeric column, which {source!r} is not"
     if section.main_input is not None and section.main_input not in inputs:
         expected = ", ".join(sorted(inputs)) or "there is none"
         yield f"table.{model}.main_input: expected one of the inputs ({expected}), got {section.main_input!r}"
-    if any(first == second or not {first, second} <= inputs for first, second in section.interactions):
+    pairs = [frozenset(pair) for pair in section.interactions]
+    if not all(len(pair) == 2 and pair.issubset(inputs) for pair in pairs):
         yield f"table.{model}.interactions: expected pairs of two different inputs"
-    elif len({frozenset(pair) for pair in section.interactions}) < len(section.interactions):
+    elif len(set(pairs)) < len(pairs):
         yield f"table.{model}.interactions: expected every pair once"
 
 

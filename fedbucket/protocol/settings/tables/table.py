@@ -39,7 +39,7 @@ __all__ = [
     "Table",
 ]
 
-MAX_SITE_EFFECTS = 200  # in the additive model, where each site adds a row and a column to the curvature matrix
+MAX_SITE_EFFECTS = 200  # a limit for the additive model, whose curvature matrix grows by a row and a column per site
 # A pattern is a combination of input values. `holdout = "inputs"` holds out a fifth of the patterns, each with all its
 # rows. With fewer patterns than this, that is not a fair sample, and no rows are held out.
 MIN_PATTERNS = 200
@@ -168,7 +168,7 @@ class Table(ModelSections):
         """Whether a fifth of the rows is held out from training. A GLM or survival study uses all rows."""
         if self.holdout == "inputs" and self.person is None and self.has_few_patterns:
             return False
-        if self.entry.is_report and self.method > 1:
+        if self.entry.is_report and self.method > 1:  # from method 2 on, published figures cover all rows
             return False
         return not any(MODELS[name].uses_all_rows for name in self.sections)
 
@@ -188,8 +188,9 @@ class Table(ModelSections):
     @property
     def divides_identical_rows(self) -> bool:
         """Whether the number of identical rows in the file affects whether a row is held out."""
-        is_split_by_row = self.holds_out_rows and self.version > 1 and self.person is None
-        return is_split_by_row and self.holdout == "divided" and self.encoder is None
+        if not self.holds_out_rows or self.version == 1:  # version 1 keeps identical rows together
+            return False
+        return self.holdout == "divided" and self.person is None and self.encoder is None
 
     @property
     def regression(self) -> Glm | Survival:
@@ -315,7 +316,8 @@ class Table(ModelSections):
         These are the `included_levels`, and one extra index for all unlisted values, unless such rows are left out.
         """
         indices = self.included_levels(name)
-        if name != self.outcome and name not in self.include:
+        drops_unlisted_rows = name == self.outcome or name in self.include
+        if not drops_unlisted_rows:
             unlisted_index = len(getattr(self.columns[name], "levels", ()))
             indices.append(unlisted_index)
         return indices

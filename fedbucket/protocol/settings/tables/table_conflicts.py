@@ -103,7 +103,7 @@ def _task_conflicts(table: Table) -> Iterator[str]:
     expected = "category" if table.task == "classification" else "numeric"
     if kind != expected:
         yield f'table.target: a {table.task} takes a column of kind "{expected}", but {table.target!r} is "{kind}"'
-    elif table.classes and len(table.classes) < 2:
+    elif len(table.classes) == 1:
         yield f"table.columns.{table.target}.levels: expected two classes or more, got only {table.classes[0]!r}"
     if table.task not in table.entry.tasks:
         # `is_report` marks the kinds of study that publish figures instead of a model.

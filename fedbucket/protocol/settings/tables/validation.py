@@ -101,7 +101,7 @@ class Validation(Document):
     horizon: Annotated[float, Field(ge=1e-9, le=1e12)] | None = Field(None, exclude_if=absent_unless_used)
     """For survival: the time up to which the risk is predicted."""
     thresholds: Annotated[tuple[Risk, ...], Field(max_length=9)] = (0.1, 0.2, 0.5)
-    """The risks from which a row counts as positive. For survival they divide the risk groups."""
+    """The cut-offs at or above which a predicted risk counts as positive. For survival, they separate risk groups."""
     by: Text | None = Field(None, exclude_if=absent_unless_used)
     """The categorical column by whose levels the results are also broken down."""
 
@@ -150,7 +150,8 @@ class Validation(Document):
             yield "horizon: expected both time and horizon, or neither"
 
         # A column or a score gives one number per row. Only a model file can predict more than two classes.
-        predicts_one_risk = self.time or self.event or (classes and self.model is None)
+        classifies_by_one_number = bool(classes) and self.model is None
+        predicts_one_risk = has_time or self.event is not None or classifies_by_one_number
         if predicts_one_risk and len(classes) != 2:
             yield f"event: a predicted risk needs a target with two classes, and {target!r} has {len(classes)}"
         elif self.event not in (None, *classes):
