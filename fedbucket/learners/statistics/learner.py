@@ -39,7 +39,8 @@ class StatisticsLearner(HistogramLearner):
     adds_up = True  # a large table can be summed block by block
 
     def __init__(self, study: StudyParameters) -> None:
-        super().__init__(study, EQUAL_EDGES if study.table.method == 1 else _MAX_EDGES)
+        # Method 1 counts only equal bins. Later methods split the fullest bins, and so need more edges.
+        super().__init__(study, most_edges=EQUAL_EDGES if study.table.method == 1 else _MAX_EDGES)
         without_range = {name: column for name, column in self._numeric.items() if column.range is None}
         self._ranges = RangeFinder(study, without_range, _RANGE_SHARE)
         # Means are measured only if the settings have a [table.baseline] section.
@@ -75,9 +76,11 @@ class StatisticsLearner(HistogramLearner):
     def _sum_group(self, state: State, rows: Columns) -> Floats:
         """Return one group's histograms and sums for the means, scaled so that a row adds a norm of at most 1."""
         limits = self.mean_limits(state)
-        sums = [
-            (_scale_values(rows.values[name], *limits[name]) * rows.weights).sum() for name in self._averaged_columns
-        ]
+        sums = []
+        for name in self._averaged_columns:
+            centre, radius = limits[name]
+            scaled = _scale_values(rows.values[name], centre, radius)
+            sums.append((scaled * rows.weights).sum())
         return np.concatenate([self._count_histograms(state, rows), sums]) / self._row_norm
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
@@ -91,7 +94,7 @@ class StatisticsLearner(HistogramLearner):
         if self.study.table.baseline is None:  # only histograms: no means or groups
             return {"statistics.counts": self._row_norm * total.values, "statistics.noise_sd": noise_sd}
         groups = self._row_norm * total.values.reshape(len(self.groups), self._group_size)
-        counts = groups.sum(axis=0)[: sum(self._histogram_sizes)]
+        counts = groups.sum(axis=0)[: sum(self._histogram_sizes)]  # without the sums for the means
         return {"statistics.counts": counts, "statistics.noise_sd": noise_sd, "statistics.groups": groups}
 
     def mean_limits(self, state: State) -> dict[str, tuple[float, float]]:
@@ -125,7 +128,8 @@ class StatisticsLearner(HistogramLearner):
     def _measured_sums(self, state: State, group_indices: list[int], histograms: Histograms) -> dict[str, MeasuredSum]:
         """Return each numeric column's sum of clipped and scaled values, over the groups with these indices."""
         # `group_sums` has one row per group: its histogram counts, and then these sums.
-        sums = StatisticsState(state).group_sums[group_indices].sum(axis=0)[sum(self._histogram_sizes) :]
+        pooled_groups = StatisticsState(state).group_sums[group_indices].sum(axis=0)
+        sums = pooled_groups[sum(self._histogram_sizes) :]
         limits = self.mean_limits(state)
         rows = count_rows([counts for _, counts in histograms.values()], self.noise_sd(state, group_indices))
         measured = {}

@@ -18,8 +18,9 @@ def cut_bracket(low: float, high: float, parts: int) -> Floats:
     """Return `parts` + 1 edges from `low` to `high`, with about equally many floats between neighbours."""
     first = _rank_among_floats(low)
     last = _rank_among_floats(high)
-    positions = np.array([first + (last - first) * index // parts for index in range(parts + 1)], np.int64)
-    return np.asarray(np.sign(positions) * np.abs(positions).view(np.float64), np.float64)  # from ranks back to floats
+    ranks = np.array([first + (last - first) * index // parts for index in range(parts + 1)], np.int64)
+    magnitudes = np.abs(ranks).view(np.float64)  # inverts `_rank_among_floats`
+    return np.asarray(np.sign(ranks) * magnitudes, np.float64)
 
 
 def narrow_bracket(edges: Floats, below: Floats, rank: int) -> tuple[float, float]:
@@ -28,9 +29,9 @@ def narrow_bracket(edges: Floats, below: Floats, rank: int) -> tuple[float, floa
     The value can leave the bracket if a different set of sites answers. The new bracket then reaches from the nearer
     edge to ±`WIDEST`.
     """
-    index = int(np.count_nonzero(below <= rank + 0.5))  # the 0.5 allows for rounding error in the counts
+    edges_up_to_value = int(np.count_nonzero(below <= rank + 0.5))  # the 0.5 allows for rounding error in the counts
     limits = np.concatenate([[-WIDEST], edges, [WIDEST]])
-    return float(limits[index]), float(limits[index + 1])
+    return float(limits[edges_up_to_value]), float(limits[edges_up_to_value + 1])
 
 
 def read_bracket(low: float, high: float) -> Estimate:

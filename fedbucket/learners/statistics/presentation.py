@@ -175,7 +175,7 @@ def _list_warnings(
 
     clipped = []
     for line in baselines["baseline"].lines:
-        outside_share = line.cells[0].outside_low or 0.0
+        outside_share = line.cells[0].outside_low or 0.0  # the first cell covers all groups
         if outside_share > _NOTABLE_CLIPPING and names.label(line.column) not in clipped:
             clipped.append(names.label(line.column))
     if clipped:
@@ -261,7 +261,7 @@ def _list_bins(name: str, column: Mapping[str, Any], baseline: BaselineTable, no
     stored_intervals = column.get("count_intervals", {})
     bins = {}
     for label, value in zip(column["counts"], values.tolist(), strict=True):
-        low, high = stored_intervals.get(label) or estimate_from_sd(value, noise_sd).within(0).ends
+        low, high = stored_intervals.get(label) or estimate_from_sd(value, noise_sd).within(least=0).ends
         bins[label] = estimate_from_bounds(value, min(low, value), max(high, value))
     return bins
 

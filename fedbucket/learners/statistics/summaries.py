@@ -92,7 +92,7 @@ def count_rows(histograms: Sequence[Floats], noise_sd: float) -> Estimate:
 
 def exceeds_noise(count: Estimate) -> bool:
     """Return whether a noised count is significantly above 0."""
-    return count.value > max(_TOTAL_SDS * count.error, 0.5)
+    return count.value > max(_TOTAL_SDS * count.error, 0.5)  # it must also round to at least one row
 
 
 @dataclass(frozen=True)
@@ -117,8 +117,9 @@ class BinnedColumn:
             is_agreed: whether the edges come from an agreed range. The mean is then reported even if many rows lie
                 outside that range.
         """
-        is_outer = np.isin(np.arange(len(self.counts)), [0, len(self.edges)])
-        outside = self._average(is_outer.astype(np.float64))  # the share of the rows beyond the outer edges
+        outer_indicator = np.zeros(len(self.counts))
+        outer_indicator[[0, -1]] = 1.0
+        outside = self._average(outer_indicator)  # the share of the rows beyond the outer edges
         rows = estimate_from_sd(float(self.counts.sum()), self.noise_sd * len(self.counts) ** 0.5)
         if outside is None or not exceeds_noise(rows):
             reason = TOO_FEW if self.noise_sd else NO_ROWS
@@ -177,6 +178,7 @@ class BinnedColumn:
 
     def _binned_mean(self) -> Estimate | None:
         """Return the mean of the bins' middles. Its interval allows every row to lie at either end of its bin."""
+        # The values in the two outer bins are clipped to the outer edges, so those bins have no width.
         starts = np.append(self.edges[0], self.edges)
         ends = np.append(self.edges, self.edges[-1])
         low = self._average(starts)
@@ -228,6 +230,7 @@ class BinnedColumn:
         low = float(lows[-1])
         high = float(highs[0])
 
+        # Find the inner bin that holds the value. Bin i lies between the edges i − 1 and i.
         bin_index = int(np.clip(np.searchsorted(self.edges, value, "right"), 1, len(self.edges) - 1))
         widths = np.diff(self.edges)
         is_narrow = widths[bin_index - 1] <= NARROW * widths.max()

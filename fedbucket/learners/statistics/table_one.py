@@ -141,7 +141,7 @@ class TableOne:
                 if median and lower and upper:
                     rows.append((group, (Mark(median.value, lower.value, upper.value),)))
             if rows:
-                is_date = any(isinstance(cell.value, str) for cell in quartiles[0].cells)
+                is_date = _holds_dates(quartiles[0].cells)
                 axis = Axis(self.names.with_unit(column), "date" if is_date else "linear")
                 plots.append(DotPlot(self.names.label(column), axis, ("median",), tuple(rows)))
         if plots:
@@ -152,7 +152,8 @@ class TableOne:
         """Yield a data column's heading, followed by a row for each of its levels or statistics."""
         by_statistic = {line.statistic: line for line in lines}
         label = self.names.label(column)
-        if "mean" not in by_statistic:
+        is_category = "mean" not in by_statistic
+        if is_category:
             yield Row(f"{label}, n (%)")
             yield from (self._make_count_row(line.level, f"{label}: {line.level}, n (%)", line) for line in lines)
             return
@@ -178,7 +179,7 @@ class TableOne:
         cells = [_format_cell(cell, decimals) for cell in means.cells]
         if sds is not None:
             days = ""
-            if any(isinstance(cell.value, str) for cell in means.cells):
+            if _holds_dates(means.cells):
                 days = " days"
             for index, sd in enumerate(sds.cells):
                 if sd.value is not None:
@@ -216,7 +217,7 @@ class TableOne:
         if not margins:
             return NOT_GIVEN
         unit = self.names.unit(column) or ""
-        if any(isinstance(cell.value, str) for cell in cells):
+        if _holds_dates(cells):
             unit = "days"
         return f"±{format_margin(max(margins))} {unit}".strip()
 
@@ -270,6 +271,10 @@ class TableOne:
         if not self.baseline.measured_means:
             notes.append("Means are estimated from bins: `statistics --means` measures them more precisely.")
         return tuple(notes)
+
+
+def _holds_dates(cells: Sequence[Cell]) -> bool:
+    return any(isinstance(cell.value, str) for cell in cells)
 
 
 def _list_cells(lines: Sequence[BaselineLine]) -> list[Cell]:

@@ -76,7 +76,9 @@ class Distribution:
         # Divide the cells at the new cuts, and rescale each bin's cells so that they add up to the bin's count.
         expected = np.maximum(np.diff(self.rows_below(cuts)), _MIN_NOISE_SD**2)
         edges = np.union1d(self.edges, cuts)
-        bin_of_cell = np.clip(np.searchsorted(cuts, edges[:-1], "right") - 1, 0, len(expected) - 1)
+        cell_starts = edges[:-1]
+        last_cut_before = np.searchsorted(cuts, cell_starts, "right") - 1
+        bin_of_cell = np.clip(last_cut_before, 0, len(expected) - 1)
         factors = denoise_counts(inner_counts, expected, noise_sd) / expected
         mass = np.diff(self.rows_below(edges)) * factors[bin_of_cell]
         first, last = occupied_span(inner_counts, noise_sd)
@@ -117,13 +119,14 @@ def from_grid(grid: Floats, counts: Floats, noise_sd: float, rows: int) -> Distr
         candidates = np.where(is_zero, 0.0, occupancy)
         is_occupied |= (candidates == candidates.max()) & (candidates > _MIN_FALLBACK_OCCUPANCY)
     # The bin on each side of an occupied bin gets mass too. Exact zeros imply no nearby values, so skip their bin.
-    is_neighbour = np.convolve(is_occupied & ~is_zero, np.ones(3), "same") > 0
+    occupied_nearby = np.convolve(is_occupied & ~is_zero, np.ones(3), "same")  # counted over a window of three bins
+    is_neighbour = occupied_nearby > 0
     has_mass = is_occupied | is_neighbour
 
     # Discount the counts of doubtful bins. The floor keeps some mass in a bin whose noised count is negative.
     mass = np.where(has_mass, np.sqrt(occupancy) * np.maximum(counts, noise_sd / 2), 0.0)
     first, last = np.flatnonzero(has_mass)[[0, -1]]
-    edges = grid[first : last + 2]
+    edges = grid[first : last + 2]  # includes the last bin's upper edge
     # Noise may hide rows between the occupied bins, so spread `noise_sd` extra rows evenly over the range.
     hidden = noise_sd * np.diff(edges) / (edges[-1] - edges[0])
     return _trim(edges, mass[first : last + 1] + hidden, noise_sd)
@@ -195,7 +198,8 @@ def _likelihood_ratios(counts: Floats, noise_sd: float, rows: int) -> Floats:
     An occupied bin's true number of rows is unknown, so its likelihood is averaged over a log-spaced grid of `sizes`.
     """
     sizes = np.geomspace(noise_sd, max(rows, 2 * noise_sd), _CANDIDATE_SIZES)
-    sds = np.hypot(noise_sd, sizes * math.log(sizes[1] / sizes[0]))  # widened to cover the gaps between the sizes
+    relative_gap = math.log(sizes[1] / sizes[0])
+    sds = np.hypot(noise_sd, sizes * relative_gap)  # widened to cover the gaps between the sizes
     z_if_empty = np.clip(counts / noise_sd, -10, 10)[:, None]  # beyond these limits, the answer is certain
     z_if_occupied = (z_if_empty * noise_sd - sizes) / sds  # shape (bins, sizes)
     # The ratio of two normal densities at the count: N(size, sd²) if occupied, over N(0, noise_sd²) if empty.
@@ -209,7 +213,7 @@ def _forward_backward(ratios: Floats) -> Floats:
     evidence = np.column_stack([np.ones(len(ratios)), ratios])  # shape (bins, 2 states)
 
     forward = np.empty_like(evidence)
-    belief = transitions[0]
+    belief = transitions[0]  # as if an empty bin came before the first one
     for index in range(len(ratios)):
         forward[index] = belief * evidence[index] / (belief @ evidence[index])
         belief = forward[index] @ transitions

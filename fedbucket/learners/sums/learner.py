@@ -181,7 +181,8 @@ class SumLearner(ABC):
             _, units = np.unique(rows.persons, return_inverse=True)
         if not units.any():  # at most one unit is left
             return np.zeros_like(total)
-        in_first_half = units <= (units.max() - 1) // 2
+        unit_count = units.max() + 1
+        in_first_half = units < unit_count // 2
         first_sum = self._sum_finite_rows(round_, state, rows.take(in_first_half))
         second_sum = self._sum_finite_rows(round_, state, rows.take(~in_first_half))
         return first_sum + second_sum

@@ -150,9 +150,10 @@ class _Tally:
 def _group_by(rows: Columns, categories: Sequence[str]) -> Iterator[Columns]:
     """Yield the rows of each combination of levels that occurs."""
     if categories:
-        levels = rows.values[categories[0]]
+        first_category, *other_categories = categories
+        levels = rows.values[first_category]
         for level in np.unique(levels):
-            yield from _group_by(rows.take(levels == level), categories[1:])
+            yield from _group_by(rows.take(levels == level), other_categories)
     elif len(rows):
         yield rows
 

@@ -69,7 +69,7 @@ class RangeFinder:
         # `step` multiplies a column's counts, and with them their noise, by its scale. All columns share one
         # resolution, which is chosen for the noisiest column: the one with the largest scale.
         self._has_fine_grid = study.rows > _FINE_GRID_ROWS_PER_NOISE * largest_scale * study.noise_at(grid_share)
-        rows_per_bin = _ROWS_PER_NOISE * largest_scale * study.noise_at(refinement_share) + 1
+        rows_per_bin = _ROWS_PER_NOISE * largest_scale * study.noise_at(refinement_share) + 1  # 1 without noise
         self._bins = int(np.clip(study.rows / rows_per_bin, _MIN_BINS, _MAX_BINS))
 
     def initial_state(self) -> State:

@@ -66,4 +66,5 @@ def _read_counts(store: Store, study: str, model: int) -> State:
     counts_and_noise_sds = Piece(FLOW, start=0, count=2 * len(FATES))
     coverage = Piece(FLOW_COVERAGE, start=0, count=1)
     values = read_all(open_model(store, study, model), [counts_and_noise_sds, coverage])
-    return {FLOW: values[:-1].reshape(2, -1), FLOW_COVERAGE: values[-1:]}
+    flow_values, coverage_values = np.split(values, [counts_and_noise_sds.count])
+    return {FLOW: flow_values.reshape(2, len(FATES)), FLOW_COVERAGE: coverage_values}

@@ -113,6 +113,7 @@ class FlowCountingLearner(SumLearner):
         rounds = list(self.learner.plan)
         for round_ in self._counting_rounds:
             planned = rounds[round_]
+            # `undeclared` exempts the counts from the parent's check of an upload's norm against the declared rows.
             rounds[round_] = replace(planned, size=planned.size + len(FATES), undeclared=len(FATES))
         return tuple(rounds)
 
@@ -165,7 +166,9 @@ class FlowCountingLearner(SumLearner):
         if total is None:
             return {}
         # Undo the weights. A count with the weight 0 holds only noise, so its scale is 0.
-        scales = 1 / np.where(self._count_weights > 0, self._norm * self._count_weights, np.inf)
+        is_counted = self._count_weights > 0
+        scales = np.zeros(len(FATES))
+        scales[is_counted] = 1 / (self._norm * self._count_weights[is_counted])
         counts = np.clip(total.values[-len(FATES) :], -_MAX_COUNT, _MAX_COUNT) * scales
         sds = total.noise_sd * scales
 
@@ -181,7 +184,8 @@ class FlowCountingLearner(SumLearner):
     def _count_units(self, rows: Columns) -> float:
         """Return the number of persons if differential privacy protects persons, and otherwise of rows."""
         if self.study.is_private and rows.persons is not None:
-            return int(np.count_nonzero(np.bincount(rows.persons)))
+            rows_per_person = np.bincount(rows.persons)
+            return int(np.count_nonzero(rows_per_person))
         return float(rows.weights.sum())
 
 

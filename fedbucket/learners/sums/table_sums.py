@@ -337,7 +337,8 @@ def divide_as_declared(settings: FederationSettings, trained: int, held_out: int
     """
     if settings.table is None or settings.table.holds_out_rows:
         return trained, held_out
-    return trained - trained // HELD_OUT, trained // HELD_OUT
+    fifth = trained // HELD_OUT
+    return trained - fifth, fifth
 
 
 def required_rows(own: ClientSettings, settings: FederationSettings) -> int:

@@ -95,7 +95,7 @@ class FirstEvaluationSums:
             "evaluation.noise_sd": np.array([scale * total.noise_sd]),
             "evaluation.completed": np.ones(1),
         }
-        if index:  # the second round is the last, so it needs to place no further bins
+        if index > 0:  # the second round is the last, so it needs to place no further bins
             return updates
         return updates | {"evaluation.edges": _next_edges(counts, scale * total.noise_sd)}
 
@@ -105,7 +105,9 @@ class FirstEvaluationSums:
         With two classes, only the second is scored. The result is scaled so that one row contributes a norm of 1.
         """
         parts = []
-        for scored_class in range(probabilities.shape[1] - self._outputs, probabilities.shape[1]):
+        class_count = probabilities.shape[1]
+        first_scored_class = class_count - self._outputs
+        for scored_class in range(first_scored_class, class_count):
             bins = np.searchsorted(edges, probabilities[:, scored_class], "right")
             bins[classes == scored_class] += _EDGE_COUNT + 1  # the second histogram
             parts.append(np.bincount(bins, weights, 2 * (_EDGE_COUNT + 1)))
@@ -121,12 +123,12 @@ def used_bins(edges: Floats, counts: Floats) -> tuple[Floats, Floats]:
 def _next_edges(counts: Floats, noise_sd: float) -> Floats:
     """Return edges that divide the rows of a class and the other rows about evenly, as finely as the noise allows."""
     _, counts = used_bins(pad(_LOGITS, _EDGE_COUNT), counts)  # shape (outputs, 2, bins)
-    limits = np.concatenate([[_LOGITS[0] - 1], _LOGITS, [_LOGITS[-1] + 1]])
+    limits = np.concatenate([[_LOGITS[0] - 1], _LOGITS, [_LOGITS[-1] + 1]])  # closes the two open-ended bins
     outputs = len(counts)
     rows = counts.sum(axis=(0, 1))  # per bin, over both histograms of every output
     noise = noise_sd * math.sqrt(2 * outputs)
     is_occupied = (rows > _OCCUPIED_RISK_SDS * noise) | (rows == rows.max())
-    rows = np.where(is_occupied, np.abs(rows), 0.0) + 1e-9
+    rows = np.where(is_occupied, np.abs(rows), 0.0) + 1e-9  # above 0, so that the CDF below can be inverted
     # The counts of a class's own rows (the positives) are too noisy, so use a bin's rows × the risk at its middle.
     # `balanced_cdf` then gives the positives and the negatives half of the weight each, however rare either is.
     positives = rows * _expit((limits[1:] + limits[:-1]) / 2)
@@ -147,7 +149,7 @@ def _find_threshold(counts: Floats, noise_sd: float) -> float:
 
     The threshold should be no larger than necessary, because the noise in r² grows with the threshold's square.
     """
-    occupied = np.flatnonzero(counts > _OCCUPIED_ERROR_SDS * noise_sd + 1e-3)
+    occupied = np.flatnonzero(counts > _OCCUPIED_ERROR_SDS * noise_sd + 1e-3)  # 1e-3 allows for rounding error
     if len(occupied):
         return float(_ERROR_EDGES[min(occupied[-1], _EDGE_COUNT - 1)])
     return 2.0

@@ -77,7 +77,8 @@ class PrivateLearner(SumLearner):
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        ranges = [SumRound("ranges", self._ranges.size, share) for share in self._ranges.shares[: self._first_fit - 1]]
+        range_shares = self._ranges.shares[: self._table.range_rounds]
+        ranges = [SumRound("ranges", self._ranges.size, share) for share in range_shares]
         if self._table.survival:
             curves = [SumRound("curves", LifeTable(self._table).size, _CURVES_SHARE)]
         else:
@@ -169,11 +170,11 @@ class PrivateLearner(SumLearner):
         gram = unpack_symmetric(total.values[:-_TOTALS], self._terms) / np.sqrt(GRAM_SHARE)
         counted_rows, response, exposure = total.values[-_TOTALS:] / np.sqrt(TOTAL_SHARE)
         noise_sd = total.noise_sd / np.sqrt(TOTAL_SHARE)
-        rows = max(counted_rows, 3 * noise_sd, 1.0)
+        rows = max(counted_rows, 3 * noise_sd, 1.0)  # noise can make the count tiny or negative, and it is a divisor
 
         eigenvalues, eigenvectors = np.linalg.eigh(gram)
         noise_norm = _spectral_norm(total.noise_sd / np.sqrt(GRAM_SHARE), self._terms)
-        eigenvalues = _denoise(eigenvalues, noise_norm) + 1e-9 * rows
+        eigenvalues = _denoise(eigenvalues, noise_norm) + 1e-9 * rows  # above 0 even without noise
         variances = eigenvalues * self._sums.typical_norm**2 / rows  # clients divide each row by `typical_norm`
         # Give each direction the mean square 1 / terms, so that a row's squares add up to about 1.
         whitening = eigenvectors / np.sqrt(variances * self._terms) @ eigenvectors.T
@@ -379,6 +380,7 @@ def _denoise(eigenvalues: Floats, noise_norm: float) -> Floats:
     debiased = (eigenvalues + np.sqrt(np.maximum(eigenvalues**2 - noise_norm**2, 0))) / 2
     clear_eigenvalues = np.where(is_clear, debiased, 0.0)
     mean_of_others = (eigenvalues.sum() - clear_eigenvalues.sum()) / max(np.count_nonzero(~is_clear), 1)
+    # Heuristic limits keep that common value positive, and below every corrected eigenvalue.
     return np.where(is_clear, clear_eigenvalues, np.clip(mean_of_others, noise_norm / 40, noise_norm / 2))
 
 

@@ -60,7 +60,8 @@ class RoundShares(NamedTuple):
 
     def sizes(self, parameters: int) -> list[int]:
         """Return the length of each part."""
-        full = (parameters, packed_size(parameters), packed_size(parameters), 2)
+        matrix_size = packed_size(parameters)
+        full = (parameters, matrix_size, matrix_size, 2)  # in the order of the fields; the dispersion has two sums
         return [size if share else 0 for size, share in zip(full, self, strict=True)]
 
 
@@ -139,7 +140,7 @@ class PrivateSums(BoundedResponses):
         cap = float(np.clip(fit.cap, *CAPS))
         # A row's weight is 1 / bound. Raise the bound where the row's information would exceed the cap.
         bounds = np.maximum(bounds, max_variances * squared_norms / cap)
-        piece_scores = PIECE_SCALE * residuals[:, : self.pieces]
+        piece_scores = PIECE_SCALE * residuals[:, : self.pieces]  # no columns for a GLM
         scores = np.column_stack([inputs * residuals.sum(axis=1, keepdims=True), piece_scores]) / bounds[:, None]
         # The information has the score's weight, and is sent in units of the cap, so that a row's trace is at most 1.
         information = variances * (rows.weights / bounds / cap)[:, None]
@@ -193,7 +194,9 @@ class PrivateSums(BoundedResponses):
         times = rows.values[survival.time][:, None]
         widths = np.diff(ends)
         rates = families.mean_of("poisson", linear[:, None] + PIECE_SCALE * piece_coefficients)
-        expected = rates * (np.clip(times - ends[:-1], 0, widths) / ends[-1])
+        time_at_risk = np.clip(times - ends[:-1], 0, widths)  # within each interval
+        expected = rates * (time_at_risk / ends[-1])
+        # An event counts in the interval in which the row's follow-up ends.
         last_piece = np.maximum(np.searchsorted(ends, times) - 1, 0)
         events = np.where(last_piece == np.arange(self.pieces), self.response(rows)[:, None], 0.0)
         full_hazards = rates * (widths / ends[-1])  # of a row that survives the whole grid

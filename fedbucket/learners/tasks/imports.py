@@ -72,6 +72,7 @@ class _TaskImporter(MetaPathFinder, Loader):
         self.main = files.path.stem.replace(".", "_")
         # `others` holds the content of each file other than the main module, by its relative path.
         self._sources = {name: code for name, code in files.others.items() if name.endswith(".py")}
+        # "utils.py" gives the name "utils", and "models/net.py" gives "models".
         self._top_level_names = {self.main} | {name.partition("/")[0].removesuffix(".py") for name in self._sources}
 
         # The task sees copies of importlib and of __import__ that load its own modules from the checked bytes.
@@ -227,6 +228,7 @@ class _CheckedLoader(SourceFileLoader):
 def _view_of(module: ModuleType, **replaced: Any) -> ModuleType:
     """Return a shallow copy of a library's module, with some attributes replaced."""
     view = ModuleType(module.__name__)
+    # `__getattr__` finds the attributes that the original gains later, such as newly imported submodules.
     view.__dict__.update(vars(module), __getattr__=partial(getattr, module), **replaced)
     return view
 

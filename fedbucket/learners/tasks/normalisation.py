@@ -32,7 +32,7 @@ def count_treatments(tensors: Collection[str], keeps_statistics: bool) -> dict[s
         tensors: the names in a weight file.
         keeps_statistics: whether training leaves running statistics unchanged, as it does under DP.
     """
-    endings = [name.rpartition(".")[2] for name in tensors]
+    endings = [name.split(".")[-1] for name in tensors]
     counts = {"group": endings.count(GROUPS)}
     if keeps_statistics:
         counts["stored"] = endings.count(_VARIANCE)

@@ -22,6 +22,7 @@ _STATISTIC = re.compile(r"(running_(mean|var)|moving_(mean|variance))(:0)?$|(^|[
 # Flax and Keras's Normalization call their statistics just "mean" and "var" or "variance". A trained weight may have
 # such a name too, so only a mean and a variance side by side count as statistics.
 _PLAIN_VARIANCE = re.compile(r"(^|[./])(?:var|variance)(:0|[./]value)?$")
+# Among the statistics, this matches the variances, such as "running_var", "moving_variance:0" or "var_ema/average".
 _VARIANCE = re.compile(r"(^|[./_])(var|variance)(:0|[./]value|_ema[./]average)?$")
 
 

@@ -141,7 +141,8 @@ def _outline_member(archive: ZipFile, member: ZipInfo) -> NDArray[Any] | None:
     if not start.startswith(_NPY_MAGIC):
         return None
     header = BytesIO(start)
-    if npy.read_magic(header) == (1, 0):
+    format_version = npy.read_magic(header)
+    if format_version == (1, 0):
         read_header = npy.read_array_header_1_0
     else:
         read_header = npy.read_array_header_2_0
@@ -155,7 +156,7 @@ def _outline_member(archive: ZipFile, member: ZipInfo) -> NDArray[Any] | None:
 def _read_member(archive: ZipFile, member: ZipInfo) -> NDArray[Any]:
     with _explaining_damage(), archive.open(member) as file:
         array: NDArray[Any] = npy.read_array(file, allow_pickle=False)
-    return array.astype(array.dtype.newbyteorder("="), copy=False)
+    return array.astype(array.dtype.newbyteorder("="), copy=False)  # "=" is this machine's byte order
 
 
 @contextmanager

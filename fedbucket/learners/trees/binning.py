@@ -26,7 +26,7 @@ _MIN_GRID_BITS = 9  # only the sign and the exponent
 _INFINITY_BITS = 0x7F800000  # as an integer, this exceeds every finite positive float32
 _SPANS = 256  # the occupied cells of a column are joined into this many spans
 _MAX_ZOOMED_CELLS = 8192  # cells per column in the second round
-MAX_NUMBERS = (LARGEST_UPLOAD - OTHER_NUMBERS) >> _MIN_GRID_BITS
+MAX_NUMBERS: int = (LARGEST_UPLOAD - OTHER_NUMBERS) // 2**_MIN_GRID_BITS
 """The maximum number of numeric and date columns whose counts on the coarsest grid fit into one upload."""
 
 
@@ -102,7 +102,8 @@ class BinFinder:
 
     def count_on_grid(self, rows: Parsed) -> Floats:
         """Return the sum of the first round."""
-        return self._count(rows, [self._grid[:-1]] * len(self._columns), len(self._grid) - 1)
+        lower_edges = self._grid[:-1]  # the same for every column
+        return self._count(rows, [lower_edges] * len(self._columns), size=len(lower_edges))
 
     def count_in_spans(self, state: State, rows: Parsed) -> Floats:
         """Return the sum of the second round."""
@@ -128,7 +129,8 @@ class BinFinder:
         counts = np.zeros((len(self._columns), size))
         for histogram, (name, column), edges in zip(counts, self._columns.items(), lower_edges, strict=True):
             values = np.sort(as_float32(column, rows[name]))
-            below = np.searchsorted(values, np.append(edges[1:], np.inf))
+            upper_edges = np.append(edges[1:], np.inf)
+            below = np.searchsorted(values, upper_edges)
             histogram[: len(below)] = np.diff(below, prepend=0)
         return counts.ravel()
 
@@ -153,9 +155,11 @@ class BinFinder:
         if len(occupied):
             groups = np.array_split(occupied, min(_SPANS, len(occupied)))
             shares = np.sqrt([counts[group].sum() for group in groups])
-            spans[: len(groups), :2] = [(self._grid[group[0]], self._grid[group[-1] + 1]) for group in groups]
+            starts = [self._grid[group[0]] for group in groups]
+            ends = [self._grid[group[-1] + 1] for group in groups]  # the upper edge of each group's last cell
             spare_cells = self._zoom_cells - len(groups) - 1  # each span gets one cell in any case
-            spans[: len(groups), 2] = 1 + np.floor(spare_cells * shares / shares.sum())
+            cell_counts = 1 + np.floor(spare_cells * shares / shares.sum())
+            spans[: len(groups)] = np.column_stack([starts, ends, cell_counts])
         return spans
 
     def _place_bins(self, histograms: list[tuple[Floats, Floats, Floats]]) -> State:

@@ -54,7 +54,8 @@ def pack_sides(goes_right: NDArray[np.bool_], words: int) -> Floats:
     """Pack one bit per bin into `words` numbers, which form one split's row of `model.sides`."""
     bits = np.zeros(words * _WORD_BITS)
     bits[: len(goes_right)] = goes_right
-    return np.asarray(bits.reshape(words, _WORD_BITS) @ 2.0 ** np.arange(_WORD_BITS))
+    place_values = 2.0 ** np.arange(_WORD_BITS)
+    return np.asarray(bits.reshape(words, _WORD_BITS) @ place_values)
 
 
 @dataclass(frozen=True)
@@ -116,8 +117,8 @@ class Forest:
         values = np.zeros((len(self.columns), LEAVES, len(self.intercept)))
         for split in range(SPLITS):
             parent_values = values[trees, self.leaves[:, split]]
-            values[:, split + 1] = parent_values + increments[:, split, 1]
-            values[trees, self.leaves[:, split]] = parent_values + increments[:, split, 0]
+            values[:, split + 1] = parent_values + increments[:, split, 1]  # the right side is a new leaf
+            values[trees, self.leaves[:, split]] = parent_values + increments[:, split, 0]  # the left side
         return values
 
     def find_leaves(self, bins: list[Indices]) -> NDArray[np.uint8]:
@@ -170,13 +171,15 @@ class Forest:
             right = descendants[trees, split + 1]
             # A bin that goes right rules out all leaves below the left side, and vice versa.
             excluded = np.where(self.goes_right(trees, split, width), left[:, None], right[:, None])
-            reachable[np.searchsorted(used_columns, self.columns[trees, split]), trees] &= ~excluded
+            column_positions = np.searchsorted(used_columns, self.columns[trees, split])
+            reachable[column_positions, trees] &= ~excluded
             descendants[trees, leaves] = left | right
 
         by_column = {}
         for column, sets in zip(used_columns.tolist(), reachable, strict=True):
             by_column[column] = np.ascontiguousarray(sets.T[: self.bins[column]])
-        return descendants[:, 0], by_column
+        all_leaves = descendants[:, 0]  # with every split undone, leaf 0 is the root
+        return all_leaves, by_column
 
 
 def _find_set_bit(words: NDArray[np.int64]) -> NDArray[np.int32]:

@@ -142,12 +142,13 @@ def _record_losses(state: State, step: int, training: _Losses, held_out: _Losses
     if held_out.rows >= _MIN_HELD_OUT:
         extend_curve(HELD_OUT, held_out)
 
-    best = step
+    best_step = step
     if step and measured_steps[HELD_OUT]:
         newest_first = losses[1 : step + 1, HELD_OUT][::-1]  # of equal losses, the latest wins
-        best -= int(newest_first.argmin())
+        steps_since_best = int(newest_first.argmin())
+        best_step = step - steps_since_best
     # The step just taken has no measured loss yet. Keep it too, if the latest measured step is the best.
-    kept_steps = step + 1 if best == step else best
+    kept_steps = step + 1 if best_step == step else best_step
     return {
         "model.losses": losses,
         "model.measured": measured_steps,

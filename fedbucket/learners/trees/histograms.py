@@ -41,7 +41,9 @@ def open_leaves(forest: Forest, growth: Growth, step: int) -> Indices:
     """Return the leaves that may be split: the leaves that the previous step created, or a new tree's root."""
     if growth.nodes == 1:
         return np.zeros(1, np.intp)
-    splits = np.flatnonzero((forest.columns[growth.tree] != UNUSED) & (forest.steps[growth.tree] == step - 1))
+    is_made = forest.columns[growth.tree] != UNUSED
+    is_from_previous_step = forest.steps[growth.tree] == step - 1
+    splits = np.flatnonzero(is_made & is_from_previous_step)
     # The left side of split s keeps the number of the divided leaf, and the right side becomes leaf s + 1.
     left_and_right = np.column_stack([forest.leaves[growth.tree, splits], splits + 1])
     return left_and_right.ravel()[: growth.nodes]
@@ -166,7 +168,7 @@ class StepSums:
         curvatures = risks * (1 - risks)
         weights = _round(np.concatenate([residuals, curvatures]))
         first_curvature = len(classes)
-        weights[first_curvature] += _COUNT_UNIT
+        weights[first_curvature] += _COUNT_UNIT  # lets `_sum_channels` recover the row counts
         return weights
 
 

@@ -60,12 +60,15 @@ class TreesLearner(SumLearner):
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
         classes = len(self.study.table.classes)
-        share = 1 / self._first_evaluation_round  # equal shares: without noise, they do not affect the fit
+        training_rounds = self._first_evaluation_round
+        share = 1 / training_rounds  # equal shares: without noise, they do not affect the fit
+        evaluation = SumRound("evaluation", self._evaluation.size, 1 / EVALUATION_ROUNDS, held_out=True)
+        # A binning round's sum starts with the class counts, and a fitting round's with two loss summaries.
         return (
             SumRound("grid", classes + self._bin_finder.grid_size, share),
             SumRound("zoom", classes + self._bin_finder.zoom_size, share),
             *(SumRound(FIT, 2 * LOSSES + size, share) for size in self.schedule.sizes),
-            *[SumRound("evaluation", self._evaluation.size, 1 / EVALUATION_ROUNDS, held_out=True)] * EVALUATION_ROUNDS,
+            *[evaluation] * EVALUATION_ROUNDS,
         )
 
     def initial_state(self) -> State:
@@ -97,8 +100,10 @@ class TreesLearner(SumLearner):
         return self.finish_sum(round_, total)
 
     def finish_sum(self, round_: int, total: Floats) -> Floats:
-        # `not … <` also refuses NaN.
-        if self.plan[round_].kind == FIT and not max(total.max(), -total.min()) < _LARGEST_SUM:
+        if self.plan[round_].kind != FIT:
+            return total
+        largest_magnitude = max(total.max(), -total.min())
+        if not largest_magnitude < _LARGEST_SUM:  # also true for NaN
             raise TaskError(
                 f"a sum over the rows is not below {_LARGEST_SUM:.1e}, so the total could wrap around. Nothing was "
                 "sent: the global model does not fit these rows. Check the target's unit, and run `fedbucket verify`"

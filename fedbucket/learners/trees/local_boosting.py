@@ -165,6 +165,7 @@ def _bin_inputs(table: Table, cuts: Floats, rows: Columns) -> BinnedRows:
     widths = np.array(count_bins(table, cuts))
     # `cuts` has one row per numeric input, padded with LARGEST.
     widths[~is_category] = (cuts < LARGEST).sum(axis=1) + 2  # k cuts make k + 1 bins, and missing values have one more
+    # This limit affects only missing numbers, which move from after the padding to the column's new last bin.
     bins = np.minimum(bin_rows(table, cuts, rows.values), widths[:, None] - 1)  # shape (inputs, n)
     return BinnedRows(bins, widths, is_category)
 
@@ -261,7 +262,7 @@ def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[LeafSplit], 
             last_splits[split + 1] = (split, 1)  # the right side of split s becomes the new leaf s + 1
         for leaf, (split, side) in last_splits.items():
             increments[tree, split, side] = values[leaf]
-        if not splits:
+        if not splits:  # a tree with a single leaf adds a constant
             intercept = intercept + values[0]
     steps = np.zeros(shape, np.intp)
     return Forest(bins, columns, leaves, steps, sides, increments, intercept)
@@ -272,7 +273,9 @@ def _pad_sides(goes_right: NDArray[np.bool_], bins: int) -> NDArray[np.bool_]:
 
     They go to the same side as the largest values. The bin of missing values stays last.
     """
-    padded = np.full(bins, goes_right[-2])
-    padded[: len(goes_right) - 1] = goes_right[:-1]
-    padded[-1] = goes_right[-1]
+    value_sides = goes_right[:-1]
+    missing_side = goes_right[-1]
+    padded = np.full(bins, value_sides[-1])
+    padded[: len(value_sides)] = value_sides
+    padded[-1] = missing_side
     return padded

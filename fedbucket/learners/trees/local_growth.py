@@ -109,6 +109,7 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
         free_numbers = leaf_counts[:, None] + is_split.cumsum(axis=1) - 1
         new_leaves = np.where(is_split, free_numbers, np.arange(nodes_per_fit))  # an unsplit leaf keeps its number
 
+        # Record the splits of the first fit, whose node numbers equal its leaf numbers.
         for leaf in np.flatnonzero(is_split[0]).tolist():
             column = int(best.columns[leaf])
             start = best.starts[leaf]
@@ -123,9 +124,11 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
 def _route(binned: BinnedRows, best: _Candidates, nodes: Indices) -> NDArray[np.bool_]:
     """Return whether each row would go right at the best split of its node, shape (fits, n)."""
     rows = binned.bins.shape[1]
-    # With flat indices, these are binned.bins[column, row] and best.goes_right[node, start + bin].
-    bins = binned.bins.take((best.columns * rows).take(nodes) + np.arange(rows))
-    first_bins = best.starts + best.goes_right.shape[1] * np.arange(len(best.starts))
+    # Look up binned.bins[column, row], and then best.goes_right[node, start + bin]. Flat indices make that faster.
+    column_offsets = best.columns * rows  # where each node's chosen column starts in the flattened `binned.bins`
+    bins = binned.bins.take(column_offsets.take(nodes) + np.arange(rows))
+    node_count, bins_per_node = best.goes_right.shape
+    first_bins = best.starts + bins_per_node * np.arange(node_count)
     return np.asarray(best.goes_right.take(first_bins.take(nodes) + bins))
 
 
@@ -166,9 +169,10 @@ def _find_splits(
         else:
             order = np.arange(bins)
             if is_missing_lowest:
-                order = (order - 1) % bins  # moves the last bin, of missing values, to the front
+                order = np.roll(order, 1)  # moves the last bin, of missing values, to the front
             ordered = histogram.take(order, axis=2)
-            is_unseen[:, column_bins.stop - 1] = curvatures[:, -1] == 0
+            missing_bin = column_bins.stop - 1
+            is_unseen[:, missing_bin] = curvatures[:, -1] == 0
         ordered.cumsum(axis=2, out=left[:, :, column_bins])
         ranks[:, column_bins] = start + order.argsort(axis=-1)
 

@@ -62,9 +62,10 @@ def list_trees(model: BoostedTrees) -> Iterator[Tree]:
     cuts = dict(zip(numeric_indices, model.cuts, strict=True))
     missing_bins = _find_missing_bins(model)
     for tree, columns in enumerate(forest.columns):
-        leaves = forest.leaves[tree, : np.count_nonzero(columns != UNUSED)].tolist()
+        split_count = np.count_nonzero(columns != UNUSED)
+        leaves = forest.leaves[tree, :split_count].tolist()
         nodes = []
-        for split, column in enumerate(columns[: len(leaves)].tolist()):
+        for split, column in enumerate(columns[:split_count].tolist()):
             goes_right = forest.goes_right(tree, split, forest.bins[column])
             threshold: float | None = None
             levels: tuple[int, ...] = ()
@@ -92,7 +93,8 @@ def _find_missing_bins(model: BoostedTrees) -> list[int]:
 def _find_threshold(cuts: Floats, goes_right: np.ndarray) -> float:
     """Return the boundary between the last bin that goes left and the first bin that goes right."""
     edges = [-LARGEST, *cuts.tolist(), LARGEST]
-    return float(edges[np.count_nonzero(~goes_right)])
+    left_bin_count = np.count_nonzero(~goes_right)
+    return float(edges[left_bin_count])
 
 
 def _find_child(leaves: list[int], split: int, leaf: int) -> Link:

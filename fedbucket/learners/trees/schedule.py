@@ -100,7 +100,7 @@ class Schedule:
         self._bins_per_node: int = (LARGEST_UPLOAD - OTHER_NUMBERS) // (self.channels * self.started * sum(NODES))
         numeric_bins = self._choose_numeric_bins(table)
         self.bins = count_input_bins(table, numeric_bins)
-        self._refuse_too_wide(table)
+        self._require_columns_to_fit(table)
         self._growths: dict[int, list[Growth]] = {}
 
     def growths(self, step: int) -> list[Growth]:
@@ -109,7 +109,8 @@ class Schedule:
             oldest_step = max(0, step - DEPTH + 1)
             growths = []
             for tree in range(oldest_step * self.started, (step + 1) * self.started):
-                level = step - tree // self.started
+                starting_step = tree // self.started
+                level = step - starting_step
                 growths.append(Growth(tree, NODES[level], self._draw_columns(tree, level)))
             self._growths[step] = growths
         return self._growths[step]
@@ -152,7 +153,7 @@ class Schedule:
                 room -= self.bins[column]
         return tuple(columns)
 
-    def _refuse_too_wide(self, table: Table) -> None:
+    def _require_columns_to_fit(self, table: Table) -> None:
         for name, bins in zip(table.features, self.bins, strict=True):
             if bins > self._bins_per_node:
                 max_levels = self._bins_per_node - 1

@@ -114,7 +114,8 @@ def _assign_sides(order: Indices, cut: int, rows: Floats, side_rows: Floats, is_
         side_rows: the numbers of rows on the left and on the right.
     """
     goes_right = np.ones(len(rows), bool)
-    larger_is_right = side_rows[1] > side_rows[0]
+    left_rows, right_rows = side_rows
+    larger_is_right = right_rows > left_rows
     left = order[: cut + 1]
     goes_right[left] = False
     if is_category:

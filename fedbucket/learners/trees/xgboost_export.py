@@ -81,7 +81,8 @@ def _constant_tree(value: float) -> dict[str, Any]:
 
 def _convert_tree(tree: Tree, values: list[float], state: State) -> dict[str, Any]:
     """Return one tree. The children of split s are the nodes 2s + 1 and 2s + 2: XGBoost expects them side by side."""
-    links = [Link(0, is_leaf=not tree.nodes)]
+    root = Link(0, is_leaf=not tree.nodes)
+    links = [root]
     for node in tree.nodes:
         links += [node.left, node.right]
     size = len(links)

@@ -76,6 +76,7 @@ class ClassSums(OutcomeSums):
         one_hot = np.eye(risks.shape[1])[outcomes]
         # Each row's Brier score. Halving the sum over the classes keeps it within 1.
         errors = np.minimum(np.square(risks - one_hot).sum(axis=1) / 2, 1)
+        # The squares give the Brier score's variance.
         squares = 0.0 if self.is_noised else np.square(errors) @ rows.weights
         evaluation = self._evaluation.sum_rows(_MEASURING_ROUND, state, risks, outcomes, rows.weights)
         parts = [

@@ -27,7 +27,8 @@ def count_fine_risk_bins(located: Floats, risks: Floats, outcomes: NDArray[np.in
     """
     located = np.unique(np.clip(located, 0, 1))
     # Interpolate by index, so that every interval of `located` gets about equally many edges, however narrow it is.
-    subdivision = np.interp(np.linspace(0, len(located) - 1, _LOCATED_EDGES), np.arange(len(located)), located)
+    fractional_indices = np.linspace(0, len(located) - 1, _LOCATED_EDGES)
+    subdivision = np.interp(fractional_indices, np.arange(len(located)), located)
     bins = np.searchsorted(np.sort(np.append(_FIXED_EDGES, subdivision)), risks, "right")
     # Outcome 1 fills the second half.
     return np.bincount(bins + outcomes * (SIZE // 2), weights, SIZE).astype(np.float64)

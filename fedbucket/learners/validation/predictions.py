@@ -53,7 +53,7 @@ def event_of(table: Table) -> int:
 
 def pack_file(data: bytes) -> Floats:
     """Return a file as whole numbers that float64 holds exactly."""
-    padding = bytes(-len(data) % _BYTES_PER_NUMBER)
+    padding = bytes(-len(data) % _BYTES_PER_NUMBER)  # zeros that complete the last number
     groups = np.frombuffer(data + padding, np.uint8).reshape(-1, _BYTES_PER_NUMBER)
     words = np.pad(groups, ((0, 0), (0, 8 - _BYTES_PER_NUMBER))).view("<u8")  # the high bytes are 0
     return words[:, 0].astype(np.float64)
@@ -282,4 +282,5 @@ def _row_independent_exp(values: Floats) -> Floats:
 def _evaluate_steps(steps: Steps, values: Floats, below: float) -> Floats:
     """Return the height of the last step that each value reaches, or `below` for a value under the first step."""
     bounds, heights = zip(*steps, strict=True)
-    return np.array([below, *heights])[np.searchsorted(bounds, values, "right")]
+    steps_reached = np.searchsorted(bounds, values, "right")
+    return np.array([below, *heights])[steps_reached]

@@ -79,7 +79,7 @@ class SurvivalSums(OutcomeSums):
         self._group_edges = np.array([0.0, *self.section.thresholds, 1.0])
         self._middles = (self._group_edges[1:] + self._group_edges[:-1]) / 2
         self._radii = np.maximum(np.diff(self._group_edges) / 2, 1e-12)  # above 0, as offsets are divided by them
-        self._shape = (len(self._middles), 2 * self._intervals + 1)
+        self._shape = (len(self._middles), 2 * self._intervals + 1)  # (risk groups, cells per group)
         concordance_size = 0 if is_noised else 3
         self.size = math.prod(self._shape) + len(self._middles) + concordance_size
 
@@ -91,7 +91,8 @@ class SurvivalSums(OutcomeSums):
         has_event = rows.values[self.table.target] == event_of(self.table)
 
         groups = np.searchsorted(self._group_edges[1:-1], risks, "right")
-        intervals = np.searchsorted(np.linspace(0, horizon, self._intervals + 1)[1:-1], times)
+        interval_edges = np.linspace(0, horizon, self._intervals + 1)
+        intervals = np.searchsorted(interval_edges[1:-1], times)
         reaches_horizon = (times > horizon) | ((times == horizon) & ~has_event)
         # A group's cells are its events by interval, its censored rows by interval, and the rows at the horizon.
         cells_before_horizon = np.where(has_event, intervals, self._intervals + intervals)
@@ -223,7 +224,8 @@ def _count_effective_rows(events: Floats, at_risk: Floats) -> float:
     survivals = np.cumprod(1 - events / at_risk)
     # Without censoring, at_risk / (survival at the interval's start) is the sample size in every interval. Censoring
     # lowers this ratio over time. The prior is its harmonic mean over the intervals.
-    prior_rows = 1 / float(np.mean(np.append(1.0, survivals[:-1]) / at_risk))
+    survivals_at_start = np.append(1.0, survivals[:-1])
+    prior_rows = 1 / float(np.mean(survivals_at_start / at_risk))
     event_count = float(events.sum())
     greenwood = float((events / (at_risk * (at_risk - events))).sum())
     if event_count < 0.5:  # without events, Greenwood's variance is 0 and implies no sample size
