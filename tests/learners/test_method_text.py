@@ -36,3 +36,11 @@ def test_paragraph_names_the_options_of_the_local_optimizer(tmp_path):
     text = " ".join(describe_training(settings))
     for fact in ("momentum of 0.5", "weight decay of 0.02", "μ = 0.1", "cosine decay", "warm-up of two"):
         assert fact in text
+
+
+@pytest.mark.parametrize(("epochs", "fact"), [(1, "gradient was clipped"), (3, "input was limited")])
+def test_paragraph_says_what_the_mechanism_bounds(tmp_path, epochs, fact):
+    new_federation(tmp_path / "study", epsilon=4.0, mechanism="ornstein-uhlenbeck", sites=2)
+    settings = read_federation(tmp_path / "study/federation.toml")
+    train = settings.train.model_copy(update={"local_epochs": epochs})
+    assert fact in " ".join(describe_training(settings.model_copy(update={"train": train})))

@@ -4,7 +4,7 @@ The *baseline table* is a paper's "Table 1". A *margin* is the distance from a v
 interval.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -35,6 +35,8 @@ from fedbucket.wording import SPACE, capitalize_first, count, join_first_few, se
 # A histogram with at least this many bins omits the counts that are at most twice the noise's standard deviation.
 _LONG_HISTOGRAM_BINS = 20
 _NOTABLE_CLIPPING = 0.01  # the share of clipped values from which a mean gets a warning
+# A group must exceed that share by this many standard errors, so that testing many groups raises few false warnings.
+_GROUP_CLIPPING_SDS = 3.5
 _PRECISE_MARGIN = 0.25  # the headline gives a group's share only if the total's relative margin is below this
 
 
@@ -184,6 +186,27 @@ def _list_warnings(
             f"The mean of {join_first_few(clipped)} is computed from clipped values: over 1{SPACE}% lie outside the "
             "range that the methods paragraph gives.",
         )
+    for baseline in baselines.values():
+        yield from _warn_of_clipped_groups(baseline, names, already_warned=clipped)
+
+
+def _warn_of_clipped_groups(baseline: BaselineTable, names: Names, already_warned: Collection[str]) -> Iterator[Notice]:
+    """Warn of each mean that is clipped for some groups or sites, unless its label is in `already_warned`."""
+    for line in baseline.lines:
+        label = names.label(line.column)
+        if label in already_warned:
+            continue
+        groups = []
+        for group, cell in zip(baseline.groups, line.cells, strict=True):
+            margin = _GROUP_CLIPPING_SDS * (cell.outside_noise or 0.0)
+            if cell.outside is not None and cell.outside - margin > _NOTABLE_CLIPPING:
+                groups.append(group)
+        if groups:
+            yield Notice(
+                "clipped-values",
+                f"The mean of {label} is computed from clipped values for {join_first_few(groups)}: "
+                f"over 1{SPACE}% of their values lie outside the range that the methods paragraph gives.",
+            )
 
 
 def _describe_methods(table: TableOne) -> Iterator[str]:

@@ -55,11 +55,15 @@ def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
     guarantee = settings.guarantee
     if guarantee is None:
         return
-    clipped = "site's update" if guarantee.unit == "client" else "example's gradient"
-    yield (
-        f"Each {clipped} was clipped to an L2 norm of {format_compact(guarantee.clip_norm)}, and protected by "
-        f"{TITLES[guarantee.mechanism]}."
-    )
+    mechanism = TITLES[guarantee.mechanism]
+    clip_norm = format_compact(guarantee.clip_norm)
+    if guarantee.unit == "client":
+        yield f"Each site's update was clipped to an L2 norm of {clip_norm}, and protected by {mechanism}."
+    elif guarantee.mechanism == "ornstein-uhlenbeck" and settings.train.local_epochs > 1:
+        # Several steps on a convex model bound the inputs instead of the gradients: see `neural.privacy.convex`.
+        yield f"Each example's input was limited to an L2 norm of 1, and the update was protected by {mechanism}."
+    else:
+        yield f"Each example's gradient was clipped to an L2 norm of {clip_norm}, and protected by {mechanism}."
     if settings.shares_noise:
         honest_sites = count_honest_clients(settings)
         yield f"Each site added a share of the noise, and any {honest_sites} sites together added all of it."

@@ -7,10 +7,12 @@ import numpy as np
 import pytest
 
 from benchmarks.tables.coverage import summarise_trials, tabulate_repeatedly
+from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.stored_tables import parse_field
 from fedbucket.learners.statistics.baseline import baseline_table
 from fedbucket.learners.statistics.baseline_cells import BaselineTable
 from fedbucket.learners.statistics.estimates import Counting, count_error
+from fedbucket.learners.statistics.presentation import _list_warnings
 from fedbucket.learners.statistics.summaries import BinnedColumn
 from fedbucket.learners.sums.learner import run_in_memory
 from fedbucket.protocol.errors import SettingsError
@@ -50,6 +52,19 @@ def test_exact_groups_have_their_counts_and_means():
         assert cells(table, "ward", "count", "b")[index]["value"] == pytest.approx((rows.values["ward"] == 1).sum())
         for statistic, share in {"lower quartile": 0.25, "median": 0.5, "upper quartile": 0.75}.items():
             assert cells(table, "age", statistic)[index]["value"] == pytest.approx(np.nanquantile(age, share), abs=1.5)
+
+
+def test_a_mean_that_is_clipped_in_one_group_gets_a_warning(generator):
+    study = study_of({"dose": {"kind": "numeric", "range": [0, 10]}}, baseline={"by": "y"})
+    is_treated = np.arange(40_000) < 2000
+    doses = generator.uniform(0, 10, 40_000)
+    doses[:200] = 100  # a tenth of the treated rows, but only 0.5 % of all rows
+    rows = columns_of(dose=doses, y=is_treated)
+    state = run_in_memory(study.learner, Split(rows, rows.take(slice(0))), generator.standard_normal)
+    table = parse_field(BaselineTable, baseline_table(study, state), "baseline")
+    notices = _list_warnings({}, {"baseline": table}, Names(study.settings))
+    (warning,) = [str(notice) for notice in notices if notice.code == "clipped-values"]
+    assert "for y: 1:" in warning
 
 
 def skewed_rows(count, generator):
