@@ -118,7 +118,7 @@ def describe(source, settings_module="fedbucket.exchange.settings"):
 
 if __name__ == "__main__":
     tree = Path(sys.argv[1])
-    one_package = "fedbucket.exchange" in set(modules())  # in early commits, `exchange` was a top-level package
+    one_package = not (tree / "exchange").is_dir()  # in early commits, `exchange` was a top-level package
     surface = describe(tree) if one_package else describe(tree, "exchange.spec")
     surface["python"] = sorted(python_api(documented_names(tree)))
     surface["modules"] = sorted(modules()) if one_package else []

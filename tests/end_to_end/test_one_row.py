@@ -130,22 +130,27 @@ def test_misspelled_class_is_refused(tmp_path):
 def test_row_keeps_its_set_when_other_rows_change(tmp_path, holdout, is_stable):
     table = table_of({"age": NUMERIC}, holdout=holdout)
     generator = np.random.default_rng(0)
-    sets = {age: set() for age in range(12)}  # where an added row of each age went: (1, 0) training, (0, 1) held-out
+    destinations_by_age = {age: set() for age in range(12)}
 
-    def sizes(rows):
-        path = write_rows(tmp_path / "rows.csv", rows, ["age", "y"])
-        return np.array([len(part) for part in read_split(path, table)])
+    def split(rows):
+        return read_split(write_rows(tmp_path / "rows.csv", rows, ["age", "y"]), table)
+
+    def destination_of(row, others):
+        first_row = [99, 0]  # keeps the table from being empty
+        before = split([first_row, *others])
+        after = split([first_row, row, *others])
+        added_training = len(after.training) - len(before.training)
+        added_held_out = len(after.held_out) - len(before.held_out)
+        assert sorted([added_training, added_held_out]) == [0, 1]
+        return "training" if added_training else "held-out"
 
     for _ in range(8):
-        first_row = [99, 0]  # keeps the table from being empty
-        others = generator.integers([12, 2], size=(generator.integers(60), 2)).tolist()
-        without = sizes([first_row, *others])
-        for age, size_changes in sets.items():
-            added_row = [age, generator.integers(2)]
-            with_added = sizes([first_row, added_row, *others])
-            size_changes.add(tuple(with_added - without))
-    assert set().union(*sets.values()) == {(1, 0), (0, 1)}
-    assert all(len(size_changes) == 1 for size_changes in sets.values()) == is_stable
+        row_count = generator.integers(60)
+        others = [[generator.integers(12), generator.integers(2)] for _ in range(row_count)]
+        for age, destinations in destinations_by_age.items():
+            destinations.add(destination_of([age, generator.integers(2)], others))
+    assert set().union(*destinations_by_age.values()) == {"training", "held-out"}
+    assert all(len(destinations) == 1 for destinations in destinations_by_age.values()) == is_stable
 
 
 @pytest.mark.parametrize(
@@ -157,6 +162,7 @@ def test_the_statement_names_what_can_move_a_row(inputs, holdout, condition):
 
 
 def test_no_category_is_held_out_as_a_whole(tmp_path):
+    """The rule "inputs" keeps equal inputs together. It would hold out whole wards here, so it holds out nothing."""
     study = table_settings(table=schema({"ward": WARD}, holdout="inputs"))
     assert len(read_split(write_rows(tmp_path / "rows.csv", ORDINARY), study.table).training) == len(ORDINARY)
     assert kind_of(study).describe().notices[-1].code == "no-evaluation"

@@ -79,7 +79,10 @@ def test_false_complaint_and_absence_void_two_rounds(then: str) -> None:
 
 
 def test_falsely_accused_client_returns_after_an_absence() -> None:
-    """Birch returns after alder's false complaint, and again after its own absence."""
+    """Birch returns after alder's false complaint, and again after its own absence.
+
+    One side of a dispute is excluded. If the other side then makes a round void, it is excluded instead.
+    """
     federation = MaskedFederation(masked_settings(rounds=6, secure_aggregation={"unmask_deadline": 100})).start()
 
     def alder(round_: int) -> None:
@@ -89,7 +92,14 @@ def test_falsely_accused_client_returns_after_an_absence() -> None:
     federation.instead["birch", 3] = lambda: None  # birch is absent from round 3
     run_with_attacker(federation, alder, dropouts={("cedar", 0)})
     averaged = [federation.summary(round_).averaged for round_ in range(6)]
-    assert averaged == [(), (), HONEST, (), (), HONEST]
+    assert averaged == [
+        (),  # alder accuses birch
+        (),  # birch is excluded, and alder is absent
+        HONEST,  # alder is excluded
+        (),  # alder is excluded, and birch is absent
+        (),  # birch is excluded, and alder is absent
+        HONEST,  # alder is excluded
+    ]
 
 
 def test_excluded_client_neither_trains_nor_pays(

@@ -44,7 +44,7 @@ def test_no_pattern_of_bits_gives_an_infinity(monkeypatch, pattern):
     assert 0 <= system_uniforms(1)[0] < 1
 
 
-def test_both_tails_are_equally_fine(monkeypatch):
+def test_both_tails_reach_eight_standard_deviations(monkeypatch):
     def extremes(_):
         return BYTES["largest positive word"] + BYTES["most negative word"]
 

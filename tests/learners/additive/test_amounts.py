@@ -72,7 +72,7 @@ def test_predictions_of_mostly_zero_amounts_add_up(noise_sd, unit, tolerance):
     assert measure_ratio(fit({"a": rows}, noise_sd=noise_sd), rows) == pytest.approx(1, abs=tolerance)
 
 
-@pytest.mark.parametrize("absent", [{}, {"level": "a"}, {"magnitudes": "b"}])
+@pytest.mark.parametrize("absent", [{}, {"level": ["a"]}, {"magnitudes": ["b"]}])
 def test_site_effect_is_a_factor_despite_missed_rounds(absent):
     sites = {"a": draw(2000, positive=1), "b": draw(2000, 1, unit=800, positive=1)}
     model = fit(sites, absent=absent)
@@ -151,9 +151,11 @@ def test_row_bound_holds_with_sites_pairs_and_exposure(probes):
 def test_a_row_beyond_every_cap_stays_within_the_bound(amount):
     learner = learner_for(StudyParameters(TABLE, 2, 300, 1.0))
     row = with_values(draw(1), y=np.array([amount]))
+    # The model has a log link, so it now predicts e⁴⁰, which is above every cap.
     inflated = {"model.intercept": np.array([40.0]), "model.ceiling": np.array([40.0])}
     for round_, state in enumerate(honest_states(learner, draw(300))):
         if learner.plan[round_].kind in ("level", "evaluation"):
+            # A norm near 1 shows that the row is capped, and not dropped.
             assert 0.7 < np.linalg.norm(learner.row_sum(round_, state | inflated, Split(row, row))) <= 1
 
 
@@ -181,7 +183,7 @@ def test_extreme_tail_makes_the_ratio_an_upper_bound():
     ("positive", "options", "warning"),
     [
         (0.01, {"noise_sd": 5.0}, "Too few positive amounts"),
-        (0.5, {"absent": {"level": "a"}}, "on average"),
+        (0.5, {"absent": {"level": ["a"]}}, "on average"),
         (1.0, {"held_out": draw(1000, unit=200, positive=1)}, "too low on average on held-out rows"),
     ],
 )

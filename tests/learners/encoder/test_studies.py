@@ -76,6 +76,7 @@ def test_the_exact_flow_of_rows_counts_every_empty_text(encoders, tmp_path):
     counts = {category: round(count["value"]) for category, count in flow.items()}
     assert counts["incomplete"] == 40
     assert sum(counts.values()) == 140
+    # "trained" also counts unusable held-out rows, so the difference is all 40 empty texts.
     assert checked["trained"] - checked["usable_rows"] == 40
     assert checked["held_out"] == counts["held_out"]
 
@@ -134,11 +135,11 @@ def test_consortium_classifies_texts_with_local_encoders(encoders, tmp_path):
     scores = read_json("client", "evaluate", grove.file("alder"))
     assert min(scores[model]["metrics"]["auc"] for model in ("federated", "alone")) > 0.8
     # `verify` needs no encoder library. A None in sys.modules makes importing that module fail.
-    without_torch = "import sys; sys.modules.update(torch=None, transformers=None, PIL=None); import fedbucket.__main__"
+    without_torch = "import sys; sys.modules.update(torch=None, transformers=None, PIL=None)"
     verify = [
         sys.executable,
         "-c",
-        f"{without_torch}; fedbucket.ui.cli.main()",
+        f"{without_torch}; from fedbucket.ui.cli import main; main()",
         "verify",
         "--parent",
         grove.bucket.url,

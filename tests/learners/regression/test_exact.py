@@ -223,10 +223,11 @@ def test_site_without_events_is_left_out_of_the_fit(eventless):
 
 
 @pytest.mark.parametrize(("robust", "warns"), [(False, True), (True, False)])
-def test_site_without_events_does_not_hide_overdispersion(robust, warns):
+def test_site_without_events_warns_of_understated_dispersion(robust, warns):
     sites = with_columns(simulate_sites("poisson"), y=lambda values: 2 * values["y"])  # doubles the dispersion
     sites[0] = with_columns([sites[0]], y=lambda values: np.zeros_like(values["y"]))[0]
     results = estimate(fit(*with_sites("poisson", sites, robust=robust)))
+    # The site without events adds degrees of freedom but nothing to Pearson's χ², so the estimate looks normal.
     assert results.dispersion < 1.2
     assert results.notes[0].startswith("Warning: The dispersion may be understated") == warns
 

@@ -108,7 +108,7 @@ def test_a_baseline_table_costs_epsilon_1_unless_another_is_set(parties, name, o
 
 
 @pytest.mark.parametrize("options", ["--statistics --set privacy.epsilon=1.5", "--set privacy.epsilon=1"])
-def test_more_than_its_kind_needs_is_still_weaker_protection(parties, options):
+def test_raising_epsilon_above_the_default_needs_allow_weaker(parties, options):
     # The study "count" has ε = 0.5. Each option exceeds the default ε of its kind of study, so `start` exits with 1.
     assert "instead of ε = 0.5" in parties.parent(f"start --from count --name larger {options}", status=1)
 

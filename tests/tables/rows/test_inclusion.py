@@ -98,7 +98,8 @@ def test_a_malformed_condition_is_refused(condition):
         with_criteria(table_of(INPUTS), [condition])
 
 
-def test_settings_without_criteria_publish_no_new_field():
+def test_empty_criteria_and_unset_baseline_are_not_published():
+    """Older versions refuse settings with fields that they do not know."""
     published = table_settings(table=schema(INPUTS, include={"age": {}})).to_bytes()
     assert b"include" not in published
     assert b"baseline" not in published

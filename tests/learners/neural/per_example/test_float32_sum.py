@@ -88,10 +88,12 @@ def test_slack_applies_only_to_large_float32_models(
     assert math.hypot(*(total.norm() for total in sums.values())) / clip_norm == pytest.approx(1 - slack, abs=1e-6)
 
 
-@pytest.mark.parametrize("width", [8, 512])
-def test_outside_tensor_with_a_gradient_has_no_effect(width: int) -> None:
+@pytest.mark.parametrize("width", [8, 512], ids=["summed in float64", "summed in float32"])
+def test_loss_may_use_a_trainable_tensor_outside_the_model(width: int) -> None:
     model = nn.Linear(width, width)
     x = torch.ones(1, 2, width)
     scale = torch.ones((), requires_grad=True)
     sums = clipped_gradient_sum(model, lambda output, _: (output * scale).sum(), x, torch.zeros(1), 1e4).tensors
-    assert (sums["weight"].numpy() == 2).all()
+    assert not sums["weight"].requires_grad
+    # The clipping norm of 1e4 is not reached, so each of the example's two rows of ones adds 1 to every gradient.
+    assert (sums["weight"] == 2).all()
