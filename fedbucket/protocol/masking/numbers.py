@@ -152,7 +152,7 @@ def max_sum_round_norm(settings: FederationSettings, planned: SumRound, num_exam
     sd = client_noise_sd(settings, planned)
     signal = max_noiseless_sum_norm(sum(num_examples))
     noise = _bound_noise_norm(sd, num_clients, planned.size)
-    largest_step = sd / 2**_LOG2_STEPS_PER_SD
+    largest_step: float = sd / 2**_LOG2_STEPS_PER_SD
     rounding = num_clients * largest_step * math.sqrt(planned.size)
     return _MAX_NOISE_PADDING * (signal + noise + rounding)
 

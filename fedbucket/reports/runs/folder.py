@@ -47,7 +47,7 @@ class LocalSettings(Document):
     Attributes:
         test: a common test set that no client holds. It is passed to the task's data(source, "test").
         split: a description of how the examples were partitioned, for the report.
-        baselines: also train a local-only model per client and a pooled model, to convergence and without noise.
+        baselines: also train a local-only model per client and a pooled model, without noise.
         keep_bytes: the disk space for a run's updates. When it is exceeded, the oldest updates are removed.
         baseline_train: the baselines' training settings; None uses the federation's.
         file: the format of `test`, as in a client.toml.

@@ -118,7 +118,7 @@ def read_rounds(path: Path) -> list[dict[str, Any]]:
     """
     if not path.exists():
         return []
-    lines = path.read_text().split("\n")[:-1]  # text after the last newline was truncated by a crash
+    *lines, _incomplete = path.read_text().split("\n")  # any text after the last newline is only partly written
     try:
         return [json.loads(line) for line in lines]
     except ValueError as error:

@@ -85,7 +85,7 @@ def parent_bucket(run: str, federation: str | None) -> tuple[PrunableStore, str]
     if federation and _has_federation(store, federation):
         return store, federation  # without listing the bucket, which a client may not be permitted to do
     try:
-        folders = list_federations(store)
+        names = list_federations(store)
     except (AccessDenied, PermissionError) as error:
         if federation:
             advice = f"{federation} was not found"
@@ -93,12 +93,12 @@ def parent_bucket(run: str, federation: str | None) -> tuple[PrunableStore, str]
             advice = "name the study with --study"
         advice += " (a study's full name is CONSORTIUM.STUDY)"
         raise AccessDenied(f"{error}\nThe bucket cannot be listed with these credentials: {advice}") from error
-    matches = [name for name in folders if matches_name(name, federation)]
+    matches = [name for name in names if matches_name(name, federation)]
     if len(matches) > 1:
         raise SettingsError(run, [f"holds the studies {', '.join(matches)}: name one with --study"])
     if not matches:
         wanted = federation or "a study"
-        available = ", ".join(folders)
+        available = ", ".join(names)
         if available:
             problem = f"expected {wanted} in its shared bucket, found {available}"
         else:

@@ -20,6 +20,9 @@ _REHEARSAL = "This local run only rehearses privacy: all rows are on this machin
 class Result:
     """What a study found.
 
+    Args:
+        reword: a function that rewrites the text of each notice. The default leaves the text unchanged.
+
     Attributes:
         answer: one sentence; None if there is no result, or none yet.
         notices: the warnings and notes that qualify the answer.
@@ -138,7 +141,8 @@ def _tabulate_comparison(recorded: Recorded) -> Iterator[DataTable]:
     run = recorded.run
     sites = [(client.client, client.rows, client.results) for client in run.by_client]
     rows = []
-    for site, size, results in [("(test set)", run.test_examples, run.results), *sites]:
+    test_set = ("(test set)", run.test_examples, run.results)
+    for site, size, results in [test_set, *sites]:
         for metric, result in results.items():
             gains = {model: (gain.gain, gain.low, gain.high) for model, gain in result.gains.items()}
             for model, value in result.values.items():

@@ -34,7 +34,7 @@ class Run:
         place: its folder, its name under runs/, the URL of a parent bucket, or a client.toml.
         federation: the federation's name, if the bucket holds several.
         tasks: the task functions that it was run with, if any.
-        reword: a function that rewrites the text of each notice.
+        reword: a function that rewrites the text of each notice. The default leaves the text unchanged.
 
     Attributes:
         place: the argument `place`, unchanged.

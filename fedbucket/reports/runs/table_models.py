@@ -50,7 +50,7 @@ def find_table_model(place: str, federation: str | None = None, settings: Path |
         return read_bucket_model(*parent_bucket(place, federation))
     if path.is_file() and path.suffix != ".toml":
         return read_file_model(path, settings)
-    if path.is_file() and "id" in read_toml(path):  # a client.toml
+    if path.is_file() and "id" in read_toml(path):  # a client.toml has an id, and a federation.toml has none
         return _read_client_model(read_client(path), place, federation)
     if path.suffix in {".toml", ".safetensors"} and not path.exists():
         raise NotFound(f"{place}: no such file")

@@ -97,7 +97,8 @@ class Watch:
         test_metrics = {line["round"]: _restore_nan(line["metrics"]) for line in lines}
         if any(test_metrics.values()):
             return test_metrics
-        for round_ in range(len(self._shared_metrics), newest):
+        first_unread = len(self._shared_metrics)
+        for round_ in range(first_unread, newest):
             summary = read_summary(self._store, self._federation, round_)
             self._shared_metrics[round_] = summary.metrics if summary else {}
         return self._shared_metrics

@@ -198,7 +198,7 @@ def _check_data(
         # A model that is fitted from sums needs no task file.
         if task_path is not None or settings.uses_sums:
             site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=holdout_key), task_path)
-        judge = judge_table if settings.uses_dp else assess
+        judge = judge_table if settings.uses_dp else assess  # a private study has its own rules for refusing a table
         fitness = judge(source, settings.table, holdout_key=holdout_key)
         findings = check_table(fitness, client, settings, site, size)
         _require_declared_person(client, settings.table, source)

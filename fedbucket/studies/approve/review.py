@@ -132,7 +132,8 @@ def review_study(
     last_approval = _find_last_approval(member, membership.name, before=settings.name)
     members = read_members(member.state, membership.name, settings.study.members_sha256)
     grants = list_grants(member)
-    table = review_table(member, settings, with_query=checks is not None and checks.data != "unreadable")
+    may_read_data = checks is not None and checks.data != "unreadable"
+    table = review_table(member, settings, with_query=may_read_data)
     payment = None
     if table.current:
         payment = _plan_payment(member, settings, grants, other_epsilon)

@@ -59,14 +59,11 @@ def describe_member_changes(review: Review, most: int) -> str:
         return ""
     current_keys = review.members.signing_keys
     confirmed_keys = review.confirmed.signing_keys
+    in_both_lists = [client for client in current_keys if client in confirmed_keys]
     groups = {
         "joined": [client for client in current_keys if client not in confirmed_keys],
         "left": [client for client in confirmed_keys if client not in current_keys],
-        "another signing key": [
-            client
-            for client in current_keys
-            if client in confirmed_keys and confirmed_keys[client] != current_keys[client]
-        ],
+        "another signing key": [client for client in in_both_lists if confirmed_keys[client] != current_keys[client]],
     }
     return "; ".join(f"{change}: {join_first_few(names, most)}" for change, names in groups.items() if names)
 

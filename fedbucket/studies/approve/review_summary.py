@@ -223,7 +223,8 @@ def _describe_cost(review: Review, payment: Payment, guarantee_text: str) -> Sum
             notes += tuple(_list_caveats(balance))
     budget = "the budget"
     # `is_other`: a separate ledger pays, because the study's privacy unit differs from that of client.toml's budget.
-    if payment.is_other or len(review.balances) > 1 or review.settings.is_external:
+    needs_ledger_name = payment.is_other or len(review.balances) > 1 or review.settings.is_external
+    if needs_ledger_name:
         budget += f" of {ledger_title}"
 
     if cost.share is None or cost.share_after is None:

@@ -173,7 +173,9 @@ def _describe_parties(review: Review, brief: bool) -> Iterator[str]:
         units = "persons"
     else:
         units = "rows" if settings.table else "examples"
-    roster = sorted(settings.roster, key=lambda client: client != review.client)  # this member first
+    roster = [client for client in settings.roster if client != review.client]
+    if review.client in settings.roster:
+        roster.insert(0, review.client)
     clients = [f"{client} ({settings.declared(client).examples})" for client in roster]
     most_names = SHEET_NAMES // 2 if brief else sys.maxsize  # half as many, because each name comes with a size
     yield f"Sites, with their declared {units}: {join_first_few(clients, most_names)}."
@@ -188,7 +190,7 @@ def _describe_parties(review: Review, brief: bool) -> Iterator[str]:
         yield f"Member list {members.fingerprint}: unchanged since it was confirmed."
         return
     changes = describe_member_changes(review, most_names)
-    if review.approval and review.approval.members:
+    if review.approval and review.approval.members:  # a refusal records no member list
         status = "confirmed with this approval"
     else:
         status = "not yet confirmed"

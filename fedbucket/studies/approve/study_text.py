@@ -163,7 +163,8 @@ def _list_settings(settings: FederationSettings) -> Iterator[str]:
 
     columns = content.get("table", {}).pop("columns", {})
     sections = {name: section for name, section in content.items() if isinstance(section, dict)}
-    yield _format_values({name: value for name, value in content.items() if name not in sections})
+    top_level = {name: value for name, value in content.items() if name not in sections}
+    yield _format_values(top_level)
     yield from (f"{name}: {_format_values(section)}" for name, section in sections.items() if section)
     yield from (f"column {name!r}: {_format_values(column)}" for name, column in columns.items())
     validation_sizes = {entry.id: entry.validation_examples for entry in settings.client if entry.validation_examples}

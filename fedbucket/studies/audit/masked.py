@@ -39,7 +39,8 @@ def audit_sum(mechanism: Mechanism, client: str, trials: int, confidence: float,
     num_weights = trials if mechanism.privacy.unit == "example" else 1
 
     def collect_scores(*, present: bool) -> NDArray[np.float64]:
-        rounds = [_run_round(mechanism, client, num_weights, present, normals) for _ in range(trials // num_weights)]
+        num_rounds = trials // num_weights  # each weight of each round is one trial
+        rounds = [_run_round(mechanism, client, num_weights, present, normals) for _ in range(num_rounds)]
         return np.concatenate(rounds)
 
     with_canary = collect_scores(present=True)
@@ -58,7 +59,7 @@ def _run_round(
     if has_canary:
         canary = mechanism.canary_norm
     elif mechanism.privacy.adjacency == "replace-one":
-        canary = -mechanism.canary_norm
+        canary = -mechanism.canary_norm  # the most distant replacement of the canary
     else:
         canary = 0.0
 
@@ -98,7 +99,7 @@ def _choose_honest_clients(settings: FederationSettings, client: str) -> set[str
 
 
 def _start_parent(settings: FederationSettings, num_weights: int) -> Parent:
-    store = MemoryStore(lambda: 0.0)
+    store = MemoryStore(clock=lambda: 0.0)
     model = layout.dump({"weights": np.zeros(num_weights)}, {"federation": settings.name, "round": "0"})
     parent_rounds.start(store, settings, model)
     return Parent(store, lambda _: store, time_limit=0)
@@ -115,9 +116,8 @@ def _make_client(
     mechanism = mechanism_of(settings, client)
     assert mechanism is not None, "the federation has a mechanism"
     learned = Learned({"weights": difference})
-    return replace(
-        make_audited_client(mechanism, client, parent.store, lambda _: learned, normals), open_key=lambda _: key
-    )
+    audited_client = make_audited_client(mechanism, client, parent.store, lambda _: learned, normals)
+    return replace(audited_client, open_key=lambda _: key)
 
 
 def _with_keys(settings: FederationSettings, secrets: Mapping[str, X25519PrivateKey]) -> FederationSettings:

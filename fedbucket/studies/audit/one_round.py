@@ -161,8 +161,8 @@ def _trains_networks(mechanism: Mechanism) -> bool:
 
     They do not if noise is added only after several local steps, because that guarantee needs a convex model.
     """
-    # A mechanism without a canary norm, such as DP-SGD, has one release per step.
-    noises_every_step = mechanism.settings.train.local_epochs == 1 or mechanism.canary_norm is None
+    has_release_per_step = mechanism.canary_norm is None  # as DP-SGD has
+    noises_every_step = has_release_per_step or mechanism.settings.train.local_epochs == 1
     return mechanism.privacy.unit == "example" and noises_every_step
 
 
@@ -216,8 +216,9 @@ class _NeighbouringData:
         self._noisy = make_trainings(normals)
         self._noiseless = make_trainings(np.zeros)
 
-        float_spacing = np.spacing(np.abs(_flatten(self._model, like=self._model)))
-        noise_sd = mechanism.noise_sd(float_spacing.size) or _noise_of_a_step(mechanism)
+        weights = _flatten(self._model, like=self._model)
+        float_spacing = np.spacing(np.abs(weights))  # the distance from each weight to the next float64
+        noise_sd = mechanism.noise_sd(weights.size) or _noise_of_a_step(mechanism)
         difference = self._train_without_noise(present=True) - self._train_without_noise(present=False)
         self.difference = np.where(float_spacing < noise_sd, difference, 0.0)
 
@@ -255,7 +256,10 @@ def _upload(
 ) -> dict[str, NDArray[Any]]:
     """Run one round of a client from `model`, and return its upload as the parent reads it."""
     settings = mechanism.settings
-    parent = MemoryStore(lambda: 0.0)
-    parent_rounds.start(parent, settings, layout.dump(model, {"federation": settings.name, "round": "0"}))
-    client_rounds.train(make_audited_client(mechanism, client, parent, learn, normals), settings.name, 0)
-    return layout.load(parent.read(str(keys.Answer(settings.name, client, 0))))
+    parent = MemoryStore(clock=lambda: 0.0)
+    initial_model = layout.dump(model, {"federation": settings.name, "round": "0"})
+    parent_rounds.start(parent, settings, initial_model)
+    audited_client = make_audited_client(mechanism, client, parent, learn, normals)
+    client_rounds.train(audited_client, settings.name, 0)
+    upload = parent.read(str(keys.Answer(settings.name, client, round=0)))
+    return layout.load(upload)

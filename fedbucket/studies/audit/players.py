@@ -29,10 +29,11 @@ def client_settings(mechanism: Mechanism, client: str) -> ClientSettings:
 
 def make_audited_client(mechanism: Mechanism, client: str, parent: Store, learn: Learn, normals: NoiseSource) -> Client:
     """Return a client with a new privacy ledger, whose updates go to the bucket `parent`."""
-    state = MemoryStore(lambda: 0.0)
-    Ledger(state, "data").open(mechanism.privacy.unit, mechanism.privacy.adjacency, nonce=bytes(32))
+    state = MemoryStore(clock=lambda: 0.0)
+    settings = client_settings(mechanism, client)
+    Ledger(state, settings.dataset).open(mechanism.privacy.unit, mechanism.privacy.adjacency, nonce=bytes(32))
     return Client(
-        settings=client_settings(mechanism, client),
+        settings=settings,
         open_parent=lambda _: parent,
         inbox=None,
         state=state,

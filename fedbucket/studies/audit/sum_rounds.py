@@ -108,7 +108,8 @@ def _audit_round(
     difference = sums.with_unit - sums.without_unit
 
     def release_canaries(value: float) -> Floats:
-        releases = [_release(mechanism, np.full(size, value), normals) for _ in range(math.ceil(trials / size))]
+        num_releases = math.ceil(trials / size)  # each element of a release is one trial
+        releases = [_release(mechanism, np.full(size, value), normals) for _ in range(num_releases)]
         return np.concatenate(releases)[:trials]
 
     def play(present: bool) -> float:
@@ -162,7 +163,8 @@ def _find_furthest_sums(
     for state in [honest_state, *hostile_states]:
         unit_rows = int(generator.choice([1, 5, 100])) if per_person else 1
         unit = generate_rows(learner.study.table, unit_rows, generator, extreme=0.2)
-        weights = person_weights(np.zeros(unit_rows, np.int64))  # all its rows belong to one person
+        person_ids = np.zeros(unit_rows, np.int64)  # all the unit's rows belong to one person
+        weights = person_weights(person_ids)
         more_rows = join_columns([Columns(unit.values, weights), rows])
         without_unit = learner.row_sum(round_, state, Split(rows, rows))
         with_unit = learner.row_sum(round_, state, Split(more_rows, more_rows))

@@ -237,7 +237,8 @@ def list_studies_without_dp(member: Member, tables: Sequence[str] = ()) -> list[
         tables: if given, count only the studies on these tables, or on tables that share a ledger with them.
     """
     client = member.client.settings
-    ledgers = {client.with_table(name).dataset for name in tables or client.list_tables()}
+    table_names = tables or client.list_tables()
+    ledgers = {client.with_table(name).dataset for name in table_names}
     names: set[str] = set()
     for ledger in ledgers:
         names.update(list_without_dp(member.state, ledger))
@@ -286,7 +287,9 @@ def count_further_studies(member: Member, balance: Balance) -> FurtherStudies | 
     limit = 1
     while limit < _MAX_STUDIES and epsilon_after(limit) <= balance.budget.epsilon:
         limit = min(2 * limit, _MAX_STUDIES)
-    affordable = bisect_right(range(1, limit + 1), balance.budget.epsilon, key=epsilon_after)
+    # ε grows with the number of studies, so the insertion point of the budget counts the affordable candidates.
+    candidates = range(1, limit + 1)
+    affordable = bisect_right(candidates, balance.budget.epsilon, key=epsilon_after)
     return FurtherStudies(settings.name, affordable)
 
 
@@ -337,11 +340,14 @@ def _largest_next_epsilon(events: list[PrivacyEvent], budget: Budget) -> float |
     Gaussian mechanisms compose by adding μ² (Dong, Roth and Su, 2019).
     """
     multipliers = [event.noise_multiplier for event in events if isinstance(event, GaussianRelease)]
-    if len(multipliers) < len(events):
+    has_other_mechanisms = len(multipliers) < len(events)
+    if has_other_mechanisms:
         return None
     if not multipliers:
         return budget.epsilon
-    mu_squared_left = gaussian_mu(budget.epsilon, budget.delta) ** 2 - compose(multipliers) ** 2
+    budget_mu = gaussian_mu(budget.epsilon, budget.delta)
+    committed_mu = compose(multipliers)
+    mu_squared_left = budget_mu**2 - committed_mu**2
     if mu_squared_left <= 0:
         return 0.0
     largest = gaussian_epsilon(math.sqrt(mu_squared_left), budget.delta)

@@ -61,8 +61,8 @@ def check_table(
         return findings
 
     usable_rows = site.count_summed_rows()
-    # The number of left-out rows is later computed as `trained` − `usable_rows`. To include the unusable held-out rows,
-    # such as unreadable images, move them from `held_out` to `trained`.
+    # The output reports `trained` − `usable_rows` rows as left out. Unusable held-out rows, such as unreadable images,
+    # belong in that figure too, so count them under `trained` instead of `held_out`.
     unusable_held_out = site.count_unusable_held_out()
     counts = {"trained": checked.trained + unusable_held_out, "held_out": checked.held_out - unusable_held_out}
     findings = replace(
@@ -275,6 +275,6 @@ def _describe_repeated_rows(findings: TableFindings) -> Iterator[str]:
     for common_trait, rows in group_sizes.items():
         yield f"up to {rows} rows have {common_trait}: do they belong to one person?"
     if group_sizes and guarantee and findings.epsilon_of_most_rows:
-        rounded = float(f"{findings.epsilon_of_most_rows:.3g}")
+        rounded = float(f"{findings.epsilon_of_most_rows:.3g}")  # three significant digits
         group_epsilon = f"ε = {rounded:g} instead of {guarantee.epsilon:g}"
         yield f"If so, a person with {max(group_sizes.values())} rows has {group_epsilon} ({guarantee.in_words})"

@@ -101,10 +101,11 @@ class TableFindings:
         fitness = self.fitness
         counts = self.fitness.checked
         is_private_check = fitness.warnings is not None  # set only by `judge_table`, the check for private studies
-        is_unfit = bool(fitness.problems)
         if self.table.version == 1 and not is_private_check:
             # Schema version 1 encodes an unknown category as "other", so only other kinds of column can be unfit.
             is_unfit = any(self.table.columns[name].kind != "category" for name in self.invalid_columns)
+        else:
+            is_unfit = bool(fitness.problems)
         if is_unfit or counts.missing_columns or self.row_dependence or self.small_cells:
             return False
         if self.declared is not None and not settings.may_train_on(self.client, counts.trained):
@@ -130,7 +131,7 @@ class TableFindings:
     @property
     def notices(self) -> list[Notice]:
         """The warnings that a person must see, but which are no reason to refuse the table."""
-        notices = self.fitness.notices
+        notices = list(self.fitness.notices)
         notices += [_warn_of_duration(column) for column in self.checked.raw_durations]
         notices += self.input_notices
 

@@ -102,7 +102,8 @@ def _format_settings(name: str, sizes: Mapping[str, int], template: TaskTemplate
     if template is None:
         return texts | {"task.py": fill("task.py")}
     for setting, value in {"rounds": str(template.rounds), **template.train}.items():
-        settings = re.sub(rf"(?m)^{setting} = [^ \n]+", f"{setting} = {value}", settings)
+        assignment = rf"^{setting} = [^ \n]+"  # ends before the line's comment, which is kept
+        settings = re.sub(assignment, f"{setting} = {value}", settings, flags=re.MULTILINE)
     texts["federation.toml"] = settings
     texts = {file: text.replace(".csv", f".{template.suffix}") for file, text in texts.items()}
     return texts | {"task.py": fill(template.task)}
@@ -140,10 +141,11 @@ def _make_default_tables(sizes: Mapping[str, int]) -> dict[str, str]:
     hyperplane = random.normal(size=_FEATURES)
     feature_names = [f"feature_{number}" for number in range(_FEATURES)]
     tables = {}
-    for number, (name, count) in enumerate({**sizes, "test": _TEST_ROWS}.items()):
+    rows_by_table = {**sizes, "test": _TEST_ROWS}
+    for number, (name, count) in enumerate(rows_by_table.items()):
         inputs = random.normal(size=(count, _FEATURES))
         if name != "test":
-            inputs[:, number % _FEATURES] += 1.5  # each hospital sees different patients
+            inputs[:, number % _FEATURES] += 1.5  # shift one feature, so that each hospital sees different patients
         scores = inputs @ hyperplane + 0.5 * random.normal(size=count)
         labels = (scores > 0).astype(int)
 

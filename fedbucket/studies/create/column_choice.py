@@ -25,9 +25,7 @@ def narrow_columns(sites: Sites, request: ModelRequest, scope: Scope) -> None:
     site_columns = [name for name in sites.names if name not in referenced and sites.names_site(name)]
     for name in site_columns:
         sites.leave_out(name, "only names the site")
-    require_no_formula(
-        "target", scope.target or "", sites.names
-    )  # raises only for a formula in place of a column's name
+    require_no_formula("target", scope.target or "", sites.names)  # the target must be a column's name
 
     columns = request.only_inputs or scope.columns
     if columns is None:

@@ -117,9 +117,10 @@ def _list_definitions(name: str, tree: ast.Module) -> Iterator[ast.AST]:
         match node:
             case ast.FunctionDef() if node.name == name:
                 yield node
-            case ast.Assign([ast.Name(target)], value) | ast.AnnAssign(ast.Name(target), _, ast.expr() as value):
-                if target == name:
-                    yield value
+            case ast.Assign(targets=[ast.Name(target)]) if target == name:
+                yield node.value
+            case ast.AnnAssign(target=ast.Name(target)) if target == name and node.value is not None:
+                yield node.value
             case ast.AugAssign(ast.Name(target)) if target == name:
                 yield node
 
@@ -129,9 +130,9 @@ def _resolve(node: ast.AST, server: ast.Module, run_config: Mapping[str, Any], s
     match node:
         case ast.Constant(bool() | int() | float() | str() as value):
             return value
-        case ast.Subscript(config, ast.Constant(str() as key)) if _last_name(config) == "run_config":
+        case ast.Subscript(config, ast.Constant(str() as key)) if _last_name(config) == "run_config":  # run_config["a"]
             return run_config.get(key)
-        case ast.Call(ast.Name("float" | "int" as cast), [argument]):
+        case ast.Call(ast.Name("float" | "int" as cast), [argument]):  # float(x) or int(x)
             number = _resolve(argument, server, run_config, steps_left)
             if isinstance(number, int | float):
                 return float(number) if cast == "float" else int(number)

@@ -52,7 +52,7 @@ def note_left_out_rows(
         raise TaskError(f"{files}: expected {expected}, got none to train on")
 
     notices = [*pooled.warn(), *warn_of_many_exclusions(table, list(checked.values()), pooled.lost)]
-    if not notices:
+    if not notices:  # the total can hide one site's large loss
         for client, site_losses in losses.items():
             where = f" at {client}"
             notices += [

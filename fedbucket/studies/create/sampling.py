@@ -34,7 +34,8 @@ def add_sampling(text: str, share: float | None) -> str:
     ]
     section_start = text.index("\n[privacy]")
     section_end = text.index("\n\n", section_start)
-    return "\n".join([text[:section_end], *lines]) + text[section_end:]
+    addition = "\n" + "\n".join(lines)
+    return text[:section_end] + addition + text[section_end:]
 
 
 def propose_share(settings: FederationSettings) -> float:
@@ -51,7 +52,7 @@ def propose_share(settings: FederationSettings) -> float:
     for share in _SHARES:
         if share * settings.rounds < _MIN_PASSES:
             continue
-        if unsampled_epsilon is None:
+        if unsampled_epsilon is None:  # no noise is shared, so ε does not depend on secure aggregation
             return share
         if calibrate_rounds(settings, share)["epsilon_if_masks_fail"] <= _LARGEST_RISE * unsampled_epsilon:
             return share

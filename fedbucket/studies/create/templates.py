@@ -72,8 +72,10 @@ def make_images(random: np.random.Generator, count: int, client: int) -> bytes:
 
 def _draw_shape(random: np.random.Generator, label: int) -> NDArray[np.uint8]:
     """Return a grey image of a disc, a square, a cross or stripes, with a random position and size."""
-    centre = random.integers(9, 19, (2, 1, 1))
-    y, x = np.mgrid[:_IMAGE_SIZE, :_IMAGE_SIZE] - centre
+    centre_y, centre_x = random.integers(9, 19, size=2)  # far enough from the edges for the largest shape
+    rows, columns = np.mgrid[:_IMAGE_SIZE, :_IMAGE_SIZE]
+    y = rows - centre_y
+    x = columns - centre_x
     radius = random.integers(4, 9)
 
     disc = y**2 + x**2 <= radius**2
@@ -120,7 +122,7 @@ def _draw_sentence(random: np.random.Generator, label: str) -> str:
     """Return a random sentence on a subject, with one alternative chosen from each {a|b}."""
     pattern = str(random.choice(_SENTENCES[label]))
     sentence = ""
-    for part in re.split("[{}]", pattern):
+    for part in re.split("[{}]", pattern):  # the text between two groups is a part with a single alternative
         sentence += str(random.choice(part.split("|")))
     return sentence
 

@@ -139,10 +139,10 @@ def open_tables(tables: Mapping[str, TableSource], uses_all_columns: bool = Fals
                 check_shared_column_count(files)
             yield Sites(files)
         except FedbucketError as error:
-            scratch_file = re.compile(re.escape(f"{scratch}{os.sep}") + r"([\w -]+)\.(?:csv|parquet)")
-            error.args = (scratch_file.sub(r"\1", str(error)),)
+            scratch_file = re.compile(re.escape(f"{scratch}{os.sep}") + r"(?P<site>[\w -]+)\.(?:csv|parquet)")
+            error.args = (scratch_file.sub(r"\g<site>", str(error)),)
             if isinstance(error, RequestError):
-                error.problem = scratch_file.sub(r"\1", error.problem)
+                error.problem = scratch_file.sub(r"\g<site>", error.problem)
             raise
 
 

@@ -141,7 +141,7 @@ def add_budget(
             _require_unchanged(draft.path, f"budget.{name}", getattr(settings.budget, name), value)
         return draft
     if epsilon is None and settings.budget is None:
-        if guarantee is None and delta is None and unit is None:
+        if guarantee is None and delta is None and unit is None:  # neither the invitation nor the user asks for DP
             return draft
         hint = ""
         if guarantee:
@@ -226,7 +226,7 @@ def require_privacy(draft: Draft, consortium: str, is_required: bool | None) -> 
     membership = find_membership_section(document, consortium)
     if not is_required:
         membership.pop("mechanisms", None)
-    elif "none" in membership.get("mechanisms", ["none"]):  # a list that already excludes "none" stays as it is
+    elif "mechanisms" not in membership or "none" in membership["mechanisms"]:  # a list without "none" stays as it is
         membership["mechanisms"] = _list_private_mechanisms()
     return replace(draft, text=tomlkit.dumps(document))
 
@@ -333,14 +333,14 @@ def open_ledger(
     ledger = Ledger(state, settings.dataset)
     data_digests = identifying_digests(draft.folder, settings.data)
     is_new = not has_ledger(state, settings.dataset)
-    if not is_new:  # the existing ledger must protect the same unit as the budget
-        require_same_unit(ledger.chain().genesis, "the budget", settings.budget)
-    elif not is_disjoint:
-        _require_no_earlier_ledger(state, index.find(data_digests))
     if is_new:
+        if not is_disjoint:
+            _require_no_earlier_ledger(state, index.find(data_digests))
         make_private(index.folder)  # fail before the ledger exists if the index cannot be written
         require_create_only(state, prefix="", name=random_bytes(6).hex())
         ledger.open(settings.budget.unit, settings.budget.adjacency, nonce=random_bytes(32))
+    else:  # the existing ledger must protect the same unit as the budget
+        require_same_unit(ledger.chain().genesis, "the budget", settings.budget)
     index.record(
         data_digests, IndexedLedger(client=str(draft.path.resolve()), state=settings.state, dataset=settings.dataset)
     )

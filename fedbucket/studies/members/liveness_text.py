@@ -16,6 +16,7 @@ from fedbucket.protocol.versions import FIRST_VERSION, is_older
 from fedbucket.wording import join_first_few, series
 
 _NEVER = "never"
+_HOUR = 3600  # seconds
 
 
 def list_unable_to_decline(store: Store, settings: FederationSettings, liveness: Liveness) -> list[str]:
@@ -91,7 +92,7 @@ def describe_age(presence: Presence) -> str:
     if seconds < INTERVAL:  # the interval between heartbeats is one hour
         return "within the last hour"
     if seconds < 2 * DAY:
-        amount = int(seconds // INTERVAL)
+        amount = int(seconds // _HOUR)
         unit = "hour" if amount == 1 else "hours"
     else:
         amount = int(seconds // DAY)

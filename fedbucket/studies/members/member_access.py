@@ -83,7 +83,8 @@ def refresh_study(member: Member, study: str) -> FederationSettings:
     """
     if member.membership(study).relayed:
         return copies.read_copied_proposal(member, study)
-    logging.disable(logging.WARNING)  # the first copy logs "run `fedbucket approve`", which the user is doing
+    # Copying a proposal for the first time logs a reminder to run `fedbucket approve`. The user is already doing that.
+    logging.disable(logging.WARNING)
     try:
         settings = copies.copy_proposal(member, study)
     except UpgradeNeeded:

@@ -202,7 +202,7 @@ class MemberLoop:
             self._logged_errors[name] = message
             self._problems[name] = Problem(subject=name, message=str(error), retry_at=0.0)
             return FAILED
-        self._logged_errors.pop(name, None)
+        self._logged_errors.pop(name, None)  # if the error returns, log it again
         return status
 
 

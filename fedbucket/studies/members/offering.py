@@ -116,7 +116,7 @@ def require_offered(member: Member, consortium: str, label: str) -> None:
     """Raise NotFound unless the member offers a table under this label."""
     # An offer without a size is a retraction.
     offered = {offer.table for offer in list_own_offers(member, consortium) if offer.examples is not None}
-    if label not in offered | member.membership(consortium).tables.keys():
+    if label not in offered and label not in member.membership(consortium).tables:
         raise NotFound(f"{member.id} does not offer a table {label!r} to {consortium}")
 
 
@@ -249,4 +249,5 @@ def choose_size(draft: Draft, examples: int | None, persons: int | None) -> tupl
             raise FedbucketError(f"{draft.own.data} could not be counted: {error}. {remedy}") from error
         return draft, Size(examples, persons), f"not read ({error})"
     rounded_size = exact_size.round_up()
-    return draft, Size(examples or rounded_size.examples, persons or rounded_size.persons), str(exact_size)
+    declared_size = Size(examples or rounded_size.examples, persons or rounded_size.persons)
+    return draft, declared_size, str(exact_size)

@@ -39,7 +39,7 @@ def choose_table(draft: Draft, consortium: str, label: str | None, data: str | N
     elif data is not None:
         source = locate_data(draft, data)
     else:
-        if not current and label in tables:
+        if not current and label in tables:  # the label is not offered yet, but a table has that name
             current = label
         if current is None:
             raise SettingsError("--data", [f"is missing: {draft.path} has no table {label!r} yet"])
@@ -91,7 +91,8 @@ def assign_table(draft: Draft, consortium: str, label: str | None) -> Draft:
 def unassign_table(draft: Draft, consortium: str, label: str) -> Draft:
     """Remove `label` from a consortium's offered tables. The table's own settings stay."""
     document = tomlkit.parse(draft.text)
-    find_membership_section(document, consortium).get("tables", {}).pop(label, None)
+    membership = find_membership_section(document, consortium)
+    membership.get("tables", {}).pop(label, None)
     return replace(draft, text=tomlkit.dumps(document))
 
 

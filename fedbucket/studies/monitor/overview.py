@@ -393,6 +393,8 @@ def _find_state(status: Status) -> State:
         return "unapproved"
     if status.finished == "stopped":
         return "stopped"
-    outcome = replace(status.outcome, never_averaged={})  # a client that was never averaged is no failure of the study
-    has_model = outcome.exit_status == AS_INTENDED and status.outcome.learned  # `learned`: a round was averaged
-    return "finished" if has_model else "failed"
+    if not status.outcome.learned:  # no round was averaged
+        return "failed"
+    # A client that was never averaged affects the exit status, but is no failure of the study.
+    ignoring_absences = replace(status.outcome, never_averaged={})
+    return "finished" if ignoring_absences.exit_status == AS_INTENDED else "failed"

@@ -84,7 +84,7 @@ def _has_started(details: StudyDetails) -> bool:
 
 def _count_spent_rounds(details: StudyDetails) -> int:
     assert details.status is not None, "only a readable study is counted"
-    if details.status.finished in DISCARDING:  # its last round was closed without updates
+    if details.status.finished in DISCARDING:  # a member need not have answered the discarded last round
         return max(0, details.status.round - 1)
     return details.status.round
 

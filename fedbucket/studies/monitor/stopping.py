@@ -25,8 +25,9 @@ def stop_federation(store: Store, name: str, url: str) -> str | None:
         None, or the error if the caller has permission to request the stop but not to commit the model.
     """
     request_stop(store, read_settings(store, name))
+    default_time_limit = ParentSettings(bucket=url).time_limit
     try:
-        finish_stopped(Parent(store, open_store, ParentSettings(bucket=url).time_limit), name)
+        finish_stopped(Parent(store, open_store, default_time_limit), name)
     except AccessDenied as error:
         return str(error)
     return None

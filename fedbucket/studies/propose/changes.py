@@ -138,7 +138,9 @@ def _describe_analysis(earlier: Table | None, later: Table | None) -> Iterator[t
     is_report = later is not None and later.model in REPORTS  # a study that fits no model
     if was_fitted and is_report:
         yield "rounds", "Nothing is fitted"
-    if _choose_switch_adverb(earlier, later, "per_site") == "now":
+    was_per_site = earlier is not None and earlier.per_site
+    is_per_site = later is not None and later.per_site
+    if is_per_site and not was_per_site:
         yield "table.per_site", "Each site's own figures are now published"
     for setting, part in _MODEL_PARTS.items():
         adverb = _choose_switch_adverb(earlier, later, setting)

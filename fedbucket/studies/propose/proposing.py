@@ -52,5 +52,6 @@ def _has_same_model(earlier: FederationSettings, later: FederationSettings) -> b
 
 def publish(store: Store, settings: FederationSettings, model: bytes) -> list[str]:
     """Check that the bucket supports conditional writes, publish the settings and model 0, and return their keys."""
-    require_create_only(store, keys.public(settings.name), secrets.token_hex(6))
+    probe_name = secrets.token_hex(6)
+    require_create_only(store, keys.public(settings.name), probe_name)
     return starting.start(store, settings, model)

@@ -20,7 +20,7 @@ _ROUNDING_TOLERANCE = 1e-6
 def list_weakenings(earlier: FederationSettings, derived: FederationSettings) -> list[str]:
     """Return one line for each way in which `derived` protects a client's data less than `earlier`.
 
-    A larger ε does not count if the kind of study has changed, and ε is within the new kind's default. For example, a
+    A larger ε does not count if the new kind of study has a larger default ε, and ε is within it. For example, a
     model needs a larger ε than the cohort count that preceded it.
     """
     comparable = _align_epsilon(earlier, derived)
@@ -44,9 +44,11 @@ def _align_epsilon(earlier: FederationSettings, derived: FederationSettings) -> 
     """Return `earlier`, with its ε raised to the derived study's if a costlier kind of study explains the rise."""
     before = earlier.guarantee
     after = derived.guarantee
-    if before is None or after is None or _default_epsilon(derived) <= _default_epsilon(earlier):
+    if before is None or after is None:
         return earlier
-    if not before.epsilon < after.epsilon <= _default_epsilon(derived):
+    is_costlier_kind = _default_epsilon(derived) > _default_epsilon(earlier)
+    rises_within_default = before.epsilon < after.epsilon <= _default_epsilon(derived)
+    if not (is_costlier_kind and rises_within_default):
         return earlier
     raised_guarantee = before.model_copy(update={"epsilon": after.epsilon})
     return earlier.model_copy(update={"privacy": raised_guarantee})
@@ -90,12 +92,13 @@ def _describe_weaker_guarantee(before: Guarantee, after: Guarantee | None, accep
         return
     is_narrower = _UNITS.index(after.unit) < _UNITS.index(before.unit)
     # Replacing a row is a removal and an addition, so the same ε protects a row's content less under add-or-remove.
-    is_weaker_adjacency = (before.adjacency, after.adjacency) == ("replace-one", "add-or-remove")
+    exposes_content = (before.adjacency, after.adjacency) == ("replace-one", "add-or-remove")
     # The opposite change, to replace-one, also counts as weaker, because replace-one does not hide whether a row or
     # a person is present. It does not count for the unit "client", since the list of sites is public anyway.
-    is_other_adjacency = is_weaker_adjacency or (before.adjacency != after.adjacency and after.unit != "client")
+    is_now_replace_one = (before.adjacency, after.adjacency) == ("add-or-remove", "replace-one")
+    exposes_presence = is_now_replace_one and after.unit != "client"
     has_larger_loss = after.epsilon > accepted_epsilon or after.delta > before.delta
-    if has_larger_loss or is_narrower or is_other_adjacency:
+    if has_larger_loss or is_narrower or exposes_content or exposes_presence:
         yield f"ε = {after.epsilon:g} ({after.in_words}) instead of ε = {before.epsilon:g} ({before.in_words})"
 
 
