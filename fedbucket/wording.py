@@ -74,7 +74,7 @@ def format_gain(metric_name: str, gain: Difference) -> str:
         texts = [format_points(value) for value in values]
     else:  # two significant digits of the largest number, and as many decimals for the others
         largest = max(abs(value) for value in values)
-        decimals = max(0, 1 - math.floor(math.log10(largest or 1)))
+        decimals = _count_decimals(largest or 1, digits=2)
         if gain.low is not None and gain.high is not None and gain.low < gain.high:
             while round(gain.low, decimals) == round(gain.high, decimals):  # the ends must differ
                 decimals += 1
@@ -114,10 +114,16 @@ def significant(value: float, digits: int = 3) -> str:
         return "0"
     if not math.isfinite(value):
         return _NOT_FINITE
-    decimals = max(0, digits - 1 - math.floor(math.log10(abs(value))))
+    decimals = _count_decimals(value, digits)
     if decimals <= 6:
         return f"{value:.{decimals}f}"
     return format_compact(value)
+
+
+def _count_decimals(value: float, digits: int) -> int:
+    """Return how many decimals show `digits` significant digits of a nonzero value: 0.0123 needs 3 for two digits."""
+    leading_digit_exponent = math.floor(math.log10(abs(value)))
+    return max(0, digits - 1 - leading_digit_exponent)
 
 
 def format_compact(value: float) -> str:
@@ -171,7 +177,8 @@ def duration(seconds: float | None) -> str:
 def count(amount: int, singular: str, plural: str | None = None) -> str:
     """Format a count with its noun, spelling out small numbers: 3, "absence" → three absences."""
     number = NUMBER_WORDS[amount] if amount < len(NUMBER_WORDS) else str(amount)
-    noun = singular if amount == 1 else plural or f"{singular}s"
+    plural = plural or f"{singular}s"
+    noun = singular if amount == 1 else plural
     return f"{number}{SPACE}{noun}"
 
 

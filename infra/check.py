@@ -53,7 +53,7 @@ def check_folder(folder: Path, name: str, environment: Mapping[str, str]) -> Res
     if not any(folder.glob("tests/*.tftest.hcl")):
         return Result(name, "passed", "valid")
     ok, output = run_tool(["terraform", "test", "-no-color"], folder, environment)
-    success_summary = re.search(r"([1-9]\d*) passed, 0 failed", output)
+    success_summary = re.search(r"([1-9]\d*) passed, 0 failed", output)  # at least one test must have run
     if ok and success_summary:
         return Result(name, "passed", f"valid, {success_summary[1]} tests")
     return Result(name, "FAILED", output)
@@ -108,7 +108,9 @@ def report_results(results: Iterator[Result]) -> int:
 
 
 def _skip_to_first_error(output: str) -> str:
-    return output[max(0, output.find("Error:")) :]
+    if "Error:" not in output:
+        return output
+    return output[output.index("Error:") :]
 
 
 def main() -> int:

@@ -70,7 +70,8 @@ def _take_option(words: list[str], option: str, unless: tuple[str, ...] = ()) ->
         if name != option:
             continue
         if not equals:
-            if index + 1 == len(words) or words[index + 1].startswith("-"):
+            is_last_word = index == len(words) - 1
+            if is_last_word or words[index + 1].startswith("-"):
                 raise click.BadOptionUsage(option, f"Option '{option}' requires an argument.")
             value = words[index + 1]
         if value not in unless:

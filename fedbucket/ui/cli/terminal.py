@@ -27,7 +27,9 @@ class TaskFile(click.Path):
     """The path of a task's module or folder. The name of a built-in task is converted to the path of its file."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        return BUILT_IN.get(str(value)) or super().convert(value, param, ctx)
+        if str(value) in BUILT_IN:
+            return BUILT_IN[str(value)]
+        return super().convert(value, param, ctx)
 
 
 class TableSource(click.Path):

@@ -123,6 +123,7 @@ def _list_risks(model: TableModel, names: Names, outputs: list[float]) -> Iterat
     averages = model.averages or (None,) * len(outputs)
     if model.prediction_name == "risk":
         yield Risk(describe_outcome(model, names), outputs[0], averages[0])
+    # `classes` is empty unless the model is a classifier.
     for level, probability, average in zip(model.classes, outputs, averages, strict=False):
         if model.outcome_class in (None, level):  # every class, unless one class is the event
             yield Risk(names.condition(model.table.target, level), probability, average)

@@ -92,7 +92,8 @@ def _describe_attempt(problem: Problem, health: Health, now: float, is_running: 
         return "Next attempt: requested. Reload this page for the outcome."
     if problem.retry_at is None:
         return "Next attempt: when the table or client.toml changes, or on request."
-    wait = max(problem.retry_at, health.next_poll_at or 0.0) - now
+    attempt_at = max(problem.retry_at, health.next_poll_at or 0.0)  # the client retries only when it polls
+    wait = attempt_at - now
     if wait < 1:
         return "Next attempt: now."
     return f"Next attempt in {_format_rough_duration(wait)}, or at once when the table changes."
@@ -124,7 +125,8 @@ def _list_open_rounds(studies: Sequence[StudyDetails]) -> list[tuple[str, int]]:
             continue
         if status.copied:
             # This member cannot read the shared bucket. Its copy of the study ends at the last round it has answered.
-            open_round = status.round + 1 if status.answers else status.round
+            has_answered = bool(status.answers)
+            open_round = status.round + 1 if has_answered else status.round
             rounds.append((status.federation, open_round))
         elif any(answer.state in {"waiting", "late"} for answer in status.answers):
             rounds.append((status.federation, status.round))

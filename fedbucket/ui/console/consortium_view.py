@@ -114,7 +114,9 @@ def _choose_next_step(url: str, members: Members, parent: Presence, studies: Seq
         reason = "No study advances without it. If it is deployed as cloud functions, check those."
         return NextStep("run the aggregator", reason, f"fedbucket parent run --parent {url}")
 
-    for status in sorted(statuses, key=lambda status: status.waiting):  # running studies before proposed ones
+    running = [status for status in statuses if not status.waiting]
+    proposed = [status for status in statuses if status.waiting]
+    for status in [*running, *proposed]:
         blocking = status.blocking
         is_proposed = status.waiting
         needs_reminder = is_proposed or is_held_up(status)

@@ -62,14 +62,15 @@ def derive(name: str) -> str | tuple[str, int]:
     """Ask how a new study should differ from the study `name`, and preview the changes. Nothing is published."""
     store, members = _open_consortium(name)
     template_values = {"name": name, "earlier": read_settings(store, name), "members": members}
-    if request.method != "POST" or read_field("edit"):
+    if request.method != "POST" or read_field("edit"):  # "edit" is the preview's button that returns to the form
         return render("derive.html", **template_values, error=None)
     try:
         prepared = prepare_study(FromStudy(store, members, name), _read_request(members))
         changes = prepared.derivation.changes if prepared.derivation else None
-        addresses = url_for("coordinator.propose", name=name), url_for("coordinator.derive", name=name)
+        publish_url = url_for("coordinator.propose", name=name)
+        edit_url = url_for("coordinator.derive", name=name)
         fields = list(request.form.items(multi=True))
-        return proposals.render_preview(store, prepared, addresses, fields, changes)
+        return proposals.render_preview(store, prepared, (publish_url, edit_url), fields, changes)
     except StoreError:
         raise
     except (FedbucketError, ValueError) as error:

@@ -2,6 +2,9 @@
 
 The form starts from a *source*: an earlier study, an uploaded invitation, or an uploaded federation.toml (a *draft*).
 Its fields refer to columns, and to a category's levels, by position. `study_form.py` reads the submitted form.
+
+The fields are a `MultiDict`, whose `update` appends values instead of replacing them. Each call thus adds one row to a
+repeated group of fields, such as the inclusion criteria.
 """
 
 import csv
@@ -67,11 +70,12 @@ def find_drafted_kind(source: DraftSource) -> str | None:
         group = schema.survival.group if schema.survival else None
         has_column_twice = inputs is not None and len(inputs) > len(schema.features)  # as in "age" and "log(age)"
         groups_by_non_input = bool(inputs) and group is not None and group not in schema.features
-        if has_column_twice or groups_by_non_input or schema.family not in (None, "binomial"):
+        has_offered_family = schema.family in (None, "binomial")  # the form has only survival and odds ratios
+        if has_column_twice or groups_by_non_input or not has_offered_family:
             return AS_DRAFTED
-    kinds = {kind.model: name for name, kind in KINDS.items() if name != "validation"}
-    kinds["trees"] = "prediction"
-    return kinds.get(schema.model, AS_DRAFTED)
+    kind_by_model = {kind.model: name for name, kind in KINDS.items() if name != "validation"}
+    kind_by_model["trees"] = "prediction"
+    return kind_by_model.get(schema.model, AS_DRAFTED)
 
 
 def list_kinds(source: DraftSource) -> dict[str, StudyKindChoice]:

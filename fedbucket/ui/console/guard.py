@@ -72,7 +72,7 @@ class Guard:
             return self._exchange_secret()
         if not _is_equal(request.cookies.get(COOKIE, ""), self._session):
             abort(403, _USE_LINK)
-        g.is_admitted = True  # without this, layout.html omits the links that reveal the secret path
+        g.is_admitted = True  # lets layout.html show its links, which reveal the secret path
 
         is_read = request.method in {"GET", "HEAD"}
         origin = request.headers.get("Origin")

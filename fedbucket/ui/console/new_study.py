@@ -234,8 +234,9 @@ def _read_table(consortium: _Consortium, source: DraftSource, included: list[str
     """Return the chosen table's label; raises RequestError if a member lacks the table, or its columns may differ."""
     label = read_field("table")
     offer_by_client = select_offers(consortium.offers, label)
-    missing = [client for client in included if label and client not in offer_by_client]
-    if missing:
+    missing = [client for client in included if client not in offer_by_client]
+    needs_offer = label != ""  # every member has the table that it joined with
+    if needs_offer and missing:
         problem = f"{label!r} is not offered by {series(missing)}: ask for an offer, or untick them"
         raise RequestError("table", problem, related=["included"])
     if _may_have_other_columns(source):

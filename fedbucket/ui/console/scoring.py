@@ -104,7 +104,8 @@ def score_case(name: str) -> str | tuple[str, int]:
 
 def _read_suffixes(file_name: str) -> str:
     """Return up to two short, alphanumeric suffixes, such as ".csv.gz", by which the readers detect the format."""
-    match = re.search(r"(\.[A-Za-z0-9]{1,8}){0,2}\Z", file_name[-20:])
+    ending = file_name[-20:]  # enough for two suffixes
+    match = re.search(r"(\.[A-Za-z0-9]{1,8}){0,2}\Z", ending)
     return match[0] if match else ""
 
 
@@ -155,7 +156,7 @@ def _describe_early_end(store: Store, settings: FederationSettings) -> str | Non
     if reason is None or reason not in (*DISCARDING, "void"):
         return None
 
-    completed_rounds = newest_round
+    completed_rounds = newest_round  # model n is written after n rounds
     if reason in DISCARDING:  # these endings discard the last round
         completed_rounds -= 1
     plan = kind_of(settings).plan
@@ -227,8 +228,9 @@ def _score(model: TableModel, rows: Source, keep: list[str]) -> tuple[str, Input
 
 def _render_case(name: str, model: TableModel, case: dict[str, str], source: Source) -> str:
     predictions, check = _score(model, source, keep=[])
-    ((block, _),) = read_blocks_to_score(source, model.table, [])  # one block, with the case as its only row
-    row = parse_block(model.table.features, block)
+    (only_block,) = read_blocks_to_score(source, model.table, kept=[])  # the case is its only row
+    input_cells, _kept_cells = only_block
+    row = parse_block(model.table.features, input_cells)
     outputs_by_row = model.order_outputs(model.predictor.outputs(row))
     outputs = outputs_by_row[0].tolist()
     case_result = present_case(model, _read_names(name), case, outputs, model.explain_row(row))
@@ -282,8 +284,10 @@ def _render_scores(name: str, model: TableModel, predictions: str, check: InputC
     output_count = len(model.classes) or 1  # each row ends with the classes' probabilities, or with one value
     preview = []
     for row in islice(reader, _PREVIEW_ROWS):
-        numbers = [f"{float(cell):.6g}" if cell else "" for cell in row[-output_count:]]
-        preview.append(row[:-output_count] + numbers)
+        leading_cells = row[:-output_count]
+        outputs = row[-output_count:]
+        rounded_outputs = [f"{float(cell):.6g}" if cell else "" for cell in outputs]
+        preview.append(leading_cells + rounded_outputs)
     return render(
         "scores.html",
         name=name,

@@ -36,7 +36,7 @@ class Snapshot:
         self._current = current
         self._groups: list[str] = []
         self._listings: dict[str, _Listing] = {}
-        self._private_keys: Contents = {}
+        self._signing_keys: Contents = {}
         self._folders: list[str] | None = None
 
     def group(self, prefixes: Iterable[str]) -> None:
@@ -60,11 +60,15 @@ class Snapshot:
 
     def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
         info = self._find_listed(key)
-        if info is None or version not in (None, info.version) or info.size > min(limit, _LARGEST_CACHED):
+        if info is None:
+            return self._store.read(key, version, limit)
+        wants_other_version = version is not None and version != info.version
+        is_too_large = info.size > min(limit, _LARGEST_CACHED)
+        if wants_other_version or is_too_large:
             return self._store.read(key, version, limit)
         cache_key = (self.url, key, info.version, None, info.size)
         if isinstance(keys.parse(key), keys.SigningKey):
-            cache = self._private_keys  # never kept beyond this page
+            cache = self._signing_keys  # a secret is never kept beyond this page
         else:
             cache = self._current
         if cache_key not in cache:
@@ -79,9 +83,10 @@ class Snapshot:
         content = self._current.get(cache_key) or self._earlier.get(cache_key)
         if content is None:
             self._store.read_into(key, offset, buffer, version)
+            content = bytes(buffer)
         else:
             buffer[:] = content
-        self._current[cache_key] = content or bytes(buffer)
+        self._current[cache_key] = content
 
     def create(self, key: str, data: bytes) -> str:
         self._clear_listings()

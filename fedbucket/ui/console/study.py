@@ -142,7 +142,7 @@ def _read_progress(name: str) -> dict[str, Any]:
         "answers": {answer.client: answer for answer in status.answers},
         "name_state": name_state,
         "sections": sections,
-        "has_results": bool(status.finished and status.round),
+        "has_results": bool(status.finished) and status.round > 0,
         "kind": name_kind(settings),
         "has_model": kind_of(settings).has_model,
         "no_scoring": explain_no_scoring(settings),

@@ -41,6 +41,9 @@ from fedbucket.ui.console.form_choices import (
 from fedbucket.ui.console.study_source import DraftSource
 
 _WITHOUT_FIELD = ("ridge", "robust", "ties")  # a regression's settings that the form has no field for
+# A regression's `version` selects its fitting method. Without DP, this version fails on terms whose effects it cannot
+# tell apart, whereas the newer version 4 withholds their estimates.
+_OLDER_EXACT_VERSION = 2
 
 
 @dataclass(frozen=True)
@@ -151,7 +154,9 @@ class StudyForm:
             return {}
 
         section = draft["table"].get(schema.model, {})
-        names = [name for name in section if not schema.is_regression or name in _WITHOUT_FIELD]
+        names = list(section)
+        if schema.is_regression:  # the form's fields determine a regression's other settings
+            names = [name for name in names if name in _WITHOUT_FIELD]
         settings = {f"table.{schema.model}.{name}": section[name] for name in names}
         if schema.survival is not None and tuple(self._read_grid()) == schema.survival.grid:
             settings["table.survival.fine_grid"] = schema.survival.fine_grid
@@ -159,17 +164,18 @@ class StudyForm:
         was_exact = draft.get("privacy", {}).get("mechanism") == "none"
         is_exact = self._read("privacy") == "none"
         has_only_curves = self.kind == "survival" and not self._read_inputs()
-        if was_exact != is_exact or has_only_curves != schema.has_only_curves:
+        changes_privacy = was_exact != is_exact
+        changes_survival_method = has_only_curves != schema.has_only_curves
+        if changes_privacy or changes_survival_method:
             return settings  # the draft's rounds were chosen for another method
         settings["rounds"] = draft.get("rounds")
 
-        # A regression's `version` selects its fitting method. Without DP, version 2 fails on terms that it cannot
-        # separate, whereas version 4 withholds them. A draft that names version 2, or none, gets version 2, unless the
-        # form asks for automatic site effects or per-site figures.
+        # A draft that names the older fitting method, or none, keeps it, unless the form asks for a newer feature.
         is_exact_regression = schema.is_regression and is_exact
         needs_newer_method = self._read("site_effects") == AUTO or self.is_per_site
-        if is_exact_regression and not needs_newer_method and section.get("version", 2) == 2:
-            settings[f"table.{schema.model}.version"] = 2
+        drafted_version = section.get("version", _OLDER_EXACT_VERSION)
+        if is_exact_regression and not needs_newer_method and drafted_version == _OLDER_EXACT_VERSION:
+            settings[f"table.{schema.model}.version"] = _OLDER_EXACT_VERSION
         return settings
 
     def narrow_draft(self) -> dict[str, Any]:
@@ -215,8 +221,8 @@ class StudyForm:
             if f"reference-{position}" in self.fields:
                 levels = {str(index): level for index, level in enumerate(column.get("levels", ()))}
                 column["reference"] = levels.get(self._read(f"reference-{position}"))
-        # Build the table only to validate it. An error about a setting names the form field that it maps to here.
-        build_table(table, {"label": "labels", "unit": "units", "reference": "reference_levels"})
+        form_field_by_setting = {"label": "labels", "unit": "units", "reference": "reference_levels"}  # for errors
+        build_table(table, form_field_by_setting)  # called only to validate the table
 
     def _list_kept_columns(self) -> list[str] | None:
         """Return the columns to keep for a baseline table or a prediction, which use every column in their schema.
@@ -365,11 +371,13 @@ class StudyForm:
         signs = self.fields.getlist("condition")
         values = self.fields.getlist("value")
         for position, sign, value in zip(positions, signs, values, strict=False):
-            if bool(position) != bool(value.strip()):
+            value = value.strip()
+            if not position and not value:
+                continue  # an unused row of the form
+            if not position or not value:
                 raise RequestError("include", "give each criterion a column and a value, or leave both empty")
-            if position:
-                name = self._name_column("include", position)
-                criteria.setdefault(name, []).append((sign, value.strip()))
+            name = self._name_column("include", position)
+            criteria.setdefault(name, []).append((sign, value))
         return criteria
 
     def _read_grid(self) -> list[float]:

@@ -62,11 +62,17 @@ class StudyRow:
         return _needs_decision(self.details)
 
 
+def _rank_state(row: StudyRow) -> tuple[int, str]:
+    needs_attention = row.state.tone != "plain"
+    priority = 0 if needs_attention else 1
+    return priority, row.state.key
+
+
 ORDERS: dict[str, Callable[[StudyRow], Any]] = {
     "purpose": lambda row: row.title.casefold(),
     "kind": lambda row: row.kind,
     "date": lambda row: -(row.details.proposed_at or 0.0),
-    "state": lambda row: (row.state.tone == "plain", row.state.key),  # states that need attention come first
+    "state": _rank_state,
 }
 
 

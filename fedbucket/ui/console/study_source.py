@@ -119,6 +119,7 @@ def _read_invited(path: Path, members: Members) -> dict[str, Any]:
     if invitation.id != members.id:
         raise FedbucketError(f"{path} is the invitation to another consortium than {members.consortium}")
     sections = invitation.model_dump(mode="json", include={"table", "privacy"})
+    # The number of rounds is a placeholder, which the chosen analysis replaces.
     return {"rounds": 1, "round": {"deadline": DEADLINE}, **sections}
 
 

@@ -84,9 +84,11 @@ def list_options(request_class: type[ModelRequest]) -> dict[str, Option]:
 
 def _name_argument(option: Option) -> str:
     name = option.name.removeprefix("--").replace("-", "_")
-    if option.is_repeatable:
-        return re.sub("y$", "ie", name) + "s"  # the plural, such as "categories"
-    return name
+    if not option.is_repeatable:
+        return name
+    if name.endswith("y"):
+        return name.removesuffix("y") + "ies"
+    return name + "s"
 
 
 def choose_request_class(model: str | None, given: Mapping[str, Any]) -> type[ModelRequest]:
@@ -100,8 +102,11 @@ def choose_request_class(model: str | None, given: Mapping[str, Any]) -> type[Mo
             candidates.append(request_class)
     if model is not None or not candidates:
         return request_named(model)
-    # Of several kinds, take the one that accepts the most arguments.
-    return min(candidates, key=lambda candidate: len(given.keys() - list_options(candidate).keys()))
+
+    def count_inapplicable(candidate: type[ModelRequest]) -> int:
+        return len(given.keys() - list_options(candidate).keys())
+
+    return min(candidates, key=count_inapplicable)
 
 
 def build_request(request_class: type[ModelRequest], model: str | None, given: Mapping[str, Any]) -> ModelRequest:
@@ -118,7 +123,10 @@ def build_request(request_class: type[ModelRequest], model: str | None, given: M
         if model and options[name].selects not in (None, model):
             raise RequestError(name, f"asks for model={options[name].selects!r}, got model={model!r}")
 
-    values = {str(options[name].field): convert_value(name, options[name], value) for name, value in given.items()}
+    values = {}
+    for name, value in given.items():
+        option = options[name]
+        values[str(option.field)] = convert_value(name, option, value)
     with naming_arguments(options):
         return request_class.from_options(model, values, find_fitted_model)
 
@@ -214,7 +222,7 @@ def reword_flags(text: str) -> str:
     for remedy, in_python in _REMEDIES.items():
         if in_python not in text:  # a message may be reworded twice, and a replacement may contain its own original
             text = text.replace(remedy, in_python)
-    text = re.sub(r"`fedbucket new (--[^`]+)`", r"\1", text)
+    text = re.sub(r"`fedbucket new (--[^`]+)`", r"\1", text)  # keep only a quoted command's flags
     text = text.replace("`fedbucket new`", "fedbucket.new")
     return _FLAG.sub(_replace_flag, text)
 

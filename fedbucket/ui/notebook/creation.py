@@ -105,7 +105,7 @@ def new(
         study.run().result.estimates.frame()
     """
     model_options: dict[str, Any] = {key: value for key, value in options.items() if value is not None}
-    with wrap_user_errors("tables"), naming_arguments({}):  # {}: no model-specific options to rename
+    with wrap_user_errors("tables"), naming_arguments(options={}):
         _check_plain_arguments({"site": site, "target": target, "model": model, "person": person, "name": name}, task)
         request_class = choose_request_class(model, model_options)
         columns = _list_texts("inputs", inputs)
@@ -178,7 +178,8 @@ def _read_sites(data: Any, site: str | None, sites: Any) -> SiteData:
         argument = "sites" if site is None else "site"
         raise RequestError(argument, "leave it out: the keys of a dict name the sites")
     tables = {str(name): _read_table(table, f"data[{name!r}]") for name, table in data.items()}
-    if not tables or len(tables) < len(data):
+    has_colliding_names = len(tables) < len(data)  # such as the keys 1 and "1"
+    if not tables or has_colliding_names:
         raise RequestError("data", f"expected tables under distinct names, got the keys {list(data)}")
     return tables
 

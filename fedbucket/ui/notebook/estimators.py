@@ -81,7 +81,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         importances = self.model_.importances
         if hasattr(self, "n_features_in_"):
             names = tidy_names(self._list_input_names())
-        else:
+        else:  # an estimator from `from_model` has never seen an X
             names = self.model_.table.inputs
         values = np.array([importances.get(name, 0.0) for name in names])
         return np.asarray(values / (values.sum() or 1.0), np.float64)
@@ -184,7 +184,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         # The check refuses a column whose values are mostly out of range, as that suggests a wrong unit of measurement.
         # One check covers all sites' rows, so that a single unusual site does not trigger it.
         check = InputCheck(self.model_.table, self.model_.ranges)
-        outputs = np.empty((len(frame), len(self.model_.classes) or 1))
+        output_count = len(self.model_.classes) or 1  # a regressor has no classes, and one output
+        outputs = np.empty((len(frame), output_count))
         for model, is_at_site in self._choose_models(sites, len(frame)):
             blocks = [model.score_block(block, check) for block in frame_blocks(model.table, frame[is_at_site])]
             if blocks:
@@ -208,8 +209,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             yield self.model_, np.ones(row_count, bool)
             return
         labels = np.asarray(sites, object).astype(str)
-        # A single name has no dimensions, and applies to all rows.
-        if labels.ndim and labels.size != row_count:
+        is_single_name = labels.ndim == 0  # it applies to all rows
+        if not is_single_name and labels.size != row_count:
             raise UnusableInput(
                 f"sites: expected one name, or one for each of {count(row_count, 'row')}, got {labels.size}"
             )
@@ -316,7 +317,8 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
             raise UnusableInput(f"y: expected the classes {self.classes_.tolist()}, got {unknown.pop()!r}")
         levels = np.full(len(self.classes_), None)  # a class that the study left out is missing
         levels[self._class_places] = self.model_.classes
-        return np.asarray(levels[np.searchsorted(self.classes_, y)])
+        class_indices = np.searchsorted(self.classes_, y)  # `classes_` is sorted
+        return np.asarray(levels[class_indices])
 
     @classmethod
     def from_model(cls, model: TableModel, classes: Sequence[Any] | None = None) -> Self:
@@ -386,13 +388,15 @@ class FederatedRegressor(RegressorMixin, _FederatedEstimator):  # type: ignore[m
 
 def _require_no_extra_arguments(arguments: Mapping[str, Any]) -> None:
     """Raise TypeError for the first of fit()'s unknown arguments, and suggest an alternative if there is one."""
-    for name in arguments:
-        try:
-            require_supported_argument("fit", name)
-        except TypeError as error:
-            problem = str(error).replace("exposure=", 'options={"exposure": COLUMN}').replace("person=", "persons=")
-            raise TypeError(problem) from None
-        raise TypeError(f"fit() got an unexpected keyword argument {name!r}")
+    if not arguments:
+        return
+    name = next(iter(arguments))
+    try:
+        require_supported_argument("fit", name)
+    except TypeError as error:  # its advice names the arguments of `fedbucket.new`
+        problem = str(error).replace("exposure=", 'options={"exposure": COLUMN}').replace("person=", "persons=")
+        raise TypeError(problem) from None
+    raise TypeError(f"fit() got an unexpected keyword argument {name!r}")
 
 
 def _identifies_site(column: pd.Series, sites: Any) -> bool:

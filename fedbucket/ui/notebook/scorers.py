@@ -54,5 +54,6 @@ class _AtSites:
     def __getattr__(self, name: str) -> Any:
         attribute = getattr(self._estimator, name)
         if name in ("predict", "predict_proba"):
+            # scikit-learn's scorers read the method's `__name__`, which a bare `partial` lacks.
             return update_wrapper(partial(attribute, sites=self._sites), attribute)
         return attribute

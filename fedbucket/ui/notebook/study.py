@@ -139,8 +139,7 @@ class Study:
         if out is not None and Path(out).exists():  # the run there would resume, and it may have used other data
             raise RequestError("out", f"expected a new folder, but {out} exists")
         progress_stream = None if quiet else DelayedStream(sys.stderr, time.monotonic)
-        # `naming_arguments` gets {}, because a run has no model-specific options to rename in errors.
-        with wrap_user_errors(), naming_arguments({}), ExitStack() as cleanup, private_scratch() as scratch:
+        with wrap_user_errors(), naming_arguments(options={}), ExitStack() as cleanup, private_scratch() as scratch:
             if out is None:
                 run_folder = cleanup.enter_context(private_scratch()) / "run"
             else:

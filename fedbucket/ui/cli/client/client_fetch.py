@@ -39,7 +39,7 @@ def command(client: Path, federation: str | None, out: Path, timeout: int | None
     timed out, and 1 after an error or a failed study.
     """
     with plain_errors():
-        connection = Connection(client, federation, partial(click.echo, err=True))
+        connection = Connection(client, federation, report=partial(click.echo, err=True))
         try:
             round_ = fetch_to_file(connection, out, timeout)
         except TimeoutError as error:

@@ -67,7 +67,7 @@ def _run_rank(launch: Launch) -> None:
         raise SystemExit(1) from None
     has_sigterm = watch_for_shutdown()
     try:
-        _answer_rounds(lambda: has_sigterm() or group.is_broken, group)
+        _answer_rounds(is_shutting_down=lambda: has_sigterm() or group.is_broken, ranks=group)
     finally:
         group.dismiss()
 
@@ -105,6 +105,6 @@ def _open_downloads() -> Iterator[Path]:
     except SettingsError:  # the first poll reports it, in the format of the logs
         configured = None
     with ExitStack() as stack:
-        with plain_errors():
+        with plain_errors():  # only for creating the folder, and not for the caller's block
             folder = stack.enter_context(temporary_folder(scratch_root(configured)))
         yield folder

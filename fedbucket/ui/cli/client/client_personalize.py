@@ -168,7 +168,8 @@ def _describe(federation: str, personalized: Personalization, out: Path) -> str:
         for verdict in judge_personalization(personalized.scores):
             lines += wrap(verdict)
         comparison = tabulate_personalization(personalized.scores)
-        head = (comparison.caption, *comparison.head[1:])
+        _label_heading, *value_headings = comparison.head
+        head = (comparison.caption, *value_headings)
         rows = [(row.label, *row.cells) for row in comparison.rows]
         lines += table([head, *rows])
         lines.append("")

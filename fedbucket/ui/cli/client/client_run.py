@@ -108,7 +108,7 @@ def _participate(client: Path, downloads: Path, once: bool, every: int | None, o
     """Take part, and start again whenever the settings change. Nothing is sent while changed settings are invalid."""
     watched = WatchedFile(client)
     status = _run(watched, downloads, once, every, out, until)
-    while status is None:
+    while status is None:  # the settings have changed
         log.info("%s has changed: continuing with its new settings", client)
         watched = WatchedFile(client)
         try:
@@ -131,8 +131,8 @@ def _run(
     folder = client_file.resolve().parent
     if not settings.agreement and not settings.consortium:
         raise SettingsError(str(client_file), ["agreement: expected at least one: a study to take part in"])
-    tasks = {agreement.task for agreement in settings.agreement} - {*BUILT_IN, EXTERNAL}
-    if any(task_needs_torch(folder / task) for task in tasks):
+    custom_tasks = {agreement.task for agreement in settings.agreement} - {*BUILT_IN, EXTERNAL}
+    if any(task_needs_torch(folder / task) for task in custom_tasks):
         require_extra("client")
     study = _full_study_name(settings, until) if until else None
     deployed_client = deployed(settings, folder, downloads, str(client_file), is_function=False, environment=os.environ)
@@ -169,11 +169,12 @@ def _run(
         delete_unused_blocks(deployed_client, member)
         problems = [*participation.problems, *loop.problems]
         study_status = loop.status_of(study) if study else None
-        if once or study_status is not None:
+        if study_status is not None:  # the study of --until has ended
             pauses.report(problems)
-            if study_status is None:
-                return stand_alone_status or consortium_status  # the first exit status that is not 0, if any
             return study_status
+        if once:
+            pauses.report(problems)
+            return stand_alone_status or consortium_status  # the first exit status that is not 0, if any
         # Each call resets a flag, so both must run.
         has_stand_alone_progress = participation.take_progress()
         has_consortium_progress = loop.take_progress()
@@ -198,8 +199,10 @@ def _run_stand_alone(
         status = participation.once()
     elif participation.run_until_done(every, watched.has_changed, pauses):
         status = participation.outcome_status
+    elif watched.has_changed():
+        status = None
     else:
-        status = None if watched.has_changed() else FAILED
+        status = FAILED
     pauses.report(participation.problems)
     return status
 
@@ -210,9 +213,12 @@ def _open_health(client: Path) -> HealthFolder:
 
 
 def _full_study_name(settings: ClientSettings, study: str) -> str:
-    if settings.membership_of(keys.consortium_of(study)) is not None:
+    """Return CONSORTIUM.STUDY for the value of --until. A member of only one consortium may leave out its name."""
+    named_consortium = keys.consortium_of(study)
+    if settings.membership_of(named_consortium) is not None:
         return study
-    if len(settings.consortium) != 1 or keys.consortium_of(study):
+    can_infer_consortium = not named_consortium and len(settings.consortium) == 1
+    if not can_infer_consortium:
         joined = ", ".join(membership.name for membership in settings.consortium) or "none"
         raise SettingsError("--until", [f"expected CONSORTIUM.STUDY, got {study!r}; consortiums joined: {joined}"])
     return keys.study_name(settings.consortium[0].name, study)

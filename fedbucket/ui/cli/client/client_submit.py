@@ -44,7 +44,7 @@ def command(
         raise click.UsageError("expected one weight file, after the optional client.toml")
     client = clients[0] if clients else Path("client.toml")
     with plain_errors():
-        connection = Connection(client, federation, click.echo)
+        connection = Connection(client, federation, report=click.echo)
         submit_file(connection, weights, dict(metrics) or None, skip_closed=skip_closed)
         if connection.settings.secure_aggregation is not None:
             click.echo("next: `fedbucket client fetch` helps to unmask the sum, so run it also after the last round")

@@ -85,7 +85,10 @@ def _write_policies(parent: str, members: Members, out: Path) -> list[Path]:
 def _describe_admission(
     current: Members, members: Members, policies: list[Path], has_terraform_root: bool
 ) -> Iterator[str]:
-    yield from describe_changes(current, members) or [f"{members.consortium} has no members yet."]
+    member_lines = describe_changes(current, members)
+    yield from member_lines
+    if not member_lines:
+        yield f"{members.consortium} has no members yet."
     yield f"\nfingerprint: {members.fingerprint}"
     if members.sha256 != current.sha256:
         yield "Members compare it among themselves, not through you, before they approve the next study."

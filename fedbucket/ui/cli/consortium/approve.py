@@ -44,6 +44,7 @@ from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
 _NO_BREAK_EQUALS = "\N{NO-BREAK SPACE}=\N{NO-BREAK SPACE}"  # keeps "ε = 4" on one line
 _WIDTH = 100  # the review's width, in terminal columns
 _MARGIN = 10  # the width of the column of headings
+_FACT_INDENT = 2 + _MARGIN + 1  # in the summary, two spaces precede a heading, and one follows it
 _MIN_WIDTH = 40
 
 
@@ -136,7 +137,8 @@ def command(
             settings = refresh_study(member, name)
         except UpgradeNeeded as error:
             _decline_unreadable_study(member, name, error, decline, answers, approver, expires)
-            _print_decision_without_review(member, name, relay_decision(client, member, name), as_json)
+            relay_error = relay_decision(client, member, name)
+            _print_decision_without_review(member, name, relay_error, as_json)
             return
         if not show and not confirm_table:
             decisions.require_undecided(member, settings.name)
@@ -146,7 +148,8 @@ def command(
             with show_reading(sys.stderr):
                 checks = run_local_checks(member, client.resolve().parent, settings)
         review = review_study(member, settings, checks, other_budget)
-        sheet_path = _save_sheet(client, member, review, explicit_path=sheet, keep=review.approval is not None)
+        is_already_decided = review.approval is not None
+        sheet_path = _save_sheet(client, member, review, explicit_path=sheet, keep=is_already_decided)
         if show:
             _show_review(review, sheet_path, as_json=as_json)
             return
@@ -337,7 +340,7 @@ def _print_review(review: Review, sheet: Path | None, is_full: bool) -> None:
     proposer = f", from {summary.coordinator}" if summary.coordinator else ""
     heading = f"{summary.kind} {review.settings.name}{proposer}, for {review.client}"
     for name, fact in {"Study": heading, **summary.facts}.items():
-        _print_wrapped(str(fact), f"  {name:<{_MARGIN}} ", indent=_MARGIN + 3)  # the prefix has three more spaces
+        _print_wrapped(str(fact), prefix=f"  {name:<{_MARGIN}} ", indent=_FACT_INDENT)
     for notice in summary.warnings:
         _print_wrapped(notice.line, prefix="")
         echo_lines(notice.snippet_lines)

@@ -61,7 +61,7 @@ def write_root(root: Root, record: Record, draft: Draft, invitation: Invitation,
     needs_torch = needs_encoders or (table is not None and kind_named(table.model).needs_torch)
     tasks = list(options.tasks)
     if needs_torch:
-        tasks.append(BUILT_IN["table"])
+        tasks.append(BUILT_IN["table"])  # packaging this task brings in PyTorch
 
     with undoing_on_error(root.folder):
         add_tasks(root.folder, tasks, options.requirements)

@@ -6,7 +6,7 @@ Terraform's outputs, and writes the invitation, the card or the replies.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from functools import wraps
 from pathlib import Path
 from typing import Any
@@ -102,8 +102,8 @@ class CloudOptions:
             if self.has_any_option:
                 raise click.UsageError(f"there is no Terraform root in {root.folder} yet: write one with --cloud")
             return None
-        is_only_finishing = self in (CloudOptions(finish=True), CloudOptions(finish=True, cloud=self.cloud))
-        if self.finish and not is_only_finishing:
+        has_other_options = replace(self, finish=False, cloud=None).has_any_option
+        if self.finish and has_other_options:
             raise click.UsageError("--finish changes no deployment: leave out the other cloud options")
 
         content = existing.model_dump() if existing else {}

@@ -77,7 +77,7 @@ def write_replies(root: Root, members: Members, parent: str) -> None:
     click.echo(f"The last apply granted permissions to: {grantees}.")
 
     for client, card in sorted(cards.items()):
-        if card["access"] is None:
+        if card["access"] is None:  # a member in the parent's cloud needs no reply
             continue
         reply = Invitation(consortium=members.consortium, id=members.id, parent=parent, cloud=card).with_checksum()
         path = Path(f"{client}.reply.json")

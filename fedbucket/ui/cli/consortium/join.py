@@ -161,7 +161,8 @@ def command(
         record = deployment.choose_record(root, "client", invitation.consortium)
         if record is None:  # a member on its own hardware
             draft = draft_from(client)
-            joining.add_membership(joining.add_stores(draft, stores), invitation)  # fail before the data are read
+            # A dry run, whose result is discarded: it reports conflicting settings before the slow check of the data.
+            joining.add_membership(joining.add_stores(draft, stores), invitation)
             confirm_same_persons(draft, same_persons)
             draft, examples = check_data(draft, invitation, examples)
             draft = add_membership(joining.add_stores(draft, stores))
@@ -169,6 +170,7 @@ def command(
             echo_lines(_next_steps(draft, invitation, card, out))
             return
 
+        # A member with cloud functions.
         if any(stores.values()):
             raise click.UsageError("Terraform creates the buckets: leave out --state, --approvals and --masking-keys")
         cloud_member.check_existing_client_file(root, client)  # raises only for a client.toml without a Terraform root
@@ -214,7 +216,7 @@ def _add_membership(
     joined = joining.limit_fallback(joined, invitation.consortium, max_epsilon_if_masks_fail)
     if is_new and is_interactive() and joining.offers_min_rows(joined, invitation.consortium):
         min_rows = click.prompt(ASK_FOR_MIN_ROWS, default=_USUAL_MIN_ROWS, type=click.IntRange(0))
-        return joined.with_values({"min_rows": min_rows} if min_rows else {})
+        return joined.with_values({"min_rows": min_rows} if min_rows else {})  # the answer 0 sets no minimum
     return joined
 
 
@@ -222,7 +224,7 @@ def _prepare_root(
     root: Root, record: Record, draft: Draft, invitation: Invitation, examples: int | None, deployment: CloudOptions
 ) -> Record:
     """Check the options and the data, and write the Terraform root."""
-    cloud_member.plan_root(root, record, draft, invitation, deployment)  # fail before the data are read
+    cloud_member.plan_root(root, record, draft, invitation, deployment)  # a dry run, to fail before the data are read
     if not examples and invitation.table is None:
         examples = record.examples  # keep the earlier number: without a schema, the examples cannot be counted
     draft, examples = check_data(draft, invitation, examples)

@@ -64,6 +64,7 @@ def serve_in_child_process(client: Path, port: int, origin: str | None) -> Itera
     options = ["--port", str(port), "--until-eof"]
     if origin:
         options += ["--origin", origin]
+    # With -P, Python imports no modules from the working directory.
     command_line = [sys.executable, "-P", "-m", "fedbucket", "console", str(client.absolute()), *options]
     with subprocess.Popen(command_line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
         assert child.stdout is not None, "standard output is a pipe"

@@ -83,7 +83,10 @@ def command(
         costs = list(estimate_round(records, price_list, parent_cloud, clients, run, container_job))
         site_clouds = set(find_client_clouds(records, otherwise=clients).values())
         # An idle month is priced for one site in each cloud that the sites use. With both, `--clients` comes first.
-        first_cloud = next(iter(site_clouds)) if len(site_clouds) == 1 else clients
+        if len(site_clouds) == 1:
+            (first_cloud,) = site_clouds
+        else:
+            first_cloud = clients
         costs += estimate_idle_month(price_list, parent_cloud, first_cloud, container_job)
         payers = dict(_PAYERS)
         if len(site_clouds) > 1:
@@ -104,7 +107,8 @@ def _format_bill(costs: Sequence[Item], payers: Mapping[str, str], date: str, le
     """Yield a total for each period and payer, followed by its costs, and finally the costs that are not counted."""
     groups: dict[tuple[str, str], list[Item]] = {}
     for cost in costs:
-        groups.setdefault((cost.of, cost.payer), []).append(cost)
+        period = cost.of  # a round, or an idle month
+        groups.setdefault((period, cost.payer), []).append(cost)
 
     yield f"US dollars, by prices of {date}"
     for (period, payer), group in groups.items():

@@ -47,7 +47,8 @@ def command(parent: str, once: bool, every: int | None, until: str | None = None
         finished_before = []
         with suppress(StoreUnavailable):  # the polls report it, and retry
             finished_before = list_finished(aggregator.store)
-        if not run_parent(aggregator, once=once, every=every, until=until):
+        has_succeeded = run_parent(aggregator, once=once, every=every, until=until)
+        if not has_succeeded:
             raise SystemExit(FAILED)
 
         study = None if until is None else find_study(aggregator.store, until)

@@ -32,10 +32,10 @@ def command(parent: str, federation: str | None, before: int | None, keep: int |
     update until the run finishes. Deletions are recorded first in rounds/R/pruned.json. `fedbucket verify` then reports
     the round as "pruned", because its model cannot be recomputed. Rerun to resume after an interruption.
     """
-    if federation is None and (before, keep) != (None, None):
+    round_selectors = [value for value in (before, keep) if value is not None]
+    if federation is None and round_selectors:
         raise click.UsageError("name the study to prune with --study NAME")
-    has_one_selector = [before, keep].count(None) == 1
-    if federation is not None and not has_one_selector:
+    if federation is not None and len(round_selectors) != 1:
         raise click.UsageError("pass either --before ROUND or --keep NUMBER to select the rounds to prune")
     with plain_errors():
         if is_client_file(parent):

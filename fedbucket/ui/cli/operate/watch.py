@@ -81,7 +81,7 @@ def format_view(view: View, by_state: bool = False) -> str:
     """Return the view as lines: the round and its clients, then each metric's curve, ε, and the time left.
 
     Args:
-        by_state: give one line per state of the answers, instead of one per client.
+        by_state: group the clients by their state in the round, with one line per group instead of one per client.
     """
     lines = [status_table(view.status, by_state), *_format_curves(view.metrics)]
     if view.privacy:
@@ -95,9 +95,12 @@ def format_view(view: View, by_state: bool = False) -> str:
 
 def _format_curves(metrics: Mapping[int, Metrics]) -> list[str]:
     lines = []
-    for name in metric_order({name for round_metrics in metrics.values() for name in round_metrics}):
+    names = {name for round_metrics in metrics.values() for name in round_metrics}
+    for name in metric_order(names):
         values = [round_metrics[name] for round_metrics in metrics.values() if name in round_metrics]
-        lines.append(f"{label(name)} {metric(name, values[-1])}  {draw_sparkline(values[-_CURVE_ROUNDS:])}")
+        latest = metric(name, values[-1])
+        curve = draw_sparkline(values[-_CURVE_ROUNDS:])
+        lines.append(f"{label(name)} {latest}  {curve}")
     return lines
 
 

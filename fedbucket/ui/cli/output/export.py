@@ -121,12 +121,15 @@ def _export_publication(run: str, federation: str | None, form: str, out: str | 
 
 
 def _print_warnings(records: Recorded) -> None:
-    lacks_notice = not records.finished and all(notice.code != "unfinished" for notice in records.result.notices)
-    if lacks_notice:
+    if not records.finished and not _has_unfinished_notice(records):
         remedy = "Export again after the last round, or add --follow."
         click.echo(Notice("unfinished", ending(records.run), "The export has no results yet.", remedy).line, err=True)
     for line in list_warnings(records.result):
         click.echo(line, err=True)
+
+
+def _has_unfinished_notice(records: Recorded) -> bool:
+    return any(notice.code == "unfinished" for notice in records.result.notices)
 
 
 def _export_peft(run: str, federation: str | None, out: str | None, task_path: Path | None) -> Path:
@@ -151,7 +154,7 @@ def _export_onnx(run: str, federation: str | None, out: str | None, client: Path
     from fedbucket.learners.prediction.onnx_export import describe_inputs, oldest_runtime, to_onnx  # imports onnx
 
     model = _find_fitted_model(run, federation, out, ".onnx")
-    client_file = find_client_file(run, client)
+    client_file = find_client_file(run, client)  # --client, or else RUN if that is a client.toml
     if client_file is not None:
         model = model.at_site(read_client(client_file).id)
     read_for_study = partial(read_client_for, federation=model.federation)

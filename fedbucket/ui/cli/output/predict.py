@@ -80,7 +80,7 @@ def command(
             table_model = find_table_model(model, federation, settings)
             table_model.require_fitted(model)
             study = table_model.federation
-            client_file = find_client_file(model, client)
+            client_file = find_client_file(model, client)  # --client, or else MODEL if that is a client.toml
             scratch_setting = read_client(client_file).scratch if client_file else None
             scratch = stack.enter_context(private_scratch(scratch_setting))
 
@@ -100,6 +100,7 @@ def command(
             if format_note:
                 click.echo(escape_invisible(format_note), err=True)
 
+            # No ε covers a personalised model, so only the owner may read its predictions.
             is_personalized = table_model.privacy == NOT_COVERED
             with replacing(out or scratch / "predictions", is_private=is_personalized) as temporary_file:
                 with temporary_file.open("w", encoding="utf-8", newline="") as file:

@@ -47,6 +47,7 @@ def command(federation: Path, client: str | None, trials: int, confidence: float
         settings = read_federation(federation)
         audits = _audit_rounds(settings, client or settings.roster[0], trials, confidence)
         refuted_audits = [audit for audit in audits if not audit.kept]  # `kept` means that the claim held
+        # The summary shows the round with the largest claimed ε, among the refuted rounds if there are any.
         worst = max(refuted_audits or audits, key=lambda audit: audit.claimed)
 
         if as_json:

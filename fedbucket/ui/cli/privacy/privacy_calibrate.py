@@ -100,12 +100,13 @@ def command(
             raise click.UsageError("--local-epochs and --weights are for DP-SGD: add --sampling-probability")
         adjacency = "replace-one" if unit == "client" else "add-or-remove"
         sensitivity = _compute_sensitivity(unit, clip_norm, examples, learning_rate)
-        if quorum is not None and quorum > (clients or 0):
+        if quorum is not None and (clients is None or quorum > clients):
             raise click.UsageError(f"--quorum {quorum}: expected --clients, and a quorum no larger than that")
         multiplier = calibrate_multiplier(target, delta, rounds)
         process = calibrate(multiplier, sensitivity, theta, time)
         total_epsilon = epsilon([GaussianRelease(multiplier)] * rounds, delta)
         notices = _warn_of_weakness(total_epsilon, delta, examples)
+        mu_by_round = [rounds_so_far**0.5 / multiplier for rounds_so_far in range(1, rounds + 1)]
         calibration = {
             "unit": unit,
             "adjacency": adjacency,
@@ -117,7 +118,7 @@ def command(
             "contraction": process.contraction,  # e^(−θt), the share of the update that remains
             "noise_sd": process.noise_sd,
             "examples": examples,
-            "epsilon_by_round": [gaussian_epsilon(number**0.5 / multiplier, delta) for number in range(1, rounds + 1)],
+            "epsilon_by_round": [gaussian_epsilon(mu, delta) for mu in mu_by_round],
             "warnings": [notice.sentence for notice in notices],
         }
         if clients is not None:

@@ -55,7 +55,7 @@ def command(client: Path, run: str | None, federation: str | None, as_json: bool
         if run and not any(state.list(keys.ledger(settings.dataset))):
             click.echo(
                 f"{run} has no privacy ledger for {settings.id}: it ran without differential privacy, or was simulated",
-                err=as_json,
+                err=as_json,  # with --json, standard output must hold only JSON
             )
             if as_json:
                 click.echo(json.dumps({"client": settings.id, "dataset": settings.dataset, "charges": []}, indent=2))
@@ -123,7 +123,9 @@ def _summarize_member_ledgers(member: Member, planned: FederationSettings | None
             problem = f"budget: {planned.name} would be charged to the ledger {paying_ledger!r}, which has no budget"
             raise SettingsError(client.id, [f"{problem}. `fedbucket approve --show` reviews the study"])
     summaries: list[dict[str, Any]] = []
-    for dataset in sorted(budget_by_ledger, key=lambda name: name != paying_ledger):  # the paying ledger comes first
+    paying = [name for name in budget_by_ledger if name == paying_ledger]
+    others = [name for name in budget_by_ledger if name != paying_ledger]
+    for dataset in [*paying, *others]:
         ledger_settings = client.model_copy(update={"dataset": dataset, "budget": budget_by_ledger[dataset]})
         tables = list_ledger_tables(client, dataset, budget_by_ledger[dataset])
         without_dp = list_studies_without_dp(member, tables)
@@ -159,10 +161,10 @@ def _summarize_ledger(
 
 def _describe_ledger(ledger: dict[str, Any]) -> str:
     """Return the result of `_summarize_ledger` as text."""
-    unit = format_guarantee(ledger["unit"], ledger["adjacency"], ledger["delta"])
+    guarantee_terms = format_guarantee(ledger["unit"], ledger["adjacency"], ledger["delta"])
     charged_rounds = Counter(charge["federation"] for charge in ledger["charges"])
-    lines = [f"data set {ledger['dataset']!r} of {ledger['client']} ({unit})"]
-    if set(ledger["tables"]) - {DEFAULT_TABLE}:
+    lines = [f"data set {ledger['dataset']!r} of {ledger['client']} ({guarantee_terms})"]
+    if any(table != DEFAULT_TABLE for table in ledger["tables"]):
         lines.append(f"  tables: {', '.join(ledger['tables'])}")
     lines.append(f"  spent    ε = {ledger['epsilon_spent']:.4f} of {ledger['epsilon_budget']:g} granted")
     lines += _describe_fallback_epsilon(ledger, "epsilon_spent")

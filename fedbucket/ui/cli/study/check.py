@@ -77,8 +77,9 @@ def command(client: Path, federation: str | None, as_json: bool, fix: bool = Fal
 def _is_federation(path: Path) -> bool:
     """Return whether a TOML file is a federation.toml rather than a client.toml, judging by its top-level keys."""
     content = read_toml(path)
-    # Only a client.toml has `id`. Without it, any one of these three keys identifies a federation.toml.
-    return "id" not in content and not content.keys().isdisjoint({"rounds", "round", "client"})
+    if "id" in content:  # only a client.toml has it
+        return False
+    return any(key in content for key in ("rounds", "round", "client"))
 
 
 def _require_checkable_study(settings: FederationSettings) -> None:
@@ -110,7 +111,8 @@ def _check_federation(path: Path, fix: bool) -> tuple[dict[str, Any], list[str]]
     verdict = f"every site is ready for {settings.name}"
     if unfit:
         verdict = f"{len(unfit)} of {len(reports)} sites failed the check: {join_first_few(unfit)}"
-    return {"federation": settings.name, "fits": not unfit, "clients": reports}, [*lines, NOT_NOISED, verdict]
+    overall_report = {"federation": settings.name, "fits": not unfit, "clients": reports}
+    return overall_report, [*lines, NOT_NOISED, verdict]
 
 
 def _check_client(

@@ -129,7 +129,8 @@ def _show_progress() -> Iterator[Callable[[int], None]]:
     """Yield a function that reports the rows so far: on one line of a terminal, or in a log every few seconds."""
     is_terminal = sys.stderr.isatty()
     interval = _REDRAW_EVERY if is_terminal else _LOG_EVERY
-    started = reported = time.monotonic()
+    started = time.monotonic()
+    reported = started
 
     def show(text: str) -> None:
         if is_terminal:

@@ -241,7 +241,8 @@ def _check_source_options(options: dict[str, Any]) -> None:
     first_table = options["first"]
     cards = options["cards"]
     mechanism = options["mechanism"]
-    if sum(source is not None for source in (first_table, cards, options["template"])) > 1:
+    given_sources = [source for source in (first_table, cards, options["template"]) if source is not None]
+    if len(given_sources) > 1:
         raise click.UsageError("expected one of --from, --template and --deployed")
     creates_task = first_table is None and cards is None
     if mechanism and not creates_task:
@@ -274,6 +275,7 @@ def _parse_column_texts(flag: str, pairs: tuple[str, ...]) -> dict[str, str]:
         text = text.strip()
         if not column or not text:
             raise click.UsageError(f"{flag}: expected COLUMN=TEXT, got {pair!r}")
-        if texts.setdefault(column, text) != text:
+        if column in texts and texts[column] != text:
             raise click.UsageError(f"{flag}: expected one text for {column!r}, got {texts[column]!r} and {text!r}")
+        texts[column] = text
     return texts

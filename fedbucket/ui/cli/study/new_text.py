@@ -30,7 +30,7 @@ def format_table_study(file: Path, request: ModelRequest, trial: Trial, prepared
     fields = list_fields(trial)
     if settings.secure_aggregation:
         fields["Keys"] = _KEY_LOCATION
-    if trial.sites.held_rows:  # the sites' tables had no files of their own
+    if trial.sites.held_rows:  # rows without a file per site, as from one divided table, were copied
         fields["Data"] = f"{file.with_name(DATA_FOLDER)} has a copy of each site's rows: do not share it"
     headline, *notes = request.describe(settings)
     yield from format_summary(f"Created {settings.name}: {headline}", fields)

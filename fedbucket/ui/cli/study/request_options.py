@@ -19,8 +19,9 @@ from fedbucket.protocol.settings.tables.models import MODELS
 from fedbucket.protocol.visible import escape_invisible
 
 REQUEST_CLASSES = list_request_classes()
-_SELECTED_MODELS = {option.selects for kind in REQUEST_CLASSES for option in (*kind.options, *kind.study_options)}
-NAMED_MODELS = [model for model in MODELS if model not in _SELECTED_MODELS]
+_ALL_OPTIONS = [option for kind in REQUEST_CLASSES for option in (*kind.options, *kind.study_options)]
+_MODELS_WITH_SELECTOR = {option.selects for option in _ALL_OPTIONS}
+NAMED_MODELS = [model for model in MODELS if model not in _MODELS_WITH_SELECTOR]
 """The choices of `--model`. A model that has an option of its own, such as `--validate`, is not among them."""
 
 
@@ -110,7 +111,8 @@ class RequestOptions:
     def choose(self, values: Mapping[str, Any], model: str | None = None) -> Choice:
         """Return the kind of study that the parsed options ask for; raises UsageError if one does not apply to it."""
         all_options = [option for options in self._options.values() for option in options]
-        flags = list(dict.fromkeys(option.name for option in all_options if _is_given(option, values)))
+        given_options = [option for option in all_options if _is_given(option, values)]
+        flags = list(dict.fromkeys(option.name for option in given_options))  # several kinds may share a flag
         kind = self._find_class(flags, model)
         given_values = {
             option: values[_parameter_name(option)] for option in self._options[kind] if option.name in flags
@@ -162,7 +164,8 @@ def _parameter_name(option: Option) -> str:
 
 def _is_given(option: Option, values: Mapping[str, Any]) -> bool:
     value = values[_parameter_name(option)]
-    if option.type is bool and option.flag == option.name:  # a flag without a --no-… form
+    has_negative_form = option.flag != option.name  # the flag "--x/--no-x" has the name "--x"
+    if option.type is bool and not has_negative_form:
         return bool(value)
     return value not in (None, (), option.default)
 

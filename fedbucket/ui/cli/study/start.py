@@ -124,9 +124,10 @@ def command(
     starts when they have approved it.
     """
     choice = _MODEL_OPTIONS.choose(options)
-    if event_rate is not None and math.isnan(event_rate):
+    if event_rate is not None and math.isnan(event_rate):  # NaN passes click's range check
         raise click.UsageError("--event-rate: expected a share between 0 and 1")
-    if sum(source is not None for source in (federation, earlier, choice.earlier_study)) != 1:
+    given_sources = [source for source in (federation, earlier, choice.earlier_study) if source is not None]
+    if len(given_sources) != 1:
         raise click.UsageError("expected either FEDERATION or --from STUDY, or --validate STUDY")
     if earlier is not None and name is None:
         raise click.UsageError("--from needs --name for the new study")
@@ -159,7 +160,7 @@ def command(
             prepared = _prepare(FromSettings(federation), request)
         else:
             store = open_store(parent)
-            full_name = earlier or name or str(draft.get("name"))
+            full_name = earlier or name or str(draft.get("name"))  # if it is CONSORTIUM.STUDY, it names the consortium
             members = find_consortium(store, consortium or keys.consortium_of(full_name))
             if not choice.is_default:
                 find_model = partial(read_final_model, store, members)
