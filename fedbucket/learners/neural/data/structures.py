@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from copy import copy
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
@@ -84,9 +85,14 @@ def _map_parts(function: Callable[..., Any], first: Any, *others: Any) -> Any:
         for key, value in first.items():
             counterparts = [other[key] for other in others]
             mapped[key] = function(value, *counterparts)
-        if isinstance(first, dict) and type(first) is not dict:
-            return type(first)(**mapped)
-        return mapped
+        if not isinstance(first, dict) or type(first) is dict:
+            return mapped
+        if all(isinstance(key, str) for key in mapped):
+            return type(first)(**mapped)  # a model output of Hugging Face forbids update()
+        container = copy(first)
+        container.clear()
+        container.update(mapped)
+        return container
     if isinstance(first, tuple | list):
         parts = [function(*arguments) for arguments in zip(first, *others, strict=True)]
         if hasattr(first, "_fields"):  # a named tuple
