@@ -63,7 +63,7 @@ def estimate(model: RegressionModel) -> Estimates:
     coefficients = () if problem else tuple(_list_coefficients(model))
     withheld_reason = None
     if model.is_noised and coefficients and all(coefficient.withheld for coefficient in coefficients):
-        withheld_reason = _REASONS_BY_STATUS.get(model.status, _REASONS_BY_STATUS[FitStatus.TOO_NOISY])
+        withheld_reason = _explain_no_intervals(model.status, coefficients)
     goodness = model.goodness
     goodness_fields = goodness._asdict() if goodness else {}
     return Estimates(
@@ -110,6 +110,18 @@ def describe_problem(model: RegressionModel) -> str | None:
         ),
     }
     return problems[model.status]
+
+
+def _explain_no_intervals(status: FitStatus, coefficients: tuple[Coefficient, ...]) -> str:
+    """Return why a private fit withholds the intervals of all its coefficients."""
+    if status in _REASONS_BY_STATUS:
+        return _REASONS_BY_STATUS[status]
+    reasons = {coefficient.withheld for coefficient in coefficients}
+    reasons.discard(_REASONS_BY_CODE[Withheld.DEPENDS_ON_WITHHELD])
+    for code in (Withheld.OUTLIERS, Withheld.LONG_TAIL):  # the general text below does not cover these causes
+        if reasons == {_REASONS_BY_CODE[code]}:
+            return _REASONS_BY_CODE[code]
+    return _REASONS_BY_STATUS[FitStatus.TOO_NOISY]
 
 
 def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:

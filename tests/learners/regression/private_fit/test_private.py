@@ -18,6 +18,7 @@ from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.planning.forecast import PlannedFit
 from fedbucket.learners.regression.private_fit.clipped import event_count_noise_sd
 from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
+from fedbucket.learners.regression.status import Withheld
 from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.tables.rows.columns import Split, person_weights
@@ -218,3 +219,17 @@ def test_stated_noise_of_the_event_count_matches_its_spread(kind):
     # Element 1 of the counts is the number of events, or the total of a count outcome.
     cases = [learner.advance(0, state, total)["model.counts"][1] for total in totals]
     assert np.std(cases) == pytest.approx(event_count_noise_sd(study), rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("codes", "cause"),
+    [
+        ([Withheld.OUTLIERS] * 3, "very far from the rest"),
+        ([Withheld.DEPENDS_ON_WITHHELD, Withheld.LONG_TAIL, Withheld.LONG_TAIL], "long tail"),
+        ([Withheld.TOO_WIDE, Withheld.TOO_WIDE, Withheld.LONG_TAIL], "the noise is too large"),
+    ],
+)
+def test_a_converged_fit_without_intervals_names_the_cause(codes, cause):
+    model = fit(*make_misspecified("poisson"))
+    state = {**model.state, "model.withheld": np.array(codes, float)}
+    assert cause in estimate(replace(model, state=state)).withheld
