@@ -140,7 +140,8 @@ class ValidationRequest(ValidationSpecification, ModelRequest):
                 name: column.model_dump(mode="json") for name, column in schema.columns.items() if name in used_columns
             }
             table = table_for_model(request, scope.is_private, columns)
-            return table.model_copy(update={"include": schema.include, "person": table.person or schema.person})
+            criteria = table.include | schema.include  # the schema overrides the model only on the same column
+            return table.model_copy(update={"include": criteria, "person": table.person or schema.person})
 
         field = "event" if request.event else "target"
         target = find_column(schema, field, request.choose_target(scope.target) or schema.target)

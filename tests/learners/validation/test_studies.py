@@ -11,9 +11,13 @@ from scipy.special import expit
 from sklearn.metrics import brier_score_loss, roc_auc_score
 
 import fedbucket
+from fedbucket.learners.proposals.request import Scope
+from fedbucket.learners.validation.proposal import ValidationRequest
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.public import read_settings
+from fedbucket.protocol.settings import read_federation
 from fedbucket.protocol.versions import read_requirement
+from fedbucket.tables.rows.inclusion import parse_criteria, with_criteria
 from tests.support.data.tables import PATIENTS, schema, table_settings
 from tests.support.studies.member_folders import ROWS, TABLE, MemberFolders, read_json, run, text
 
@@ -221,3 +225,13 @@ def test_methods_claim_no_exclusion_if_the_model_requires_no_input(frames):
     page = Path("runs/check/report.html").read_text()
     assert "We validated" in page
     assert "unlisted or invalid input" not in page
+
+
+@pytest.mark.lengthy
+def test_a_proposal_from_a_schema_keeps_the_models_criteria_unless_replaced(frames):
+    run_exact_study("fitted", "--model", "glm", "--include", "age >= 50")
+    table = read_federation(Path("fitted/federation.toml")).table
+    request = ValidationRequest(model=Path("runs/fitted/model.safetensors").read_bytes())
+    for condition, expected in {"ward = b": ["age >= 50", "ward = b"], "age < 50": ["age < 50"]}.items():
+        proposed = request.propose_from_schema(with_criteria(table, [condition]), Scope())
+        assert proposed.include == parse_criteria(table, expected)
