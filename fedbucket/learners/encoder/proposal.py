@@ -40,6 +40,7 @@ from fedbucket.wording import join_first_few
 
 DEFAULT_ENCODERS = {"image": "facebook/dinov2-small", "text": "sentence-transformers/all-MiniLM-L6-v2"}
 _MIN_CLASS_PERSONS = 5  # the two largest classes need only this many persons each, instead of `MIN_PERSONS`
+_FEW_CLASSES = 20  # a target with at most this many values may have most of its rows in rare classes
 _LISTED_CLASSES = 20  # the most classes that a description names
 _SAMPLED_IMAGES = 25  # about this many images per site are measured to choose the resolution
 
@@ -193,7 +194,7 @@ def _choose_classes(sites: Sites, target: str, counts: ValueCounts) -> list[str]
     covers_most_rows = covered_rows >= rows_by_value.total() / 2
     # Accept a target with few classes even if most rows are in rare classes. Such a data set is small, and the warning
     # about excess noise then asks the user for more rows.
-    has_few_classes = len(rows_by_value) <= _LISTED_CLASSES
+    has_few_classes = len(rows_by_value) <= _FEW_CLASSES
     are_usable = 2 <= len(levels) <= MAX_CLASSES and (covers_most_rows or has_few_classes)
     if not are_usable or are_measurements(rows_by_value):
         raise TaskError(

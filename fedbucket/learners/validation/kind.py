@@ -187,6 +187,9 @@ class ValidationKind(ReportKind):
         used = counts.pop("used")  # it is added again below, so that it stays the last key
         lost_rows = round(flow["used"].value - own["used"].value)
         if lost_rows > 0:
+            # A time column marks a survival prediction. A Cox model that takes its baseline hazard from the site's rows
+            # predicts nothing at a site without an event or without follow-up up to the horizon. The results describe
+            # "unpredicted" rows by that cause, so rows that other models cannot score count as "incomplete".
             fate = "unpredicted" if section_of(self.table).time else "incomplete"
             already_counted = counts[fate].value if fate in counts else 0.0
             counts[fate] = estimate_from_sd(lost_rows + already_counted, 0.0)
@@ -215,8 +218,10 @@ class ValidationKind(ReportKind):
         by = section_of(self.table).by
         if by is None:
             return {}
-        levels = [level or "(missing)" for level in getattr(self.table.columns[by], "levels", ())] + ["(other)"]
-        return {index: f"{by}: {levels[level]}" for index, level in enumerate(groups)}
+        levels = getattr(self.table.columns[by], "levels", ())
+        labels = [level or "(missing)" for level in levels]
+        labels.append("(other)")  # a cell that matches no level has the index len(levels)
+        return {position: f"{by}: {labels[level_index]}" for position, level_index in enumerate(groups)}
 
     def _describe_overlap(self) -> Iterator[Notice]:
         """Warn if sites of this study trained the pinned model, or if its training sites are unknown."""

@@ -55,7 +55,7 @@ class _Rows:
 
     Attributes:
         inputs: (parameters, n), the whitened terms without the intercept.
-        pieces: (pieces, parameters, 1), the whitened indicator of each piece.
+        indicators: (pieces, parameters, 1), the whitened one-hot vector that selects each piece's intercept.
         residuals, variances: (pieces, n).
         units: (n,), the index of each row's person; None where each row is a unit.
         weights: (units,), each unit's weight in the sums.
@@ -63,7 +63,7 @@ class _Rows:
     """
 
     inputs: Floats
-    pieces: Floats
+    indicators: Floats
     residuals: Floats
     variances: Floats
     units: NDArray[np.intp] | None
@@ -71,8 +71,12 @@ class _Rows:
     squeeze: Floats
 
     def vectors(self) -> Iterator[Floats]:
-        """Yield each piece's whitened terms, shape (parameters, n)."""
-        return (self.inputs + piece for piece in self.pieces)
+        """Yield each piece's whitened terms, shape (parameters, n).
+
+        In a piece, a row's terms are its inputs x followed by the piece's indicator e. The whitening W is linear, so
+        the two parts can be whitened separately and added: W·(x, e) = W·(x, 0) + W·(0, e).
+        """
+        return (self.inputs + indicator for indicator in self.indicators)
 
     def by_unit(self, values: Floats) -> Floats:
         """Add up the rows of each person, from shape (k, n) to (k, units). Without persons, nothing changes."""
@@ -254,7 +258,7 @@ class ClippedSums:
             weights = np.ones(len(persons))
         return _Rows(
             inputs=whitened_terms,
-            pieces=whitening.T[slopes:, :, None],
+            indicators=whitening.T[slopes:, :, None],
             residuals=responses - means,
             variances=families.variance_of(family, means),
             units=units,
