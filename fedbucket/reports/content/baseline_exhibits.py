@@ -86,8 +86,8 @@ def list_test_tables(run: RunFacts) -> Iterator[Table]:
         notes.append(BASELINE_TRAINING)
     if BEST_ALONE in models:
         notes.append(_BOOSTING_NOTE)
-        if run.private:
-            notes.append(_NO_PRIVACY_NOTE)
+    if run.private:
+        notes.append(_NO_PRIVACY_NOTE)
     caption = f"Performance on {describe_test_set(run)}"
     yield Table("test-set", caption, ("Measure", *headings.values()), rows, tuple(notes))
     yield from _tabulate_test_gains(run, headings)

@@ -144,19 +144,20 @@ def _add_study_status(summary: RunSummary, settings: FederationSettings, status:
 
 
 def _list_unverified_devices(store: Store, settings: FederationSettings, objects: _Objects) -> dict[str, str]:
-    """Return, by client, any device on which per-example clipping is unverified, according to the newest update."""
+    """Return, by client, a device on which per-example clipping is unverified, if any stored update names one."""
     if settings.guarantee is None or settings.guarantee.unit != "example":
         return {}
-    all_updates = [key for key in objects if isinstance(key, keys.Answer) and not key.withdrawn]
+    if settings.table is not None and settings.table.uses_sums:  # only neural training can use such a device
+        return {}
+    updates = [key for key in objects if isinstance(key, keys.Answer) and not key.withdrawn]
     devices = {}
     for client in settings.roster:
-        updates = [key for key in all_updates if key.client == client]
-        if not updates:
-            continue
-        newest_update = max(updates, key=lambda key: key.round)
-        device = _read_unverified_device(store, str(newest_update))
-        if device:
-            devices[client] = device
+        client_updates = [key for key in updates if key.client == client]
+        for update in client_updates:
+            device = _read_unverified_device(store, str(update))
+            if device:
+                devices[client] = device
+                break
     return devices
 
 
@@ -164,6 +165,8 @@ def _read_unverified_device(store: Store, update: str) -> str | None:
     try:
         metadata = open_weights(store, update).layout.metadata
         statement = json.loads(metadata.get("privacy", "{}"))
+    except NotFound:  # the update was pruned after it was listed
+        return None
     except (InvalidTensorFile, Refused, ValueError):  # a rejected or unreadable update is reported with its round
         return None
     if not isinstance(statement, dict):

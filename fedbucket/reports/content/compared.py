@@ -9,6 +9,7 @@ from statistics import fmean
 from typing import Any
 
 from fedbucket.learners.results.comparison import metric_order
+from fedbucket.learners.results.rounding import round_epsilon
 from fedbucket.learners.results.scores import Gain, gains
 from fedbucket.protocol.notices import Notice
 from fedbucket.reports.content.facts import RunFacts
@@ -182,7 +183,7 @@ def _format_spent(cost: Spent | None) -> list[str]:
     if cost.epsilon_if_masks_fail:
         if_masks_fail = f" ({cost.epsilon_if_masks_fail:.4g} if secure aggregation fails)"
     status = "agreed" if cost.agreed else "spent"  # an agreed ε comes from the settings, not from a ledger
-    return [f"{cost.epsilon:.3g} {status}{if_masks_fail}", cost.unit, format_compact(cost.delta)]
+    return [f"{round_epsilon(cost.epsilon):.3g} {status}{if_masks_fail}", cost.unit, format_compact(cost.delta)]
 
 
 def settings_table(found: Compared) -> list[list[str]]:

@@ -17,6 +17,7 @@ from tests.support.federations.arithmetic import FIRST, trained, update_file
 from tests.support.federations.federation import Federation
 from tests.support.reports.report_runs import Page
 from tests.support.settings import CLIENTS, PRIVATE, federation_settings
+from tests.support.stores.buckets import contents
 
 ACCURACY = {"alder": 0.5, "birch": 0.75, "cedar": 1.0}
 
@@ -62,6 +63,14 @@ def test_unreadable_update_does_not_prevent_the_report() -> None:
     summary, lines = read_bucket(federation.parent_bucket, "orchard")
     assert summary["rounds"] == 3
     assert len(lines) == 3
+
+
+def test_unverified_device_of_an_earlier_round_is_reported() -> None:
+    bucket = Federation(federation_settings(privacy=PRIVATE | {"unit": "example"})).run().parent_bucket
+    update = update_file(FIRST, "alder", 0, privacy='{"unshown_device": "cuda"}')
+    bucket.replace(str(keys.Answer("orchard", "alder", 0)), update)
+    summary, _ = read_bucket(bucket, "orchard")
+    assert summary["privacy"]["unshown_devices"] == {"alder": "cuda"}
 
 
 def test_byte_counts_survive_pruning() -> None:
@@ -160,5 +169,7 @@ def test_unstarted_federation_is_an_error() -> None:
 def test_reporting_changes_nothing() -> None:
     bucket = run_with_incidents().parent_bucket
     attempts_before: list[Any] = list(bucket.attempts)  # every attempt to create an object
+    contents_before = contents(bucket)
     read_bucket(bucket, "orchard")
     assert bucket.attempts == attempts_before
+    assert contents(bucket) == contents_before

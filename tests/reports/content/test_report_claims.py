@@ -9,6 +9,8 @@ import pytest
 
 from fedbucket.learners.results.exhibits import Row, Table
 from fedbucket.learners.results.study import StudyResult
+from fedbucket.reports.content import facts
+from fedbucket.reports.content.baseline_exhibits import list_test_tables
 from fedbucket.reports.content.reader import _mark_small_counts
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.ui.cli.output.results import results_in_words
@@ -40,7 +42,18 @@ def test_the_first_screen_names_the_test_sets_size() -> None:
 
 
 def test_first_screen_says_baselines_have_no_noise() -> None:
-    assert "both to convergence and without noise." in first_screen(page(private()).text)
+    assert "both without noise" in first_screen(page(private()).text)
+
+
+def test_baselines_are_not_claimed_to_have_converged() -> None:
+    """The summary does not record whether a baseline was stopped early."""
+    assert "until convergence or a training limit" in first_screen(page(plain()).text)
+
+
+@pytest.mark.parametrize(("make_run", "has_note"), [(private, True), (plain, False)])
+def test_private_test_table_is_marked_as_outside_the_guarantee(make_run, has_note) -> None:
+    table = next(list_test_tables(facts.read(*make_run())))
+    assert any("outside the privacy guarantee" in note for note in table.notes) == has_note
 
 
 def test_largest_losses_are_named_first() -> None:

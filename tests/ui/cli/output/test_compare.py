@@ -66,6 +66,13 @@ def test_epsilon_is_shown_with_unit_and_delta() -> None:
     assert any("privacy.delta" in line for line in lines)
 
 
+@pytest.mark.parametrize(("spent", "shown"), [(3.254, "3.26 spent"), (4.00000001, " 4 spent")])
+def test_spent_epsilon_is_rounded_up(spent: float, shown: str) -> None:
+    write_run("plain")
+    write_run("private", spent=spent, privacy=PRIVATE)
+    assert shown in command_output("compare", "plain", "private")
+
+
 def test_the_page_has_a_curve_for_each_run_and_escapes_their_names() -> None:
     write_run("one")
     write_run("<b>two")
