@@ -52,6 +52,7 @@ def fits(study, path):
 def test_one_row_cannot_prevent_an_answer(model, data, extra, seed):
     try:
         study = table_settings(examples=30, **data.draw(studies(model)))
+        # Called only for its exception, to discard a study that the coordinator could not start.
         describe_noise_level(study, first_table_model(study))
     except (SettingsError, PrivacyError):
         reject()
@@ -170,6 +171,10 @@ def test_no_category_is_held_out_as_a_whole(tmp_path):
 
 @pytest.mark.parametrize(("inputs", "is_warned"), [({"age": NUMERIC}, True), ({"age": NUMERIC, "ph": NUMERIC}, False)])
 def test_grouped_holdout_causes_a_warning(inputs, is_warned):
+    """The warning is for fewer than 10,000 combinations of inputs, where a numeric input counts as 100 values.
+
+    `age` alone has 100 combinations, and adding `ph` gives 100 × 100, which is enough.
+    """
     study = table_settings(table=schema(inputs, holdout="inputs"))
     generator = np.random.default_rng(0)
     kind = kind_of(study)

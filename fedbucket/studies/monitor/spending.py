@@ -77,9 +77,11 @@ def _has_started(details: StudyDetails) -> bool:
     status = details.status
     if status is None or status.waiting:
         return False
-    # `status.round` counts the closed rounds, including one that was discarded when the study was stopped. Sites may
-    # have uploaded in such a round, so a finished study has never started only if that count is 0.
-    return not status.finished or status.round > 0
+    if not status.finished:
+        return True
+    # A finished study has started if it closed a round. That includes a round that was discarded when the study was
+    # stopped, because sites may have uploaded in it.
+    return status.round > 0
 
 
 def _count_spent_rounds(details: StudyDetails) -> int:

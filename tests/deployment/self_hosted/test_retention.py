@@ -129,6 +129,9 @@ def test_uncommitted_round_is_never_pruned() -> None:
     for key, data in contents(federation.parent_bucket).items():
         if key not in (str(keys.Model("orchard", 3)), str(keys.Finished("orchard"))):
             bucket.create(key, data)
+    # A client's newest update is always kept. With these later ones, only the missing model 3 protects round 2.
+    for client in CLIENTS:
+        bucket.create(str(keys.Answer("orchard", client, 9)), b"an update for a later round")
     assert list(list_removable_updates(bucket, "orchard", 99)) == [0, 1]
 
 

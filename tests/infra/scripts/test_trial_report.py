@@ -88,6 +88,7 @@ def test_a_successful_trial_reports_everything(script, tmp_path):
     (file,) = tmp_path.glob("runs/*.md")
     assert str(file) in process.stdout
     assert read_steps(trial.report) == [(step, "ok") for step in STEPS[script]]
+    # `fedbucket doctor` prints this check, and runs once for the parent and once for the client.
     assert trial.report.count("timer trigger") == 2
     for fact in ("**succeeded**", __version__, "Terraform v1.15.5", "round 1: 42 s", "on_timer failed once"):
         assert fact in trial.report

@@ -26,8 +26,8 @@ from tests.support.data.tables import NUMERIC, columns_of, table_of, write_csv
 
 INPUTS = {"risk": NUMERIC, "size": NUMERIC, "years": NUMERIC}
 LOG_LINK = {"method": 2, "link": "log", "site_effects": True}
-TABLE = table_of(INPUTS, 0, **LOG_LINK)
-EXPOSED = table_of(INPUTS, 0, **LOG_LINK, exposure_column="years", include={"years": {"above": 0}})
+TABLE = table_of(INPUTS, classes=0, **LOG_LINK)
+EXPOSED = table_of(INPUTS, classes=0, **LOG_LINK, exposure_column="years", include={"years": {"above": 0}})
 
 
 def draw(count, seed=0, unit=100.0, positive=0.3, spread=0.7):
@@ -114,8 +114,8 @@ def test_personalised_amounts_are_positive_and_add_up(positive):
 def test_never_negative_clips_the_identity_link():
     rows = draw(2000, positive=1, spread=0.1)
     cases = {name: rows.values[name] for name in INPUTS}
-    assert fit({"a": rows}, table_of(INPUTS, 0, method=2)).predictor.outputs(cases).min() < 0
-    model = fit({"a": rows}, table_of(INPUTS, 0, method=2, never_negative=True))
+    assert fit({"a": rows}, table_of(INPUTS, classes=0, method=2)).predictor.outputs(cases).min() < 0
+    model = fit({"a": rows}, table_of(INPUTS, classes=0, method=2, never_negative=True))
     assert model.predictor.outputs(cases).min() == 0
     assert onnxruntime.InferenceSession(to_onnx(model)).run(None, cases)[0].min() == 0
 

@@ -76,7 +76,8 @@ def test_the_exact_flow_of_rows_counts_every_empty_text(encoders, tmp_path):
     counts = {category: round(count["value"]) for category, count in flow.items()}
     assert counts["incomplete"] == 40
     assert sum(counts.values()) == 140
-    # "trained" also counts unusable held-out rows, so the difference is all 40 empty texts.
+    # "trained" counts all training rows, plus the held-out rows with an empty text. "usable_rows" counts only the
+    # training rows that have a text. The difference is therefore all 40 empty texts.
     assert checked["trained"] - checked["usable_rows"] == 40
     assert checked["held_out"] == counts["held_out"]
 

@@ -42,8 +42,8 @@ def test_overflow_probability_is_within_the_accounted_bound(declared, rate):
     assert slots % 16 == 0
     assert binom.sf(slots, declared, rate) <= OVERFLOW
     if slots > 16:
-        # Rounding up to a multiple of 16 adds fewer than 16 slots, so 17 fewer must be too few.
-        assert binom.sf(slots - 17, declared, rate) > OVERFLOW, "no more than needed"
+        # The next smaller multiple of 16 must be too few.
+        assert binom.sf(slots - 16, declared, rate) > OVERFLOW, "no more than needed"
 
 
 def test_full_batch_has_a_slot_for_every_row():
@@ -59,5 +59,9 @@ def test_rows_are_copied_into_aligned_memory():
 
 
 def test_the_last_micro_batch_is_a_multiple_of_16_too():
-    sizes = [[part.stop - part.start for part in micro_batches(176, size)] for size in (64, 100, 1)]
-    assert sizes == [[64, 64, 48], [96, 80], [1] * 176]
+    sizes = [[part.stop - part.start for part in micro_batches(176, size)] for size in (64, 100)]
+    assert sizes == [[64, 64, 48], [96, 80]]
+
+
+def test_a_micro_batch_below_16_has_a_single_slot():
+    assert [part.stop - part.start for part in micro_batches(176, 1)] == [1] * 176

@@ -44,11 +44,11 @@ def test_seeds_report_their_spread(clinic: Path, run_cli: RunCli) -> None:
     assert "Over 2 seeds: accuracy" in output
 
 
-@pytest.mark.parametrize(("statuses", "expected"), [((1, 4), 1), ((4, 0), 4)])
+@pytest.mark.parametrize(("statuses", "expected"), [((1, 4), 1), ((4, 1), 1), ((4, 0), 4), ((0, 4), 4)])
 @pytest.mark.usefixtures("clinic")
 def test_seeds_exit_with_the_worst_status(run_cli, monkeypatch, statuses, expected):
     """A failure (status 1) is worse than updates that were not averaged (status 4)."""
     runs = [(None, {"exit_status": status}) for status in statuses]
-    monkeypatch.setattr("fedbucket.local.run.run_federation", lambda *_, **__: runs.pop())
+    monkeypatch.setattr("fedbucket.local.run.run_federation", lambda *_, **__: runs.pop(0))
     monkeypatch.setattr("fedbucket.ui.cli.study.run._compare_seeds", lambda *_: "compared")
     assert "compared" in run_cli("run", "clinic/federation.toml", "--seeds", 2, status=expected)
