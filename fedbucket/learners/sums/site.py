@@ -281,7 +281,7 @@ class SumSite(Site[Predictor]):
 
     def _warn_of_dependence(self) -> list[Notice]:
         """Warn if the share of unusable rows depends on the outcome."""
-        exclusions = OutcomeLosses(self.table)
+        exclusions = OutcomeLosses(self.table, self.access.client.scratch)
         for part in self.table_rows.parts():
             exclusions.add(part.training, self.kind.usable_rows(self.table, part.training))
         return list(exclusions.warn())

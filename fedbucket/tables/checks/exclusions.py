@@ -7,6 +7,7 @@ the site.
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 import numpy as np
 
@@ -14,6 +15,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.blocks.tally import Tally, find_ranked
 from fedbucket.tables.checks.checking import Checked
+from fedbucket.tables.formats.sources import Source
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.wording import SPACE, join_first_few
 
@@ -43,6 +45,9 @@ def warn_of_many_exclusions(
     gaps = Counter[str]()
     suspect_columns = list(table.columns) if incomplete else [table.target]
     for name in suspect_columns:
+        has_substitute = getattr(table.features.get(name), "missing", None) is not None
+        if has_substitute:  # its empty cells are filled in, so they leave out no row
+            continue
         for file in checked:
             cells = file.columns[name]
             gaps[name] += cells.missing + cells.unreadable
@@ -55,12 +60,18 @@ def warn_of_many_exclusions(
 
 
 class OutcomeLosses:
-    """Counts outcomes among all rows and among the usable rows, to detect exclusions that depend on the outcome."""
+    """Counts outcomes among all rows and among the usable rows, to detect exclusions that depend on the outcome.
 
-    def __init__(self, table: Table) -> None:
+    Args:
+        scratch: the site's folder for outcomes that do not fit into memory; None selects the default.
+    """
+
+    def __init__(self, table: Table, scratch: str | None = None) -> None:
+        source = Source()  # a `Tally` reads only the scratch folder of its source
+        source.scratch = Path(scratch) if scratch else None
         self._table = table
-        self._all = Tally()
-        self._usable = Tally()
+        self._all = Tally(source)
+        self._usable = Tally(source)
         self._gaps = Counter[str]()
 
     @property
