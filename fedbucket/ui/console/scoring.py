@@ -16,6 +16,7 @@ from typing import Any
 
 from flask import Blueprint, abort, request
 
+from fedbucket.aggregator.summary import VOID_ROUNDS
 from fedbucket.client.data import client_source
 from fedbucket.files import private_scratch
 from fedbucket.learners.kinds import kind_of
@@ -159,6 +160,8 @@ def _describe_early_end(store: Store, settings: FederationSettings) -> str | Non
     completed_rounds = newest_round  # model n is written after n rounds
     if reason in DISCARDING:  # these endings discard the last round
         completed_rounds -= 1
+    else:  # a series of void rounds ended the study
+        completed_rounds -= VOID_ROUNDS
     plan = kind_of(settings).plan
     defects = []
     # The rounds on held-out rows only evaluate. The model is complete if no other kind of round was left.

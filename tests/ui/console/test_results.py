@@ -12,7 +12,9 @@ from werkzeug.datastructures import FileStorage
 from werkzeug.test import encode_multipart
 
 import fedbucket
+from fedbucket.ui.console import scoring
 from fedbucket.ui.console.pages import UPLOAD_LIMIT
+from tests.support.data.tables import table_settings
 from tests.support.studies.member_folders import TABLE, MemberFolders, run
 from tests.support.ui.visitor import ORIGIN, Visitor, finish, list_files, text
 
@@ -123,6 +125,15 @@ def test_an_empty_case_is_refused(alder):
     page = alder.post("score/case", input0=" ", input1="")
     assert page.status_code == 422
     assert "fill in at least one" in text(page)
+
+
+def test_void_rounds_do_not_count_as_training(monkeypatch):
+    settings = table_settings(rounds=6)
+    # The three void rounds are the last training round and both evaluation rounds.
+    monkeypatch.setattr(scoring, "require_newest_model", lambda *_: settings.total_rounds)
+    monkeypatch.setattr(scoring, "open_model", lambda *_: None)
+    monkeypatch.setattr(scoring, "final_reason", lambda _: "void")
+    assert "is unfinished and was never evaluated" in scoring._describe_early_end(store=None, settings=settings)
 
 
 def test_the_score_pages_say_that_a_study_ended_early(alder, tmp_path):
