@@ -92,7 +92,7 @@ def parties(tmp_path_factory):
         assert "is not applied yet" in parties.run("lyon", finish_command, status=1)
         assert not list(open_store("gs://lyon-state").list(""))
         Root(parties.root / "lyon/cloud").apply(auto_approve=True)
-        parties.run("lyon", finish_command)
+        assert "ignores --require-dp" in parties.run("lyon", f"{finish_command} --require-dp")
         libraries = f"--libraries {folder / 'libraries'}"
         assert "will reply" in join(parties, "genoa", f"{AZURE} {libraries} {AZURE_JOB} --auto-approve")
         parties.run("parent", f"admit {parties.card('lyon')} {parties.card('genoa')} --auto-approve")

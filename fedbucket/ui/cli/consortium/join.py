@@ -36,7 +36,7 @@ from fedbucket.studies.members.joining import Draft
 from fedbucket.studies.members.ledger_index import LedgerIndex
 from fedbucket.tables.detect.file_section import place_headings
 from fedbucket.tables.formats.progress import show_reading
-from fedbucket.ui.cli.brief import echo_lines
+from fedbucket.ui.cli.brief import echo_lines, echo_notice
 from fedbucket.ui.cli.consortium import cloud_member
 from fedbucket.ui.cli.consortium.cloud_options import (
     JOB,
@@ -48,6 +48,12 @@ from fedbucket.ui.cli.consortium.cloud_options import (
 )
 from fedbucket.ui.cli.consortium.table_options import PERSON, SAME_PERSONS, confirm_same_persons
 from fedbucket.ui.cli.terminal import FILE, TASK, is_interactive, plain_errors
+
+_IGNORED_LIMITS = Notice(
+    "unused-settings",
+    "--finish keeps the deployed privacy limits, and ignores --require-dp and --max-epsilon-if-masks-fail.",
+    remedy="To change them, repeat the command with --apply instead.",
+)
 
 _PATH = click.Path(dir_okay=False, path_type=Path)
 _POSITIVE = click.FloatRange(min=0, min_open=True)
@@ -180,6 +186,8 @@ def command(
             draft = add_membership(draft_from(root.folder / "client.toml"), relayed=True)
             confirm_same_persons(draft, same_persons)
             record = _prepare_root(root, record, draft, invitation, examples, deployment)
+        elif require_dp is not None or max_epsilon_if_masks_fail is not None:
+            echo_notice(_IGNORED_LIMITS)
 
         finish_command = ["fedbucket", "join", str(invite), "--client", str(client)]
         if new_ledger:
