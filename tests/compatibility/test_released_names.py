@@ -29,3 +29,10 @@ def test_a_weight_file_is_read_with_its_ties_and_metadata(tmp_path):
 
 def test_member_package_still_exports_the_pip_options():
     assert "--only-binary" in AZURE_PIP_OPTIONS
+
+
+def test_the_ledger_still_exports_its_renamed_functions():
+    namespace = {}
+    exec("from fedbucket.client.ledger.ledger import *", namespace)
+    assert namespace["refuse_other_unit"] is namespace["require_same_unit"]
+    assert namespace["charged"] is namespace["to_stored_event"]
