@@ -251,7 +251,7 @@ MUTANTS = {
         Edit(
             f"{STUDIES}.terms:_count_approved_rounds",
             "min(limit for limit in limits if limit is not None)",
-            "with_quorum",
+            "rounds_with_quorum",
         ),
     ),
     "rounds are charged after the approval has expired": (
