@@ -4,7 +4,7 @@ The *baseline table* is a paper's "Table 1". A *margin* is the distance from a v
 interval.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -186,26 +186,26 @@ def _list_warnings(
             f"The mean of {join_first_few(clipped)} is computed from clipped values: over 1{SPACE}% lie outside the "
             "range that the methods paragraph gives.",
         )
-    for baseline in baselines.values():
-        yield from _warn_of_clipped_groups(baseline, names, already_warned=clipped)
+    for name, baseline in baselines.items():
+        yield from _warn_of_clipped_groups(baseline, names, has_overall_column=name == "baseline")
 
 
-def _warn_of_clipped_groups(baseline: BaselineTable, names: Names, already_warned: Collection[str]) -> Iterator[Notice]:
-    """Warn of each mean that is clipped for some groups or sites, unless its label is in `already_warned`."""
+def _warn_of_clipped_groups(baseline: BaselineTable, names: Names, has_overall_column: bool) -> Iterator[Notice]:
+    """Warn of each mean that is clipped for some groups or sites, and give their shares of clipped values."""
     for line in baseline.lines:
-        label = names.label(line.column)
-        if label in already_warned:
-            continue
-        groups = []
-        for group, cell in zip(baseline.groups, line.cells, strict=True):
+        cells_by_group = list(zip(baseline.groups, line.cells, strict=True))
+        if has_overall_column:
+            del cells_by_group[0]  # the overall mean has its own warning
+        shares = []
+        for group, cell in cells_by_group:
             margin = _GROUP_CLIPPING_SDS * (cell.outside_noise or 0.0)
             if cell.outside is not None and cell.outside - margin > _NOTABLE_CLIPPING:
-                groups.append(group)
-        if groups:
+                shares.append(f"{100 * cell.outside:.0f}{SPACE}% for {group}")
+        if shares:
             yield Notice(
                 "clipped-values",
-                f"The mean of {label} is computed from clipped values for {join_first_few(groups)}: "
-                f"over 1{SPACE}% of their values lie outside the range that the methods paragraph gives.",
+                f"The mean of {names.label(line.column)} can be far off where its values were clipped: "
+                f"about {join_first_few(shares)}.",
             )
 
 

@@ -64,7 +64,7 @@ def test_a_mean_that_is_clipped_in_one_group_gets_a_warning(generator):
     table = parse_field(BaselineTable, baseline_table(study, state), "baseline")
     notices = _list_warnings({}, {"baseline": table}, Names(study.settings))
     (warning,) = [str(notice) for notice in notices if notice.code == "clipped-values"]
-    assert "for y: 1:" in warning
+    assert "% for y: 1." in warning
 
 
 def skewed_rows(count, generator):
