@@ -194,6 +194,7 @@ def test_only_the_workers_are_limited_to_one_thread(root, monkeypatch):
     try:
         assert "MKL_NUM_THREADS" not in os.environ
         assert os.environ["OMP_NUM_THREADS"] == "3"
+        cluster.client.wait_for_workers(2, timeout=300)
         processes = cluster.client.run(os.getpid).values()
         assert [psutil.Process(pid).environ()["MKL_NUM_THREADS"] for pid in processes] == ["1", "1"]
     finally:
