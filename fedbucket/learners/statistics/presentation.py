@@ -200,7 +200,7 @@ def _warn_of_clipped_groups(baseline: BaselineTable, names: Names, has_overall_c
         for group, cell in cells_by_group:
             margin = _GROUP_CLIPPING_SDS * (cell.outside_noise or 0.0)
             if cell.outside is not None and cell.outside - margin > _NOTABLE_CLIPPING:
-                shares.append(f"{100 * cell.outside:.0f}{SPACE}% for {group}")
+                shares.append(f"{format_percent(cell.outside)} for {group}")
         if shares:
             yield Notice(
                 "clipped-values",
