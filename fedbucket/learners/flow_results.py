@@ -188,15 +188,15 @@ def _warn_of_left_out_rows(
             left_out[fate] = count
     left_out_rows = sum(count.value for count in left_out.values())
     noise_sd = math.hypot(*(count.error for count in left_out.values()))
-    total = estimate_from_sd(left_out_rows, noise_sd)
-    included_rows = total.value + counts["used"].value
-    lower_bound, _ = total.ends
+    total_left_out = estimate_from_sd(left_out_rows, noise_sd)
+    included_rows = total_left_out.value + counts["used"].value
+    lower_bound, _ = total_left_out.ends
     # Warn only if the left-out rows clearly exceed the tolerated share, and round to at least one row.
     if lower_bound <= max(_MAX_LEFT_OUT_SHARE * included_rows, 0.5):
         return None
 
-    share = format_percent(total.value / included_rows)
-    if total.error:
+    share = format_percent(total_left_out.value / included_rows)
+    if total_left_out.error:
         share = f"about {share}"
     unit = "persons" if settings.protects_persons else "rows"
     main_fate = max(left_out, key=lambda fate: left_out[fate].value)

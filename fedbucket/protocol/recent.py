@@ -33,7 +33,8 @@ def find_newest_model_from(store: Store, federation: str, round_: int) -> int | 
     if not is_last_of_ten:  # the listing would have included a newer model
         return newest
     next_ten = list_models_near(store, federation, newest + 1)
-    if newest + 10 in next_ten:  # even more models may follow: one full listing is cheaper than many short ones
+    last_of_next_ten = newest + 10
+    if last_of_next_ten in next_ten:  # even more models may follow: one full listing is cheaper than many short ones
         return newest_model(store, federation)
     return max(next_ten, default=newest)
 

@@ -24,9 +24,9 @@ def steps() -> Steps[Any]:
 @cache
 def side() -> dispatch.Side:
     """Return the parent's handlers with their stores opened. This runs once per instance, when a step needs it."""
-    from fedbucket.deployment.runtime.parent_side import side
+    from fedbucket.deployment.runtime.parent_side import side as open_parent_side
 
-    return side(os.environ)
+    return open_parent_side(os.environ)
 
 
 @functions_framework.http

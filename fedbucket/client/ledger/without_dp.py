@@ -57,7 +57,7 @@ def select_without_dp(dataset: str, note_keys: Iterable[str], newest_releases: I
     """Compute `list_without_dp` from the keys of all ledgers' notes and each federation's newest release."""
     records = [key for key in map(keys.parse, note_keys) if isinstance(key, keys.WithoutDp)]
     # Earlier versions stored no record, so the data set of such a federation is unknown. Report it for every data set.
-    unrecorded = set(_list_unnoised(newest_releases)) - {key.name for key in records}
+    unrecorded = set(_list_released_without_noise(newest_releases)) - {key.name for key in records}
     recorded = {key.name for key in records if key.dataset == dataset}
     return sorted(unrecorded | recorded)
 
@@ -74,7 +74,7 @@ def _has_released(state: Store, federation: str) -> bool:
     return any(isinstance(key, keys.Release) and not key.withdrawn for key in release_keys)
 
 
-def _list_unnoised(newest_releases: Iterable[ReleaseHeader]) -> Iterator[str]:
+def _list_released_without_noise(newest_releases: Iterable[ReleaseHeader]) -> Iterator[str]:
     """Yield the federations whose newest release, which is never pruned, has neither a charge nor noise."""
     for header in newest_releases:
         was_charged = header.entry is not None

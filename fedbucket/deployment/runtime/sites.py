@@ -35,7 +35,8 @@ def open_site(settings: FederationSettings, access: SiteAccess, task: Path | Non
         TaskError: the task does not fit the model, or torch is needed and not installed.
     """
     kind = kind_of(settings, task)
-    if kind.needs_torch and not settings.uses_sums and find_spec("torch") is None:
+    trains_with_torch = kind.needs_torch and not settings.uses_sums
+    if trains_with_torch and find_spec("torch") is None:
         if task is not None and not task.exists():
             raise TaskError(f"{task}: no such file; expected the task that the agreement names")
         subject = task.name if task else settings.name
@@ -76,7 +77,7 @@ class SiteUpdates:
     def __call__(self, assignment: Assignment, /) -> Learned:
         task = task_file(self._access.folder, assignment.agreement.task)
         key = (assignment.settings.sha256, task)
-        client = assignment.client or self._access.client
+        client = assignment.client or self._access.client  # a study may use another table than the default one
         site = self._sites.get(key)  # read only once, because a concurrent call for another study may replace the dict
         if site is None or site.access.client != client:
             site = open_site(assignment.settings, replace(self._access, client=client), task)

@@ -23,7 +23,7 @@ from fedbucket.tables.rows.encoding import Floats
 SITE_TENSOR = "model.site."  # followed by a client's id. Shape (2 + outputs,): the fields of `FittedSite`
 PAIR_TENSORS = ("model.pair_columns", "model.pair_basis", "model.pair_weights")
 CEILING = "model.ceiling"  # shape (1,): the largest score under the log link
-_LARGEST_FEATURE = 100.0  # keeps a pair's table finite, whatever the parent sends
+_LARGEST_BASIS_VALUE = 100.0  # keeps a pair's table finite, whatever the parent sends
 
 
 class FittedSite(NamedTuple):
@@ -156,7 +156,7 @@ class AdditiveModel:
         if not self.pair_tensors:
             return []
         stored = AdditiveState(self.pair_tensors)
-        basis = np.clip(stored.pair_basis, -_LARGEST_FEATURE, _LARGEST_FEATURE)
+        basis = np.clip(stored.pair_basis, -_LARGEST_BASIS_VALUE, _LARGEST_BASIS_VALUE)
         pairs = []
         columns = read_pairs(self.pair_tensors, len(self.terms))
         for (first_index, second_index), weights in zip(columns, stored.pair_weights, strict=True):
@@ -170,13 +170,14 @@ class AdditiveModel:
     @cached_property
     def terms(self) -> list[Term]:
         """The terms of the inputs, in the order of their names."""
-        return terms_of(self.table)[:-1]
+        return terms_of(self.table)[:-1]  # the last term is the target
 
     @property
     def target_distribution(self) -> tuple[Floats, Floats]:
         """The values of a numeric target within its learned range, and the share of the rows at each."""
         target = terms_of(self.table)[-1]
-        rows = self.mass[target.nodes][:-1].clip(1e-12)  # without the node for missing values, and never all 0
+        rows = self.mass[target.nodes][:-1]  # the last node is for missing values
+        rows = rows.clip(min=1e-12)  # prevents a division by 0
         low, high = self.ranges[-1]
         return target.knots(self.knots).clip(low, high), rows / rows.sum()
 

@@ -19,10 +19,10 @@ from fedbucket.tables.rows.encoding import Floats
 # These weights keep a row's vector (see `sum_rows`) within norm 1. Let q = Σp² over the row's probabilities p.
 # Unweighted, the squared norms are at most 1 for the confidence gap, 1 + q for the residuals, and (1 − q)/4 for the
 # slopes p·(1 − p), which add up to 1 − q and are each at most 1/4. Weighted, the squared norms add up to at most
-# 0.3 + 0.275·(1 + q) + 0.3·(1 − q) ≤ 0.875.
+# 0.3 + 0.275·(1 + q) + 1.2·(1 − q)/4 ≤ 0.875.
 _GAP_WEIGHT = math.sqrt(0.3)
-_RESIDUAL_WEIGHT = math.sqrt(0.55 / 2)
-_SLOPE_WEIGHT = math.sqrt(0.15 * 8)
+_RESIDUAL_WEIGHT = math.sqrt(0.275)
+_SLOPE_WEIGHT = math.sqrt(1.2)
 _FIRST_SCALE = 0.6  # the factor before the first calibration round
 _FIRST_VARIANCE = 0.25  # the initial variance of the factor's logarithm
 _DRIFT_VARIANCE = 0.02  # the Kalman filter's process noise: each round adds it to the variance of that logarithm
@@ -69,10 +69,10 @@ def step(state: State, total: Total, rows: float) -> State:
     current = HeadState(state)
     gap = total.values[0] / _GAP_WEIGHT
     variance = max(current.log_scale_variance, _DRIFT_VARIANCE)
-    # A Kalman update. gap / gap_slope measures the error in the factor's logarithm, and the same divisors convert the
-    # total's noise to that unit.
+    # A Kalman update. The measurement is gap / gap_slope, which estimates the error in the factor's logarithm.
     gap_slope = _CONFIDENCE_SLOPE * rows
-    measurement_variance = (total.noise_sd / _GAP_WEIGHT / gap_slope) ** 2
+    gap_noise_sd = total.noise_sd / _GAP_WEIGHT
+    measurement_variance = (gap_noise_sd / gap_slope) ** 2
     gain = variance / (variance + measurement_variance)
     scale_step = np.clip(gain * gap / gap_slope, -_LONGEST_STEP, _LONGEST_STEP)
     return {

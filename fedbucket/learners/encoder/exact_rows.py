@@ -14,14 +14,14 @@ import numpy as np
 
 from fedbucket.tables.rows.encoding import Floats
 
-_STEP = 2.0**-20
+_ROW_STEP = 2.0**-20
 _WEIGHT_STEP = 2.0**-16
 _LARGEST_WEIGHT = 2.0**10
 
 
 def to_grid(values: Floats) -> Floats:
     """Return values clipped to [−1, 1] and rounded towards zero to a multiple of 2⁻²⁰."""
-    return np.trunc(np.clip(values, -1, 1) / _STEP) * _STEP
+    return np.trunc(np.clip(values, -1, 1) / _ROW_STEP) * _ROW_STEP
 
 
 def limit_norms(rows: Floats, shortest: float) -> Floats:

@@ -16,14 +16,14 @@ MULTILINGUAL_ENCODER = "sentence-transformers/paraphrase-multilingual-MiniLM-L12
 _HAN = "Chinese or Japanese"  # the name of the Han script in warnings. A single Han character counts as a word
 _SCRIPTS = {"CJK": _HAN, "HIRAGANA": "Japanese", "KATAKANA": "Japanese", "HANGUL": "Korean"}
 _SHORTEST_WORD = 2  # letters
-# A script is known if the vocabulary has this many of its words or Han characters. The limits exclude English BERT,
-# which has a few words of other scripts, and 244 Han characters.
+# A script is known if the vocabulary has this many of its words or Han characters. The limits are above the counts
+# of English BERT, which has a few words of other scripts, and 244 Han characters.
 _ENOUGH_WORDS = 100
 _ENOUGH_CHARACTERS = 1500
 _ENOUGH_SHARE = 0.05  # in a small vocabulary, this share of all words is enough too
 _SAMPLED_TEXTS = 1000
 _SAMPLED_CHARACTERS = 200
-_MANY_TEXTS = 0.1  # warn if at least this share of a site's texts is in unknown scripts
+_WARNING_SHARE = 0.1  # warn if at least this share of a site's texts is in unknown scripts
 
 
 def warn_of_script(encoder: str, tokenizer: Mapping[str, Any], sites: Iterable[Sequence[str]]) -> str | None:
@@ -38,7 +38,7 @@ def warn_of_script(encoder: str, tokenizer: Mapping[str, Any], sites: Iterable[S
     """
     known_scripts = list_known_scripts(tokenizer)
     share, script = max((_measure_unknown(texts, known_scripts) for texts in sites), default=(0.0, ""))
-    if share < _MANY_TEXTS:
+    if share < _WARNING_SHARE:
         return None
     if encoder == MULTILINGUAL_ENCODER:
         example = ""
@@ -101,7 +101,7 @@ def _find_script(character: str) -> str | None:
 
 def _list_tokens(tokenizer: Mapping[str, Any]) -> Iterator[str]:
     """Yield the vocabulary as text, without the marks of a word's start or continuation."""
-    # Searching the settings as text also finds the step inside a nested sequence.
+    # A pre-tokenizer can be a nested sequence of steps. Searching it as text finds a ByteLevel step at any depth.
     is_byte_level = "ByteLevel" in str(tokenizer.get("pre_tokenizer"))
     for entry in tokenizer["model"].get("vocab", ()):
         token = entry if isinstance(entry, str) else entry[0]  # a unigram model lists tokens with their scores

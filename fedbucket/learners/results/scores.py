@@ -28,8 +28,8 @@ class Scores(Document):
     Attributes:
         rows: the number of rows.
         metrics: the metrics on all of these rows. A metric that is not finite is left out.
-        partial: the jackknife's metrics, each without one group of rows. Models that are evaluated on the same rows
-            have the same groups. Empty if there are too few rows, or if a subset cannot be evaluated.
+        partial: the metrics with each group of rows left out in turn, for the jackknife. Models that are evaluated on
+            the same rows have the same groups. Empty if there are too few rows, or if a subset cannot be evaluated.
     """
 
     rows: int
@@ -153,14 +153,15 @@ def combine_scores(places: Sequence[Scores]) -> Scores:
 
     For accuracy this equals the pooled value. The jackknife leaves out each group of each set once.
     """
-    weights = [place.rows for place in places]
-    metrics = [place.metrics for place in places]
+    weights = [scores.rows for scores in places]
+    metrics = [scores.metrics for scores in places]
     partial = []
-    if all(place.partial for place in places):
-        for index, place in enumerate(places):
-            for part in place.partial:
-                without_group = [*metrics[:index], part, *metrics[index + 1 :]]
-                partial.append(_mean(without_group, weights))
+    if all(scores.partial for scores in places):
+        for index, scores in enumerate(places):
+            for metrics_without_group in scores.partial:
+                jackknife_sample = metrics.copy()
+                jackknife_sample[index] = metrics_without_group
+                partial.append(_mean(jackknife_sample, weights))
     return Scores(rows=sum(weights), metrics=_mean(metrics, weights), partial=tuple(partial))
 
 

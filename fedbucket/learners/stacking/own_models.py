@@ -95,9 +95,9 @@ def fit_own_models(table: Table, rows: Columns, persons: Indices, is_final: bool
     """
     rows = without_negative_amounts(table, rows)
     folds = _choose_folds(persons)
-    validated = [validation for _, validation in folds]
+    validation_folds = [validation for _, validation in folds]
     effort = THOROUGH if is_final else QUICK
-    boosting, boosting_scores = fit_boosting(table, rows, validated, _SEED, effort)
+    boosting, boosting_scores = fit_boosting(table, rows, validation_folds, _SEED, effort)
     scores: dict[LocalModel, Floats] = {"boosting": boosting_scores}
 
     additive = None
@@ -109,7 +109,8 @@ def fit_own_models(table: Table, rows: Columns, persons: Indices, is_final: bool
             fold_model = fit_without_noise(schema, rows.take(training))
             fold_scores.append(fold_model.scores(rows.take(validation).values))
         scores["additive"] = np.concatenate(fold_scores)
-    return OwnModels(additive, boosting, len(rows), rows.take(np.concatenate(validated)), scores, fitted=rows)
+    validation_rows = rows.take(np.concatenate(validation_folds))
+    return OwnModels(additive, boosting, len(rows), validation_rows, scores, fitted=rows)
 
 
 def fit_pooled_boosting(table: Table, sites: Sequence[tuple[Columns, Indices]], knows_site: bool) -> list[PooledAtSite]:
@@ -132,15 +133,15 @@ def fit_pooled_boosting(table: Table, sites: Sequence[tuple[Columns, Indices]], 
         column = Category.model_construct(kind="category", levels=tuple(map(str, range(len(sites)))))
         schema = table.model_copy(update={"columns": {**table.columns, _SITE: column}})
         rows = Columns({**rows.values, _SITE: site_of_row}, rows.weights)
-    validated = [validation for _, validation in _choose_folds(persons)]
-    trees, _ = fit_boosting(schema, rows, validated, _SEED)
+    validation_folds = [validation for _, validation in _choose_folds(persons)]
+    trees, _ = fit_boosting(schema, rows, validation_folds, _SEED)
     return [PooledAtSite(table, trees, site) for site in range(len(sites))]
 
 
 def _choose_folds(persons: Indices) -> list[tuple[Indices, Indices]]:
     """Return the training and validation indices of as many folds as it takes to validate `_ENOUGH_ROWS` rows."""
     folds = split_folds(persons, _FOLDS)
-    needed_folds = math.ceil(_ENOUGH_ROWS * _FOLDS / len(persons))
+    needed_folds = math.ceil(_ENOUGH_ROWS * _FOLDS / len(persons))  # `persons` has one entry per row
     return folds[:needed_folds]
 
 

@@ -1,4 +1,4 @@
-"""The keys of all objects in all buckets. No other module defines a key.
+"""The keys of all objects in all buckets. Keys are defined only in this package.
 
 Each kind of key is a class. `str()` formats a key and `parse` reads it back, both by the class's pattern, and a string
 matches at most one class. Rounds have six digits, so that listings are in order. Identifiers have no separator, dot or

@@ -61,14 +61,14 @@ def without_masks(content: Mapping[str, Any]) -> dict[str, Any]:
     """Return the content of a federation.toml with its optional secure aggregation turned off."""
     unmasked = {name: value for name, value in content.items() if name != SECTION}
     if isinstance(content.get("client"), list):
-        unmasked["client"] = [_without_key(entry) for entry in content["client"]]
+        unmasked["client"] = [_without_public_key(entry) for entry in content["client"]]
     quorum = find_fallback_quorum(content)
     if quorum is not None:
         unmasked["round"] = content["round"] | {"quorum": quorum}
     return unmasked
 
 
-def _without_key(entry: Any) -> Any:
+def _without_public_key(entry: Any) -> Any:
     if isinstance(entry, dict):
         return entry | {"key": None}
     return entry  # a malformed entry, which validation reports later

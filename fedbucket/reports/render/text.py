@@ -33,7 +33,7 @@ def one_line(text: str) -> str:
 
 
 def wrap_line(text: str, indent: str = "") -> list[str]:
-    """Return text as lines of at most `COLUMNS` columns. Further lines start with `indent`."""
+    """Wrap text at `COLUMNS`, approximately if it has wide characters. Further lines start with `indent`."""
     text = one_line(text)
     max_characters = COLUMNS
     if _width(text) > len(text):  # `wrap` counts characters, and some take two columns
@@ -87,7 +87,7 @@ def describe_table(table: Table) -> list[str]:
     all_value_columns = slice(1, None)  # column 0 has the labels, which every block repeats
     blocks = [all_value_columns] if table.is_forest else _group_columns_by_width(rows)
     for number, columns in enumerate(blocks):
-        if number:
+        if number > 0:
             lines.append("")
         lines += align([[row[0], *row[columns]] for row in rows])
     return [*lines, *map(one_line, table.notes)]
@@ -107,7 +107,7 @@ def _group_columns_by_width(rows: Sequence[Sequence[str]]) -> Iterator[slice]:
 
 def abridge_table(table: Table, most: int) -> list[str]:
     """Return the first rows and columns of a table, in at most `most` lines that are no wider than `COLUMNS`."""
-    rows = [row for row in table.rows if row.cells and not (row.mark and row.mark.is_reference)]
+    rows = [row for row in table.rows if row.cells and not _is_reference_level(row)]
     if most < _SHORTEST_TABLE or not rows:
         return []
     visible_rows = rows
@@ -151,6 +151,11 @@ def _pad(row: Sequence[str], widths: Sequence[int]) -> Iterator[str]:
     for index, cell in enumerate(row):
         padding = " " * (widths[index] - _width(cell))
         yield cell + padding if index == 0 else padding + cell
+
+
+def _is_reference_level(row: Row) -> bool:
+    """Return whether a row is the level of a category with which the other levels are compared."""
+    return row.mark is not None and row.mark.is_reference
 
 
 def _list_label_and_cells(row: Row) -> list[str]:

@@ -165,7 +165,7 @@ def _find_last_approval(member: Member, consortium: str, before: str) -> Approva
     for decision in list_approvals(member, consortium):
         if decision.federation == before:
             break
-        if decision.answer == "ready":  # an approval; any other answer is a refusal's code
+        if decision.answer == "ready":  # an approval; any other answer is a reason for declining
             last_approval = decision
     return last_approval
 
@@ -209,16 +209,16 @@ def _open_new_ledger(member: Member, payment: Payment | None) -> None:
 def decline_study(
     member: Member, settings: FederationSettings, code: DeclineCode, approver: str, lifetime: int
 ) -> Approval:
-    """Store a refusal. The parent learns only `code`, the category of the reason."""
-    refusal = build_refusal(member, settings.name, settings.sha256, code, approver, lifetime)
-    record_approval(member, settings, refusal)
-    return refusal
+    """Record that the member declines a study. The parent learns only `code`, the category of the reason."""
+    decision = build_refusal(member, settings.name, settings.sha256, code, approver, lifetime)
+    record_approval(member, settings, decision)
+    return decision
 
 
 def build_refusal(
     member: Member, study: str, settings_sha256: str, code: DeclineCode, approver: str, lifetime: int
 ) -> Approval:
-    """Return the record of a refusal."""
+    """Return the record of a decision to decline a study."""
     now = int(member.clock())
     return Approval(
         federation=study,
@@ -234,6 +234,7 @@ def build_refusal(
 def _compute_study_epsilon(
     member: Member, settings: FederationSettings, payment: Payment | None
 ) -> TotalEpsilon | None:
+    """Return the study's ε at the δ of the member's budget; if no budget applies, the ε that its settings state."""
     budget = payment.budget if payment else member.client.settings.budget
     if not settings.uses_dp or budget is None or settings.entry(member.id) is None:
         return state_total_epsilon(settings)
@@ -261,8 +262,9 @@ def _plan_payment(
 
     dataset = dataset_for(client, guarantee)
     budget = grants.get(dataset)
-    if other_epsilon is not None:  # take δ from an existing budget of the client, and else from the study
-        delta = (budget or client.budget or guarantee).delta
+    if other_epsilon is not None:
+        existing_budget = budget or client.budget
+        delta = existing_budget.delta if existing_budget else guarantee.delta
         budget = Budget(unit=guarantee.unit, adjacency=guarantee.adjacency, epsilon=other_epsilon, delta=delta)
     if budget is None:
         return None
@@ -286,9 +288,10 @@ def _check_terms(
     objection = describe_other_person(select_table(member.client.settings, settings), settings)
     if objection:
         raise ConsentRefused(f"{objection}: use --decline data")
-    if payment is not None or not settings.uses_dp:  # skip a study with DP that no budget pays for
-        budget = payment.budget if payment else None
-        study_settings(member, settings, task="", other=budget)  # called only for its checks, which need no task
+    if settings.uses_dp and payment is None:
+        return  # the remaining checks need a budget that pays for the study
+    budget = payment.budget if payment else None
+    study_settings(member, settings, task="", other=budget)  # called only for its checks, which need no task
 
 
 def _list_refusals(

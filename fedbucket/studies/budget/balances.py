@@ -140,7 +140,7 @@ class Balance:
 
     @property
     def caveats(self) -> list[str]:
-        """The disclosures that the total does not cover. Every output of the total must show them too."""
+        """Warnings of privacy loss that the total ε omits. Every output of the total must show them too."""
         caveats = (self.true_bound, describe_without_dp(self.without_dp), describe_open_metrics(self.open_metrics))
         return [str(caveat) for caveat in caveats if caveat]
 
@@ -287,7 +287,7 @@ def count_further_studies(member: Member, balance: Balance) -> FurtherStudies | 
     limit = 1
     while limit < _MAX_STUDIES and epsilon_after(limit) <= balance.budget.epsilon:
         limit = min(2 * limit, _MAX_STUDIES)
-    # ε grows with the number of studies, so the insertion point of the budget counts the affordable candidates.
+    # ε grows with the number of studies, so bisection finds how many candidates have an ε within the budget.
     candidates = range(1, limit + 1)
     affordable = bisect_right(candidates, balance.budget.epsilon, key=epsilon_after)
     return FurtherStudies(settings.name, affordable)
@@ -305,7 +305,8 @@ def _find_newest_study(member: Member, dataset: str) -> FederationSettings | Non
                     created = store.stat(proposal_key(name)).created
                     proposals.append((created, name, read_settings(store, name)))
 
-    for _, _, settings in sorted(proposals, reverse=True):
+    newest_first = sorted(proposals, reverse=True)
+    for _, _, settings in newest_first:
         table = find_table_name(client, settings)
         if table is None or settings.guarantee is None or settings.entry(client.id) is None:
             continue

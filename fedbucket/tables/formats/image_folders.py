@@ -42,6 +42,7 @@ def _walk_images(folder: Path, on_error: Callable[[OSError], None]) -> Iterator[
         here = Path(parent)
         ancestors = {path.resolve() for path in (here, *here.parents)}  # a link to one of these would be a cycle
         visible_folders = [name for name in folders if not name.startswith((".", "__MACOSX", "lost+found"))]
+        # os.walk descends only into the folders that remain in its list.
         folders[:] = [name for name in visible_folders if (here / name).resolve() not in ancestors]
         for name in files:
             if not name.startswith(".") and is_image_name(name):
@@ -79,11 +80,11 @@ def without_classes(paths: Sequence[str], classes: Sequence[str]) -> list[str]:
 def open_image_folder(folder: Path) -> RawTable:
     """Return the table of a folder's images, sorted by path. An image outside the class folders has no class."""
 
-    def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
+    def read(positions: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
         paths = sorted(find_images(folder))
         classes = [path.partition("/")[0] if "/" in path else "" for path in paths]
         columns = (paths, classes)
         for start in range(0, len(paths), BLOCK_ROWS):
-            yield [RawColumn(columns[place][start : start + BLOCK_ROWS]) for place in places]
+            yield [RawColumn(columns[position][start : start + BLOCK_ROWS]) for position in positions]
 
     return RawTable([IMAGE, CLASS], read)

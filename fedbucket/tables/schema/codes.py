@@ -34,13 +34,13 @@ def find_numeric_codes(sites: Sites, table: Table) -> dict[str, int]:
         rows_by_value = sum(count_numbers(sites, name), Counter[float]())
         if len(rows_by_value) <= 2:  # two values give the same model as numbers and as categories
             continue
-        if has_code_name or _are_scattered(rows_by_value):
+        if has_code_name or _look_like_codes(rows_by_value):
             most_frequent, _ = rows_by_value.most_common(1)[0]
             codes[name] = int(most_frequent)
     return codes
 
 
-def _are_scattered(rows_by_value: Counter[float]) -> bool:
+def _look_like_codes(rows_by_value: Counter[float]) -> bool:
     """Return whether the values are integers with equally many digits that repeat often and have irregular gaps."""
     distinct = len(rows_by_value)
     repeats_often = distinct <= rows_by_value.total() / _ROWS_PER_CODE

@@ -30,5 +30,5 @@ def check_shared_column_count(files: Sequence[str | Path]) -> None:
         source = detect_header(Source.of(file, declaration_of(file)))
         headers.append({name_key(name) for name in read_names(source)})
         if len(set.intersection(*headers)) <= MAX_COLUMNS + _SITE_COLUMNS:
-            return
+            return  # further files can only reduce the shared columns
     check_column_count(files[0], len(set.intersection(*headers)))

@@ -45,6 +45,7 @@ class NamingCommand(click.Command):
     """A command that accepts `--parent URL` for its first positional argument, and `--study NAME` for its last."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Rewrite `--parent` and `--study` as positional arguments, where the command declares them as such."""
         metavars = " ".join(param.metavar or "" for param in self.params if isinstance(param, click.Argument))
         words = list(args)
         if "--parent" in metavars:

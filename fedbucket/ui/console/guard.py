@@ -65,7 +65,7 @@ class Guard:
 
         Return None to let Flask serve the request. The console's link instead gets a redirect that sets the cookie.
         """
-        origins = self._list_origins()
+        origins = self._list_allowed_origins()
         if not origins:
             abort(403, "The console does not answer under this host name. Behind a proxy, start it with --origin.")
         if request.path == "/" and request.method == "GET":
@@ -84,7 +84,7 @@ class Guard:
             abort(403, "The form did not come from this console. Nothing was changed.")
         return None
 
-    def _list_origins(self) -> list[str]:
+    def _list_allowed_origins(self) -> list[str]:
         """Return the origins allowed for the request's Host. An unknown host gets none, which stops DNS rebinding."""
         host = request.headers.get("Host", "").lower()
         if self.origin and host == urlsplit(self.origin).netloc:
@@ -101,7 +101,7 @@ class Guard:
         elif not _is_equal(candidate, self.secret):
             abort(403, _USE_LINK)
         response = redirect(f"{self.prefix}/", 303)
-        (origin,) = self._list_origins()
+        (origin,) = self._list_allowed_origins()
         is_secure = origin.startswith("https:")
         response.set_cookie(COOKIE, self._session, path=self.prefix, httponly=True, samesite="Lax", secure=is_secure)
         return response
@@ -122,7 +122,7 @@ def _is_equal(candidate: str, expected: str) -> bool:
 def _add_headers(response: Response) -> Response:
     response.headers.update(_HEADERS)
     response.headers["Content-Security-Policy"] = _PAGE_POLICY
-    if g.get("is_document"):
+    if g.get("is_document"):  # pages.py sets this for a self-contained page, such as a report
         response.headers["Content-Security-Policy"] = _DOCUMENT_POLICY
         # live.js normally patches new content into the open page, which keeps that page's policy. This header makes it
         # reload instead, so that the report's inline styles are allowed.

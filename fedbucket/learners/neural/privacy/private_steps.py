@@ -7,6 +7,9 @@ post-processing and needs no further noise. The privacy cost of `dp_sgd` is that
 
 With `proximal_mu` = μ, a step is X ← X − η(g + μ(X − X_global)) + noise: the Ornstein-Uhlenbeck process with drift
 μ(X_global − X), discretised. The guarantee comes from the composed steps, not from the drift, which is post-processing.
+
+An example's *slot* is its position in a padded batch. Rounding errors depend on that position, so slots are random and
+secret (see `per_example.slots`).
 """
 
 from dataclasses import dataclass
@@ -45,11 +48,12 @@ class DpSgd:
 
     Attributes:
         clip_norm: C > 0, the largest L2 norm of an example's gradient.
-        noise_multiplier: z > 0: the noise on the sum has sd zC. Neighbours differ by one example, added or removed.
+        noise_multiplier: z > 0: the noise on the sum has sd zC. Neighbouring data sets differ by one added or
+            removed example.
         sampling_probability: q in (0, 1], with which each example independently takes part in a step.
         steps: the number of steps, at least 1.
         learning_rate: η > 0.
-        declared_examples: the public constant n. A step divides by qn.
+        declared_examples: n, the public limit on the number of examples. A step divides its noised sum by qn.
         optimizer: the update rule, which post-processes the noised gradient.
         momentum: the momentum of "sgd", in [0, 1).
         proximal_mu: μ ≥ 0, the strength of the pull towards the initial weights.

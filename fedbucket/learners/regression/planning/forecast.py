@@ -61,10 +61,10 @@ class PlannedFit:
             return False
         if self.sums.design.table.family == "gaussian":
             return True
-        # Apply the fit's two limits: on a level's standard error, and on the noise in a linear predictor, which adds
-        # up the independent noise of all coefficients.
-        error = _LEVEL_ERROR_FACTOR * math.hypot(self._noise_error, self._sampling_error)
-        return error < LARGEST_ERROR and self._noise_error * math.sqrt(parameters) < LARGEST_NOISE
+        # The fit withholds an interval if the term's standard error is too large, or the linear predictor too noisy.
+        category_level_error = _LEVEL_ERROR_FACTOR * math.hypot(self._noise_error, self._sampling_error)
+        predictor_noise = self._noise_error * math.sqrt(parameters)  # each coefficient adds independent noise
+        return category_level_error < LARGEST_ERROR and predictor_noise < LARGEST_NOISE
 
     @property
     def width(self) -> float:
@@ -135,7 +135,8 @@ def measure_event_rate(table: Table, rows: Columns | Iterable[Columns]) -> float
 
     The result has no privacy noise, so it must never leave the site.
     """
-    total = events = 0
+    total = 0
+    events = 0
     parts = [rows] if isinstance(rows, Columns) else rows
     for part in map(Design(table).complete_rows, parts):
         outcomes = part.values[table.target]
@@ -143,7 +144,7 @@ def measure_event_rate(table: Table, rows: Columns | Iterable[Columns]) -> float
             has_event = outcomes == table.classes.index(table.positive_class)
         else:
             has_event = outcomes > 0
-        if table.survival is not None:  # a private fit's follow-up ends with the grid
+        if table.survival is not None:  # a private fit ignores events after the end of its time grid
             has_event &= part.values[table.survival.time] <= table.survival.grid[-1]
         total += len(part)
         events += int(has_event.sum())
@@ -153,11 +154,12 @@ def measure_event_rate(table: Table, rows: Columns | Iterable[Columns]) -> float
 def _describe_rate(event_rate: float | None) -> str:
     if event_rate is None:
         return ", if about one in five has the outcome"
-    percent = float(f"{100 * event_rate:.2g}")
+    percent = float(f"{100 * event_rate:.2g}")  # two significant digits
     return f", if {percent:g}{SPACE}% have the outcome"
 
 
 def _list_remedies(settings: FederationSettings, fit: PlannedFit, unit: str) -> Iterator[str]:
+    """Yield the changes to a study that make intervals more likely, starting with the number of rows it needs."""
     larger = fit
     while not larger.expects_intervals and larger.rows < _MAX_SUGGESTED_ROWS:
         larger = replace(larger, rows=1.05 * larger.rows)  # search in steps of 5 %

@@ -25,10 +25,10 @@ class MemoryStorage(Storage):  # type: ignore[misc]
         super().create_file(bucket_name, file_name, content, file_obj, file_id)
         if file_id is not None:
             self.finished[file_id] = file_obj
-        print(json.dumps(file_obj), flush=True)
+        print(json.dumps(file_obj), flush=True)  # `processes.gcs_emulator` turns each line into an event
 
     def _write_config_to_file(self) -> None:
-        pass
+        """Skip the base class's rewrite of its whole index."""
 
 
 class PersistentStorage(MemoryStorage):
