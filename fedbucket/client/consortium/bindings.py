@@ -70,7 +70,7 @@ class BoundTable(Document):
 
 
 class TableApproval(Document):
-    """`approvals/table.N.json`: the table that a person has reviewed for a study."""
+    """`approvals/S/table.N.json`: the table that a person has reviewed for the study S."""
 
     federation: FederationName
     table: BoundTable
@@ -133,7 +133,7 @@ def complete_bound_table(member: Member, settings: FederationSettings) -> BoundT
     if bound is None:  # earlier versions knew only the default table
         bound = _observe(member, member.client.settings.with_table(DEFAULT_TABLE), settings, with_query=False)
     seen = _create_once(member, str(keys.SeenTable(settings.name, number)), _add_query(member, bound))
-    return _with_declarations(seen, declarations)
+    return _with_declarations(seen, declarations)  # the stored record omits the declarations
 
 
 def require_bound_table(member: Member, settings: FederationSettings, is_releasing: bool = False) -> str:

@@ -35,7 +35,7 @@ def study_settings(member: Member, settings: FederationSettings, task: str, othe
 
     Args:
         task: the name or path of the installed task, from `find_task`.
-        other: the budget that an approver granted, if the study has another unit than the client's own budget.
+        other: the budget that an approver granted, if the study has another privacy unit than the client's own budget.
     """
     key_location = None
     if settings.secure_aggregation:
@@ -49,7 +49,7 @@ def study_settings(member: Member, settings: FederationSettings, task: str, othe
         mechanisms=(settings.privacy.mechanism,),
         max_epsilon=_UNLIMITED,
         max_epsilon_if_masks_fail=_UNLIMITED,
-        share_metrics=True,
+        share_metrics=True,  # the approved settings determine whether metrics are shared
     )
     payer = paying_settings(member.client.settings, settings, other)
     client_settings = payer.model_copy(update={"agreement": (agreement,)})

@@ -29,6 +29,7 @@ def check_header(
 
     Args:
         cache: the folder that keeps a downloaded table for the study's rounds; None deletes the copy after the check.
+        is_function: whether the client runs in a cloud function.
     """
     if settings.table is None:  # the task or script reads its own data, without an agreed schema
         return
@@ -59,15 +60,15 @@ def _check_table(
     has_custom_task = settings.study is not None and settings.study.task_sha256 is not None
     if has_custom_task and not os.path.exists(source):  # noqa: PTH110 - Path.exists raises if the text is too long
         return  # for a custom task, `data` need not be a path
-    if table.version != 1:  # version 1 of the [table] settings uses the older reader, below
-        require_header(source, table.read_columns)
-        if settings.uses_sums:
-            _check_size(source, client, folder, settings, table, is_function)
+    if table.version == 1:  # version 1 of the [table] settings uses the older reader
+        names = read_column_names(Path(source))
+        missing = [name for name in table.read_columns if name not in names]
+        if missing:
+            raise TaskError(describe_missing(missing, names))
         return
-    names = read_column_names(Path(source))
-    missing = [name for name in table.read_columns if name not in names]
-    if missing:
-        raise TaskError(describe_missing(missing, names))
+    require_header(source, table.read_columns)
+    if settings.uses_sums:
+        _check_size(source, client, folder, settings, table, is_function)
 
 
 def _check_size(

@@ -26,6 +26,7 @@ _MAX_SIZES = {
     "vocab_size": 2**20,
 }
 _MAX_ATTENTION = 2**27  # heads × positions², the elements of one layer's attention matrix
+_DEFAULT_PATCH_SIZE = 16  # pixels per side of an image patch, if config.json gives none
 
 # The most steps in a tokenizer's normalizer, pre-tokenizer or post-processor. It also limits a list in config.json.
 _MAX_STEPS = 16
@@ -39,9 +40,17 @@ _UNICODE_STEPS = {"NFC", "NFD", "NFKC", "NFKD", "Lowercase", "StripAccents", "St
 # Standard Annex 15).
 _UNICODE_EXPANSION = 18
 # The largest factor by which each of these steps lengthens a text.
-_FIXED_EXPANSIONS = {"BertNormalizer": 4, "ByteLevel": 5, "Metaspace": 2} | dict.fromkeys(
-    ("BertPreTokenizer", "Whitespace", "WhitespaceSplit", "Punctuation", "Digits", "UnicodeScripts"), 1
-)
+_FIXED_EXPANSIONS = {
+    "BertNormalizer": 4,
+    "ByteLevel": 5,
+    "Metaspace": 2,
+    "BertPreTokenizer": 1,
+    "Whitespace": 1,
+    "WhitespaceSplit": 1,
+    "Punctuation": 1,
+    "Digits": 1,
+    "UnicodeScripts": 1,
+}
 # The regular expressions that a tokenizer may use: alternatives of runs of one character class, such as `\s+| {2,}`.
 # They never backtrack, so a search takes linear time.
 _RUN = r"(?: |\\[snrtd]|\[[^\[\]]{1,32}\])(?:\+|\{[1-9],\})?"
@@ -58,7 +67,7 @@ def check_sizes(config: Mapping[str, Any], reads: str, size: int) -> None:
     heads = config.get("num_attention_heads") or config.get("n_heads")
     positions = size
     if reads == "image":
-        patch_size = min(_as_list(config.get("patch_size")), default=16)
+        patch_size = min(_as_list(config.get("patch_size")), default=_DEFAULT_PATCH_SIZE)
         positions = (size // max(1, patch_size)) ** 2
     if heads and heads * positions**2 > _MAX_ATTENTION:
         raise ValueError(f"{heads} attention heads over {positions:,} positions need too much memory")
@@ -101,7 +110,7 @@ def _list_strings(content: Any) -> Iterator[str]:
         yield from _list_strings(list(content.values()))
     elif isinstance(content, list):
         for part in content:
-            if not isinstance(part, int | float):
+            if not isinstance(part, int | float):  # only for speed: a vocabulary can list a score for each token
                 yield from _list_strings(part)
 
 
@@ -112,13 +121,14 @@ def _list_steps(step: Mapping[str, Any] | None) -> list[Mapping[str, Any]]:
     nested: list[Any] = []
     for name in ("normalizers", "pretokenizers", "processors"):
         nested += step.get(name, ())
-    is_single_step = step["type"] != "Sequence" and not nested
-    if is_single_step:
+    is_sequence = step["type"] == "Sequence"
+    if not is_sequence and not nested:
         return [step]
     steps = []
     for nested_step in nested:
         steps += _list_steps(nested_step)
-    if step["type"] != "Sequence" or len(steps) > _MAX_STEPS:
+    # Only a Sequence may contain other steps, so any other type with nested steps is malformed.
+    if not is_sequence or len(steps) > _MAX_STEPS:
         raise ValueError(f"expected a sequence of at most {_MAX_STEPS} steps in its tokenizer")
     return steps
 
@@ -137,6 +147,7 @@ def _count_special_tokens(step: Mapping[str, Any]) -> int:
     for piece in pieces:
         if "SpecialToken" in piece:
             token = step["special_tokens"][piece["SpecialToken"]["id"]]
+            # A special token expands to parallel lists of ids and strings. Count the longer list, in case they differ.
             count += max(1, len(token.get("ids")), len(token.get("tokens")))
     return count
 
@@ -153,7 +164,8 @@ def _bound_expansion(step: Mapping[str, Any]) -> int:
         return 1 + len(step["prepend"])
     if kind == "Precompiled":  # SentencePiece's table: the size of a trie, the trie, and NUL-terminated replacements
         table = base64.b64decode(step["precompiled_charsmap"] or "")
-        trie_words = int.from_bytes(table[:_WORD_BYTES], "little") // _WORD_BYTES
+        trie_bytes = int.from_bytes(table[:_WORD_BYTES], "little")
+        trie_words = trie_bytes // _WORD_BYTES  # only whole words belong to the trie
         trie_end = _WORD_BYTES + trie_words * _WORD_BYTES
         replacements = table[trie_end:].decode(errors="replace")
         return max(1, *map(len, replacements.split("\0")))

@@ -95,11 +95,12 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
     # Allow for the unknown part that each clipped row has lost, and for further clipped rows that noise may hide.
     clipping_sd = _LOST_SQUARE_SD * clipping_sensitivity * math.hypot(clipped_rows, clipped_rows_sd)
     sampling_sd = 2 * residual_squares / math.sqrt(rows)  # for normal values, the relative error is at most 2 / √rows
-    dividend_error = estimate_from_sd(0.0, math.hypot(sampling_sd, clipping_sd))
+    # Adding a term with mean 0 to `residual_squares` includes both errors in the interval, without moving the estimate.
+    extra_uncertainty = estimate_from_sd(0.0, math.hypot(sampling_sd, clipping_sd))
     # `estimate_ratio` divides two weighted sums of `sums`. These weights give residual_squares / total_squares.
     select_residual = np.array([1.0, 0])
     select_total = np.array([0.0, 1])
-    unexplained = estimate_ratio(select_residual, select_total, sums, variances, added=dividend_error)
+    unexplained = estimate_ratio(select_residual, select_total, sums, variances, added=extra_uncertainty)
     if unexplained is None:
         return TOO_FEW
 

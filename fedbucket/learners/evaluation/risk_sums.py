@@ -183,8 +183,11 @@ def _find_reach(counts: Floats, noise_sd: float, bins: RiskBins) -> float:
     # The log loss of a very wrong prediction is about the magnitude of its log-odds, and `GRID` has the bins' edges in
     # log-odds. So a bin's worst loss is about its upper edge for a row without the outcome, and minus its lower edge
     # for a row with it. `_LARGEST_LOSS` stands in for the missing edge of an outer bin.
-    worst_losses = np.array([np.append(GRID, _LARGEST_LOSS), np.append(_LARGEST_LOSS, -GRID)])
-    excess = np.where(is_occupied, worst_losses - bins.losses.max(axis=1, keepdims=True), 0.0)
+    worst_without_outcome = np.append(GRID, _LARGEST_LOSS)
+    worst_with_outcome = np.append(_LARGEST_LOSS, -GRID)
+    worst_losses = np.array([worst_without_outcome, worst_with_outcome])
+    largest_typical_losses = bins.losses.max(axis=1, keepdims=True)
+    excess = np.where(is_occupied, worst_losses - largest_typical_losses, 0.0)
     if len(counts) > 1:  # with more than two classes, only a row's own class has a loss
         return float(excess[1].max())
     return float(excess.max())

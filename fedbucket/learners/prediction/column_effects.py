@@ -6,6 +6,8 @@ from pydantic import model_validator
 
 from fedbucket.protocol.documents import Document
 
+_Points = tuple[str, ...] | tuple[float, ...]  # the levels of a category, or values of a number or date
+
 
 class Effect(Document):
     """What one column adds to the model's scores.
@@ -24,7 +26,7 @@ class Effect(Document):
     column: str
     kind: Literal["numeric", "date", "category"]
     importance: float
-    at: tuple[str, ...] | tuple[float, ...]
+    at: _Points
     values: tuple[tuple[float, ...], ...]
     otherwise: tuple[float, ...] | None
 
@@ -40,7 +42,7 @@ class PairEffect(Document):
 
     columns: tuple[str, str]
     importance: float
-    at: tuple[tuple[str, ...] | tuple[float, ...], tuple[str, ...] | tuple[float, ...]]
+    at: tuple[_Points, _Points]
     values: tuple[tuple[float, ...], ...]
 
     @model_validator(mode="after")

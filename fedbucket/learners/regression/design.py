@@ -188,8 +188,7 @@ class Design:
     def lacks_logarithm(self, parsed: Parsed) -> NDArray[np.bool_]:
         """Return a mask of the rows in which an input log(COLUMN) is undefined, because the value is 0 or less."""
         is_undefined = np.zeros(count_parsed_rows(parsed), np.bool_)
-        logarithms = self.inputs.keys() - self.table.columns.keys()
-        for name in logarithms:
+        for name in self._list_log_inputs():
             is_undefined |= self.values_of(self.source(name), parsed) <= 0
         return is_undefined
 
@@ -199,8 +198,7 @@ class Design:
         table = self.table
         # An input is required unless its setting `missing` says how to handle a missing value.
         inputs = [name for name, column in self.inputs.items() if getattr(column, "missing", None) is None]
-        logarithms = self.inputs.keys() - table.columns.keys()
-        columns = {self.source(name) for name in [*inputs, *logarithms]}
+        columns = {self.source(name) for name in [*inputs, *self._list_log_inputs()]}
         columns.update(table.non_negative)
         if table.survival and table.survival.group:
             columns.add(table.survival.group)
@@ -251,6 +249,10 @@ class Design:
             return scalings[factor.column] if factor.is_value else _UNCHANGED
 
         return self._expand_in_plain_terms(standardise)
+
+    def _list_log_inputs(self) -> list[str]:
+        """Return the inputs named log(COLUMN). They are the only inputs that are not columns of the table."""
+        return [name for name in self.inputs if name not in self.table.columns]
 
     def _multiply_factors(self, state: State, parsed: Parsed, standardise: Standardise) -> Floats:
         """Return the terms, shape (terms, n). Numbers are standardised by the state before `standardise` applies."""
@@ -370,7 +372,9 @@ def unpack_symmetric(packed: Floats, size: int) -> Floats:
     """Invert `pack_symmetric` for a matrix of shape (size, size)."""
     rows, columns = np.triu_indices(size)
     matrix = np.zeros((size, size))
-    matrix[rows, columns] = matrix[columns, rows] = packed / np.where(rows == columns, 1.0, np.sqrt(2))
+    triangle = packed / np.where(rows == columns, 1.0, np.sqrt(2))
+    matrix[rows, columns] = triangle
+    matrix[columns, rows] = triangle
     return matrix
 
 

@@ -25,12 +25,13 @@ def add_missing_levels(table: Mapping[str, Any]) -> dict[str, Any]:
     if table.get("outcome_required", True) or has_model_section:
         fixed_columns.add(table.get("target"))
 
-    by = (table.get("baseline") or {}).get("by")
+    grouping_column = (table.get("baseline") or {}).get("by")
     completed = dict(columns)
     for name, column in columns.items():
         levels = column.get("levels") if isinstance(column, dict) else None
         if name in fixed_columns or not isinstance(levels, list) or "" in levels:
             continue
-        if name != by or len(levels) < MAX_GROUPS:
+        would_exceed_max_groups = name == grouping_column and len(levels) >= MAX_GROUPS
+        if not would_exceed_max_groups:
             completed[name] = column | {"levels": [*levels, ""]}
     return {**table, "columns": completed}

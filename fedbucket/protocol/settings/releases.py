@@ -26,6 +26,7 @@ def _uses_dp_sgd_with_secure_aggregation(settings: FederationSettings) -> bool:
 
 
 def _protects_examples_of_scripts(settings: FederationSettings) -> bool:
+    """Return whether an external study, in which sites run their own training scripts, has example-level privacy."""
     return settings.is_external and settings.protects_examples
 
 

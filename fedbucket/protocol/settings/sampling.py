@@ -25,6 +25,8 @@ _FOUR_DIGITS_UP = Context(prec=4, rounding=ROUND_CEILING)
 _MARGIN = 1 + 1e-6  # a factor applied before rounding up, because the accountant's last digits differ between machines
 # A stated figure that exceeds the computed figure by more than this factor was computed for other settings.
 _STALE_FACTOR = 1.05
+# The accountant also takes the privacy cost (the μ of Gaussian DP) of unsampled releases. These studies have none.
+_UNSAMPLED_MU = 0.0
 
 _calibrate_sampled = lru_cache(calibrate_sampled)  # proposing a study repeats this call for each quorum that it tries
 
@@ -69,7 +71,7 @@ def compute_sampled_epsilon(settings: "FederationSettings", delta: float, *, mas
     if masks_fail:
         return _compute_unmasked_epsilon(settings, sampling_probability, privacy.noise_multiplier, delta)
     steps = ((sampling_probability, privacy.noise_multiplier, settings.rounds),)
-    return pld_epsilon(0.0, steps, delta)  # μ = 0: there are no unsampled releases
+    return pld_epsilon(_UNSAMPLED_MU, steps, delta)
 
 
 def calibrate_rounds(settings: "FederationSettings", share: float) -> dict[str, float]:
@@ -146,7 +148,7 @@ def _compute_unmasked_epsilon(
     num_honest = min_honest_clients(clients, quorum, secure.colluding, threshold)
     # The noise of `num_honest` clients adds up to the full variance, so one client has 1/√num_honest of the full sd.
     steps = ((sampling_probability, multiplier / math.sqrt(num_honest), settings.rounds),)
-    return pld_epsilon(0.0, steps, delta, choose_coarse_interval(0.0, steps))  # μ = 0: there are no unsampled releases
+    return pld_epsilon(_UNSAMPLED_MU, steps, delta, choose_coarse_interval(_UNSAMPLED_MU, steps))
 
 
 def _round_up(value: float) -> float:

@@ -4,7 +4,8 @@ An open file is pinned to one version of its object: if the object is replaced, 
 
 A `Piece` is a range of elements of one tensor, independent of any file. The same pieces can therefore read two files
 that hold the same tensors in different orders or dtypes. A *run* is a sequence of pieces that are adjacent in a file
-and have the same dtype. Each run is read with one request.
+and have the same dtype. Each run is read with one request. A *stripe* is a list of pieces of bounded total size, which
+are processed together.
 """
 
 import hashlib

@@ -39,7 +39,9 @@ _REASON_BASELINE = 35  # of the side box's first line, from the top of the arrow
 _REASON_LENGTH = 60  # characters in a line of the flow diagram
 _INK = "#1b1f24"
 _SOFT = "#565d66"
-_SERIES_COLOURS = ("#0b57a4", "#ab4a0a", "#1b7340", "#7b3fa0", "#4a5058", "#a02c5a")
+_ORANGE = "#ab4a0a"
+_GREY = "#4a5058"
+_SERIES_COLOURS = ("#0b57a4", _ORANGE, "#1b7340", "#7b3fa0", _GREY, "#a02c5a")
 _DASHES = ("none", "7 4", "2 4", "11 4 2 4", "4 4", "14 5")
 # The SVG attributes for each class of report.css. The placeholders COLOUR and DASHES are filled in per series.
 _STYLES = {
@@ -62,9 +64,9 @@ _STYLES = {
     "box": f"fill:none;stroke:{_INK}",
 }
 # The lines that mark the scores of the pooled, local-only and constant models.
-_BASELINE_LINES = {
-    "pooled": f"stroke:{_SERIES_COLOURS[4]};stroke-width:1.75;stroke-dasharray:7 4",
-    "alone": f"stroke:{_SERIES_COLOURS[1]};stroke-width:1.75;stroke-dasharray:2 3",
+_REFERENCE_LINES = {
+    "pooled": f"stroke:{_GREY};stroke-width:1.75;stroke-dasharray:7 4",
+    "alone": f"stroke:{_ORANGE};stroke-width:1.75;stroke-dasharray:2 3",
     "constant": f"stroke:{_SOFT}",
 }
 
@@ -116,22 +118,31 @@ def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int)
         heights = []
         for column, (_, chart) in enumerate(row):
             x = _MARGIN + column * column_width
-            for number, line in enumerate(titles[column]):
-                y = top + _TITLE_BASELINE + _LINE_HEIGHT * number
-                title_line = SubElement(root, "text", {"x": str(x), "y": str(y), "font-weight": "bold"})
-                title_line.text = line
-            drawing = fromstring(plain_text(str(chart.svg)))
-            heights.append(int(drawing.attrib["height"]))
-            group = SubElement(root, "g", transform=f"translate({x + left} {plot_top})")
-            for child in drawing:
-                if child.tag != "title":
-                    _convert_to_pixels(child, plot_width)
-                    _inline_styles(child, series=0)
-                    group.append(child)
+            _add_title(root, titles[column], x, top)
+            heights.append(_add_chart(root, chart, x + left, plot_top, plot_width))
         top = plot_top + max(heights) + _MARGIN
     width = _MARGIN + column_width * min(len(charts), 2)
     root.attrib |= {"width": str(width), "height": str(top), "viewBox": f"0 0 {width} {top}"}
     return f'<?xml version="1.0" encoding="UTF-8"?>\n{tostring(root, encoding="unicode")}\n'
+
+
+def _add_title(root: Element, lines: Sequence[str], left: int, top: int) -> None:
+    for number, line in enumerate(lines):
+        y = top + _TITLE_BASELINE + _LINE_HEIGHT * number
+        title_line = SubElement(root, "text", {"x": str(left), "y": str(y), "font-weight": "bold"})
+        title_line.text = line
+
+
+def _add_chart(root: Element, chart: Chart, left: int, top: int, plot_width: int) -> int:
+    """Add a chart to `root` with its origin at (left, top), and return its height in pixels."""
+    drawing = fromstring(plain_text(str(chart.svg)))
+    group = SubElement(root, "g", transform=f"translate({left} {top})")
+    for child in drawing:
+        if child.tag != "title":
+            _convert_to_pixels(child, plot_width)
+            _inline_styles(child, series=0)
+            group.append(child)
+    return int(drawing.attrib["height"])
 
 
 def _convert_to_pixels(element: Element, width: int) -> None:
@@ -160,8 +171,8 @@ def _inline_styles(element: Element, series: int) -> None:
             series = int(name.removeprefix("series-"))
 
     styles = _STYLES
-    if element.tag == "line":  # a baseline's label has the same class as its line, but must not get the line's stroke
-        styles = _STYLES | _BASELINE_LINES
+    if element.tag == "line":  # a reference line's label has the same class as the line, but must not get its stroke
+        styles = _STYLES | _REFERENCE_LINES
     for name in classes:
         if name not in styles:
             continue

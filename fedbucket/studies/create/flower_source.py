@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 _ROUND_KEYS = {"server-round", "server_round", "current_round"}  # the generated task supplies these keys itself
+# Alternative names of config keys, in lower case and without "-" or "_".
 _SYNONYMS = {"lr": "learningrate", "epochs": "localepochs", "numepochs": "localepochs"}
 _MAX_STEPS = 5  # the longest chain of assignments that `_resolve` follows from a name to its value
 

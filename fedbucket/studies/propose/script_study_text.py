@@ -59,7 +59,8 @@ def list_script_notices(settings: FederationSettings, weights: Weights) -> list[
     if settings.protects_examples:
         return [*notices, *_list_normalisation_notices(weights)]
     site_noise = describe_site_noise(settings, dimension)
-    if all(notice.detail != site_noise for notice in notices):
+    is_noise_reported = any(notice.detail == site_noise for notice in notices)
+    if not is_noise_reported:
         notices.insert(0, Notice("excess-noise", site_noise))
     if list_variances(weights):
         sentence = "Noise can make the variances of batch normalisation negative."
@@ -92,8 +93,8 @@ def _describe_quorum(settings: FederationSettings, option: str) -> str:
     if quorum < sites:
         return f"{quorum} of {sites} sites must answer each round, or {consequence}"
     text = f"all sites must answer each round, or {consequence}"
-    masks = settings.secure_aggregation
-    if masks is None or any(masks.contradictions(clients=sites, quorum=sites - 1)):
+    secure_aggregation = settings.secure_aggregation
+    if secure_aggregation is None or any(secure_aggregation.contradictions(clients=sites, quorum=sites - 1)):
         return text
     text += f". {option}{sites - 1} tolerates one absent site"
     if settings.shares_noise:

@@ -72,7 +72,7 @@ class OutcomeLosses:
         self._table = table
         self._all = Tally(source)
         self._usable = Tally(source)
-        self._gaps = Counter[str]()
+        self._gaps_in_lost_rows = Counter[str]()
 
     @property
     def usable(self) -> int:
@@ -89,14 +89,15 @@ class OutcomeLosses:
         # Copy the outcomes, because a view would keep the rows' other columns in memory too.
         self._all.add(rows.values[self._table.target].copy())
         self._usable.add(usable.values[self._table.target].copy())
-        self._gaps.update(_count_gaps(self._table, rows))
-        self._gaps.subtract(_count_gaps(self._table, usable))
+        # The gaps in the lost rows are those in all rows, minus those in the usable rows.
+        self._gaps_in_lost_rows.update(_count_gaps(self._table, rows))
+        self._gaps_in_lost_rows.subtract(_count_gaps(self._table, usable))
 
     def warn(self, where: str = "") -> Iterator[Notice]:
         """Yield a notice if the share of rows that are left out differs strongly between outcomes."""
         if not self.usable or not self.lost:
             return
-        contrast = max(self._list_contrasts(), default=None)  # the outcome that loses the largest share
+        contrast = max(self._list_contrasts(), default=None)  # tuples compare by their first item, the lost share
         if contrast is None:
             return
         lost_share, other_lost_share, outcome = contrast
@@ -110,7 +111,8 @@ class OutcomeLosses:
         if has_follow_up_time:
             remedy += " A censored row needs the time of its last follow-up."
         sentence = f"Which rows are left out{where} depends strongly on the outcome, which biases the result."
-        yield Notice("biased-exclusion", sentence, f"{detail}{_name_causes(self._gaps, self.lost)}.", remedy)
+        causes = _name_causes(self._gaps_in_lost_rows, self.lost)
+        yield Notice("biased-exclusion", sentence, f"{detail}{causes}.", remedy)
 
     def _list_contrasts(self) -> Iterator[tuple[float, float, str]]:
         """Find the outcomes whose rows are left out significantly more often than the other rows.

@@ -44,7 +44,10 @@ def detect_header(source: Source, agreed: Sequence[str] = ()) -> Source:
 
 
 def _find_sheet(path: Path, declared: FileFormat, agreed: Sequence[str]) -> dict[str, Any]:
-    """Return the settings for the sheet whose top rows name most of the study's columns. Ties go to the largest."""
+    """Return the settings for the sheet whose top rows name most of the study's columns.
+
+    In a tie, the sheet with the most cells is chosen.
+    """
     sheets = [declared.sheet] if declared.sheet else list_sheets(path)
     agreed_keys = set(map(name_key, agreed))
     scores = {}
@@ -178,8 +181,8 @@ def _list_alternatives(source: Source) -> Iterator[Source]:
     first_shard = list_shards(Path(source))[0]
     if detect_kind(first_shard) != "text":
         return
-    footer = {"skip_malformed": True}
-    for change in ({"quoting": False}, {"multiline": True}, footer, {"multiline": True} | footer):
+    skip_footer = {"skip_malformed": True}
+    for change in ({"quoting": False}, {"multiline": True}, skip_footer, {"multiline": True} | skip_footer):
         overrides_declaration = any(setting in source.declared.model_fields_set for setting in change)
         if not overrides_declaration:
             yield Source.of(source, source.declared.model_copy(update=change))

@@ -24,6 +24,7 @@ _CACHED_BYTES = 2**17  # bytes of CSV that are parsed at a time, so that they st
 _MIN_PARSED_LINES = 256  # if rows are wide, more than `_CACHED_BYTES` are parsed at a time, to reach this many lines
 _BUFFER_BYTES = 2**16  # per column of Parquet; without a buffer, a whole row group is read at once
 _TICKS_PER_DAY = {"s": 86_400, "ms": 86_400e3, "us": 86_400e6, "ns": 86_400e9}
+_TRIAL_CELLS = 64
 _MAX_DECLARED_LEVELS = 10_000
 
 
@@ -58,7 +59,7 @@ class ArrowText(ArrowColumn):
         values = None
         if thousands != ".":  # Arrow's cast would read the grouped 1.234 as a decimal
             with suppress(pa.ArrowInvalid):
-                cells[:64].cast(pa.float64())  # try a few cells first, because a failing cast of all is slow
+                cells[:_TRIAL_CELLS].cast(pa.float64())  # try a few cells first, because a failing cast of all is slow
                 values = _to_floats(cells)
         if values is None:
             decimal_marks = ".,".replace(thousands, "")  # the point and the comma, except the one that groups digits
@@ -193,6 +194,13 @@ def open_parquet(path: Path) -> RawTable:
     """Open a Parquet file; raises TaskError if it is damaged."""
     from pyarrow import parquet
 
+    try:
+        schema = parquet.read_schema(path)
+    except (pa.ArrowException, OSError) as error:
+        raise TaskError(f"{path}: expected an intact Parquet file: {error}") from error
+    names = list(schema.names)
+    categoricals = _list_categoricals(schema)
+
     def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
         """Yield the columns at the indices `places`, block by block, and report the progress to `advance`."""
         wanted = [names[place] for place in places]
@@ -214,12 +222,6 @@ def open_parquet(path: Path) -> RawTable:
         except (pa.ArrowException, OSError) as error:
             raise TaskError(f"{path}: expected an intact Parquet file: {error}") from error
 
-    try:
-        schema = parquet.read_schema(path)
-    except (pa.ArrowException, OSError) as error:
-        raise TaskError(f"{path}: expected an intact Parquet file: {error}") from error
-    names = list(schema.names)
-    categoricals = _list_categoricals(schema)
     return RawTable(names, read)
 
 

@@ -12,11 +12,28 @@ from functools import lru_cache
 _UNKNOWN = {"", "na", "n/a", "nan", "null", "<na>", "#n/a", "?"}  # markers of a missing value in any column
 # A numeric column has further markers. In a category, they are valid values, as in "severity: none".
 _ABSENT = _UNKNOWN | {"none", "nil", "-", "."}
-# Grouped digits: 1,234.5 or 1.234.567 or 1.234,5. A plain 1.234 is a decimal number.
-_THOUSANDS = re.compile(r"[-+]?[1-9]\d{0,2}((,\d{3})+(\.\d*)?|(\.\d{3}){2,}|(\.\d{3})+,\d*)")
+# A number with grouped digits. A plain 1.234 is a decimal number, and does not match.
+_THOUSANDS = re.compile(
+    r"""
+    [-+]? [1-9]\d{0,2}
+    ( (,\d{3})+ (\.\d*)?  # 1,234 or 1,234.5
+    | (\.\d{3}){2,}       # 1.234.567
+    | (\.\d{3})+ ,\d*     # 1.234,5
+    )
+    """,
+    re.VERBOSE,
+)
 _INTEGER_AS_FLOAT = re.compile(r"(-?\d+)\.0+")
 
-_IDENTIFIER_NAME = re.compile(r"(?i:(^|.*[\W_])(id|uuid|guid|nr|number|key|name|email|phone)|.*nummer)|.*[a-z]I[dD]")
+_IDENTIFIER_WORD = "(id|uuid|guid|nr|number|key|name|email|phone)"
+_IDENTIFIER_NAME = re.compile(
+    rf"""
+      (?i: (.*[\W_])? {_IDENTIFIER_WORD} )  # as the only or last word, ignoring case: ID, patient_id
+    | (?i: .*nummer )                       # a German compound, ignoring case: Fallnummer
+    | .*[a-z]I[dD]                          # camel case: patientId, patientID
+    """,
+    re.VERBOSE,
+)
 
 
 def is_identifier_name(column: str) -> bool:

@@ -76,7 +76,8 @@ def collate_examples(task: Task, examples: Sequence[Any]) -> list[Batch]:
         return [Batch(*task.collate(examples), len(examples))]
     groups: defaultdict[Hashable, list[Any]] = defaultdict(list)
     for example in examples:
-        pair = tuple(map(_lists_as_tensors, task.split_example(example, "data()")))
+        inputs, target = task.split_example(example, "data()")
+        pair = (_lists_as_tensors(inputs), _lists_as_tensors(target))
         groups[describe_layout(pair)].append(pair)
     return [Batch(*default_collate(group), len(group)) for group in groups.values()]  # type: ignore[call-arg]
 
@@ -122,7 +123,7 @@ def compute_loss(task: Task, module: Module, parts: Sequence[Batch], device: str
 
 
 def _is_pair_of_tensors(example: Any) -> bool:
-    return type(example) is tuple and tuple(map(type, example)) == (Tensor, Tensor)
+    return type(example) is tuple and len(example) == 2 and all(type(part) is Tensor for part in example)
 
 
 def _lists_as_tensors(value: Any) -> Any:

@@ -38,7 +38,8 @@ def list_derived_buffers(model: nn.Module) -> set[str]:
     """Return the names of the buffers that `refresh_buffers` recomputes."""
     names = set()
     for derived in _find_derived(model):
-        names |= {f"{derived.path}.{name}".lstrip(".") for name in derived.names}
+        prefix = f"{derived.path}." if derived.path else ""  # the model itself has an empty path
+        names |= {prefix + name for name in derived.names}
     return names
 
 
@@ -61,7 +62,7 @@ def refresh_buffers(model: nn.Module) -> None:
     """Recompute the buffers of all parametrisations, and of the older `torch.nn.utils.spectral_norm`."""
     for derived in _find_derived(model):
         with keep_generators():
-            seed_generators(b"buffers")
+            seed_generators(b"buffers")  # a fixed seed, in case a parametrisation draws random numbers
             _iterate(derived)
 
 

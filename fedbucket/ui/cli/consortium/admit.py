@@ -53,7 +53,7 @@ def command(
     with plain_errors("secure"):
         verified_cards = [read_card(path) for path in cards]
         terraform_cards = {card.member.id: check_client_card(card) for card in verified_cards if card.cloud is not None}
-        parent, consortium, root = cloud_parent.find_root(parent, consortium, deployment)
+        parent, consortium, terraform_root = cloud_parent.find_root(parent, consortium, deployment)
         store = open_store(parent)
         # Default to the first card's consortium, if that exists in this bucket.
         if consortium is None and verified_cards and list_member_lists(store, verified_cards[0].consortium):
@@ -62,15 +62,16 @@ def command(
         members = change_members(current, verified_cards, replaced, removed)
         policies = _write_policies(parent, members, out)
         publish_members(store, current, members)
-        echo_lines(_describe_admission(current, members, policies, has_terraform_root=root is not None))
+        echo_lines(_describe_admission(current, members, policies, has_terraform_root=terraform_root is not None))
 
-        if root is None:
+        if terraform_root is None:
             cloud_parent.export_cards(terraform_cards, out)
         elif verified_cards or removed or deployment.has_any_option:
+            # A member without cloud functions has no Terraform card, and maps to None.
             updates = {card.member.id: terraform_cards.get(card.member.id) for card in verified_cards}
-            cloud_parent.update_root(root, updates, removed)
-            if deployment.apply_root(root, "fedbucket admit"):
-                cloud_parent.write_replies(root, members, parent)
+            cloud_parent.update_root(terraform_root, updates, removed)
+            if deployment.apply_root(terraform_root, "fedbucket admit"):
+                cloud_parent.write_replies(terraform_root, members, parent)
 
 
 def _write_policies(parent: str, members: Members, out: Path) -> list[Path]:
