@@ -33,7 +33,8 @@ RENAMED: Mapping[str, str] = _ALIASES["names"]
 """The current `module:name` of each released name that its module no longer defines."""
 
 _FORMER_PARENTS = {path.rpartition(".")[0] for path in MOVED}  # the packages out of which something has moved
-_MODULES_WITH_ALIASES = _FORMER_PARENTS | {name.partition(":")[0] for name in RENAMED}
+_MODULES_WITH_RENAMES = {name.partition(":")[0] for name in RENAMED}
+_MODULES_WITH_ALIASES = _FORMER_PARENTS | _MODULES_WITH_RENAMES
 
 
 def find_current_path(released: str) -> str | None:

@@ -119,7 +119,7 @@ class Cluster:
                 software = f"fedbucket {version}"
             else:
                 software = "no fedbucket"
-            raise _describe_mismatch(f"the Dask worker {address}", software, f"fedbucket {__version__}")
+            raise _make_mismatch_error(f"the Dask worker {address}", software, f"fedbucket {__version__}")
         return workers
 
     def _wait_for_workers(self) -> dict[str, int]:
@@ -180,11 +180,11 @@ def run_task(expected: str, function: Callable[[Item], Result], item: Item) -> R
     Every task repeats this check, because workers may join at any time.
     """
     if describe_software() != expected:
-        raise _describe_mismatch("a Dask worker", describe_software(), expected)
+        raise _make_mismatch_error("a Dask worker", describe_software(), expected)
     return function(item)
 
 
-def _describe_mismatch(worker: str, actual: str, expected: str) -> ClusterError:
+def _make_mismatch_error(worker: str, actual: str, expected: str) -> ClusterError:
     return ClusterError(
         f"{worker} has {actual}, and the site has {expected}. Nothing was sent: install the same versions on all "
         "machines"

@@ -86,13 +86,14 @@ def compare(
     comparison = Comparison(constant=value_of(constant_job), federated=dict(by_set), pooled={}, alone={})
     if baselines is not None and by_set:
         pooled_boosting_job = pool.submit("pooled_boosting")
-        trained = _train_baselines(pool, roster, show, baselines)
-        own_models, personalized = _fit_own_models(pool, roster, last, show, baselines)
+        baseline_scores = _train_baselines(pool, roster, show, seconds=baselines)
+        pooled_scores = baseline_scores.pop(_POOLED)  # this leaves the clients' local-only scores
+        own_models, personalized = _fit_own_models(pool, roster, last, show, seconds=baselines)
         comparison = Comparison(
             constant=comparison.constant,
             federated=comparison.federated,
-            pooled=trained.pop(_POOLED),
-            alone=trained,
+            pooled=pooled_scores,
+            alone=baseline_scores,
             personalized=personalized,
             own=own_models,
             pooled_boosting=value_of(pooled_boosting_job),

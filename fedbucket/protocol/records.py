@@ -1,7 +1,8 @@
 """The JSON records that the parties exchange: tickets, receipts, cohorts, summaries, prunings and the end of a run.
 
-A record's docstring starts with its key in the bucket, where R is the round and C the client. A *cohort* is the set of
-updates that a round averages, and its *members* are their senders. It is *frozen* once its record is written.
+If a record is stored as its own object, its docstring starts with its key, where R is the round and C the client. A
+*cohort* is the set of updates that a round averages, and its *members* are their senders. It is *frozen* once its
+record is written.
 
 In secure aggregation, each client (the *dealer*) splits the secret seeds of its masks into Shamir shares, and encrypts
 one *row* of shares for each client. A *dispute* arises if the recipient (the *complainant*) reports that its row is
@@ -184,7 +185,7 @@ class Dealt(Document):
     """The secret shares that one member of a cohort has sent to one client.
 
     Attributes:
-        body_sha256: the digest of the member's masked words and commitments.
+        body_sha256: the digest of the member's masked update and commitments.
         row: the client's shares of the member's secrets, sealed for the client.
         commitments: the commitments to these shares, 32 bytes each.
     """

@@ -23,12 +23,12 @@ from fedbucket.protocol.stores import Store, exists
 
 
 def describe_caveats(state: Store, snapshot: LedgerSnapshot, chain: Chain, delta: float) -> list[str]:
-    """Return the caveats of a ledger in `snapshot`. The store is read only for a newly charged federation."""
+    """Return the caveats of a ledger in `snapshot`. The store is read only if a federation is not yet cached."""
     entries = snapshot.entries
     dataset = chain.genesis.dataset
     # `copied_settings` is a cache of the federations that earlier calls have seen, by the digest of their settings.
-    newly_charged = chain.federations.keys() - entries.copied_settings.keys()
-    if newly_charged:
+    uncached_federations = chain.federations.keys() - entries.copied_settings.keys()
+    if uncached_federations:
         # Refresh `entries.newest_releases`: another process may have just stored a federation's first release.
         list_newest_headers(state, entries)
     releases = list(entries.newest_releases.values())
@@ -44,7 +44,7 @@ def describe_caveats(state: Store, snapshot: LedgerSnapshot, chain: Chain, delta
     federations_without_copy = set(chain.federations.values()) - copies.keys()
     if federations_without_copy:  # their settings are unknown, so judge by the releases
         with_open_metrics |= select_open_metrics(chain, releases)
-    holdout_caveat = compute_true_bound(chain, delta, has_disjoint_sets)
+    holdout_caveat = compute_true_bound(chain, delta, has_disjoint_sets)  # its str() is the caveat's text
     caveats = [
         holdout_caveat,
         describe_without_dp(select_without_dp(dataset, note_keys, releases)),

@@ -76,7 +76,7 @@ class AmountState(AdditiveState):
     mean_amount = Scalar("level.mean")  # the newest estimate of the mean amount
     level_caps = TensorField("level.caps")  # (2,): the caps on a row's residual and on its prediction
     residual_cap = Scalar("level.caps", 0)
-    level_rounds = Scalar("level.completed")
+    level_rounds = Scalar("level.completed")  # the number of completed level rounds
     last_level_factor = Scalar("level.last_factor")  # the last level round multiplied all predictions by this
     evaluation_cap = Scalar("evaluation.cap")  # the cap on an amount in `evaluation_totals`
     evaluation_totals = TensorField("evaluation.totals")

@@ -87,7 +87,7 @@ def _compute_loss_and_gradient(
     residuals = np.exp(log_probabilities)
     residuals[row_indices, targets] -= 1
 
-    penalty_factors = np.append(np.ones(len(weights) - 1), _INTERCEPT_PENALTY)
+    penalty_factors = np.append(np.ones(len(weights) - 1), _INTERCEPT_PENALTY)  # the last row has the intercepts
     penalty_gradient = ridge * weights * penalty_factors[:, None]
     penalty = (penalty_gradient * weights).sum() / 2  # ½·ridge·weight², summed over the weights
     loss = float(penalty - log_probabilities[row_indices, targets].sum())

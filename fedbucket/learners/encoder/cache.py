@@ -50,7 +50,8 @@ class EmbeddingCache:
         self._embeddings[content] = embedding
         self._embeddings[stamp] = embedding
         if self._parts is not None:  # the cache is also stored, and not only kept in memory
-            self._unsaved.append((content + stamp, embedding))
+            key_pair = content + stamp
+            self._unsaved.append((key_pair, embedding))
         if len(self._unsaved) >= _PART_ROWS:
             self.save()
 

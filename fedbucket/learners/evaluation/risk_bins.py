@@ -17,11 +17,18 @@ GRID = np.linspace(-10, 10, 21)  # the first round's bin edges, in log-odds
 MIN_PROBABILITY = 1e-15  # keeps the log loss finite; `table_metrics` uses the same floor
 
 _CELLS_PER_BIN = 8  # each first-round bin is divided into this many cells, to place the new edges
-_OUTER_SD = 1.5  # the assumed spread of the rows in an open-ended bin, in log-odds
+_OUTER_SD = 1.5  # the largest assumed spread of the rows in an open-ended bin, in log-odds
+_MIN_OUTER_SD = 0.05
+_OUTER_WIDTH_RATIO = 0.8  # an open-ended bin's typical spread, relative to its neighbour's width
 _MIN_BINS = 4
 _TINY = 1e-9  # keeps a cell's rows, and the noise, above 0
 _BINS_FACTOR = 1.2  # number of bins = this factor × ∛(rows / noise)
 _BIN_QUANTILES = (np.arange(16) + 0.5) / 16  # the quantiles that represent the rows of a bin
+
+# The normal distributions of log-odds that `_fit_normal` tries.
+_CANDIDATE_MEANS = np.arange(-8, 8.1, 0.5)
+_CANDIDATE_SDS = np.geomspace(0.4, 6, 8)
+_MISFIT_SHARE = 0.1  # real log-odds are not normal, so a bin may deviate by about this share of the largest count
 
 
 @dataclass(frozen=True)
@@ -69,8 +76,8 @@ class RiskBins:
     def _typical_logits(self) -> Floats:
         """Log-odds that stand in for the rows of each bin, shape (k + 1, points)."""
         inner_widths = self.widths[1:-1] if len(self.edges) > 1 else np.ones(1)
-        # An open-ended bin is assumed to be a little narrower than its neighbour.
-        lower_tail, upper_tail = np.clip(0.8 * inner_widths[[0, -1]], 0.05, _OUTER_SD)
+        neighbour_widths = inner_widths[[0, -1]]  # the bins next to the two open-ended ones
+        lower_tail, upper_tail = np.clip(_OUTER_WIDTH_RATIO * neighbour_widths, _MIN_OUTER_SD, _OUTER_SD)
         return self._sample_logits(lower_tail, upper_tail)
 
     @cached_property
@@ -133,7 +140,7 @@ def _fit_normal(cell_middles: Floats, counts: Floats, noise_sd: float) -> Floats
     If noise dominates the counts, the result is a broad distribution.
     """
     # The candidates are normal densities on a grid of means and standard deviations.
-    means, sds = np.meshgrid(np.arange(-8, 8.1, 0.5), np.geomspace(0.4, 6, 8))
+    means, sds = np.meshgrid(_CANDIDATE_MEANS, _CANDIDATE_SDS)
     z_scores = (cell_middles - means.reshape(-1, 1)) / sds.reshape(-1, 1)  # shape (candidates, cells)
     densities = np.exp(-np.square(z_scores) / 2) + 1e-4  # the floor leaves some mass in every cell
     densities /= densities.sum(axis=1, keepdims=True)
@@ -142,10 +149,12 @@ def _fit_normal(cell_middles: Floats, counts: Floats, noise_sd: float) -> Floats
     binned = densities.reshape(len(densities), -1, _CELLS_PER_BIN).sum(axis=2)  # shape (candidates, bins)
     least_squares_rows = binned @ counts / np.square(binned).sum(axis=1)
     fitted_rows = np.maximum(least_squares_rows, noise_sd + 1)  # noise can make the estimate zero or negative
-    variance = noise_sd**2 + 1 + (0.1 * counts.max()) ** 2  # the last term allows for log-odds that are not normal
+    misfit_sd = _MISFIT_SHARE * counts.max()
+    variance = noise_sd**2 + 1 + misfit_sd**2  # the 1 keeps it positive without noise or rows
     negative_log_likelihoods = np.square(counts - fitted_rows[:, None] * binned).sum(axis=1) / (2 * variance)
+    relative_likelihoods = np.exp(negative_log_likelihoods.min() - negative_log_likelihoods)
     # Multiply by `sds` as a prior that favours broad candidates: too wide bins do less harm than misplaced bins.
-    weights = np.exp(negative_log_likelihoods.min() - negative_log_likelihoods) * sds.ravel()
+    weights = relative_likelihoods * sds.ravel()
     return np.asarray((weights * fitted_rows) @ densities / weights.sum())
 
 

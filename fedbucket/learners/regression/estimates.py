@@ -128,6 +128,7 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
     """Yield the coefficients in the columns' own units."""
     fit = RegressionState(model.state)
     design = model.design
+    # The fit uses standardised columns. This matrix, T, converts its coefficients to the columns' own units.
     transform = fit.target_scale * design.to_own_units(model.state)
     intercept_indicator = np.eye(len(transform))[0]  # (1, 0, …, 0): the target's centre shifts only the intercept
     estimates = transform @ fit.coefficients + fit.target_centre * intercept_indicator
@@ -146,19 +147,19 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
 
 
 def _make_coefficient(
-    term: str, value: float, error: float, withheld_reason: str | None, has_ratio: bool
+    term: str, value: float, standard_error: float, withheld_reason: str | None, has_ratio: bool
 ) -> Coefficient:
     """Return a coefficient with its Wald interval and test, unless there is a reason to withhold them."""
     low = high = p_value = None
     if withheld_reason is None:
-        low = value - Z95 * error
-        high = value + Z95 * error
-        if error:
-            p_value = math.erfc(abs(value) / error / math.sqrt(2))  # two-sided, from the normal distribution
+        low = value - Z95 * standard_error
+        high = value + Z95 * standard_error
+        if standard_error:
+            p_value = math.erfc(abs(value) / standard_error / math.sqrt(2))  # two-sided, from the normal distribution
     return Coefficient(
         term=term,
         estimate=value,
-        standard_error=None if withheld_reason else error,
+        standard_error=None if withheld_reason else standard_error,
         low=low,
         high=high,
         p_value=p_value,

@@ -30,7 +30,7 @@ from fedbucket.learners.statistics.counter import Histograms
 from fedbucket.learners.statistics.estimates import Counting
 from fedbucket.learners.statistics.summaries import Figure, NumberSummary, count_rows
 from fedbucket.learners.sums.learner import State
-from fedbucket.protocol.settings import Category, Date
+from fedbucket.protocol.settings import Category, Date, Table
 
 _QUARTILES = {"lower quartile": 0.25, "median": 0.5, "upper quartile": 0.75}
 _MISSING_BIN = -1  # the last bin of a numeric column
@@ -66,8 +66,7 @@ def baseline_table(study: Counting, state: State, sites: Mapping[str, State] | N
     if sites is not None:
         names = _name_site_groups(list(sites), names)
 
-    # The statistics study's own schema. `study.table` is the schema of the federation that the statistics describe.
-    counted_table = study.learner.study.table
+    counted_table = _get_counted_table(study)
     by = counted_table.baseline.by if counted_table.baseline else None  # the column that defines the groups
     lines = _list_lines(study, [list(part.values()) for part in parts], overall, by)
     return {
@@ -82,6 +81,15 @@ def baseline_table(study: Counting, state: State, sites: Mapping[str, State] | N
         "groups": names,
         "lines": lines,
     }
+
+
+def _get_counted_table(study: Counting) -> Table:
+    """Return the schema with which the sites counted their rows.
+
+    A statistics study can be derived from another study, to describe its data. `study.table` is then the schema of that
+    other study, whose options may differ.
+    """
+    return study.learner.study.table
 
 
 def _name_site_groups(sites: Sequence[str], groups: Sequence[str]) -> list[str]:
@@ -109,8 +117,9 @@ def _list_lines(
         else:
             # A numeric or date column has one line of counts, for its missing values. That line has an empty label.
             levels[name] = {"": [_MISSING_BIN]}
-    # The z-score from which a level counts as present.
-    presence_z_score = find_threshold(cells=len(all_groups) * sum(map(len, levels.values())))
+    num_levels = sum(len(column_levels) for column_levels in levels.values())
+    # Noise gives even an empty level a count. A level is taken to have rows if a count's z-score exceeds this.
+    presence_z_score = find_threshold(cells=len(all_groups) * num_levels)
 
     unlisted_group = _find_unlisted_line(study, by, levels[by]) if by else None
     sizes = []
@@ -135,7 +144,7 @@ def _list_lines(
 def _read_groups(study: Counting, state: State, overall: Histograms) -> dict[str, _Group]:
     """Return the sums of all rows and of each level of `baseline.by`, keyed by the group's heading."""
     learner = study.learner
-    baseline = study.learner.study.table.baseline
+    baseline = _get_counted_table(study).baseline
     indices_by_heading = {"all": list(range(len(learner.groups)))}
     if baseline is not None and baseline.by is not None:
         for level, bins in _level_bins(study, baseline.by, overall).items():
@@ -165,8 +174,7 @@ def _level_bins(study: Counting, name: str, overall: Histograms) -> dict[str, li
     threshold = study.threshold_of(name)
     column = table.columns[name]
     assert isinstance(column, Category), "only a category has levels"
-    statistics_table = study.learner.study.table  # the statistics study's own schema
-    possible = statistics_table.possible_levels(name)
+    possible = _get_counted_table(study).possible_levels(name)
     named_levels = [index for index in table.included_levels(name) if threshold is None or counts[index] > threshold]
     bins = {column.levels[index] or "(missing)": [index] for index in named_levels}
     other_label = "(other)" if "(missing)" in bins else "(other or missing)"
@@ -203,9 +211,9 @@ def _count_levels(
     """Return a column's consistent counts by level and group. A numeric column has two levels: missing and present."""
     bins = list(levels.values())
     if isinstance(study.table.columns[name], Category):
-        residual = _find_unlisted_line(study, name, levels)
+        usually_empty_level = _find_unlisted_line(study, name, levels)
     else:
-        residual = 0  # the level that is usually empty: here, the missing values
+        usually_empty_level = 0  # the level "missing"
         value_bins = len(groups[0].histograms[name].counts) - 1
         bins.append(list(range(value_bins)))  # the level "present": every bin except `_MISSING_BIN`
 
@@ -215,7 +223,7 @@ def _count_levels(
             estimate_count(group.histograms[name].counts, level_bins, group.noise, group.size) for group in groups
         ]
         counts.append(by_group)
-    return reconcile_counts(counts, sizes, residual, threshold=presence_z_score)
+    return reconcile_counts(counts, sizes, residual=usually_empty_level, threshold=presence_z_score)
 
 
 def _describe_count(name: str, level: str, counts: Sequence[Count]) -> dict[str, Any]:

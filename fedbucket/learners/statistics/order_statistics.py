@@ -30,8 +30,9 @@ def narrow_bracket(edges: Floats, below: Floats, rank: int) -> tuple[float, floa
     edge to ±`WIDEST`.
     """
     edges_up_to_value = int(np.count_nonzero(below <= rank + 0.5))  # the 0.5 allows for rounding error in the counts
-    limits = np.concatenate([[-WIDEST], edges, [WIDEST]])
-    return float(limits[edges_up_to_value]), float(limits[edges_up_to_value + 1])
+    low = edges[edges_up_to_value - 1] if edges_up_to_value > 0 else -WIDEST
+    high = edges[edges_up_to_value] if edges_up_to_value < len(edges) else WIDEST
+    return float(low), float(high)
 
 
 def read_bracket(low: float, high: float) -> Estimate:

@@ -50,11 +50,11 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
         clients = [client for client in settings.roster if "fitting" not in absences.missed.get(client, {})]
 
     by_site = None
-    sizes: dict[str, Estimate | None] = {}
+    site_sizes: dict[str, Estimate | None] = {}
     if kind.table.per_site:
-        by_site, sizes = _read_sites(statistics_study, state)
+        by_site, site_sizes = _read_sites(statistics_study, state)
     total = _read_size(baseline, "all")
-    flow = kind.describe_rows(store, round_, state, {"used": total}, sizes)
+    flow = kind.describe_rows(store, round_, state, {"used": total}, site_sizes)
     results = {
         "federation": settings.name,
         "clients": clients,
@@ -71,7 +71,7 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
         **flow,
     }
     if by_site:
-        results |= describe_counts(sizes, total, baseline["unit"], kind.table.outcome)
+        results |= describe_counts(site_sizes, total, baseline["unit"], kind.table.outcome)
         results["tables"] += flow["tables"]
         results["baseline_by_site"] = by_site
     return results
@@ -82,10 +82,10 @@ def _read_sites(statistics_study: Counting, state: State) -> tuple[dict[str, Any
     sites = read_sites(state, statistics_study.settings.roster)
     answered = {site: site_state for site, site_state in sites.items() if site_state is not None}
     baseline = baseline_table(statistics_study, state, answered)
-    sizes: dict[str, Estimate | None] = dict.fromkeys(sites)
+    site_sizes: dict[str, Estimate | None] = dict.fromkeys(sites)
     for site in answered:
-        sizes[site] = _read_size(baseline, site)
-    return baseline, sizes
+        site_sizes[site] = _read_size(baseline, site)
+    return baseline, site_sizes
 
 
 def _read_size(baseline: dict[str, Any], group: str) -> Estimate:

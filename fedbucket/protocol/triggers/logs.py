@@ -30,6 +30,8 @@ def log_as_json() -> None:
 class JsonLines(logging.Formatter):
     """Formats a record as one JSON object, which includes the fields in `context`."""
 
+    converter = staticmethod(time.gmtime)  # makes `formatTime` use UTC
+
     def format(self, record: logging.LogRecord) -> str:
         timestamp = self.formatTime(record, "%Y-%m-%dT%H:%M:%S")
         line: dict[str, Any] = {
@@ -43,5 +45,3 @@ class JsonLines(logging.Formatter):
         if record.exc_info:
             line["stack_trace"] = self.formatException(record.exc_info)
         return json.dumps(line, ensure_ascii=False, default=str)
-
-    converter = staticmethod(time.gmtime)  # makes `formatTime` use UTC

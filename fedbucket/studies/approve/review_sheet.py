@@ -34,7 +34,7 @@ def write_sheet(path: Path, review: Review, now: float) -> None:
     if review.approval is None:
         decision += [Notice("refusal", f"It cannot be approved: {refusal}") for refusal in review.refusals]
     sections: Sections = {
-        "Warnings": without_repeats(map(_without_findings, list_review_notices(review))),
+        "Warnings": without_repeats(map(_without_local_data, list_review_notices(review))),
         **list_sections(review, brief=True),
         "Decision": decision,
     }
@@ -55,7 +55,7 @@ def write_draft_sheet(
     _write(path, draft, client=None, sections=sections, now=now)
 
 
-def _without_findings(notice: Notice) -> Notice:
+def _without_local_data(notice: Notice) -> Notice:
     """Return the notice without its detail if that detail quotes the local data."""
     if notice.code in FOLDED_ON_SHEET:
         return replace(notice, detail="")

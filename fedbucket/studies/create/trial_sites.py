@@ -181,7 +181,7 @@ def _name_sites(tables: Mapping[str, TableSource], rows_without_site: int = 0) -
     _require_distinct_files([table for table in tables.values() if not isinstance(table, HeldTable)])
     suggested_ids = [make_id(name) for name in tables]
     # "A+" and "A-" both suggest the id "a". Neither gets it, because `TableModel.at_site` derives an id from a site's
-    # name in the same way, and would confuse the two sites.
+    # name in the same way, and would confuse the two sites. `_make_unique` replaces each "" by a numbered id.
     unambiguous_ids = [client if suggested_ids.count(client) == 1 else "" for client in suggested_ids]
     unique_ids = _make_unique(unambiguous_ids, reserved=suggested_ids)
     ids = dict(zip(tables, unique_ids, strict=True))

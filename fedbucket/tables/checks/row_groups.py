@@ -33,10 +33,10 @@ class RowGroups:
         self._holdout_key = holdout_key
         self._is_streamed = is_streamed
         self._splitter = Splitter(table, source, holdout_key)
-        self._persons = [np.empty(0, np.int64)]  # by block, the hashed person of each row in the splitter
+        self._persons = [np.empty(0, np.int64)]  # the hashed person ids of the splitter's rows, one array per block
         self._rows = 0
         self._held_out = 0
-        self._contents: Counter[bytes] = Counter()
+        self._contents: Counter[bytes] = Counter()  # how often each text or image occurs, by its digest
         self._row_hashes = Tally(source)
         self._trained_persons = Tally(source)
         self._numbers = {
@@ -91,8 +91,8 @@ class RowGroups:
         table = self._table
         # The rule "secret" splits by the site's key. Without that key, the split is not the study's real one anyway, so
         # an exact count is not needed.
-        needs_split = table.holdout != "secret" or bool(self._holdout_key)
-        return needs_split and table.holds_out_rows and table.person is None
+        is_real_split = table.holdout != "secret" or bool(self._holdout_key)
+        return is_real_split and table.holds_out_rows and table.person is None
 
     def _count_split(self) -> None:
         """Add the splitter's rows to the counts, and replace it with an empty splitter."""

@@ -82,8 +82,8 @@ def from_study(earlier: FederationSettings) -> DraftSource:
     draft["round"].pop("sample", None)
     draft["table"].pop("holdout", None)  # the earlier study's rule for choosing held-out rows may be outdated
     draft["study"] = earlier.study.model_dump(include={"table", "wait"})
-    # Without this section, secure aggregation is used wherever possible, and tolerates one colluding site. The section
-    # is kept only if the earlier study asked to tolerate more.
+    # By default, secure aggregation is used wherever possible, and tolerates one colluding site. So the section
+    # [secure_aggregation] is kept only if the earlier study asked to tolerate more.
     if earlier.secure_aggregation is None or earlier.secure_aggregation.colluding <= 1:
         draft.pop("secure_aggregation", None)
     return DraftSource(draft, earlier)

@@ -24,7 +24,9 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 from fedbucket.tables.rows.holdout import HELD_OUT
 
-PART_WEIGHT = math.sqrt(0.5)  # the errors and the totals each get half of the second round's budget
+# The errors and the totals each get half of the second round's budget. A part's share is the square of its weight.
+PART_WEIGHT = math.sqrt(0.5)
+_OBSERVED_TOTAL_WEIGHT = WEIGHTS[2]  # `sum_totals` starts with the rows, the predicted total and the observed total
 _NOISE_LIMITS = (0.025, 0.06)  # the acceptable relative noise in the observed total
 _TOTAL_TOLERANCE = 0.1  # the relative error of a predicted total that needs no warning
 # Warn if a log-normal tail would have more than this share of the total above the cap. The limit is low because real
@@ -83,9 +85,9 @@ class AmountEvaluationSums:
         mean = fit.mean_amount
         if not self._study.is_private:
             return LARGEST_CAP * mean
-        # The clients scale the observed total by `PART_WEIGHT` and the largest of `WEIGHTS`. Undo both for its noise.
         second_round_share = SHARES[-1]
-        noise_sd = self._study.noise_at(second_round_share) / (PART_WEIGHT * WEIGHTS.max())
+        # The observed total is multiplied by two weights before noise is added. Undoing them also scales the noise.
+        noise_sd = self._study.noise_at(second_round_share) / (PART_WEIGHT * _OBSERVED_TOTAL_WEIGHT)
         held_out_rows = fit.rows / (HELD_OUT - 1)  # one row in `HELD_OUT` is held out, and the others train
         rows_per_noise = held_out_rows / noise_sd
         return Amounts.from_state(state).choose_cap(mean, rows_per_noise, _NOISE_LIMITS)

@@ -1,7 +1,8 @@
 """A client's sums in the rounds that choose pairs of columns (*screening*), and in those that fit interactions.
 
-A row's features over all pairs are scaled to length 1, and its residual lies in [−1, 1]. That holds for any basis,
-pairs and weights that the parent sends, because the client computes the length from the features that it actually sums.
+A row's features over all pairs are scaled to a length (L2 norm) of at most 1, and its residual lies in [−1, 1]. That
+holds for any basis, pairs and weights that the parent sends, because the client computes the length from the features
+that it actually sums.
 
 A row's *slope* is the derivative of its residual with respect to its score. A *level* is a correction of a site's
 intercept.
@@ -70,18 +71,18 @@ class PairSums:
     def __init__(self, terms: list[Term], target: str, sites: int, *, table: Table | None = None) -> None:
         self.terms = terms
         self._target = target
-        self._levels = sites + 1  # one intercept per site, and the common intercept
+        self._num_levels = sites + 1  # one per site, and one for rows without a site
         self._table = table  # only the log link needs it
         self.pairs = count_pairs(len(terms))
         self.owners = np.repeat(np.arange(len(terms)), [count_features(term, SCREENED) for term in terms])
         self.is_screened = self.owners[:, None] < self.owners  # each pair of different inputs, once
         self.screening_size = int(self.is_screened.sum()) + 2  # with the sums of squared residuals and of slopes
-        self.fitting_size = self.pairs * WIDTH**2 + len(terms) * WIDTH + self._levels
+        self.fitting_size = self.pairs * WIDTH**2 + len(terms) * WIDTH + self._num_levels
 
     def split(self, values: Floats) -> PairWeights:
         """Return views of the parts of a vector of `fitting_size`."""
         curves_start = self.pairs * WIDTH**2
-        levels_start = len(values) - self._levels
+        levels_start = len(values) - self._num_levels
         pairs, curves, levels = np.split(values, [curves_start, levels_start])
         return PairWeights(pairs.reshape(-1, WIDTH, WIDTH), curves.reshape(-1, WIDTH), levels)
 
@@ -116,7 +117,7 @@ class PairSums:
         squared_lengths = ((squares_by_input @ candidates) * squares_by_input).sum(axis=1)
         lengths = np.sqrt(1e-12 + squared_lengths)  # above 0, because the residuals are divided by it
 
-        residuals, slopes = _differentiate(self._table, self._target, scores, rows, state, THRESHOLD_FACTOR)
+        residuals, slopes = _compute_residuals(self._table, self._target, scores, rows, state, THRESHOLD_FACTOR)
         dense = np.hstack(features)  # shape (n, features)
         row_factors = rows.weights * residuals / lengths
         products = dense.T @ (dense * row_factors[:, None])
@@ -146,14 +147,18 @@ class PairSums:
         # Each input's features have the shape (n, WIDTH).
         features = [position.interpolate(matrix) for position, matrix in zip(positions, matrices, strict=False)]
         lengths = self.measure_lengths(state, _square_lengths(features))
-        residuals, _ = _differentiate(self._table, self._target, scores, rows, state, THRESHOLD_FACTOR)
+        residuals, _ = _compute_residuals(self._table, self._target, scores, rows, state, THRESHOLD_FACTOR)
         # A row's squared norm must not exceed 1. The site's feature takes LEVEL², and pairs and curves take the rest.
-        residuals *= math.sqrt(1 - LEVEL**2) * rows.weights / lengths
-        level_residuals, _ = _differentiate(self._table, self._target, scores, rows, state, threshold_factor=1.0)
+        row_scales = math.sqrt(1 - LEVEL**2) * rows.weights / lengths
+        row_factors = residuals * row_scales
+        # The levels correct the additive model's intercepts, and use that model's clipping threshold unchanged.
+        level_residuals, _ = _compute_residuals(self._table, self._target, scores, rows, state, threshold_factor=1.0)
         gradient = PairWeights(
-            pairs=np.array([features[first].T @ (residuals[:, None] * features[second]) for first, second in pairs]),
-            curves=np.array([residuals @ matrix for matrix in features]),
-            levels=np.asarray(np.bincount(sites, rows.weights * level_residuals, self._levels), np.float64),
+            pairs=np.array([features[first].T @ (row_factors[:, None] * features[second]) for first, second in pairs]),
+            curves=np.array([row_factors @ input_features for input_features in features]),
+            levels=np.asarray(
+                np.bincount(sites, rows.weights * level_residuals, minlength=self._num_levels), np.float64
+            ),
         )
         return self.scale(state, gradient).join()
 
@@ -171,7 +176,7 @@ def _square_lengths(features: list[Floats]) -> Floats:
     return np.column_stack([np.einsum("ij,ij->i", matrix, matrix) for matrix in features])
 
 
-def _differentiate(
+def _compute_residuals(
     table: Table | None, target: str, scores: Floats, rows: Columns, state: State, threshold_factor: float
 ) -> tuple[Floats, Floats]:
     """Return each row's residual, from −1 to 1, and its slope, scaled to 0…1.
@@ -193,9 +198,9 @@ def _differentiate(
     threshold = threshold_factor * np.clip(PairState(state).threshold, SMALLEST_BOUND, LARGEST_RESIDUAL)
     if table is not None and table.has_log_link:
         scores, amounts = scale_amounts(scores + centre_offsets(table, rows, state)[:, 0], targets, state)
-        _, residuals, _ = measure_tweedie_loss(scores, amounts)
-        errors = -residuals / threshold
+        _, loss_derivatives, _ = measure_tweedie_loss(scores, amounts)
+        residuals = -loss_derivatives / threshold
     else:
-        errors = (standardize(targets, state) - scores) / threshold
-    slopes = (np.abs(errors) < 1).astype(np.float64)  # 0 for a clipped residual, which the score no longer changes
-    return np.clip(errors, -1, 1), slopes
+        residuals = (standardize(targets, state) - scores) / threshold
+    slopes = (np.abs(residuals) < 1).astype(np.float64)  # 0 for a clipped residual, which the score no longer changes
+    return np.clip(residuals, -1, 1), slopes

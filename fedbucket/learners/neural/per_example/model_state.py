@@ -52,7 +52,7 @@ class ModelState:
         watched_ids = {id(weight) for weight in large_weights.values()}
         tensors = [value for value in objects if isinstance(value, Tensor) and not value.is_meta]
         self._tensors = [_TensorState(tensor, is_copied=id(tensor) not in watched_ids) for tensor in tensors]
-        self._base = _WatchedBase(large_weights, load_base)
+        self._watched_weights = _WatchedBase(large_weights, load_base)
 
         self._arrays = [(value, value.copy()) for value in objects if _is_writable_array(value)]
         self._special_attributes = _read_special_attributes(objects)
@@ -75,7 +75,7 @@ class ModelState:
             np.copyto(array, values)
         for tensor in self._tensors:
             tensor.restore()
-        self._base.restore()
+        self._watched_weights.restore()
 
 
 class _Containers:
@@ -119,11 +119,11 @@ class _TensorState:
 
     def __init__(self, tensor: Tensor, is_copied: bool) -> None:
         self._tensor = tensor
-        self._memory = tensor.data
+        self._original_data = tensor.data
         self._is_leaf = tensor.is_leaf
         self._requires_grad = tensor.requires_grad
         self._hook_ids = set(chain.from_iterable(find_tensor_hooks(tensor)))
-        self._writable = _without_repeats(self._memory)
+        self._writable = _without_repeats(self._original_data)
         self._values: Tensor | None = None
         if is_copied and not tensor.is_inference():
             self._values = self._writable.clone()
@@ -133,7 +133,7 @@ class _TensorState:
         tensor = self._tensor
         if self._values is not None:
             self._writable.copy_(self._values)  # always copy, because `count_writes` misses a write through .data
-        tensor.data = self._memory
+        tensor.data = self._original_data
         if self._is_leaf:
             if not tensor.is_leaf:
                 # If the tensor is a view, this raises and fails the round. That is intended: the next example must not

@@ -10,7 +10,15 @@ from fedbucket.learners.neural.per_example.general_path import Row
 
 # The arguments (low, high, integer) of `make_synthetic_row`. Integer tensors are tried with both 0 and 1: a length or a
 # mask must be 1 to select anything, but 0 is the only valid index into a table with one entry.
-_VALUES = ((0, 0, 0), (0, 0, 1), (-1, 0, 0), (-1, 0, 1), (0.1, 0.9, 0), (0.1, 0.9, 1), (-100, 1000, 1))
+_VALUES = (
+    (0, 0, 0),  # zeros
+    (0, 0, 1),
+    (-1, 0, 0),  # negative floats
+    (-1, 0, 1),
+    (0.1, 0.9, 0),  # ordinary floats
+    (0.1, 0.9, 1),
+    (-100, 1000, 1),  # large floats
+)
 
 
 def make_synthetic_row(like: Row, low: float = 0.1, high: float = 0.9, integer: int = 1) -> Row:
@@ -18,7 +26,7 @@ def make_synthetic_row(like: Row, low: float = 0.1, high: float = 0.9, integer: 
     generator = torch.Generator().manual_seed(0)
 
     def fill(tensor: Tensor) -> Tensor:
-        if tensor.layout != torch.strided:
+        if tensor.layout != torch.strided:  # such as a sparse tensor
             return torch.zeros_like(tensor)
         if not tensor.is_floating_point():
             return tensor.new_full(tensor.shape, integer)

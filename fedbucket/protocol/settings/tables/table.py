@@ -212,9 +212,9 @@ class Table(ModelSections):
     @property
     def positive_class(self) -> str:
         """The target's class whose odds or hazard a regression models. The target must have two classes."""
-        reference = getattr(self.columns[self.target], "reference", None)
         if self.survival:
             return self.survival.event
+        reference = getattr(self.columns[self.target], "reference", None)
         if reference == self.classes[1]:
             return self.classes[0]
         return self.classes[1]
