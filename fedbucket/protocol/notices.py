@@ -85,6 +85,7 @@ WarningCode = Literal[
     "narrow-intervals",
     "training-overlap",
     "not-converged",
+    "unchecked-fit",
     "lost-state",
     "no-better-than-constant",
     "imprecise-evaluation",

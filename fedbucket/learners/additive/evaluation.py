@@ -4,7 +4,7 @@ from fedbucket.learners.additive.amounts.amount_evaluation import warn_of_total
 from fedbucket.learners.additive.methods import read_figures
 from fedbucket.learners.additive.multiclass_newton import find_loss_increase
 from fedbucket.learners.additive.newton import CONVERGED
-from fedbucket.learners.additive.reliability import warn_of_distortion
+from fedbucket.learners.additive.reliability import is_private, warn_of_distortion
 from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.evaluation.figures import TOO_FEW, CalibrationBin, Evaluation
 from fedbucket.learners.evaluation.presentation import NO_BETTER_THAN_CONSTANT
@@ -74,7 +74,6 @@ def _warn_of_convergence(table: Table, state: State) -> list[Notice]:
     if AdditiveState(state).remaining_loss <= CONVERGED:
         return []
     remedy = "Use more rounds."
-    is_private = "fit.velocity" in state  # only the private solvers have momentum
-    if is_private and table.has_solver_choice and table.solver < NEWEST_SOLVER:
+    if is_private(state) and table.has_solver_choice and table.solver < NEWEST_SOLVER:
         remedy = f"Its solver can diverge with many classes: run a new study with table.solver = {NEWEST_SOLVER}."
     return [Notice("not-converged", "The model has not converged: its last step was still large.", remedy=remedy)]

@@ -25,6 +25,11 @@ _EXCESS_NOISE = Notice(
     "Even the learned ranges of the numeric columns may be wrong.",
     "Give each number a `range`, or use more rows, fewer columns or a larger ε.",
 )
+_UNCHECKED = Notice(
+    "unchecked-fit",
+    "The model was not checked for distortion by noise or clipping, because no evaluation was completed.",
+    remedy="Compare its predictions with your own outcomes before you rely on them.",
+)
 
 
 def warn_of_noise(table: Table, rows: float, noise_sd: float) -> list[Notice]:
@@ -33,9 +38,8 @@ def warn_of_noise(table: Table, rows: float, noise_sd: float) -> list[Notice]:
     Args:
         noise_sd: the standard deviation of the noise in a total that spends the whole budget.
     """
-    learns_ranges = any(not isinstance(column, Category) and column.range is None for column in table.columns.values())
     needed_rows = _ROWS_FOR_RANGES * noise_sd * math.sqrt(len(table.columns))
-    if learns_ranges and rows < needed_rows:
+    if _learns_ranges(table) and rows < needed_rows:
         return [_EXCESS_NOISE]
     return []
 
@@ -43,12 +47,18 @@ def warn_of_noise(table: Table, rows: float, noise_sd: float) -> list[Notice]:
 def warn_of_distortion(table: Table, state: State) -> list[Notice]:
     """Warn if noise or clipping has distorted a finished private model.
 
-    The size of the noise is read from the evaluation's tensors, so there is no warning before the evaluation.
+    The size of the noise is read from the evaluation's tensors, so the checks cannot run if the evaluation's round was
+    void or is still to come. The warning then says so.
     """
     fit = AdditiveState(state)
     noise_sd = estimate_study_noise(table, state)
+    clips_residuals = not table.classes and not table.has_log_link
+    if is_private(state) and not noise_sd:
+        needs_check = clips_residuals or _learns_ranges(table)
+        return [_UNCHECKED] if needs_check else []
+
     notices = warn_of_noise(table, fit.rows, noise_sd)
-    if table.classes or table.has_log_link:
+    if not clips_residuals:
         return notices
     if not noise_sd or fit.rows < _ROWS_FOR_SHAPE * noise_sd:
         return notices
@@ -65,6 +75,15 @@ def warn_of_distortion(table: Table, state: State) -> list[Notice]:
             )
         )
     return notices
+
+
+def is_private(state: State) -> bool:
+    """Return whether a model was fitted with differential privacy."""
+    return "fit.velocity" in state  # only the private solvers have momentum
+
+
+def _learns_ranges(table: Table) -> bool:
+    return any(not isinstance(column, Category) and column.range is None for column in table.columns.values())
 
 
 def _find_clipped_tail(model: AdditiveModel, threshold: float) -> int:

@@ -57,7 +57,6 @@ class AdditiveTableModel(TableModel):
     predictor: AdditiveModel
     closed_categories: frozenset[str] = frozenset()
     is_row_independent = True
-    _warned_codes = ("clipped-values", "excess-noise")
 
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:

@@ -36,6 +36,19 @@ class Predictor(Protocol):
         """Return class probabilities, shape (n, classes), or predicted values, shape (n, 1)."""
 
 
+# The codes of the notices that `predict` issues as Python warnings. Other notices concern the study's intervals or
+# evaluation, and `list_site_warnings` covers the choice of a site.
+_UNRELIABLE_PREDICTIONS = (
+    "clipped-values",
+    "excess-noise",
+    "no-better-than-constant",
+    "not-converged",
+    "unchecked-fit",
+    "unfinished",
+    "withheld",
+)
+
+
 @dataclass(frozen=True, eq=False, repr=False)
 class TableModel:
     """A model of a table, together with the preprocessing of its inputs. Each kind of model may subclass it.
@@ -63,7 +76,6 @@ class TableModel:
     federation: str | None = field(default=None, kw_only=True)
     notices: tuple[Notice, ...] = field(default=(), kw_only=True)
     is_row_independent: ClassVar[bool] = False
-    _warned_codes: ClassVar[tuple[str, ...]] = ()  # the codes of the notices that `predict` issues as Python warnings
 
     def __post_init__(self) -> None:
         notices = without_repeats([*self.notices, *(Notice("recorded", text) for text in self.warnings)])
@@ -295,7 +307,7 @@ class TableModel:
         if not allow_out_of_range:
             check.require_matching_values(source="the data frame", override="allow_out_of_range=True")
         notes = [*check.list_notes(), *list_site_warnings(self, "at_site")]
-        notes += [reword_commands(str(notice)) for notice in self.notices if notice.code in self._warned_codes]
+        notes += [reword_commands(str(notice)) for notice in self.notices if notice.code in _UNRELIABLE_PREDICTIONS]
         if notes:
             warnings.warn("\n".join(notes), stacklevel=3)
         no_rows = np.empty((0, len(self.classes) or 1))  # gives the result its shape if the frame is empty

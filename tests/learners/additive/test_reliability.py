@@ -7,6 +7,7 @@ import pytest
 
 from fedbucket.learners.additive.kind import AdditiveKind
 from fedbucket.learners.additive.methods import estimate_study_noise
+from fedbucket.protocol.notices import Notice
 from tests.support.data.tables import columns_of, schema, table_settings
 from tests.support.learners.additive_sites import draw, fit_sites
 
@@ -63,3 +64,21 @@ def test_a_model_file_warns_of_too_few_rows_for_its_noise(classes, noise_sd, war
 def test_settings_warn_of_excess_noise(examples, limits, warns):
     settings = table_settings(examples=examples, table=schema({"age": {"kind": "numeric", "range": limits}}))
     assert ("excess-noise" in list_codes(AdditiveKind(settings).describe())) == warns
+
+
+@pytest.mark.parametrize(("noise_sd", "warns"), [(1.3, True), (0.0, False)])
+def test_private_model_warns_after_a_void_evaluation(noise_sd, warns):
+    def miss_the_evaluation(round_, kind):
+        return ["a"] if kind == "evaluation" else []
+
+    model, _ = fit_target(np.exp, noise_sd=noise_sd, absent=miss_the_evaluation)
+    assert "not been evaluated" in model.evaluation.withheld
+    assert ("unchecked-fit" in list_codes(model)) == warns
+
+
+@pytest.mark.parametrize("code", ["not-converged", "unfinished", "unchecked-fit", "no-better-than-constant"])
+def test_predict_repeats_a_warning_about_the_fit(code):
+    model, _ = fit_target(lambda y: y)
+    model = replace(model.at_site("a"), notices=(Notice(code, "The fit is unreliable."),))
+    with pytest.warns(UserWarning, match="The fit is unreliable"):
+        model.predict({"age": [0], "dose": [0], "noise": [0], "ward": ["a"]})
