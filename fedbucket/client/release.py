@@ -243,7 +243,10 @@ def _check_first_charge(client: Client, settings: FederationSettings, round_: in
     committed = list(chain.charges.values())
     if settings.sha256 not in chain.reservations:  # without its own reservation, it can use only unreserved budget
         committed += chain.reserved_charges()
-    shortfall = describe_shortfall(client.settings, settings, chain.genesis, committed, round_)
+    adds_both_totals = chain.reserves_both_totals(settings.sha256)
+    shortfall = describe_shortfall(
+        client.settings, settings, chain.genesis, committed, round_, adds_both_totals=adds_both_totals
+    )
     if shortfall:
         log.warning("%s: %s", settings.name, shortfall)
     return True

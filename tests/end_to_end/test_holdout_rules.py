@@ -200,6 +200,17 @@ def test_a_member_is_shown_and_charged_the_true_cost(tmp_path, holdout, spent):
 
 
 @pytest.mark.lengthy
+def test_shortfall_counts_both_totals(tmp_path, caplog):
+    grove = MemberFolders(tmp_path, budget=9)
+    start_and_approve(grove, holdout="divided")
+    client_file = grove.file("alder")
+    # Lower the budget, so that it covers one total (ε = 4), but not both.
+    client_file.write_text(client_file.read_text().replace("epsilon = 9", "epsilon = 5"))
+    grove.step(2)
+    assert "the privacy budget of alder covers only" in caplog.text
+
+
+@pytest.mark.lengthy
 def test_earlier_approval_keeps_its_charge_and_shows_bound(tmp_path, monkeypatch):
     grove = MemberFolders(tmp_path, budget=4.5)
     with monkeypatch.context() as earlier:

@@ -39,16 +39,26 @@ def forecast(
 
 
 def describe_shortfall(
-    client: ClientSettings, federation: FederationSettings, genesis: Genesis, charges: Sequence[Charge], first: int
+    client: ClientSettings,
+    federation: FederationSettings,
+    genesis: Genesis,
+    charges: Sequence[Charge],
+    first: int,
+    *,
+    adds_both_totals: bool = False,
 ) -> str | None:
-    """Return a warning if the budget cannot pay for every round from `first` on; None if it can."""
+    """Return a warning if the budget cannot pay for every round from `first` on; None if it can.
+
+    Args:
+        adds_both_totals: whether the evaluation rounds add to the training rounds, under an outdated hold-out rule.
+    """
     budget = client.budget
     if budget is None:
         return None
     rounds = range(first, federation.total_rounds)
 
     def epsilon_after(num_rounds: int) -> float:
-        events = _events_after(client.id, federation, genesis, charges, rounds[:num_rounds])
+        events = _events_after(client.id, federation, genesis, charges, rounds[:num_rounds], adds_both_totals)
         return epsilon(events, budget.delta)
 
     needed = epsilon_after(len(rounds))
