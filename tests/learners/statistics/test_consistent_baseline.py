@@ -1,5 +1,6 @@
 """Consistency, coverage, rounding and forecasts of private baseline tables, and standardised differences."""
 
+import json
 import re
 
 import numpy as np
@@ -99,6 +100,14 @@ def test_a_forecast_charges_nothing(tmp_path):
     done = run("statistics", tmp_path / "study/federation.toml", "--by", "ARM", "--forecast", "--out", tmp_path / "run")
     assert "Expect margins" in done.stdout
     assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.lengthy
+def test_json_output_keeps_the_forecast_warning(tmp_path):
+    tabulate(tmp_path, is_private=True, runs=0)  # only drafts the study
+    done = run("statistics", tmp_path / "study/federation.toml", "--by", "ARM", "--json", "--out", tmp_path / "run")
+    assert "Expect margins" in done.stderr
+    assert "columns" in json.loads(done.stdout)
 
 
 @pytest.mark.parametrize(

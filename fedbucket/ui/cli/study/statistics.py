@@ -74,7 +74,9 @@ def command(
             if only_forecast:
                 echo_lines(lines or ["Without differential privacy, the figures are exact."])
                 return
-            if lines and not as_json:
+            if as_json:
+                lines = format_notices(expected.notices)  # the JSON result does not repeat these warnings
+            if lines:
                 click.echo("\n".join(lines), err=True)
 
         if federation is not None:
