@@ -157,11 +157,15 @@ def test_malformed_settings_raise_only_known_errors(data: bytes):
     federation = Federation(federation_settings(rounds=1)).start()
     federation.parent_bucket.replace("orchard/public/federation.json", data)
     federation.inboxes = InboxesAtAnyUrl(federation.inboxes)
+    before = contents(federation.parent_bucket)
+    assert federation.events
     for event in list(federation.events):
         try:
             parent_rounds.handle(federation.parent, event)
         except* FedbucketError:
             pass  # any other error fails the test, also inside a group
+    after = contents(federation.parent_bucket)
+    assert {key: after[key] for key in before} == before
 
 
 class InboxesAtAnyUrl(dict[str, Bucket]):
@@ -171,14 +175,18 @@ class InboxesAtAnyUrl(dict[str, Bucket]):
         return Bucket(Clock())
 
 
-@pytest.mark.parametrize("key", hostile.PATHS)
-def test_malicious_key_is_ignored(key: str):
+def assert_key_is_ignored(key: str):
     federation = Federation(federation_settings(rounds=1)).start()
     before = contents(federation.parent_bucket)
     parent_rounds.handle(federation.parent, ObjectCreated("parent", key, "event"))
     assert contents(federation.parent_bucket) == before
 
 
+@pytest.mark.parametrize("key", hostile.PATHS)
+def test_malicious_key_is_ignored(key: str):
+    assert_key_is_ignored(key)
+
+
 @given(st.text())
 def test_arbitrary_key_is_ignored(key: str):
-    test_malicious_key_is_ignored(key)
+    assert_key_is_ignored(key)
