@@ -30,9 +30,9 @@ class AnswerStatus:
     Attributes:
         state: the receipt's outcome (accepted, rejected or withdrawn); "uploaded" for an update without a receipt;
             "waiting" without an update, or "late" once the deadline has passed.
-        detail: why an update was rejected.
+        detail: why an update was rejected, or why an upload cannot be read.
         since: seconds since the client entered this state, that is, since the receipt, the upload or the deadline. It
-            is None in the state "waiting".
+            is None in the state "waiting", and for an upload that cannot be read.
     """
 
     client: str
@@ -264,7 +264,7 @@ def _verify_round(store: Store, settings: FederationSettings, round_: int, worke
 
     stored_sha256 = digest(open_model(store, settings.name, round_ + 1))
     try:
-        planned, model_sha256, state_sha256, change = compute(store, settings, cohort, workers, by_digest=True)
+        recomputed, model_sha256, state_sha256, change = compute(store, settings, cohort, workers, by_digest=True)
     except CohortUnreadable:
         num_pruned = _count_pruned(store, cohort)
         if num_pruned == 0:
@@ -275,7 +275,7 @@ def _verify_round(store: Store, settings: FederationSettings, round_: int, worke
 
     is_identical = model_sha256 == stored_sha256
     # `is_result` also accepts a table model that differs only by rounding.
-    if not is_identical and not is_result(open_model(store, settings.name, round_ + 1), planned, model_sha256):
+    if not is_identical and not is_result(open_model(store, settings.name, round_ + 1), recomputed, model_sha256):
         return Verdict(round_, "bad", f"the model has SHA-256 {stored_sha256}, its updates give {model_sha256}")
     if state_sha256 is not None:
         stored_state_sha256 = digest(open_state(store, settings.name, round_))
@@ -285,7 +285,7 @@ def _verify_round(store: Store, settings: FederationSettings, round_: int, worke
             )
 
     # Check the summary too: reports and tickets repeat it, and the next round depends on it.
-    if read_summary(store, settings.name, round_) != planned.summary(settings, cohort, change):
+    if read_summary(store, settings.name, round_) != recomputed.summary(settings, cohort, change):
         summary_key = str(keys.Summary(settings.name, round_))
         return Verdict(
             round_,

@@ -87,7 +87,7 @@ def _status_before_rounds(store: Store, settings: FederationSettings, opening: O
         outcome = RunOutcome(rounds=0, reason=ending, clients=settings.roster, never_averaged={})
     quorum = settings.round.quorum
     if settings.secure_aggregation and opening is None:
-        quorum = len(settings.client)  # the masks need every client's key
+        quorum = len(settings.client)  # secure aggregation needs every client's key
     return Status(
         federation=settings.name,
         round=0,

@@ -50,8 +50,9 @@ def has_answered(client: Client, parent: Store, federation: str, round_: int, *,
     """Return whether the parent bucket has this client's answer to the round, whichever tool uploaded it.
 
     Args:
-        is_likely: whether the answer probably exists. This only selects the cheaper request: a metadata request finds
-            an existing update, while a single listing rules out both an update and a record of skipping the round.
+        is_likely: whether the answer probably exists. This only selects the cheaper request. An answer is an update or
+            a withdrawal from the round. One metadata request finds an existing update, but it takes two to rule out
+            both kinds, so an unlikely answer is checked with a single listing.
     """
     update = keys.Answer(federation, client.settings.id, round_)
     withdrawal = keys.Answer(federation, client.settings.id, round_, withdrawn=True)

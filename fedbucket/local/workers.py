@@ -86,12 +86,15 @@ class Worker:
     def _build_client(self, settings: ClientSettings) -> Client:
         return Client(
             settings=settings,
+            # `attempt` replaces the list `_created` for each job, so the callback must look it up on each call.
             open_parent=lambda _: NotifyingStore(self._run.parent, lambda key: self._created.append(key)),
             inbox=self._run.inbox(settings.id),
             state=self._run.state(settings.id),
             learn=self.learner.training_of(settings.id),
             normals=system_normals,
-            time_limit=0,  # a sweep need not wait for earlier training: timers fire only while no client job runs
+            # A sweep waits `time_limit` seconds for training that may still be running. A local run needs no such
+            # wait, because it starts sweeps only while no client job runs.
+            time_limit=0,
             pace=Pace(time.monotonic, _SAVE_EVERY),
             open_key=partial(open_key, self._federation.client_folder, os.environ),
             contents=self._contents,

@@ -24,7 +24,7 @@ from fedbucket.protocol.errors import InvalidDocument
 from fedbucket.protocol.settings import AccountName, Count, FederationName, Positive, Sha256
 
 RESTORED = "restored"
-"""The `mechanism` of a charge that was added again after a backup had lost it. Its round is never released again."""
+"""The `mechanism` of a charge that was lost by restoring a backup, and added again. Its round gets no new release."""
 
 
 class Genesis(Document):
@@ -305,7 +305,7 @@ class Chain:
 
 
 def read_chain(entries: Sequence[bytes], sources: Sequence[str]) -> Chain:
-    """Return the ledger that consists of `entries`; raises InvalidDocument if an entry was changed.
+    """Return the ledger that consists of `entries`; raises InvalidDocument if they do not form a valid chain.
 
     Args:
         sources: the name of each entry in error messages.

@@ -28,6 +28,7 @@ DIVIDED_PERSONS = (
     "Only the total is a number of persons; to count those who ever have a value, make it an inclusion criterion"
 )
 _REPEATED_PERSONS = "The table counts rows, not persons: a person with several rows is counted several times"
+_ROUNDS_TO_ONE_ROW = 0.5  # an estimated count of at least this is treated as one row or more
 _NONE_CLIPPED = 1e-9  # a share of clipped values up to this counts as 0
 _ROUNDING_TOLERANCE = 1e-6  # in units of the last digit: floating-point error must not widen a printed interval
 _VALUE_FIELDS = ("value", "noise", "share", "share_noise")
@@ -160,9 +161,9 @@ class BaselineTable(Document):
         if count is None:
             return False
         if self.consistent:
-            return count.value >= 0.5
+            return count.value >= _ROUNDS_TO_ONE_ROW
         low, _ = count.ends
-        return low >= 0.5
+        return low >= _ROUNDS_TO_ONE_ROW
 
     def to_estimates(self) -> DataTable:
         """Return one row per line and group. Dates are left out, because they are not numbers."""
@@ -198,10 +199,10 @@ class BaselineTable(Document):
     def _shows_group(self, group: str, size: Estimate | None) -> bool:
         if size is None:
             return True
-        if group.endswith(UNNAMED):
+        if group.endswith(UNNAMED):  # the group of unlisted values
             return self.has_rows(size)
         _, high = size.ends
-        return high >= 0.5  # the interval's upper end rounds to at least one row
+        return high >= _ROUNDS_TO_ONE_ROW
 
     def list_withheld(self) -> Iterator[tuple[str, list[str]]]:
         """Yield each reason why figures are withheld, with the columns that it concerns."""

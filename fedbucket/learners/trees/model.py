@@ -38,7 +38,8 @@ class BoostedTrees:
 
     Attributes:
         cuts: the boundaries between each numeric input's bins, shape (numeric inputs, bins − 2).
-        centre, scale: turn a regression's score into the target's unit or, under the log link, its logarithm.
+        centre, scale: for a regression, centre + scale × score is in the target's unit. Under the log link, it is on
+            the logarithmic scale.
     """
 
     table: Table

@@ -46,6 +46,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 _RANGE_SHARE = 0.15  # the share of the budget for learning the range of a numeric outcome
 _DECILE_SPAN = 2.5  # a normal distribution's first and last decile are about this many standard deviations apart
+_MIN_RELATIVE_SCALE = 1e-3  # the smallest scale of a numeric outcome, as a share of its median
 # With a pinned model, a row adds both to the outcome's sums and to the count of unfamiliar inputs. The two parts get
 # these weights. Their squares add up to 1, so the row's norm stays at most 1, as differential privacy requires.
 _MEASURED_WEIGHT = math.sqrt(0.97)
@@ -185,7 +186,8 @@ class ValidationLearner(SumLearner):
             hazards = score_rows(self._open_model(state), rows, is_private=False)[:, 0]
             for group, in_group in enumerate(self._list_group_masks(rows)):
                 pairs = sums.count_pairs(hazards[in_group], rows.take(in_group))
-                # The counts of pairs are the last elements of a survival sum.
+                # The counts of pairs are the last elements of a survival sum. They are weighted as in `_measure`,
+                # because `report` divides the sums of a pinned model by that weight.
                 totals[group, sums.size - len(pairs) : sums.size] = _MEASURED_WEIGHT * pairs
         return totals.ravel()
 
@@ -194,8 +196,8 @@ class ValidationLearner(SumLearner):
         if self._section.model is None:
             return measured
         is_unfamiliar = np.zeros(len(rows), bool)
-        for in_column in find_unfamiliar(self._open_model(state), rows).values():
-            is_unfamiliar |= in_column
+        for is_unfamiliar_in_column in find_unfamiliar(self._open_model(state), rows).values():
+            is_unfamiliar |= is_unfamiliar_in_column
         return np.append(_MEASURED_WEIGHT * measured, _UNFAMILIAR_WEIGHT * (rows.weights @ is_unfamiliar))
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
@@ -207,7 +209,7 @@ class ValidationLearner(SumLearner):
             distribution = self._ranges.distributions(updates)[self.study.table.target]
             low, median, high = distribution.quantiles(np.array([0.1, 0.5, 0.9])).tolist()
             # If most outcomes are equal, fall back on a small share of the median, or on a tiny positive scale.
-            scale = max((high - low) / _DECILE_SPAN, 1e-3 * abs(median), MIN_SCALE)
+            scale = max((high - low) / _DECILE_SPAN, _MIN_RELATIVE_SCALE * abs(median), MIN_SCALE)
             return {**updates, TARGET: np.array([median, scale])}
         if kind == "locate":
             return self._sums.read_location(state, total)

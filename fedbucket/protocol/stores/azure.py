@@ -86,6 +86,7 @@ def clear_queue(url: str) -> None:
         raise StoreError(f"{url}: expected the URL of a queue, such as https://account.queue.core.windows.net/queue")
     account, queue = match.groups()
     try:
+        # A queue is not a container, but the store supplies the account's credentials and the retries.
         AzureStore(account, queue).clear_queue(url)
     except NotFound as error:
         raise StoreError(f"{url}: there is no such queue") from error
@@ -115,7 +116,7 @@ class AzureStore(CloudStore):
         header_code = response.headers.get("x-ms-error-code") if response else None
         code = getattr(error, "error_code", None) or header_code or type(error).__name__
         if code == "InvalidBlockList":  # another writer's commit or put has discarded our blocks
-            return Fault(404, code)
+            return Fault(404, code)  # `CloudStore` treats a 404 as an upload that no longer exists
         if code == "AuthenticationFailed" and _is_clock_wrong(response):
             return Fault(403, WRONG_CLOCK)
 

@@ -23,9 +23,9 @@ def round_line(
 ) -> dict[str, Any]:
     """Return a round's line of rounds.jsonl. The argument `unmasking` comes from `summarize_unmasking`."""
     spans = sorted(spans, key=lambda span: span[2])  # by start
-    finite: dict[str, float | None] = {}
+    finite_metrics: dict[str, float | None] = {}
     for name, value in metrics.items():
-        finite[name] = value if isfinite(value) else None  # JSON has no NaN
+        finite_metrics[name] = value if isfinite(value) else None  # JSON has no NaN
     return {
         "round": summary.round,
         "void": summary.void_rounds > 0,  # `void_rounds` counts the consecutive void rounds up to this one
@@ -34,8 +34,8 @@ def round_line(
         "absent": list(summary.absent),
         "withdrawn": list(summary.withdrawn),
         "rejected": dict(summary.rejected),
-        "accuracy": finite.get("accuracy"),
-        "metrics": finite,
+        "accuracy": finite_metrics.get("accuracy"),
+        "metrics": finite_metrics,
         "shared_metrics": summary.client_metrics,
         "shared_mean": summary.metrics,
         "norms": summary.norms,

@@ -70,6 +70,7 @@ def _describe_combined_cost(settings: FederationSettings, sites: int) -> str:
     if total is None:
         return "Intervals can then be too narrow."
     if settings.privacy.mechanism == "dp-sgd" or settings.samples_rounds:
+        # The formula in `combine_epsilon` does not cover sampling.
         return "The stated ε does not hold for them."
     combined = combine_epsilon(total.epsilon, total.delta, sites, is_masked=settings.secure_aggregation is not None)
     if settings.protects_persons:

@@ -71,7 +71,8 @@ def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
         member.approvals.create(str(keys.Revocation(settings.name)), revocation.to_bytes())
 
     ledger = Ledger(member.state, dataset, member.client.entries)
-    if dataset != member.client.settings.dataset and not any(member.state.list(keys.ledger(dataset))):
+    is_default_ledger = dataset == member.client.settings.dataset
+    if not is_default_ledger and not any(member.state.list(keys.ledger(dataset))):
         # This ledger was first opened after the backup was taken, so it is missing entirely.
         ledger.open(guarantee.unit, guarantee.adjacency, nonce=os.urandom(32))
     spendings = plan_spending(member.id, settings, ledger.chain())[: study.approved_rounds]

@@ -39,9 +39,10 @@ def list_training_rows(split: Split, with_held_out: bool = False) -> tuple[Colum
     person_indices = [part.persons for part in parts if part.persons is not None]
     persons = np.concatenate(person_indices) if person_indices else np.arange(len(rows))
     if rows.own_persons is not None:  # codes from the person column in the site's own settings
-        # A person's index is the position of their first row. The code 0 marks a row without an identifier.
+        # A person's index is the position of their first row.
         _, first_rows, person_of_row = np.unique(rows.own_persons, return_index=True, return_inverse=True)
-        persons = np.where(rows.own_persons == 0, persons, first_rows[person_of_row])
+        lacks_identifier = rows.own_persons == 0
+        persons = np.where(lacks_identifier, persons, first_rows[person_of_row])
     return Columns(rows.values, weights=np.ones(len(rows))), persons
 
 

@@ -105,10 +105,11 @@ def _list_site_names(whole: Sites, column: str) -> list[str]:
     if not whole.is_large:
         texts, _ = _read_column(whole.sources[0], column).distinct()
         return texts
-    if whole.is_sampled(column):
+    if whole.is_sampled(column):  # the column has too many distinct values to count them all
         problem = f"expected 2 to {MAX_SITES} sites in {column!r}, got thousands: group them, or name another column"
         raise RequestError("site", problem, related=["sites"])
-    return list(whole.values(column)[0])
+    counts_by_name = whole.values(column)[0]  # `whole` has a single file
+    return list(counts_by_name)
 
 
 def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callable[[int], Indices]) -> Division:
@@ -153,7 +154,8 @@ def _deal_block(cells: RawColumn, *, sites: int, permute: Callable[[int], Indice
     roughly equal.
     """
     site_order = permute(sites)  # if the rows do not divide evenly, this varies which sites get an extra row
-    site_of_row = site_order[permute(len(cells)) % sites]
+    shuffled_positions = permute(len(cells))
+    site_of_row = site_order[shuffled_positions % sites]  # deal the shuffled rows to the sites in turn
     if not has_persons:
         return site_of_row
     persons = parse_identifiers(cells)

@@ -73,6 +73,7 @@ def find_drafted_kind(source: DraftSource) -> str | None:
         has_offered_family = schema.family in (None, "binomial")  # the form has only survival and odds ratios
         if has_column_twice or groups_by_non_input or not has_offered_family:
             return AS_DRAFTED
+    # A drafted validation always stays as drafted. Boosted trees are a further method of the kind "prediction".
     kind_by_model = {kind.model: name for name, kind in KINDS.items() if name != "validation"}
     kind_by_model["trees"] = "prediction"
     return kind_by_model.get(schema.model, AS_DRAFTED)
@@ -109,7 +110,7 @@ def fill_defaults(source: DraftSource) -> MultiDict[str, str]:
     _fill_labels(form, schema)
     is_from_study = source.is_whole_study or source.earlier is not None  # and not from an invitation
     if schema.model == DEFAULT_MODEL and is_from_study:
-        # Tick the boxes that turn off the optional terms (pairs, site effects) which the source does not use.
+        # Each optional term (pairs, site effects) has a box that turns it off. Tick it if the source lacks the term.
         form.update({f"no_{name}": "yes" for name in ADDITIONS if not getattr(schema, name)})
     if source.earlier is None and schema.is_regression:
         _fill_terms(form, schema, positions)

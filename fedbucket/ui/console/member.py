@@ -91,7 +91,10 @@ def sheet(name: str) -> str:
 
 @pages.post("/studies/<name>/fingerprint")
 def fingerprint(name: str) -> str:
-    """Show the member list's fingerprint for reading aloud. It is a POST, as it copies the study to private state."""
+    """Show the member list's fingerprint for reading aloud.
+
+    The request is a POST because it writes: opening the study copies it to the member's private state.
+    """
     member, settings = _open_study(name)
     members = review_study(member, settings, checks=None).members
     if members is None:
@@ -214,8 +217,8 @@ def _open_undecided(name: str) -> tuple[Member, FederationSettings]:
 def _build_review(member: Member, settings: FederationSettings) -> Review:
     """Run the local checks and return the review.
 
-    A study may protect another unit than the member's budget does, such as a whole site instead of a row. It then needs
-    a separate budget, whose ε is in the form's field `other_budget`.
+    A study and the member's budget may have different privacy units, such as a whole site and a row. The study then
+    needs a separate budget, whose ε is in the form's field `other_budget`.
     """
     budget_text = read_field("other_budget")
     other_epsilon = decisions.parse_epsilon(budget_text) if budget_text else None

@@ -70,7 +70,7 @@ def score_constant(task: Task, module: Module, trained: Dataset[Any], dataset: D
     if not isinstance(output, torch.Tensor) or not isinstance(target, torch.Tensor):
         # With several outputs or targets, it is unknown which output predicts which target. The constant is then the
         # model's mean output.
-        mean = map_tensors(_repeat_mean, _without_batch_means(output))
+        mean = map_tensors(_repeat_mean, _replace_scalars_with_nan(output))
         return ConstantScores(**dict(_score_with_own_metrics(task, dataset, mean, target)), answer="mean")
     training_targets = _join_targets(task, trained)
     with task.blamed("a constant answer"):
@@ -92,7 +92,7 @@ def _repeat_mean(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.double().mean(dim=0).to(tensor.dtype).expand_as(tensor).contiguous()
 
 
-def _without_batch_means(output: Any) -> Any:
+def _replace_scalars_with_nan(output: Any) -> Any:
     """Replace scalars, such as a model's own loss, with NaN.
 
     A scalar summarises the model's output on all rows, so it would be wrong for a subset or for a constant answer.
@@ -103,11 +103,11 @@ def _without_batch_means(output: Any) -> Any:
 def _best_constant(
     task: Task, output: torch.Tensor, target: torch.Tensor, training_targets: torch.Tensor
 ) -> torch.Tensor:
-    """Return the best prediction from the training targets alone. It broadcasts to `output`.
+    """Return the best constant prediction, computed from the training targets. It broadcasts to `output`.
 
     Outputs (n, classes, …) for targets (n, …) get the logarithms of the classes' shares. Any other output gets the
-    targets' mean, on the scale that the model predicts on. That scale is unknown, so the mean, its logarithm and its
-    logit are compared by the task's own loss.
+    targets' mean, on the scale that the model predicts on. That scale is unknown. If the task has its own loss, the
+    result is the mean, its logarithm or its logit, whichever has the lowest loss on `target`.
     """
     predicts_classes = not target.is_floating_point() and output.ndim == target.ndim + 1 and output.shape[1] > 1
     if predicts_classes:
@@ -116,7 +116,7 @@ def _best_constant(
         return log_shares.reshape(1, -1, *trailing_axes)
     mean = training_targets.to(output.dtype).mean(dim=0, keepdim=True)
     if not task.has_own_loss:
-        # An output outside [0, 1] cannot be a probability.
+        # Guess the scale from the model's outputs: values outside [0, 1] cannot be probabilities.
         are_logits = _are_classes(training_targets) and ((output < 0) | (output > 1)).any()
         return mean.logit(eps=_MIN_PROBABILITY) if are_logits else mean
 
@@ -144,7 +144,7 @@ def _score_with_own_metrics(task: Task, dataset: Dataset[Any], output: Any, targ
         if mask is None:
             return task.metrics(output, target)
         with task.blamed("selecting rows"):  # not every output has one entry per row
-            return task.metrics(*select_rows((_without_batch_means(output), target), mask))
+            return task.metrics(*select_rows((_replace_scalars_with_nan(output), target), mask))
 
     if not count_rows(target):  # the targets cannot be divided into rows, so there is no jackknife
         return Scores(rows=len(cast(Sized, dataset)), metrics=_drop_non_finite(measure(None)), partial=())
@@ -183,7 +183,9 @@ def _jackknife(examples: torch.Tensor, measure: Callable[[torch.Tensor | None], 
     example_count = int(examples.max()) + 1
     order = torch.randperm(example_count, generator=torch.Generator().manual_seed(0))
     row_groups = (order % _JACKKNIFE_GROUPS)[examples]
-    group_count = min(example_count, _JACKKNIFE_GROUPS) if example_count > 1 else 0
+    group_count = min(example_count, _JACKKNIFE_GROUPS)
+    if example_count == 1:  # leaving out the only example would leave nothing to measure
+        group_count = 0
 
     metrics = _drop_non_finite(measure(None))
     try:

@@ -334,6 +334,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
 
     def send_response(self, code: int, message: str | None = None) -> None:
         # Other bad uploads were refused earlier, so the emulator's status 400 can only mean a wrong checksum.
+        # Google's test server reports a wrong checksum with status 412 instead.
         if code == HTTPStatus.BAD_REQUEST and "uploadType=" in self.path:
             code = HTTPStatus.PRECONDITION_FAILED
         super().send_response(code, message)
