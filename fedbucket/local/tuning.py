@@ -85,7 +85,8 @@ def is_near_constant(summary: Mapping[str, Any]) -> bool:
 
 
 def _is_better(metric: str, model: float, constant: float) -> bool:
-    if is_error(metric):
+    lower_is_better = is_error(metric)
+    if lower_is_better:
         return constant - model > _MIN_GAIN * abs(constant)
     headroom = 1 - constant if 0 <= constant <= 1 else abs(constant)  # the best value of most scores is 1
     return model - constant > _MIN_GAIN * headroom

@@ -61,7 +61,7 @@ def require_version(store: Store, federation: str) -> None:
 
 
 def explain_unreadable(store: Store, federation: str, data: bytes, error: InvalidDocument) -> None:
-    """Raise UpgradeNeeded if a later version has written the settings `data`, whose parsing raised `error`."""
+    """Raise UpgradeNeeded if a later version probably wrote the settings `data`, whose parsing raised `error`."""
     require_version(store, federation)
     cause = error.__cause__
     if not isinstance(cause, ValidationError):

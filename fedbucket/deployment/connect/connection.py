@@ -144,7 +144,7 @@ class Connection:
             has_warned = number == self._missed_round  # `submit_step` has already warned that the round closed
             if not has_warned and not has_answered(client, self._parent, self.study, number):
                 self._warn("missed-round", f"{self._name_round(number)} has no update from {self.id}")
-            number = self._wait_for_round(number, timeout)
+            number = self._wait_for_round(after=number, timeout=timeout)
         self._report_ending()
 
     def final_model(self) -> GlobalModel:
@@ -267,7 +267,8 @@ class Connection:
         client = self._participant.prepare(self.study)
         if client is None:
             return None
-        # A time limit of 0 skips the wait for an earlier training attempt: no cloud function trains these rounds.
+        # A client normally waits up to `time_limit` for a cloud function that may still be training the round. No
+        # function trains a script's rounds, so there is nothing to wait for.
         # `known_entries` lets the copy share the cache of ledger entries.
         return replace(client, time_limit=0, known_entries=client.entries)
 

@@ -220,7 +220,7 @@ def _build_handlers(
 
 
 def _with_clean_up(handlers: Side, clean_up: Callable[[], None]) -> Side:
-    """Add `clean_up` to both handlers, because events and the timer may run on different instances."""
+    """Add `clean_up` to the event handler and to the sweep, because they may run on instances with separate disks."""
 
     def handle(event: ObjectCreated) -> None:
         if not isinstance(keys.parse(event.key), keys.UnmaskTicket):  # unmasking reads no table

@@ -27,7 +27,7 @@ def additive_scores(graph: Graph, model: AdditiveModel, parsed: dict[str, str]) 
     if model.ceiling is not None:  # the model has the log link
         return graph.op("Min", scores, model.ceiling.astype(np.float64))
     if len(model.table.classes) == 2:
-        return graph.op("Mul", scores, [0.0, 1.0])  # the first class has the logit 0
+        return graph.op("Mul", scores, [0.0, 1.0])  # expands each row's score to the two logits [0, score]
     return scores
 
 
@@ -56,9 +56,10 @@ def _look_up(graph: Graph, model: AdditiveModel, term: Term, parsed: dict[str, s
     at_nodes = at_nodes.astype(np.float64)
     if isinstance(term.column, Category):
         return graph.op("Gather", at_nodes, parsed[term.name])
-    values, missing = within_agreed_range(graph, term.column, parsed[term.name], 0.0)
+    values, missing = within_agreed_range(graph, term.column, parsed[term.name], fill=0.0)
     curve = _interpolate(graph, values, term.knots(model.knots).astype(np.float64), at_nodes[:KNOTS])
-    return graph.op("Where", graph.as_column(missing), at_nodes[KNOTS], curve)
+    effect_if_missing = at_nodes[KNOTS]
+    return graph.op("Where", graph.as_column(missing), effect_if_missing, curve)
 
 
 def _interpolate(graph: Graph, values: str, knots: Floats, effects: Floats) -> str:
@@ -66,11 +67,11 @@ def _interpolate(graph: Graph, values: str, knots: Floats, effects: Floats) -> s
     values = graph.op("Clip", values, knots[0], knots[-1])
     is_above_knot = graph.op("Less", knots[1:], graph.as_column(values))
     indicators = graph.op("Cast", is_above_knot, to=TensorProto.INT64)
-    segment = graph.op("ReduceSum", indicators, [1], keepdims=0)
+    segment = graph.op("ReduceSum", indicators, [1], keepdims=0)  # the index of the knot on each value's left
 
     widths = np.diff(knots)
     offset = graph.op("Sub", values, graph.op("Gather", knots, segment))
-    width = graph.op("Gather", np.where(widths > 0, widths, 1.0), segment)
+    width = graph.op("Gather", np.where(widths > 0, widths, 1.0), segment)  # avoids dividing by 0 at a repeated knot
     fraction = graph.op("Div", offset, width)
 
     full_rise = graph.op("Gather", np.diff(effects, axis=0), segment)

@@ -19,9 +19,9 @@ _COUNTED = "counts.units"
 
 
 class _CountsState(StateView):
-    units = Scalar(_COUNTED, 0)  # the rows, or the protected persons
+    units = Scalar(_COUNTED, 0)  # the number of rows, or of persons if they are the unit of privacy
     noise_sd = Scalar(_COUNTED, 1)
-    persons = Scalar(_COUNTED, 2)  # counted only without privacy
+    persons = Scalar(_COUNTED, 2)  # counted only without differential privacy
 
 
 class CountsLearner(SumLearner):
@@ -63,7 +63,7 @@ def read_count(state: State) -> Estimate:
 
 
 def read_persons(state: State) -> int:
-    """Return the number of persons in a study without privacy."""
+    """Return the number of persons in a study without differential privacy."""
     return round(_CountsState(state).persons)
 
 

@@ -133,7 +133,7 @@ def read_sites(state: State, sites: Collection[str]) -> dict[str, State | None]:
 
 
 def list_sites(state: State) -> list[str]:
-    """Return the sites that have a state of their own, in the order of the roster."""
+    """Return the sites that have a state of their own, sorted by id."""
     # The tensors of a site are named "sites.SITE.NAME".
     site_tensors = [name for name in state if name.startswith("sites.") and name != _ANSWERED]
     return sorted({name.split(".")[1] for name in site_tensors})

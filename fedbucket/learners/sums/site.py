@@ -67,7 +67,7 @@ class SumSite(Site[Predictor]):
             shares_memory=access.shares_memory,
         )
         self._digests = DigestCache(access.state, self.settings.name)
-        self._saves: Checkpointer = NO_CHECKPOINTS
+        self._checkpointer: Checkpointer = NO_CHECKPOINTS
         without_persons = self.table.model_copy(update={"person": None})
         self._open_test_set = cache(partial(open_rows, table=without_persons, scratch=access.client.scratch))
 
@@ -97,11 +97,11 @@ class SumSite(Site[Predictor]):
 
     def update(self, assignment: Assignment, /) -> Learned:
         """Return the round's sum. The work on images or texts pauses when the time is up, and resumes from caches."""
-        self._saves = assignment.saves  # the round's checkpoints
+        self._checkpointer = assignment.saves
         try:
             return self._sums(assignment)
         finally:
-            self._saves = NO_CHECKPOINTS
+            self._checkpointer = NO_CHECKPOINTS
             self._save_caches()
 
     def check(self) -> PreflightResult:
@@ -208,9 +208,11 @@ class SumSite(Site[Predictor]):
         counts = [site.table_rows.counts for site in (self, *others)]
         columns = len(self.table.columns)
         rows = sum(site_counts.training + site_counts.held_out for site_counts in counts)
-        if rows <= rows_within(limits.LARGE_VALUES, columns):
+        max_unsampled_rows = rows_within(limits.LARGE_VALUES, columns)
+        if rows <= max_unsampled_rows:
             return 1.0
-        return min(1.0, rows_within(limits.POOLED_VALUES, columns) / rows)
+        sample_rows = rows_within(limits.POOLED_VALUES, columns)
+        return min(1.0, sample_rows / rows)
 
     def read_pooled_rows(self, others: Sequence[Self]) -> list[tuple[Columns, Indices]]:
         share = self.share_to_pool(others)
@@ -224,7 +226,8 @@ class SumSite(Site[Predictor]):
         rows = self.table_rows
         client = self.access.client
         own_person = None if self.table.person else client.person
-        # Blocks always store the study's persons. Rows in memory have them only if the sums need them.
+        # Read the table again if `rows` may lack the identifiers. The sums do not always read the site's column.
+        # The study's person column is always stored in blocks, but is kept in memory only if the sums need it.
         may_lack_persons = self.table.person is not None and not isinstance(rows, BlockRows)
         if own_person is None and not may_lack_persons:
             return rows.sample_share(share)
@@ -267,7 +270,7 @@ class SumSite(Site[Predictor]):
             # The progress is in the caches. The placeholder checkpoint only shows that this process is still working.
             return Checkpoint({"cached": np.zeros(1)}, {})
 
-        self._saves.step_done(save)
+        self._checkpointer.step_done(save)
 
     def _save_caches(self) -> None:
         self._digests.save()

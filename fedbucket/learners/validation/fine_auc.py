@@ -30,8 +30,8 @@ def count_fine_risk_bins(located: Floats, risks: Floats, outcomes: NDArray[np.in
     fractional_indices = np.linspace(0, len(located) - 1, _LOCATED_EDGES)
     subdivision = np.interp(fractional_indices, np.arange(len(located)), located)
     bins = np.searchsorted(np.sort(np.append(_FIXED_EDGES, subdivision)), risks, "right")
-    # Outcome 1 fills the second half.
-    return np.bincount(bins + outcomes * (SIZE // 2), weights, SIZE).astype(np.float64)
+    flat_indices = bins + outcomes * (SIZE // 2)  # outcome 1 fills the second half
+    return np.bincount(flat_indices, weights, minlength=SIZE).astype(np.float64)
 
 
 def estimate_auc(histograms: Floats) -> Figure:
@@ -53,4 +53,5 @@ def estimate_auc(histograms: Floats) -> Figure:
     auc = float(events @ others_below / event_rows)
     variance = events @ np.square(others_below - auc) / event_rows**2
     variance += others @ np.square(events_above - auc) / other_rows**2
-    return estimate_from_sd(auc, math.sqrt(variance + (0.5 / rarer_rows) ** 2)).within(0, 1)
+    misranked_row_sd = 0.5 / rarer_rows
+    return estimate_from_sd(auc, math.sqrt(variance + misranked_row_sd**2)).within(0, 1)

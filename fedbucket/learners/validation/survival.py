@@ -44,7 +44,7 @@ _RISKS_WEIGHT = math.sqrt(0.1)
 _PAIR_UNIT = 2.0**20  # pair counts are divided by this, so that secure aggregation cannot overflow
 _VARIANCE_UNIT = _PAIR_UNIT**1.5  # the pairs grow with rows², and their variance with rows³
 _SIGNIFICANT_SDS = 3.5  # each interval's survivors must exceed this many standard deviations of noise
-_WIDEST_RISK = 0.6  # a predicted risk or a risk group is withheld if its confidence interval is wider than this
+_MAX_WIDTH = 0.6  # a predicted risk or a risk group is withheld if its confidence interval is wider than this
 _PRIOR_EVENTS = 3.0  # the weight of the prior in `_count_effective_rows`, in events
 _NOT_FOLLOWED = "nobody is followed up to the horizon"
 
@@ -98,7 +98,8 @@ class SurvivalSums(OutcomeSums):
         cells_before_horizon = np.where(has_event, intervals, self._intervals + intervals)
         cells = np.where(reaches_horizon, 2 * self._intervals, cells_before_horizon)
         cells_per_group = self._shape[1]
-        counts = np.bincount(groups * cells_per_group + cells, weights=rows.weights, minlength=math.prod(self._shape))
+        flat_indices = groups * cells_per_group + cells
+        counts = np.bincount(flat_indices, weights=rows.weights, minlength=math.prod(self._shape))
 
         # A prediction is sent as its offset from the middle of its risk group, scaled to −1…1.
         offsets = np.clip((risks - self._middles[groups]) / self._radii[groups], -1, 1)
@@ -135,7 +136,7 @@ class SurvivalSums(OutcomeSums):
         ratio, poolable = _compare_risks(observed, expected)
         figures: dict[str, Figure] = {
             "observed_risk": observed if isinstance(observed, str) else observed.risk,
-            "predicted_risk": _unless_wide(expected.within(0, 1), _WIDEST_RISK) if expected else TOO_FEW,
+            "predicted_risk": _unless_wide(expected.within(0, 1), _MAX_WIDTH) if expected else TOO_FEW,
             "observed_over_expected": ratio,
         }
         if not self.is_noised:
@@ -153,7 +154,7 @@ class SurvivalSums(OutcomeSums):
         groups = []
         for index, (low, high) in enumerate(pairwise(self._group_edges.tolist())):
             observed = self._estimate_risk(counts[index], noise_sd)
-            if isinstance(observed, str) or _unless_wide(observed.risk, _WIDEST_RISK) == TOO_WIDE:
+            if isinstance(observed, str) or _unless_wide(observed.risk, _MAX_WIDTH) == TOO_WIDE:
                 continue
             rows = counts[index].sum()
             predicted = np.clip((low + high) / 2 + offsets[index] / rows, low, high)
@@ -181,7 +182,8 @@ class SurvivalSums(OutcomeSums):
         if at_risk[0] < 0.5:  # there are no rows
             return TOO_FEW
         if self.is_noised and survivors.min() <= _SIGNIFICANT_SDS * noise_sd:
-            has_mostly_events = events.sum() > max(at_risk[0] / 2, _SIGNIFICANT_SDS * noise_sd * math.sqrt(len(events)))
+            noise_threshold = _SIGNIFICANT_SDS * noise_sd * math.sqrt(len(events))
+            has_mostly_events = events.sum() > max(at_risk[0] / 2, noise_threshold)
             return FEW_SURVIVORS if has_mostly_events else TOO_FEW
         # If no row reaches the horizon, the risk is known only if survival has already fallen to 0.
         if not self.is_noised and reached < 0.5:
@@ -238,10 +240,14 @@ def _count_effective_rows(events: Floats, at_risk: Floats) -> float:
 def _risk_with_interval(risk: float, rows: float, noise_sd: float) -> _Risk | str:
     """Return a risk with Wilson's interval for `rows` rows, each end widened by the noise."""
     risk = min(max(risk, 0.0), 1.0)
-    sampled = estimate_share(estimate_from_sd(risk * rows, 0.0), estimate_from_sd((1 - risk) * rows, 0.0))
+    exact_events = estimate_from_sd(risk * rows, 0.0)
+    exact_non_events = estimate_from_sd((1 - risk) * rows, 0.0)
+    sampled = estimate_share(exact_events, exact_non_events)
     if sampled is None:
         return TOO_FEW
-    below, above = (math.hypot(end - risk, Z * noise_sd) for end in sampled.ends)
+    low, high = sampled.ends
+    below = math.hypot(low - risk, Z * noise_sd)
+    above = math.hypot(high - risk, Z * noise_sd)
     estimate = estimate_from_bounds(risk, max(risk - below, 0.0), min(risk + above, 1.0))
     return _Risk(estimate, estimate_from_sd(risk * rows, noise_sd * rows), rows)
 
@@ -280,6 +286,7 @@ def _estimate_concordance(concordant: float, pairs: float, variance: float, even
         return concordance
     # Widen the interval like that of an AUC with events × non_events = pairs. `events` stops at the horizon, but the
     # pairs include later events. An event is in at most `rows` pairs, so there are at least pairs / rows events in all.
-    events = max(events, pairs / rows)
-    non_events = max(pairs / events, events)
-    return widen_auc(concordance, events, non_events)
+    all_events = max(events, pairs / rows)
+    # An event is also compared with later events, so a small number of non-events is no reason to widen the interval.
+    non_events = max(pairs / all_events, all_events)
+    return widen_auc(concordance, all_events, non_events)

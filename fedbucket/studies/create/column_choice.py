@@ -18,8 +18,8 @@ _SEPARATORS = re.compile(r"^log\(|\)$|[:=<>!]| (?:not )?in | is ")
 def narrow_columns(sites: Sites, request: ModelRequest, scope: Scope) -> None:
     """Remove columns from `sites` in place, except those that an option refers to.
 
-    A column is removed if it only names the site. If the user listed the inputs, all other columns are removed too,
-    apart from a column that identifies persons.
+    A column is removed if it only identifies the site. If the user listed the inputs, unlisted columns are removed
+    too, apart from a column that identifies persons.
     """
     referenced = _find_referenced_columns(sites.names, request, scope)
     site_columns = [name for name in sites.names if name not in referenced and sites.names_site(name)]

@@ -34,7 +34,7 @@ class OptionalFeature(NamedTuple):
 def _use_earlier_regression_version(content: dict[str, Any]) -> None:
     """Switch a regression to its earlier version, in which a term that is collinear with the sites fails the fit.
 
-    From `WITHHOLDING_VERSION` on, the fit continues, and only gives no estimate for that term.
+    From `WITHHOLDING_VERSION` on, the fit continues, and withholds that term's estimate.
     """
     table = content.get("table") or {}
     section = table.get("glm") or table.get("survival") or {}

@@ -1,7 +1,7 @@
 """The work of a client's torchrun processes (ranks) other than rank 0.
 
-Rank 0 sends each of them a *span*, a range of consecutive slots, and gets back the sum of those rows' clipped
-gradients. Only rank 0 adds noise and charges the privacy ledger.
+A *slot* is a row's secret position in the batches. Rank 0 sends each other rank a *span*, a range of consecutive
+slots, and gets back the sum of those rows' clipped gradients. Only rank 0 adds noise and charges the privacy ledger.
 """
 
 from collections.abc import Callable
@@ -81,7 +81,7 @@ class RankWorker:
 
     def _open_round(self, request: RankRequest, settings: FederationSettings, model: bytes) -> Frames:
         """Load the task, the rows and the global model. Reply with a description that rank 0 compares with its own."""
-        assert settings.guarantee is not None, "only private rounds are divided"
+        assert settings.guarantee is not None, "only private rounds are divided among ranks"
         client = self._client.with_table(request.table)
         check_device(client.device, client.id)
         task = self._load_task(client, settings)
@@ -92,14 +92,14 @@ class RankWorker:
         examples = training_data(task, source, self._folder, may_be_empty=settings.table is not None)
         dataset = take_first(examples, settings.declared(client.id).examples)
 
-        module, own_model = self._models.build(task, settings, model)
+        module, initial_model = self._models.build(task, settings, model)
         hold_statistics(module, settings.train.batch_norm)
         start_training(module.to(client.device), private=True)
         seed_secretly(self._uniforms)
         with task.blamed("training"):
             rows = private_rows(task, dataset, client.device, client.micro_batch)
             setup = describe_setup(task, module, client.micro_batch, digest_rows(*rows))
-            sums = bind_rows(module, task.loss, settings.guarantee.clip_norm, client.micro_batch, *rows, own_model)
+            sums = bind_rows(module, task.loss, settings.guarantee.clip_norm, client.micro_batch, *rows, initial_model)
         self._round = task, sums
         return pack(RankReply(setup=setup))
 
