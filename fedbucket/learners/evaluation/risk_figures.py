@@ -57,9 +57,7 @@ def evaluate_risks(total: RiskCounts, largest_error: float = LARGEST_ERROR) -> E
     is_binary = len(total.counts) == 1
     pooled = total.counts.sum(axis=0)  # from shape (outputs, 2, bins) to (2, bins): negative rows, then positive rows
     noise_variance = len(total.counts) * total.noise_sd**2
-    row_cells = np.ones(pooled.shape)  # 1 for the cells that together count each row once
-    if not is_binary:
-        row_cells[0] = 0.0  # a row is negative for several classes, but positive for only one
+    row_cells = _select_row_cells(pooled.shape, is_binary)
     rows = estimate_from_sd(float((row_cells * pooled).sum()), math.sqrt(row_cells.sum() * noise_variance))
 
     auc = _estimate_mean_auc(total, largest_error)
@@ -70,9 +68,8 @@ def evaluate_risks(total: RiskCounts, largest_error: float = LARGEST_ERROR) -> E
     if evaluation.withheld:
         return evaluation
     roc = _compute_roc_curve(pooled) if isinstance(auc, Estimate) else ()
-    return evaluation.model_copy(
-        update={"roc": roc, "calibration": tuple(_list_calibration_bins(total, pooled, noise_variance))}
-    )
+    calibration = tuple(_list_calibration_bins(total, pooled, noise_variance))
+    return evaluation.model_copy(update={"roc": roc, "calibration": calibration})
 
 
 def count_expected(total: RiskCounts) -> Estimate:
@@ -96,6 +93,18 @@ def count_expected(total: RiskCounts) -> Estimate:
     low = max(low, lowest_plausible)
     high = max(high, value + (value - low))  # the interval extends at least as far up as down
     return estimate_from_bounds(value, low, high)
+
+
+def _select_row_cells(shape: tuple[int, ...], is_binary: bool) -> Floats:
+    """Return a 0/1 mask of shape (2, bins) that selects the pooled counts whose sum is the number of rows.
+
+    With two classes, each row is counted once, so all counts are selected. With more, a row is counted as a positive of
+    its own class and as a negative of every other class, so only the positives are selected.
+    """
+    all_cells = np.ones(shape)
+    if is_binary:
+        return all_cells
+    return all_cells * _POSITIVES
 
 
 def _estimate_mean_auc(total: RiskCounts, largest_error: float) -> Estimate | str:
@@ -140,7 +149,8 @@ def _estimate_auc(counts: Floats, total: RiskCounts) -> tuple[float, float, floa
     slopes = (np.array([positives_above, negatives_below]) - binned_auc) / rows_by_outcome  # ∂AUC / ∂count
     count_variances = total.noise_sd**2 + np.maximum(counts, 0)
     variance = float((np.square(slopes) * count_variances).sum())
-    # With perfect separation, the delta method finds no sampling error. Allow for one further row on the wrong side.
+    # With perfect separation, the delta method finds no sampling error. Allow for one further row of the rarer
+    # outcome, ranked at random, which would lower the AUC by about 0.5 / rarer_rows.
     rarer_rows = float(rows_by_outcome.min())
     variance += (0.5 / rarer_rows) ** 2
     rows_sd = max(total.noise_sd * math.sqrt(counts.shape[1]), _TINY)
@@ -180,7 +190,7 @@ def _correct_for_ties(binned_auc: float, negatives: Floats, positives: Floats, w
 
 
 def _estimate_log_loss(total: RiskCounts, row_cells: Floats, counts: Floats, noise_variance: float) -> Estimate | str:
-    """Return the mean log loss, or why it is withheld. `row_cells` selects the cells that count each row once."""
+    """Return the mean log loss, or why it is withheld. `row_cells` is the mask from `_select_row_cells`."""
     binning_sds = row_cells * total.bins.loss_sds * np.maximum(counts, 0)
     offset = _shrink_offset(total.loss_offset, float(np.linalg.norm(binning_sds)))
     loss = estimate_ratio(

@@ -83,7 +83,8 @@ def _pool_deviations(parts: list[tuple[int, float, float]]) -> float:
 def _check_mean(parts: Iterable[tuple[Floats, Floats, Floats]]) -> Miscalibration | None:
     """Compare a regression's mean prediction with its mean outcome. Each part is (predictions, targets, weights)."""
     total_weight = 0.0
-    sums = np.zeros(2)  # of the predictions, and of the targets
+    prediction_sum = 0.0
+    target_sum = 0.0
     lowest_target = math.inf
     error_moments = []
     target_moments = []
@@ -91,13 +92,15 @@ def _check_mean(parts: Iterable[tuple[Floats, Floats, Floats]]) -> Miscalibratio
         total_weight = total_weight + weights.sum()
         lowest_target = min(lowest_target, targets.min())
         errors = predictions - targets
-        sums += [weights @ predictions, weights @ targets]
+        prediction_sum += float(weights @ predictions)
+        target_sum += float(weights @ targets)
         error_moments.append((len(errors), float(errors.mean()), float(errors.var())))
         target_moments.append((len(targets), float(targets.mean()), float(targets.var())))
     if total_weight < _MIN_ROWS:
         return None
 
-    predicted, observed = (sums / total_weight).tolist()
+    predicted = prediction_sum / float(total_weight)
+    observed = target_sum / float(total_weight)
     gap = abs(predicted - observed)
     standard_error = _pool_deviations(error_moments) / math.sqrt(total_weight)
     # A target that is never negative, such as costs, is also judged by the ratio of the means.

@@ -13,7 +13,7 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 _JACKKNIFE_GROUPS = 20  # the jackknife gives a confidence interval for the difference between two models' metrics
-_GOLDEN_RATIO = 0.6180339887498949  # its multiples spread sorted or periodic rows evenly over the groups
+_INVERSE_GOLDEN_RATIO = 0.6180339887498949  # its multiples spread sorted or periodic rows evenly over the groups
 _CALIBRATION_BINS = 10
 _MIN_LIKELIHOOD = 1e-15  # keeps the log loss finite
 
@@ -84,8 +84,8 @@ def auc(scores: Floats, positive: NDArray[np.bool_]) -> float | None:
 def score_outputs(outputs: Floats, targets: NDArray[Any]) -> Scores:
     """Return the metrics on all rows and, for a jackknife, the metrics without each of 20 groups of rows."""
     rows = len(targets)
-    # The fractional part of each multiple of the golden ratio picks a row's group.
-    fractions = (np.arange(rows) * _GOLDEN_RATIO) % 1
+    # The fractional part of i × 0.618… picks the group of row i.
+    fractions = (np.arange(rows) * _INVERSE_GOLDEN_RATIO) % 1
     groups = (fractions * _JACKKNIFE_GROUPS).astype(int)
     left_out = np.unique(groups) if rows > 1 else ()
     partial = tuple(measure(outputs[groups != group], targets[groups != group]) for group in left_out)

@@ -94,9 +94,11 @@ def watch_frozen(task: Task, module: Module) -> Iterator[None]:
     for name, layer in module.named_modules():
         if getattr(layer, "max_norm", None):
             rescaled.add(f"{name}.weight".lstrip("."))  # the root module's name is empty
-    # Keras keeps its random state in frozen weights, which change at every draw.
-    watched = {name: tensor for name, tensor in list_frozen(module).items() if not name.endswith(SEED_NAME)}
-    checksums = {name: checksum_of(tensor) for name, tensor in watched.items() if name not in rescaled}
+    checksums = {}
+    for name, tensor in list_frozen(module).items():
+        is_random_state = name.endswith(SEED_NAME)  # Keras keeps it in frozen weights, which change at every draw
+        if not is_random_state and name not in rescaled:
+            checksums[name] = checksum_of(tensor)
     original_names = dict(module.named_parameters(remove_duplicate=False)).keys()
 
     yield

@@ -184,8 +184,9 @@ def _list_spellings(name: str, column: Category, version: int, declared: FileFor
         block = RawBlock({name: RawColumn(sorted(spellings))}, separator="")
         parsed = parse_raw({name: column}, block, declared)
         cells = parsed[name]  # still iterates as the texts, but also carries their parsed levels
-    indices = zip(cells, parse_level_indices(column, cells).tolist(), strict=True)
-    return {text: index for text, index in indices if index < len(column.levels)}
+    indices = parse_level_indices(column, cells).tolist()
+    unknown_index = len(column.levels)  # the index of a text that matches no level
+    return {text: index for text, index in zip(cells, indices, strict=True) if index < unknown_index}
 
 
 def within_agreed_range(graph: Graph, column: Numeric | Date, values: str, fill: float) -> tuple[str, str]:

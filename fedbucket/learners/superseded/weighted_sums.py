@@ -94,7 +94,9 @@ class PrivateSums(BoundedResponses):
         In a GLM, a bound is at least the largest possible residual, which is never below half the response's range.
         """
         low, high = self.response_range
-        return 1.0 if self.pieces else (high - low) / 2  # only a survival model has pieces
+        if self.pieces:  # a survival model, whose residual can approach 1 for an event
+            return 1.0
+        return (high - low) / 2
 
     def sum_gram(self, state: State, rows: Columns) -> Floats:
         """Clip each row to norm 1, and return the Gram matrix and the totals of rows, responses and exposures."""
@@ -141,8 +143,9 @@ class PrivateSums(BoundedResponses):
         # A row's weight is 1 / bound. Raise the bound where the row's information would exceed the cap.
         bounds = np.maximum(bounds, max_variances * squared_norms / cap)
         piece_scores = PIECE_SCALE * residuals[:, : self.pieces]  # no columns for a GLM
-        scores = np.column_stack([inputs * residuals.sum(axis=1, keepdims=True), piece_scores]) / bounds[:, None]
-        # The information has the score's weight, and is sent in units of the cap, so that a row's trace is at most 1.
+        term_scores = inputs * residuals.sum(axis=1, keepdims=True)
+        scores = np.column_stack([term_scores, piece_scores]) / bounds[:, None]
+        # Like the score, the information is divided by the bound. Dividing by the cap then limits a row's trace to 1.
         information = variances * (rows.weights / bounds / cap)[:, None]
 
         sums = []
@@ -201,9 +204,13 @@ class PrivateSums(BoundedResponses):
         events = np.where(last_piece == np.arange(self.pieces), self.response(rows)[:, None], 0.0)
         full_hazards = rates * (widths / ends[-1])  # of a row that survives the whole grid
         max_variances = full_hazards.sum(axis=1)
-        # The score has two parts. The terms are multiplied by the total residual, which lies between −max_variances
-        # and 1. The intervals' indicators are multiplied by at most one event, minus at most the full hazards.
-        bounds = np.hypot(np.maximum(max_variances, 1) * norms, PIECE_SCALE * np.hypot(1, _norms(full_hazards)))
+
+        # The score's first part is the row's terms times its total residual, which lies between −max_variances and 1.
+        term_bounds = np.maximum(max_variances, 1) * norms
+        # Its second part is PIECE_SCALE × (events − expected). Neither vector has a negative entry, and a row has at
+        # most one event, so ‖events − expected‖² ≤ 1 + ‖full_hazards‖².
+        piece_bounds = PIECE_SCALE * np.hypot(1, _norms(full_hazards))
+        bounds = np.hypot(term_bounds, piece_bounds)
         return events - expected, expected, max_variances, bounds
 
     def _outer_sum(self, inputs: Floats, weights: Floats) -> Floats:

@@ -47,7 +47,7 @@ class TaskSource(TaskFiles):
         """Return the task's empty main module, with the agreed [table] as its `TABLE`."""
         if self.is_approved:
             guard_folder(self.path.parent)
-            guard_folder(self.path.resolve().parent)
+            guard_folder(self.path.resolve().parent)  # the task may be a symbolic link
         if self.others or self.is_approved:  # `others` holds the task's files other than its main module
             return create_main_module(self, {"TABLE": table})
         name = f"{PREFIX}{self.path.stem}"
@@ -144,8 +144,9 @@ def require_usable_metrics(task: HasPath, metrics: Metrics, stop: StopSettings, 
         name: value for name, value in metrics.items() if abs(value) >= LARGEST_METRIC or len(name) > MAX_METRIC_NAME
     }
     if invalid or len(metrics) > MAX_METRICS:
+        received = invalid or len(metrics)  # the invalid metrics or, if there are only too many, their number
         raise TaskError(
-            f"{task.path}: {call} gave {invalid or len(metrics)}, expected numbers below {LARGEST_METRIC:g} in "
+            f"{task.path}: {call} gave {received}, expected numbers below {LARGEST_METRIC:g} in "
             f"magnitude, at most {MAX_METRICS}, with names of at most {MAX_METRIC_NAME} characters. These limits apply "
             "because metrics are sent to the coordinator"
         )
@@ -158,7 +159,7 @@ def _locate_error(error: BaseException, path: Path) -> str:
         file = Path(frame.f_code.co_filename)
         if file == path:
             location = f" (line {line})"
-        elif str(frame.f_globals.get("__name__")).startswith(PREFIX):
+        elif str(frame.f_globals.get("__name__")).startswith(PREFIX):  # another of the task's modules
             location = f" ({file.name}, line {line})"
     return location
 

@@ -55,7 +55,8 @@ def gaussian_delta(mu: float, epsilon: float) -> float:
 def gaussian_epsilon(mu: float, delta: float) -> float:
     """Return the smallest ε ≥ 0 at which μ-GDP is (ε, δ)-DP; raises ValueError unless μ > 0 is finite and 0 < δ < 1."""
     log_delta = math.log(require_inside_unit_interval("delta", delta))
-    if _log_delta(require_positive("mu", mu), 0.0) <= log_delta:
+    log_delta_at_zero = _log_delta(require_positive("mu", mu), epsilon=0.0)
+    if log_delta_at_zero <= log_delta:
         return 0.0
     # The search ends at ε = μ²/2 + μ·tail, which is enough: there, δ(ε) ≤ Φ(μ/2 − ε/μ) = Φ(−tail) ≤ e^(−tail²/2) = δ.
     tail = math.sqrt(-2 * log_delta)

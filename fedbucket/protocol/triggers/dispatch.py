@@ -116,6 +116,7 @@ def _dispatch(bucket: str, event: ObjectCreated, steps: Callable[[], Steps[Any]]
 
 
 def _handle(bucket: str, event: ObjectCreated, side: Side) -> None:
+    """Run the event's step. A permanent failure is only logged, so that the platform does not redeliver the event."""
     if not _serves_bucket(bucket, side):
         return
     try:
@@ -141,9 +142,9 @@ def _serves_bucket(bucket: str, side: Side) -> bool:
     return False
 
 
-def _open_side(side: Callable[[], Side]) -> Side:
+def _open_side(open_party: Callable[[], Side]) -> Side:
     """Open the party's stores, and add the client's id to the log context."""
-    party = side()
+    party = open_party()
     if party.client is not None:
         fields = context.get() or {}
         context.set(fields | {"client": party.client})

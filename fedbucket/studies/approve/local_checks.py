@@ -52,7 +52,8 @@ class LocalChecks:
 
     Attributes:
         task_problem: why the deployment cannot run the study's task; None if it can.
-        data: "unreadable" if the reviewer cannot read the data, and "unchecked" if the study has no schema.
+        data: "unreadable" if the reviewer cannot read the data, and "unchecked" if the study has no schema, is
+            trained outside fedbucket, or needs a table that the member lacks.
         details: further findings about the data. They have no noise, so they are left off the approval sheet.
         preflight: the outcome of trying the task on the data; None if the study trains no task.
         notices: the problems and the warnings, the problems first.

@@ -121,10 +121,10 @@ def require_personalizable(settings: FederationSettings) -> None:
     """Raise TaskError if the federation's table model cannot be personalised."""
     if settings.table is None or kind_of(settings).can_personalize:
         return
-    others = ", ".join(name for name in MODELS if kind_named(name).can_personalize)
+    supported_models = ", ".join(name for name in MODELS if kind_named(name).can_personalize)
     raise TaskError(
         f'{settings.name} has table.model = "{settings.table.model}", which cannot be personalised: expected a '
-        f"PyTorch task or one of {others}"
+        f"PyTorch task or one of {supported_models}"
     )
 
 

@@ -66,7 +66,7 @@ def _has_site_effects(settings: FederationSettings) -> bool:
 
 
 def _reveals_sites(earlier: FederationSettings, derived: FederationSettings) -> bool:
-    """Return whether the derived study adds site effects, and so reveals per-site figures despite its masks."""
+    """Return whether the derived study adds site effects, which show per-site figures despite secure aggregation."""
     may_reveal_sites = derived.secure_aggregation and _has_site_effects(derived) and not _has_site_effects(earlier)
     if not may_reveal_sites:
         return False

@@ -128,7 +128,8 @@ class Tally:
         if high is None:
             stop = run.length
         else:
-            stop = min(_PAGE * int(np.searchsorted(run.page_starts, high)), run.length)
+            stop_page = int(np.searchsorted(run.page_starts, high))
+            stop = min(_PAGE * stop_page, run.length)
         records = self._file.read(run.offset + start * record_type.itemsize, record_type, stop - start)
         is_wanted = records["value"] >= low
         if high is not None:

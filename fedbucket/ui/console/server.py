@@ -60,8 +60,8 @@ def serve_console(source: str, port: int = 0, origin: str | None = None) -> Iter
         listener = socket.create_server((_LOOPBACK, port))
     except OSError as error:
         raise FedbucketError(f"the console cannot listen on port {port}: choose another one ({error})") from error
-    logging.getLogger("waitress.queue").setLevel(logging.ERROR)
-    channels: dict[int, Any] = {}
+    logging.getLogger("waitress.queue").setLevel(logging.ERROR)  # it warns whenever a request waits for a thread
+    channels: dict[int, Any] = {}  # waitress registers its open sockets here, by file descriptor
     server = create_server(app, map=channels, sockets=[listener], max_request_body_size=REQUEST_LIMIT, ident=None)
     stopping = Event()
 

@@ -18,7 +18,8 @@ from fedbucket.tables.rows.encoding import Floats
 
 WIDTH = 16  # the maximum number of features per column. A category has one for each of its most frequent levels
 MAX_PAIRS = 12
-_SQUARED_NORM = 1.4  # scales a numeric column's cosines to about the length of a category's features
+# The sum of the cosines' squared amplitudes. It gives a numeric column's features about the norm of a category's.
+_SQUARED_NORM = 1.4
 
 
 class Waves(NamedTuple):
@@ -66,8 +67,9 @@ def build_basis(terms: list[Term], state: State, waves: Waves) -> Floats:
             matrix = (np.arange(term.size)[:, None] == frequent_levels).astype(np.float64)  # their indicators
         else:
             present_share = max(shares[:KNOTS].sum(), 1e-12)  # above 0 even if every value is missing
-            shares = shares[:KNOTS] / present_share
-            ranks = rank_knots(np.clip(term.knots(marginals.knots), *learned_range), shares)
+            shares = shares[:KNOTS] / present_share  # drop the node for missing values, and renormalise
+            knots = np.clip(term.knots(marginals.knots), *learned_range)
+            ranks = rank_knots(knots, shares)
             matrix = amplitudes * np.cos(np.pi * frequencies * ranks[:, None])
         used_nodes, used_features = matrix.shape
         means = shares @ matrix

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 EXTRACT_ROWS = 200
 _HEAD_BYTES = 2**20  # the rows of a text file are taken from this much of its beginning
-_MAX_BYTES = 2**28  # a larger .npz file, which is read as a whole, or a larger extract of a folder would take too long
+_MAX_BYTES = 2**28  # limits a .npz file, which is read as a whole, and a folder's extract, to keep the check fast
 _MIN_LINES = 3  # a text file with fewer lines after its header is not taken for a table
 _MIN_FILES = 20  # with this many files of one type, a folder is taken to have one file per example
 _NUMBER = re.compile(rb"[-+]?\d+(?:\.\d+)?(?:[eE][-+]?\d+)?")
@@ -136,7 +136,8 @@ def _extract_parquet(source: Path, size: int) -> tuple[Extract, NDArray[np.int64
     import pyarrow.parquet  # an optional dependency, which a task that reads Parquet usually has
 
     with pyarrow.parquet.ParquetFile(source) as file:
-        table = pyarrow.Table.from_batches(islice(file.iter_batches(size), 1), file.schema_arrow)
+        first_batch = islice(file.iter_batches(size), 1)
+        table = pyarrow.Table.from_batches(first_batch, file.schema_arrow)
 
     def write(path: Path, without: Collection[int]) -> None:
         pyarrow.parquet.write_table(table.filter([row not in without for row in range(len(table))]), path)

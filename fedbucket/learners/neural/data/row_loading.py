@@ -1,7 +1,7 @@
 """Prepare a task's data set for per-example gradients: as rows that are loaded on demand, or as stacked tensors.
 
-Rows that are loaded on demand go through the model in batches of a fixed size, called *blocks*. A batch holds rows of
-one shape, and its unused positions are padding (see `per_example.lazy_rows`).
+Rows that are loaded on demand are divided into *blocks* of a fixed size. The rows of a block that have the same shape
+go through the model as one batch, which is padded to the block's size (see `per_example.lazy_rows`).
 """
 
 from typing import Any
@@ -16,7 +16,7 @@ from fedbucket.learners.neural.per_example.slots import DEFAULT_MICRO_BATCH
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
 
-_COLLATED_BLOCK = 16  # the smallest vectorised block, so that a row of a rare shape needs little padding
+_COLLATED_BLOCK = 16  # the block size with a custom collate(); it is small, so a rare shape needs little padding
 
 
 def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int | None) -> LazyRows:
@@ -24,8 +24,8 @@ def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int |
 
     Unless the client has set `micro_batch`, two measures avoid batches that are mostly padding:
 
-    - With a custom collate(), row shapes often differ. Rows of one shape may then share a forward and backward pass
-      even if they belong to different blocks.
+    - With a custom collate(), row shapes often differ. Rows of one shape may then share a batch even if they belong to
+      different blocks.
     - A row with an unusual length, such as 137 tokens, may be computed on its own instead of in a batch.
     """
     shares_passes = task.has_own_collate and micro_batch is None

@@ -45,6 +45,11 @@ def _describe_adjustment(terms: TermTable, inputs: int = 0) -> str:
     return f"{adjusted}, not adjusted for site."
 
 
+def _describe_no_estimate(terms: TermTable, subject: str) -> Answer:
+    """Return the answer when every effect is withheld. It opens with its key phrase."""
+    return Answer("", f"No {terms.measure} can be given", f" for {subject}.")
+
+
 def _count_associations(terms: TermTable) -> Answer:
     """Return the answer of a study without a main input: how many of its effects are statistically significant."""
     no_effect = 1.0 if terms.estimates.ratio else 0.0
@@ -52,8 +57,7 @@ def _count_associations(terms: TermTable) -> Answer:
     reported = [effect for effect in effects if effect is not None]
     outcome = describe_outcome(terms.design.table, terms.names)
     if not reported:
-        # The sentence opens with its emphasised part, so the text before that is "".
-        return Answer("", f"No {terms.measure} can be given", f" for {outcome}.")
+        return _describe_no_estimate(terms, outcome)
     intervals = [effect.ends for effect in reported]
     significant_count = sum(not low <= no_effect <= high for low, high in intervals)
     verb = "has" if significant_count == 1 else "have"
@@ -77,8 +81,8 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
     if pairs:
         partners = [name for pair in pairs for name in pair if name != main]
         others = series([names.phrase(design.source(name)) for name in partners])
-        key = f"has no single {terms.measure}"
-        return Answer(f"For {outcome}, {subject} ", key, f", because the model lets it vary with {others}.")
+        key_phrase = f"has no single {terms.measure}"
+        return Answer(f"For {outcome}, {subject} ", key_phrase, f", because the model lets it vary with {others}.")
 
     effects = {}
     for term in terms.main_effects(main):
@@ -86,8 +90,7 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
         if effect is not None:
             effects[term] = effect
     if not effects:
-        # The sentence opens with its emphasised part, so the text before that is "".
-        return Answer("", f"No {terms.measure} can be given", f" for {subject}.")
+        return _describe_no_estimate(terms, subject)
 
     ending = _describe_adjustment(terms, inputs=len(design.inputs) - 1)
     terms_by_effect = sorted(effects, key=lambda term: effects[term].value)
@@ -107,8 +110,8 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
     contrast = _describe_contrast(terms, term, subject)
     if not terms.estimates.ratio:
         unit = names.unit(design.table.target)
-        key = f"differed by {value} {unit}" if unit else f"differed by {value}"
-        return Answer(f"{contrast}, the mean of {outcome} ", key, f" {interval}{ending}")
+        key_phrase = f"differed by {value} {unit}" if unit else f"differed by {value}"
+        return Answer(f"{contrast}, the mean of {outcome} ", key_phrase, f" {interval}{ending}")
     quantity = terms.measure.removesuffix(" ratio")
     verb = "were" if quantity == "odds" else "was"
     before = f"{contrast}, the {quantity} of {outcome} {verb} "

@@ -140,7 +140,7 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
             # select the version of the method that gives no estimate for such a term, instead of failing.
             table = change_section(table, version=WITHHOLDING_VERSION)
         table = _propose_site_effects(table, request)
-        return self.adapt_to_roster(table, {_ANY_SITE: 1}, request.private)
+        return self.adapt_to_roster(table, examples={_ANY_SITE: 1}, is_private=request.private)
 
     def adapt_to_roster(self, table: Table, examples: Mapping[str, int], is_private: bool) -> Table:
         is_stratified = table.survival is not None and not is_private  # Cox's model
@@ -213,18 +213,13 @@ def propose_regression(
             raise RequestError(field, f"expected a column of every table, got {name!r}: {columns}")
 
     levels = None
-    has_grid = bool(request.grid)
+    is_grid_given = bool(request.grid)
     if request.time and event:
         file_survey.require_numbers(sites, request.time, "times that are numbers from 0 on")
         levels = file_survey.read_event_levels(sites, event)
         request = replace(request, grid=request.grid or file_survey.propose_grid(sites, request.time))
 
-    categories = []
-    for reference in request.references:
-        column, _ = split_level(reference, sites.names)
-        categories.append(column)
-    if request.group:
-        categories.append(request.group)
+    categories = _list_required_categories(sites, request)
     # Start from the columns that a prediction model would get, and adapt them to a regression.
     proposal = propose(sites, event or target, DEFAULT_MODEL, person, categories)
     content = _adapt_files(sites, proposal.table, request, levels)
@@ -233,7 +228,7 @@ def propose_regression(
     table = with_event(table, event_level)
 
     rows = PooledRows(sites.sources, table)
-    table = _adapt_grid(table, rows, request, has_grid, time_unit)
+    table = _adapt_grid(table, rows, request, is_grid_given, time_unit)
     if request.chooses_references:
         ordered_categories = [name for name in table.features if sites.list_orders(name)]
         table = choose_references(table, rows.sample(), ordered_categories)
@@ -249,6 +244,17 @@ def propose_regression(
         rare_levels={name: rare for name, rare in proposal.rare_levels.items() if name in table.columns},
         doubtful=merge_doubts(schema_doubts, regression_doubts),
     )
+
+
+def _list_required_categories(sites: Sites, request: RegressionSpecification) -> list[str]:
+    """Return the columns that must be categorical, because they have a reference level or define the groups."""
+    categories = []
+    for reference in request.references:
+        column, _ = split_level(reference, sites.names)
+        categories.append(column)
+    if request.group:
+        categories.append(request.group)
+    return categories
 
 
 def _find_doubts(sites: Sites, table: Table, rows: PooledRows, request: RegressionSpecification) -> dict[str, str]:
@@ -298,6 +304,7 @@ def describe_regression(settings: FederationSettings) -> Iterator[str]:
 
 
 def _propose_site_effects(table: Table, request: RegressionSpecification) -> Table:
+    """Set `site_effects` to `AUTO`, unless the user has chosen for or against them, or the study has only curves."""
     is_default = request.site_effects is None and not table.has_only_curves
     if is_default:
         return change_section(table, site_effects=AUTO)
@@ -360,8 +367,9 @@ def _set_grid(table: Table, grid: Sequence[float], request: RegressionSpecificat
 def _find_unit(table: Table, requested_unit: str | None) -> str | None:
     assert table.survival is not None, "only a survival model has a time"
     time = table.survival.time
+    column_unit = getattr(table.columns[time], "unit", None)
     # If no unit is given, look for one in the column's name, such as "os_months".
-    return time_grid.find_time_unit(requested_unit or getattr(table.columns[time], "unit", None) or time)
+    return time_grid.find_time_unit(requested_unit or column_unit or time)
 
 
 def _adapt_files(
