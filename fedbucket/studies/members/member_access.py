@@ -162,6 +162,14 @@ def describe_relay(not_sent: str | None) -> str:
     return "The coordinator has been informed."
 
 
+def describe_confirmation(not_sent: str | None) -> str:
+    """Return the outcome of confirming a changed table, given the result of `relay_decision`."""
+    outcome = "The approval now covers this table."
+    if not_sent:  # the approval may have been sent before the table changed
+        outcome += f" If the coordinator must still be informed, {not_sent}."
+    return outcome
+
+
 def _open_client(path: Path) -> Client:
     settings = read_client(path).model_copy(update={"device": "cpu", "inbox": None})  # neither is used here
     folder = path.resolve().parent

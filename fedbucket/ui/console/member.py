@@ -21,6 +21,7 @@ from fedbucket.studies.approve.review_summary import summarize_review
 from fedbucket.studies.approve.review_text import describe_decision, list_sections
 from fedbucket.studies.budget.budget_text import describe_typical_studies
 from fedbucket.studies.members.member_access import (
+    describe_confirmation,
     describe_relay,
     is_waiting,
     open_member,
@@ -133,8 +134,8 @@ def confirm_table(name: str) -> str | tuple[str, int]:
             decisions.confirm_table(member, study_review, _read_confirmed(study_review), _read_decider())
         except (ConsentRefused, PrivacyError) as error:
             return _render_review(member, study_review, str(error)), 409
-        relay_decision(current_party().client_file, member, settings.name)
-        outcome = "The approval now applies to the changed table."
+        relay_error = relay_decision(current_party().client_file, member, settings.name)
+        outcome = describe_confirmation(relay_error)
         return render_notice(f"The table of {name} is confirmed", outcome, name=name)
 
 

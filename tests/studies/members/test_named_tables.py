@@ -265,6 +265,15 @@ class TestApprovals:
             network.edit('births = "births"', 'births = "default"')
         return lambda: Path("client.toml").write_text(before)
 
+    def test_confirmation_reports_a_failure_to_inform_the_coordinator(self, approved, monkeypatch):
+        def fail(*_):
+            raise OSError("the bucket is unreachable")
+
+        self.change(approved, "source")
+        monkeypatch.setattr("fedbucket.client.consortium.relay.prepare_study", fail)
+        printed = approved.run("approve client.toml --study births --confirm-table --yes")
+        assert "unreachable" in printed
+
     @pytest.mark.parametrize("what", ["source", "ledger", "query"])
     def test_change_before_the_first_release_needs_confirmation(self, approved, what):
         self.change(approved, what)

@@ -29,6 +29,7 @@ from fedbucket.studies.approve.review_sheet import write_sheet
 from fedbucket.studies.approve.review_summary import summarize_review
 from fedbucket.studies.approve.review_text import describe_budget, describe_decision, list_sections, review_json
 from fedbucket.studies.members.member_access import (
+    describe_confirmation,
     describe_relay,
     open_member,
     read_own_decision,
@@ -171,7 +172,7 @@ def command(
                 is_sent = (relay_error is None) if has_decision else None
                 _print_json(review, sheet_path, is_sent=is_sent)
         if not as_json:
-            outcome = "The approval now covers this table." if confirm_table else describe_relay(relay_error)
+            outcome = describe_confirmation(relay_error) if confirm_table else describe_relay(relay_error)
             _print_sections({"Decision": [describe_decision(review), outcome]})
 
 
