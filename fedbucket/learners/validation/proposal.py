@@ -38,7 +38,7 @@ _FIGURE_OPTIONS = (
     Option(
         "--threshold",
         "thresholds",
-        "A risk from which a row counts as positive, for sensitivity and specificity. Repeatable.  "
+        "A risk at or above which a row counts as positive, for sensitivity and specificity. Repeatable.  "
         "[default: 0.1, 0.2, 0.5]",
         "RISK",
         float,

@@ -69,8 +69,8 @@ class _ModelToAdapt(NamedTuple):
 def command(client: Path, federation: str | None, run: str | None, out: Path | None, as_json: bool) -> None:
     """Adapt the global model to your own rows.
 
-    CLIENT is a client.toml. The newest global model is adapted to its training rows, as far as cross-validation on them
-    supports, and both models are evaluated on its held-out rows. An additive model is stacked with your own additive
+    CLIENT is a client.toml. The newest global model is adapted to your training rows, and cross-validation decides how
+    strongly. Both models are then evaluated on your held-out rows. An additive model is stacked with your own additive
     model and boosted trees. Nothing is sent, and no privacy budget is spent.
 
     The result is not covered by differential privacy: protect it like the data.

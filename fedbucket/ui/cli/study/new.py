@@ -182,7 +182,7 @@ def command(
 ) -> None:
     """Create a study: a prediction, regression, survival analysis or validation.
 
-    The folder NAME is ready to run. The tables behind --from are read on this machine to propose a schema. Only a table
+    The folder NAME is ready to run. The tables after --from are read on this machine to propose a schema. Only a table
     that is divided among sites is copied. For a baseline table (Table 1) or a cohort count, follow with `fedbucket
     statistics`.
     """
