@@ -23,8 +23,8 @@ def command(federation: Path, fingerprints: bool) -> None:
     """Print the full settings and their SHA-256.
 
     FEDERATION is a federation.toml. The output is what the coordinator publishes, with all defaults filled in. The
-    SHA-256, which sites pin as settings_sha256 in client.toml, goes to standard error, after the fallback ε if secure
-    aggregation is on.
+    SHA-256, which sites pin as settings_sha256 in client.toml, goes to standard error. So does the ε that holds if
+    secure aggregation fails.
     """
     with plain_errors():
         settings = read_federation(federation)
