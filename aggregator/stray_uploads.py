@@ -76,7 +76,7 @@ def find_stray_uploads(store: Store, federation: str, names: Iterable[str] | Non
     for name in uploads:
         client_folder, _, path = name.removeprefix(keys.all_updates(federation)).partition("/")
         study_folder, _, _ = path.partition("/")
-        if keys.study_name(consortium or "", study_folder) in other_studies:
+        if consortium and keys.study_name(consortium, study_folder) in other_studies:
             continue  # a consortium's studies share each client's folder, and this file belongs to another study
         if keys.is_unknown_upload(name) or _is_misdirected(keys.parse(name), federation, roster, newest):
             client = client_folder if client_folder in roster else None
@@ -155,7 +155,7 @@ def _list_uploads(store: Store, federation: str, roster: list[str]) -> Iterator[
 
 
 def _is_misdirected(key: keys.Key | None, federation: str, roster: list[str], newest: int | None) -> bool:
-    """Return whether a key is a well-formed answer, but of an unknown study or client, or to a future round."""
+    """Return whether an answer's key is well-formed, but names an unknown study or client, or a future round."""
     if not isinstance(key, keys.Answer):
         return False
     if key.federation != federation or key.client not in roster:

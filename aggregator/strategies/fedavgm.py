@@ -3,7 +3,8 @@ Federated Visual Classification" (2019).
 
     m ← βm + Δ        x ← x + η·m
 
-Here x is the global model, Δ is the clients' mean minus x, β is `momentum`, and η is `learning_rate`.
+Here x is the global model, m is the velocity, Δ is the clients' mean minus x, β is `momentum`, and η is
+`learning_rate`.
 """
 
 from fedbucket.aggregator.strategies.decision import AggregationPlan, Inputs
@@ -20,10 +21,10 @@ def decide(strategy: FedAvgM, inputs: Inputs) -> AggregationPlan:
 
 
 def optimizer(strategy: FedAvgM, model: WeightFile, before: WeightFile | None) -> Optimizer:
-    """Return a round's optimizer. `before` holds the momentum m so far, and is None for the first step."""
+    """Return a round's optimizer. `before` holds the velocity m so far, and is None for the first step."""
 
     def advance(moments: Moments, delta: Values) -> tuple[Moments, Values]:
-        """Return the new moments, shape (weights, 1), and the direction of the step. Both are the momentum m."""
+        """Return the new m twice: as the optimizer's state, shape (weights, 1), and as the direction of the step."""
         velocity = strategy.momentum * moments[:, 0] + delta
         return velocity[:, None], velocity
 

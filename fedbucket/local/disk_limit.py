@@ -52,10 +52,10 @@ class DiskLimit:
         self._prune_below(self._pruned_below)
         if not is_first_time or not self._run.is_lasting:
             return None
-        last = "round" if allowed_rounds == 1 else f"{allowed_rounds} rounds"
+        rounds_text = "round" if allowed_rounds == 1 else f"{allowed_rounds} rounds"
         return (
-            f"from now on only the updates of the last {last} are kept, and each removal is recorded. Keeping all "
-            f"updates would take more than {size(self._keep_bytes)} (keep_bytes in local.toml)"
+            f"from now on only the updates of the last {rounds_text} are kept, and each removal is recorded. "
+            f"Keeping all updates would take more than {size(self._keep_bytes)} (keep_bytes in local.toml)"
         )
 
     def _count_allowed_rounds(self, model_bytes: int) -> int:

@@ -141,8 +141,14 @@ def propose_encoder(
     rare_classes = sorted(target_counts.words.keys() - classes)  # `words` counts the rows with each value
     doubtful = _find_text_doubts(sites, target, encoder) if reads == "text" else {}
     table = validate(Table, content, str(sites.files[0]))
-    # `absent` is the number of rows without a target.
-    return SchemaProposal(table, ignored | sites.partial, rare_classes, target_counts.absent, doubtful, persons=persons)
+    return SchemaProposal(
+        table,
+        ignored=ignored | sites.partial,
+        rare=rare_classes,
+        unknown=target_counts.absent,  # the number of rows without a target
+        doubtful=doubtful,
+        persons=persons,
+    )
 
 
 def describe_encoder(settings: FederationSettings) -> Iterator[str]:

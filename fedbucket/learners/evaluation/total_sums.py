@@ -39,12 +39,13 @@ def sum_totals(cap: float, predicted: Floats, observed: Floats, weights: Floats)
 
 
 def add_totals(errors: Evaluation, total: Floats, noise_sd: float, cap: float, lost_share: float) -> Evaluation:
-    """Add two metrics to the evaluation `errors`: predicted over observed, and the share of rows above the cap.
+    """Return an evaluation with three metrics: R², predicted over observed, and the share of rows above the cap.
 
     Capped sums cannot show how much lies above the cap. If the cap removes a notable part of the observed total, the
     ratio is therefore only an upper bound, and its interval starts at 0.
 
     Args:
+        errors: the evaluation of the prediction errors, which supplies R². With too few rows, it is returned as it is.
         total, noise_sd: the noised total of `sum_totals`, and the standard deviation of each element's noise.
         lost_share: the share of the observed total that the cap is expected to remove, estimated from the training
             rows. It is needed because noise can hide a small count of held-out rows above the cap, even if their

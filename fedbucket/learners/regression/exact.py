@@ -51,6 +51,7 @@ _EARLY_ROUNDS = 5  # …comes after this many rounds, in which any fit may take 
 _DIVERGING_STEP = 0.3  # …is larger than this, in standardised units,
 _SLOW_DECAY = 0.7  # …and exceeds this share of the previous step.
 _LIKELIHOOD_TOLERANCE = 1e-9  # a smaller relative decrease of the likelihood is treated as rounding error
+_NOT_COMPARABLE = -1.0  # a value of `LastStep.rows` that equals no real row count
 _LARGEST_DIGIT = 2.0**40  # no honest total of digits is larger
 
 
@@ -220,7 +221,7 @@ class ExactLearner(SumLearner):
 
         matrices = [information]
         if self._has_meat:
-            # Only one of the two terms was filled above: the first by rows, or the second by persons.
+            # With a person column, only `person_scores` was filled above. Without one, only `meat` was.
             matrices.append(meat + person_scores.T @ person_scores)
         counts = FitCounts(len(rows), responses.sum(), incomplete, persons=len(person_scores))
         packed = map(pack_symmetric, matrices)
@@ -303,6 +304,7 @@ class ExactLearner(SumLearner):
         counts = sums.counts
         updates = {"model.counts": np.array(counts), "model.flagged": np.zeros(self._terms)}
         inverse, aliased, rank = self._invert(sums.information + np.diag(self._ridge))
+        # Aliased terms that are withheld use no degrees of freedom.
         parameters = rank if self._withholds_aliased else self._terms
         lacks_events = self._table.family != "gaussian" and counts.responses <= 0
         if counts.rows <= parameters or lacks_events:
@@ -342,6 +344,7 @@ class ExactLearner(SumLearner):
         is_first = not fit.fitted_rounds
         last = fit.last_step
         objective = sums.log_likelihood - self._ridge @ np.square(fit.coefficients) / 2
+        # Likelihoods are comparable only on the same rows, and the rows change if other sites answer.
         is_comparable = not is_first and last.rows == sums.counts.rows
         # If the last step lowered the objective by more than rounding error, take back half of that step.
         rounding_error = _LIKELIHOOD_TOLERANCE * (1 + abs(last.objective))
@@ -363,9 +366,9 @@ class ExactLearner(SumLearner):
 
         rows = sums.counts.rows
         if is_first and not self._table.survival:
-            # The first likelihood was computed at the starting means, not at coefficients. An impossible row count
-            # keeps the next round from comparing with it.
-            rows = -1.0
+            # The first likelihood was computed at the starting means, not at coefficients. The next round must not
+            # compare its likelihood with it.
+            rows = _NOT_COMPARABLE
         return updates | {
             "model.coefficients": fit.coefficients + step,
             "model.covariance": self._covariance(inverse, sums, parameters),

@@ -47,8 +47,8 @@ class LifeTable:
     def groups(self) -> tuple[str, ...]:
         """The levels that get a curve. Without a group column, there is a single curve named ""."""
         column = None
-        if self.table.survival:
-            column = self.table.columns.get(self.table.survival.group or "")
+        if self.table.survival and self.table.survival.group:
+            column = self.table.columns.get(self.table.survival.group)
         if isinstance(column, Category):
             return column.levels
         return ("",)
@@ -72,11 +72,12 @@ class LifeTable:
             groups = rows.values[survival.group]
         else:
             groups = np.zeros(len(rows), np.int64)
-        valid = (rows.values[survival.time] >= 0) & (groups < len(self.groups))
+        has_known_group = groups < len(self.groups)
+        valid = (rows.values[survival.time] >= 0) & has_known_group
         times = rows.values[survival.time][valid]
         weights = rows.weights[valid]
         has_event = rows.values[self.table.target][valid] == self.table.classes.index(survival.event)
-        has_event &= times <= grid[-1]
+        has_event &= times <= grid[-1]  # a later event counts as censored at the end of the grid
 
         intervals = len(grid) - 1
         # Interval k holds the times above grid[k] and up to grid[k + 1]. Other times go to the first or last interval.

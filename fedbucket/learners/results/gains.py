@@ -30,6 +30,7 @@ def worst_first(clients: Sequence[ClientResult], metric: str) -> list[ClientResu
 def gains_of(clients: Sequence[ClientResult], metric: str) -> dict[str, Gain]:
     """Return the federated model's gain over each site's best local-only model. Unmeasured sites are left out."""
     measured = {entry.client: entry.results[metric].gains for entry in clients if metric in entry.results}
+    # Without a comparison with the best of several local-only models, use the plain local-only model ("alone").
     by_client = {client: gains.get(BEST_ALONE, gains.get("alone")) for client, gains in measured.items()}
     return {client: gain for client, gain in by_client.items() if gain is not None}
 
@@ -53,7 +54,7 @@ def describe_worse_off_clients(clients: Sequence[ClientResult], metric: str) -> 
     significant_count = _count_significant_losses(losses)
     significance = ""
     if significant_count:
-        significance = f" ({count(significant_count, 'of them', 'of them')} significantly)"
+        significance = f" ({count(significant_count, singular='of them', plural='of them')} significantly)"
     elif is_tested:
         significance = " (not significantly)"
     if losses:
@@ -100,7 +101,7 @@ def _describe_losers(gains: Mapping[str, Gain], metric: str) -> str:
     elif significant_count == len(losers):
         significance = " (significantly)"
     elif significant_count:
-        significance = f" ({count(significant_count, 'of them', 'of them')} significantly)"
+        significance = f" ({count(significant_count, singular='of them', plural='of them')} significantly)"
     else:
         significance = " (not significantly)"
 

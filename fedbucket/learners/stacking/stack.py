@@ -86,7 +86,8 @@ class StackedTableModel(TableModel):
     is_row_independent = True
 
     def at_site(self, client: str) -> TableModel:
-        if self.client in (None, client, make_id(str(client))):
+        is_same_site = self.client in (client, make_id(str(client)))  # `client` may be an id or a name
+        if self.client is None or is_same_site:
             return replace(self, notices=(), warnings=())
         sentence = f"The model was personalised for {self.client}, and predicts for that site instead of {client}."
         remedy = "Use the study's model, or personalise the study's model at your own site."

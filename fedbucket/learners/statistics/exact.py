@@ -94,9 +94,9 @@ class ExactStatisticsLearner(HistogramLearner):
         means = StatisticsState(state).moments[..., _MEAN]  # shape (row sets, numeric columns)
         moments = np.zeros((*self._shape, _MOMENTS))
         counts_below = np.zeros((*self._brackets_shape, self._parts + 1))
-        for row_set, members in enumerate(row_sets):
+        for row_set, selected_rows in enumerate(row_sets):
             for column, name in enumerate(self._numeric):
-                values = members.values[name]
+                values = selected_rows.values[name]
                 values = np.sort(values[~np.isnan(values)])
                 with np.errstate(over="ignore", invalid="ignore"):  # `widen` raises an error after an overflow
                     deviations = values - means[row_set, column]
@@ -141,7 +141,11 @@ class ExactStatisticsLearner(HistogramLearner):
         return updates | {"statistics.groups": groups, "statistics.counts": groups.sum(axis=0)}
 
     def summarise(self, state: State, members: list[int]) -> dict[str, NumberSummary]:
-        """Return the figures of one group or of all. Quantiles interpolate linearly, as in NumPy, pandas and R."""
+        """Return the figures of one group or of all. Quantiles interpolate linearly, as in NumPy, pandas and R.
+
+        Args:
+            members: the index of one group, or the indices of all groups.
+        """
         # Row set 0 is all rows, and the groups follow it.
         row_set = 0 if len(members) == len(self.groups) else 1 + members[0]
         moments = StatisticsState(state).moments[row_set]
@@ -189,8 +193,9 @@ def _interpolate(brackets: Floats, fraction: float) -> Figure:
     if np.abs(brackets).max() >= WIDEST:
         return _UNSETTLED
     neighbours = [read_bracket(low, high) for low, high in brackets.tolist()]
-    first, second = np.array([(neighbour.value, *neighbour.ends) for neighbour in neighbours])
-    value, low, high = (first + fraction * (second - first)).tolist()
+    # Interpolate the value and both ends of its interval alike.
+    below, above = np.array([(neighbour.value, *neighbour.ends) for neighbour in neighbours])
+    value, low, high = (below + fraction * (above - below)).tolist()
     quantile = estimate_from_bounds(value, low, high)
     # Report a negligibly narrow interval as exact. A bracket around 0 is never narrow relative to its own ends, so it
     # needs the absolute tolerance of 1e-290.

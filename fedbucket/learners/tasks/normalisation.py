@@ -45,7 +45,7 @@ def read_treatments(store: Store, settings: FederationSettings, round_: int) -> 
         last = open_model(store, settings.name, round_)
         variances = [tensor for tensor in last.layout.floating if tensor.name.endswith(_VARIANCE)]
         keeps_statistics = settings.uses_dp and bool(variances)
-        # Check that the statistics are really unchanged: a NumPy task may train tensors of this name.
+        # Check on the first layer that the statistics are unchanged: a NumPy task may train tensors of this name.
         if keeps_statistics:
             first = open_model(store, settings.name, 0)
             pieces = [Piece(variances[0].name, start=0, count=variances[0].count)]

@@ -41,9 +41,9 @@ def open_leaves(forest: Forest, growth: Growth, step: int) -> Indices:
     """Return the leaves that may be split: the leaves that the previous step created, or a new tree's root."""
     if growth.nodes == 1:
         return np.zeros(1, np.intp)
-    is_made = forest.columns[growth.tree] != UNUSED
+    has_split = forest.columns[growth.tree] != UNUSED
     is_from_previous_step = forest.steps[growth.tree] == step - 1
-    splits = np.flatnonzero(is_made & is_from_previous_step)
+    splits = np.flatnonzero(has_split & is_from_previous_step)
     # The left side of split s keeps the number of the divided leaf, and the right side becomes leaf s + 1.
     left_and_right = np.column_stack([forest.leaves[growth.tree, splits], splits + 1])
     return left_and_right.ravel()[: growth.nodes]
@@ -149,7 +149,8 @@ class StepSums:
         """Return each row's log loss, or its squared error in units of the target's variance."""
         if not self._table.classes:
             return self._residuals(scores, targets) ** 2
-        true_class_probabilities = class_probabilities(scores)[np.arange(len(scores)), targets.astype(np.intp)]
+        probabilities = class_probabilities(scores)
+        true_class_probabilities = probabilities[np.arange(len(scores)), targets.astype(np.intp)]
         return -np.log(true_class_probabilities)
 
     def _residuals(self, scores: Floats, targets: NDArray[np.generic]) -> Floats:
@@ -161,7 +162,9 @@ class StepSums:
         """Return the rows' residuals and, for a classification, curvatures, shape (channels − 1, n)."""
         if not self._table.classes:
             return _round(self._residuals(scores, targets))[None]
-        classes = np.arange(len(self._table.classes))[-self._schedule.outputs :]  # of two classes, only the second
+        classes = np.arange(len(self._table.classes))
+        if self._schedule.outputs == 1:  # a binary model has a single output, for the second class
+            classes = classes[-1:]
         risks = class_probabilities(scores).T[classes]
         one_hot = targets == classes[:, None]
         residuals = one_hot - risks

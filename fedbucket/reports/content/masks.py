@@ -38,6 +38,7 @@ def summarize_unmasking(
     round_ = summary.round
     outcome = read_outcome(store, name, round_)
     previous = read_last_outcome(store, settings, round_)
+    # An outcome also lists the findings of earlier rounds, so the previous one shows which are new.
     known_disputes = previous.disputes if previous else ()
     known_faulty = previous.faulty if previous else ()
 

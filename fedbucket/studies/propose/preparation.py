@@ -231,7 +231,8 @@ def _prepare_for_members(basis: FromDraft | FromStudy, request: StudyRequest) ->
         base = derivation.earlier
         file = None
     else:
-        if request.choose_table(basis.draft):
+        table_name = request.choose_table(basis.draft)
+        if table_name:
             offers = read_offers(basis.store, basis.members)
         else:
             offers = []
@@ -286,23 +287,28 @@ def _add_study_model(
 ) -> PreparedStudy:
     """Return a consortium's study with its initial model.
 
+    The model comes from the first of these sources that applies:
+    1. A file of weights, named in the request or found beside `file`.
+    2. The request's task, unless the study is derived and its model 0 embeds a file, such as a model to validate.
+    3. `proposing.default_model`, which takes such an embedded file from the request's analysis or from `base`.
+
     Args:
         base: the study that it is derived from, if any. Its initial model is reused if that still suits the settings.
         file: the draft's federation.toml, beside which initial weights are looked for.
     """
     settings = prepared.settings
-    init_file = kind_of(prepared.settings).init_file  # the name of a file that model 0 embeds, if this kind has one
+    embedded_name = kind_of(settings).init_file  # None if model 0 embeds no file
     assert settings.study is not None, "a consortium's study has a [study] section"
     if settings.study.task_sha256 is not None and request.task in BUILT_IN.values():
         raise RequestError("task", "these settings name a custom task; start from a federation.toml without it")
-    inherits_init_file = base is not None and bool(init_file)
-    starts_from_task = request.task is not None and not inherits_init_file
+    inherits_embedded_file = base is not None and bool(embedded_name)
+    starts_from_task = request.task is not None and not inherits_embedded_file
     if _find_init(settings, request, file) or starts_from_task:
         return _add_model(prepared, request, file)
-    init_content = None
-    if request.analysis:
-        init_content = request.analysis.files.get(init_file or "")
-    model = proposing.default_model(store, settings, base, init_content)
+    embedded_content = None
+    if request.analysis and embedded_name:
+        embedded_content = request.analysis.files.get(embedded_name)
+    model = proposing.default_model(store, settings, base, embedded_content)
     if model is None:
         raise RequestError(
             "task", "is missing: the study's task module computes its initial weights. Use `fedbucket start … --task`"

@@ -76,7 +76,7 @@ def _list_parts(value: Any) -> list[Any]:
         parts += value
     elif isinstance(value, partial):
         parts += [value.func, value.args, value.keywords]
-    # A module keeps its hooks in many plain OrderedDicts. Only their entries are searched, and not their attributes.
+    # A torch Module keeps its hooks in many plain OrderedDicts. Only their entries are searched, not their attributes.
     if type(value) is not OrderedDict and isinstance(getattr(value, "__dict__", None), dict):
         parts.append(vars(value))
     return parts

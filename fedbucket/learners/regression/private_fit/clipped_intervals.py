@@ -87,7 +87,10 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     if (fit.reach > _LARGEST_REACH).any():  # many rows are clipped away, which can bias every term
         withheld[:] = Withheld.OUTLIERS
     if not is_gaussian:
-        is_rare = _has_clipped_events(design, fit, from_balanced @ bread, from_balanced @ to_terms)
+        # solution.bread·whitening is the inverse information, which is the model-based covariance of the parameters.
+        # Both of its sides are converted from parameters to terms.
+        model_covariance = from_balanced @ bread @ fit.whitening @ (from_balanced @ to_terms).T
+        is_rare = _has_clipped_events(design, fit, model_covariance)
         withheld[is_rare & (withheld == Withheld.GIVEN)] = Withheld.NO_INFORMATION
         covariance = _widen(covariance, from_balanced @ noise @ from_balanced.T)
 
@@ -114,11 +117,12 @@ def _has_lost_information(fit: ClippedState) -> bool:
 
     Then most rows were clipped, or the fit was still far from the solution, and no term's error can be trusted.
     """
+    # If the whitening is right, each row adds about 1 to every eigenvalue of the whitened information.
     mean_eigenvalue = np.diag(fit.late_information).mean() / fit.tally.rounds  # averaged over the late rounds
     return bool(mean_eigenvalue < _MIN_INFORMATION * fit.scale.rows)
 
 
-def _has_clipped_events(design: Design, fit: ClippedState, bread: Floats, to_terms: Floats) -> NDArray[np.bool_]:
+def _has_clipped_events(design: Design, fit: ClippedState, model_covariance: Floats) -> NDArray[np.bool_]:
     """Mark the levels with so few events that each event's score is close to being clipped.
 
     The whitened scores' squares add up to about `rows` in each direction. In the direction of a level with only k
@@ -126,8 +130,7 @@ def _has_clipped_events(design: Design, fit: ClippedState, bread: Floats, to_ter
     variance of about 1 / k, so an event's whitened score is about √(rows × variance). Few events in the reference level
     raise that variance too, and so also mark the level.
     """
-    # bread·whitening applies the inverse information, which is the model-based covariance of the parameters.
-    variances = np.diag(bread @ fit.whitening @ to_terms.T)
+    variances = np.diag(model_covariance)
     is_level = ~design.has_number
     is_level[0] = False  # the intercept
     squared_scores = fit.scale.rows * variances

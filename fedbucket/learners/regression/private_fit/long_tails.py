@@ -37,11 +37,11 @@ IGNORED_TAIL = Notice(
     "Use version 3.",
 )
 
-_CLEARLY_CLIPPED = 2.0  # this many standard deviations of noise are subtracted from the count of clipped units
+_NOISE_MARGIN_SDS = 2.0  # this many standard deviations of noise are subtracted from the count of clipped units
 _CLIPPED_NORM = 3.5  # the assumed score norm of a clipped unit, as a multiple of the threshold
 # If the count of clipped units exceeds this many standard deviations of noise, the early rounds have probably fitted
 # only the many responses of 0. The clipped norms are then assumed to be larger.
-_MANY_CLIPPED = 5.0
+_MANY_CLIPPED_SDS = 5.0
 _COLLAPSED_SHARE = 0.15  # if a larger share of the units is clipped, the histogram says nothing about the tail
 _TINY_THRESHOLD = 0.005  # a threshold below this share of the score norm at the bound is uninformative too
 _TAIL_SCALES = 20.0  # the tail reaches at most this multiple of a gamma distribution's scale; see `_largest_residual`
@@ -49,10 +49,10 @@ _TAIL_DEVIATIONS = 13.0  # the tail reaches at most this many standard deviation
 _MIN_RANGE_SHARE = 0.3  # a Gaussian response's tail reaches at least this share of the distance to the bound
 _THRESHOLD_SHARE = 0.75  # the smallest threshold, as a share of a typical row's score norm at the tail's end
 _LARGEST_LEVERAGE = 2.0  # the ratio of an unusual row's score norm to a typical row's, with both responses at the bound
-# A unit's score and its term of the meat share one norm bound. If the score exceeds this share of the threshold, the
-# term of the meat is scaled down to fit.
-_FULLY_COUNTED = 0.5
-_UNSEEN_SURPLUS = 6.0  # multiplies the amount by which a level's meat exceeds the mean over all directions
+# A unit's score and its contribution to the meat have one joint norm bound. If the score exceeds this share of the
+# threshold, the contribution to the meat is scaled down to fit.
+_UNSCALED_SHARE = 0.5
+_SURPLUS_FACTOR = 6.0  # multiplies the amount by which a level's meat exceeds the mean over all directions
 _MODERATE_EXCESS = 3.0  # a moderate outlier is assumed to lose at most this multiple of the threshold
 
 # The number of rows that noise is assumed to hide, per standard deviation of the noise.
@@ -137,7 +137,8 @@ class LongTail(_FittedResponse):
     def find_excess(self, threshold: float) -> Floats:
         """Return, for each slope, how much score a row of that level loses to clipping at the tail's end.
 
-        The result is in multiples of `threshold`. It is 0 for a numeric term.
+        The result is in multiples of `threshold`. All of the norm beyond `_UNSCALED_SHARE` counts as lost, because the
+        row's contribution to the meat is scaled down from there on. The result is 0 for a numeric term.
         """
         design = self.sums.design
         # A *balanced* indicator is standardised as if all levels were equally frequent (`Design.balanced_matrix`).
@@ -146,12 +147,15 @@ class LongTail(_FittedResponse):
         slope_jumps = term_jumps[1:]  # the intercept is the first term
         slope_whitening = ClippedState(self.state).whitening[:, :-1]  # but it is the last parameter
         whitened_jumps = slope_whitening * slope_jumps  # shape (parameters, slopes)
-        # For a level with a share p of the rows, the squared whitened jump is 1/(p(1 − p)). Subtracting 3 approximates
-        # the level's leverage, (1 − p)/p: it is exact at p = ½, and about 1 too low for a rare level. All of these are
-        # in units of 1 / variance.
-        leverages = np.square(whitened_jumps).sum(axis=0) - 3 / self._variance
+        squared_jumps = np.square(whitened_jumps).sum(axis=0)
+
+        # A level's *leverage* is the squared whitened score that its indicator gives to a row whose residual is 1.
+        # If the level has a share p of the rows, then in units of 1 / variance:
+        #     squared jump = 1/p + 1/(1 − p)        leverage = 1/p − 1
+        # The difference is 3 at p = ½, and falls to 2 for a rare level. As an approximation, use 3 for every level.
+        leverages = squared_jumps - 3 / self._variance
         norms = self._largest_residual * np.sqrt(np.maximum(leverages, 0))
-        return np.asarray(np.maximum(norms / threshold - _FULLY_COUNTED, 0))
+        return np.asarray(np.maximum(norms / threshold - _UNSCALED_SHARE, 0))
 
     @property
     def _early_threshold(self) -> float:
@@ -159,7 +163,7 @@ class LongTail(_FittedResponse):
 
     @property
     def _clearly_clipped(self) -> float:
-        return max(self.clipped - _CLEARLY_CLIPPED * self.noise_sd, 0.0)
+        return max(self.clipped - _NOISE_MARGIN_SDS * self.noise_sd, 0.0)
 
     @property
     def _has_collapsed(self) -> bool:
@@ -179,7 +183,7 @@ class LongTail(_FittedResponse):
         if self._has_collapsed:
             return self._distance_to_bound
         # The clipped norms are unknown. Assume a multiple of the threshold, and a larger one if many units are clipped.
-        clipped_ratio = max(self.clipped / (_MANY_CLIPPED * self.noise_sd), 1)
+        clipped_ratio = max(self.clipped / (_MANY_CLIPPED_SDS * self.noise_sd), 1)
         clipped_norm = _CLIPPED_NORM * self._early_threshold * np.square(clipped_ratio)
         all_squares = float(self.squares + self._clearly_clipped * np.square(clipped_norm))
         # At a dispersion of 1, a unit's whitened score has a mean square of about 1 per parameter.
@@ -207,7 +211,7 @@ def _estimate_outliers(sums: ClippedSums, state: State, noise_sd: float) -> Floa
     """Return the meat that clipping removes from outliers too few to show in the noise, spread over all directions."""
     threshold = ClippedState(state).caps.score
     # An outlier loses the part of its score norm that the meat does not count in full.
-    at_bound = np.maximum(_FittedResponse(sums, state).norm_at_bound - _FULLY_COUNTED * threshold, 0)
+    at_bound = np.maximum(_FittedResponse(sums, state).norm_at_bound - _UNSCALED_SHARE * threshold, 0)
     moderate = np.minimum(at_bound, _MODERATE_EXCESS * threshold)
     # For both kinds of outlier, multiply the number of hidden rows, which grows with the noise, by the squared loss.
     squares = noise_sd * (_ROWS_AT_BOUND * np.square(at_bound) + _MODERATE_OUTLIERS * np.square(moderate))
@@ -229,7 +233,7 @@ def _estimate_level_tails(state: State, meat: Floats, noise_sd: float) -> Floats
     mean_meat = np.trace(meat) / len(meat)
     surplus = np.maximum(level_meats - mean_meat, 0)
     # The surplus counts only as far as the level is clipped: not at all without an excess, and fully from 1 on.
-    variances = below_noise + _UNSEEN_SURPLUS * np.minimum(excess, 1) * surplus
+    variances = below_noise + _SURPLUS_FACTOR * np.minimum(excess, 1) * surplus
     return np.asarray((directions * variances) @ directions.T)
 
 
