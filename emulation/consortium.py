@@ -48,7 +48,7 @@ STUDIES: Mapping[str, str] = {  # each study's arguments to `fedbucket start`
     "births": "births.toml --table births --statistics --counts --name births --purpose 'Count the births'",
     "stricter": "--from readmission --name stricter --set privacy.epsilon=2",
 }
-_STORES = ("state", "inbox", "approvals", "masking_keys")  # the client settings that each name a bucket
+_BUCKET_SETTINGS = ("state", "inbox", "approvals", "masking_keys")  # the client settings that each name a bucket
 _ROWS = 400
 _TIMER_PERIOD = 2.0  # seconds between two firings of a function's timer
 _STEP_TIMEOUT = 300.0  # seconds for one step, on a busy machine
@@ -223,12 +223,12 @@ def _form_consortium(parties: _Parties, subject: Subject) -> str:
     parties.run("parent", f"invite federation.toml --name cardio --parent {PARENT} --yes")
     invitation = read_invitation(parties.root / "parent/cardio.invitation.json")
     for seed, client in enumerate(MEMBERS):
-        for purpose in (*_STORES, "data"):
+        for purpose in (*_BUCKET_SETTINGS, "data"):
             make_bucket(bucket_of(client, purpose))
         data_bucket = bucket_of(client, "data")
         settings = {"id": client, "time_limit": f"{TIME_LIMIT}s"}
         settings |= subject.upload(data_bucket, seed)
-        settings |= {purpose: bucket_of(client, purpose) for purpose in _STORES}
+        settings |= {purpose: bucket_of(client, purpose) for purpose in _BUCKET_SETTINGS}
         draft = joining.Draft(parties.root / client / "client.toml", tomli_w.dumps(settings))
         joining.add_membership(draft, invitation, relayed=True).write()
         parties.run(client, "join ../parent/cardio.invitation.json --budget 10")

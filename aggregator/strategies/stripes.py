@@ -239,18 +239,18 @@ def _measure_change(
 ) -> tuple[float, float]:
     """Return a stripe's ‖new − old‖² and ‖old‖². `encoded` holds the new elements in `dtype`."""
     moved_square = old_square = 0.0
-    start = 0
+    stripe_offset = 0
     for values in old_chunks:
-        for begin in range(0, len(values), BLOCK):
-            block = values[begin : begin + BLOCK]
+        for chunk_offset in range(0, len(values), BLOCK):
+            block = values[chunk_offset : chunk_offset + BLOCK]
             old_block = work.block[: len(block)]
             difference = work.other_block[: len(block)]
             old_block[:] = block
-            difference[:] = layout.decode(dtype, encoded[start : start + len(block)].data)
+            difference[:] = layout.decode(dtype, encoded[stripe_offset : stripe_offset + len(block)].data)
             difference -= old_block
             moved_square += _sum_of_squares(difference, scratch=difference)
             old_square += _sum_of_squares(old_block, scratch=old_block)
-            start += len(block)
+            stripe_offset += len(block)
     return moved_square, old_square
 
 

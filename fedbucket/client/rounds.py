@@ -94,6 +94,7 @@ def train(
             log.warning("%s: %s", client.settings.id, warning)
 
     stored_release = find_release(client, settings, round_)
+    # An earlier answer is unlikely without a stored release. `is_likely` only selects the cheaper way to check.
     if stored_release is None and not has_answered(client, parent, federation, round_, is_likely=False):
         if _must_withdraw(client, parent, settings, round_):
             stored_release = store_withdrawal(client, federation, round_)

@@ -129,20 +129,20 @@ def _describe_problem(problem: Mapping[str, Any], content: Any) -> str:
     kind = problem["type"]
     value = problem["input"]
     if kind == "missing":
-        section = _fields(location[:-1], content)
+        section = _list_path_parts(location[:-1], content)
         field = _format_path([*section, location[-1]])
         return f"{field}: is missing"
 
-    field = _format_path(_fields(location, content))
+    field = _format_path(_list_path_parts(location, content))
     tag = problem.get("ctx", {}).get("discriminator", "").strip("'")  # the field that selects a tagged union's variant
     if kind == "union_tag_not_found":
         return f"{field}.{tag}: is missing"
     if kind == "union_tag_invalid":
         return f"{field}.{tag}: expected one of {problem['ctx']['expected_tags']}, got {_quote(value[tag])}"
-    return f"{field}: {_expectation(problem)}, got {_quote(value)}"
+    return f"{field}: {_describe_expectation(problem)}, got {_quote(value)}"
 
 
-def _fields(location: Iterable[int | str], content: Any) -> Iterator[int | str]:
+def _list_path_parts(location: Iterable[int | str], content: Any) -> Iterator[int | str]:
     """Yield the names and indices in the location of a pydantic error."""
     for part in location:
         if isinstance(content, Mapping) and part not in content and part in content.values():
@@ -164,7 +164,7 @@ def _format_path(fields: Iterable[int | str]) -> str:
     return path.lstrip(".") or "the whole document"
 
 
-def _expectation(problem: Mapping[str, Any]) -> str:
+def _describe_expectation(problem: Mapping[str, Any]) -> str:
     """Return what was expected, from the error's type and context."""
     kind = problem["type"]
     context = problem.get("ctx", {})

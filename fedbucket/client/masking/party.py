@@ -57,13 +57,13 @@ class Party:
     @cached_property
     def _public_keys(self) -> Mapping[str, str]:
         """Each client's public key, in the text form of the settings."""
-        lines = self.study_keys or {entry.id: entry.key or "" for entry in self.settings.client}
-        if lines[self.client] != public_line(self.key):
+        agreed_keys = self.study_keys or {entry.id: entry.key or "" for entry in self.settings.client}
+        if agreed_keys[self.client] != public_line(self.key):
             raise ConsentRefused(
-                f"{self.client}: the private key does not match {lines[self.client]}, its public key in the settings "
-                f"of {self.settings.name}; nothing was sent"
+                f"{self.client}: the private key does not match {agreed_keys[self.client]}, its public key in the "
+                f"settings of {self.settings.name}; nothing was sent"
             )
-        return lines
+        return agreed_keys
 
     @cached_property
     def _shared_secrets(self) -> Mapping[str, bytes]:

@@ -50,16 +50,16 @@ class JobPolling:
         self._wait_after_answer = SHORT_WAIT if is_triggered_by_tickets else LONG_WAIT
         self._last_progress_at = clock()
         self._ends_at = self._last_progress_at + int(limit)
-        self._wait = SHORT_WAIT
-        self._start_expected_until = -inf  # how long to poll for a study that may start soon; -inf if there is none
-        self._is_running = False  # whether the latest sweep found a running study
+        self._max_idle_seconds = SHORT_WAIT
+        self._start_expected_until = -inf  # when to stop polling for a study that may start soon; -inf if none
+        self._has_running_study = False  # as of the latest sweep
 
     def observe(self, client: Client, agreement: Agreement, has_answered: bool) -> None:
         """Note the outcome of one federation's sweep; raises TaskError while a failed round waits for its retry."""
         if has_answered:
             self._last_progress_at = self._clock()
-            self._wait = self._wait_after_answer
-            self._is_running = True
+            self._max_idle_seconds = self._wait_after_answer
+            self._has_running_study = True
             self._start_expected_until = -inf
             return
         parent = client.open_parent(agreement)
@@ -69,12 +69,12 @@ class JobPolling:
         round_ = newest_model(parent, name)
         if round_ is None:
             return
-        self._is_running = True
+        self._has_running_study = True
         if has_failed(client.state, name, round_) and not round_status.has_answered(client, parent, name, round_):
             raise TaskError(f"{name}: round {round_} has failed and is still unanswered: fix the error logged earlier")
 
     def expect_start(self) -> None:
-        """Note that the member has just answered "ready", and keep polling briefly in case the study now starts."""
+        """Note that the member has just answered "ready" to a proposal. Poll briefly in case the study starts."""
         self._last_progress_at = self._clock()
         self._start_expected_until = self._last_progress_at + SHORT_WAIT
 
@@ -87,7 +87,7 @@ class JobPolling:
         """
         failures = None
         while True:
-            self._is_running = False
+            self._has_running_study = False
             try:
                 sweep()
             except ExceptionGroup as group:
@@ -102,8 +102,8 @@ class JobPolling:
         now = self._clock()
         idle_seconds = now - self._last_progress_at
         pause = min(LONGEST_PAUSE, ceil(1 + _PAUSE_GROWTH * idle_seconds))
-        if self._is_running:
-            waits_until = self._last_progress_at + self._wait
+        if self._has_running_study:
+            waits_until = self._last_progress_at + self._max_idle_seconds
         else:
             waits_until = self._start_expected_until
         if now + pause > min(self._ends_at, waits_until):

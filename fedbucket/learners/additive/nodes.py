@@ -121,9 +121,11 @@ class Term:
         values = np.clip(values, knots[0], knots[-1])
         values[missing] = knots[0]  # a placeholder that gives the fraction 0; their node is set below
 
-        # Counting the knots below each value is faster than a binary search, which mispredicts its branches.
+        # The index of a value's lower node is the number of inner knots below the value. Counting them is faster
+        # than a binary search, which mispredicts its branches.
         is_above = values > knots[1:-1, None]  # shape (inner knots, n)
-        lower = is_above.view(np.uint8).sum(axis=0, dtype=np.uint8).astype(np.intp)
+        knots_below = is_above.view(np.uint8).sum(axis=0, dtype=np.uint8)  # bytes for speed; KNOTS is below 256
+        lower = knots_below.astype(np.intp)
         upper = lower + 1
 
         # Turn the values into fractions of their intervals, in place.

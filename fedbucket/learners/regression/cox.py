@@ -36,36 +36,37 @@ def partial_likelihood(
     linear = np.maximum(linear - linear.max(), -_LOG_SPAN)
     hazards = np.exp(linear)
 
-    # Sort the events by time, and group the tied ones.
+    # Sort the events by time, and group the tied ones. `group` has each event's index in `event_times`.
     event_rows = event_rows[np.argsort(times[event_rows], kind="stable")]
-    event_times, group, ties = np.unique(times[event_rows], return_inverse=True, return_counts=True)
-    group_starts = np.cumsum(ties) - ties
+    event_times, group, group_sizes = np.unique(times[event_rows], return_inverse=True, return_counts=True)
+    group_starts = np.cumsum(group_sizes) - group_sizes
     # Efron's correction: the share of each event's tied group that has already left the risk set. Breslow uses 0.
     departed = np.zeros(len(event_rows))
     if efron:
         earlier_in_group = np.arange(len(event_rows)) - group_starts[group]
-        departed = earlier_in_group / ties[group]
-    times_at_risk = np.searchsorted(event_times, times, "right")  # how many event times a row was at risk for
+        departed = earlier_in_group / group_sizes[group]
+    # Number the event times from 1, and find the last at which each row is at risk: 0 if it was censored before all.
+    last_time_number = np.searchsorted(event_times, times, "right")
 
     def sum_ties(by_event: Floats) -> Floats:
         return np.add.reduceat(by_event, group_starts)
 
     # Sum the hazard (S₀, column 0) and the hazard times the inputs (S₁) over each event's risk set.
     weighted = np.column_stack([hazards, hazards[:, None] * matrix])
-    # Group the rows by the last event time at which they are at risk. The slice drops those censored before any event.
-    # A time's risk set is then its own rows and those of all later times: a cumulative sum from the end.
-    by_last_time = _sum_by(times_at_risk, weighted, len(event_times) + 1)[1:]
-    at_risk = np.cumsum(by_last_time[::-1], axis=0)[::-1]
+    by_last_time = _sum_by(last_time_number, weighted, len(event_times) + 1)
+    at_risk = _sum_from_end(by_last_time[1:])  # the rows with the number 0 are in no risk set
     tied_totals = sum_ties(weighted[event_rows])
     totals = at_risk[group] - departed[:, None] * tied_totals[group]
-    means = totals[:, 1:] / totals[:, :1]  # x̄ = S₁ / S₀
-    log_likelihood = float(linear[event_rows].sum() - np.log(totals[:, 0]).sum())
+    s0 = totals[:, :1]
+    s1 = totals[:, 1:]
+    means = s1 / s0  # x̄
+    log_likelihood = float(linear[event_rows].sum() - np.log(s0[:, 0]).sum())
 
     # Accumulate the baseline hazard dΛ = 1 / S₀ (column 0) and x̄·dΛ over each row's time at risk.
-    increments = np.column_stack([np.ones(len(event_rows)), means]) / totals[:, :1]
+    increments = np.column_stack([np.ones(len(event_rows)), means]) / s0
     before_first_event = np.zeros(increments.shape[1])
     by_time = np.vstack([before_first_event, np.cumsum(sum_ties(increments), axis=0)])
-    cumulative = by_time[times_at_risk]
+    cumulative = by_time[last_time_number]
     # At its own event time, a row is at risk only with the weight 1 − departed, so take back the rest.
     cumulative[event_rows] -= sum_ties(departed[:, None] * increments)[group]
     expected = hazards[:, None] * cumulative
@@ -74,7 +75,7 @@ def partial_likelihood(
 
     # A row's score residual is x − x̄ at its own event, if any, minus Σ (x − x̄)·hazard·dΛ over its time at risk.
     scores = expected_means - expected_events * matrix
-    group_means = sum_ties(means) / ties[:, None]
+    group_means = sum_ties(means) / group_sizes[:, None]
     scores[event_rows] += matrix[event_rows] - group_means[group]
     # Each event adds the inputs' covariance in its risk set: the hazard-weighted mean of xxᵀ, minus x̄x̄ᵀ.
     information = matrix.T @ (expected_events * matrix) - means.T @ means
@@ -85,7 +86,7 @@ def baseline_hazard(linear: Floats, times: Floats, events: Floats, horizon: floa
     """Return Breslow's cumulative hazard at `horizon` of a row whose linear predictor is 0."""
     order = np.argsort(times)
     hazards = np.exp(linear[order])
-    hazard_at_risk = np.cumsum(hazards[::-1])[::-1]  # each row's hazard, plus the hazards of all later rows
+    hazard_at_risk = _sum_from_end(hazards)
     event_times = times[(events > 0) & (times <= horizon)]
     first_at_risk = np.searchsorted(times[order], event_times)
     return float((1 / hazard_at_risk[first_at_risk]).sum())
@@ -98,6 +99,11 @@ def concordance(risks: Floats, times: Floats, events: Floats) -> float:
     """
     concordant_pairs, pairs, _ = count_concordant(risks, times, events)
     return concordant_pairs / pairs if pairs else float("nan")
+
+
+def _sum_from_end(values: Floats) -> Floats:
+    """Return, for each row of `values`, the sum of that row and all later rows."""
+    return np.cumsum(values[::-1], axis=0)[::-1]
 
 
 def _sum_by(groups: NDArray[np.intp], values: Floats, count: int) -> Floats:

@@ -15,7 +15,7 @@ from fedbucket.learners.results.intervals import (
 
 FEW_EVENTS = 100  # a smaller count without noise gets Poisson's exact limits
 _FEW_EVENTS_FOR_AUC = 50  # with fewer rows of the rarer outcome, an AUC also gets a score interval
-_NEAR_BOUNDARY = 3.5  # for a smaller count, Wilson's limit is too close to the estimate
+_MIN_WILSON_COUNT = 3.5  # for a smaller count, Wilson's limit is too close to the estimate
 _MIN_DISPERSION = 0.1  # the floor of a count's variance-to-mean ratio; it applies if nearly all rows have an event
 _NO_EVENTS = 1e-6  # a count up to this is treated as 0
 # A ratio is withheld if the lower limit of the expected events is below this share of their estimate.
@@ -46,7 +46,8 @@ def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
     rows = counted.value + others.value
     noise_sd = math.hypot(counted.error, others.error)
     rounds_to_zero = rows < 0.5
-    if rounds_to_zero or rows <= MIN_CLARITY * noise_sd:
+    is_lost_in_noise = rows <= MIN_CLARITY * noise_sd
+    if rounds_to_zero or is_lost_in_noise:
         return None
     # The check above favours cases in which noise has raised `rows`. Widen the interval to allow for that selection.
     selection_factor = find_selection_factor(rows / noise_sd) if noise_sd else 1.0
@@ -63,10 +64,10 @@ def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
     low = centre - half_width
     high = centre + half_width
 
-    if hits < _NEAR_BOUNDARY:
+    if hits < _MIN_WILSON_COUNT:
         fewest_hits, _ = find_poisson_limits(hits)
         low = min(low, fewest_hits / rows)
-    if rows - hits < _NEAR_BOUNDARY:
+    if rows - hits < _MIN_WILSON_COUNT:
         fewest_misses, _ = find_poisson_limits(rows - hits)
         high = max(high, 1 - fewest_misses / rows)
     return estimate_from_bounds(hits / rows, max(low, 0.0), min(high, 1.0))
@@ -87,23 +88,43 @@ def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) ->
         return None
     events = max(observed.value, 0.0)
     events_low, events_high = _find_count_limits(events, observed.error, rows)
+    low = _find_lower_ratio_limit(events, events_low, divisor, divisor_high)
+    high = _find_upper_ratio_limit(events, events_high, divisor, divisor_low)
+    return estimate_from_bounds(events / divisor, low, high)
 
-    # The limits are the roots of (events − ratio·divisor)² = (the count's margin)² + ratio²·(the divisor's margin)².
-    # A margin is the distance from an estimate to one of its limits. The ratio's lower limit uses the count's lower and
-    # the divisor's upper limit, and vice versa. With x = ratio·divisor, the equation becomes
-    # divisor_term·x² − 2·events·x + events_term = 0. Each term is estimate² − margin² = limit·(2·estimate − limit), and
-    # the divisor's terms are also divided by divisor². `low` is the smaller root in x, and `high` the larger one.
-    events_low_term = events_low * (2 * events - events_low)
-    events_high_term = events_high * (2 * events - events_high)
-    divisor_low_term = divisor_low / divisor * (2 - divisor_low / divisor)
-    divisor_high_term = divisor_high / divisor * (2 - divisor_high / divisor)
+
+def _find_lower_ratio_limit(events: float, events_low: float, divisor: float, divisor_high: float) -> float:
+    """Return the lower limit of events / divisor, from the count's lower limit and the divisor's upper limit."""
     if events_low > 0:
-        # This form of the quadratic formula avoids dividing by `divisor_high_term`, which can be 0.
-        low = events_low_term / (events + math.sqrt(max(events**2 - divisor_high_term * events_low_term, 0.0)))
-    else:
-        low = 0.0
-    high = (events + math.sqrt(max(events**2 - divisor_low_term * events_high_term, 0.0))) / divisor_low_term
-    return estimate_from_bounds(events / divisor, low / divisor, high / divisor)
+        a, c = _find_ratio_coefficients(events, events_low, divisor, divisor_high)
+        # This form of the quadratic formula avoids dividing by `a`, which can be 0.
+        lower_root = c / (events + math.sqrt(max(events**2 - a * c, 0.0)))
+        return lower_root / divisor
+    return 0.0
+
+
+def _find_upper_ratio_limit(events: float, events_high: float, divisor: float, divisor_low: float) -> float:
+    """Return the upper limit of events / divisor, from the count's upper limit and the divisor's lower limit."""
+    a, c = _find_ratio_coefficients(events, events_high, divisor, divisor_low)
+    upper_root = (events + math.sqrt(max(events**2 - a * c, 0.0))) / a
+    return upper_root / divisor
+
+
+def _find_ratio_coefficients(
+    events: float, events_limit: float, divisor: float, divisor_limit: float
+) -> tuple[float, float]:
+    """Return the coefficients a and c of the quadratic equation for a confidence limit of events / divisor.
+
+    By Donner and Zou, the limit r solves
+
+        (events − r·divisor)² = (events − events_limit)² + r²·(divisor − divisor_limit)².
+
+    With x = r·divisor, this expands to a·x² − 2·events·x + c = 0.
+    """
+    relative_limit = divisor_limit / divisor
+    a = relative_limit * (2 - relative_limit)
+    c = events_limit * (2 * events - events_limit)
+    return a, c
 
 
 def approximate_event_ratio(observed: Estimate, expected: Estimate, rows: float) -> Estimate:

@@ -63,10 +63,10 @@ class StatisticsLearner(HistogramLearner):
 
     def initial_state(self) -> State:
         state = self._ranges.initial_state()
-        counted = {"statistics.counts": np.zeros(sum(self._histogram_sizes)), "statistics.noise_sd": np.zeros(1)}
+        totals = {"statistics.counts": np.zeros(sum(self._histogram_sizes)), "statistics.noise_sd": np.zeros(1)}
         if self.study.table.baseline is not None:  # the study also measures means and any groups
-            counted["statistics.groups"] = np.zeros((len(self.groups), self._group_size))
-        return {**state, **self._choose_edges(state), **counted}
+            totals["statistics.groups"] = np.zeros((len(self.groups), self._group_size))
+        return {**state, **self._choose_edges(state), **totals}
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         if self.plan[round_].kind == "ranges":
@@ -121,7 +121,7 @@ class StatisticsLearner(HistogramLearner):
         summaries = {}
         for name, column in self._numeric.items():
             edges, counts = histograms[name]
-            without_missing = BinnedColumn(edges, counts[:-1], noise_sd)
+            without_missing = BinnedColumn(edges, counts[:-1], noise_sd)  # the last count is of missing values
             summaries[name] = without_missing.summarise(measured.get(name), is_agreed=column.range is not None)
         return summaries
 

@@ -1,7 +1,7 @@
 """Turn the summary of a statistics study, or of a count of eligible rows, into a `StudyResult` for display.
 
 The *baseline table* is a paper's "Table 1". A *margin* is the distance from a value to the farther end of its 95 %
-interval.
+interval. A cell's field `outside` is the share of the values that were clipped to compute its mean.
 """
 
 from collections.abc import Iterator, Mapping
@@ -145,9 +145,9 @@ def _state_answer(table: TableOne) -> Answer:
             groups.append(level)
     # If privacy protects persons, each of a person's k rows counts as 1/k, and those rows may lie in different groups.
     # A group's size is then not a number of persons, so state no share.
-    is_divided = names.settings.protects_persons
+    has_fractional_rows = names.settings.protects_persons
     is_precise = margin_of(total) < _PRECISE_MARGIN * total.value
-    if baseline.by and len(groups) == 2 and is_precise and not is_divided:
+    if baseline.by and len(groups) == 2 and is_precise and not has_fractional_rows:
         smaller = min(groups, key=lambda level: sizes[level].value)
         share = format_percent(min(sizes[smaller].value / total.value, 1.0))
         if total.error:
@@ -167,18 +167,19 @@ def _list_warnings(
     absent = statistics.get("not_counted")
     if absent:
         yield Notice("missing-sites", f"The rows of {series(absent)} were not counted: no budget left, or no answer.")
-    if not baselines["baseline"].all_rows:
+    if not baselines["baseline"].all_rows:  # an old study that left out the held-out fifth of its rows
         yield Notice("biased-method", f"{capitalize_first(FOUR_FIFTHS)}.")
     for name, baseline in baselines.items():
-        where = " by site" if name.endswith("site") else ""
+        where = " by site" if name == "baseline-by-site" else ""
         for reason, columns in baseline.list_withheld():
             labels = join_first_few([names.label(column) for column in columns])
             yield Notice("withheld", f"Figures of {labels}{where} are withheld ({NOT_GIVEN}): {reason}.")
 
     clipped = []
     for line in baselines["baseline"].lines:
-        outside_share = line.cells[0].outside_low or 0.0  # the first cell covers all groups
-        if outside_share > _NOTABLE_CLIPPING and names.label(line.column) not in clipped:
+        overall_cell = line.cells[0]
+        clipped_share_low = overall_cell.outside_low or 0.0  # the lower end of the share's interval
+        if clipped_share_low > _NOTABLE_CLIPPING and names.label(line.column) not in clipped:
             clipped.append(names.label(line.column))
     if clipped:
         yield Notice(
@@ -198,8 +199,8 @@ def _warn_of_clipped_groups(baseline: BaselineTable, names: Names, has_overall_c
             del cells_by_group[0]  # the overall mean has its own warning
         shares = []
         for group, cell in cells_by_group:
-            margin = _GROUP_CLIPPING_SDS * (cell.outside_noise or 0.0)
-            if cell.outside is not None and cell.outside - margin > _NOTABLE_CLIPPING:
+            noise_allowance = _GROUP_CLIPPING_SDS * (cell.outside_noise or 0.0)
+            if cell.outside is not None and cell.outside - noise_allowance > _NOTABLE_CLIPPING:
                 shares.append(f"{format_percent(cell.outside)} for {group}")
         if shares:
             yield Notice(
@@ -272,7 +273,7 @@ def _tabulate_eligible(eligible: Eligible, summary: Mapping[str, Any], names: Na
 def _list_bins(name: str, column: Mapping[str, Any], baseline: BaselineTable, noise_sd: float) -> dict[str, Estimate]:
     """Return a column's counts by bin, consistent with the baseline table."""
     total, sizes = _read_sizes(baseline)
-    if noise_sd and name == baseline.by:
+    if noise_sd and name == baseline.by:  # the bins of the grouping column are the groups
         return sizes
     if noise_sd and column["kind"] == "category":
         # The first cell covers all groups. A count is never withheld, so `or total` only narrows the type.

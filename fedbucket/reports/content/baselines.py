@@ -48,7 +48,7 @@ def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult
     """Return the report's content on the models' metrics: on the common test set, at each site, and by round."""
     if run.rounds and not run.trained:  # an untrained model's metrics are meaningless
         return StudyResult("")  # no title and no content
-    fields = parse_run_summary(summary)
+    parsed = parse_run_summary(summary)
     metrics = list_site_metrics(run)
     site_tables = [tabulate_sites(run, name) for name in metrics]
 
@@ -70,12 +70,12 @@ def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult
     if has_boosting(run):
         details.append(tabulate_baselines(run))
     details += other_site_tables
-    if fields.gradients:
-        details.append(tabulate_gradients(fields.gradients))
+    if parsed.gradients:
+        details.append(tabulate_gradients(parsed.gradients))
 
     notices = []
-    if fields.near_constant:
-        notices.append(_warn_of_constant(fields))
+    if parsed.near_constant:
+        notices.append(_warn_of_constant(parsed))
     return StudyResult(
         title="",
         answer=answer,
@@ -177,7 +177,7 @@ def _answer_from_leading_metric(run: RunFacts) -> Answer | None:
     if names:
         return _compare_with_baselines(f"On average over {OWN_ROWS}", names[0], average_sites(run, names[0]), run)
     for round_ in reversed(run.rounds):
-        if round_.shared_mean:
+        if round_.shared_mean:  # the means of the metrics that the sites reported
             leading_metric = metric_order(round_.shared_mean)[0]
             figure = f"a mean {label(leading_metric)} of {metric(leading_metric, round_.shared_mean[leading_metric])}"
             return Answer("In the last round, the sites reported ", figure, ".")

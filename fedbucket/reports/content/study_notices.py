@@ -45,8 +45,8 @@ def add_study_notices(settings: FederationSettings, found: Sequence[Notice]) -> 
     Forecasts of the result's quality are not added, because the actual result is now known. Neither are the notices in
     `FOLDED_IN_RESULTS`, which matter only before a study or repeat what every result states.
     """
-    stated_codes = {notice.code for notice in found} | FOLDED_IN_RESULTS.keys()
-    missing = [notice for notice in _list_protection_notices(settings) if notice.code not in stated_codes]
+    skipped_codes = {notice.code for notice in found} | FOLDED_IN_RESULTS.keys()
+    missing = [notice for notice in _list_protection_notices(settings) if notice.code not in skipped_codes]
     return without_repeats([*found, *missing])
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from statistics import median_low
+from typing import NamedTuple
 
 from markupsafe import Markup
 
@@ -32,6 +33,13 @@ _MAX_LABELLED_ROWS = 30
 _MIN_BAR_PERCENT = 0.2  # so that a very short step stays visible
 MINUTE = 60
 HOUR = 3600
+
+
+class _RowKey(NamedTuple):
+    """Identifies a row of the chart. The name is not enough, because a client may be named like a parent's step."""
+
+    is_parent: bool
+    name: str
 
 
 def find_typical_round(rounds: Sequence[ReportedRound]) -> ReportedRound | None:
@@ -89,17 +97,14 @@ def timeline_chart(each: ReportedRound, clients: Sequence[str]) -> Chart:
     return Chart(drawing, left=gutter_width([shorten_name(name) for _, name in rows]), right=16)
 
 
-def _group_into_rows(spans: Sequence[Span], clients: Sequence[str]) -> dict[tuple[bool, str], list[Span]]:
-    """Group the spans into the chart's rows: first one per client, then one per step of the parent.
-
-    A row's key is (is_parent, name), so that a client may have the same name as a step.
-    """
-    rows: dict[tuple[bool, str], list[Span]] = {(False, client): [] for client in clients}
-    rows |= {(True, step): [] for step in PARENT_STEPS}
+def _group_into_rows(spans: Sequence[Span], clients: Sequence[str]) -> dict[_RowKey, list[Span]]:
+    """Group the spans into the chart's rows: first one per client, then one per step of the parent."""
+    rows: dict[_RowKey, list[Span]] = {_RowKey(is_parent=False, name=client): [] for client in clients}
+    rows |= {_RowKey(is_parent=True, name=step): [] for step in PARENT_STEPS}
     for span in spans:
         is_parent = span.client is None or span.step in PARENT_STEPS
         name = span.step if is_parent else str(span.client)
-        rows.setdefault((is_parent, name), []).append(span)
+        rows.setdefault(_RowKey(is_parent, name), []).append(span)
     return {row: row_spans for row, row_spans in rows.items() if row_spans}
 
 

@@ -31,6 +31,7 @@ def lock_run(run: RunFolder) -> Iterator[None]:
             # Each store, buckets/NAME or private/CLIENT, keeps its unfinished writes in a subfolder.
             for path in run.path.glob(f"*/*/{TEMPORARY}/*"):
                 path.unlink()
+            # A power failure can also truncate finished writes. `recover` checks for that after a reboot.
             for folder in run.path.glob("buckets/*"):
                 boot_time = time.time() - time.monotonic()  # the monotonic clock counts from the machine's boot
                 RunBucket(folder).recover(boot_time)

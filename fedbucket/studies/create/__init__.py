@@ -19,7 +19,7 @@ MAX_SITES = len(ascii_lowercase)
 _RELATIVE_SIZES = (200, 150, 100)  # the sites' relative sizes, repeated if there are more than three sites
 _MIN_ROWS = 40  # the fewest synthetic examples at a site
 _SMALLEST_EPSILON = 1e-3  # noise cannot be calibrated for a smaller ε
-_EXAMPLES_COMMENT = "          # declared: the weight in the average; at least the rows to train on"
+_EXAMPLES_COMMENT = "          # the site's weight in the average; declare at least its training rows"
 _FEATURES = 8
 _TEST_ROWS = 400
 

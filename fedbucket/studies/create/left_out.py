@@ -31,14 +31,15 @@ def note_left_out_rows(
     """
     table = proposal.table
     kind = kind_named(proposal.table.model)
-    pooled = OutcomeLosses(table)
+    # Only a model that needs complete rows fills these counters. Otherwise they stay empty, and give no warning.
+    pooled_losses = OutcomeLosses(table)
     losses = {client: OutcomeLosses(table) for client in sources}
     empty_sites = [client for client, site in checked.items() if not site.trained]
     if issubclass(kind, SumKind) and kind.needs_complete_rows and table.encoder is None:
         for client, source in sources.items():
             for rows in stream_rows(source, table):
                 usable = kind.usable_rows(table, rows)
-                pooled.add(rows, usable)
+                pooled_losses.add(rows, usable)
                 losses[client].add(rows, usable)
         empty_sites = [client for client, site in losses.items() if not site.usable]
     if len(empty_sites) == len(sources):
@@ -51,7 +52,7 @@ def note_left_out_rows(
         files = ", ".join(str(source) for source in sources.values())
         raise TaskError(f"{files}: expected {expected}, got none to train on")
 
-    notices = [*pooled.warn(), *warn_of_many_exclusions(table, list(checked.values()), pooled.lost)]
+    notices = [*pooled_losses.warn(), *warn_of_many_exclusions(table, list(checked.values()), pooled_losses.lost)]
     if not notices:  # the total can hide one site's large loss
         for client, site_losses in losses.items():
             where = f" at {client}"

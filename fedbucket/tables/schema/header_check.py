@@ -15,6 +15,8 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.tables.formats.cells import cell_to_level, cell_to_number, is_absent
 from fedbucket.tables.schema.value_counts import MIN_EVIDENCE, ValueCounts
 
+_SAMPLED_VALUES = 100  # distinct values from which a column's usual digit pattern is found
+
 
 def require_header_of_names(file: Path, counts: Mapping[str, ValueCounts]) -> None:
     """Raise TaskError if at least half of the column names look like cells of their columns.
@@ -75,11 +77,14 @@ def _looks_like_cell(name: str, counts: ValueCounts) -> bool:
             return False
         low = min(numbers)
         high = max(numbers)
-        return 2 * low - high <= value <= 2 * high - low  # within the column's range, extended by its width each way
+        # Extend the column's range by its own width on each side.
+        extended_low = 2 * low - high
+        extended_high = 2 * high - low
+        return extended_low <= value <= extended_high
     if not any(character.isdigit() for character in name):
         return False
     # Dates and identifiers share a shape: P-417 and P-902 are both P-000. Does the name have the usual shape?
-    shapes = Counter(_mask_digits(text) for text in islice(counts.words, 100))
+    shapes = Counter(_mask_digits(text) for text in islice(counts.words, _SAMPLED_VALUES))
     return shapes[_mask_digits(name)] > shapes.total() / 2
 
 

@@ -31,8 +31,8 @@ _PERSON_COLUMN = re.compile(f"({_PERSON_WORD})({_ID_WORD})?|({_ID_WORD})({_PERSO
 _CODE = re.compile(r"(?=.*[A-Za-z])(?=(.*\d){4})[\w-]+")  # at least one letter and four digits, such as P-00417
 _BARE_ID = re.compile(r"(?i)u?id|nr|id[\W_]?(nr|no|num|number|code)")  # does not say what is identified
 _MIN_PERSONS = 10  # the minimum number of distinct values in a person column
-_LEVEL_ROWS = 12  # a column with few values, and this many rows per value on average, is taken for a category
-_MIN_CODES = 30  # the minimum number of distinct identifiers if the column's name does not mention a person
+_MIN_ROWS_PER_LEVEL = 12  # on average; a column with few values and this many rows each is a category
+_MIN_IDENTIFIERS = 30  # the minimum number of distinct identifiers if the column's name does not mention a person
 _SAMPLED_VALUES = 1000  # distinct values that are inspected per column
 _MAX_MEASUREMENT = 1e6  # a number of larger magnitude may be a signed hash
 _MIN_MEASUREMENTS = 3  # fewer negative or fractional values may be missing-value codes, such as -1
@@ -72,7 +72,7 @@ def holds_identifiers(column: str, values: Sequence[str]) -> bool:
         return len(values) >= _MIN_PERSONS
     # These endings are weak evidence: a "number" may be a count, and a "key" a category's code.
     has_identifier_name = is_identifier_name(column) and not column.lower().endswith(("number", "nummer", "key"))
-    return len(values) >= _MIN_CODES and (has_identifier_name or _are_codes(values))
+    return len(values) >= _MIN_IDENTIFIERS and (has_identifier_name or _are_codes(values))
 
 
 def are_measurements(values: Iterable[str]) -> bool:
@@ -125,7 +125,7 @@ def _are_persons(sites: Sites, persons: Persons) -> bool:
     """
     if persons.count < _MIN_PERSONS:
         return False
-    has_few_rows_per_value = persons.rows < _LEVEL_ROWS * persons.count
+    has_few_rows_per_value = persons.rows < _MIN_ROWS_PER_LEVEL * persons.count
     # With `_MIN_PERSONS` values per file on average, some file has that many, so no file needs to be read again.
     has_enough_on_average = persons.count >= _MIN_PERSONS * len(sites.files)
     if has_few_rows_per_value or has_enough_on_average:
@@ -156,7 +156,9 @@ def count_sites_per_person(files: Sequence[str | Path], column: str) -> int:
 def hash_identifiers(cells: Sequence[str]) -> NDArray[np.int64]:
     """Return a 64-bit hash of each identifier that is not missing. The hashes are valid only within this process."""
     if isinstance(cells, ParsedCells):
-        return hash_texts(cells.keys)[cells.key_indices[~cells.missing]]
+        distinct_hashes = hash_texts(cells.keys)  # each cell refers to one of `keys` by its index
+        present_indices = cells.key_indices[~cells.missing]
+        return distinct_hashes[present_indices]
     return hash_texts([cell for cell in cells if not is_absent(cell)])
 
 
@@ -175,7 +177,7 @@ def describe_repeated_identifiers(sites: Sites, names: Sequence[str]) -> dict[st
         if not is_identifier_name(name):
             continue
         persons = count_persons(sites.sources, name)
-        if persons.most_rows > 1 and persons.count >= _MIN_CODES:
+        if persons.most_rows > 1 and persons.count >= _MIN_IDENTIFIERS:
             warnings[name] = (
                 f"has up to {persons.most_rows} rows per value, which count as independent: if it identifies "
                 "persons, name it with --person"
@@ -184,8 +186,8 @@ def describe_repeated_identifiers(sites: Sites, names: Sequence[str]) -> dict[st
 
 
 def _looks_like_person_ids(column: str, values: Sequence[str]) -> bool:
-    """Return whether a column whose name does not mention a person looks like persons' identifiers."""
-    return len(values) >= _MIN_CODES and (_BARE_ID.fullmatch(column) is not None or _are_codes(values))
+    """Return whether a column has many distinct values, and is either named just "id" or the like, or holds codes."""
+    return len(values) >= _MIN_IDENTIFIERS and (_BARE_ID.fullmatch(column) is not None or _are_codes(values))
 
 
 def _are_codes(values: Sequence[str]) -> bool:

@@ -79,7 +79,7 @@ def predictions(task: Task, module: Module, dataset: Dataset[Any], device: str) 
         targets.append(batch.targets)
         sizes.append(batch.rows)
     del output  # it may hold a large attention cache
-    batch_count = len(sizes)
+    batch_count = len(sizes)  # without the extra batch that may be added below
 
     are_tensors = isinstance(outputs[0], Tensor) and isinstance(targets[0], Tensor)
     if len(set(sizes)) == 1 and not are_tensors:
@@ -133,7 +133,8 @@ def tally_split(
         columns = [tally_rows(scores, labels)]
         if isinstance(output, Mapping) and output.get("loss") is not None:
             losses = functional.cross_entropy(scores.float(), labels, reduction="none")
-            columns.append(losses.reshape(len(labels), -1).sum(dim=1, keepdim=True).double())
+            row_losses = losses.reshape(len(labels), -1).sum(dim=1, keepdim=True)
+            columns.append(row_losses.double())
         rows.append(torch.cat(columns, dim=1).cpu())
         has_finite_output = has_finite_output or bool(scores.isfinite().any())
     return MetricCounts(torch.cat(rows), has_finite_output)
@@ -204,7 +205,7 @@ def require_non_empty_split(task: Task, dataset: Dataset[Any]) -> None:
 
 
 def _without_cache(output: Any) -> Any:
-    """Return an output without its parts that hold no tensor, such as a language model's attention cache."""
+    """If the output is a dict, drop its entries that hold no tensor, such as a language model's attention cache."""
     if not isinstance(output, dict):
         return output
     return type(output)(**{key: value for key, value in output.items() if list_tensors(value)})

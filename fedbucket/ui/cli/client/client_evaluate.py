@@ -69,7 +69,7 @@ def _list_evaluable(settings: ClientSettings, path: Path) -> list[str]:
     for name in list_own_studies(settings):
         store = open_federation(settings, name, str(path))
         outcome = status_of(store, name, run=None).outcome
-        # `learned` means that at least one round was averaged.
+        # `learned` means that at least one round was averaged. `fitted` is a further check, specific to the model.
         has_model = outcome is not None and outcome.learned and outcome.fitted
         if has_model and can_evaluate(read_settings(store, name)):
             names.append(name)
