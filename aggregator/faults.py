@@ -31,7 +31,8 @@ def list_excluded_clients(outcome: Outcome | None, colluding: int) -> frozenset[
         return frozenset()
     faulty = set(outcome.faulty)
     unexplained_disputes = [dispute for dispute in outcome.disputes if faulty.isdisjoint(dispute)]
-    cover = smallest_cover(unexplained_disputes, outcome.suspects, colluding - len(faulty))
+    max_further_faulty = colluding - len(faulty)
+    cover = smallest_cover(unexplained_disputes, outcome.suspects, max_further_faulty)
     return frozenset(faulty | cover)
 
 
@@ -52,14 +53,14 @@ def add_faults(
         faulty: clients whose shares do not reconstruct the secret that they committed to.
         silent: clients that were asked for an update or for shares, and gave no valid answer.
     """
-    left_out = list_excluded_clients(outcome, colluding)
-    still_asked_but_silent = set(silent) - left_out
+    excluded = list_excluded_clients(outcome, colluding)
+    still_asked_but_silent = set(silent) - excluded
     earlier_disputes = set(outcome.disputes)
     cleared = set()
     accused = set()
     for dealer, complainant in earlier_disputes:
         for client, opponent in ((dealer, complainant), (complainant, dealer)):
-            if client in left_out and opponent in still_asked_but_silent:
+            if client in excluded and opponent in still_asked_but_silent:
                 cleared.add(client)
                 accused.add(opponent)
     suspects = (set(outcome.suspects) - cleared) | accused

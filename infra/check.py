@@ -1,7 +1,7 @@
 """Check every Terraform folder under infra/: fmt, validate, test and tflint. `make terraform` runs this.
 
 Tests use mock providers, so no cloud account is needed. The checks run in a temporary copy without your state,
-terraform.tfvars or Terraform cards. Providers come from the registry. If FEDBUCKET_TF_PLUGINS lists local plugin
+terraform.tfvars or examples/*/cards. Providers come from the registry. If FEDBUCKET_TF_PLUGINS lists local plugin
 folders (separated like PATH), providers come only from these folders.
 
 Exit status: 0 if everything passed, 1 if a check failed, 2 if nothing failed but something could not be checked.
@@ -80,7 +80,7 @@ def check_tree(root: Path, names: Sequence[str], environment: Mapping[str, str])
 
 
 def copy_sources(source: Path, target: Path) -> None:
-    """Copy the tree without a user's own files: Terraform's state and caches, variable files, and Terraform cards."""
+    """Copy the tree without a user's own files: Terraform's state and caches, variable files, and examples/*/cards."""
     shutil.copytree(source, target, ignore=shutil.ignore_patterns(*USER_FILES))
     for cards in target.glob("examples/*/cards"):
         shutil.rmtree(cards)

@@ -44,11 +44,10 @@ def weighted_mean(inputs: Inputs, weights: str) -> Rule:
 
     # Precision (inverse-variance) weights need the uniform mean's distance from the model. Measure that distance in a
     # pass that writes nothing.
-    uniform_change = write_data(inputs.model, uniform_mean, discard, inputs.workers)
+    l2_distance = write_data(inputs.model, uniform_mean, discard, inputs.workers).moved
     records = [member.record for member in inputs.members]
     num_elements = sum(tensor.count for tensor in inputs.model.layout.floating)
-    # `moved` is the L2 distance from the global model to the unweighted mean.
-    precision_weights = compute_precision_weights(inputs.settings, records, uniform_change.moved, num_elements)
+    precision_weights = compute_precision_weights(inputs.settings, records, l2_distance, num_elements)
     return mean_of(list(zip(inputs.files, precision_weights, strict=True)))
 
 

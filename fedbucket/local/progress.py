@@ -58,7 +58,7 @@ class Progress:
             dots = "".join("●" if client in clients else "○" for client in asked) + " "
         head = f"round {round_ + 1}/{self._rounds}  "
         answered = f"{len(clients)}/{len(asked)} answered"
-        tail = self._describe_state(round_, now)
+        tail = self._describe_metrics_and_time(round_, now)
         full_line = f"{head}{dots}{answered}{tail}"
         shorter_line = f"{head}{answered}{tail}"
         shortest_line = f"{head}{answered}"
@@ -71,8 +71,8 @@ class Progress:
         parts_done = _LOGGED_PARTS * rounds_done // max(self._rounds, 1)
         if not self._is_terminal and parts_done > self._logged_part:
             self._logged_part = parts_done
-            state = self._describe_state(rounds_done, time.monotonic())
-            self._write(f"round {rounds_done}/{self._rounds}{state}\n")
+            tail = self._describe_metrics_and_time(rounds_done, time.monotonic())
+            self._write(f"round {rounds_done}/{self._rounds}{tail}\n")
 
     def voided(self, round_: int) -> None:
         """Warn of a round that averaged nothing."""
@@ -112,7 +112,7 @@ class Progress:
             return _DEFAULT_COLUMNS
         return columns - 1  # a letter in the last column makes some terminals wrap
 
-    def _describe_state(self, done: int, now: float) -> str:
+    def _describe_metrics_and_time(self, done: int, now: float) -> str:
         """Return the latest metrics and the estimated time left, after `done` rounds."""
         names = list(self._metrics)[:_MAX_METRICS]
         if "accuracy" in self._metrics:

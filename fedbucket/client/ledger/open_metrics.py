@@ -14,7 +14,7 @@ from fedbucket.protocol.stores import Store, exists
 def list_open_metrics(state: Store, chain: Chain) -> list[str]:
     """Return the names of the charged federations that shared metrics without noise.
 
-    Each federation is judged by the copy of its settings in `state` or, if there is no copy, by its newest release.
+    The copies of their settings in `state` show this. If any copy is missing, the newest releases are checked too.
     """
     federations = {charge.federation for charge in chain.charges.values()}
     with_copy = {name for name in federations if exists(state, str(keys.Settings(name)))}

@@ -55,9 +55,10 @@ def audit(
     release: Callable[[bool], float], trials: int, delta: float, confidence: float = 0.95, gaussian: bool = True
 ) -> AuditResult:
     """Run `release(canary_present)` `trials` times with and without the canary, and return `audited_epsilon`."""
+    trials = require_positive_integer("trials", trials)
 
     def run_trials(*, canary_present: bool) -> NDArray[np.float64]:
-        return np.array([release(canary_present) for _ in range(require_positive_integer("trials", trials))])
+        return np.array([release(canary_present) for _ in range(trials)])
 
     scores_in = run_trials(canary_present=True)
     scores_out = run_trials(canary_present=False)
@@ -87,7 +88,7 @@ def audited_epsilon(
     Raises:
         ValueError: there are too few scores, a score is NaN, or a number is out of range.
     """
-    tail = (1 - require_inside_unit_interval("confidence", confidence)) / 2
+    tail = (1 - require_inside_unit_interval("confidence", confidence)) / 2  # the error probability of each bound
     require_inside_unit_interval("delta", delta)
     tuning_in, test_in = _split_in_half("scores_in", scores_in)
     tuning_out, test_out = _split_in_half("scores_out", scores_out)
@@ -136,16 +137,17 @@ def _best_threshold(scores_in: NDArray[np.float64], scores_out: NDArray[np.float
 
     next_score = float(scores[scores > best].min(initial=math.inf))
     # Use the middle of the gap to the next score, because new scores would often cross a threshold at its edge. Keep
-    # `best` if there is no higher score, or if the middle rounds up to it.
+    # `best` if there is no higher score, or if the middle rounds up to the next score.
     middle = (best + next_score) / 2
     return middle if middle < next_score else best
 
 
 def _lower_bound(successes: NDArray[np.int64] | np.int64, trials: int, tail: float) -> NDArray[np.float64]:
-    # Clopper and Pearson (1934): the success rate at which `successes` or more occur with the probability `tail`.
+    """Return the rate at which `successes` or more occur with the probability `tail` (Clopper and Pearson, 1934)."""
     bound = beta.ppf(tail, np.maximum(successes, 1), trials - successes + 1)
     return np.where(successes > 0, bound, 0.0)
 
 
 def _upper_bound(successes: NDArray[np.int64] | np.int64, trials: int, tail: float) -> NDArray[np.float64]:
-    return np.asarray(1 - _lower_bound(trials - successes, trials, tail))
+    failures = trials - successes
+    return np.asarray(1 - _lower_bound(failures, trials, tail))

@@ -3,13 +3,13 @@
 The low bits of a float32 value plus float32 noise reveal the value (Mironov, "On Significance of the Least Significant
 Bits for Differential Privacy", CCS 2012). Here both the value and the noise are integer multiples of a step g:
 
-    g = the power of two just at or below (s/a)·2⁻³⁰,    q = trunc(u/g),    n = rint((s/a)ξ/g),    released g·(q + n)
+    g = the power of two just at or below σ·2⁻³⁰,    q = trunc(u/g),    n = rint(σξ/g),    released g·(q + n)
 
-Here u is the value, s/a is the noise's standard deviation (in the notation of `client.privacy.ou`), and ξ is standard
-normal. ξ is drawn finely enough to reach every lattice point within 11 sd (`client.privacy.noise`).
+Here u is the value (`difference`), σ is the noise's standard deviation (s/a in `client.privacy.ou`), and ξ is
+standard normal. ξ is drawn finely enough to reach every lattice point within 11σ (`client.privacy.noise`).
 
 u/g is exact, since g is a power of two. Since q + rint(x) = rint(q + x) for integer q, g·(q + n) is a post-processing
-of gq + (s/a)ξ. That is the Gaussian mechanism applied to gq in place of u, so its exact (ε, δ) guarantee holds.
+of gq + σξ. That is the Gaussian mechanism applied to gq in place of u, so its exact (ε, δ) guarantee holds.
 Truncation is towards zero, so ‖gq‖₂ ≤ ‖u‖₂ and a bound on the norm still holds. The distance between the values of two
 neighbouring data sets grows by less than `rounding_slack`.
 
@@ -41,7 +41,7 @@ def release(difference: NDArray[np.float64], noise_sd: float, normals: NoiseSour
 
     Args:
         difference: u, finite, shape (d,), float64.
-        noise_sd: s/a, the standard deviation of the noise, in units of `difference`.
+        noise_sd: σ, the standard deviation of the noise, in units of `difference`.
         normals: the source of standard normals; `client.privacy.noise.system_normals` in production.
 
     Returns:
@@ -129,6 +129,7 @@ def padded_sensitivity(sensitivity: float, noise_multiplier: float, dimension: i
 def _truncate_to_steps(block: NDArray[np.float64], step: float) -> NDArray[np.int64]:
     with np.errstate(over="ignore"):  # an overflow gives infinity, which is rejected below
         steps = np.trunc(block * (1 / step))
-    if not np.abs(steps).max() < _MAX_STEPS:  # also true for NaN
+    is_in_range = np.abs(steps).max() < _MAX_STEPS  # false for NaN
+    if not is_in_range:
         raise ValueError(f"difference: expected finite values below {_MAX_STEPS * step:g}, got a larger one or NaN")
     return steps.astype(np.int64)

@@ -25,6 +25,7 @@ from fedbucket.protocol.stores.urls import scheme_of
 TriggerLocations = Sequence[tuple[Store, str]]
 """The buckets and prefixes in which a new object triggers the functions."""
 
+_TOP_LEVEL = ""  # the prefix of an object that is in no folder
 _POLL_SECONDS = 0.5
 _MAX_CLOCK_SKEW = 60.0  # seconds; tokens and signatures tolerate a few minutes
 
@@ -134,7 +135,7 @@ def _open_parent(content: dict[str, Any], path: Path) -> tuple[ProbeResponder, C
         if folders:
             return [(parent.store, keys.models(folders[0]))]
         if parent.store.url.startswith("gs:"):  # only in Google Cloud do objects outside a federation trigger events
-            return [(parent.store, "")]
+            return [(parent.store, _TOP_LEVEL)]
         return []
 
     return make_responder(parent, time.time, environment={}), list_triggers
@@ -178,9 +179,9 @@ def _check_deployed(home: Store) -> None:
 
 def examine(visit: Visit, announce: Callable[[str], None]) -> Iterator[Finding]:
     """Probe the functions, and yield the findings of all checks."""
-    visit.home.create(keys.probe("", visit.probe), b"")  # "": at the bucket's top level
+    visit.home.create(keys.probe(_TOP_LEVEL, visit.probe), b"")
     for store, prefix in visit.wakes:
-        if prefix:  # otherwise the top-level probe above already triggers the event
+        if prefix != _TOP_LEVEL:  # otherwise the top-level probe above already triggers the event
             store.create(keys.probe(prefix, visit.probe), b"")
     _await_answers(visit, announce)
     for check in CHECKS:
@@ -220,7 +221,7 @@ def _check_identity(visit: Visit) -> Iterator[Finding]:
 
 def _check_clocks(visit: Visit) -> Iterator[Finding]:
     """Compare the clocks of this machine and of each function with the bucket's clock."""
-    now = visit.home.stat(keys.probe("", visit.probe)).now  # "": at the bucket's top level
+    now = visit.home.stat(keys.probe(_TOP_LEVEL, visit.probe)).now
     offsets = {"this machine": time.time() - now}
     for trigger, answer in visit.answers.items():
         stored_at = visit.home.stat(answer_key(visit.probe, trigger)).created
@@ -239,7 +240,7 @@ def _check_versioning(visit: Visit) -> Iterator[Finding]:
     check = f"versioning in {visit.home.url}"
     todo = visit.advice_for("versions")
     try:
-        protection = visit.home.protection(keys.probe("", visit.probe))  # "": at the bucket's top level
+        protection = visit.home.protection(keys.probe(_TOP_LEVEL, visit.probe))
     except AccessDenied as error:
         yield Finding(check=check, sound=None, came=f"not checked: {error}", todo="ask the bucket's owner to check it")
         return

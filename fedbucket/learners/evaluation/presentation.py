@@ -64,19 +64,16 @@ def present_prediction(settings: FederationSettings, summary: Mapping[str, Any],
     main_pairs, detail_pairs = present_pairs(pairs, table, names)
     main_figures += [*main_pairs, *present_sites(sites, table, names)]
     detail_figures += detail_pairs
-    charts = [exhibit for exhibit in stored_exhibits if isinstance(exhibit, Figure)]
-    tables = [] if evaluation.withheld else [_tabulate(evaluation, names)]
+    stored_figures = [exhibit for exhibit in stored_exhibits if isinstance(exhibit, Figure)]
+    stored_details = [exhibit for exhibit in stored_exhibits if not isinstance(exhibit, Figure)]
+    metric_tables = [] if evaluation.withheld else [_tabulate(evaluation, names)]
+    curves = _plot_curves(exact_evaluation or evaluation, table, names, is_exact=exact_evaluation is not None)
     return StudyResult(
         title="Prediction model",
         answer=_state_answer(evaluation, table, names),
         notices=tuple(_list_warnings(evaluation)),
-        exhibits=(
-            *tables,
-            *_plot_curves(exact_evaluation or evaluation, table, names, is_exact=exact_evaluation is not None),
-            *main_figures,
-            *charts,
-        ),
-        details=(*detail_figures, *(exhibit for exhibit in stored_exhibits if exhibit not in charts)),
+        exhibits=(*metric_tables, *curves, *main_figures, *stored_figures),
+        details=(*detail_figures, *stored_details),
         estimates={} if evaluation.withheld else evaluation.metrics,
         data=tuple(tabulate_effects(table, effects, pairs, sites)),
         methods=(method, *_describe_pairs_and_sites(pairs, sites), *_describe_methods(evaluation, settings, names)),

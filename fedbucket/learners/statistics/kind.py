@@ -31,7 +31,7 @@ class StatisticsKind(ReportKind):
     def describe(self) -> Description:
         baseline = self.table.baseline
         groups = f" by {baseline.by!r}" if baseline and baseline.by else ""
-        if not self.settings.uses_dp and self.table.method > 1:
+        if not self.settings.uses_dp and self.table.method > 1:  # the older method 1 has no exact statistics
             model = f"Exact descriptive statistics (histograms, means, standard deviations and quantiles{groups})"
             revealed = "The search for exact quantiles reveals single values of each column."
             return Description(model, (revealed,), self.per_site_notices)
@@ -45,13 +45,18 @@ class StatisticsKind(ReportKind):
         """Return the ways in which the results divide the rows, so that a site can check `min_rows` for each part."""
         by = self.table.baseline.by if self.table.baseline else None
         categories = [name for name, column in self.table.columns.items() if isinstance(column, Category)]
-        groups = (by,) if by else ()
-        by_level = [SplitBy((name,), counts_unlisted=name == by) for name in categories]
-        with_value = [SplitBy(groups, number=name) for name in list_numbers(self.table.columns)]
-        by_group_and_level = [
-            SplitBy((*groups, name), is_binding=False) for name in categories if groups and name != by
-        ]
-        return [*by_level, *with_value, *by_group_and_level]
+
+        splits = []
+        for name in categories:
+            is_grouping_column = name == by
+            splits.append(SplitBy((name,), counts_unlisted=is_grouping_column))
+        # Each numeric column is summarised over the rows that have a value in it, within each group.
+        grouping_columns = (by,) if by else ()
+        for name in list_numbers(self.table.columns):
+            splits.append(SplitBy(grouping_columns, number=name))
+        if by:  # a review shows the levels' counts within each group, but `min_rows` is not enforced for them
+            splits += [SplitBy((by, name), is_binding=False) for name in categories if name != by]
+        return splits
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         # Imported lazily, because `published` needs the aggregator, which a site's package leaves out.
@@ -95,6 +100,7 @@ class CountsKind(ReportKind):
         sites = read_sites(state, self.settings.roster)
         total = read_count(state)
         answered = {site: site_state for site, site_state in sites.items() if site_state is not None}
+        # A site that did not answer has the count None.
         counts = dict.fromkeys(sites) | {site: read_count(site_state) for site, site_state in answered.items()}
         persons = None
         # Persons are counted beside rows only without differential privacy.
@@ -104,7 +110,7 @@ class CountsKind(ReportKind):
 
         fields = describe_counts(counts, total, self.unit, self.table.outcome, persons)
         fields["reading"] = f"{self.describe().model}."
-        flow = self.describe_rows(store, round_, state, {"used": total}, counts)
+        flow = self.describe_rows(store, round_, state, own={"used": total}, used=counts)
         return fields | flow | {"tables": [*fields["tables"], *flow["tables"]]}
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:

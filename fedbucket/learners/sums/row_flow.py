@@ -5,11 +5,11 @@ aggregation shows only their totals. A left-out row adds 1 to the count of its r
 a small weight w to the count of used rows, and √(1 − w²) times its usual contribution to the fit. Either way, the row's
 vector has an L2 norm of at most 1. If persons are the protected unit, the same holds for each person.
 
-The fit and the evaluation each spend the whole budget, because they normally read different rows. But a site may fill
-in the outcome of a left-out row during the study, and that row may then enter the evaluation as a held-out row. It
-would spend the budget twice. With `table.holdout = "secret"`, a left-out row is therefore counted with the weight √0.1,
-and the evaluation's sums are multiplied by √0.9. A row's privacy cost is proportional to the square of its weight, so
-such a row spends at most 0.1 + 0.9 of the budget.
+The fit and the evaluation each spend the whole budget, because they normally read different rows. But a row can be in
+both. While its outcome is missing, the fitting rounds count it as left out. If the site then fills in the outcome, the
+evaluation may read it as a held-out row. New studies (`table.holdout = "secret"`) therefore count a left-out row with
+the weight √0.1 instead of 1, and multiply the evaluation's sums by √0.9. A row's privacy cost is proportional to the
+square of its weight, so such a row spends at most 0.1 + 0.9 of the budget.
 """
 
 import math
@@ -37,7 +37,7 @@ FLOW_COVERAGE = "flow.coverage"
 _USED_SHARE_LIMITS = (0.005, 0.03)  # the range of w²
 # The intended noise (standard deviation) in the count of used rows, as a share of the declared rows.
 _USED_RELATIVE_NOISE = 0.02
-_LEFT_OUT_SHARE = 0.1  # the squared weight of a left-out row under the secret hold-out rule
+_LEFT_OUT_SHARE = 0.1  # the share of the budget that counting a left-out row costs, with holdout = "secret"
 _MAX_COUNT = 1e30  # keeps the counts finite, whatever a client sends
 
 
@@ -73,13 +73,13 @@ class FlowCountingLearner(SumLearner):
         self.learner = learner
         self._usable_rows = usable_rows
         plan = learner.plan
-        # "fitting" marks the rounds that determine the result: the last round, in a study that fits nothing.
+        # If a study fits nothing, `purpose_of` gives "fitting" for its last round.
         self._counting_rounds = {round_ for round_ in range(len(plan)) if purpose_of(plan, round_) == "fitting"}
 
         self._count_weights = np.ones(len(FATES))
         self._fit_weight = 1.0  # √(1 − w²)
         self._held_out_weight = 1.0
-        self._norm = 1.0  # with differential privacy, just below 1, as a margin for rounding
+        self._max_row_norm = 1.0  # with differential privacy, just below 1, as a margin for rounding
         if self.study.is_private:
             self._set_private_weights(counts_used)
 
@@ -92,12 +92,13 @@ class FlowCountingLearner(SumLearner):
             used_share = float(np.clip(needed_share, *_USED_SHARE_LIMITS))
         self._count_weights[FATES.index("used")] = math.sqrt(used_share)
         self._fit_weight = math.sqrt(1 - used_share)
-        self._norm = ROW_NORM
+        self._max_row_norm = ROW_NORM
 
         table = self.study.table
         if table.holdout == "secret" and any(planned.held_out for planned in self.learner.plan):
             self._held_out_weight = math.sqrt(1 - _LEFT_OUT_SHARE)
-            self._count_weights[: len(LeftOut._fields)] = math.sqrt(_LEFT_OUT_SHARE)
+            for reason in LeftOut._fields:
+                self._count_weights[FATES.index(reason)] = math.sqrt(_LEFT_OUT_SHARE)
             # In a study of images, a row without its image is "incomplete". It too may become a held-out row, once the
             # image arrives.
             if table.encoder is not None and table.person is None:
@@ -138,7 +139,7 @@ class FlowCountingLearner(SumLearner):
             counts[FATES.index("malformed")] = 0
             split = Split(usable, split.held_out)  # the norm bound requires that unusable rows add nothing to the fit
         fit_sum = self._fit_weight * self.learner.row_sum(round_, state, split)
-        return np.append(fit_sum, self._norm * self._count_weights * counts)
+        return np.append(fit_sum, self._max_row_norm * self._count_weights * counts)
 
     def finish_sum(self, round_: int, total: Floats) -> Floats:
         fit_sum, counts = np.split(total, [self.learner.plan[round_].size])
@@ -168,7 +169,7 @@ class FlowCountingLearner(SumLearner):
         # Undo the weights. A count with the weight 0 holds only noise, so its scale is 0.
         is_counted = self._count_weights > 0
         scales = np.zeros(len(FATES))
-        scales[is_counted] = 1 / (self._norm * self._count_weights[is_counted])
+        scales[is_counted] = 1 / (self._max_row_norm * self._count_weights[is_counted])
         counts = np.clip(total.values[-len(FATES) :], -_MAX_COUNT, _MAX_COUNT) * scales
         sds = total.noise_sd * scales
 
@@ -178,7 +179,7 @@ class FlowCountingLearner(SumLearner):
             previous_variance = previous.noise_sds[0] ** 2
             weight = previous_variance / (previous_variance + sds[0] ** 2)
             counts = previous.counts + weight * (counts - previous.counts)
-            sds = math.sqrt(weight) * sds
+            sds = math.sqrt(weight) * sds  # the mean's variance is `weight` times that of the new count
         return {FLOW: np.array([counts, sds]), FLOW_COVERAGE: np.array([total.coverage])}
 
     def _count_units(self, rows: Columns) -> float:

@@ -3,7 +3,7 @@
 Exact sums have no noise, and their rows are not clipped, so they can have any magnitude. Secure aggregation adds
 fixed-point words that hold about nine decimal digits before the point. Each value is therefore written in base 2³⁰,
 with four digits before the point and four after it, and each digit is sent as one word. The digits of all clients add
-up exactly.
+up exactly. Only the part of a value below 2⁻¹²⁰ is lost.
 """
 
 import numpy as np
@@ -18,7 +18,7 @@ _DIGIT_BITS = 30
 # of every fixed-point step that secure aggregation uses.
 _DIGIT_SCALE = 2.0**-15
 _PLACE_VALUES = 2.0 ** (_DIGIT_BITS * (DIGITS // 2 - 1 - np.arange(DIGITS)))  # 2⁹⁰, 2⁶⁰, 2³⁰, 1, 2⁻³⁰, …, 2⁻¹²⁰
-_LIMIT = 2.0 ** (_DIGIT_BITS * DIGITS // 2)
+_LIMIT = 2.0 ** (_DIGIT_BITS * DIGITS // 2)  # 2¹²⁰
 
 
 def widen(values: Floats) -> Floats:
@@ -30,9 +30,9 @@ def widen(values: Floats) -> Floats:
         )
     remainder = values.copy()
     digits = np.empty((DIGITS, len(values)))
-    for digit, place in zip(digits, _PLACE_VALUES, strict=True):
-        digit[:] = np.trunc(remainder / place)
-        remainder -= digit * place
+    for position, place in enumerate(_PLACE_VALUES):
+        digits[position] = np.trunc(remainder / place)
+        remainder -= digits[position] * place
     return digits.ravel() * _DIGIT_SCALE
 
 

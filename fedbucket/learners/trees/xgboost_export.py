@@ -4,8 +4,6 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-import numpy as np
-
 from fedbucket.learners.trees.model import BoostedTrees
 from fedbucket.learners.trees.nodes import Link, Tree, list_trees
 from fedbucket.learners.trees.state import TreesState
@@ -30,17 +28,27 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
     table = model.table
     outputs = len(model.forest.intercept)
     inputs = model.table.features
-    centre, scale = (0.0, 1.0) if table.classes else (model.centre, model.scale)
-    if table.reverses_outputs:
-        scale = -1.0  # the log-odds of the other class
+    if table.classes:
+        centre = 0.0
+        scale = -1.0 if table.reverses_outputs else 1.0  # swapping two classes negates the log-odds
+    else:  # convert the scores to the target's unit
+        centre = model.centre
+        scale = model.scale
 
     # Each exported tree scores one output, so the trees cycle through the outputs. The first cycle holds the intercept.
     trees = [_constant_tree(centre + scale * value) for value in model.forest.intercept.tolist()]
     for tree in list_trees(model):
-        trees += [_convert_tree(tree, (scale * tree.values[:, output]).tolist(), state) for output in range(outputs)]
+        for output in range(outputs):
+            leaf_values = scale * tree.values[:, output]
+            trees.append(_convert_tree(tree, leaf_values.tolist(), state))
     for number, converted in enumerate(trees):
-        size = {"num_nodes": str(len(converted["parents"])), "num_feature": str(len(inputs))}
-        converted |= {"id": number, "tree_param": size | {"num_deleted": "0", "size_leaf_vector": "1"}}
+        converted["id"] = number
+        converted["tree_param"] = {
+            "num_nodes": str(len(converted["parents"])),
+            "num_feature": str(len(inputs)),
+            "num_deleted": "0",
+            "size_leaf_vector": "1",
+        }
 
     levels = {name: column.levels for name, column in inputs.items() if isinstance(column, Category)}
     booster = {
@@ -75,20 +83,15 @@ def _describe_objective(classes: int) -> dict[str, Any]:
 
 def _constant_tree(value: float) -> dict[str, Any]:
     """Return a tree with a single leaf, which adds `value` to every row's score."""
-    without_splits = Tree(number=0, nodes=[], values=np.zeros((1, 1)))
-    return _convert_tree(without_splits, values=[value], state={})
+    fields = _make_blank_nodes(node_weights=[1.0])
+    _set_leaf(fields, index=0, value=value)
+    return fields
 
 
-def _convert_tree(tree: Tree, values: list[float], state: State) -> dict[str, Any]:
-    """Return one tree. The children of split s are the nodes 2s + 1 and 2s + 2: XGBoost expects them side by side."""
-    root = Link(0, is_leaf=not tree.nodes)
-    links = [root]
-    for node in tree.nodes:
-        links += [node.left, node.right]
-    size = len(links)
-    weights = _reconcile_weights(tree, state)
-    root_weight = float(weights[0].sum()) if tree.nodes else 1.0
-    fields: dict[str, list[Any]] = {
+def _make_blank_nodes(node_weights: list[float]) -> dict[str, list[Any]]:
+    """Return XGBoost's fields of a tree, with one unconnected node per weight."""
+    size = len(node_weights)
+    return {
         "left_children": [_NO_CHILD] * size,
         "right_children": [_NO_CHILD] * size,
         "parents": [_NO_PARENT] * size,
@@ -98,17 +101,34 @@ def _convert_tree(tree: Tree, values: list[float], state: State) -> dict[str, An
         "default_left": [0] * size,
         "base_weights": [0.0] * size,
         "loss_changes": [0.0] * size,
-        "sum_hessian": [root_weight, *weights.ravel().tolist()],
+        "sum_hessian": node_weights,
         "categories": [],
         "categories_nodes": [],
         "categories_segments": [],
         "categories_sizes": [],
     }
 
+
+def _set_leaf(fields: dict[str, list[Any]], index: int, value: float) -> None:
+    fields["split_conditions"][index] = value  # XGBoost stores a leaf's value in this field
+    fields["base_weights"][index] = value
+
+
+def _convert_tree(tree: Tree, leaf_values: list[float], state: State) -> dict[str, Any]:
+    """Return XGBoost's fields of a tree with at least one split.
+
+    Node 0 is the root. The children of split s are the nodes 2s + 1 and 2s + 2: XGBoost expects them side by side.
+    """
+    links = [Link(0, is_leaf=False)]  # for each exported node, the split or leaf that it stands for
+    for node in tree.nodes:
+        links += [node.left, node.right]
+    child_weights = _reconcile_weights(tree, state)
+    root_weight = float(child_weights[0].sum())
+    fields = _make_blank_nodes([root_weight, *child_weights.ravel().tolist()])
+
     for index, link in enumerate(links):
         if link.is_leaf:
-            fields["split_conditions"][index] = values[link.number]  # XGBoost stores a leaf's value in this field
-            fields["base_weights"][index] = values[link.number]
+            _set_leaf(fields, index, leaf_values[link.number])
             continue
         node = tree.nodes[link.number]
         left = 2 * link.number + 1
@@ -131,15 +151,13 @@ def _convert_tree(tree: Tree, values: list[float], state: State) -> dict[str, An
 
 
 def _reconcile_weights(tree: Tree, state: State) -> Floats:
-    """Return each side's weight (its summed Hessian), shape (splits, 2).
+    """Return the weights (summed Hessians) of each split's two children, shape (splits, 2).
 
     SHAP needs a node's weight to equal the sum of its children's weights. The stored weights were measured in different
     rounds and do not add up, so each inner node's weight is recomputed from its leaves.
     """
-    if not tree.nodes:
-        return np.ones((0, 2))
     weights = TreesState(state).side_weights[tree.number, : len(tree.nodes)].copy()
-    for split in reversed(range(len(tree.nodes))):
+    for split in reversed(range(len(tree.nodes))):  # children before their parents
         node = tree.nodes[split]
         for side, child in enumerate((node.left, node.right)):
             if child.is_leaf:

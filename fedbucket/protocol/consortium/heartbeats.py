@@ -127,7 +127,7 @@ def _send_if_due(store: Store, prefix: str, now: float) -> float:
     newest = _find_newest(recent)
     if newest is not None and newest.is_younger_than(INTERVAL):
         return newest.age
-    # Take today's first number whose key sorts after all existing keys.
+    # A day's heartbeats are numbered from 0, and their keys sort in that order. Take the number after the highest one.
     day = int(now // DAY)
     last_taken = max((info.key for info in recent), default="")
     for number in range(keys.MAX_NUMBER):

@@ -133,7 +133,7 @@ class S3Store(CloudStore):
             created=_creation_time(response),
             now=_now(response),
             mark=write_token,
-            forgeable=":" not in version,  # an ETag without a version id
+            forgeable=not _has_version_id(version),
         )
 
     def _is_listed(self, name: str) -> bool:
@@ -149,8 +149,8 @@ class S3Store(CloudStore):
             condition["IfMatch"] = f'"{etag}"'
         response = self._client.get_object(Bucket=self._bucket, Key=name, Range=byte_range, **condition)
         with response["Body"] as body:
-            # IfMatch compares only the ETag. In a version of the form "ETAG:VERSION_ID", the id must match too.
-            if version is not None and ":" in version and version != _version(response):
+            # IfMatch compares only the ETag. A version id must match too.
+            if version is not None and _has_version_id(version) and version != _version(response):
                 raise VersionMismatch(f"{self._key(name)} in {self.url}: replaced by another object of the same ETag")
             yield Ranged(response.get("ContentRange", ""), body)
 
@@ -210,7 +210,7 @@ class _Multipart:
         try:
             self._client.complete_multipart_upload(**self._upload_arguments, MultipartUpload=parts, IfNoneMatch="*")
         except ClientError as error:
-            # S3 may also report the conflict in the body of a 200 response.
+            # S3 may also report the conflict in the body of a 200 response. The caller retries `finish`.
             self._must_restart = _status(error) == 409 or error.response["Error"]["Code"] == _CONFLICT
             raise
 
@@ -267,6 +267,10 @@ def _version(response: dict[str, Any]) -> str:
     if version_id == "null":  # created while versioning was off
         return etag
     return f"{etag}:{version_id}"
+
+
+def _has_version_id(version: str) -> bool:
+    return ":" in version
 
 
 def _creation_time(response: dict[str, Any]) -> float:

@@ -69,7 +69,7 @@ def _to_json(entry: ComparedRun) -> dict[str, Any]:
         "standard_errors": entry.errors,
         "finished": entry.run.finished,
         "metrics": entry.metrics,
-        "gains_over_the_first": {metric: gain.model_dump() for metric, gain in entry.gains.items()},
+        "gains_over_the_first": {name: gain.model_dump() for name, gain in entry.gains.items()},
         "privacy": asdict(entry.spent) if entry.spent else None,
         "privacy_statement": entry.run.stated_privacy.statement,
         "seconds": entry.run.seconds,
@@ -117,7 +117,7 @@ def _have_same_rows(recorded: Recorded, other: Recorded) -> bool:
     """Return whether two runs were evaluated on the same rows.
 
     The constant baseline does not depend on a run's model, so its scores serve as a fingerprint of the rows: other rows
-    are very unlikely to give it the same jackknife scores.
+    are very unlikely to give it exactly the same scores.
     """
     for run in (recorded, other):
         if "constant" not in run.scores or "federated" not in run.scores:
@@ -212,7 +212,8 @@ def notes(found: Compared) -> Sequence[str]:
     for run_name, entry in found.runs.items():
         lines += [f"{run_name}: {notice}" for notice in entry.notices]
     for run_name, entry in found.runs.items():
-        if entry.run.purpose and not entry.run.finished:  # only a consortium's study has a purpose
+        in_consortium = bool(entry.run.purpose)  # only a consortium's study states a purpose
+        if in_consortium and not entry.run.finished:
             lines.append(f"{run_name}: has not finished")
     if any(entry.errors for entry in found.runs.values()):
         lines.append("± is one standard error of a model's own evaluation on the sites' held-out rows.")

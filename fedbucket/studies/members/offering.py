@@ -142,9 +142,9 @@ def add_table_budget(draft: Draft, epsilon: float | None) -> Draft:
     """Give a table's separate ledger the budget `epsilon`. Its unit and δ are copied from the member's main budget."""
     table = draft.own
     member_budget = draft.settings.budget
-    if table.budget is not None and epsilon in (None, table.budget.epsilon):
-        return draft
     if table.budget is not None:
+        if epsilon is None or epsilon == table.budget.epsilon:
+            return draft
         problem = f"the ledger {table.dataset!r} has the budget ε = {table.budget.epsilon:g}"
         raise SettingsError("--budget", [f"{problem}: leave the option out, or edit {draft.path}"])
     if member_budget is None and epsilon is not None:
@@ -241,7 +241,7 @@ def choose_size(draft: Draft, examples: int | None, persons: int | None) -> tupl
     """Return the draft with the detected layout, the size to declare, and the table's exact size in words."""
     try:
         draft, exact_size = measure_table(draft)
-    except SettingsError:
+    except SettingsError:  # such as a wrong person column, which --examples does not fix
         raise
     except (FedbucketError, OSError) as error:
         if examples is None:

@@ -102,8 +102,8 @@ class RowPlan:
     @property
     def record_width(self) -> int:
         """The number of 64-bit words in a record."""
-        codes = len(self.categories) if self.holds_out_by_content else 0
-        return FIRST_CELL + len(self.table.columns) + codes
+        text_hashes = len(self.categories) if self.holds_out_by_content else 0
+        return FIRST_CELL + len(self.table.columns) + text_hashes
 
     @property
     def disk_per_row(self) -> int:

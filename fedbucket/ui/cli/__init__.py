@@ -98,7 +98,7 @@ GROUPS: Mapping[str, str] = {
 _COMMAND_FOLDERS = ("study", "output", "consortium", "client", "privacy", "operate")
 # These commands refuse to start under torchrun, where every rank would repeat them. Others, such as `client fetch`,
 # stay allowed, because a training script may call them from one of its ranks.
-_NOT_FOR_RANKS = ("run", "emulate", "statistics", "parent run", "client run", "client personalize")
+_REFUSED_UNDER_TORCHRUN = ("run", "emulate", "statistics", "parent run", "client run", "client personalize")
 _EXIT_LIKE_CTRL_C = ("run", "emulate", "extract", "console")  # these treat SIGTERM and SIGHUP as Ctrl-C
 _MIN_SIMILARITY = 0.65  # between a mistyped command and a suggestion, as difflib measures it
 _WINDOWS_UNSUPPORTED = "fedbucket runs on Linux and macOS, not on Windows: use the Windows Subsystem for Linux (WSL)"
@@ -143,8 +143,8 @@ class Commands(click.Group):
                 message += f" Did you mean {' or '.join(suggestions)}?"
             context.fail(message)
 
-        has_ranks = "TORCHELASTIC_RUN_ID" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1"
-        if has_ranks and self._prefix + name in _NOT_FOR_RANKS:
+        has_several_ranks = "TORCHELASTIC_RUN_ID" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1"
+        if has_several_ranks and self._prefix + name in _REFUSED_UNDER_TORCHRUN:
             raise click.ClickException(
                 f"every rank of torchrun would repeat `fedbucket {self._prefix}{name}`, so it was not started. Run it "
                 "without torchrun. Only `fedbucket client job` divides its work among ranks"

@@ -23,19 +23,21 @@ _EDGES = math.sqrt(2) * CENTRES[:-1]  # the geometric mean of each two neighbour
 _WINDOW_BINS = 5  # bins that are added up to find the bulk of the amounts
 
 # A count is significant if it exceeds this many standard deviations of noise.
-_CLEAR_WINDOW_SDS = 4.0  # for a window of bins
-_CLEAR_BIN_SDS = 5.0  # for a single bin anywhere
-_CLEAR_NEIGHBOUR_SDS = 1.5  # for a bin beside an occupied one
+_SIGNIFICANT_WINDOW_SDS = 4.0  # for a window of bins
+_SIGNIFICANT_BIN_SDS = 5.0  # for a single bin anywhere
+_SIGNIFICANT_NEIGHBOUR_SDS = 1.5  # for a bin beside an occupied one
 
 _MIN_NOISE = 1e-3  # in rows: a floor for the noise's standard deviation, which is 0 without DP
 _TINY = 1e-100  # keeps a divisor, or the argument of a logarithm, above 0
-_TAIL_SDS = 3  # the largest amounts count as outliers: this many rows per standard deviation of noise
-_TAIL_LIMITS = (0.001, 0.2)  # limits the outliers' share of the positive amounts
-# The log-normal fit passes through two quantiles, the *top* and the lower *shoulder*. At most this share of the
-# positive amounts lies above the shoulder.
-_MAX_SHOULDER = 0.6
-_HIDDEN_TAIL = 1.5  # a tail is assumed to have this many times its counted rows, as noise hides its last bins
+
+# `_fit_log_normal_tail` uses two quantiles of the positive amounts: the *top*, and the lower *shoulder*.
+_ROWS_ABOVE_TOP_SDS = 3  # the number of rows above the top, in standard deviations of a count's noise
+_SHARE_ABOVE_TOP_LIMITS = (0.001, 0.2)
+_MAX_SHARE_ABOVE_SHOULDER = 0.6
+_OUTLIER_CAP = 4  # the moments cap each amount at this multiple of the top
+_HIDDEN_TAIL_FACTOR = 1.5  # a tail is assumed to have this many times its counted rows, as noise hides its last bins
 _MIN_LOG_SD = 0.2  # the standard deviation of the logarithms within one bin
+
 _MIN_POSITIVE_SHARE = 0.02
 _MAX_DISPERSION = 5.0
 _CAP_STEPS = 20  # the number of candidates that `choose_cap` compares
@@ -113,10 +115,10 @@ def denoise_magnitudes(total: Total) -> Floats:
     counts = total.values
     noise_sd = max(total.noise_sd, _MIN_NOISE)
     windows = np.convolve(counts, np.ones(_WINDOW_BINS), "same")  # the sum of the window around each bin
-    is_occupied = counts > _CLEAR_BIN_SDS * noise_sd
-    is_plausible = counts > _CLEAR_NEIGHBOUR_SDS * noise_sd
+    is_occupied = counts > _SIGNIFICANT_BIN_SDS * noise_sd
+    is_plausible = counts > _SIGNIFICANT_NEIGHBOUR_SDS * noise_sd
     # A window adds up independent bins, so its noise is √bins times that of one bin.
-    if windows.max() > _CLEAR_WINDOW_SDS * math.sqrt(_WINDOW_BINS) * noise_sd:
+    if windows.max() > _SIGNIFICANT_WINDOW_SDS * math.sqrt(_WINDOW_BINS) * noise_sd:
         distances = np.abs(np.arange(len(counts)) - windows.argmax())
         in_fullest_window = distances <= _WINDOW_BINS // 2
         is_occupied |= is_plausible & in_fullest_window
@@ -129,21 +131,11 @@ def denoise_magnitudes(total: Total) -> Floats:
 
 def describe_amounts(counts: Floats, rows: float, noise_sd: float) -> Amounts:
     """Describe the target of `rows` rows, from a histogram of its positive values with at least one occupied bin."""
-    # Fit a log-normal distribution by solving log(quantile) = log_median + z·log_sd at two quantiles: the top and the
-    # shoulder. For example, if 1 % of the positive amounts lie above the top, 20 % lie above the shoulder.
-    positives = float(counts.sum())
-    share_above_top = float(np.clip(_TAIL_SDS * noise_sd / positives, *_TAIL_LIMITS))
-    share_above_shoulder = min(2 * math.sqrt(share_above_top), _MAX_SHOULDER)
-    log_top = _find_log_quantile(counts, 1 - share_above_top)
-    log_shoulder = _find_log_quantile(counts, 1 - share_above_shoulder)
-    top_z_score = _NORMAL.inv_cdf(1 - _HIDDEN_TAIL * share_above_top)
-    shoulder_z_score = _NORMAL.inv_cdf(1 - share_above_shoulder)
-    log_sd = max((log_top - log_shoulder) / (top_z_score - shoulder_z_score), _MIN_LOG_SD)
-    log_median = log_top - top_z_score * log_sd
+    log_top, log_median, log_sd = _fit_log_normal_tail(counts, noise_sd)
 
-    # Compute the moments. Element 0 stands for the rows whose target is 0, and outliers are capped at four times the
-    # top.
-    values = np.append(0.0, np.minimum(CENTRES, 4 * math.exp(log_top)))
+    # Compute the moments. Element 0 stands for the rows whose target is 0.
+    positives = float(counts.sum())
+    values = np.append(0.0, np.minimum(CENTRES, _OUTLIER_CAP * math.exp(log_top)))
     shares = np.append(max(rows - positives, 0.0), counts) / max(rows, positives)
     mean = float(shares @ values)
     # The variance and the deviance are those of value / mean. `_MIN_LOG_SD` adds the spread within a bin.
@@ -160,6 +152,27 @@ def describe_amounts(counts: Floats, rows: float, noise_sd: float) -> Amounts:
         log_sd=log_sd,
         dispersion=float(np.clip(variance / deviance, 1.0, _MAX_DISPERSION)),
     )
+
+
+def _fit_log_normal_tail(counts: Floats, noise_sd: float) -> tuple[float, float, float]:
+    """Fit a log-normal distribution to the histogram's upper tail, and return (log_top, log_median, log_sd).
+
+    The fit solves log(quantile) = log_median + z·log_sd at two quantiles. The *top* is a high quantile with enough rows
+    above it to stand out from the noise. The *shoulder* is a lower one.
+    """
+    rows_above_top = _ROWS_ABOVE_TOP_SDS * noise_sd
+    share_above_top = float(np.clip(rows_above_top / float(counts.sum()), *_SHARE_ABOVE_TOP_LIMITS))
+    # A heuristic that keeps the two quantiles well apart: with 1 % above the top, 20 % lie above the shoulder.
+    share_above_shoulder = min(2 * math.sqrt(share_above_top), _MAX_SHARE_ABOVE_SHOULDER)
+    log_top = _find_log_quantile(counts, 1 - share_above_top)
+    log_shoulder = _find_log_quantile(counts, 1 - share_above_shoulder)
+
+    assumed_share_above_top = _HIDDEN_TAIL_FACTOR * share_above_top
+    top_z_score = _NORMAL.inv_cdf(1 - assumed_share_above_top)
+    shoulder_z_score = _NORMAL.inv_cdf(1 - share_above_shoulder)
+    log_sd = max((log_top - log_shoulder) / (top_z_score - shoulder_z_score), _MIN_LOG_SD)
+    log_median = log_top - top_z_score * log_sd
+    return log_top, log_median, log_sd
 
 
 def _find_log_quantile(counts: Floats, share: float) -> float:

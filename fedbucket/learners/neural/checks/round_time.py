@@ -69,8 +69,7 @@ class RoundTimer:
             return RoundTime(setup_seconds + seconds_per_row * _count_rows(rows) * train.local_epochs, [])
 
         sum_rows = partial(self._sum_clipped, module, own_model)
-        # Run a trial sum to find out how the gradients are computed.
-        # Batched computation also spends time on padding (empty slots). The general path computes only real rows.
+        # A trial sum reports which path it took. Batches also spend time on padding, but the general path does not.
         uses_general_path = sum_rows(_sample_evenly(rows, min(_FIRST_ROWS, declared)))
         if isinstance(privacy, DpSgdPrivacy) or self.settings.samples_rounds:
             if isinstance(privacy, DpSgdPrivacy):

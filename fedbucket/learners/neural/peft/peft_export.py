@@ -38,6 +38,8 @@ from fedbucket.tables.blocks.scratch import staging_folder
 # A trial export adds noise with this standard deviation in place of training, because an untrained adapter often has no
 # effect at all.
 _TRIAL_NOISE_SD = 0.05
+# Any seed other than the trained model's, because a user who loads the base gets other random weights too.
+_COMPARISON_SEED = 2
 
 
 def save_adapter(
@@ -68,7 +70,7 @@ def save_adapter(
                 save_base(build_trained_base(task, adapted), scratch, folder)
         if other_weights:
             (scratch / OTHER_WEIGHTS).write_bytes(layout.dump(arrays_of(other_weights), {}))  # {}: no metadata
-        (folder / OTHER_WEIGHTS).unlink(missing_ok=True)
+        (folder / OTHER_WEIGHTS).unlink(missing_ok=True)  # an earlier export may have left one
         _move_files(scratch, folder, personalized_for)
     return list(other_weights)
 
@@ -104,7 +106,8 @@ def _write_and_compare(task: Task, adapted: Adapted, folder: Path) -> bool:
     Raises:
         TaskError: the adapter does not reproduce the model, even with an exported base.
     """
-    if any(hasattr(layer, GROUPS) for layer in adapted.base.modules()):
+    has_converted_batch_norm = any(hasattr(layer, GROUPS) for layer in adapted.base.modules())
+    if has_converted_batch_norm:
         raise TaskError(
             f"{task.path}: its batch normalisation is converted to GroupNorm, which a PEFT adapter cannot record: "
             'use `fedbucket.load`, or train with train.batch_norm = "stored"'
@@ -114,8 +117,7 @@ def _write_and_compare(task: Task, adapted: Adapted, folder: Path) -> bool:
 
     def compare(build: Callable[[], Any]) -> str | None:
         """Load the adapter onto the base from `build`, and describe any difference from the trained model."""
-        # Use a seed other than the trained model's, because a user who loads the base gets other random weights too.
-        seed_torch(2)
+        seed_torch(_COMPARISON_SEED)
         with task.blamed("building the adapter's base"):
             base = build()
         if base is None:

@@ -40,7 +40,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
     with plain_errors():
         store, name = parent_bucket(run, federation)
         status = status_of(store, name, run_folder(run))
-        outcome = status.outcome
+        outcome = status.outcome  # None until the study has ended
         settings = read_settings(store, name)
         assessment = read_assessment(store, settings, outcome.rounds) if outcome else {}
         # A status leaves out the additive model's effect curves, which `fedbucket report` draws.

@@ -35,7 +35,8 @@ def command(parent: str, federation: str | None, yes: bool) -> None:
         if not yes:
             if not is_interactive():
                 raise click.UsageError("stopping cannot be undone: confirm it with --yes")
-            click.confirm(ask_to_stop(name), abort=True)
+            question = ask_to_stop(name)
+            click.confirm(question, abort=True)
         access_error = stop_federation(store, name, parent)
         click.echo(f"{name}: stop requested. Sites send no new update.")
         if access_error:

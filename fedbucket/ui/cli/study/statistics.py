@@ -69,13 +69,11 @@ def command(
 
         if federation is not None and not only_counts:
             expected = forecast(federation, epsilon, baseline, per_site)
-            lines = wrap(expected.precision or "")
-            lines += format_notices(expected.notices)
+            lines = [] if as_json else wrap(expected.precision or "")
+            lines += format_notices(expected.notices)  # also with --json, whose result lacks these warnings
             if only_forecast:
                 echo_lines(lines or ["Without differential privacy, the figures are exact."])
                 return
-            if as_json:
-                lines = format_notices(expected.notices)  # the JSON result does not repeat these warnings
             if lines:
                 click.echo("\n".join(lines), err=True)
 
