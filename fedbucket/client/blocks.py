@@ -48,11 +48,11 @@ class ClientBlocks:
         engine = choose_engine(self._settings, folder)
         version = name_blocks(source, plan, data_version)
         lease = Lease(self._root, f"{self._owner}+{study}+{version}")
-        if self._is_persistent:
-            self.delete(study, but=lease.path)  # the study's blocks from other versions of the data
+        if not self._is_persistent:
+            return BlockRows(source, plan, lease, engine)
+        self.delete(study, but=lease.path)  # the study's blocks from other versions of the data
         rows = BlockRows(source, plan, lease, engine)
-        if self._is_persistent:
-            lease.keep()
+        lease.keep()  # do not delete the folder when the lease ends
         return rows
 
     def list_studies(self) -> set[str]:

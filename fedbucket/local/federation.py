@@ -44,7 +44,7 @@ from fedbucket.studies.propose.start import describe_differences, describe_noise
 log = logging.getLogger(__name__)
 
 _PARENT = "parent"  # the name of the parent bucket in events; a client's bucket has its client's id
-_PARALLEL_TICKETS = 8  # inboxes that are written concurrently: a disk syncs this many files as fast as one
+_PARALLEL_TICKETS = 8  # how many inboxes are written at once; syncing this many files takes about as long as one
 _MAX_THREADS = 4  # more aggregation threads would only wait for the single thread that hashes or writes their output
 _TIMER_SECONDS = 0.5  # the pause between sweeps while the run is idle
 
@@ -287,7 +287,7 @@ class LocalFederation:
             return
         name = self._settings.name
         state = self._run.state(client)
-        release = str(keys.Release(name, round_))
+        release = str(keys.Release(name, round_))  # the client's private copy of its update
         upload = str(keys.Answer(name, client, round_))
         receipt = str(keys.Receipt(name, round_, client))
         is_answered = exists(self._store, upload) or exists(self._store, receipt)
@@ -299,7 +299,7 @@ class LocalFederation:
         # If this run asked the client to unmask, the client finished the round here, and there is no update to copy.
         if exists(self._store, str(keys.UnmaskRequest(name, client, round_))):
             return
-        bind_settings(state, client, self._settings)
+        bind_settings(state, client, self._settings)  # raises if the other run had different settings
         if not exists(state, release):
             raise RunStopped(
                 f"{client} has finished round {round_} of {name} in another run, and keeps no update to repeat: use "
@@ -318,7 +318,7 @@ class LocalFederation:
 
     def _wait(self) -> None:
         """Wait until a job ends or an event is due, and process the jobs that have ended."""
-        self._pool.work()
+        self._pool.work()  # run any jobs that `submit` has deferred
         due = self._queue.next_due or self._timer_due
         futures = [*self._client_jobs, *self._evaluation_jobs]
         timeout = max(0.0, due - time.monotonic())

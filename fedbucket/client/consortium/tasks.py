@@ -119,12 +119,12 @@ def record_installed(member: Member, consortium: str) -> None:
     next_number, recorded = _read_last(member.state, consortium)
     current = detect_installed(member)
     if current != recorded:
-        with suppress(AlreadyExists):  # another instance wrote first; the next sweep compares again
+        with suppress(AlreadyExists):  # another instance wrote first; the next call compares again
             member.state.create(str(keys.Installed(consortium, next_number)), current.to_bytes())
 
 
 def read_installed(state: Store, consortium: str) -> Installed | None:
-    """Return the deployment's newest record of its tasks and libraries; None before its first sweep."""
+    """Return the deployment's newest record of its tasks and libraries; None if it has written none yet."""
     _, installed = _read_last(state, consortium)
     return installed
 

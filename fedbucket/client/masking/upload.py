@@ -111,21 +111,21 @@ def _to_fixed_point(
     """
     words = np.zeros(sum(counts.values()), fixed_point.unsigned)
     largest = 2.0**62 / len(settings.client)  # so that the sum over all clients fits int64
-    start = 0
+    tensor_start = 0
     for name, count in counts.items():
         if name in difference:
             values = difference[name].reshape(-1)
         else:
             values = np.empty(0)  # an omitted tensor is unchanged, so its words stay 0
-        for first in range(0, len(values), _BLOCK_ELEMENTS):  # in blocks, to avoid model-sized temporaries
-            block = values[first : first + _BLOCK_ELEMENTS]
+        for block_start in range(0, len(values), _BLOCK_ELEMENTS):  # in blocks, to avoid model-sized temporaries
+            block = values[block_start : block_start + _BLOCK_ELEMENTS]
             steps = np.floor(block * (scale / fixed_point.step) + 0.5)  # round to the nearest step
             if not np.abs(steps).max() < largest:  # a NaN fails every comparison
                 raise TaskError(f"tensor {name!r}: training produced weights that are not finite or too large")
-            offset = start + first
+            offset = tensor_start + block_start
             # Words are added modulo a power of two, so a negative number wraps around: −1 becomes the largest word.
             words[offset : offset + len(steps)] = steps.astype(np.int64).astype(fixed_point.unsigned)
-        start += count
+        tensor_start += count
     return words
 
 

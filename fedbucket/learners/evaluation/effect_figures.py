@@ -76,7 +76,7 @@ def present_sites(effects: Sequence[SiteEffect], table: Table, names: Names) -> 
     """Return a list with the figure of the site effects. It is empty for a model without site effects."""
     if not effects:
         return []
-    score_names = table.classes if len(table.classes) > 2 else ("effect",)
+    score_names = _name_scores(table)
     rows = tuple((effect.site, tuple(map(Mark, effect.values))) for effect in effects)
     caption = f"What each site adds to {_describe_score(table, names)}, compared with the average site"
     plot = DotPlot("Effect of the site", Axis(reference=0.0), score_names, rows)
@@ -95,8 +95,24 @@ def _plot_pair(pair: PairEffect, colour_limit: float, table: Table, names: Names
     # The column with the longer labels goes on the y axis, which has more room.
     if len("".join(second_labels)) > len("".join(first_labels)):
         transposed = tuple(zip(*pair.values, strict=True))
-        return HeatMap(title, first_axis, second_axis, first_labels, second_labels, transposed, colour_limit)
-    return HeatMap(title, second_axis, first_axis, second_labels, first_labels, pair.values, colour_limit)
+        return HeatMap(
+            title,
+            x_label=first_axis,
+            y_label=second_axis,
+            columns=first_labels,
+            rows=second_labels,
+            values=transposed,
+            limit=colour_limit,
+        )
+    return HeatMap(
+        title,
+        x_label=second_axis,
+        y_label=first_axis,
+        columns=second_labels,
+        rows=first_labels,
+        values=pair.values,
+        limit=colour_limit,
+    )
 
 
 def _label_points(kind: str, points: Sequence[str | float]) -> tuple[str, ...]:
@@ -106,6 +122,13 @@ def _label_points(kind: str, points: Sequence[str | float]) -> tuple[str, ...]:
         valid_days = [min(max(int(day), 1), date.max.toordinal()) for day in points]
         return tuple(date.fromordinal(day).isoformat() for day in valid_days)
     return tuple(f"{point:.10g}".replace("-", "\N{MINUS SIGN}") for point in points)
+
+
+def _name_scores(table: Table) -> tuple[str, ...]:
+    """Return a name for each of the model's scores. A multiclass model has one per class, and any other has one."""
+    if len(table.classes) > 2:
+        return table.classes
+    return ("effect",)
 
 
 def _describe_score(table: Table, names: Names) -> str:
@@ -120,7 +143,7 @@ def _describe_score(table: Table, names: Names) -> str:
 
 def _plot_effect(effect: Effect, axis: Axis, table: Table, names: Names) -> LinePlot | DotPlot:
     """Plot one column's effect: a dot per level of a category, or a curve for a number or date."""
-    score_names = table.classes if len(table.classes) > 2 else ("effect",)
+    score_names = _name_scores(table)
     remark = f"importance {format_significant(effect.importance, 2)}"
     # With `missing = "column"`, a missing value has its own effect, which is `effect.otherwise`.
     if effect.otherwise and getattr(table.columns[effect.column], "missing", None) == "column":

@@ -24,6 +24,11 @@ def read_notices(fields: Mapping[str, Any]) -> tuple[Notice, ...]:
 
 
 def _read_notice(entry: Mapping[str, Any]) -> Notice:
-    code, sentence, detail, remedy = (str(entry.get(name) or "") for name in ("code", "sentence", "detail", "remedy"))
-    known_code = cast(Code, code if code in SEVERITIES else "recorded")
-    return Notice(known_code, sentence, detail, remedy, tuple(as_names(entry.get("snippet"))))
+    def read_text(name: str) -> str:
+        return str(entry.get(name) or "")
+
+    code = read_text("code")
+    if code not in SEVERITIES:  # `SEVERITIES` has every known code
+        code = "recorded"
+    snippet = tuple(as_names(entry.get("snippet")))
+    return Notice(cast(Code, code), read_text("sentence"), read_text("detail"), read_text("remedy"), snippet)

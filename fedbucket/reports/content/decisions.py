@@ -10,7 +10,8 @@ _STATES = {"undecided": "has not answered", "expired": "approval expired", "inva
 
 def describe_standing(standing: Standing) -> str:
     """Return a client's decision as a phrase. A refusal includes the code of its reason, if it has a specific one."""
-    if standing.code not in {None, "declined"}:
+    has_specific_reason = standing.code not in {None, "declined"}
+    if has_specific_reason:
         return f"declined ({standing.code})"
     if standing.rounds is not None:
         return f"approved only up to round {standing.rounds}"

@@ -35,6 +35,7 @@ def list_site_metrics(run: RunFacts) -> list[str]:
 
 def has_boosting(run: RunFacts) -> bool:
     """Return whether the sites also fitted boosted trees as baselines, as they do in a study of tabular data."""
+    # `best_alone_model` names the better of two local-only models, so it is set only if trees were fitted too.
     return any(client.best_alone_model for client in run.by_client)
 
 

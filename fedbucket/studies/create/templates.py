@@ -16,6 +16,7 @@ TEST_SET = -1  # passed in place of a client's number, to generate the test set
 _IMAGE_SIZE = 28  # pixels
 _STRIPE_PERIOD = 3  # rows of pixels from one stripe to the next
 _SHAPE_BRIGHTNESS = 150  # grey levels above the noisy background
+_SHAPE_COUNT = 4
 _FEATURES = 8
 
 Make = Callable[[np.random.Generator, int, int], bytes]  # (random, examples, the client's number) → a file
@@ -63,7 +64,7 @@ class TaskTemplate(NamedTuple):
 
 def make_images(random: np.random.Generator, count: int, client: int) -> bytes:
     """Return an .npz archive of noisy images of four shapes. At each client, one shape is more frequent."""
-    labels = random.choice(4, count, p=_class_shares(4, client))
+    labels = random.choice(_SHAPE_COUNT, count, p=_class_shares(_SHAPE_COUNT, client))
     pixels = np.stack([_draw_shape(random, int(label)) for label in labels])
     archive = io.BytesIO()
     np.savez_compressed(archive, images=pixels, labels=labels)
@@ -113,7 +114,7 @@ def make_texts(random: np.random.Generator, count: int, client: int) -> bytes:
     table = io.StringIO(newline="")
     writer = csv.writer(table, lineterminator="\n")
     writer.writerow(["text", "label"])
-    for label in random.choice(list(_SENTENCES), count, p=_class_shares(3, client)):
+    for label in random.choice(list(_SENTENCES), count, p=_class_shares(len(_SENTENCES), client)):
         writer.writerow([_draw_sentence(random, str(label)), label])
     return table.getvalue().encode()
 

@@ -105,7 +105,9 @@ def read_split(
     own_person_codes = [np.empty(0, np.int64)]
     for block in read_blocks(path, table, wanted, skipped):
         if own_person is not None:
-            own_person_codes.append(code_persons(block[own_person])[select_rows(table, block)])
+            codes = code_persons(block[own_person])
+            is_used = select_rows(table, block)
+            own_person_codes.append(codes[is_used])
         splitter.add(block)
         counter.add(block)
     is_held_out = splitter.held_out()

@@ -8,6 +8,9 @@ The module also selects the rows that a study uses, and `Splitter` decides which
 batch of consecutive rows, stored by column. Its cells are plain text for `[table] version = 1`, and `ParsedCells` for
 version 2. A *level* is one of a category's listed values. An *encoder* is a pretrained model for texts or images.
 
+In version 2, `table.holdout` names the rule for the split. New studies use "secret", a hash with the site's own key.
+The older rules, "divided" and "inputs", use no key.
+
 Users' copies of the built-in table task import `read_rows`, `encoded_width` and `range_ends`, so these names must stay.
 """
 
@@ -45,9 +48,23 @@ from fedbucket.tables.rows.inclusion import meets_criteria
 from fedbucket.tables.rows.parsing import ParsedCells, read_blocks
 
 _CACHED_FILES = 4  # encoded files that a process caches; a client needs only one
-# Matches lines that are each empty, or hold a number exactly as `_format_canonical` would write it: with at most 15
-# digits, without leading or trailing zeros, and not below 0.0001, where `repr` switches to an exponent.
-_SHORTEST_FORMS = re.compile(r"(?:-?+(?:[1-9][0-9]{0,7}+|0(?!\.0000))(?:\.[0-9]{1,7}+(?<!0)\n|\n)|\n)*")
+# Matches lines that are each empty, or hold a short number exactly as `_format_canonical` would write it. A float64
+# preserves any number of up to 15 digits. The `+` after a quantifier turns off backtracking, for speed.
+_CANONICAL_LINES = re.compile(
+    r"""
+    (?:
+        -?+
+        (?: [1-9][0-9]{0,7}+        # the integer part: up to 8 digits, without a leading zero,
+          | 0 (?!\.0000)            # or 0, except for 0.0000…, which `repr` writes with an exponent
+        )
+        (?: \.[0-9]{1,7}+ (?<!0) \n # up to 7 decimals, without a trailing zero,
+          | \n                      # or no decimals
+        )
+      | \n                          # an empty line
+    )*
+    """,
+    re.VERBOSE,
+)
 
 Floats = NDArray[np.float64]
 
@@ -114,8 +131,12 @@ def _parse_once(table: Table, block: Block) -> Block:
     """Parse the cells of a version 1 block up front, so that later steps do not each parse them again."""
     if table.version > 1:
         return block
-    parsed = {name: parse_column(column, block[name]) for name, column in table.columns.items()}
-    return {name: ParsedCells(RawColumn(block[name]), values, np.isnan(values)) for name, values in parsed.items()}
+    parsed = {}
+    for name, column in table.columns.items():
+        values = parse_column(column, block[name])
+        is_missing = np.isnan(values)
+        parsed[name] = ParsedCells(RawColumn(block[name]), values, is_missing)
+    return parsed
 
 
 class Splitter:
@@ -132,8 +153,10 @@ class Splitter:
         self._holdout_key = holdout_key
         # Each list gets one array per block. It starts with an empty one, so that a table without rows has its dtypes.
         self._parsed = {name: [parse_column(table.columns[name], ())] for name in sorted(table.columns)}
-        self._codes = {name: [np.empty(0)] for name in self._parsed if isinstance(table.columns[name], Category)}
-        self._parsed |= {name: [np.empty(0, object)] for name in table.embedded}
+        self._parsed |= {name: [np.empty(0, object)] for name in table.embedded}  # the texts or images of an encoder
+        # A hash of each categorical cell's text, for the split. Unlike a level's index, it tells unlisted texts apart.
+        categories = [name for name in sorted(table.columns) if isinstance(table.columns[name], Category)]
+        self._text_codes = {name: [np.empty(0)] for name in categories}
         self._held_out = [np.empty(0, np.bool_)]
         self._person_indices: dict[str, int] = {}  # by identifier, in the order of appearance
         self._persons = [np.empty(0, np.int64)]
@@ -157,6 +180,7 @@ class Splitter:
 
     def _add_persons(self, cells: ParsedCells, selected: NDArray[np.bool_]) -> None:
         """Record each selected row's person, under an index that is the same in every block."""
+        # `cells.keys` holds the block's distinct identifiers, and `cells.key_indices` each row's index into them.
         key_indices, inverse = np.unique(cells.key_indices[selected], return_inverse=True)
         person_indices = []
         for key_index in key_indices.tolist():
@@ -167,7 +191,7 @@ class Splitter:
         self._persons.append(np.array(person_indices, np.int64)[inverse])
 
     def _add_text_codes(self, block: Block, selected: NDArray[np.bool_]) -> None:
-        for name, parts in self._codes.items():
+        for name, parts in self._text_codes.items():
             cells = _require_parsed(block[name])
             distinct_codes = np.array([text_code(key) for key in cells.keys], np.float64)
             parts.append(distinct_codes[cells.key_indices[selected]])
@@ -177,7 +201,7 @@ class Splitter:
         for parts in self._parsed.values():
             if len(parts) > 1:  # join them in place, so that the next call need not join them again
                 parts[:] = [np.concatenate(parts)]
-        return {name: whole for name, (whole,) in self._parsed.items()}
+        return {name: parts[0] for name, parts in self._parsed.items()}
 
     def persons(self) -> NDArray[np.int64]:
         """Return the index of the person of each row so far; empty for a table without a person column."""
@@ -206,7 +230,7 @@ class Splitter:
 
     def text_codes(self) -> dict[str, Floats]:
         """Return each categorical column's cells as hashes (`text_code`). They are empty if the table has persons."""
-        return {name: np.concatenate(codes) for name, codes in self._codes.items()}
+        return {name: np.concatenate(codes) for name, codes in self._text_codes.items()}
 
     def contents(self) -> list[bytes]:
         """Return the digest of each row's text or image. The list is empty for a table without an encoder."""
@@ -332,7 +356,7 @@ def select_held_out(table: Table, block: Block) -> NDArray[np.bool_]:
     """
     columns = [_canonical_texts(table.columns[name], block[name]) for name in sorted(table.columns)]
     hashes = [crc32("\0".join(row).encode()) for row in zip(*columns, strict=True)]
-    return np.array([row_hash % HELD_OUT == 0 for row_hash in hashes], np.bool_)
+    return np.array([row_hash % HELD_OUT == 0 for row_hash in hashes], np.bool_)  # about one row in `HELD_OUT`
 
 
 def _canonical_texts(column: Numeric | Category | Date, cells: Sequence[str]) -> Sequence[str]:
@@ -353,7 +377,7 @@ def _are_canonical_numbers(texts: Sequence[str]) -> bool:
     """Return whether all texts are already canonical. One regex match is faster than formatting every number."""
     lines = "\n".join(texts) + "\n"
     # The count rules out a text with its own line break, which would match as two numbers.
-    return lines.count("\n") == len(texts) and _SHORTEST_FORMS.fullmatch(lines) is not None
+    return lines.count("\n") == len(texts) and _CANONICAL_LINES.fullmatch(lines) is not None
 
 
 def _format_canonical(value: float) -> str:

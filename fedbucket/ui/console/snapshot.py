@@ -120,6 +120,7 @@ class Snapshot:
             if prefix.startswith(listed_prefix):
                 return listing
 
+        # A request to list exactly a group is left to `list`, which does not suppress a refusal.
         enclosing_groups = [group for group in self._groups if prefix.startswith(group) and group != prefix]
         if not enclosing_groups:
             return None

@@ -1,11 +1,11 @@
 """The parent's side of pairwise interactions: *screening* rounds choose the pairs, and later rounds fit them.
 
-The fit starts from the additive model, takes ridge-penalised Nesterov steps, and averages the iterates. No curvature is
-released. Steps are instead preconditioned by the curvature that independent columns would have. The step size is halved
-whenever a step overshoots.
+The fit starts from the additive model, takes ridge-penalised Nesterov steps, and averages the iterates. The clients
+send gradients, but no curvature (Hessian). Steps are instead preconditioned by the curvature that independent columns
+would have. The step size is halved whenever a step overshoots.
 
-A row's *slope* is the derivative of its bounded residual with respect to its score, so the total slope scales the
-curvature. A *level* is a correction of a site's intercept.
+A row's *slope* is the derivative of its bounded residual with respect to its score. The curvature is proportional to
+the *total slope*, the sum over all rows. A *level* is a correction of a site's intercept.
 """
 
 import numpy as np
@@ -29,7 +29,7 @@ _OVERSHOOT_SHARE = 0.5  # a step overshot if the gradient along it changed sign 
 # The assumed curvature is raised to allow for correlated features.
 _OVERLAP_FACTOR = 3.0  # multiplies each variance
 _VARIANCE_FLOOR = 0.04  # the share of the total variance that is added
-_LEVEL_CAUTION = 0.2  # scales that floor for the intercepts
+_LEVEL_FLOOR_SCALE = 0.2  # scales that floor for the intercepts
 
 _PRIOR_RIDGE = 1.0  # the ridge penalty for the sampling error
 _NOISE_RIDGE = 0.5  # the further penalty, as a multiple of the noise's variance
@@ -56,7 +56,7 @@ class PairFit:
         self.plan = (screening,) * SCREENING_ROUNDS + (fitting,) * self._steps
 
     def start(self, state: State) -> State:
-        """Return the tensors before screening, from the marginal counts."""
+        """Return the tensors before screening, from the marginal counts. `PairState` describes them."""
         inputs = len(self._terms)
         zeros = np.zeros(self.sums.fitting_size)
         return {
@@ -82,16 +82,15 @@ class PairFit:
     def step(self, state: State, total: Total) -> State:
         """Return the tensors that a fitting round changes. Nothing changes if every screening round was void.
 
-        The total is not extrapolated, so a round with absent sites takes a shorter step.
+        The sum is not scaled up to make up for absent sites, so a round without them takes a shorter step.
         """
         fit = PairState(state)
-        was_screened = fit.residual_squares and fit.total_slope
+        was_screened = fit.residual_squares != 0 and fit.total_slope != 0  # both start at 0
         if not was_screened:
             return {}
-        # Each input's feature covariance is weighted by `mass`, the estimated rows at each node.
+        # The eigenvalues and eigenvectors of each input's feature covariance. `mass` holds the inputs' histograms.
         spectra = [decompose(term, fit.pair_basis, fit.mass) for term in self._terms]
-        mean_squares = np.array([[variances.sum() for variances, _ in spectra]])
-        length = self.sums.measure_lengths(state, mean_squares).item()  # the feature norm of a typical row
+        length = self._estimate_row_length(state, spectra)
         penalty = length * self._choose_penalty(fit)
 
         # The clients send the negative gradient at Nesterov's look-ahead point, so steps add it.
@@ -128,6 +127,13 @@ class PairFit:
         """Return the averaged weights times their features' scales, before conversion to the target's unit."""
         return self.sums.scale(state, self.sums.split(PairState(state).average_iterate))
 
+    def _estimate_row_length(self, state: State, spectra: list[tuple[Floats, Floats]]) -> float:
+        """Return the L2 norm of a typical row's features."""
+        # The eigenvalues of an input add up to the mean squared norm of its features.
+        mean_squared_norms = [eigenvalues.sum() for eigenvalues, _ in spectra]
+        typical_row = np.array([mean_squared_norms])  # shape (1, inputs)
+        return float(self.sums.measure_lengths(state, typical_row).item())
+
     def _choose_penalty(self, fit: PairState) -> float:
         """Return the ridge penalty per unit of feature norm: one term for the sampling error, and one for the noise."""
         noise_variance = self._study.noise_at(self._fitting_share) ** 2
@@ -160,13 +166,14 @@ class PairFit:
         """
         slope = PairState(state).total_slope
 
-        def estimate_curvature(variances: Floats, caution: float = 1.0) -> Floats:
+        def estimate_curvature(variances: Floats, floor_scale: float = 1.0) -> Floats:
             # The clients divide each row by its length, so an independent feature has the curvature
             # slope × variance / length. To allow for correlated features, the variance is replaced by
-            #     _OVERLAP_FACTOR × variance + caution × _VARIANCE_FLOOR × length²,
+            #     _OVERLAP_FACTOR × variance + floor_scale × _VARIANCE_FLOOR × length²,
             # where length² is about the total variance of all features. The ridge adds its own curvature, `penalty`,
             # and counting it twice shortens the step.
-            return slope * (_OVERLAP_FACTOR * variances / length + caution * _VARIANCE_FLOOR * length) + 2 * penalty
+            floor = floor_scale * _VARIANCE_FLOOR * length
+            return slope * (_OVERLAP_FACTOR * variances / length + floor) + 2 * penalty
 
         parts = self.sums.split(gradient.copy())
         pair_scales, curve_scales = self.sums.read_scales(state)
@@ -181,7 +188,8 @@ class PairFit:
             curvature = estimate_curvature(curve_scales[index] ** 2 * variances)
             parts.curves[index] = directions @ (parts.curves[index] @ directions / curvature)
 
-        # `LEVEL` is the scale of the intercepts' feature. The clients do not divide that feature by a row's length, so
-        # the factor `length` cancels the division in `estimate_curvature`.
-        parts.levels[:] /= estimate_curvature(LEVEL**2 * length * self._row_shares_by_level(state), _LEVEL_CAUTION)
+        # An intercept's feature is the constant `LEVEL` in its site's rows, and 0 elsewhere. The clients do not divide
+        # that feature by a row's length, so the factor `length` cancels the division in `estimate_curvature`.
+        level_variances = LEVEL**2 * length * self._row_shares_by_level(state)
+        parts.levels[:] /= estimate_curvature(level_variances, _LEVEL_FLOOR_SCALE)
         return parts.join()

@@ -161,4 +161,5 @@ class _GroupNormMode(TorchFunctionMode):
         if function is not functional.batch_norm:
             return function(*args, **(kwargs or {}))
         self.was_used = True
+        # `batch_norm` passes its optional arguments to this hook as keywords, however it was called.
         return functional.group_norm(args[0], self._groups, kwargs["weight"], kwargs["bias"], kwargs["eps"])

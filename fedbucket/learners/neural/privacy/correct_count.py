@@ -71,7 +71,7 @@ def count_correct(
     module.to(device).eval()
     own_model = own or copy_trained(module)
     general = GeneralPath(module, task.loss, own_model.load_base)
-    key = draw_key()
+    seed = draw_key()  # for any random numbers that the model draws on the general path
     chooser = PathChooser(general, own_model)
 
     def is_vectorised(row: Row) -> bool:
@@ -88,7 +88,7 @@ def count_correct(
         for batch in work.passes:
             correct += _count_in_slots(task, general, batch.inputs, batch.targets, batch.slots)
         if work.singles:  # the rows that must be computed one at a time
-            correct += _count_singly(task, general, work.singles, key)
+            correct += _count_singly(task, general, work.singles, seed)
     return correct
 
 
@@ -102,7 +102,7 @@ def _try_vectorised(general: GeneralPath, row: Row) -> bool:
     return not general.has_own_generators and describe_numpy_and_python() == states_before
 
 
-def _count_singly(task: Task, general: GeneralPath, rows: Mapping[int, Row], key: bytes) -> int:
+def _count_singly(task: Task, general: GeneralPath, rows: Mapping[int, Row], seed: bytes) -> int:
     """Count the correct examples on the general path. An example that raises an error counts as incorrect."""
 
     def is_correct(inputs: Any, targets: Any) -> bool:
@@ -114,10 +114,14 @@ def _count_singly(task: Task, general: GeneralPath, rows: Mapping[int, Row], key
         # Errors on real rows are suppressed, because a failure would reveal the row. So a synthetic row, with the label
         # 0, tests whether the model's outputs are class scores at all.
         first_row = next(iter(rows.values()))
-        trial_answer = general.run(is_correct, make_synthetic_row(first_row, integer=0), b"trial")
+        trial_seed = b"trial"
+        trial_answer = general.run(is_correct, make_synthetic_row(first_row, integer=0), trial_seed)
         if trial_answer is None and isinstance(general.error, UnsupportedModel):
             raise general.error
-        answers = [general.run(is_correct, row, key + b"/%d" % slot) for slot, row in rows.items()]
+        answers = []  # None for an example that raised an error
+        for slot, row in rows.items():
+            row_seed = seed + f"/{slot}".encode()
+            answers.append(general.run(is_correct, row, row_seed))
     if None in answers:
         log.warning("%d validation examples count as wrong. The last error was %r", answers.count(None), general.error)
     return answers.count(True)
@@ -134,7 +138,7 @@ def _count_in_slots(task: Task, general: GeneralPath, inputs: Any, targets: Any,
     device = list_tensors(inputs)[0].device
     batch_size = DEFAULT_MICRO_BATCH
     if needs_single_rows(general.model, taps.functions, device):
-        batch_size = 1
+        batch_size = 1  # one of the model's kernels lets the rows of a batch affect each other
 
     correct = 0
     for batch in micro_batches(len(slots), batch_size):

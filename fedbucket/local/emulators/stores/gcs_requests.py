@@ -12,8 +12,15 @@ OBJECT = re.compile(r"(?:/storage/v1|/download/storage/v1)?/b/([^/]+)/o/(.+)")
 _MAX_NAME_BYTES = 1024
 _MAX_RESOURCE_BYTES = 2**16
 _UPLOAD = re.compile(r"/upload/storage/v1/b/([^/]+)/o")
-_DESTINATION = re.compile(  # the object that a copy or a composition writes
-    r"(?:/storage/v1)?/b/(?:[^/]+/o/[^/]+/(?:rewriteTo|copyTo)/b/)?([^/]+)/o/([^/]+)(?:/compose)?"
+# Captures the BUCKET and NAME of the object that a request addresses, in these paths:
+#     an object:      /b/BUCKET/o/NAME
+#     a composition:  /b/BUCKET/o/NAME/compose
+#     a copy:         /b/SOURCE_BUCKET/o/SOURCE_NAME/copyTo/b/BUCKET/o/NAME, or the same with rewriteTo
+_DESTINATION = re.compile(
+    r"(?:/storage/v1)?/b/"
+    r"(?:[^/]+/o/[^/]+/(?:rewriteTo|copyTo)/b/)?"  # the source of a copy
+    r"([^/]+)/o/([^/]+)"
+    r"(?:/compose)?"
 )
 _COPIED = re.compile(r"(?:/storage/v1)?/b/([^/]+)/o/([^/]+)/(?:rewriteTo|copyTo)/.+")
 _COMPOSED = re.compile(r"(?:/storage/v1)?/b/([^/]+)/o/[^/]+/compose")
@@ -28,7 +35,8 @@ def target_of(path: str, query: dict[str, str], body: bytes) -> Target | None:
     """
     match = _DESTINATION.fullmatch(path) or OBJECT.fullmatch(path)
     if match:
-        return match[1], unquote(match[2]), query
+        bucket, quoted_name = match.groups()
+        return bucket, unquote(quoted_name), query
     match = _UPLOAD.fullmatch(path)
     if not match:
         return None
@@ -61,16 +69,18 @@ def sources_of(path: str, query: dict[str, str], body: bytes) -> list[Target]:
         conditions = {name.replace("ifSource", "if"): value for name, value in query.items() if "ifSource" in name}
         if "sourceGeneration" in query:
             conditions["generation"] = query["sourceGeneration"]
-        return [(match[1], unquote(match[2]), conditions)]
+        bucket, quoted_name = match.groups()
+        return [(bucket, unquote(quoted_name), conditions)]
 
     match = _COMPOSED.fullmatch(path)
     if not match:
         return []
+    bucket = match[1]
     sources = []
     for part in json.loads(body).get("sourceObjects", []):
         preconditions = part.get("objectPreconditions", {}) | {"generation": part.get("generation")}
         conditions = {name: str(value) for name, value in preconditions.items() if value is not None}
-        sources.append((match[1], part["name"], conditions))
+        sources.append((bucket, part["name"], conditions))
     return sources
 
 
@@ -82,7 +92,10 @@ def with_destination(path: str, body: bytes) -> bytes:
 
 
 def resolve_range(wanted: str, size: int) -> str | None:
-    """Return a `Range` header with both ends explicit; None if the range lies outside an object of `size` bytes."""
+    """Return a `Range` header with both ends explicit; None if the range lies outside an object of `size` bytes.
+
+    A header that is not a single byte range is returned unchanged.
+    """
     match = re.fullmatch(r"bytes=(\d*)-(\d*)", wanted)
     if match is None or not any(match.groups()):
         return wanted

@@ -88,7 +88,7 @@ def command(
         with replacing(out) as file:
             file.write_bytes(invitation.with_checksum().to_bytes())
             create_consortium(store, members)
-            if coordinator is not None:
+            if coordinator is not None:  # an existing consortium needs a new member list to record a changed name
                 publish_members(store, find_consortium(store, name), members)
 
         click.echo(f"{out}\n\nSend this file to every member. Each one runs:")

@@ -131,10 +131,10 @@ def command(
         raise click.UsageError("expected either FEDERATION or --from STUDY, or --validate STUDY")
     if earlier is not None and name is None:
         raise click.UsageError("--from needs --name for the new study")
-    if choice.earlier_study is not None:
-        earlier, model = choice.earlier_study
+    if choice.earlier_study is not None:  # an option such as --validate STUDY was given
+        earlier, model_kind = choice.earlier_study
         _consortium, _, earlier_name = earlier.rpartition(".")
-        name = name or f"{earlier_name}-{model}"
+        name = name or f"{earlier_name}-{model_kind}"
         purpose = purpose or choice.request_class.suggest_purpose(earlier)
     request = StudyRequest(
         name=name,
@@ -176,7 +176,7 @@ def command(
         _publish(parent, prepared, yes, verbose)
 
         task_files = None
-        if members and task and task not in BUILT_IN.values():
+        if not is_stand_alone and task and task not in BUILT_IN.values():
             task_files = read_task_files(task)
         digest_lines = format_digests(prepared.settings, members, task_files)
         echo_lines([*digest_lines, *format_next_steps(prepared.settings, parent)])
