@@ -68,7 +68,7 @@ def _permissions(client: Client) -> Iterator[Permission]:
 
     for membership in client.settings.consortium:
         study = keys.study_name(membership.name, "probe")  # stands for any study, and need not exist
-        parent = client.open_parent(Agreement(federation=study, task="", parent=membership.parent))
+        parent = _open_consortium_parent(client, membership, study)
         if client.inbox is not None:
             yield Permission(client.inbox, "list", keys.tickets(study))
             yield Permission(client.inbox, "create in", keys.tickets(study), granted=False)
@@ -85,6 +85,11 @@ def _permissions(client: Client) -> Iterator[Permission]:
             yield Permission(masking_keys, action, "")
 
 
+def _open_consortium_parent(client: Client, membership: Membership, federation: str) -> Store:
+    """Open a consortium's parent bucket. `open_parent` takes an agreement, so this passes a placeholder."""
+    return client.open_parent(Agreement(federation=federation, task="", parent=membership.parent))
+
+
 def _check_membership(client: Client, membership: Membership) -> Finding:
     """Check that the newest member list has the client's own signing key."""
     # Imported here, because both modules need the extra "secure".
@@ -96,7 +101,7 @@ def _check_membership(client: Client, membership: Membership) -> Finding:
     todo = "run `fedbucket join`, and send the card to the coordinator for `fedbucket admit`"
     try:
         own_key = verifying_key(read_signing_key(client.state, name))
-        parent = client.open_parent(Agreement(federation=name, task="", parent=membership.parent))
+        parent = _open_consortium_parent(client, membership, name)
         members = read_members(parent, name)
     except FedbucketError as error:
         return describe_failure(check, error, todo)
@@ -125,7 +130,7 @@ def _check_discovery(client: Client, membership: Membership) -> Iterator[Finding
     todo = "once admitted, report this as a fault of fedbucket: studies cannot run with these permissions"
     for check, attempt in attempts.items():
         try:
-            attempt(client.open_parent(Agreement(federation=name, task="", parent=membership.parent)))
+            attempt(_open_consortium_parent(client, membership, name))
         except FedbucketError as error:
             yield describe_failure(check, error, todo)
         else:
@@ -135,7 +140,7 @@ def _check_discovery(client: Client, membership: Membership) -> Iterator[Finding
 def check_final_deletion(masking_keys: Store) -> Iterator[Finding]:
     """Check that a deleted masking key cannot be restored from its cloud bucket.
 
-    No finding is yielded if the caller may not read the bucket's settings.
+    No finding is yielded if a request fails, for example because the caller may not read the bucket's settings.
     """
     if not isinstance(masking_keys, CloudStore):
         return

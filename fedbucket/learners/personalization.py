@@ -76,7 +76,7 @@ def choose_candidate(global_loss: float, losses: Iterable[float]) -> int | None:
 
     Args:
         losses: the validation losses of candidates that move further and further from the global model. The search
-            stops once two consecutive candidates fail to improve on the best loss so far by 1 %.
+            stops once two consecutive candidates fail to improve on the best earlier candidate by 1 %.
 
     Raises:
         TaskError: the global model's loss is not finite.

@@ -75,10 +75,13 @@ def _compute_roc(predicted: Floats, is_event: NDArray[np.bool_]) -> tuple[tuple[
 
 
 def _compute_calibration(predicted: Floats, is_event: NDArray[np.bool_]) -> tuple[CalibrationBin, ...]:
-    bins = int(np.clip(len(predicted) // _ROWS_PER_BIN, 1, _MAX_BINS))
-    inner_edges = np.quantile(predicted, np.linspace(0, 1, bins + 1)[1:-1])
-    groups = np.searchsorted(inner_edges, predicted)
-    return tuple(_summarize_bin(predicted[groups == group], is_event[groups == group]) for group in np.unique(groups))
+    bin_count = int(np.clip(len(predicted) // _ROWS_PER_BIN, 1, _MAX_BINS))
+    inner_edges = np.quantile(predicted, np.linspace(0, 1, bin_count + 1)[1:-1])
+    bin_indices = np.searchsorted(inner_edges, predicted)
+    return tuple(
+        _summarize_bin(predicted[bin_indices == index], is_event[bin_indices == index])
+        for index in np.unique(bin_indices)
+    )
 
 
 def _summarize_bin(predicted: Floats, is_event: NDArray[np.bool_]) -> CalibrationBin:

@@ -2,7 +2,8 @@
 
 The *cohort* is the final list of clients, its *members*, whose updates are summed. Each member has added an *own mask*
 to its update, and one *pair mask* for every other client. As a *dealer*, it has also sent each client an encrypted
-*row* of Shamir shares, one share for each mask's secret.
+*row* of Shamir shares, one share for each mask's secret. A *commitment* is a hash of a share, with which the recipient
+checks that share.
 
 The answer reveals shares only for the masks that remain in the sum: each member's own mask, and the pair masks between
 a member and an absent client. It never covers the own mask of an absent client, whose update may still arrive, nor the
@@ -59,8 +60,7 @@ def _reveal_shares(party: Party, dealt: Dealt, absent_clients: Sequence[str]) ->
     """Return the shares of one member's secrets that the answer reveals; None if the member dealt invalid shares."""
     roster = party.settings.roster
     num_secrets = len(roster) + 1  # secret 0 is the dealer's own, and secret k belongs to its pair with client k
-    # A commitment is a hash of a share, with which the recipient checks that share.
-    row = party.open(dealt.client, dealt.row, dealt.body_sha256)
+    row = party.open(dealt.client, dealt.row, dealt.body_sha256)  # None if decryption fails
     if row is None or len(row) != SHARE_BYTES * num_secrets or len(dealt.commitments) != HASH_BYTES * num_secrets:
         return None
     shares = _split_bytes(row, SHARE_BYTES)

@@ -69,8 +69,9 @@ def list_closed_categories(table: Table, is_active: Floats) -> frozenset[str]:
     """
     # The number of cosines is not stored, but follows from the number of features.
     numeric_columns = sum(not isinstance(column, Category) for column in table.features.values())
-    other_features = blocks_of(table, waves=0)[-1].features.stop
-    waves = (len(is_active) - other_features) // max(numeric_columns, 1)
+    features_without_cosines = blocks_of(table, waves=0)[-1].features.stop
+    cosine_features = len(is_active) - features_without_cosines
+    waves = cosine_features // max(numeric_columns, 1)
 
     # A category's last feature contrasts unlisted values with the listed levels.
     categories = [block for block in blocks_of(table, waves) if isinstance(block.term.column, Category)]

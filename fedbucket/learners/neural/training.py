@@ -87,13 +87,14 @@ def fit(
             # After resuming, skip the batches of this epoch that the checkpoint already includes.
             finished_batches = max(0, steps - epoch * steps_per_epoch)
             sampler = _ResumedSampler(dataset, batch_size, shuffle_generator, finished_batches, drop_last)
-            for loss, rows in _differentiate_batches(task, module, dataset, sampler, settings, initial_weights, device):
+            batches = _differentiate_batches(task, module, dataset, sampler, settings, initial_weights, device)
+            for mean_loss, row_count in batches:
                 densify_gradients(module, settings)
                 if settings.gradient_clip is not None:
                     torch.nn.utils.clip_grad_norm_(module.parameters(), settings.gradient_clip)
                 optimizer.step()
                 steps += 1
-                loss_sums[epoch] += loss * rows
+                loss_sums[epoch] += mean_loss * row_count
                 saves.step_done(partial(_checkpoint, module, optimizer, {"steps": steps, "totals": loss_sums}))
     return [total / rows_per_epoch for total in loss_sums]
 
@@ -168,13 +169,13 @@ def _differentiate_batches(
     # Draw the indices through a DataLoader here too. A DataLoader consumes random numbers from the generator, so
     # without it the batches would differ from the batches of a run without `micro_batch`.
     indices: Any = range(len(cast(Sized, dataset)))
-    for rows in DataLoader(indices, batch_sampler=sampler, generator=sampler.order, collate_fn=list):
+    for batch_indices in DataLoader(indices, batch_sampler=sampler, generator=sampler.order, collate_fn=list):
         module.zero_grad()
-        mean_loss = accumulate_gradient(task, module, dataset, rows, settings, device)
+        mean_loss = accumulate_gradient(task, module, dataset, batch_indices, settings, device)
         penalty = _proximal_penalty(module, initial_weights, settings.proximal_mu)
         if isinstance(penalty, torch.Tensor):  # without FedProx, it is the float 0.0
             torch.autograd.backward(penalty)
-        yield mean_loss, len(rows)
+        yield mean_loss, len(batch_indices)
 
 
 def _list_trained(module: Module) -> list[torch.Tensor]:

@@ -16,17 +16,17 @@ def class_probabilities(scores: Floats) -> Floats:
     """Return the softmax of scores, shape (n, classes). A single score is the log-odds of the second of two classes."""
     if scores.shape[1] == 1:
         return _two_class_probabilities(scores[:, 0])
-    odds = exp_nonpositive(scores - scores.max(axis=1, keepdims=True))
-    total = sum(odds[:, [column]] for column in range(odds.shape[1]))  # in a fixed order
-    return odds / total
+    exponentials = exp_nonpositive(scores - scores.max(axis=1, keepdims=True))
+    total = sum(exponentials[:, [column]] for column in range(exponentials.shape[1]))  # in a fixed order
+    return exponentials / total
 
 
 def _two_class_probabilities(log_odds: Floats) -> Floats:
     """Return the softmax of 0 and each score. It avoids reductions along an axis of length 2, which are slow."""
     scores = np.stack([np.zeros(len(log_odds)), log_odds])
-    odds = exp_nonpositive(scores - scores.max(axis=0))
-    total = odds[0] + odds[1]
-    return np.column_stack([odds[0] / total, odds[1] / total])
+    exponentials = exp_nonpositive(scores - scores.max(axis=0))
+    total = exponentials[0] + exponentials[1]
+    return np.column_stack([exponentials[0] / total, exponentials[1] / total])
 
 
 def exp_nonpositive(values: Floats) -> Floats:

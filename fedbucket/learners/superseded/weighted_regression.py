@@ -42,18 +42,18 @@ from fedbucket.tables.rows.encoding import Floats
 _RANGES_SHARE = 0.1
 _CURVES_SHARE = 0.1
 _GRAM_ROUND_SHARE = 0.06  # the imported GRAM_SHARE and TOTAL_SHARE divide this round's budget among its sums
-_EARLY_SCORES = 0.09
-_EARLY_INFORMATION = 0.06
-_INFORMATION_SHARE = 0.17
-_SCORES_SHARE = 0.57
+_EARLY_SCORES_SHARE = 0.09
+_EARLY_INFORMATION_SHARE = 0.06
+_LATE_INFORMATION_SHARE = 0.17
+_LATE_SCORES_SHARE = 0.57
 _MEAT_SHARE = 0.05
-_DISPERSION_SHARE = 0.02  # out of the scores' share, for the Gaussian family
+_DISPERSION_SHARE = 0.02  # out of the late scores' share, for the Gaussian family
 # An upper bound on the trace of a typical row's information matrix. It is halved for the binomial family.
 # `fit.cap`, which limits every row's trace, is the geometric mean of this bound and the expected trace.
 _LARGEST_TRACE = 1.1
 _RIDGE = 3.0  # a fit without confidence intervals is shrunk by a ridge of this many standard deviations of the noise
 _PIECE_RIDGE = 1.0  # a similar ridge shrinks the hazards of the time intervals towards their common value
-_MIN_GAIN = 0.15  # an early step keeps at least this share of its length
+_MIN_STEP_FACTOR = 0.15  # shrinking an early step for noise keeps at least this share of its length
 _LONGEST_STEP = 1.5  # root mean square of an early step's change to the linear predictors
 # The *blur* is the root mean square noise in the linear predictors. With a larger blur, the log link is too far from
 # linear, and the intervals are withheld.
@@ -99,13 +99,13 @@ class PrivateLearner(SumLearner):
         for index in range(self._early_rounds):
             information = 0.0
             if index in information_rounds:
-                information = _EARLY_INFORMATION / len(information_rounds)
-            budgets.append(RoundShares(_EARLY_SCORES / self._early_rounds, information))
+                information = _EARLY_INFORMATION_SHARE / len(information_rounds)
+            budgets.append(RoundShares(_EARLY_SCORES_SHARE / self._early_rounds, information))
 
         late_rounds = self.study.rounds - self._early_rounds
         dispersion = _DISPERSION_SHARE if self._table.family == "gaussian" else 0.0
-        score = (_SCORES_SHARE - dispersion) / late_rounds
-        budgets.append(RoundShares(score, information=_INFORMATION_SHARE))
+        score = (_LATE_SCORES_SHARE - dispersion) / late_rounds
+        budgets.append(RoundShares(score, information=_LATE_INFORMATION_SHARE))
         budgets += [RoundShares(score)] * (late_rounds - 2)  # all late rounds but the first and the last
         budgets.append(RoundShares(score, meat=_MEAT_SHARE, dispersion=dispersion))
         return budgets
@@ -160,8 +160,9 @@ class PrivateLearner(SumLearner):
             low_tail, low, median, high, high_tail = quantiles
             index = list(self._design.numbers).index(name)
             centres[index] = median
-            # The first term is a normal distribution's standard deviation. The others help if most values are equal.
-            scales[index] = max((high - low) / 2, (high_tail - low_tail) / 6, abs(median) / 100)
+            normal_sd = (high - low) / 2  # a normal distribution's 16 % and 84 % quantiles are two SDs apart
+            # That is near 0 if most values are equal, so the tails and the median give heuristic lower limits.
+            scales[index] = max(normal_sd, (high_tail - low_tail) / 6, abs(median) / 100)
         return {**state, "design.centres": centres, "design.scales": scales}
 
     def _initialize_fit(self, state: State, total: Total) -> State:
@@ -188,6 +189,8 @@ class PrivateLearner(SumLearner):
         # is the response's variance times the row's weight, and that weight is 1 / the largest possible residual.
         family = self._table.family
         if family is None:  # a survival model
+            # The variance is the cumulative hazard H = exp(intercept), and the largest residual is max(H, 1).
+            # Their ratio is min(H, 1).
             trace = float(np.exp(min(intercept, 0)))
         else:
             trace = float((families.variance_of(family, mean) / self._sums.largest_residual(mean))[0])
@@ -204,7 +207,10 @@ class PrivateLearner(SumLearner):
     def _fit_intercept(
         self, state: State, response: float, exposure: float, rows: float, noise_sd: float
     ) -> tuple[float, Floats]:
-        """Return the intercept of a model without inputs, and its mean response."""
+        """Return the intercept of a model without inputs, and its mean response.
+
+        `response` and `exposure` are noised sums over the rows. Each response was divided by its largest value.
+        """
         if self._table.family == "gaussian":
             mean = np.clip(np.array([response / rows]), -1, 1)
             return float(mean[0]), mean
@@ -222,12 +228,7 @@ class PrivateLearner(SumLearner):
         parts = self._shares_of_round(round_)
         full_total = total.extrapolated
         size = self._sums.parameters
-        # Clients scale each part of the sum by the square root of its share, so undo that. A part with the share 0 is
-        # empty.
-        scaled_sums = np.split(full_total.values, np.cumsum(parts.sizes(size))[:-1])
-        score, information, meat, dispersion = (
-            sums / np.sqrt(share or 1) for sums, share in zip(scaled_sums, parts, strict=True)
-        )
+        score, information, meat, dispersion_sums = _split_sums(full_total.values, parts, size)
         is_late = round_ - self._first_fit >= self._early_rounds
         state = dict(state)
         if parts.information:
@@ -253,18 +254,18 @@ class PrivateLearner(SumLearner):
         }
         if parts.meat:  # only the last round measures it
             if parts.dispersion:
-                scale = _estimate_dispersion(dispersion, full_total.noise_sd / np.sqrt(parts.dispersion))
+                dispersion = _estimate_dispersion(dispersion_sums, full_total.noise_sd / np.sqrt(parts.dispersion))
             else:
-                scale = 1.0
+                dispersion = 1.0
             state |= self._estimate_covariance(
-                state, np.asarray(inverse), scale * unpack_symmetric(meat, size), step, score_sd
+                state, np.asarray(inverse), dispersion * unpack_symmetric(meat, size), step, score_sd
             )
         return state
 
     def _damp(self, step: Floats, score: Floats, score_sd: float) -> Floats:
         """Shrink an early step by the share of the score that is noise (James–Stein), and cap its length."""
         noise_share = len(score) * score_sd**2 / max(float(score @ score), 1e-300)
-        step = step * max(_MIN_GAIN, 1 - noise_share)
+        step = step * max(_MIN_STEP_FACTOR, 1 - noise_share)
         # A whitened term has the mean square 1 / terms, so this is the typical change in a row's linear predictor.
         length = float(np.linalg.norm(step) / np.sqrt(self._terms))
         return step / max(1.0, length / _LONGEST_STEP)
@@ -308,7 +309,11 @@ class PrivateLearner(SumLearner):
     def _estimate_covariance(
         self, state: State, inverse: Floats, meat: Floats, step: Floats, score_sd: float
     ) -> dict[str, Floats]:
-        """Return the covariance and the status. A last step far beyond its noise shows that the fit has not settled."""
+        """Return the covariance and the status. A last step far beyond its noise shows that the fit has not settled.
+
+        Args:
+            inverse: the inverse of the penalised information matrix.
+        """
         fit = WeightedState(state)
         # Clients multiply the meat by least_bound / cap, so that each row adds a norm of at most 1. Undo that.
         unscaled_meat = meat * fit.cap / self._sums.least_bound
@@ -360,6 +365,18 @@ class PrivateLearner(SumLearner):
         return updates
 
 
+def _split_sums(values: Floats, shares: RoundShares, parameters: int) -> list[Floats]:
+    """Split a fitting round's total into the parts of `RoundShares`. A part that was not measured is empty."""
+    boundaries = np.cumsum(shares.sizes(parameters))[:-1]
+    parts = []
+    for part, share in zip(np.split(values, boundaries), shares, strict=True):
+        if share:
+            parts.append(part / np.sqrt(share))  # clients scale each part by the square root of its share
+        else:
+            parts.append(part)
+    return parts
+
+
 def _spectral_norm(noise_sd: float, size: int) -> float:
     """Return the typical largest eigenvalue of the noise in an unpacked symmetric matrix.
 
@@ -385,6 +402,10 @@ def _denoise(eigenvalues: Floats, noise_norm: float) -> Floats:
 
 
 def _estimate_dispersion(sums: Floats, noise_sd: float) -> float:
-    """Return the residual variance plus one standard deviation of its noise, so that intervals err on the wide side."""
+    """Return the residual variance plus one standard deviation of its noise, so that intervals err on the wide side.
+
+    Args:
+        sums: the summed squared scores, and their expectation if the residual variance were 1.
+    """
     squared_scores, expected_squares = sums
     return float((max(squared_scores, 0) + noise_sd) / max(expected_squares, noise_sd, 1e-9))

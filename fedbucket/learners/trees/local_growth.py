@@ -82,16 +82,16 @@ class _Candidates(NamedTuple):
 
 def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator) -> tuple[Indices, list[LeafSplit]]:
     """Return every row's leaf in each fit's tree, shape (fits, n), and the splits of the first fit's tree."""
-    inputs, rows = binned.bins.shape
-    leaves = np.zeros((fits, rows), np.intp)
+    input_count, row_count = binned.bins.shape
+    leaves = np.zeros((fits, row_count), np.intp)
     leaf_counts = np.ones(fits, np.intp)
     splits = []
-    column_count = int(np.clip(round(_COLUMN_SHARE * inputs), _MIN_COLUMNS, _MAX_COLUMNS))
-    sample_indices = sample.fits * rows + sample.rows  # flat indices into an array of shape (fits, n)
+    column_count = int(np.clip(round(_COLUMN_SHARE * input_count), _MIN_COLUMNS, _MAX_COLUMNS))
+    sample_indices = sample.fits * row_count + sample.rows  # flat indices into an array of shape (fits, n)
     sampled_bins = binned.bins.take(sample.rows, axis=1)
     for max_splits in _SPLITS_BY_PASS:
         nodes_per_fit = int(leaf_counts.max())
-        columns = random.permutation(inputs)[:column_count]
+        columns = random.permutation(input_count)[:column_count]
         nodes = leaves + nodes_per_fit * np.arange(fits)[:, None]
         sampled_nodes = nodes.take(sample_indices)
         histograms = [
@@ -115,7 +115,8 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
             start = best.starts[leaf]
             goes_right = best.goes_right[leaf, start : start + binned.widths[column]]
             splits.append(LeafSplit(leaf, column, goes_right.copy()))
-        leaves = np.where(_route(binned, best, nodes), new_leaves.take(nodes), leaves)
+        row_goes_right = _route(binned, best, nodes)
+        leaves = np.where(row_goes_right, new_leaves.take(nodes), leaves)
         leaf_counts += is_split.sum(axis=1)
     assert leaf_counts.max() <= LEAVES, "a tree has no more leaves than a `Forest` can store"
     return leaves, splits
@@ -123,10 +124,10 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
 
 def _route(binned: BinnedRows, best: _Candidates, nodes: Indices) -> NDArray[np.bool_]:
     """Return whether each row would go right at the best split of its node, shape (fits, n)."""
-    rows = binned.bins.shape[1]
+    row_count = binned.bins.shape[1]
     # Look up binned.bins[column, row], and then best.goes_right[node, start + bin]. Flat indices make that faster.
-    column_offsets = best.columns * rows  # where each node's chosen column starts in the flattened `binned.bins`
-    bins = binned.bins.take(column_offsets.take(nodes) + np.arange(rows))
+    column_offsets = best.columns * row_count  # where each node's chosen column starts in the flattened `binned.bins`
+    bins = binned.bins.take(column_offsets.take(nodes) + np.arange(row_count))
     node_count, bins_per_node = best.goes_right.shape
     first_bins = best.starts + bins_per_node * np.arange(node_count)
     return np.asarray(best.goes_right.take(first_bins.take(nodes) + bins))
@@ -155,8 +156,8 @@ def _find_splits(
     ranks = np.empty((len(nodes), widths.sum()), np.intp)
     is_unseen = np.zeros(ranks.shape, bool)
     for column, start, histogram in zip(columns.tolist(), starts.tolist(), histograms, strict=True):
-        bins = histogram.shape[2]
-        column_bins = slice(start, start + bins)
+        bin_count = histogram.shape[2]
+        column_bins = slice(start, start + bin_count)
         curvatures = histogram[_CURVATURE]
         if binned.is_category[column]:
             # Sort the levels by how they differ from the node as a whole. The node's Newton step would remove
@@ -167,7 +168,7 @@ def _find_splits(
             ordered = histogram[:, nodes[:, None], order]
             is_unseen[:, column_bins] = curvatures == 0
         else:
-            order = np.arange(bins)
+            order = np.arange(bin_count)
             if is_missing_lowest:
                 order = np.roll(order, 1)  # moves the last bin, of missing values, to the front
             ordered = histogram.take(order, axis=2)
@@ -179,14 +180,14 @@ def _find_splits(
     right = totals - left
     is_allowed = np.minimum(left[_CURVATURE], right[_CURVATURE]) >= least_curvature
     merits = np.where(is_allowed, _measure_merit(left) + _measure_merit(right), 0.0)  # shape (nodes, all bins)
-    best = merits.argmax(axis=1)
-    gains = merits[nodes, best] - _measure_merit(totals)[:, 0]
+    best_cuts = merits.argmax(axis=1)
+    gains = merits[nodes, best_cuts] - _measure_merit(totals)[:, 0]
 
     # If the node has no rows with a category's level, or with a missing value, that bin goes to the side with the
     # larger summed curvature.
-    is_right_heavier = right[_CURVATURE, nodes, best] > left[_CURVATURE, nodes, best]
-    goes_right = np.where(is_unseen, is_right_heavier[:, None], ranks > best[:, None])
-    column_index = np.searchsorted(starts, best, "right") - 1
+    is_right_heavier = right[_CURVATURE, nodes, best_cuts] > left[_CURVATURE, nodes, best_cuts]
+    goes_right = np.where(is_unseen, is_right_heavier[:, None], ranks > best_cuts[:, None])
+    column_index = np.searchsorted(starts, best_cuts, "right") - 1  # the column in whose bins each cut lies
     return _Candidates(gains, columns[column_index], starts[column_index], goes_right)
 
 

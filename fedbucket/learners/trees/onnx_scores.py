@@ -37,7 +37,7 @@ def tree_scores(graph: Graph, model: BoostedTrees, parsed: dict[str, str]) -> st
     """
     outputs = len(model.forest.intercept)
     trees = list(list_trees(model))
-    if not trees:  # an ensemble needs a tree with a split
+    if not trees:  # ONNX needs a tree with a split, so add one that always gives 0
         trees = [Tree(number=0, nodes=[_DUMMY_SPLIT], values=np.zeros((1, outputs)))]
     attributes: defaultdict[str, list[Any]] = defaultdict(list)
     for tree in trees:
@@ -59,7 +59,8 @@ def tree_scores(graph: Graph, model: BoostedTrees, parsed: dict[str, str]) -> st
     if not model.table.classes:
         return graph.op("Add", graph.op("Mul", scores, model.scale), model.centre)
     if outputs == 1:
-        return graph.op("Mul", scores, [0.0, 1.0])  # the first of two classes has the logit 0
+        # Broadcasting turns each score s into the logits (0, s) of the two classes.
+        return graph.op("Mul", scores, [0.0, 1.0])
     return scores
 
 
@@ -74,7 +75,7 @@ def _add_tree(attributes: defaultdict[str, list[Any]], tree: Tree, output: int) 
         is_category = node.threshold is None
         attributes["nodes_featureids"].append(node.column)
         attributes["nodes_modes"].append(_BRANCH_MEMBER if is_category else _BRANCH_LT)
-        attributes["nodes_splits"].append(node.threshold or 0.0)
+        attributes["nodes_splits"].append(node.threshold or 0.0)  # unused for a category
         attributes["nodes_missing_value_tracks_true"].append(int(node.missing_goes_left and not is_category))
         if is_category:
             attributes["membership_values"] += [*node.right_levels, np.nan]  # NaN ends a node's set of levels
@@ -91,6 +92,8 @@ def _as_input(graph: Graph, column: Numeric | Category | Date, values: str) -> s
     """Return a column as float64: a category's level indices, or numbers clipped and rounded to float32 precision."""
     if not isinstance(column, Category):
         values, missing = within_agreed_range(graph, column, values, fill=0.0)
-        values = graph.op("Where", missing, np.nan, graph.op("Clip", values, -LARGEST / 2, LARGEST / 2))
+        # Clip as `binning.as_float32` does, so that no value reaches ±LARGEST, the thresholds that stand for ±∞.
+        clipped = graph.op("Clip", values, -LARGEST / 2, LARGEST / 2)
+        values = graph.op("Where", missing, np.nan, clipped)
         values = graph.op("Cast", values, to=TensorProto.FLOAT)
     return graph.op("Cast", values, to=TensorProto.DOUBLE)

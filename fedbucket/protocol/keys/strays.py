@@ -11,9 +11,10 @@ _UPLOAD = re.compile(rf"{FEDERATION}/updates/.*[^/]", re.ASCII | re.DOTALL)  # e
 
 
 def is_unknown_upload(name: str) -> bool:
-    """Return whether an object lies below `updates/`, and is not a key, a heartbeat or a probe."""
+    """Return whether an object lies below `updates/`, and is not a known protocol object, a heartbeat or a probe."""
     if not _UPLOAD.fullmatch(name):
         return False
     _, _, file_name = name.rpartition("/")
+    # A probe of `fedbucket doctor` has the suffix of an unmasking answer, so that the IAM conditions accept it.
     is_probe = file_name.startswith(f"{PROBES}.") and file_name.endswith(".unmask.json")
     return parse(name) is None and not is_heartbeat(name) and not is_probe

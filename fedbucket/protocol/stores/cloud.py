@@ -316,7 +316,7 @@ class CloudStore(ABC):
             raise StoreError(f"{key} in {self.url}: ends before byte {offset + len(buffer)}")
 
     def _fetch_whole(self, key: str, version: str | None, limit: int) -> bytes | None:
-        """Return an object in one request; None if the response does not state its size."""
+        """Return an object in one request; None if the response does not state a positive size."""
         byte_range = "bytes=0-" if limit >= ANY_SIZE else f"bytes=0-{limit}"
         with self._range(self._name(key), byte_range, version) as response:
             _, _, size = response.content_range.partition("/")  # the header has the form "bytes 0-99/SIZE"

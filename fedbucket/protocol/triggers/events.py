@@ -67,7 +67,7 @@ def from_gcs(headers: Mapping[str, Any], body: Any) -> list[ObjectCreated]:
         InvalidEvent: the type is missing, or a creation event lacks its id, bucket, name or generation.
     """
     if isinstance(body, Mapping) and "message" in body:
-        return _from_notification(body)
+        return _from_pubsub(body)
     lowered = {name.lower(): value for name, value in headers.items()}
     from_ce_headers = {name.removeprefix("ce-"): value for name, value in lowered.items() if name.startswith("ce-")}
     attributes = lowered | from_ce_headers
@@ -108,7 +108,7 @@ def from_s3(event: Any) -> list[ObjectCreated]:
     return list(_from_s3(event))
 
 
-def _from_notification(push: Mapping[str, Any]) -> list[ObjectCreated]:
+def _from_pubsub(push: Mapping[str, Any]) -> list[ObjectCreated]:
     """Parse a Pub/Sub push message. Its attributes identify the object, so its `data` field is ignored."""
     attributes = _require_mapping(push["message"], "a Pub/Sub message").get("attributes")
     if _read_text(attributes, "eventType", "a GCS notification") != _GCS_CREATED:

@@ -82,7 +82,7 @@ def list_table_changes(draft: Draft, consortium: str) -> Iterator[Notice]:
         return
     before = read_client(draft.path)
     if before.state is None:
-        return
+        return  # without private state, the site has not joined yet
     if draft.table not in before.list_tables():
         sentence = f"{consortium} gets the new table {draft.table!r}: {draft.own.data}."
         yield Notice("new-table", sentence, "Other tables stay.")

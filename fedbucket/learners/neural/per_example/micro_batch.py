@@ -35,7 +35,7 @@ def usual_micro_batch(model: nn.Module, layers: Mapping[str, Layer], row: int) -
     gets up to 1024.
 
     Args:
-        layers: the tapped layers, by the name of their weight.
+        layers: the tapped layers, by the name of their weight. A layer's `shape` is that of one example's output.
         row: the number of elements of an example.
     """
     tensors = (*model.named_parameters(), *model.named_buffers())

@@ -1,4 +1,4 @@
-"""A child process that can be killed and restarted, and that never outlives this one."""
+"""A child process that can be killed and restarted, and whose standard input closes when this process ends."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""`fedbucket package`."""
+"""`fedbucket package`: build the cloud functions as deployable zips."""
 
 from pathlib import Path
 from zipfile import is_zipfile

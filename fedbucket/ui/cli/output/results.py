@@ -42,8 +42,8 @@ def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool =
     """
     recorded = Recorded(summary, read_rounds(folder.rounds), scores={})
     study_result = recorded.result
-    head = wrap_line(_describe_ending(recorded))
-    foot = [
+    header = wrap_line(_describe_ending(recorded))
+    footer = [
         *_describe_best(folder, recorded.fields.best),
         *describe_privacy(recorded, verbose),
         *_list_next_steps(folder, recorded),
@@ -51,16 +51,16 @@ def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool =
     if verbose:
         details = describe_result(study_result, with_details=True)
         methods = wrap_line(" ".join(study_result.methods))
-        return "\n".join([*head, *details, "", "Methods", *methods, "", *foot])
+        return "\n".join([*header, *details, "", "Methods", *methods, "", *footer])
 
-    lines = list(head)
+    lines = list(header)
     for text in (study_result.answer, *study_result.context):
         if text:
             lines += wrap_line(str(text))
     # `list_warnings` also returns the milder notes. Unlike warnings, these count towards `MAX_LINES`, as one line each.
     note_count = sum(notice.severity == "note" for notice in study_result.notices)
-    blank_lines = 2  # one before the table, and one before the foot
-    table_lines = MAX_LINES - len(lines) - note_count - len(foot) - blank_lines
+    blank_lines = 2  # one before the table, and one before the footer
+    table_lines = MAX_LINES - len(lines) - note_count - len(footer) - blank_lines
     lines += list_warnings(study_result)
 
     main_table = next(study_result.list_tables(), None)
@@ -68,7 +68,7 @@ def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool =
         rows = abridge_table(main_table, min(table_lines, _MAX_TABLE_LINES))
         if rows:
             lines += ["", *rows]
-    return "\n".join([*lines, "", *foot])
+    return "\n".join([*lines, "", *footer])
 
 
 def _describe_ending(recorded: Recorded) -> str:
@@ -97,8 +97,8 @@ def _describe_size(recorded: Recorded) -> str:
 def _describe_best(folder: RunFolder, best: BestModel | None) -> list[str]:
     if best is None:
         return []
-    figure = f"shared {best.metric} {metric(best.metric, best.value)}"
-    where = f"{relative_path(folder.best_model)}, after round {best.round} ({figure})"
+    best_score = f"shared {best.metric} {metric(best.metric, best.value)}"
+    where = f"{relative_path(folder.best_model)}, after round {best.round} ({best_score})"
     return wrap_line(f"Best     {where}; the results are those of the last model", _INDENT)
 
 
@@ -170,10 +170,10 @@ def results_table(title: str, constant: str, results: Mapping[str, MetricCompari
             lines += results_table(title, constant, dict(entries[start : start + 2]))
         return lines
 
-    head = [title]
+    header = [title]
     for name in results:
-        head += [name, "federated gains"]
-    rows = [head]
+        header += [name, "federated gains"]
+    rows = [header]
     for model in MODEL_ORDER:
         if not any(model in comparison.values for comparison in results.values()):
             continue
