@@ -272,4 +272,4 @@ def _write_first_model(store: Store, federation: str, metadata: dict[str, str]) 
     size = len(header) + data_size
     with suppress(AlreadyExists), store.writer(str(keys.Model(federation, 0)), size) as out:
         out.write(header)
-        write_data(initial, rule=None, out=out.write)
+        write_data(initial, rule=None, out=out.write)  # without an aggregation rule, the weights are copied unchanged

@@ -113,10 +113,12 @@ class PrivateFolder(FileStore):
             yield entry
 
     def _name(self, temporary: Path, path: Path) -> None:
+        """Give a temporary file its final name, and create any missing folders as owner-only."""
         make_private(path.parent)
         super()._name(temporary, path)
 
     def _finish(self, file: BinaryIO) -> None:
+        """Make a completely written file owner-only, and flush it to disk."""
         os.fchmod(file.fileno(), _FILE_MODE)
         super()._finish(file)
 

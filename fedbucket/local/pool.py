@@ -67,6 +67,7 @@ class Pool(Executor):
         self._executor: ProcessPoolExecutor | None = None  # created on first use
 
     def prepare(self, meanwhile: Callable[[], None]) -> None:
+        """If workers are forked, start the fork server, and call `meanwhile` while it imports the libraries."""
         if self._context.get_start_method() == "forkserver":
             self._executor = self._create_executor()
             with _starting_workers():
@@ -74,6 +75,7 @@ class Pool(Executor):
             meanwhile()
 
     def fit(self, model: int, base: int = 0) -> None:
+        """Shrink the pool to fit into memory, given the bytes of a global `model` and of its frozen `base` weights."""
         size = count_workers_within_memory(self.size, model, base)
         if size < self.size:
             if self._executor is not None:

@@ -15,7 +15,10 @@ _DECIMALS = 7  # rounding hides the noise calibration's margin of 1e-9, which wo
 
 
 def share_of_events(events: Sequence[PrivacyEvent], budget: Budget) -> float | None:
-    """Return the share of a budget that some events cost; None if they include DP-SGD or sampled rounds."""
+    """Return the share of a budget that some events cost.
+
+    Returns None if they include DP-SGD or sampled rounds, or if no noise can be calibrated for the budget's ε.
+    """
     multipliers = [event.noise_multiplier for event in events if isinstance(event, GaussianRelease)]
     if len(multipliers) < len(events):
         return None

@@ -87,8 +87,9 @@ class Network:
             values = values * settings.get("rescale_factor", 1 / 255)
         if settings.get("do_normalize", True):
             values = (values - settings.get("image_mean", 0.5)) / settings.get("image_std", 0.5)
-        channels_first = np.ascontiguousarray(values.transpose(2, 0, 1)[None])
-        return {"pixel_values": torch.tensor(channels_first, dtype=torch.float32, device=self._device)}
+        channels_first = values.transpose(2, 0, 1)
+        batch = np.ascontiguousarray(channels_first[np.newaxis])  # shape (1, 3, side, side)
+        return {"pixel_values": torch.tensor(batch, dtype=torch.float32, device=self._device)}
 
     @torch.inference_mode()
     def _forward(self, inputs: Mapping[str, torch.Tensor]) -> NDArray[np.float32]:

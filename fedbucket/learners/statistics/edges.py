@@ -13,7 +13,9 @@ from fedbucket.protocol.settings import Date, Numeric
 from fedbucket.tables.rows.encoding import Floats, range_ends
 
 BINS = 10
-EQUAL_EDGES = 2 * BINS + 3  # an upper bound on the number of edges that `round_edges` returns for `BINS` bins
+# An upper bound on the number of edges that `round_edges` returns for `BINS` bins. Rounding the width at most doubles
+# the number of bins, each end may add another bin, and n bins have n + 1 edges.
+EQUAL_EDGES = 2 * BINS + 3
 NARROW = 0.02  # a bin narrower than this share of the widest one is taken to hold one repeated value
 
 
@@ -34,8 +36,9 @@ def round_edges(column: Numeric | Date, low: float, high: float, bins: int = BIN
     step = round_between(0.6 * width, 1.5 * width)  # a round number near the width
     if isinstance(column, Date):
         step = max(1.0, float(round(step)))
-    # From the last multiple of `step` at or below `low`, to the first one above `high`.
-    multiples = range(math.floor(low / step), math.floor(high / step) + 2)
+    first_multiple = math.floor(low / step)  # gives the nearest edge at or below `low`
+    last_multiple = math.floor(high / step) + 1  # gives the nearest edge above `high`
+    multiples = range(first_multiple, last_multiple + 1)
     # Rounding to 15 digits removes floating-point error, as in 3 × 0.1 = 0.30000000000000004.
     return np.array([float(f"{step * multiple:.15g}") for multiple in multiples])
 

@@ -127,7 +127,7 @@ def read_layout(
     elif length <= _MAX_CACHED_HEADER:
         metadata, tensors = _parse_short_header(header)
     else:
-        metadata, tensors = _parse_header(header, {})  # {}: an empty cache of parsed tensors
+        metadata, tensors = _parse_header(header, cache={})
 
     data_begin = _LENGTH_BYTES + length
     _check_contiguous(tensors.values(), size - data_begin)
@@ -252,10 +252,14 @@ def _round_to_bfloat16(values: NDArray[np.float32]) -> NDArray[np.uint16]:
 
 
 def fits(dtype: str, value: float) -> bool:
-    """Return whether `value` is finite in `dtype`, with a margin for the rounding error of a mean; False for NaN."""
-    margin = 1.0 if dtype == "F64" else 1 + _MEAN_ERROR
+    """Return whether `value` is finite in `dtype`; False for NaN.
+
+    Updates are averaged in float64, and rounding can make their mean slightly larger than every one of them. For a
+    narrower dtype, that larger value must be finite too.
+    """
+    factor = 1.0 if dtype == "F64" else 1 + _MEAN_ERROR
     with np.errstate(over="ignore"):
-        largest_mean = np.array([value]) * margin
+        largest_mean = np.array([value]) * factor
     stored_bytes = encode(dtype, largest_mean).data
     (stored_value,) = decode(dtype, stored_bytes)
     return bool(np.isfinite(stored_value))
@@ -263,7 +267,7 @@ def fits(dtype: str, value: float) -> bool:
 
 @lru_cache(maxsize=64)  # a model's header is read several times for each client
 def _parse_short_header(header: bytes) -> tuple[Mapping[str, str], Mapping[str, Tensor]]:
-    metadata, tensors = _parse_header(header, {})  # {}: an empty cache of parsed tensors
+    metadata, tensors = _parse_header(header, cache={})
     return MappingProxyType(metadata), MappingProxyType(tensors)
 
 

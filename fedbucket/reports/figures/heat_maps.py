@@ -20,7 +20,7 @@ def draw_heat_map(plot: HeatMap) -> Chart:
     """Draw the cells, with the first row at the bottom, and below them a colour key."""
     row_height = min(max(_HEIGHT // len(plot.rows), _MIN_ROW_HEIGHT), _MAX_ROW_HEIGHT)
     height = row_height * len(plot.rows)
-    width = 100 / len(plot.columns)  # a cell's width, in percent
+    cell_width = 100 / len(plot.columns)  # in percent
     labels = [shorten_name(row, _LONGEST_LABEL) for row in plot.rows]
     left = gutter_width(labels)
     parts = []
@@ -31,7 +31,7 @@ def draw_heat_map(plot: HeatMap) -> Chart:
         for index, (column, value) in enumerate(zip(plot.columns, values, strict=True)):
             tooltip = f"{row}, {column}: {_format_signed(value)}"
             cells.append((value, tooltip))
-            box = {"x": f"{index * width:.2f}%", "y": y, "width": f"{width:.2f}%", "height": row_height}
+            box = {"x": f"{index * cell_width:.2f}%", "y": y, "width": f"{cell_width:.2f}%", "height": row_height}
             parts.append(_draw_cell(value / plot.limit, tag("title", tooltip), **box))
 
     # Below the cells come the columns' labels, the axis's title and the key. Distances are in px.
@@ -44,9 +44,9 @@ def draw_heat_map(plot: HeatMap) -> Chart:
     parts.append(text(plot.x_label, x="50%", y=title_baseline, class_="name middle"))
     parts += _draw_key(plot.limit, key_top)
 
-    _, highest = max(cells)
-    _, lowest = min(cells)
-    description = f"Highest at {highest}. Lowest at {lowest}."
+    _, highest_tooltip = max(cells)
+    _, lowest_tooltip = min(cells)
+    description = f"Highest at {highest_tooltip}. Lowest at {lowest_tooltip}."
     return Chart(canvas(plot.title, description, total_height, parts), left=left, right=28, top=24)
 
 

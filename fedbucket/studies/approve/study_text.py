@@ -54,7 +54,8 @@ def _describe_model(settings: FederationSettings) -> Iterator[str]:
         yield f"It runs the custom task with SHA-256 {digest}."
     elif settings.is_external:
         yield "Each member runs its own code, which the approval does not cover. No code is delivered."
-    elif settings.study is not None or settings.uses_sums:  # a draft does not name its task
+    elif settings.study is not None or settings.uses_sums:
+        # A draft has no `[study]` section yet, so it may have a custom task without a digest, unless it uses sums.
         yield "It is built in, and runs no custom code."
 
 

@@ -61,8 +61,8 @@ def check_table(
         return findings
 
     usable_rows = site.count_summed_rows()
-    # The output reports `trained` − `usable_rows` rows as left out. Unusable held-out rows, such as unreadable images,
-    # belong in that figure too, so count them under `trained` instead of `held_out`.
+    # `_describe_rows` reports `checked.trained` − `usable_rows` rows as left out. Unusable held-out rows, such as
+    # unreadable images, belong in that figure too, so move them from `checked.held_out` to `checked.trained`.
     unusable_held_out = site.count_unusable_held_out()
     counts = {"trained": checked.trained + unusable_held_out, "held_out": checked.held_out - unusable_held_out}
     findings = replace(
@@ -208,7 +208,7 @@ def _describe_minimum(findings: TableFindings) -> Iterator[str]:
     if findings.smallest_cell is not None:
         coverage_text += f" (the smallest cell: {findings.smallest_cell})"
     if findings.small_cells or any(notice.code == "small-crossed-cell" for notice in findings.notices):
-        yield coverage_text
+        yield coverage_text  # a cell is too small, so do not claim that `min_rows` is met
     elif min_rows is None:
         yield f"{coverage_text}; min_rows in client.toml sets a minimum"
     else:
@@ -275,6 +275,7 @@ def _describe_repeated_rows(findings: TableFindings) -> Iterator[str]:
     for common_trait, rows in group_sizes.items():
         yield f"up to {rows} rows have {common_trait}: do they belong to one person?"
     if group_sizes and guarantee and findings.epsilon_of_most_rows:
-        rounded = float(f"{findings.epsilon_of_most_rows:.3g}")  # three significant digits
+        # Round to three significant digits. Converting back to a number prints 1230 instead of 1.23e+03.
+        rounded = float(f"{findings.epsilon_of_most_rows:.3g}")
         group_epsilon = f"ε = {rounded:g} instead of {guarantee.epsilon:g}"
         yield f"If so, a person with {max(group_sizes.values())} rows has {group_epsilon} ({guarantee.in_words})"

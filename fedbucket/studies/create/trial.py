@@ -185,11 +185,7 @@ def draft_trial(
     }
     for client, source in sources.items():
         proposal, declaration = _declare_file(proposal, client, source, checked[client])
-        data = toml_value(trial_sites.locate(client, path))
-        # To stream a large table person by person, the site needs the setting `person`. The template has no field for
-        # that setting, so its line is appended to the value of `data`.
-        if sites.is_large and proposal.table.person:
-            data += f"\nperson = {toml_value(proposal.table.person)}"
+        data = _format_data_setting(trial_sites.locate(client, path), proposal.table, is_large=sites.is_large)
         texts[f"clients/{client}.toml"] = format_client(settings, client, data) + declaration
     return Trial(
         folder=path,
@@ -233,6 +229,7 @@ def _draft_federation(
     public_keys: dict[str, str] = {}
     if _uses_secure_aggregation(masked, len(clients), table):
         private_keys, public_keys = generate_keys(list(clients))
+        # The fallback quorum applies if secure aggregation is turned off later. Without one, the quorum is unchanged.
         if kind_named(model).keeps_full_quorum:
             fallback_quorum = None
         else:
@@ -275,6 +272,18 @@ def _declare_file(
     if declaration:
         declaration = f"\n# How this file is written.\n{declaration}"
     return replace(proposal, doubtful=doubtful), declaration
+
+
+def _format_data_setting(location: str, table: Table, *, is_large: bool) -> str:
+    """Return the text that follows `data = ` in a client.toml.
+
+    To stream a large table person by person, the site also needs the setting `person`. The template has no field for
+    that setting, so its line is appended here.
+    """
+    text = toml_value(location)
+    if is_large and table.person:
+        text += f"\nperson = {toml_value(table.person)}"
+    return text
 
 
 def _format_local(table: Table, rows_without_site: int, sites_per_person: int) -> str:
@@ -381,7 +390,7 @@ def _format_federation(
         public_keys: each client's public masking key; empty without secure aggregation.
     """
     table = proposal.table
-    if public_keys:
+    if public_keys:  # secure aggregation is on
         quorum = len(examples)
     else:
         quorum = _choose_quorum(table, len(examples))

@@ -46,12 +46,12 @@ def first_model(task: Path | None, settings: FederationSettings, given: Path | N
 
 def given_model(path: Path, settings: FederationSettings) -> bytes:
     """Return global model 0 with the weights in the file at `path`; raises InvalidTensorFile, OSError."""
-    return first_model(None, settings, path)  # None: no task module
+    return first_model(task=None, settings=settings, given=path)
 
 
 def first_table_model(settings: FederationSettings) -> bytes:
     """Return global model 0 of a table model that is fitted from sums."""
-    return first_model(None, settings)  # None: no task module
+    return first_model(task=None, settings=settings)
 
 
 def describe_noise_level(settings: FederationSettings, model: bytes) -> str | None:
@@ -159,11 +159,11 @@ def first_model_with(settings: FederationSettings, carried: bytes | None) -> byt
         carried: the content of the file that model 0 embeds, such as a model to validate; None if it embeds no file.
     """
     if carried is None:
-        return first_model(None, settings)  # None: no task module
+        return first_model(task=None, settings=settings)
     with private_scratch() as folder:
         file = Path(folder, kind_of(settings).init_file or "init")
         file.write_bytes(carried)
-        return first_model(None, settings, file)
+        return first_model(task=None, settings=settings, given=file)
 
 
 def describe_learned_columns(settings: FederationSettings) -> str | None:

@@ -141,9 +141,11 @@ def _identify_study(base: Mapping[str, Any], members: Members, request: StudyReq
         "name": keys.study_name(members.consortium, name),
         "study.members_sha256": members.sha256,
         "study.purpose": request.purpose,
-        "study.coordinator": None if "study.coordinator" in request.changes else members.coordinator,
+        "study.coordinator": members.coordinator,
         "study.task_sha256": request.task_sha256,
     }
+    if "study.coordinator" in request.changes:  # --set overrides the member list
+        del settings["study.coordinator"]
     return {path: value for path, value in settings.items() if value}
 
 
@@ -174,7 +176,7 @@ def _without_training(original: Mapping[str, Any], model: Any) -> dict[str, Any]
     content = {name: value for name, value in original.items() if name not in _TRAINING_ONLY}
     privacy = content.get("privacy")
     if model in SUM_MODELS and isinstance(privacy, dict) and privacy.get("mechanism") == "ornstein-uhlenbeck":
-        content["privacy"] = privacy | {"sampling_probability": None}
+        content["privacy"] = privacy | {"sampling_probability": None}  # only local training samples rows
     if model in REPORTS:
         content["rounds"] = 1
         if isinstance(content.get("table"), dict):
@@ -231,10 +233,11 @@ def _list_unused_settings(model: str | None, holdout: object) -> set[str]:
     if model in REPORTS or model in REGRESSIONS:
         unused.add("never_negative")
 
-    # Only descriptive studies read `outcome_required`, but such a study may later be derived from this one and inherit
-    # it. Keeping it would shut out members with fedbucket 0.2.0, which refuses the setting. So other studies keep it
-    # only if they need 0.3.0 anyway, as those with holdout = "secret" do.
-    keeps_outcome_required = model is not None and (MODELS[model].is_descriptive or holdout == "secret")
+    # Only descriptive studies read `outcome_required`. Other studies keep it where they can, so that a descriptive
+    # study that is derived from them inherits it. Members with fedbucket 0.2.0 refuse the setting, however, so it is
+    # passed on only by studies that need a newer version anyway.
+    needs_newer_version = holdout == "secret"
+    keeps_outcome_required = model is not None and (MODELS[model].is_descriptive or needs_newer_version)
     if not keeps_outcome_required:
         unused.add("outcome_required")
     return unused
@@ -245,7 +248,7 @@ def _is_private(privacy: Any) -> bool:
 
 
 def _choose_epsilon(content: dict[str, Any], base: Mapping[str, Any], request: StudyRequest) -> None:
-    """If the request changes the kind of study, use the new kind's default ε, unless the request sets one."""
+    """If the request changes the kind of study, let `choose_epsilon` revise ε, unless the request sets ε."""
     model = find_sum_model(content)
     privacy = content.get("privacy")
     changes_kind = request.analysis is not None or request.changes.get("table.model") in REPORTS

@@ -5,8 +5,8 @@ of a person to the same partition. In a table without persons, it keeps identica
 The type `Block` is a batch of input rows in memory, and not one of the block files that are written here.
 
 The hash is keyed, so that the coordinator cannot choose columns that send many distinct rows to one file. A file may
-still get any number of identical rows, so it is read in pieces, and only its distinct rows are kept in memory. No
-person's identifier is written to disk.
+still get any number of identical rows, so it is read in pieces, and only its distinct rows are kept in memory. A file
+that is grouped by person is read whole. No person's identifier is written to disk.
 """
 
 from collections.abc import Iterator
@@ -159,7 +159,7 @@ def encode_partition(partition: Partition) -> tuple[list[BlockInfo], LeftOut]:
 
 
 def write_records(path: Path, plan: RowPlan, records: Words) -> BlockInfo:
-    """Write the used records as a block."""
+    """Write the used records as a block: first the training rows, and then the held-out rows."""
     is_used = records[:, STATUS] == USED
     is_held_out = records[:, IS_HELD_OUT] > 0
     training = np.flatnonzero(is_used & ~is_held_out)

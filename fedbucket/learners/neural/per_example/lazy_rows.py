@@ -27,6 +27,7 @@ import torch
 from torch import nn
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
+from fedbucket.client.privacy.secret_slots import LANES
 from fedbucket.learners.neural.data.structures import describe_layout, join_rows, list_leaves, list_tensors
 from fedbucket.learners.neural.per_example.clipped_sum import (
     SLOTS,
@@ -108,6 +109,7 @@ class LazyRows:
         waiting: _OpenPasses = defaultdict(list)
         singles: dict[int, Row] = {}
         waiting_bytes = 0
+        work_start = done
         for block in micro_batches(len(slots), self.block, done):
             block_slots = slots[block]
             for position in np.flatnonzero(block_slots != PADDING_SLOT).tolist():
@@ -123,21 +125,21 @@ class LazyRows:
 
             # Rows on the general path share no pass, so they need not wait for later blocks.
             has_only_singles = not waiting and len(singles) >= _GENERAL_BLOCK
-            is_full = block.stop - done >= _SHARED_SLOTS or waiting_bytes >= _SHARED_BYTES
+            is_full = block.stop - work_start >= _SHARED_SLOTS or waiting_bytes >= _SHARED_BYTES
             is_last = block.stop == len(slots)
             if has_only_singles or is_full or is_last or not self.shares_passes:
                 yield Work(block.stop, _join_passes(waiting), singles)
                 waiting = defaultdict(list)
                 singles = {}
                 waiting_bytes = 0
-                done = block.stop
+                work_start = block.stop
 
 
 def split_stacked(inputs: Any, targets: Any) -> LazyRows:
     """Return a tensor of inputs and a tensor of targets as lazy rows."""
 
     def load_row(index: int) -> Row:
-        return inputs[index, None], targets[index, None]  # a batch of one row
+        return inputs[index, np.newaxis], targets[index, np.newaxis]  # a batch of one row
 
     return LazyRows(len(inputs), load_row, _GENERAL_BLOCK)
 
@@ -235,7 +237,8 @@ class LazyClippedGradients:
                 vectorised = self._by_shape[layout, all_slots]
                 progress["non_finite"] += vectorised.add_to(sums, inputs, targets, pass_slots, state=general.state)
             if work.singles:
-                general.error = self.error  # discard any error from `PathChooser`'s trials on synthetic rows
+                # `is_vectorised` also runs `general`, on synthetic rows. Discard any error that those left behind.
+                general.error = self.error
                 progress["non_finite"] += general.add_clipped(total, work.singles, clip_norm, secret_key)
                 self.singles += len(work.singles)
                 self.error = general.error
@@ -245,7 +248,7 @@ class LazyClippedGradients:
 
 def choose_paths(general: GeneralPath, own: OwnModel, rows: LazyRows) -> Callable[[Row], bool]:
     """Return a function that decides whether a row takes the vectorised path."""
-    if rows.block < _GENERAL_BLOCK:  # `micro_batches` splits so small a block into single rows, so nothing is batched
+    if rows.block < LANES:  # the smallest batch that `micro_batches` makes; it splits a smaller block into single rows
         return lambda _: False
     return PathChooser(general, own, rows.is_common).is_vectorised
 
@@ -327,7 +330,7 @@ def bind_rows(
         return RowSums(model, inputs, lazy)
     chooser = PathChooser(GeneralPath(model, loss, own_model.load_base), own_model)
     rows = split_stacked(inputs, targets)
-    zero_row = fill_slots((inputs, targets), np.array([PADDING_SLOT]))
+    zero_row = fill_slots((inputs, targets), np.array([PADDING_SLOT]))  # an empty slot is filled with zeros
     if chooser.is_vectorised(zero_row):
         gradients = ClippedGradients(model, loss, clip_norm, micro_batch, load_base=own_model.load_base)
         return RowSums(model, rows, lazy, stacked=(gradients, inputs, targets))

@@ -33,7 +33,7 @@ def describe_methods(settings: FederationSettings) -> Iterator[str]:
     if table.regression.ridge:
         yield f"A ridge penalty of {table.regression.ridge:g} shrank the estimates, and the intervals ignore that bias."
     if is_private:
-        if table.regression.version == 1:
+        if table.regression.version == 1:  # the older method of a private fit
             yield "Records were weighted by their inputs, to bound their influence."
         else:
             yield "The scores of extreme records were clipped, to bound their influence."
@@ -72,7 +72,7 @@ def _describe_model(design: Design, names: Names, is_private: bool) -> str:
         source = names.phrase(design.source(name))
         if name in table.columns:
             return source
-        return f"the logarithm of {source}"
+        return f"the logarithm of {source}"  # the only kind of input that is not itself a column
 
     terms = [name_input(name) for name in design.inputs]
     for first, second in table.regression.interactions:

@@ -4,7 +4,7 @@ The estimates and their confidence intervals target the maximum likelihood fit o
 the gradient of its log-likelihood. Scores are clipped at a threshold that nearly all rows stay below, so most rows keep
 their full weight.
 
-With `rounds = 25`, a study has these stages:
+A study has the following stages. The setting `rounds` counts only stages 3 to 5, and is 25 in this example.
 
 1. "ranges" (3 rounds, if needed) finds a centre and a scale for each numeric input.
 2. "totals" (1 round) sums the rows, the responses and the exposures, which give the starting point.
@@ -49,10 +49,12 @@ _HISTOGRAMS_SHARE = 0.09
 _STEPS_SHARE = 0.235
 _LAST_HISTOGRAM_SHARE = 0.035
 
-_STEPS_PER_ROUND = 0.3  # the share of the fitting rounds that are steps. Each step also needs a histogram round
+_STEP_FRACTION = 0.3  # the share of the fitting rounds that are steps. Each step also needs a histogram round
 _QUANTILES = np.array([0.025, 0.16, 0.5, 0.84, 0.975])  # the median, and about ±1 and ±2 SD of a normal
 _MIN_SPREAD = 1e-3  # the smallest scale of a column, relative to its median
 _NO_SPREAD = 1e-11  # a smaller spread means that the range rounds saw only zeros
+_MAX_QUANTILE_RATIO = 100  # for a logarithmic input, the largest ratio of the 84th percentile to a lower quantile
+_TINY = 1e-100  # a positive number, to replace one that has no logarithm
 _TOTALS_PARTS = 3  # rows, responses and exposures share the budget of the totals round
 _DISAGREEMENT_SDS = 6  # two row counts disagree if they differ by this many standard deviations of noise
 
@@ -85,15 +87,17 @@ def counts_disagree(table: Table, state: State) -> bool:
     """
     if table.has_only_curves or table.regression.version == 1:  # version 1 is the older method, which weights rows
         return False
-    flow = read_flow(state)  # the fitting rounds' counts of used and of excluded rows
+    flow = read_flow(state)  # the fitting rounds' counts of rows: "used", "incomplete" (lacks a valid input), …
     first_count = float(ClippedState(state).counts.rows)
-    if flow is None or not first_count:  # the round of the totals was void
+    if flow is None or not first_count:  # one of the two counts is missing, as after a void round
         return False
     # The state does not record the noise of the totals round, so derive an upper bound. Noise scales with 1/√budget.
     # The count of incomplete rows spent at most the fit's whole budget, and `first_count` spent the share
     # _TOTALS_SHARE / _TOTALS_PARTS of it. The ratio of their noise is therefore at most 1/√share.
     first_sd = flow["incomplete"].error * np.sqrt(_TOTALS_PARTS / _TOTALS_SHARE)
-    return bool(abs(first_count - flow["used"].value) > _DISAGREEMENT_SDS * np.hypot(first_sd, flow["used"].error))
+    difference = abs(first_count - flow["used"].value)
+    difference_sd = np.hypot(first_sd, flow["used"].error)
+    return bool(difference > _DISAGREEMENT_SDS * difference_sd)
 
 
 class ClippedLearner(SumLearner):
@@ -111,7 +115,7 @@ class ClippedLearner(SumLearner):
         self._fit_share = fit_share(study.table)
         self._newton = ClippedNewton(self._sums, study.noise_at(self._fit_share))
         # Of `study.rounds`, one is the last histogram, each step takes two, and the rest are measurements.
-        self._steps = max(1, round(_STEPS_PER_ROUND * (study.rounds - 1)))
+        self._steps = max(1, round(_STEP_FRACTION * (study.rounds - 1)))
         self._measurements = study.rounds - 1 - 2 * self._steps
         self._stages = list(self._list_stages())
 
@@ -200,8 +204,8 @@ class ClippedLearner(SumLearner):
             quantiles = distribution.quantiles(_QUANTILES)
             if name not in distributions:  # the input is the logarithm of a column
                 # Noise may have put the lower quantiles below 0, where they have no logarithm, so raise them.
-                _, _, _, upper_quantile, _ = quantiles
-                floor = max(upper_quantile, 1e-100) / 100
+                _, _, _, percentile_84, _ = quantiles
+                floor = max(percentile_84, _TINY) / _MAX_QUANTILE_RATIO
                 quantiles = np.log(np.maximum(quantiles, floor))
             centres[index], scales[index] = _choose_centre_and_scale(quantiles)
         return {**state, "design.centres": centres, "design.scales": scales}

@@ -131,7 +131,7 @@ def command(
     answers = _Answers(yes, fingerprint, partial, unchecked_data, can_ask)
     approver = name_approver(approver)
 
-    with plain_errors("secure", after="`fedbucket studies` shows whether a decision was recorded"):
+    with plain_errors(extra="secure", after="`fedbucket studies` shows whether a decision was recorded"):
         member = open_member(client)
         name = decisions.select_study_to_review(member, study, str(client))
         try:
@@ -149,8 +149,7 @@ def command(
             with show_reading(sys.stderr):
                 checks = run_local_checks(member, client.resolve().parent, settings)
         review = review_study(member, settings, checks, other_budget)
-        is_already_decided = review.approval is not None
-        sheet_path = _save_sheet(client, member, review, explicit_path=sheet, keep=is_already_decided)
+        sheet_path = _save_first_sheet(client, member, review, sheet)
         if show:
             _show_review(review, sheet_path, as_json=as_json)
             return
@@ -165,7 +164,7 @@ def command(
                 review = _decide(member, review, decline, answers, approver, expires)
             relay_error = relay_decision(client, member, settings.name)
             if sheet_path is not None:
-                sheet_path = _save_sheet(client, member, review, default_path=sheet_path)  # now with the decision
+                sheet_path = _save_sheet(sheet_path, member, review, is_required=False)  # now with the decision
         finally:
             if as_json:  # also after a refusal, so that a script can read the reasons
                 has_decision = review.approval is not None  # without one, there is nothing to send
@@ -298,30 +297,25 @@ def _require_typed_name(question: str, study: str) -> None:
         raise ConsentRefused(f"nothing was recorded: expected the study's name, {short_name}")
 
 
-def _save_sheet(
-    client: Path,
-    member: Member,
-    review: Review,
-    *,
-    explicit_path: Path | None = None,
-    default_path: Path | None = None,
-    keep: bool = False,
-) -> Path | None:
-    """Write the sheet and return its path.
+def _save_first_sheet(client: Path, member: Member, review: Review, requested_path: Path | None) -> Path | None:
+    """Write the sheet before any question is asked, to the path from --sheet or else beside `client`."""
+    if requested_path is not None:
+        return _save_sheet(requested_path, member, review, is_required=True)
+    default_path = client.with_name(f"approval-{review.settings.name}.html")
+    is_decided = review.approval is not None  # if so, the existing sheet records the budget at the time of the decision
+    return _save_sheet(default_path, member, review, is_required=False, overwrite=not is_decided)
 
-    Args:
-        explicit_path: the value of --sheet. A failure to write there raises. Any other failure warns, and returns None.
-        default_path: the file to write without `explicit_path`; approval-STUDY.html beside `client` if None.
-        keep: leave an existing default sheet as it is, because it records the budget at the time of the decision.
-    """
-    path = explicit_path or default_path or client.with_name(f"approval-{review.settings.name}.html")
+
+def _save_sheet(
+    path: Path, member: Member, review: Review, *, is_required: bool, overwrite: bool = True
+) -> Path | None:
+    """Write the sheet and return its path. On a failure, raise if `is_required`; otherwise warn and return None."""
     try:
         with wrap_user_errors("report"):
-            keeps_existing = explicit_path is None and keep and path.exists()
-            if not keeps_existing:
+            if overwrite or not path.exists():
                 write_sheet(path, review, member.clock())
     except FedbucketError as error:
-        if explicit_path:
+        if is_required:
             raise
         echo_notice(Notice("sheet-not-written", f"the sheet was not written: {error}"))
         return None
