@@ -9,6 +9,7 @@
 R is a round's number and C a client's id. A round's cohort is the list of the updates to average. Storing that list
 freezes it: every later call aggregates the same updates. A ticket (inbox/R) tells a client that a round has opened, and
 a receipt records whether the parent accepted that client's answer. A void round leaves the model's weights unchanged.
+A consortium's study is abandoned, that is, stopped early, once too few of its clients remain for a quorum.
 
 Every step may run twice, concurrently or late, or crash halfway. Each object is created once, and a step that finds its
 object already there continues with the existing one.

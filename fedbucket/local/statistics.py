@@ -173,11 +173,12 @@ def _plan_study(
         return (home / study.settings.name).exists()
 
     oldest_variant = plan_statistics_study(settings, epsilon, baseline, method=1)
-    can_reuse_oldest = oldest_variant.guarantee is not None and not per_site and not only_counts
+    is_private = oldest_variant.guarantee is not None
+    can_reuse_oldest = is_private and not per_site and not only_counts
     if can_reuse_oldest and has_started(oldest_variant):
         return oldest_variant
     plan = partial(plan_statistics_study, settings, epsilon, baseline, per_site=per_site, only_counts=only_counts)
-    previous_variant = plan(separates_missing=False)
+    previous_variant = plan(separates_missing=False)  # counts missing values together with unlisted levels
     if has_started(previous_variant):
         return previous_variant
     return plan()

@@ -38,7 +38,8 @@ def system_normals(count: int, /) -> NDArray[np.float64]:
     centred = _centred_uniforms(count)
     tail = 0.5 - np.abs(centred)
     rare = np.flatnonzero(tail < _TAIL_PROBABILITY)
-    jitter = system_uniforms(len(rare)) + (2.0**-54 - 0.5)  # uniform on (−½, ½); 2⁻⁵⁴ is half a step, for symmetry
+    half_step = 2.0**-54  # half the spacing of `system_uniforms`; adding it makes the jitter symmetric around 0
+    jitter = system_uniforms(len(rare)) + (half_step - 0.5)  # uniform on (−½, ½)
     tail[rare] += jitter * 2.0**-53
     quantiles: NDArray[np.float64] = ndtri(tail, out=tail)  # Φ⁻¹, in place
     return np.copysign(quantiles, centred)

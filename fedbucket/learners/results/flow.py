@@ -122,12 +122,13 @@ def name_reason(reason: str, columns: Sequence[str]) -> str:
 def can_occur(settings: FederationSettings, fate: str, count: Estimate) -> bool:
     """Return whether to show this fate. If the study's design rules a fate out, its count is pure noise.
 
-    Malformed lines are shown only if their count clearly exceeds the noise, and rounds to at least one line.
+    Malformed lines are shown only if their count clearly exceeds the noise.
     """
     assert settings.table is not None, "only a table has rows"
     match fate:
         case "malformed":
-            return count.value > _MALFORMED_SDS * count.error + 0.5
+            noise_bound = _MALFORMED_SDS * count.error
+            return count.value > noise_bound + 0.5  # a count above 0.5 rounds to at least 1
         case "undeclared" | "unpredicted":
             return count.value > 0
         case "without_outcome":

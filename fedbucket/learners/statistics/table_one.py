@@ -1,8 +1,8 @@
 """Format the table of baseline characteristics as a journal prints it ("Table 1"), and plot it.
 
 A *line* of the stored `BaselineTable` is one statistic of one data column, with a cell for each group of rows. The
-first line has the groups' sizes. A cell's value is a string if it is a date. A *margin* is the distance from a value to
-the farther end of its 95 % interval.
+first line has the groups' sizes, and the first group holds all rows. A cell's value is a string if it is a date. A
+*margin* is the distance from a value to the farther end of its 95 % interval.
 """
 
 import math
@@ -102,10 +102,7 @@ class TableOne:
 
     def figure(self) -> Figure | None:
         """Plot each level's share by group. A table without categories gets plots of its quartiles instead."""
-        indices = range(1, len(self.baseline.groups))  # skip the group of all rows
-        plots_each_group = self.baseline.by and 0 < len(indices) <= _MAX_SERIES
-        if not plots_each_group:
-            indices = range(1)  # plot only the group of all rows
+        indices = self._choose_plotted_groups()
         series = tuple(self.name_group(self.baseline.groups[index]) for index in indices)
 
         rows = []
@@ -127,7 +124,14 @@ class TableOne:
         plot = DotPlot("Shares", Axis("Share", "percent", reference=0.0), series, tuple(rows[:_MAX_PLOTTED_LEVELS]))
         return Figure("shares", f"{self.share_of} with each characteristic", (plot,), tuple(notes))
 
-    def _plot_quartiles(self, indices: range, series: tuple[str, ...]) -> Figure | None:
+    def _choose_plotted_groups(self) -> Sequence[int]:
+        """Return the indices of the groups to plot: each subgroup if there are few, or else the group of all rows."""
+        overall, *subgroups = range(len(self.baseline.groups))
+        if self.baseline.by and 0 < len(subgroups) <= _MAX_SERIES:
+            return subgroups
+        return [overall]
+
+    def _plot_quartiles(self, indices: Sequence[int], series: tuple[str, ...]) -> Figure | None:
         """Plot each numeric column's median and quartiles for the groups at `indices`. `series` has their names."""
         plots = []
         for column, lines in self.columns.items():
@@ -189,13 +193,8 @@ class TableOne:
 
     def _make_median_row(self, column: str, quartiles: Sequence[BaselineLine], sds: BaselineLine | None) -> Row:
         decimals = self._choose_decimals(quartiles, sds)
-        values = [cell.value for cell in _list_cells(quartiles) if isinstance(cell.value, float)]
-        if decimals is not None and any(values):
-            # A skewed column's quartiles can be far smaller than its standard deviation. Do not round them to 0.
-            largest = max(map(abs, values))
-            decimals = max(decimals, decimals_for(largest, 2))
-        if decimals is not None and all(round(value, decimals) == round(value) for value in values):
-            decimals = min(decimals, 0)  # every decimal would be 0
+        if decimals is not None:
+            decimals = _adapt_decimals(decimals, quartiles)
         cells = []
         for group in zip(*(line.cells for line in quartiles), strict=True):
             median, lower, upper = (_format_cell(cell, decimals) for cell in group)
@@ -242,11 +241,11 @@ class TableOne:
             sd_values = [cell.value for cell in sds.cells if isinstance(cell.value, float) and cell.value]
         if not sd_values:
             largest = max((abs(cell.estimate.value) for cell in _list_cells(lines) if cell.estimate), default=1.0)
-            return max(decimals_for(largest, 3), 0)
+            return max(decimals_for(largest, digits=3), 0)
         smallest_sd = min(sd_values)
         if 10 <= smallest_sd < 100:
             return 1  # a third digit, as in 12.3
-        return max(decimals_for(smallest_sd, 2), 0)
+        return max(decimals_for(smallest_sd, digits=2), 0)
 
     def _list_notes(self) -> tuple[str, ...]:
         """Return the footnotes: the abbreviations and, for a noised table, what its margins mean."""
@@ -273,6 +272,18 @@ class TableOne:
         return tuple(notes)
 
 
+def _adapt_decimals(decimals: int, quartiles: Sequence[BaselineLine]) -> int:
+    """Return more decimals if the quartiles are very small, and 0 if all of them would print as whole numbers."""
+    values = [cell.value for cell in _list_cells(quartiles) if isinstance(cell.value, float)]
+    if any(values):
+        # A skewed column's quartiles can be far smaller than its standard deviation. Do not round them to 0.
+        largest = max(map(abs, values))
+        decimals = max(decimals, decimals_for(largest, digits=2))
+    if all(round(value, decimals).is_integer() for value in values):
+        return 0
+    return decimals
+
+
 def _holds_dates(cells: Sequence[Cell]) -> bool:
     return any(isinstance(cell.value, str) for cell in cells)
 
@@ -290,7 +301,7 @@ def _format_level(cell: Cell, size: Estimate | None) -> str:
     most = math.inf
     if size is not None:
         size_low, size_high = size.ends
-        if size_low >= 0.5:
+        if size_low >= 0.5:  # it rounds to at least 1
             most = round_count(size)
         else:  # the group may be empty, so its size is printed as a range from 0
             most = size_high

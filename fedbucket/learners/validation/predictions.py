@@ -44,7 +44,7 @@ def section_of(table: Table) -> Validation:
 
 
 def event_of(table: Table) -> int:
-    """Return the index of the class whose risk is predicted."""
+    """Return the index of the class whose risk is predicted. The default is the second class."""
     event = section_of(table).event
     if event is None:
         return 1
@@ -122,10 +122,12 @@ def check_model(table: Table, model: TableModel, is_private: bool) -> None:
     validates_survival = section.time is not None
     if model_table.target != table.target or predicts_survival != validates_survival:
         raise TaskError(f"the model to validate does not predict this study's outcome, {table.target!r}")
+    if section.horizon is None:
+        return
     # `needs_own_rows` marks a Cox model whose baseline hazard must be estimated from the site's rows.
-    if section.horizon is not None and not model.needs_own_rows:
+    if not model.needs_own_rows:
         model.at_horizon(section.horizon)  # raises if the horizon is beyond the model's grid
-    elif section.horizon is not None and is_private:
+    elif is_private:
         raise TaskError(NO_BASELINE_HAZARD)
 
 
@@ -137,7 +139,7 @@ def find_valid_cells(table: Table, rows: Columns) -> dict[str, NDArray[np.bool_]
         column = table.columns[name]
         values = rows.values[name]
         if isinstance(column, Category):
-            valid[name] = values < len(column.levels)
+            valid[name] = values < len(column.levels)  # a higher index stands for an unlisted level
         else:
             valid[name] = ~np.isnan(within_agreed_range(column, values))
     if section.time is not None:
@@ -184,7 +186,10 @@ def find_unfamiliar(model: TableModel, rows: Columns) -> dict[str, NDArray[np.bo
         if isinstance(column, Category):
             unfamiliar[name] = values >= len(column.levels)
             continue
-        unfamiliar[name] = np.isnan(values) & (column.missing is None)
+        if column.missing is None:  # the column's definition does not expect missing values
+            unfamiliar[name] = np.isnan(values)
+        else:
+            unfamiliar[name] = np.zeros(len(values), bool)
         low, high = ranges.get(name, (-np.inf, np.inf))
         margin = _RANGE_MARGIN * (high - low)
         if margin > 0:  # find no outliers if the range is a single value, as heavy noise can make it
@@ -210,11 +215,13 @@ def predict(table: Table, state: State, rows: Columns, is_private: bool, client:
     if section.model is None:
         return predict_from_column_or_score(table, rows)[:, None]
     model = open_pinned(table, state, is_private).at_site(client)
-    outputs = np.empty((0, len(model.classes) or 1))
-    if len(rows):
+    if len(rows) == 0:
+        num_outputs = len(model.classes) or 1  # a model without classes has one output
+        outputs = np.empty((0, num_outputs))
+    else:
         with np.errstate(all="ignore"):
             outputs = _apply_model(model, section, rows, is_private)
-    if outputs.shape[1] == 2:
+    if outputs.shape[1] == 2:  # of two classes, keep only the event's risk
         return outputs[:, [event_of(table)]]
     return outputs
 
@@ -240,7 +247,7 @@ def predict_from_column_or_score(table: Table, rows: Columns) -> Floats:
 def _apply_score(table: Table, score: Score, rows: Columns) -> Floats:
     """Return a score's predictions. Only elementwise arithmetic is used, so no row affects another's rounding."""
     total = np.full(len(rows), score.intercept)
-    for name in sorted(score.kinds):
+    for name in sorted(score.kinds):  # the score's columns
         column = table.columns[name]
         values = rows.values[name]
         coefficient = score.coefficients.get(name, 0.0)
@@ -274,7 +281,7 @@ def _apply_link(score: Score, total: Floats) -> Floats:
 
 def _row_independent_exp(values: Floats) -> Floats:
     """Return e^x. Unlike `np.exp`, this rounds a value the same way at every position in the array."""
-    at_most_one = exp_nonpositive(-np.abs(values))
+    at_most_one = exp_nonpositive(-np.abs(values))  # for a positive x, e^x is 1 / e^(−x)
     exponential: Floats = np.where(values > 0, 1 / at_most_one, at_most_one)
     return exponential
 

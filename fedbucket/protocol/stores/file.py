@@ -50,8 +50,8 @@ class FileStore:
         clock: the store's clock, in seconds since 1970. It gives the mtime of new files, and `ObjectInfo.now`.
     """
 
-    _lists_any_name = False
-    _is_forgeable = True
+    _lists_any_name = False  # see `with_any_names`
+    _is_forgeable = True  # whether an object's content can change while its version stays the same
 
     def __init__(self, root: Path, clock: Callable[[], float] = time.time) -> None:  # noqa: TID251 - the store's clock
         self.root = root.absolute()
@@ -145,7 +145,7 @@ class FileStore:
         for entry in self._entries(folder):
             if not entry.name.startswith(name_prefix):
                 continue
-            key = entry.path[root_length:]
+            key = entry.path[root_length:]  # the path relative to the root
             if entry.is_dir(follow_symlinks=False):
                 yield from self._keys(entry.path)
                 continue

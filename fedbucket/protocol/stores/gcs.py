@@ -48,7 +48,7 @@ def open_url(url: str, bucket: str, prefix: str, identity: AzureInGoogle | None)
 class GcsStore(CloudStore):
     """A bucket of Google Cloud Storage."""
 
-    taken = frozenset({412})  # how a failed precondition is reported
+    taken = frozenset({412})  # the status of a create whose name is already taken: Precondition Failed
     faults = (GoogleAPIError, GoogleAuthError, DataCorruption, InvalidResponse, HTTPError, OSError)
 
     def __init__(self, bucket: str, prefix: str = "", identity: AzureInGoogle | None = None) -> None:
@@ -153,7 +153,7 @@ class GcsStore(CloudStore):
             return "the bucket has no notification for new objects under that prefix"
         subscribed = [self._retry("", partial(self._has_subscription, topic)) for topic in topics]
         if any(subscribed):
-            return ""
+            return ""  # no trigger is missing
         return f"no subscription to {' or '.join(sorted(topics))}, which the bucket notifies"
 
     def _has_subscription(self, topic: str) -> bool:
@@ -187,8 +187,8 @@ def _infer_status(error: Exception, *, has_error_code: bool) -> int:
     if isinstance(error, OAuthError) and not has_error_code:  # a refusal has a code, so assume an outage and retry
         return NO_RESPONSE
     if isinstance(error, GoogleAuthError):
-        return 401
-    return 400
+        return HTTPStatus.UNAUTHORIZED
+    return HTTPStatus.BAD_REQUEST
 
 
 def _error_code(error: Exception, response: Any) -> str:
@@ -259,7 +259,7 @@ class _ResumableUpload:
         if response.status_code != 308:  # 308 means that the upload is incomplete
             response.raise_for_status()
             return self._size
-        if "Range" in response.headers:
+        if "Range" in response.headers:  # such as "bytes=0-1023"
             _, _, last_byte = response.headers["Range"].rpartition("-")
             return int(last_byte) + 1
         return 0

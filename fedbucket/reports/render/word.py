@@ -129,29 +129,39 @@ def _add_grid(document: WordDocument, table: Table, columns: slice) -> None:
     label_heading, *value_headings = table.head
     head = [label_heading, *value_headings[columns]]
     grid = document.add_table(0, len(head), "Table Grid")
-    lines = [head]
-    lines += [[row.label, *row.cells[columns]] for row in table.rows]
+    row_texts = [head]
+    row_texts += [[row.label, *row.cells[columns]] for row in table.rows]
+    _set_column_widths(document, grid, row_texts)
+    _add_rows(document, grid, table, row_texts)
+
+
+def _set_column_widths(document: WordDocument, grid: Grid, row_texts: Sequence[Sequence[str]]) -> None:
+    """Divide the page's width among the columns of `grid`, given the text of each row's cells."""
     (section,) = document.sections
     available = (section.page_width or 0) - 2 * _MARGIN
-    cells_by_column = list(zip_longest(*lines, fillvalue=""))
-    column_texts = ["\n".join(cells) for cells in cells_by_column[: len(head)]]
+    cells_by_column = list(zip_longest(*row_texts, fillvalue=""))
+    column_texts = ["\n".join(cells) for cells in cells_by_column[: len(grid.columns)]]
     for column, width in zip(grid.columns, _share_width(column_texts, available), strict=True):
         column.width = Emu(width)
 
+
+def _add_rows(document: WordDocument, grid: Grid, table: Table, row_texts: Sequence[Sequence[str]]) -> None:
+    """Fill `grid`, the document's last table, with `row_texts`: the heading, and then each row of `table`."""
+    stays_on_one_page = len(row_texts) <= _MAX_UNBROKEN_ROWS
     grid_element = document.element.xpath("w:body/w:tbl")[-1]  # the XML of `grid`, whose last child is its newest row
     # One empty row is cached per format, because copying a row is several times as fast as formatting a new one.
     blank_rows: dict[tuple[int, bool, bool], object] = {}
-    for line, row in zip(lines, (None, *table.rows), strict=True):  # None stands for the heading
+    for texts, row in zip(row_texts, (None, *table.rows), strict=True):  # None stands for the heading
         is_bold = row is None or row.is_strong
         is_indented = row is not None and row.is_indented
-        row_format = (len(line), is_bold, is_indented)
+        row_format = (len(texts), is_bold, is_indented)
         if row_format in blank_rows:
             grid_element.append(deepcopy(blank_rows[row_format]))
         else:
-            _add_blank_row(grid, len(line), is_bold, is_indented, keep_with_next=len(lines) <= _MAX_UNBROKEN_ROWS)
+            _add_blank_row(grid, len(texts), is_bold, is_indented, keep_with_next=stays_on_one_page)
             blank_rows[row_format] = deepcopy(grid_element[-1])
         run_elements = grid_element[-1].xpath("w:tc/w:p/w:r")  # the empty text run in each cell of the new row
-        for run_element, content in zip(run_elements, line, strict=False):
+        for run_element, content in zip(run_elements, texts, strict=False):
             Run(run_element, grid).text = plain_text(content)
 
 

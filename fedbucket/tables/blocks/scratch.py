@@ -34,7 +34,7 @@ _NOTE_PREFIX = "elsewhere-"
 _STAGING_PREFIX = ".fedbucket-staging-"
 _NAME_LENGTH = 12  # hexadecimal digits; a folder may hold a socket, whose path has at most 104 bytes
 _KEPT_SECONDS = 7 * 86_400  # a kept folder is deleted if no client has used it for this long
-_OTHER_FOLDER = f"name another folder with `scratch` in client.toml or with {VARIABLE}"
+_FOLDER_ADVICE = f"name another folder with `scratch` in client.toml or with {VARIABLE}"
 
 
 def scratch_root(configured: str | Path | None = None) -> Path:
@@ -60,22 +60,22 @@ class Lease:
             if not _is_private(root):
                 raise ScratchError(
                     f"{root}: expected a folder that belongs to this user and has mode 700, because it holds copies "
-                    f"of the data: correct or delete it, or {_OTHER_FOLDER}"
+                    f"of the data: correct or delete it, or {_FOLDER_ADVICE}"
                 )
             delete_abandoned(root)
             self._lock = _lock_for_use(self.path)
             (self.path / _KEPT).unlink(missing_ok=True)
-        self._release = weakref.finalize(self, _release, self.path, self._lock, os.getpid(), is_kept=False)
+        self._finalizer = weakref.finalize(self, _release, self.path, self._lock, os.getpid(), is_kept=False)
         _note_location(self.path)
 
     def keep(self) -> None:
         """Keep the folder for a later process when the lease is released. After a crash, it is still deleted."""
-        self._release.detach()
-        self._release = weakref.finalize(self, _release, self.path, self._lock, os.getpid(), is_kept=True)
+        self._finalizer.detach()
+        self._finalizer = weakref.finalize(self, _release, self.path, self._lock, os.getpid(), is_kept=True)
 
     def release(self) -> None:
         """End the lease. The folder is deleted unless it is kept, or another lease uses it."""
-        self._release()
+        self._finalizer()
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -93,7 +93,8 @@ def temporary_folder(root: Path) -> Iterator[Path]:
         (lease.path / "files").mkdir(0o700)
         yield lease.path / "files"
     finally:
-        shutil.rmtree(lease.path / "files", ignore_errors=True)  # `release` skips this while a forked child runs
+        # A forked child inherits the lock. While such a child runs, `release` would not delete the files.
+        shutil.rmtree(lease.path / "files", ignore_errors=True)
         lease.release()
 
 
@@ -121,7 +122,7 @@ def open_private(path: Path) -> BinaryIO:
 
 
 def list_folders(root: Path, prefix: str = "") -> list[Path]:
-    """Return the folders whose names start with `prefix`; none if `root` is missing or not private."""
+    """Return the folders and note files whose names start with `prefix`; none if `root` is missing or not private."""
     try:
         if _is_private(root):
             return [path for path in root.iterdir() if path.name.startswith(prefix)]
@@ -152,7 +153,7 @@ def require_space(folder: Path, size: int) -> None:
     if free < size:
         raise ScratchError(
             f"{folder}: this table needs {size / 1e6:,.0f} MB of disk space for its blocks, and {free / 1e6:,.0f} MB "
-            f"are free. Nothing is lost: free some space, or {_OTHER_FOLDER}, and try again"
+            f"are free. Nothing is lost: free some space, or {_FOLDER_ADVICE}, and try again"
         )
 
 
@@ -166,7 +167,7 @@ def explaining_disk_errors(root: Path) -> Iterator[None]:
         problem = "the disk is full" if is_full else "it cannot be used"
         remedy = "free some space" if is_full else "correct that"
         raise ScratchError(
-            f"{root} is the scratch folder, and {problem} ({error}). Nothing is lost: {remedy}, or {_OTHER_FOLDER}, "
+            f"{root} is the scratch folder, and {problem} ({error}). Nothing is lost: {remedy}, or {_FOLDER_ADVICE}, "
             "and try again"
         ) from error
 

@@ -69,7 +69,7 @@ def _read_mysql_grants(connection: Connection) -> tuple[bool, bool]:
         grant = _MYSQL_GRANT.match(line)
         if grant is None:
             continue  # it grants a role, whose privileges have lines of their own
-        without_columns = re.sub(r" \(.*?\)", "", grant["privileges"])
+        without_columns = re.sub(r" \(.*?\)", "", grant["privileges"])  # "UPDATE (a, b)" becomes "UPDATE"
         granted.update(without_columns.split(", "))
         if without_columns == "ALL PRIVILEGES" and grant["scope"] == "*.*":
             granted.add("FILE")

@@ -90,7 +90,7 @@ class PathChooser:
         """Return whether an example's gradient takes the vectorised path. Only the row's layout is used."""
         if not _is_dense(row):
             return False
-        key = (self._is_common, describe_layout(row))
+        key = (self._is_common, describe_layout(row))  # choosers with different `is_common` may share this cache
         if key not in self._own_model.verdicts:
             has_rare_shape = self._is_unpadded_bag(row) or self._has_rare_length(row)
             if has_rare_shape:
@@ -109,7 +109,7 @@ class PathChooser:
         key = (name, describe_layout(like))
         if key not in self._own_model.verdicts:
             try:
-                with self._at_own_weights():
+                with self._at_initial_weights():
                     self._own_model.verdicts[key] = trial(make_synthetic_row(like))
             except (Exception, SystemExit):  # noqa: BLE001 - whatever the task, or torch under vmap, raises
                 self._own_model.verdicts[key] = False
@@ -118,13 +118,13 @@ class PathChooser:
     def find_constant_error(self, like: Row) -> BaseException | None:
         """Return the task's error if it fails on every synthetic row with the layout of `like`."""
         for row in vary_synthetic_rows(like):
-            with self._at_own_weights():
+            with self._at_initial_weights():
                 if self._has_gradient(row):
                     return None
         return self._general.error
 
     @contextmanager
-    def _at_own_weights(self) -> Iterator[None]:
+    def _at_initial_weights(self) -> Iterator[None]:
         """Temporarily give the model the task's initial weights, and fix the random numbers."""
         with keep_generators(), self._general.isolate(_TRIAL_KEY), warnings.catch_warnings(action="ignore"):
             for name, tensor in self._general.model.state_dict(keep_vars=True).items():
@@ -155,10 +155,11 @@ class PathChooser:
         bag, targets = row
         self._general.model.eval()  # with dropout, the two gradients would differ whatever the order
         # Clone the first gradient, because the second overwrites its buffer.
-        forwards = self._general.differentiate(bag.clone(), ungroup_rows(targets)).clone()
+        original_gradient = self._general.differentiate(bag.clone(), ungroup_rows(targets)).clone()
         self._general.model.zero_grad()
-        backwards = self._general.differentiate(bag.flip(1), ungroup_rows(targets))
-        return measure_norm(forwards - backwards) < _REORDERING_TOLERANCE * measure_norm(forwards)
+        reordered_gradient = self._general.differentiate(bag.flip(1), ungroup_rows(targets))
+        difference = original_gradient - reordered_gradient
+        return measure_norm(difference) < _REORDERING_TOLERANCE * measure_norm(original_gradient)
 
     def _has_rare_length(self, row: Row) -> bool:
         """Return whether an input has an axis of an uncommon length, and the model accepts other lengths too.
@@ -191,16 +192,16 @@ class PathChooser:
         vectorised.measure_norms(*trial_batch)  # shows whether the model runs, and which generators it draws from
         if describe_numpy_and_python() != numpy_python_state:  # under vmap, all examples would share these draws
             return False
-        has_drawn = not torch.equal(torch.get_rng_state(), torch_state)
+        used_torch_generator = not torch.equal(torch.get_rng_state(), torch_state)
         # That comparison misses draws from a GPU's own generator, so assume that a model on a GPU is random.
-        may_be_random = has_drawn or not list_tensors(row)[0].is_cpu
+        may_be_random = used_torch_generator or not list_tensors(row)[0].is_cpu
         torch.set_rng_state(torch_state)
 
         inputs, targets = row
-        actual, actual_parts = allocate_sums(general.model)
+        actual, actual_parts = allocate_sums(general.model)  # a flat tensor, and a view of it for each weight
         vectorised.add_to(actual_parts, inputs, targets, slots=np.array([0]))
         general.restore()  # this also removes the task's initial weights, so they are set again
-        with self._at_own_weights():
+        with self._at_initial_weights():
             expected = general.run(general.differentiate, row, _TRIAL_KEY)
 
         norm = measure_norm(expected)

@@ -52,8 +52,8 @@ class Caller:
         """Abort all open calls, and every later one."""
         with self._lock:
             self._is_aborted = True
-            for connection in self._open_sockets:
-                _shut_down(connection)
+            for sock in self._open_sockets:
+                _shut_down(sock)
 
     @contextmanager
     def _connected(self, host: Host, timeout: float) -> Iterator[HTTPConnection]:
@@ -72,6 +72,6 @@ class Caller:
             connection.close()
 
 
-def _shut_down(connection: socket.socket) -> None:
+def _shut_down(sock: socket.socket) -> None:
     with suppress(OSError):  # the call has just ended, or its host is gone
-        connection.shutdown(socket.SHUT_RDWR)
+        sock.shutdown(socket.SHUT_RDWR)

@@ -25,7 +25,7 @@ AUTO: Final = "auto"
 
 
 def choose_version(family: object, is_private: bool) -> int:
-    """Return the `Regression.version` of a new study.
+    """Return the `Regression.version` of a new study. Callers may raise it to `WITHHOLDING_VERSION`.
 
     Version 3 is chosen only where it changes the fit, because members with fedbucket 0.2.0 can run only version 2.
     """

@@ -69,8 +69,9 @@ def _is_running(path: Path, client: ClientSettings, name: str) -> bool:
     """Return whether the client may still answer a round of a federation."""
     if client.membership_of(keys.consortium_of(name)) is not None:
         member = open_member(path)
-        # The first test reads the member's own records (it may have left), and the second the study's state.
-        return not has_ended(member, name) and not is_known_to_be_over(member, name)
+        if has_ended(member, name):  # by the member's own records: it may have left the study
+            return False
+        return not is_known_to_be_over(member, name)  # by the study's state
     if client.agreement_on(name) is None:
         return False
     store = open_federation(client, name, str(path))
