@@ -14,7 +14,7 @@ from fedbucket.studies.approve.review import review_study
 from fedbucket.studies.approve.study_text import describe_study
 from fedbucket.studies.members.member_access import open_member, refresh_study
 from fedbucket.studies.propose.changes import describe_changes
-from fedbucket.ui.cli.consortium import approve, join
+from fedbucket.ui.cli.consortium import approve, invite, join
 from tests.support.data.tables import NUMERIC, PATIENTS, schema, table_settings
 from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, read_json, run, text
 from tests.support.studies.parties import Parties
@@ -28,6 +28,13 @@ def parties(tmp_path):
     parties = Parties(tmp_path)
     parties.parent("invite federation.toml --name cardio --coordinator 'Heart <Network>'")
     return parties
+
+
+def test_renaming_the_coordinator_keeps_a_concurrent_admission(parties, monkeypatch):
+    # `invite` calls this function between reading the member list and publishing the next one.
+    monkeypatch.setattr(invite, "create_consortium", lambda *_: parties.admit("basel"))
+    parties.parent("invite federation.toml --name cardio --coordinator Office", status=1)
+    assert "basel" in parties.parent("admit")
 
 
 def test_member_that_requires_dp_refuses_an_exact_study(parties):

@@ -81,15 +81,17 @@ def command(
             raise click.UsageError("Terraform creates the shared bucket: give either --parent or the cloud options")
 
         store = open_store(parent)
-        members = name_coordinator(draft_consortium(store, name, os.urandom), coordinator)
+        current_members = draft_consortium(store, name, os.urandom)
+        members = name_coordinator(current_members, coordinator)
         content = {"consortium": name, "id": members.id, "parent": parent, **draft, **_s3_location(parent, endpoint)}
         invitation = validate(Invitation, content | {"cloud": terraform_card}, "invitation")
         out = out or Path(f"{name}.invitation.json")
         with replacing(out) as file:
             file.write_bytes(invitation.with_checksum().to_bytes())
             create_consortium(store, members)
-            if coordinator is not None:  # an existing consortium needs a new member list to record a changed name
-                publish_members(store, find_consortium(store, name), members)
+            # An existing consortium needs a new member list to record a changed name.
+            if find_consortium(store, name).coordinator != members.coordinator:
+                publish_members(store, current_members, members)
 
         click.echo(f"{out}\n\nSend this file to every member. Each one runs:")
         cloud_flags = ""
