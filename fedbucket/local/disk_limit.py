@@ -52,9 +52,9 @@ class DiskLimit:
         self._prune_below(self._pruned_below)
         if not is_first_time or not self._run.is_lasting:
             return None
-        rounds_text = "round" if allowed_rounds == 1 else f"{allowed_rounds} rounds"
+        rounds_text = "the last round" if allowed_rounds == 1 else f"at most the last {allowed_rounds} rounds"
         return (
-            f"from now on only the updates of the last {rounds_text} are kept, and each removal is recorded. "
+            f"from now on only the updates of {rounds_text} are kept, and each removal is recorded. "
             f"Keeping all updates would take more than {size(self._keep_bytes)} (keep_bytes in local.toml)"
         )
 

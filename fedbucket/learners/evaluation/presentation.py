@@ -194,7 +194,7 @@ def _describe_capping_and_clipping(evaluation: Evaluation) -> Iterator[str]:
         yield (
             f"Errors and deviations from the centre were clipped at {format_significant(clipping.limit)}, which "
             f"{100 * low:.1f} to {100 * high:.1f}{SPACE}% of the held-out rows exceeded. "
-            "Even a few far larger errors would make the true r² lower."
+            "Even a few far larger errors would make the true r² lower, and well-predicted outliers higher."
         )
 
 

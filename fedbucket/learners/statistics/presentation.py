@@ -311,7 +311,8 @@ def _list_histograms(
         if column["quantiles"]:
             notes.append(_describe_quantiles(column, is_exact=not noise_sd))
         if len(rows) < len(counts):
-            notes.append(f"Of {len(counts)} bins, those with a count of at most twice the noise's SD are left out.")
+            omitted = "those with a count of at most twice the noise's SD" if noise_sd else "the empty ones"
+            notes.append(f"Of {len(counts)} bins, {omitted} are left out.")
         caption = f"Distribution of {names.with_unit(name)}"
         yield Table(f"histogram-{number}", caption, head, tuple(rows), (*notes, *counting), axis)
 

@@ -180,7 +180,8 @@ def _answer_from_leading_metric(run: RunFacts) -> Answer | None:
         if round_.shared_mean:  # the means of the metrics that the sites reported
             leading_metric = metric_order(round_.shared_mean)[0]
             figure = f"a mean {label(leading_metric)} of {metric(leading_metric, round_.shared_mean[leading_metric])}"
-            return Answer("In the last round, the sites reported ", figure, ".")
+            when = "In the last round" if round_ is run.rounds[-1] else "In the last round that had metrics"
+            return Answer(f"{when}, the sites reported ", figure, ".")
     return None
 
 
