@@ -29,14 +29,14 @@ def create_signing_key(state: Store, consortium: str, random_bytes: Callable[[in
 
 def read_signing_key(state: Store, consortium: str) -> Ed25519PrivateKey:
     """Return the member's signing key; raises ConsentRefused if it is missing or damaged."""
-    key = str(keys.SigningKey(consortium))
+    object_name = str(keys.SigningKey(consortium))
     try:
-        secret = state.read(key).decode().removeprefix(_SIGNING_KEY_PREFIX)
+        secret = state.read(object_name).decode().removeprefix(_SIGNING_KEY_PREFIX)
         return Ed25519PrivateKey.from_private_bytes(bytes.fromhex(secret))
     except (NotFound, ValueError) as error:
         raise ConsentRefused(
-            f"{key} in {state.url}: expected the signing key that `fedbucket join` created. Restore it, or join again "
-            "and send the new card to the coordinator"
+            f"{object_name} in {state.url}: expected the signing key that `fedbucket join` created. "
+            "Restore it, or join again and send the new card to the coordinator"
         ) from error
 
 
@@ -54,12 +54,12 @@ def create_masking_key(store: Store, federation: str, random_bytes: Callable[[in
 
 def read_masking_key(store: Store, federation: str) -> X25519PrivateKey:
     """Return a study's masking key; raises ConsentRefused if it was deleted or is damaged."""
-    key = str(keys.MaskingKey(federation))
+    object_name = str(keys.MaskingKey(federation))
     with suppress(NotFound):
-        private_key = parse_key(store.read(key).decode("ascii", "replace"))
+        private_key = parse_key(store.read(object_name).decode("ascii", "replace"))
         if private_key is not None:
             return private_key
     raise ConsentRefused(
-        f"{key} in {store.url} is missing or damaged, and a masking key is never recreated. Nothing was sent: run "
-        "`fedbucket withdraw`, and ask the coordinator for a new study"
+        f"{object_name} in {store.url} is missing or damaged, and a masking key is never recreated. "
+        "Nothing was sent: run `fedbucket withdraw`, and ask the coordinator for a new study"
     )

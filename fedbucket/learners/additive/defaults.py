@@ -13,7 +13,8 @@ from fedbucket.protocol.settings.tables.pairs import MANY_ROWS
 
 MAX_FEATURES = 2048  # a curvature matrix of this size is an update of 17 MB
 
-_MIN_WAVES = 2  # cosines per numeric column
+# A numeric column's curve is fitted as a sum of cosines, called *waves*. These are the limits on their number.
+_MIN_WAVES = 2
 _MAX_WAVES = 12
 _COMFORTABLE_FEATURES = 800  # wide tables get fewer cosines, to stay near this number of features
 
@@ -116,7 +117,8 @@ def choose_waves(study: StudyParameters) -> int:
     table = study.table
     # The offset keeps the ratio finite without noise.
     rows_per_noise = study.rows / (study.noise_sd + 0.3) / len(table.columns)
-    supported_waves = int(1.5 * math.log2(max(rows_per_noise, 1)) - 2)  # three more for four times the rows
+    # An empirical rule: four times as many rows support three more cosines.
+    supported_waves = int(1.5 * math.log2(max(rows_per_noise, 1)) - 2)
     for waves in range(min(_MAX_WAVES, supported_waves), _MIN_WAVES, -1):
         if count_features(table, waves) <= _COMFORTABLE_FEATURES:
             return waves

@@ -52,25 +52,16 @@ class InputCheck:
         self.rows += rows
         self._excluded_rows += rows - int(meets_criteria(self._table, parsed, rows).sum())
         for name, column in self._table.features.items():
-            cells = block[name]
             if isinstance(column, Category):
                 unusable_rows = np.flatnonzero(parsed[name] == len(column.levels))  # the index of "none of the levels"
             else:
                 unusable_rows = np.flatnonzero(np.isnan(parsed[name]))
                 is_later = self._find_later_dates(name, parsed[name])
-                self._counts[name, "later"] += self._count_later_dates(name, parsed[name][is_later])
+                self._counts[name, "later"] += self._count_clearly_later(name, parsed[name][is_later])
                 self._counts[name, "outside"] += self._count_outside(name, parsed[name][~is_later])
 
             # A cell that the model cannot use is either missing, or has an unknown text.
-            if isinstance(cells, ParsedCells):
-                unknown_rows = unusable_rows[~cells.missing[unusable_rows]]
-                unknown = list(cells.raw.take(unknown_rows).texts())
-            else:
-                texts = (cells[row] for row in unusable_rows.tolist())
-                if isinstance(column, Category):
-                    unknown = [text for text in texts if cell_to_level(text)]  # a missing-value marker gives ""
-                else:
-                    unknown = [text for text in texts if not is_absent(text)]
+            unknown = self._list_unknown_texts(block, name, unusable_rows)
             self._counts[name, "missing"] += len(unusable_rows) - len(unknown)
             self._counts[name, "unknown"] += len(unknown)
             if unknown:
@@ -122,6 +113,17 @@ class InputCheck:
 
     refuse_mismatch = require_matching_values  # an earlier name, kept for existing callers
 
+    def _list_unknown_texts(self, block: Block, name: str, unusable_rows: np.ndarray) -> list[str]:
+        """Return a column's texts in `unusable_rows`, without those that mark a missing value."""
+        cells = block[name]
+        if isinstance(cells, ParsedCells):
+            unknown_rows = unusable_rows[~cells.missing[unusable_rows]]
+            return list(cells.raw.take(unknown_rows).texts())
+        texts = (cells[row] for row in unusable_rows.tolist())
+        if isinstance(self._table.columns[name], Category):
+            return [text for text in texts if cell_to_level(text)]  # a missing-value marker gives ""
+        return [text for text in texts if not is_absent(text)]
+
     def _find_later_dates(self, name: str, values: Floats) -> np.ndarray:
         """Return a mask of the dates or calendar years that lie after the model's range.
 
@@ -137,8 +139,8 @@ class InputCheck:
             return (values > high) & (values < LAST_YEAR)
         return np.zeros(len(values), bool)
 
-    def _count_later_dates(self, name: str, values: Floats) -> int:
-        """Count the values after the model's range.
+    def _count_clearly_later(self, name: str, values: Floats) -> int:
+        """Count the values that lie more than half a unit (a day or a year) after the model's range.
 
         `_RANGE_MARGIN` is not applied: for a range of ten years, it would hide dates up to two months past the end.
         """

@@ -55,7 +55,10 @@ class HistogramLearner(SumLearner):
 
     @property
     def count_scale(self) -> float:
-        """The factor that converts the noise in the last round's total to the noise in a count over all groups."""
+        """The factor that converts the noise in the last round's total to the noise in a count over all groups.
+
+        The default of 0 is for exact counts, which have no noise. A learner with differential privacy overrides it.
+        """
         return 0.0
 
     @abstractmethod

@@ -46,6 +46,7 @@ def share_with_children(task: ImportedTask | None) -> Iterator[None]:
     table = task.table.to_bytes() if task.table else None
     arguments = (str(source.path.absolute()), source.code, dict(source.others), source.is_approved, table)
     with private_scratch() as folder:
+        # `!a` writes the arguments as a Python literal in ASCII.
         code = f"from {__name__} import import_task\nimport_task(*{arguments!a})\n"
         (folder / f"{task.package}.py").write_text(code, encoding="ascii")
         sys.path.append(str(folder))

@@ -78,8 +78,8 @@ class _TaskImporter(MetaPathFinder, Loader):
         # The task sees copies of importlib and of __import__ that load its own modules from the checked bytes.
         util = _view_of(importlib.util, spec_from_file_location=self._find_spec_by_path)
         machinery = _view_of(importlib.machinery, SourceFileLoader=self._open_loader)
-        top = _view_of(importlib, import_module=self._import_module, util=util, machinery=machinery)
-        self._views = {view.__name__: view for view in (top, util, machinery)}
+        importlib_view = _view_of(importlib, import_module=self._import_module, util=util, machinery=machinery)
+        self._views = {view.__name__: view for view in (importlib_view, util, machinery)}
         self.globals = {**preset, "__builtins__": vars(builtins) | {"__import__": self._import}}
 
     def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
@@ -112,7 +112,7 @@ class _TaskImporter(MetaPathFinder, Loader):
         file = locate(path, self._folder)
         if file is not None and file in self._sources:
             return _CheckedLoader(fullname, path, self._compile(file), self.globals)
-        if is_guarded(path):
+        if is_guarded(path):  # in an approved task's folder, but not among this task's checked modules
             raise make_import_error(path)
         return SourceFileLoader(fullname, path)
 
@@ -192,6 +192,7 @@ class _TaskImporter(MetaPathFinder, Loader):
         package = None if is_relative else self._find_package(name)
         if package is None:
             module = builtins.__import__(name, globals, locals, fromlist, level)
+            # If the module is part of importlib, return the task's copy of it, where there is one.
             return self._views.get(getattr(module, "__name__", ""), module)
         module = builtins.__import__(f"{package}.{name}", globals, locals, fromlist)
         if fromlist:

@@ -29,7 +29,9 @@ from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.encoding import Floats
 
 _MAX_ROWS = 40_000_000  # with more declared rows, secure aggregation cannot add the histograms without rounding
-_LARGEST_SUM = 2.0**50 * STEP  # limits one client's sum, so that the total of several is still exact in float64
+# Each sum is a multiple of the rounding unit `STEP`, and float64 is exact up to 2⁵³ such units. One client's sum must
+# stay well below that, so that the total of several is still exact.
+_LARGEST_SUM = 2.0**50 * STEP
 _LARGEST_TOTAL = 1e15  # keeps the parent's arithmetic finite, whatever a client sends
 _LARGEST_TARGET = 1e100  # keeps a standardised target finite, whatever scale the parent sends
 
@@ -93,6 +95,7 @@ class TreesLearner(SumLearner):
         step = min(count_steps(self.schedule, state), round_ - BINNING_ROUNDS)
         sums = StepSums(self.study.table, self.schedule, state, step)
         # The sum has a loss summary of the training rows, one of the held-out rows, and then the histograms.
+        # Each summary has `LOSSES` elements.
         total = np.zeros(planned.size)
         histograms = total[2 * LOSSES :]  # a view, which the next line fills
         total[:LOSSES] = sums.sum_histograms(split.training, histograms)

@@ -88,7 +88,7 @@ class Schedule:
             raise SettingsError("rounds", [f"expected at most {MAX_ROUNDS} for boosted trees, got {rounds}"])
         self.rounds = rounds
         self.outputs = len(table.classes) if len(table.classes) > 2 else 1
-        channels_per_output = 2 if table.classes else 1  # the gradient and, for classes, the curvature
+        channels_per_output = 2 if table.classes else 1  # the residual and, for classes, the second derivative
         self.channels = self.outputs * channels_per_output + 1
         self.started, self.rate = _choose_pace(rounds)
         self.trees = self.started * rounds

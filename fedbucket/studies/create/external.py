@@ -174,6 +174,7 @@ def _format_training(request: ExternalRequest) -> list[str]:
     else:
         clipped_quantity = "(trained − global weights)"
     clip_norm_line = f"clip_norm = {request.clip_norm}         # the largest L2 norm of {clipped_quantity}"
+    # `format_privacy` writes a clip norm of 1.0, which is replaced with the requested one.
     privacy = format_privacy(request.epsilon, request.unit).replace("clip_norm = 1.0", clip_norm_line)
     if request.unit == "example":
         rate = PRIVATE_WITHOUT_TEMPLATE.server_rate

@@ -9,8 +9,8 @@ _DATE_NAME = re.compile(
     r"(?i:(?<!candi)date|datum|fecha|stamp|birth_?day|admitted|admission|discharged|onset|(^|[\W_])(dt|dob|dod|day|at|on)$)"
 )
 _MIN_MATCHING_SHARE = 0.98
-_MIN_VALUES = 5
-_EXPORT = "export it as dates, such as 2026-12-31"
+_MIN_DISTINCT_VALUES = 5
+_DEFAULT_REMEDY = "export it as dates, such as 2026-12-31"
 
 
 class _Encoding(NamedTuple):
@@ -24,7 +24,7 @@ class _Encoding(NamedTuple):
     description: str
     usual: tuple[float, float] | None
     named: tuple[float, float]
-    remedy: str = _EXPORT
+    remedy: str = _DEFAULT_REMEDY
 
 
 _ENCODINGS = (
@@ -43,7 +43,7 @@ _ENCODINGS = (
 
 def describe_numeric_dates(name: str, numbers: Counter[float]) -> str | None:
     """Return a remark if nearly all of a column's numbers lie in the range of one date encoding."""
-    if len(numbers) < _MIN_VALUES:
+    if len(numbers) < _MIN_DISTINCT_VALUES:
         return None
     for encoding in _ENCODINGS:
         ends = encoding.named if _DATE_NAME.search(name) else encoding.usual

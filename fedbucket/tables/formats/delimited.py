@@ -77,8 +77,8 @@ def open_text(path: Path, encoding: str | None, stored: IO[bytes] | None = None)
         # In UTF-16, each ASCII character has one zero byte: the second in little-endian order, and else the first.
         if codec is None and len(head) == 4 and head.count(0) == 2:
             codec = "utf-16-le" if head[0] else "utf-16-be"
-        errors = WESTERN if codec in (None, "utf-8-sig") else "replace"
-        with io.TextIOWrapper(file, codec or "utf-8", errors) as text:
+        error_handler = WESTERN if codec in (None, "utf-8-sig") else "replace"
+        with io.TextIOWrapper(file, codec or "utf-8", error_handler) as text:
             yield text
 
 
@@ -222,7 +222,7 @@ class _RowSplitter:
         self._declared = declared
         self._separator = separator
         self._width = width
-        self._line = line
+        self._line_number = line
         self._skipped = skipped
         self._pending: list[str] = []  # the lines of a row whose quoted cell is not closed yet
         self._pending_size = 0
@@ -237,7 +237,7 @@ class _RowSplitter:
 
             columns = split_lines(text, self._separator, self._declared.quoting, self._width, places)
             if columns:
-                self._line += text.count("\n")
+                self._line_number += text.count("\n")
                 return columns
         cells_by_column: list[list[str]] = [[] for _ in places]
         for line in text.split("\n")[:-1]:  # the chunk ends with a line break, so the last piece is empty
@@ -249,15 +249,14 @@ class _RowSplitter:
     def finish(self) -> None:
         """Raise TaskError if a quoted cell is still open."""
         if self._pending:
-            first_line = self._line - len(self._pending) + 1
-            raise self._line_error(first_line, "a quoted cell is never closed: remove the stray quote")
+            raise self._unclosed_quote_error()
 
     def _parse_line(self, line: str) -> Iterator[list[str]]:
         """Yield the row that this line completes, if any.
 
         In a table of one column, first yield an empty row for each blank line that preceded it.
         """
-        self._line += 1
+        self._line_number += 1
         if self._pending and _INSIDE_QUOTES.fullmatch(line):
             self._continue_row(line)
             return
@@ -270,7 +269,7 @@ class _RowSplitter:
         if cells == "open" and self._declared.multiline:
             self._continue_row(line)
             return
-        first_line = self._line - len(self._pending)
+        first_line = self._line_number - len(self._pending)
         self._pending = []
         self._pending_size = 0
         # `cells` is a list, or the name of a quoting error. A row of empty cells is accepted whatever its width.
@@ -281,7 +280,8 @@ class _RowSplitter:
                 yield [""]
             self._blank_lines = 0
             yield cells
-        elif self._declared.skip_malformed and first_line == self._line:  # a row of several lines is never skipped
+        elif self._declared.skip_malformed and first_line == self._line_number:
+            # Only a row of one line can be skipped. A malformed row of several lines is an error.
             cell_count = len(cells) if isinstance(cells, list) else 0
             self._skipped.append(Skipped(first_line, cell_count))
         else:
@@ -295,7 +295,7 @@ class _RowSplitter:
         self._pending.append(line)
         self._pending_size += len(line) + 1
         if self._pending_size > MAX_ROW:
-            self.finish()  # raises, because the quoted cell is still open
+            raise self._unclosed_quote_error()
 
     def _describe_problem(self, cells: list[str] | str) -> str:
         if cells == "open":
@@ -311,6 +311,10 @@ class _RowSplitter:
             f"expected {self._width} cells, as in the header, got {len(cells)}. Correct the line, or declare "
             f"`title_lines`, `row_names` or `skip_malformed`; {_FIX_HINT}"
         )
+
+    def _unclosed_quote_error(self) -> TaskError:
+        first_line = self._line_number - len(self._pending) + 1
+        return self._line_error(first_line, "a quoted cell is never closed: remove the stray quote")
 
     def _line_error(self, line: int, problem: str) -> TaskError:
         return TaskError(f"{self._path}, line {line}: {problem}")

@@ -29,9 +29,10 @@ from fedbucket.tables.rows.encoding import Floats
 
 LEVEL = "level"
 _LEVEL_SHARES = (0.2, 0.8)  # how the two level rounds divide their budget
-_WEIGHTS = np.sqrt([0.9, 0.1])  # for a row's residual and its prediction; the squares add up to the norm bound of 1
+# The factors for a row's residual and its prediction. Their squares add up to 1, the bound on a row's L2 norm.
+_SUM_SCALES = np.sqrt([0.9, 0.1])
 _NOISE_LIMITS = (0.015, 0.07)  # the acceptable noise of a level round, relative to the total amount
-_PREDICTION_CAP = 20.0  # as a multiple of the mean amount
+_MIN_PREDICTION_CAP = 20.0  # in mean amounts; a lower cap on the residuals takes precedence
 _MIN_PREDICTED = 0.05  # the floor of the predicted total, as a share of the expected total
 _FACTOR_LIMITS = (0.2, 20.0)  # how far one round may rescale the predictions
 _SITE_EFFECT_LIMITS = (-5.0, 5.0)  # on the log scale
@@ -50,7 +51,7 @@ class AmountRounds:
         self._study = study
         self._terms = {term.name: term for term in terms_of(study.table)}
         self.before_fit = (SumRound(MAGNITUDES, len(CENTRES), magnitudes_share),)
-        self.after_fit = tuple(SumRound(LEVEL, len(_WEIGHTS), level_share * share) for share in _LEVEL_SHARES)
+        self.after_fit = tuple(SumRound(LEVEL, len(_SUM_SCALES), level_share * share) for share in _LEVEL_SHARES)
 
     def initial_state(self) -> State:
         """Return the tensors before the first round."""
@@ -116,13 +117,13 @@ class AmountRounds:
         caps = np.maximum(AmountState(state).level_caps, 1e-100)  # the parent may send a cap of 0 or less
         parts = np.nan_to_num(np.column_stack([amounts - predicted, predicted]))
         bounded_parts = np.clip(parts, -caps, caps) / caps
-        return np.asarray(_WEIGHTS * (weights @ bounded_parts), np.float64)
+        return np.asarray(_SUM_SCALES * (weights @ bounded_parts), np.float64)
 
     def step_level(self, index: int, state: State, total: Total) -> State:
         """Return the tensors that level round `index` changes. Its factor also applies to sites that did not answer."""
         fit = AmountState(state)
-        # `sum_level` divided each sum by its cap and multiplied it by its weight. Undo both.
-        residual_total, predicted_total = fit.level_caps * total.extrapolated.values / _WEIGHTS
+        # `sum_level` divided each sum by its cap and multiplied it by its scale. Undo both.
+        residual_total, predicted_total = fit.level_caps * total.extrapolated.values / _SUM_SCALES
         predicted_total = max(predicted_total, _MIN_PREDICTED * fit.rows * fit.mean_amount)
         factor = float(np.clip(1 + residual_total / predicted_total, *_FACTOR_LIMITS))  # observed / predicted
         updates = {
@@ -141,12 +142,12 @@ class AmountRounds:
         fit = AmountState(state)
         mean = fit.mean_amount
         if not self._study.is_private:
-            return np.full(len(_WEIGHTS), LARGEST_CAP * mean)
+            return np.full(len(_SUM_SCALES), LARGEST_CAP * mean)
         rows_per_noise = fit.rows / self._study.noise_at(planned.share)
         residual_cap = Amounts.from_state(state).choose_cap(mean, rows_per_noise, _NOISE_LIMITS)
-        # Ignoring `_WEIGHTS`, a sum's noise is cap × noise_sd, and the total amount is mean × rows. Choose the cap at
-        # which their ratio is the lower of `_NOISE_LIMITS`, but at least `_PREDICTION_CAP` times the mean.
-        prediction_cap = mean * max(min(_NOISE_LIMITS) * rows_per_noise, _PREDICTION_CAP)
+        # Ignoring `_SUM_SCALES`, a sum's noise is cap × noise_sd, and the total amount is mean × rows. Choose the cap
+        # at which their ratio is the lower of `_NOISE_LIMITS`, but at least `_MIN_PREDICTION_CAP` times the mean.
+        prediction_cap = mean * max(min(_NOISE_LIMITS) * rows_per_noise, _MIN_PREDICTION_CAP)
         return np.array([residual_cap, min(residual_cap, prediction_cap)])
 
     def _estimate_exposure(self, state: State) -> float:
@@ -162,8 +163,8 @@ class AmountRounds:
     def _read_marginal(self, state: State, name: str) -> tuple[Floats, Floats]:
         """Return a column's histogram: its knots, clipped to its learned range, and the estimated row count at each."""
         term = self._terms[name]
-        marginals = AmountState(state)
+        fit = AmountState(state)
         term_index = list(self._terms).index(name)
-        low, high = marginals.ranges[term_index]
-        knots = np.clip(term.knots(marginals.knots), low, high)
-        return knots, marginals.mass[term.nodes][:KNOTS]
+        low, high = fit.ranges[term_index]
+        knots = np.clip(term.knots(fit.knots), low, high)
+        return knots, fit.mass[term.nodes][:KNOTS]

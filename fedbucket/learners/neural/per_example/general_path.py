@@ -113,7 +113,7 @@ class GeneralPath:
             clip_norm: the clip norm, already reduced by the margin for rounding.
             key: a secret for this sum only. The key and the slot together seed an example's random numbers.
         """
-        non_finite = 0
+        num_failed = 0
         with keep_generators():
             for slot, row in rows.items():
                 gradient = self.run(self.differentiate, row, key + b"/%d" % slot)
@@ -121,8 +121,8 @@ class GeneralPath:
                 if gradient is not None and math.isfinite(norm):
                     total.add_(gradient, alpha=clip_norm / max(norm, clip_norm))
                 else:
-                    non_finite += 1
-        return non_finite
+                    num_failed += 1
+        return num_failed
 
     def differentiate(self, inputs: Any, targets: Any) -> Tensor:
         """Return the flat float64 gradient of all trained weights, in a buffer that the next call overwrites."""

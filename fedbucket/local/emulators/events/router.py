@@ -206,7 +206,7 @@ class Router:
         """Report an attempt, and schedule the notification's next delivery if it needs one."""
         posted = delivery.event
         now = time.monotonic()
-        wait = None
+        wait = None  # seconds until a failed delivery is retried; None if it is not retried
         if failure:
             wait = posted.subscription.wait(delivery.attempt, now - posted.at, failure)
         # A subscription is `pulled` if the function's host fetches the messages itself.
@@ -239,9 +239,12 @@ class Router:
     def _dead_letter(self, delivery: Delivery[_Posted]) -> None:
         subscription = delivery.event.subscription
         notification = delivery.event.notification
-        # `dead` names the dead-letter topic or poison queue.
         letter = DeadLetter(
-            subscription.name, subscription.dead, notification.created, delivery.attempt, notification.body
+            subscription=subscription.name,
+            where=subscription.dead,  # the dead-letter topic or poison queue
+            created=notification.created,
+            attempts=delivery.attempt,
+            body=notification.body,
         )
         self.dead_letters.append(letter)
         if self._dead_letter_file is not None:

@@ -43,8 +43,9 @@ def command(parent: str, federation: str | None, before: int | None, keep: int |
         if federation is not None:
             store, name = parent_bucket(parent, federation)
             if before is None:
+                assert keep is not None, "either --before or --keep was given"
                 closed_rounds = newest_model(store, name) or 0  # model n is written after n rounds
-                before = closed_rounds - (keep or 0)
+                before = closed_rounds - keep
             consortium = consortium_of(name)
             consortiums = [consortium] if consortium else []
             _prune(store, name, before, consortiums, yes)
@@ -80,7 +81,8 @@ def _prune(store: PrunableStore, name: str | None, before: int, consortiums: Seq
         click.confirm("Remove them?", abort=True)
 
     for round_, updates in updates_by_round.items():
-        num_removed = retention.prune(store, name or "", round_, updates)
+        assert name is not None, "only a named study has updates to remove"
+        num_removed = retention.prune(store, name, round_, updates)
         click.echo(f"round {round_:>3}  {num_removed} removed")
     if heartbeats:
         num_removed = retention.remove_heartbeats(store, heartbeats)
