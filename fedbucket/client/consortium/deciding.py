@@ -33,7 +33,7 @@ def record_approval(
         raise _already_decided(member, settings.name)
 
     free_reservations(member)
-    if approval.answer == "ready":
+    if approval.answer == "ready":  # the study was approved
         reserve_cost(member, settings, approval)
         reviewed = table or observe_table(member, settings, with_query=False)
         # The table is recorded first, so that no approval ever exists without it.
@@ -77,7 +77,7 @@ def record_refusal(member: Member, refusal: Approval) -> None:
 def record_withdrawal(member: Member, federation: str, approver: str) -> None:
     """Withdraw the client from a study and free its reservation. From now on it is charged for no further round.
 
-    The client's next sweep deletes the masking key and informs the parent.
+    The client's next poll deletes its key for secure aggregation, and informs the parent.
 
     Raises:
         ConsentRefused: the study was not approved.
@@ -92,7 +92,7 @@ def record_withdrawal(member: Member, federation: str, approver: str) -> None:
     with suppress(AlreadyExists):
         member.approvals.create(str(keys.Revocation(federation)), revocation.to_bytes())
     free_reservations(member)
-    ClientBlocks(member.client.settings).delete(federation)
+    ClientBlocks(member.client.settings).delete(federation)  # any on-disk blocks of the study's table
 
 
 def _already_decided(member: Member, federation: str) -> ConsentRefused:

@@ -6,6 +6,8 @@ A ledger starts with an explicit genesis entry, so an empty state bucket is an e
 
 Each method that appends passes a function `decide` to `Ledger._append`. That function returns the entry to write, or a
 string if nothing needs to be written.
+
+If several sites share the noise of sampled rounds, `shared_noise` stores their number in a note beside the chain.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -149,7 +151,9 @@ class Ledger:
             LedgerError: there is no ledger, an entry is missing, or the chain is broken.
         """
         chain = self.chain()
-        return chain.genesis, list(chain.charges.values()), [chain.first, *chain.charges]
+        genesis_digest = chain.first
+        charge_digests = chain.charges.keys()
+        return chain.genesis, list(chain.charges.values()), [genesis_digest, *charge_digests]
 
     def check(self, budget: Budget, spending: Spending) -> None:
         """Check that a round could be charged, without writing; raises BudgetExceeded or LedgerError."""

@@ -130,20 +130,20 @@ class HeadLearner(SumLearner):
         head = Head.from_state(table, state)
         embeddings = rows.values[encoder_of(table).column].astype(np.float64)  # shape (n, width)
         targets = rows.values[table.target]
-        weights = rows.weights
+        row_weights = rows.weights
 
         if kind == "centre":
-            embedding_sum = weights @ normalize(embeddings)
-            return np.append(_EMBEDDING_WEIGHT * embedding_sum, _COUNT_WEIGHT * weights.sum())
+            embedding_sum = row_weights @ normalize(embeddings)
+            return np.append(_EMBEDDING_WEIGHT * embedding_sum, _COUNT_WEIGHT * row_weights.sum())
         if kind == "whiten":
             centred = head.centred(embeddings)
-            return _pack_triangle(centred.T @ (centred * weights[:, None]))
+            return _pack_triangle(centred.T @ (centred * row_weights[:, None]))
         if kind == FIT:
-            return self._sum_gradients(HeadState(state), head.features(embeddings), targets, weights)
+            return self._sum_gradients(HeadState(state), head.features(embeddings), targets, row_weights)
         if kind == "calibrate":
-            return calibration.sum_rows(head.probabilities(embeddings), targets, weights)
+            return calibration.sum_rows(head.probabilities(embeddings), targets, row_weights)
         index = self._evaluation_index(round_)
-        return self._evaluation.sum_rows(index, state, head.probabilities(embeddings), targets, weights)
+        return self._evaluation.sum_rows(index, state, head.probabilities(embeddings), targets, row_weights)
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         """Return the tensors that a round changes. A void round, whose `total` is None, changes nothing."""
@@ -167,6 +167,7 @@ class HeadLearner(SumLearner):
         Without noise, each class's misfit (its sum of squared clipped residuals) and row count are appended.
         """
         lookahead_weights = state.weights + _MOMENTUM * state.velocity  # shape (features, classes)
+        # A row's residuals are its class probabilities, minus 1 for its true class.
         residuals = class_probabilities(multiply(features, lookahead_weights))  # shape (n, classes)
         residuals[np.arange(len(targets)), targets] -= 1
         residuals = limit_norms(residuals, _RESIDUAL_CLIP)
@@ -237,7 +238,8 @@ class HeadLearner(SumLearner):
         # A smooth minimum of two limits on the rate: 1 / noise_term, and `_LARGEST_STEP` / rows.
         rate = 1 / (noise_term + rows / _LARGEST_STEP)
         if self._is_exact:
-            misfits, counts = total.values[self._weight_count :].reshape(2, -1)
+            after_gradient = total.values[self._weight_count :]
+            misfits, counts = np.split(after_gradient, 2)
             rate *= _choose_boost(misfits, counts)
 
         gradient = total.values[: self._weight_count].reshape(-1, self._classes)

@@ -27,7 +27,7 @@ _HIDDEN_UNITS = 16
 def dense_shapes(table: Table) -> dict[str, tuple[int, ...]]:
     """Return the shapes of the model's tensors by name, layer by layer, each weight before its bias."""
     inputs = encoded_width(table)
-    outputs = len(table.classes) or 1
+    outputs = len(table.classes) or 1  # a regression has no classes, and one output
     if table.model == "mlp":
         # The names are positions in Sequential(Linear, ReLU, Linear).
         hidden = {"0.weight": (_HIDDEN_UNITS, inputs), "0.bias": (_HIDDEN_UNITS,)}
@@ -49,7 +49,7 @@ class DenseModel:
     @classmethod
     def from_state(cls, table: Table, state: State) -> "DenseModel":
         """Build the model from tensors with the names and shapes that `dense_shapes` gives."""
-        tensors = [state[name].astype(np.float64) for name in dense_shapes(table)]
+        tensors = [state[name].astype(np.float64) for name in dense_shapes(table)]  # weight, bias, weight, …
         weights = tensors[::2]
         biases = tensors[1::2]
         return cls(table, tuple(zip(weights, biases, strict=True)))

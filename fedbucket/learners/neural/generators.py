@@ -19,7 +19,7 @@ GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, rando
 TWISTER_WORDS = slice(3, 627)
 
 _BYTES_PER_WORD = 4
-_FRESH_STATE = torch.Generator().get_state().numpy().view(np.int64)
+_FRESH_STATE = torch.Generator().get_state().numpy().view(np.int64)  # a valid state, as a template for seeding
 
 
 @contextmanager

@@ -35,7 +35,8 @@ def format_number(value: float, decimals: int) -> str:
         text = f"{value:.{digits}g}"
     else:
         shown_decimals = min(max(decimals, 0), _MAX_DECIMALS)
-        text = f"{round(value, decimals) + 0.0:,.{shown_decimals}f}"  # adding 0.0 turns −0.0 into 0.0
+        rounded = round(value, decimals) + 0.0  # adding 0.0 turns −0.0 into 0.0
+        text = f"{rounded:,.{shown_decimals}f}"
     if text.startswith("-"):
         return text.replace("-", "\N{MINUS SIGN}", 1)
     return text
@@ -107,14 +108,15 @@ def format_ratio(estimate: Estimate, interval_name: str = "") -> str:
     """Format a ratio, an AUC or a similar score with its interval."""
     low, high = estimate.ends
     decimals = decimals_for_ratio(estimate)
+    is_wide_interval = high > 2 * low
 
     def write(number: float) -> str:
         if low > 0 and number < 10.0**-decimals:  # a positive ratio must not print as 0
             return format_number(number, decimals_for(number))
-        # In an interval that spans more than a factor of 2, drop the decimals of a large number. From a million on, use
-        # an exponent.
-        if number >= 100 and high > 2 * low:
-            return format_number(number, 0) if number < 1e6 else f"{number:.1e}"
+        if is_wide_interval and number >= 1e6:
+            return f"{number:.1e}"
+        if is_wide_interval and number >= 100:
+            return format_number(number, decimals=0)
         return format_number(number, decimals)
 
     return _append_interval(write(estimate.value), write(low), write(high), interval_name)
@@ -217,7 +219,7 @@ def describe_count(count: Estimate, nouns: str) -> str:
 
 
 def format_p(p_value: float) -> str:
-    """Format a p-value with two decimals, or with three if it is below 0.1."""
+    """Format a p-value with two decimals, or three below 0.1. An extreme value becomes "<0.001" or ">0.99"."""
     if p_value < 0.001:
         return "<0.001"
     if p_value > 0.99:

@@ -51,7 +51,8 @@ class TaskKind(ModelKind):
         weights = given_weights(init)
         if "arr_0" in weights:  # the name that `numpy.savez` gives the first unnamed array
             raise InvalidTensorFile(f"{init}: has numbers in place of names: pass --task, which supplies the names")
-        metadata = {"federation": self.settings.name, "round": "0"} | read_base(init.read_bytes())
+        metadata = {"federation": self.settings.name, "round": "0"}
+        metadata |= read_base(init.read_bytes())  # the digest of the frozen base model, if there is one
         metadata |= make_buffer_metadata(self.settings, list_untrained(self.settings, weights))
         return layout.dump(weights, metadata)
 

@@ -45,6 +45,13 @@ _EXTRA_SUMS = 3  # after the `ErrorSums`: the signed errors, the absolute errors
 _MAX_CLIPPED_SHARE = 0.05  # the mean errors are withheld if a significantly larger share of the rows is clipped
 _MAX_CLIPPED_SQUARES = 0.15  # the RMSE is withheld if clipped rows make up a larger share of the sum of squares
 _SKEW = 2.0  # how far `_allow_for_skew` widens an interval; chosen for its coverage on counts with long tails
+_MAX_RELATIVE_MARGIN = 2.0  # `_allow_for_skew` caps a margin at this multiple of the mean, before exponentiating it
+_SMALLEST_DIVISOR = 1e-100  # replaces a scale of 0 or less
+
+# The intervals allow for clipped errors that were really twice the limit. In units of the limit, clipping lowers such
+# an error from 2 to 1, and its square from 4 to 1.
+_LOST_ERROR = 1.0
+_LOST_SQUARE = 3.0
 
 
 class ValueSums(OutcomeSums):
@@ -93,8 +100,8 @@ class ValueSums(OutcomeSums):
             moments = replace(moments, fourth_powers=fourth_powers)
         evaluation = evaluate_errors(moments, scale, largest_error=math.inf)
         limit = moments.limit * scale
-        # The estimate, or else the most specific reason why it is withheld.
-        r2 = evaluation.metrics.get("r2") or evaluation.withheld_metrics.get("r2") or evaluation.withheld or TOO_FEW
+        reason_if_withheld = evaluation.withheld_metrics.get("r2") or evaluation.withheld or TOO_FEW
+        r2 = evaluation.metrics.get("r2") or reason_if_withheld
 
         signed = estimate_from_sd(signed_sum / _SIGNED_WEIGHT, total.noise_sd / _SIGNED_WEIGHT)
         absolute = estimate_from_sd(absolute_sum / _ABSOLUTE_WEIGHT, total.noise_sd / _ABSOLUTE_WEIGHT)
@@ -104,14 +111,14 @@ class ValueSums(OutcomeSums):
         if self.is_noised:
             # The variance of a mean square needs the errors' fourth powers, which a private study does not release.
             # The scaled errors lie in −1…1, so the sum of their squares is an upper bound.
-            mean_square = _estimate_mean(squared, squares_bound, moments, excess=3.0)
+            mean_square = _estimate_mean(squared, squares_bound, moments, _LOST_SQUARE)
             mean_square = _widen_mean_square(mean_square, moments)
         else:
-            mean_square = _allow_for_skew(_estimate_mean(squared, fourth_powers, moments, excess=3.0))
+            mean_square = _allow_for_skew(_estimate_mean(squared, fourth_powers, moments, _LOST_SQUARE))
         if isinstance(mean_square, Estimate) and _has_heavy_tail(moments):
             mean_square = CLIPPED
-        mean_signed = _estimate_mean(signed, squares_bound, moments, excess=1.0, widest=math.inf)
-        mean_absolute = _estimate_mean(absolute, squares_bound, moments, excess=1.0)
+        mean_signed = _estimate_mean(signed, squares_bound, moments, _LOST_ERROR, widest=math.inf)
+        mean_absolute = _estimate_mean(absolute, squares_bound, moments, _LOST_ERROR)
 
         mae = _rescale(mean_absolute, limit, least=0.0)
         rmse = _rescale(mean_square, limit, least=0.0, power=0.5)
@@ -137,32 +144,36 @@ class ValueSums(OutcomeSums):
         centre, scale = state[TARGET]
         with np.errstate(all="ignore"):
             centred = np.array([predictions[:, 0], rows.values[self.table.target]]) - centre
-            standardized = centred / max(scale, 1e-100)
+            standardized = centred / max(scale, _SMALLEST_DIVISOR)
         predicted, observed = np.clip(np.nan_to_num(standardized), -LARGEST_VALUE, LARGEST_VALUE)
         return predicted, observed
 
 
 def _estimate_mean(
-    total: Estimate, squares: float, moments: ErrorMoments, excess: float, widest: float = 0.5
+    total: Estimate, squares: float, moments: ErrorMoments, lost_per_clipped_row: float, widest: float = 0.5
 ) -> Figure:
     """Return a mean in units of the clipping limit, or why it is withheld.
 
     Args:
         squares: the sum of the squares of the terms in `total`, or a bound on it.
-        excess: how much clipping may have removed from a clipped row's term. The callers allow for errors of twice the
-            limit: clipping lowers such an error by 2 − 1 = 1, and its square by 4 − 1 = 3.
+        lost_per_clipped_row: how much clipping may have removed from a clipped row's term.
         widest: the largest interval width, in units of the limit, at which the mean is reported. The mean signed error
             has no such maximum, because the sites' estimates of it are pooled later.
     """
     rows = moments.rows.value
     clipped = moments.clipped_rows
     # The sampling variance of a total is Σx² − (Σx)² / rows. With privacy noise, use its upper bound Σx².
-    if total.error:
+    is_noised = total.error != 0
+    if is_noised:
         sampling_variance = squares
     else:
         sampling_variance = max(squares - total.value**2 / max(rows, 1.0), 0.0)
     # Besides its noise, the total is uncertain through sampling, clipping, and the noise in the count of clipped rows.
-    extra_sd = math.hypot(math.sqrt(sampling_variance), excess * max(clipped.value, 0.0), excess * clipped.error / 2)
+    sampling_sd = math.sqrt(sampling_variance)
+    clipping_sd = lost_per_clipped_row * max(clipped.value, 0.0)
+    # As a heuristic, allow for half a standard error of further clipped rows that the noise may hide.
+    hidden_clipping_sd = lost_per_clipped_row * clipped.error / 2
+    extra_sd = math.hypot(sampling_sd, clipping_sd, hidden_clipping_sd)
     mean = divide_sums(total, moments.rows, offset=estimate_from_sd(0.0, extra_sd))
     if mean is None or rows < 2:
         return TOO_FEW
@@ -176,7 +187,8 @@ def _estimate_mean(
 def _has_heavy_tail(moments: ErrorMoments) -> bool:
     """Return whether clipped errors may make up so much of the sum of squares that its true value is unknown.
 
-    In units of the limit, each clipped row adds up to 1 to that sum. It adds less if only its outcome was clipped.
+    In units of the limit, a clipped row adds at most 1 to that sum. The number of clipped rows therefore bounds their
+    part of it.
     """
     fewest_clipped, _ = moments.clipped_rows.ends
     # The floor of 0.5 requires at least one clipped row.
@@ -203,9 +215,10 @@ def _allow_for_skew(mean: Figure) -> Figure:
     if isinstance(mean, str) or mean.value <= 0:
         return mean
     low, high = mean.ends
-    relative_margin = min((high - mean.value) / mean.value, 2.0)
+    relative_margin = min((high - mean.value) / mean.value, _MAX_RELATIVE_MARGIN)
     # exp(margin) alone would give a log-normal upper end. The term with `_SKEW` widens mainly the uncertain means.
-    return estimate_from_bounds(mean.value, low, mean.value * math.exp(relative_margin * (1 + _SKEW * relative_margin)))
+    log_factor = relative_margin * (1 + _SKEW * relative_margin)
+    return estimate_from_bounds(mean.value, low, mean.value * math.exp(log_factor))
 
 
 def _bound_by_mae(rmse: Figure, mae: Figure) -> Figure:
@@ -223,4 +236,5 @@ def _rescale(mean: Figure, limit: float, least: float = -math.inf, power: float 
     if isinstance(mean, str):
         return mean
     mean = mean.within(least)
-    return estimate_from_bounds(*(limit * value**power for value in (mean.value, *mean.ends)))
+    low, high = mean.ends
+    return estimate_from_bounds(limit * mean.value**power, limit * low**power, limit * high**power)

@@ -74,10 +74,12 @@ class Narrator:
         return None
 
     def _describe_ignored(self, key: keys.Answer) -> str | None:
-        """Describe an upload that is repeated or late; return None for any other upload."""
+        """Describe an upload that is late, or repeated after its round opened; return None for any other upload."""
         is_repeated = key in self._answers
         self._answers.add(key)
-        if is_repeated and key.round <= self._open_round:
+        if key.round > self._open_round:  # the upload is for a round that has not opened yet
+            return None
+        if is_repeated:
             sentence = f"{key.client} overwrote its upload, which a real bucket refuses"
             return Notice("unused-update", sentence, detail="The first verdict stands").line
         if key.round < self._open_round:
@@ -124,9 +126,9 @@ class LogFollower:
         for path in sorted(self._logs.glob("*.log")):
             with path.open("rb") as file:
                 file.seek(self._offsets[path])
-                complete, newline, _ = file.read().rpartition(b"\n")
-            self._offsets[path] += len(complete + newline)
-            for text in complete.decode(errors="replace").split("\n"):
+                complete_lines, newline, _unfinished_line = file.read().rpartition(b"\n")
+            self._offsets[path] += len(complete_lines + newline)
+            for text in complete_lines.decode(errors="replace").split("\n"):
                 yield from self._select(path.stem, text)
 
     def _select(self, party: str, text: str) -> Iterator[tuple[bool, str]]:

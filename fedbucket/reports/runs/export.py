@@ -189,10 +189,11 @@ def _open_run(client: Any, recorded: Recorded) -> Any:
         experiment_id = experiment.experiment_id
     else:
         experiment_id = client.create_experiment(name)
-    filters = [f"tags.`fedbucket.settings_sha256` = '{settings_digest}' and attributes.status = 'RUNNING'"]
+    filters = []
     model_digest = recorded.fields.model_sha256
     if model_digest:
-        filters.insert(0, f"tags.`fedbucket.model_sha256` = '{model_digest}'")
+        filters.append(f"tags.`fedbucket.model_sha256` = '{model_digest}'")
+    filters.append(f"tags.`fedbucket.settings_sha256` = '{settings_digest}' and attributes.status = 'RUNNING'")
     for filter_ in filters:
         matches = client.search_runs([experiment_id], filter_, max_results=1)
         if matches:

@@ -34,10 +34,10 @@ def stop_federation(store: Store, name: str, url: str) -> str | None:
 
 
 def describe_ending(store: Store, name: str) -> str | None:
-    """Return how the federation ended; None while it runs."""
+    """Return how the federation ended; None if it has not ended."""
     newest = newest_model(store, name)
     if newest is None:
-        if consortium_of(name):
+        if consortium_of(name):  # a consortium's study may still be waiting for its members' approvals
             return None
         raise NotFound(f"{name} in {store.url} has settings but no model yet: it was not started")
     reason = final_reason(open_model(store, name, newest))

@@ -125,9 +125,9 @@ def hash_rows_by_key(columns: Sequence[NDArray[Any]], key: bytes) -> Words:
 def _hash_rows(columns: Sequence[NDArray[Any]], seed: int = 0) -> Words:
     hashes = np.full(len(columns[0]), seed, np.uint64)
     for start in range(0, len(hashes), _HASHED_ROWS):
-        part = hashes[start : start + _HASHED_ROWS]
+        part = slice(start, start + _HASHED_ROWS)
         for column in columns:
-            part[:] = _mix(part ^ _bits(column[start : start + _HASHED_ROWS]))
+            hashes[part] = _mix(hashes[part] ^ _bits(column[part]))
     return hashes
 
 
@@ -139,8 +139,8 @@ def text_code(text: str) -> float:
 
 def _duplicate_index(columns: Sequence[NDArray[Any]], hashes: Words) -> Words:
     """Return each row's index among the rows with the same cells. The hashes only narrow down the candidates."""
-    _, group, sizes = np.unique(hashes, return_inverse=True, return_counts=True)
-    candidates = np.flatnonzero(sizes[group] > 1)
+    _, hash_of_row, rows_per_hash = np.unique(hashes, return_inverse=True, return_counts=True)
+    candidates = np.flatnonzero(rows_per_hash[hash_of_row] > 1)  # the rows that share a hash with another row
     cells = np.array([_bits(column[candidates]) for column in columns])  # shape (columns, candidates)
 
     # After sorting, identical rows form runs. A row's index is its distance from the start of its run.

@@ -72,6 +72,7 @@ class LeftOutCounter:
         identifiers = block[self._table.person] if self._table.person else None
         self._rows_by_status += np.bincount(statuses, minlength=len(self._rows_by_status))
         if self._per_person and isinstance(identifiers, ParsedCells):
+            # Find the largest status of each identifier. A missing identifier keeps 0, and so is not recorded.
             best_statuses = np.zeros(len(identifiers.keys), np.int64)
             is_identified = ~identifiers.missing
             np.maximum.at(best_statuses, identifiers.key_indices[is_identified], statuses[is_identified])

@@ -96,7 +96,8 @@ def read_blocks(
     for raw in read_raw(source, wanted, skipped):
         rows_before = rows
         rows += max(map(len, raw.columns.values()), default=0)
-        if rows_before <= recount_from < rows:  # true only for the block that crosses the threshold
+        crosses_threshold = rows_before <= recount_from < rows
+        if crosses_threshold:
             check_row_limit(source, wanted[0], max_rows)  # counts the rows, and raises only above the limit
         if observe is not None:
             observe(raw)
@@ -162,7 +163,8 @@ def _convert_unit(numbers: ParsedCells, column: Numeric, factor: float, offset: 
         numbers.values = np.where(np.isfinite(converted), converted, np.nan)
     days = numbers.raw.durations() if column.duration else None
     if days is not None:  # a duration type, as in Parquet, has its own unit, so `factor` and `offset` do not apply
-        numbers.values = np.where(np.isnan(days) | numbers.missing, numbers.values, days)
+        has_duration = ~np.isnan(days) & ~numbers.missing
+        numbers.values = np.where(has_duration, days, numbers.values)
 
 
 def parse_identifiers(raw: RawColumn, codes: Set[str] = frozenset()) -> ParsedCells:
@@ -197,7 +199,7 @@ def _parse_numbers(raw: RawColumn, thousands: str, written_codes: Sequence[str])
             math.isnan(number) and _is_absent(text, codes) for text, number in zip(texts, numbers, strict=True)
         ]
         missing[unparsed_rows] = np.array(is_absent)[indices]
-    if codes:
+    if codes:  # a missing-value code may also be a valid number, such as -999
         missing |= np.isin(values, [parse_number(code, thousands) for code in written_codes])
         values[missing] = np.nan
     return ParsedCells(raw, values, missing)
@@ -206,6 +208,7 @@ def _parse_numbers(raw: RawColumn, thousands: str, written_codes: Sequence[str])
 def _parse_dates(raw: RawColumn, date_format: str | None, codes: set[str]) -> ParsedCells:
     texts, indices = raw.without_times().distinct()
     days = np.array([_cached_day(text, date_format) for text in texts], np.float64)
+    # A missing-value code may be a valid date, such as 1900-01-01, or a text that is no date.
     missing = np.isin(days, [parse_day(code, date_format) for code in codes])
     for index in np.flatnonzero(np.isnan(days)):
         missing[index] = _is_absent(texts[index], codes)
@@ -259,7 +262,7 @@ def index_levels(levels: tuple[str, ...]) -> tuple[dict[str, int], dict[str, int
     """
     index_by_text = {tidy_text(level): index for index, level in enumerate(levels)}
     index_by_key = {}
-    # In reverse, so that the first of several levels with the same key wins.
+    # Iterate in reverse, so that the first of several levels with the same key wins.
     for level, index in reversed(index_by_text.items()):
         key = level_key(level)
         resembles_missing = level != "" and key == ""  # a level such as "NA" must not match empty cells

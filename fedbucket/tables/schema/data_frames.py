@@ -63,7 +63,8 @@ def _order_enums(table: Any, frame: Any) -> Any:
 def _convert_pandas(frame: Any, argument: str) -> Any:
     """Return the Arrow table. A named index becomes a column, since it often holds the site or the person."""
     index_names = [name for name in frame.index.names if name is not None and name not in frame.columns]
-    frame = frame.reset_index(index_names).reset_index(drop=True)
+    frame = frame.reset_index(index_names)
+    frame = frame.reset_index(drop=True)  # discard the index's other levels
     frame.columns = [str(name) for name in frame.columns]
     _require_unique_names(list(frame.columns), argument)
     for name in frame.columns:

@@ -9,7 +9,7 @@ from tempfile import TemporaryFile
 
 @contextmanager
 def open_scratch_file(folder: Path, name: str) -> Iterator[Path]:
-    """Yield the path of an empty file in a temporary folder.
+    """Yield a path in `folder` to write an upload to. Its content is deleted when the context ends.
 
     The table readers need a path with a suffix, so the path is a symbolic link to an open file that has no name on
     disk. A killed process leaves at most the dangling link. Without /proc, no file exists until the caller writes to

@@ -98,6 +98,7 @@ class Study:
         if notice.code == "no-usable-rows":
             return replace(notice, remedy="Check the inclusion criteria, and its missing values.")
         alternatives = "|".join(re.escape(name) for name in files)
+        # Match whole file names only: not directly after a letter, digit, underscore, apostrophe or hyphen.
         file_name = re.compile(rf"(?<![\w'-])({alternatives})\b")
 
         def reword_for_frames(text: str) -> str:
@@ -144,9 +145,9 @@ class Study:
                 run_folder = cleanup.enter_context(private_scratch()) / "run"
             else:
                 run_folder = Path(out)
-            folder = scratch / self.settings.name
-            replace(self._trial, folder=folder).write()
-            file = folder / "federation.toml"
+            input_folder = scratch / self.settings.name  # the settings and rows, which are deleted after the run
+            replace(self._trial, folder=input_folder).write()
+            file = input_folder / "federation.toml"
             federation = read_folder(file, changes)
             require_extra(federation.kind.run_extra)
             if changes:
@@ -156,7 +157,8 @@ class Study:
                 new_notices = list_launch_notices(federation.settings, with_terms=False)
                 warn_of(self._adapt(notice) for notice in new_notices if notice not in old_notices)
 
-            is_kept = out is not None  # a temporary run writes no report, and `Run.export` renders one on request
+            # A temporary run keeps its buckets in memory (`simulate`), and leaves the report to `Run.export`.
+            is_kept = out is not None
             run_federation(
                 file,
                 run_folder,

@@ -37,9 +37,10 @@ def describe_missing_rows(folder: Path, source: str) -> str | None:
         is_there = path.exists()
     except OSError:  # `source` is too long to be a path
         return None
-    if not is_there:  # report it only if `source` looks like a path, and not like a database's URL
-        is_path = "://" not in source and ("/" in source or path.suffix)
-        if is_path:
+    if not is_there:
+        is_url = "://" in source
+        looks_like_path = "/" in source or path.suffix != ""
+        if looks_like_path and not is_url:
             return f"there is nothing at {path.resolve()}"
         return None
     path = path.resolve()
@@ -76,7 +77,10 @@ def describe_mismatch(
     if not isinstance(inputs, Tensor) or not isinstance(targets, Tensor):
         return _describe_nested_failure(task, module, to_device((inputs, targets), device))
 
-    all_inputs, all_targets = tensors or (None, targets)  # if the data is not in memory, only this batch is checked
+    all_inputs = None
+    checked_targets = targets  # if the data is not in memory, only this batch is checked
+    if tensors:
+        all_inputs, checked_targets = tensors
     tried_inputs = inputs
     try:
         with torch.no_grad():
@@ -91,7 +95,7 @@ def describe_mismatch(
         return f"{task.path}: {conflict}: {type(error).__name__}: {error}"
 
     if not task.has_own_loss:
-        return _describe_default_loss_conflict(task, output, all_targets)
+        return _describe_default_loss_conflict(task, output, checked_targets)
     if not failed:
         return _describe_missing_sigmoid(task, output, targets.to(device))
     dtype = _weight_dtype(module)
@@ -163,18 +167,18 @@ def describe_non_finite(tensors: tuple[Tensor, ...]) -> str | None:
             first_invalid = is_invalid.nonzero()[0]
             example, *position = (int(index) for index in first_invalid)
             if len(position) == 1:
-                column = f", column {position[0]}"
+                location = f", column {position[0]}"
             elif position:
-                column = f", at {tuple(position)}"
+                location = f", at {tuple(position)}"
             else:
-                column = ""
+                location = ""
             if is_invalid.ndim > 1:
                 count = int(is_invalid.flatten(1).any(dim=1).sum())
             else:
                 count = int(is_invalid.sum())
             return (
                 f"the {name} of data() hold NaN or infinity in {count} of {len(tensor)} examples: first in example "
-                f"{example}{column}, counted from 0"
+                f"{example}{location}, counted from 0"
             )
     return None
 
@@ -210,7 +214,8 @@ def _describe_target_conflict(output: Tensor, targets: Tensor) -> str | None:
     """Return why cross entropy, the default loss, rejects the output or the targets; None if it accepts them."""
     if output.ndim < 2:
         return f"model() gives an output of shape {tuple(output.shape)}, expected one column per class; or add a loss()"
-    if targets.ndim != output.ndim - 1:  # only class indices are checked, and they lack the output's axis of classes
+    are_class_indices = targets.ndim == output.ndim - 1  # indices lack the output's axis of classes
+    if not are_class_indices:  # other targets, such as class probabilities, are not checked
         return None
     if targets.is_floating_point():
         return (

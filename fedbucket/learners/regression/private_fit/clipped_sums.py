@@ -158,7 +158,8 @@ class ClippedSums:
     def sum_totals(self, state: State, rows: Columns) -> Floats:
         """Return the totals of units, responses and exposures, followed by the counts of outliers.
 
-        A unit adds a norm of at most 1 to each of the three totals, which divide `totals_share` equally.
+        A unit adds a norm of at most 1 to each of the three totals, which divide `totals_share` equally. A share of
+        the budget is a share of the squared norm, so each part is multiplied by the square root of its share.
         """
         rows = self.design.complete_rows(rows)
         responses, exposures = self._outcomes(state, rows)
@@ -214,7 +215,7 @@ class ClippedSums:
         """Return responses and exposures, shape (pieces, n). Time at risk is a fraction of the time grid's length."""
         table = self.design.table
         bounded = BoundedResponses(self.design)
-        responses = bounded.response(rows)[None]
+        responses = bounded.response(rows)[np.newaxis]  # shape (1, n)
         if table.survival is not None:
             ends = np.array([0.0, *table.survival.grid])
             times = rows.values[table.survival.time]
@@ -229,10 +230,10 @@ class ClippedSums:
             return responses, np.ones_like(responses)
         with np.errstate(over="ignore"):
             exposures = self.design.values_of(table.exposure, rows.values) / bounded.exposure_unit(state)
-        return responses, np.minimum(exposures, _MAX_MAGNITUDE)[None]
+        return responses, np.minimum(exposures, _MAX_MAGNITUDE)[np.newaxis]
 
     def _evaluate(self, state: State, rows: Columns) -> _Rows:
-        """Return the complete rows' whitened terms, residuals and variances at the parent's current point."""
+        """Return the complete rows' whitened terms, residuals and variances at the parent's current parameters."""
         rows = self.design.complete_rows(rows)
         slopes = self.slopes
         family = self.design.table.family or "poisson"  # a survival model has no family
@@ -241,8 +242,9 @@ class ClippedSums:
         point = np.clip(fit.point, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
 
         # One product gives the whitened terms and, in its last row, the linear predictor without the intercepts.
-        terms = self.design.balanced_matrix(state, rows.values)[1:]  # shape (slopes, n)
-        products = _multiply(np.vstack([whitening[:, :slopes], point[:slopes]]), terms)  # shape (parameters + 1, n)
+        terms = self.design.balanced_matrix(state, rows.values)[1:]  # without the intercept: shape (slopes, n)
+        whitening_and_slopes = np.vstack([whitening[:, :slopes], point[:slopes]])
+        products = _multiply(whitening_and_slopes, terms)  # shape (parameters + 1, n)
         whitened_terms = products[:-1]
         intercepts = point[slopes:, None]
         linear = products[-1] + intercepts  # shape (pieces, n)
@@ -258,7 +260,7 @@ class ClippedSums:
             weights = np.ones(len(persons))
         return _Rows(
             inputs=whitened_terms,
-            indicators=whitening.T[slopes:, :, None],
+            indicators=whitening.T[slopes:, :, None],  # whitening a one-hot vector selects one column of the matrix
             residuals=responses - means,
             variances=families.variance_of(family, means),
             units=units,

@@ -35,9 +35,9 @@ def format_disclosures(settings: FederationSettings, facts: Sequence[str]) -> It
     caveat = ", and ε does not cover it" if settings.uses_dp else ""
     yield from format_list(f"Every party will see the following{caveat}:", facts)
     yield from format_list("What the study shares:", kind_of(settings).describe().disclosures)
-    outside = privacy_statement(settings).outside
-    if outside:
-        yield from wrap(f"Not covered by ε: {list_subjects(dict(outside))}.")
+    not_covered = privacy_statement(settings).outside
+    if not_covered:
+        yield from wrap(f"Not covered by ε: {list_subjects(dict(not_covered))}.")
 
 
 def format_details(settings: FederationSettings, model: bytes) -> Iterator[str]:
@@ -91,10 +91,10 @@ def format_proposal(verb: str, prepared: PreparedStudy) -> Iterator[str]:
     settings = prepared.settings
     liveness = prepared.liveness
     role = "Sites" if settings.study is None else "Members"  # a consortium's sites are its members
-    table = ""
+    table_clause = ""
     if settings.study and settings.study.table:
-        table = f", each with its table {settings.study.table!r}"
-    fields = {role: f"{join_first_few(settings.roster)}{table}; {_describe_quorum(settings)}"}
+        table_clause = f", each with its table {settings.study.table!r}"
+    fields = {role: f"{join_first_few(settings.roster)}{table_clause}; {_describe_quorum(settings)}"}
     if liveness is not None:
         fields["Last seen"] = textwrap.shorten(describe_last_seen(liveness), _LAST_SEEN_WIDTH, placeholder=" …")
     fields["Duration"] = describe_duration(settings)
