@@ -21,7 +21,7 @@ _MAX_THREADS = 4  # the limit for an evaluation, because a container may see far
 # A batch is the clients' jobs that one call of `work` runs. If it takes less time than this, forking costs more in page
 # faults and lost caches than it saves.
 _MIN_FORK_SECONDS = 0.3
-_FIRST_SUM_SECONDS = 0.02  # the assumed time of one client's job for a model fitted from sums, until one is timed
+_SUM_JOB_SECONDS = 0.02  # the assumed time of one client's job for a model fitted from sums, until one is timed
 
 
 class Simulator(Executor):
@@ -46,14 +46,14 @@ class Simulator(Executor):
         self._jobs: list[Job] = []
         assumed_seconds = _MIN_FORK_SECONDS  # until a job has been timed, assume that forking is worthwhile
         if federation.settings.uses_sums and not self._learner.kind.needs_torch:
-            assumed_seconds = _FIRST_SUM_SECONDS
+            assumed_seconds = _SUM_JOB_SECONDS
         # With secure aggregation, a long batch of training jobs alternates with a short batch of unmasking jobs. A
         # batch's time is therefore predicted from the same batch of the previous round. The deque holds exactly one
         # round's timings, so its oldest entry always predicts the next batch.
         batches_per_round = 1 if federation.settings.secure_aggregation is None else 2
         self._seconds_per_client = deque([assumed_seconds] * batches_per_round, maxlen=batches_per_round)
         self._forked_batches = 0
-        self._callers_threads = self._learner.kind.get_threads()
+        self._original_threads = self._learner.kind.get_threads()
         self._learner.kind.set_threads(1)  # as in a worker process: more threads would change the order of additions
         gc.freeze()  # otherwise each collection would scan all imports and all clients' settings
 
@@ -95,13 +95,14 @@ class Simulator(Executor):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._learner.kind.set_threads(self._callers_threads)
+        self._learner.kind.set_threads(self._original_threads)
         self._learner.close()
         gc.unfreeze()
 
     def _assign_to_processes(self, jobs: list[Job]) -> list[list[Job]]:
         """Return the jobs of this process, and then those of each fork."""
-        predicted_seconds = len(jobs) * self._seconds_per_client[0]  # [0]: the same batch of the previous round
+        seconds_per_job_last_round = self._seconds_per_client[0]
+        predicted_seconds = len(jobs) * seconds_per_job_last_round
         is_short = predicted_seconds < _MIN_FORK_SECONDS
         # A task that has raised the number of threads already uses the other cores, so forks would not help.
         has_threads = self._learner.kind.get_threads() > 1

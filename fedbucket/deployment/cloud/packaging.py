@@ -41,7 +41,7 @@ _PACKAGES = {
     "parent": ("protocol", "tables", "learners", "aggregator", "deployment.runtime"),
     "client": ("protocol", "tables", "learners", "client", "deployment.runtime"),
 }
-_LEFT_OUT = {
+_EXCLUDED_FOLDERS = {
     "parent": ("fedbucket/tables/sql/", "fedbucket/learners/neural/"),
     "client": ("fedbucket/tables/sql/",),
 }
@@ -203,7 +203,7 @@ def _list_source_files(cloud: str, side: str, requirements: str = REQUIREMENTS) 
         folder = _find_package_folder(name)
         for source in sorted(folder.rglob("*.py")):
             zip_name = Path("fedbucket", *name.split("."), source.relative_to(folder)).as_posix()
-            if not zip_name.startswith(_LEFT_OUT[side]):
+            if not zip_name.startswith(_EXCLUDED_FOLDERS[side]):
                 yield zip_name, source
 
 

@@ -31,7 +31,7 @@ class Round(GlobalModel):
     @property
     def weights(self) -> Arrays:
         """A new, writable copy of the global model's NumPy arrays, by name."""
-        self.connection.trainer.has_exposed_weights = True
+        self.connection.trainer.has_exposed_weights = True  # the script may load the arrays into its module
         return super().weights
 
     def load_into(self, module: Any) -> Any:
@@ -40,7 +40,8 @@ class Round(GlobalModel):
         Example:
             accuracy = evaluate(round.load_into(model))
         """
-        # `train` needs a copy of the module with weights that the parent did not choose, so copy it before loading.
+        # `train` chooses how to compute per-example gradients by trial runs on a copy of the module. The parent must
+        # not control the weights in those runs, so make the copy before the parent's weights are loaded.
         if self.connection.settings.protects_examples and hasattr(module, "named_modules"):  # not a builder function
             self.connection.trainer.copy_initial_module(module)
         self.connection.trainer.has_exposed_weights = True

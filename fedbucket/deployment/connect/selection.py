@@ -76,7 +76,7 @@ class Participant:
             )
         if unfinished:
             return unfinished[0]
-        return max(end_times, key=lambda name: end_times[name] or 0.0)
+        return max(end_times, key=lambda name: end_times[name] or 0.0)  # all have finished, so no end time is None
 
     def find_settings(self, study: str) -> FederationSettings | None:
         """Return a study's settings, or None before they are published; raises ConsentRefused for another trainer."""

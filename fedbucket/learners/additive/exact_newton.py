@@ -25,6 +25,7 @@ _JITTER = 1e-6  # added to every penalty, so that the curvature is invertible ev
 _MIN_RESIDUAL_VARIANCE = 1e-6
 _PRIOR_VARIANCE = 0.1  # the assumed variance of a weight before any data, relative to the residual variance
 _LOSS_TOLERANCE = 1e-3  # a step that raises the penalised loss by a larger share is halved
+_UNKNOWN_LOSS = 0.0  # stored before the first step, and after a round from which clients were absent
 _PENALTY_UPDATES = 3  # iterations per round, each on the same quadratic approximation of the loss
 # The matrices omit the curvature between classes, so the true curvature can be up to twice as large. They are
 # multiplied by this factor to compensate.
@@ -43,14 +44,15 @@ class ExactNewton(Newton):
         layout = FitLayout(
             self.features, self.outputs, matrices, gradient_weight=1.0, statistic_weight=1.0, curvature_weight=1.0
         )
-        return layout, 1 / self.study.rounds
+        budget_share = 1 / self.study.rounds
+        return layout, budget_share
 
     def own_state(self, start: State) -> State:
         return {
-            "fit.threshold": np.array([LARGEST_RESIDUAL]),
+            "fit.threshold": np.array([LARGEST_RESIDUAL]),  # the bound at which clients clip their residuals
             "fit.penalties": np.append(0.0, np.ones(self.features - 1)),  # the constant is not penalised
             "fit.accepted": AdditiveState(start).weights,
-            "fit.accepted_loss": np.zeros(1),
+            "fit.accepted_loss": np.array([_UNKNOWN_LOSS]),
         }
 
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
@@ -87,7 +89,7 @@ class ExactNewton(Newton):
             "fit.average": next_weights,
             "fit.penalties": penalties,
             "fit.accepted": fit.weights,
-            "fit.accepted_loss": np.array([loss if has_all_rows else 0.0]),  # 0 means unknown
+            "fit.accepted_loss": np.array([loss if has_all_rows else _UNKNOWN_LOSS]),
             "model.remaining": np.array([predicted_decrease / fit.rows]),
         }
 
@@ -99,7 +101,8 @@ class ExactNewton(Newton):
             residual_freedom = max(fit.rows - freedom.sum(), fit.rows / 10)
             variance = 2 * loss / residual_freedom  # the loss is half the squared error, or half the deviance
         if self.study.table.has_log_link:
-            # The deviance understates the variance of a long tail, so multiply by the target's ratio of the two.
+            # The deviance understates the variance of a long-tailed target. `dispersion` corrects that: it is the
+            # target's variance divided by its mean deviance.
             variance *= Amounts.from_state(fit.tensors).dispersion
         return max(variance, _MIN_RESIDUAL_VARIANCE)
 
@@ -110,7 +113,8 @@ class ExactNewton(Newton):
         squares = np.bincount(groups, (weights[1:] ** 2).sum(axis=1))  # `weights` has the shape (features, outputs)
         degrees = np.bincount(groups, freedom[1:])
 
-        kinds = np.arange(len(squares)) % 2  # 0 for a trend, 1 for bends
+        # The groups alternate between two kinds: even groups are trends (kind 0), and odd groups are bends (kind 1).
+        kinds = np.arange(len(squares)) % 2
         # A variance is a sum of squares per degree of freedom. Each kind's variance is shrunk towards the prior, which
         # counts as one degree, and each group's variance is shrunk towards that of its kind.
         kind_squares = np.bincount(kinds, squares) + _PRIOR_VARIANCE * residual_variance
@@ -124,15 +128,19 @@ class ExactNewton(Newton):
         """The group of each feature but the constant: 2i for the trend of input i, and 2i + 1 for its bends."""
         groups = np.zeros(self.features, np.int64)
         for index, block in enumerate(self.blocks):
-            groups[block.features] = 2 * index
+            trend_group = 2 * index
+            bends_group = trend_group + 1
+            groups[block.features] = trend_group
             if not isinstance(block.term.column, Category):
-                groups[block.features][1:-1] += 1  # all but the first cosine and the indicator of a missing value
+                # The block holds the first cosine, then the higher cosines, then the indicator of a missing value.
+                higher_cosines = slice(block.features.start + 1, block.features.stop - 1)
+                groups[higher_cosines] = bends_group
         return groups[1:]
 
 
 def _has_loss_increased(fit: AdditiveState, loss: float) -> bool:
     """Return whether the penalised loss is higher at the current weights than before the last step."""
-    if fit.accepted_loss == 0:  # 0 means unknown: there was no earlier step, or clients were absent from it
+    if fit.accepted_loss == _UNKNOWN_LOSS:
         return False
     # The weights have the shape (features, outputs), and there is one penalty per feature.
     penalty_increase = fit.penalties @ (fit.weights**2 - fit.accepted_weights**2).sum(axis=1) / 2

@@ -49,10 +49,12 @@ class MulticlassNewton(NoisyNewton):
         if total.coverage < 1:  # losses over different sets of sites cannot be compared
             return {}
         _, statistic, _ = layout.unpack(total.values)
-        # The clients divided each row's loss by its cap. `unpack` divided the statistic, and its noise, by its weight.
+        # `statistic` is the sum of the rows' losses, each divided by `LARGEST_LOG_LOSS`.
         to_mean_loss = LARGEST_LOG_LOSS / AdditiveState(state).rows
-        loss_and_sd = to_mean_loss * np.array([statistic, total.noise_sd / layout.statistic_weight])
-        return {_LOSSES: np.vstack([state[_LOSSES][1:], loss_and_sd])}  # dropping the first row keeps the shape
+        statistic_sd = total.noise_sd / layout.statistic_weight  # `unpack` divided the statistic by this weight too
+        loss_and_sd = to_mean_loss * np.array([statistic, statistic_sd])
+        earlier_losses = state[_LOSSES][1:]  # drop the oldest row, so that the tensor keeps its shape
+        return {_LOSSES: np.vstack([earlier_losses, loss_and_sd])}
 
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
         """Correct the last step by the line search, and then take a limited Newton step with momentum."""

@@ -128,6 +128,7 @@ class RegressionTableModel(TableModel):
         return replace(self, predictor=self.predictor.at_horizon(horizon, rows), horizon=horizon)
 
     def at_site(self, client: str) -> TableModel:
+        """Return the model with a site's own intercept. An unknown site gets the mean of the sites' intercepts."""
         if client not in self.predictor.design.sites:
             client = make_id(str(client))  # accept the name from which the client's id was made
         is_known = client in self.predictor.design.sites
@@ -138,7 +139,7 @@ class RegressionTableModel(TableModel):
         if not is_known:
             notices.append(_MEAN_SITE_NOTICE)
         site = client if is_known else None
-        # Clear `warnings`, or `__post_init__` would turn the text of a removed notice back into a notice.
+        # `warnings` repeats the notices as text. Clear it, or `__post_init__` would restore the removed notice from it.
         return replace(self, predictor=replace(self.predictor, site=site), notices=tuple(notices), warnings=())
 
     def decide(self, outputs: Floats) -> NDArray[Any]:

@@ -134,16 +134,8 @@ class BinnedColumn:
         clipped = ClippedRange(float(self.edges[0]), float(self.edges[-1]), outside.within(0, 1))
         _, outside_high = outside.ends
         has_many_outside = outside.value > _MAX_OUTSIDE_SHARE or outside_high > 2 * _MAX_OUTSIDE_SHARE
-        # A measured mean clips its values to centre ± radius. That is normally the range of the bins, but a study
-        # without noise widens a learned range. If it is over twice as wide, report it instead. The share of the rows
-        # outside the bins is then only an upper bound on the clipped share.
-        if measured and measured.radius > clipped.high - clipped.low:
-            _, most_outside = clipped.outside.ends
-            clipped = ClippedRange(
-                low=measured.centre - measured.radius,
-                high=measured.centre + measured.radius,
-                outside=estimate_from_bounds(0.0, 0.0, most_outside),
-            )
+        if measured and _is_range_widened(measured, clipped):
+            clipped = _widen_range(measured, clipped)
         elif not is_agreed and has_many_outside:
             return NumberSummary(_OUTSIDE, quantiles)
 
@@ -158,11 +150,13 @@ class BinnedColumn:
         The values in such a bin could all be tiny. An interval would still cover the true value, but a point estimate
         inside the bin would mislead.
         """
+        # Start at bin 1, because bin 0 lies below the first edge.
         for index, (low, high) in enumerate(pairwise(self.edges.tolist()), start=1):
             near, far = sorted([abs(low), abs(high)])
             beyond = self.counts[index + 1 :] if high > 0 else self.counts[:index]  # the bins farther from 0
             is_vast = far > max(_VAST_RATIO * near, _NEAR_ZERO)
-            if is_vast and self._has_rows(self.counts[[index]]) and not self._has_rows(beyond):
+            this_bin = self.counts[index : index + 1]
+            if is_vast and self._has_rows(this_bin) and not self._has_rows(beyond):
                 yield low, high
 
     def _has_rows(self, counts: Floats) -> bool:
@@ -238,6 +232,26 @@ class BinnedColumn:
         if is_narrow and self.counts[bin_index] > _REPEATED_SHARE * total:
             value = max(low, float(self.edges[bin_index - 1]))
         return estimate_from_bounds(value, low, high)
+
+
+def _is_range_widened(measured: MeasuredSum, bin_range: ClippedRange) -> bool:
+    """Return whether the mean's values were clipped to a range over twice as wide as the range of the bins.
+
+    The two ranges are normally equal, but a study without noise widens a learned range for the mean.
+    """
+    clipping_width = 2 * measured.radius
+    bins_width = bin_range.high - bin_range.low
+    return clipping_width > 2 * bins_width
+
+
+def _widen_range(measured: MeasuredSum, bin_range: ClippedRange) -> ClippedRange:
+    """Return the mean's wider range. The share of the rows outside it is at most the share outside the bins."""
+    _, most_outside = bin_range.outside.ends
+    return ClippedRange(
+        low=measured.centre - measured.radius,
+        high=measured.centre + measured.radius,
+        outside=estimate_from_bounds(0.0, 0.0, most_outside),
+    )
 
 
 def _withhold_within(bins: list[tuple[float, float]], figure: Figure) -> Figure:

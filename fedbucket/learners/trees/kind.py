@@ -73,8 +73,8 @@ class TreesKind(SumKind):
 
     def fit_without_noise(self, rows: Columns) -> BoostedTrees:
         """Fit the federated algorithm to rows in memory. A tenth of the rows is set aside for early stopping."""
-        is_validated = np.arange(len(rows)) % _VALIDATION_STRIDE == _VALIDATION_STRIDE - 1
-        split = Split(training=rows.take(~is_validated), held_out=rows.take(is_validated))
+        is_held_out = np.arange(len(rows)) % _VALIDATION_STRIDE == _VALIDATION_STRIDE - 1
+        split = Split(training=rows.take(~is_held_out), held_out=rows.take(is_held_out))
         learner = TreesLearner(StudyParameters(self.table, self.settings.rounds, len(rows), noise_sd=0.0))
         state = learner.initial_state()
         for round_, planned in enumerate(learner.plan):

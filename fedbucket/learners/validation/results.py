@@ -32,6 +32,8 @@ _POOLING_SCALES: Mapping[str, Scale] = {
     "mean_error": "identity",
 }
 _INTERVAL_COLUMNS = ("95 % low", "95 % high")
+_EMPTY_CELLS = (None, None, None)  # in place of a value and the two ends of its interval
+_ALL_ROWS = ""  # in place of a part's name, for the overall findings
 _SUMMARY_LABEL = "random effects"
 MAX_UNFAMILIAR = 0.1  # a larger share of rows with unfamiliar inputs causes a warning
 _NO_ANSWER = "the site did not answer"
@@ -85,7 +87,7 @@ class ValidationResults:
     def _tabulate(self, pooled: Mapping[str, Pooled | None]) -> Iterator[ResultTable]:
         """Yield the overall figures and calibration, the forest plots, and the tables by site and by group."""
         rows = tuple(self._list_figures(self.overall))
-        notes = (*self.notes, *self.overall.notes, *_explain_withheld({"": self.overall}))
+        notes = (*self.notes, *self.overall.notes, *_explain_withheld({_ALL_ROWS: self.overall}))
         yield ResultTable(
             name="validation",
             title="Validation",
@@ -94,7 +96,7 @@ class ValidationResults:
             notes=notes,
         )
         if self.overall.calibration:
-            yield _tabulate_calibration({"": self.overall}, self.unit)
+            yield _tabulate_calibration({_ALL_ROWS: self.overall}, self.unit)
         yield from (self._tabulate_forest(name, summary) for name, summary in pooled.items())
         for noun, parts in (("site", self.sites), ("group", self.groups)):
             if parts:
@@ -105,7 +107,7 @@ class ValidationResults:
     def _list_figures(self, findings: Findings | None, is_part: bool = False) -> list[tuple[str, Cell, Cell, Cell]]:
         """Return a row per figure. A site or group whose figures are all withheld gets only its size."""
         if findings is None:
-            return [(self.unit, None, None, None)]
+            return [(self.unit, *_EMPTY_CELLS)]
         size = findings.rows.within(least=0)
         low, high = size.ends
         rows: list[tuple[str, Cell, Cell, Cell]] = [(self.unit, round(size.value), round(low), round(high))]
@@ -134,8 +136,8 @@ class ValidationResults:
     def _tabulate_forest(self, name: str, summary: Pooled | None) -> ResultTable:
         """Return the forest plot of the figure `name`: a row per site, and one for the random-effects summary."""
         rows = [(site, *_cells(figure)) for site, figure in self._figures_by_site(name).items()]
-        mean = summary.mean if summary else ""  # any text counts as a withheld figure, and gives empty cells
-        rows.append((_SUMMARY_LABEL, *_cells(mean)))
+        summary_cells = _cells(summary.mean) if summary else _EMPTY_CELLS
+        rows.append((_SUMMARY_LABEL, *summary_cells))
 
         only_this_figure = dict(self.sites)
         for site, findings in self.sites.items():
@@ -143,7 +145,7 @@ class ValidationResults:
                 only_this_figure[site] = findings._replace(figures={name: findings.figures[name]})
 
         label = name_figure(name)
-        heading = label if name == "r2" else label[0].upper() + label[1:]
+        heading = label if name == "r2" else label[0].upper() + label[1:]  # the symbol r² stays lower case
         return ResultTable(
             name=f"{name.replace('_', '-')}-by-site",
             title=f"{heading} by site",
@@ -195,20 +197,34 @@ class ValidationResults:
             return None
         figures = (findings.poolable.get(name, findings.figures[name]) for findings in self.sites.values() if findings)
         pooled = pool([figure for figure in figures if isinstance(figure, Estimate)], _POOLING_SCALES[name])
-        if pooled is not None and name == "r2":
-            low, high = pooled.mean.ends
-            mean = estimate_from_bounds(pooled.mean.value, low, min(high, 1.0))
-            return pooled.model_copy(update={"mean": mean})
+        if pooled is None:
+            return None
+        if name == "r2":
+            return _cap_interval_at_one(pooled)
         overall = self.overall.figures[name]
-        if pooled is None or name not in self.overall.poolable or not isinstance(overall, Estimate):
-            return pooled
-        # Only the ratio of observed to expected events gets here. It is pooled on the log scale, so its approximation
-        # in `Findings.poolable` raises event counts near 0. If all sites have such counts, the mean is too high. So
-        # extend its interval down to the lower end of the overall interval.
-        low, high = pooled.mean.ends
-        overall_low, _ = overall.ends
-        mean = estimate_from_bounds(pooled.mean.value, min(low, overall_low), high)
-        return pooled.model_copy(update={"mean": mean})
+        is_approximated = name in self.overall.poolable  # true only for the ratio of observed to expected events
+        if is_approximated and isinstance(overall, Estimate):
+            return _extend_interval_down(pooled, overall)
+        return pooled
+
+
+def _cap_interval_at_one(pooled: Pooled) -> Pooled:
+    """End the interval of a pooled r² at 1, which no r² can exceed."""
+    low, high = pooled.mean.ends
+    mean = estimate_from_bounds(pooled.mean.value, low, min(high, 1.0))
+    return pooled.model_copy(update={"mean": mean})
+
+
+def _extend_interval_down(pooled: Pooled, overall: Estimate) -> Pooled:
+    """Extend the interval of the pooled ratio of observed to expected events to the lower end of `overall`.
+
+    The ratio is pooled on the log scale, where 0 has no value. Event counts near 0 are therefore increased before
+    pooling. If all sites have such counts, the pooled mean is too high.
+    """
+    low, high = pooled.mean.ends
+    overall_low, _ = overall.ends
+    mean = estimate_from_bounds(pooled.mean.value, min(low, overall_low), high)
+    return pooled.model_copy(update={"mean": mean})
 
 
 def _find_often_unfamiliar(parts: Mapping[str, Findings | None]) -> dict[str, Estimate]:
@@ -256,7 +272,7 @@ def name_figure(name: str) -> str:
 
 def _cells(figure: Figure) -> tuple[Cell, Cell, Cell]:
     if isinstance(figure, str):
-        return (None, None, None)
+        return _EMPTY_CELLS
     return (figure.value, *figure.ends)
 
 
@@ -264,7 +280,7 @@ def _explain_withheld(parts: Mapping[str, Findings | None]) -> Iterator[str]:
     """Yield one sentence per reason why figures are withheld."""
     by_reason: dict[str, list[str]] = {}
     for part, findings in parts.items():
-        suffix = f" of {part}" if part else ""
+        suffix = "" if part == _ALL_ROWS else f" of {part}"
         for reason, subject in _name_withheld(findings).items():
             by_reason.setdefault(reason, []).append(subject + suffix)
     for reason, subjects in by_reason.items():

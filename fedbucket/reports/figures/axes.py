@@ -28,6 +28,7 @@ from fedbucket.wording import SPACE
 
 _MARGIN = 0.04  # the share of the data's range that is added on each side
 _MAX_TICKS = 6
+_LABEL_GAP = 8  # px between a vertical axis's labels and the plot
 _TITLE_BASELINE = 38  # px from the bottom of a plot to the baseline of the axis's title
 _SMALLEST_RELATIVE_SPAN = 1e-9  # data that differ by less, relative to their size, are drawn as one value
 _SMALLEST_SPAN = 10 * SMALLEST  # the same limit as an absolute difference, for data near zero
@@ -112,7 +113,7 @@ class FittedAxis:
         for value, label in self.list_ticks():
             y = self.down(value, height)
             parts.append(tag("line", x1="0%", x2="100%", y1=y, y2=y, class_="grid"))
-            parts.append(text(label, x=-8, y=y + TEXT_DROP, class_="tick end"))
+            parts.append(text(label, x=-_LABEL_GAP, y=y + TEXT_DROP, class_="tick end"))
         if self.axis.reference is not None:
             y = self.down(self.axis.reference, height)
             parts.append(tag("line", x1="0%", x2="100%", y1=y, y2=y, class_="zero"))
@@ -168,15 +169,16 @@ def _abbreviate(value: float) -> str:
 
 
 def _ratio_ticks(low: float, high: float) -> list[float]:
-    """Return the ticks of a logarithmic axis, from the narrowest set in `_RATIO_TICKS` that covers it.
+    """Return the ticks of a logarithmic axis, from the narrowest set in `_RATIO_TICKS` that fits it.
 
-    Linear ticks are used instead if no set fits, or if fewer than three of the set's ticks lie on the axis.
+    A set fits if it covers the axis and puts at most `_MAX_TICKS` ticks on it. Linear ticks are used instead if no set
+    fits, or if fewer than three of the set's ticks lie on the axis.
     """
     for candidates in _RATIO_TICKS:
         inside = [value for value in candidates if low <= value <= high]
         is_covered = candidates[0] / _RATIO_OVERHANG <= low and high <= _RATIO_OVERHANG * candidates[-1]
         if is_covered and len(inside) <= _MAX_TICKS:
-            if len(inside) > 2:
+            if len(inside) >= 3:
                 return inside
             break
     return [value for value in ticks(low, high, most=5) if value > 0]

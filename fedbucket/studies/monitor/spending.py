@@ -108,15 +108,15 @@ def _compose(costs: Sequence[_Cost]) -> SpendingBound:
     # State the bound at the largest δ among the studies.
     terms = max((guarantee for guarantee, _ in costs), key=lambda guarantee: guarantee.delta)
     mu_squared = 0.0
-    other_epsilons = [0.0]
+    largest_other_epsilon = 0.0
     for guarantee, share in costs:
         is_gaussian = guarantee.epsilon_after(share=1.0) is not None  # only a mechanism with a μ returns a number
         if is_gaussian:
             mu_squared += share * gaussian_mu(guarantee.epsilon, guarantee.delta) ** 2
         elif share == 1 and guarantee.delta == terms.delta:
-            other_epsilons.append(guarantee.epsilon)
+            largest_other_epsilon = max(largest_other_epsilon, guarantee.epsilon)
     if mu_squared:
         composed = gaussian_epsilon(math.sqrt(mu_squared), terms.delta)
     else:
         composed = 0.0
-    return SpendingBound(max(composed, *other_epsilons), terms, len(costs))
+    return SpendingBound(max(composed, largest_other_epsilon), terms, len(costs))

@@ -11,12 +11,12 @@ from collections.abc import Collection
 from datetime import date, datetime
 
 # Markers of a missing value in any column.
-_UNKNOWN = frozenset(
+_MISSING_MARKERS = frozenset(
     {"", "na", "n/a", "nan", "nat", "null", "(null)", "\\n", "<na>", "?"}
     | {"#n/a", "#null!", "#div/0!", "#value!", "#ref!", "#num!", "#name?"}
 )
 # Numbers and dates have further markers. In a category, they are valid values, as in "severity: none".
-_NO_NUMBER = _UNKNOWN | {"none", "nil", "-", "--", ".", "n.a."}
+_MISSING_NUMBER_MARKERS = _MISSING_MARKERS | {"none", "nil", "-", "--", ".", "n.a."}
 _DASHES = "−‐‑‒–—"
 _APOSTROPHES = "‘’ʼ"
 _INVISIBLE = "\0\xad\u200b\u200e\u200f\u2060\ufeff"
@@ -112,17 +112,17 @@ def level_key(cell: str) -> str:
     """
     if cell.isascii() and cell.isalnum():  # a fast path, which most identifiers take
         text = cell.lower()
-        return "" if text in _UNKNOWN else text
+        return "" if text in _MISSING_MARKERS else text
     text = fold_text(cell)
     number = _DECIMAL.fullmatch(text)
     if number:
         return f"{number[1]}.{number[2]}".rstrip("0").removesuffix(".")
-    return "" if text in _UNKNOWN else text
+    return "" if text in _MISSING_MARKERS else text
 
 
 def is_missing(cell: str) -> bool:
     """Return whether a cell among numbers or dates is empty, or a usual marker of a missing value."""
-    return fold_text(cell) in _NO_NUMBER
+    return fold_text(cell) in _MISSING_NUMBER_MARKERS
 
 
 def parse_number(cell: str, thousands: str = ",") -> float:
@@ -178,7 +178,7 @@ def _split_number(cell: str) -> tuple[str, str, str]:
         return "", "", ""
     text = fold_text(cell).removeprefix("'")  # spreadsheets mark a number that is stored as text with an apostrophe
     if text.startswith('="') and text.endswith('"'):  # exports write ="007" to keep Excel from converting the value
-        text = text[2:-1]
+        text = text.removeprefix('="').removesuffix('"')
     in_brackets = text.startswith("(") and text.endswith(")")
     if in_brackets:
         text = text[1:-1].strip()
@@ -200,7 +200,7 @@ def parse_day(cell: str, form: str | None = None) -> float:
 
     Args:
         form: a `strptime` format, or "excel" for Excel's day numbers. A format's order of day, month and year also
-            applies to dates with other punctuation.
+            applies to dates with other punctuation. 2026-01-02 is year, month and day under any format.
     """
     try:
         day = _parse_date(cell, form)
@@ -246,7 +246,7 @@ def _arrange_date(parts: re.Match[str], form: str | None) -> date | None:
     elif second in _MONTHS and (declared_order != "ymd" or len(third) == 4):
         # 05-Jan-26 starts with the day, unless the format puts the year first. 05-Jan-2026 does so under any format.
         order = "dmy"
-    elif len(declared_order) == len("dmy"):  # the format has all three fields
+    elif len(declared_order) == 3:  # the format has a day, a month and a year
         order = declared_order
     elif is_dotted_with_year:
         order = "dmy"

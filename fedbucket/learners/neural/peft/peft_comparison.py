@@ -39,12 +39,8 @@ def _list_differences(trained: Adapted, loaded: Adapted) -> Iterator[str]:
     """Yield the differences between the two models' outputs, weights and adapted layers, in that order."""
     machine_epsilon = max(torch.finfo(dtype).eps for dtype in _list_dtypes(trained.model))
     tolerance = max(_TOLERANCE, _MIN_TOLERANCE_EPSILONS * machine_epsilon)
-    expected = _try_model(trained)
-    if expected is not None:
-        actual = _try_model(loaded, must_run=True) or {}
-        for name, output in expected.items():
-            if name not in actual or not _is_close(output, actual[name], tolerance):
-                yield "its outputs differ from the trained model's"
+    if _outputs_differ(trained, loaded, tolerance):
+        yield "its outputs differ from the trained model's"
 
     state = loaded.base.state_dict()
     for name, tensor in trained.base.state_dict().items():
@@ -74,17 +70,22 @@ def _is_close(expected: Tensor, actual: Tensor, tolerance: float) -> bool:
     return bool(torch.dist(expected.float(), actual.float()) <= tolerance * expected.float().norm())
 
 
-def _try_model(adapted: Adapted, must_run: bool = False) -> dict[str, Tensor] | None:
-    """Return a Hugging Face model's outputs for a synthetic input.
-
-    If the model fails, for example because it takes other inputs, return None. With `must_run`, raise the error.
-    """
+def _outputs_differ(trained: Adapted, loaded: Adapted, tolerance: float) -> bool:
+    """Return whether the models' outputs differ on a synthetic input; False if the trained model cannot run on it."""
     try:
-        output = adapted.model(**_draw_model_inputs(adapted.base))
-    except Exception:
-        if must_run:
-            raise
-        return None
+        trained_output = trained.model(**_draw_model_inputs(trained.base))
+    except Exception:  # noqa: BLE001 - a model that takes other inputs can raise any error
+        return False
+    expected = _tensors_by_name(trained_output)
+    actual = _tensors_by_name(loaded.model(**_draw_model_inputs(loaded.base)))
+    for name, tensor in expected.items():
+        if name not in actual or not _is_close(tensor, actual[name], tolerance):
+            return True
+    return False
+
+
+def _tensors_by_name(output: Any) -> dict[str, Tensor]:
+    """Return the tensors in a Hugging Face model's output. Those in a tuple are named by their position."""
     parts = output if isinstance(output, Mapping) else dict(enumerate(output))
     return {str(name): part for name, part in parts.items() if isinstance(part, Tensor)}
 
@@ -114,7 +115,8 @@ def _draw_layer_input(layer: nn.Module) -> Tensor | None:
         receptive_field = [size * step for size, step in zip(inner.kernel_size, inner.dilation, strict=True)]
         shape = (_ROWS, inner.in_channels, *receptive_field)
     elif isinstance(inner, nn.Linear) or type(inner).__name__ == "Conv1D":  # GPT-2's linear layer
-        shape = (_ROWS, _TOKENS, getattr(inner, "in_features", len(inner.weight)))
+        in_features = getattr(inner, "in_features", len(inner.weight))  # a Conv1D's weight has one row per input
+        shape = (_ROWS, _TOKENS, in_features)
     else:
         return None
     if not inner.weight.is_floating_point():

@@ -12,7 +12,7 @@ import sys
 from threading import Thread
 
 
-def _end_with_input() -> None:
+def _kill_group_at_end_of_input() -> None:
     # Read file descriptor 0 directly. Reading sys.stdin holds a lock, which would stay locked in a forked child.
     while os.read(0, 1024):
         pass
@@ -20,8 +20,8 @@ def _end_with_input() -> None:
 
 
 def main() -> None:
-    Thread(target=_end_with_input, daemon=True).start()
-    del sys.argv[0]
+    Thread(target=_kill_group_at_end_of_input, daemon=True).start()
+    del sys.argv[0]  # the program sees its own name first, as if it had been started directly
     program = sys.argv[0]
     if program.endswith(".py"):
         runpy.run_path(program, run_name="__main__")

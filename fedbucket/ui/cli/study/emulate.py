@@ -59,12 +59,7 @@ def command(
         run = EmulatedRun((out or Path("runs") / folder.settings.name).resolve())
         with claim_folder(run, keep_earlier=True) as earlier_run_folder:
             echo_lines([f"Emulating {folder.settings.name} in {_CLOUDS[cloud]}"])
-            if folder.settings.is_external:
-                warning = "Other users of this machine can read the models and updates, and any rows in its buckets."
-            else:
-                warning = "Other users of this machine can read the sites' rows in its buckets."
-            exposure = Notice("open-emulator", warning)
-            echo_lines([exposure.line])
+            echo_lines([_describe_exposure(folder.settings.is_external).line])
             if earlier_run_folder is not None:
                 echo_lines([f"The earlier run is now in {_format_path(earlier_run_folder)}"])
 
@@ -80,6 +75,14 @@ def command(
                         click.echo(f"The run is saved. Press Ctrl-C to stop the emulator{when}.")
                         local.follow()  # keeps printing events until Ctrl-C
         raise SystemExit(parse_run_summary(summary).exit_status)
+
+
+def _describe_exposure(is_external: bool) -> Notice:
+    if is_external:
+        warning = "Other users of this machine can read the models and updates, and any rows in its buckets."
+    else:
+        warning = "Other users of this machine can read the sites' rows in its buckets."
+    return Notice("open-emulator", warning)
 
 
 def _describe_start(local: "LocalCloud", run: EmulatedRun) -> Iterator[str]:

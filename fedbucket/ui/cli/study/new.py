@@ -42,6 +42,7 @@ _FLAGS = {  # maps each field of a request to the flag that sets it, for error m
     "units": "--unit",
     "masked": "--secure-aggregation",
 }
+_EXPECTED_TABLES = "expected tables after --from: fedbucket new NAME --from a.csv b.csv"
 _MODEL_OPTIONS = RequestOptions(lambda request_class: request_class.options, _FLAGS)
 _DATA = [
     # A click option takes a fixed number of values, so the tables after the first arrive as the argument `others`.
@@ -187,22 +188,19 @@ def command(
     statistics`.
     """
     choice = _MODEL_OPTIONS.choose(options, model)
-    is_epsilon_invalid = epsilon is not None and not math.isfinite(epsilon)
-    has_both_privacy_options = epsilon is not None and no_privacy
-    if is_epsilon_invalid or has_both_privacy_options:
-        raise click.UsageError("expected either --epsilon with a number, or --no-privacy")
+    _check_privacy_options(epsilon, no_privacy)
     check_weight_options(click.get_current_context())
     if options.get("weights") is not None:
         create_from_weights(click.get_current_context())
         return
 
     has_table_options = any([others, site_column, target, task, person, include, labels, units, noun])
-    has_privacy_option = bool(epsilon or no_privacy)
-    # --deployed (`cards`) takes neither --epsilon nor --no-privacy. Giving either raises the error below.
-    has_privacy_for_cards = cards is not None and has_privacy_option
-    needs_tables = has_table_options or has_privacy_for_cards or not choice.is_default
+    needs_tables = has_table_options or not choice.is_default
     if first is None and needs_tables:
-        raise click.UsageError("expected tables after --from: fedbucket new NAME --from a.csv b.csv")
+        raise click.UsageError(_EXPECTED_TABLES)
+    has_privacy_option = epsilon is not None or no_privacy
+    if first is None and cards is not None and has_privacy_option:  # --deployed takes no privacy option
+        raise click.UsageError(_EXPECTED_TABLES)
     _check_source_options(click.get_current_context().params)
 
     with plain_errors(), choice.naming_flags(), show_reading(sys.stderr):
@@ -234,6 +232,13 @@ def command(
                 path, task_template, epsilon, mechanism, sites or DEFAULT_SITES, options.get("sampling_probability")
             )
             echo_lines(format_task_study(path / "federation.toml", task_template))
+
+
+def _check_privacy_options(epsilon: float | None, no_privacy: bool) -> None:
+    if epsilon is None:
+        return
+    if no_privacy or not math.isfinite(epsilon):
+        raise click.UsageError("expected either --epsilon with a number, or --no-privacy")
 
 
 def _check_source_options(options: dict[str, Any]) -> None:
