@@ -27,7 +27,7 @@ _LOCATION_VARIABLES = {  # by cloud: (variable, option, pattern, description) of
         ("location", "--region", r"[a-z][a-z0-9]+", "a region, such as swedencentral"),
     ),
 }
-_APPROVER = {  # by cloud: the pattern of a user or group, and its description for error messages
+_USER_OR_GROUP = {  # by cloud: the pattern of a user or group, and its description for error messages
     "gcp": (rf"(user|group):{_EMAIL}", "user:EMAIL or group:EMAIL"),
     "azure": (_UUID, "the object id of a user or group"),
 }
@@ -92,24 +92,34 @@ def merge_variables(
             _validate_option("--alert", email, _EMAIL, "an address") for email in placement.alert_emails
         ]
     if placement.approvers:
-        pattern, expected = _APPROVER[record.cloud]
+        pattern, expected = _USER_OR_GROUP[record.cloud]
         variables["approvers"] = [
             _validate_option("--approver", approver, pattern, expected) for approver in placement.approvers
         ]
     if placement.operators and record.cloud != "azure":
         raise SettingsError("--operator", ["applies only to Azure: in Google Cloud, grant the role Storage Admin"])
     if record.cloud == "azure":
-        alphanumeric = party.replace("-", "")
-        from_first_letter = alphanumeric.lstrip("0123456789")
-        stem = from_first_letter[:_STEM_LENGTH] or "fedbucket"
-        variables.setdefault("name", stem + random_bytes(4).hex())
-        new_operators = [
-            _validate_option("--operator", operator.lower(), *_APPROVER["azure"]) for operator in placement.operators
-        ]
-        existing_operators = existing.get("operators") or ()
-        variables["operators"] = sorted({*existing_operators, *new_operators})
+        variables.setdefault("name", _make_azure_name(party, random_bytes))
+        variables["operators"] = _merge_operators(existing, placement)
         variables.setdefault("applier_is_operator", True)
     return variables | _timer_variables(record, existing, placement)
+
+
+def _make_azure_name(party: str, random_bytes: Callable[[int], bytes]) -> str:
+    """Return a name for a party's Azure resources. It starts with a letter, has no hyphens, and has a random suffix."""
+    alphanumeric = party.replace("-", "")
+    from_first_letter = alphanumeric.lstrip("0123456789")
+    stem = from_first_letter[:_STEM_LENGTH] or "fedbucket"
+    return stem + random_bytes(4).hex()
+
+
+def _merge_operators(existing: Mapping[str, Any], placement: DeploymentTarget) -> list[str]:
+    """Return the root's current operators together with the new ones."""
+    pattern, expected = _USER_OR_GROUP["azure"]
+    operators = set(existing.get("operators") or ())
+    for operator in placement.operators:
+        operators.add(_validate_option("--operator", operator.lower(), pattern, expected))
+    return sorted(operators)
 
 
 def _timer_variables(record: Record, existing: Mapping[str, Any], placement: DeploymentTarget) -> dict[str, str]:

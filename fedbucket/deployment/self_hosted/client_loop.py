@@ -84,7 +84,7 @@ class Participation:
         self._table_errors: dict[str, str] = {}  # the last message by federation, so that it is logged once
         self._problems: dict[str, Problem] = {}
         self._idle_reported: set[str] = set()
-        self._status = AS_INTENDED  # the exit status of the poll itself: PAUSED if it was interrupted
+        self._was_interrupted = False
         self._has_ledger = False
         self._ended: list[str] = []
         self._rejected: dict[str, set[int]] = {}  # by federation, the rounds whose rejection was logged
@@ -170,12 +170,12 @@ class Participation:
         rejected, or the newest ticket reports that it was not averaged. If a federation has ended in failure, the
         status is `outcome_status`.
         """
-        self._status = AS_INTENDED
+        self._was_interrupted = False
         federations = list(self._active)
         if not self.poll():
             return FAILED
-        if self._status != AS_INTENDED:
-            return self._status
+        if self._was_interrupted:
+            return PAUSED
         if self._outcome_status != AS_INTENDED:
             return self._outcome_status
         if any(map(self._was_not_averaged, federations)):
@@ -187,7 +187,7 @@ class Participation:
         succeeded = True
         for name, agreement in list(self._active.items()):
             if self._client.pace.is_shutting_down():
-                self._status = PAUSED
+                self._was_interrupted = True
                 break
             try:
                 has_finished = self._answer_newest(agreement)
@@ -207,7 +207,7 @@ class Participation:
                 self._note_problem(name, error, delay=None)
                 succeeded = False
             except TrainingPaused as paused:
-                self._status = PAUSED
+                self._was_interrupted = True
                 log.info("%s: %s", name, paused)
             except StoreUnavailable as error:
                 succeeded = False
@@ -405,7 +405,7 @@ class Participation:
                 log.warning("%s: the per-site evaluation failed: %s", name, error)
 
     def _require_ledger(self, agreement: Agreement) -> None:
-        """Raise LedgerError if the agreement allows DP but the client has no ledger. This fails before any round."""
+        """Raise LedgerError if the agreement allows DP but the client has no ledger."""
         allows_privacy = any(mechanism != "none" for mechanism in agreement.mechanisms)
         if allows_privacy and not self._has_ledger:
             Ledger(self._client.state, self._client.settings.dataset).read()

@@ -78,7 +78,8 @@ class RegressionKind(SumKind):
         splits = []
         if table.survival and table.survival.group:
             group = table.survival.group
-            splits += [SplitBy((group,)), SplitBy((group, table.target), is_binding=False)]
+            splits.append(SplitBy((group,)))
+            splits.append(SplitBy((group, table.target), is_binding=False))  # shown in a review, but never refused
 
         terms: list[tuple[str, ...]] = [(name,) for name in (table.target, *table.features)]
         terms += table.regression.interactions
@@ -128,6 +129,9 @@ class RegressionKind(SumKind):
     def mark_block(self, rows: Columns, summary: Floats) -> Columns:
         """Add the marker `OUTCOME_VARIES` if the site has both zero and non-zero responses.
 
+        The fit can skip a site whose outcome is constant, because its site effect would be infinite. A large table is
+        summed in blocks, and the marker keeps the fit from skipping a block that merely happens to be constant.
+
         Args:
             summary: the sum of `summarize_block` over all blocks of the site's table.
         """
@@ -139,7 +143,7 @@ class RegressionKind(SumKind):
         return replace(rows, values={**rows.values, OUTCOME_VARIES: np.ones(len(rows), np.bool_)})
 
     def find_problem(self, store: Store, round_: int) -> str | None:
-        if not round_:  # model 0 has not been fitted yet
+        if round_ == 0:  # model 0 has not been fitted yet
             return None
         return self.read_model(store, round_).problem
 

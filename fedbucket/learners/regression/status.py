@@ -52,7 +52,7 @@ def model_tensors(design: Design, is_noised: bool) -> dict[str, Floats]:
         "model.fitted_rounds": np.zeros(1),
         "model.is_noised": np.array([float(is_noised)]),
     }
-    if design.table.regression.version > 1:
+    if design.table.regression.version > 1:  # the model files of version 1 lack these tensors
         tensors["model.withheld"] = np.zeros(terms)
         tensors["model.goodness"] = np.zeros(3)  # the log-likelihood, the deviance and Pearson's χ²
     if survival is not None:

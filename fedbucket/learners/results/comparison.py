@@ -105,5 +105,8 @@ def _parse_gains(stored: Mapping[str, object]) -> dict[str, Gain]:
 def mean_of(by_client: Mapping[str, Any]) -> dict[str, float]:
     """Average each metric over the clients. A metric that some client lacks is left out."""
     all_metrics = [as_numbers(metrics) for metrics in by_client.values()]
-    common = set.intersection(*map(set, all_metrics)) if all_metrics else set()
+    if not all_metrics:
+        return {}
+    names_by_client = [set(metrics) for metrics in all_metrics]
+    common = set.intersection(*names_by_client)
     return {name: fmean(metrics[name] for metrics in all_metrics) for name in common}

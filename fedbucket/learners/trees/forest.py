@@ -127,6 +127,9 @@ class Forest:
         For each bin of each column, a bit set marks the leaves that a row in that bin can still reach. The intersection
         of a row's sets contains exactly its leaf (Lucchese et al., "QuickScorer", SIGIR 2015). This is so fast that a
         client need not cache the leaves between rounds.
+
+        Args:
+            bins: for each input, the bin of every row, shape (n,).
         """
         all_leaves, reachable = self._reachable_leaves
         rows = len(bins[0])
@@ -145,9 +148,10 @@ class Forest:
         by_output = [np.ascontiguousarray(output_values).ravel() for output_values in np.moveaxis(values, 2, 0)]
         scores = np.empty((len(leaves), len(by_output)))
         for start in range(0, len(leaves), _BLOCK_ROWS):
-            flat_indices = leaves[start : start + _BLOCK_ROWS] + offsets
+            block = slice(start, start + _BLOCK_ROWS)
+            flat_indices = leaves[block] + offsets
             for output, flat in enumerate(by_output):
-                scores[start : start + _BLOCK_ROWS, output] = flat.take(flat_indices).sum(axis=1)
+                scores[block, output] = flat.take(flat_indices).sum(axis=1)
         return scores + self.intercept
 
     @cached_property
@@ -163,7 +167,8 @@ class Forest:
         reachable = np.full((len(used_columns), tree_count, width), -1, np.int64)  # −1 has all bits set
 
         # Undo the splits from the last to the first. `descendants` has the final leaves below each current leaf.
-        descendants = np.tile(np.int64(1) << np.arange(LEAVES, dtype=np.int64), (tree_count, 1))
+        bit_of_leaf = np.int64(1) << np.arange(LEAVES, dtype=np.int64)
+        descendants = np.tile(bit_of_leaf, (tree_count, 1))
         for split in reversed(range(SPLITS)):
             trees = np.flatnonzero(self.columns[:, split] != UNUSED)
             leaves = self.leaves[trees, split]

@@ -61,7 +61,7 @@ class RiskGroup(Document):
 
 
 class Part(Document):
-    """The findings of all rows, of a site or of a group."""
+    """The findings of all rows, of a site or of a subgroup."""
 
     rows: Estimate
     metrics: dict[str, Estimate]
@@ -91,7 +91,7 @@ def present_validation(settings: FederationSettings, summary: Mapping[str, Any])
     clipping = [note for note in notes.get("validation", ()) if " clipped at " in note]
     clipping_warnings = [Notice("clipped-errors", note) for note in clipping]
     overall = view.findings.overall
-    main_figures = overall.metrics | dict.fromkeys(overall.withheld)
+    main_figures = overall.metrics | dict.fromkeys(overall.withheld)  # None marks a withheld figure
     return StudyResult(
         title="Validation",
         answer=view.answer(),
@@ -195,28 +195,29 @@ class _ValidationView:
 
     def list_exhibits(self) -> Iterator[Exhibit]:
         yield self._tabulate("validation", "Performance", {f"Estimate ({self.interval})": self.findings.overall})
-        yield from (self._tabulate_forest(name, pooled) for name, pooled in self.findings.random_effects.items())
-        groups = self.findings.overall.calibration
-        if groups:
-            points = [Point(group.predicted, group.observed.value, *group.observed.ends) for group in groups]
+        for name, pooled in self.findings.random_effects.items():
+            yield self._tabulate_forest(name, pooled)
+        risk_groups = self.findings.overall.calibration
+        if risk_groups:
+            points = [Point(group.predicted, group.observed.value, *group.observed.ends) for group in risk_groups]
             yield Figure(
                 "calibration-plot", "Calibration", (plot_calibration(points),), self.notes.get("calibration", ())
             )
-        nonempty_groups = {name: part for name, part in self.findings.groups.items() if _clearly_has_rows(part)}
-        if nonempty_groups:
-            yield self._tabulate("validation-by-group", "Performance by group", nonempty_groups)
+        subgroups = {name: part for name, part in self.findings.groups.items() if _clearly_has_rows(part)}
+        if subgroups:
+            yield self._tabulate("validation-by-group", "Performance by group", subgroups)
 
     def list_details(self) -> Iterator[Table]:
         if self.findings.sites:
             yield self._tabulate("validation-by-site", "Performance by site", self.findings.sites)
-        parts_by_suffix: dict[str, Mapping[str, Part | None]] = {
-            "": {"": self.findings.overall},
-            "-by-site": self.findings.sites,
-            "-by-group": self.findings.groups,
+        parts_by_table: dict[str, Mapping[str, Part | None]] = {
+            "calibration": {"": self.findings.overall},  # an unnamed part gets no heading
+            "calibration-by-site": self.findings.sites,
+            "calibration-by-group": self.findings.groups,
         }
-        for suffix, parts in parts_by_suffix.items():
+        for table_name, parts in parts_by_table.items():
             if any(part and part.calibration for part in parts.values()):
-                yield self._tabulate_calibration(f"calibration{suffix}", parts)
+                yield self._tabulate_calibration(table_name, parts)
 
     def _tabulate(self, name: str, caption: str, parts: Mapping[str, Part | None]) -> Table:
         """Return a table with a row per figure and a column per part."""
@@ -263,10 +264,10 @@ class _ValidationView:
         rows = []
         is_private = self.names.settings.uses_dp
         for label, part in parts.items():
-            groups = part.calibration if part else ()
-            if label and groups:
+            risk_groups = part.calibration if part else ()
+            if label and risk_groups:
                 rows.append(Row(label))
-            for group in groups:
+            for group in risk_groups:
                 if is_private:
                     size = f"{group.rows:,.0f}"
                 else:

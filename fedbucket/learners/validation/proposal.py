@@ -132,7 +132,9 @@ class ValidationRequest(ValidationSpecification, ModelRequest):
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:
         """Return the validation's table on the columns of an agreed schema, without reading any data."""
         request = self.matched_with(schema.columns)
-        used_columns = {*request.kinds, *schema.include}
+        prediction_columns = request.kinds.keys()
+        criteria_columns = schema.include.keys()
+        used_columns = {*prediction_columns, *criteria_columns}
         if request.by:
             used_columns.add(request.by)
         if request.model is not None:
@@ -172,7 +174,7 @@ def propose_validation(
     Args:
         target: the outcome's column. A model file or `request.event` overrides it.
         person: the column that identifies a person.
-        include: inclusion criteria. Their columns are kept.
+        include: inclusion criteria, each of which starts with a column's name. Those columns are kept.
 
     Raises:
         TaskError, SettingsError: the options do not fit the files.
@@ -198,6 +200,7 @@ def propose_validation(
     if request.model is not None:
         table = table_for_model(request, is_private, columns)
         rare_levels = {}
+        # Adopt the files' person column if the model names none. A schema of version 1 cannot have such a column.
         if table.version > 1 and table.person is None:
             table = table.model_copy(update={"person": proposal.table.person})
     else:
@@ -236,9 +239,9 @@ def _check_files(sites: Sites, table: Table, model: TableModel | None) -> dict[s
 
     total = sum(counts.rows for counts in counts_by_file)
     complete = sum(counts.complete for counts in counts_by_file)
-    has_fitting_file = any(counts.rows > 0 and counts.complete >= counts.rows / 2 for counts in counts_by_file)
+    has_usable_file = any(counts.rows > 0 and counts.complete >= counts.rows / 2 for counts in counts_by_file)
     # `complete < total` keeps files without any rows from causing this error.
-    if model is None and complete < total and not has_fitting_file:
+    if model is None and complete < total and not has_usable_file:
         expected = "a risk from 0 to 1" if table.classes else "a predicted value"
         raise TaskError(
             f"{total - complete} of {total} rows lack {expected}: a value is missing, or the predictions "

@@ -1,6 +1,7 @@
 """Serve the live report of a running federation on the loopback interface."""
 
 from collections.abc import Callable
+from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from fedbucket.loopback import LoopbackServer, is_loopback_host
@@ -26,11 +27,12 @@ def page_server(look: Callable[[], Recorded], pause: int) -> ThreadingHTTPServer
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             if not is_loopback_host(self.headers.get("Host", "")):
-                self.send_error(403)  # otherwise a website could read the report through DNS rebinding
+                # Without this check, a website could read the report through DNS rebinding.
+                self.send_error(HTTPStatus.FORBIDDEN)
             elif self.path == "/live.js":
-                self._send_text(200, "javascript", fill("live.js"))
+                self._send_text(HTTPStatus.OK, "javascript", fill("live.js"))
             elif self.path != "/":
-                self.send_error(404)
+                self.send_error(HTTPStatus.NOT_FOUND)
             else:
                 self._send_report()
 
@@ -38,9 +40,9 @@ def page_server(look: Callable[[], Recorded], pause: int) -> ThreadingHTTPServer
             try:
                 recorded = look()
                 refresh_seconds = None if recorded.finished else pause
-                self._send_text(200, "html", render(recorded.summary, recorded.rounds, refresh_seconds))
+                self._send_text(HTTPStatus.OK, "html", render(recorded.summary, recorded.rounds, refresh_seconds))
             except FedbucketError as error:  # the failure may be temporary, so the browser is told to try again
-                self._send_text(503, "plain", str(error), Refresh=str(pause))
+                self._send_text(HTTPStatus.SERVICE_UNAVAILABLE, "plain", str(error), Refresh=str(pause))
 
         def _send_text(self, status: int, media_subtype: str, text: str, **headers: str) -> None:
             body = text.encode()

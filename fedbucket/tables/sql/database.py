@@ -17,8 +17,10 @@ from fedbucket.tables.sql.session import SETUP, confine_duckdb, read_only_sessio
 
 _EXAMPLES = "such as postgresql+psycopg://USER@HOST/DATABASE or sqlite:///FILE"
 _SECRET_NAME = r"pwd|pass|secret|token|key"
-# Captures the value of an option such as PWD={a;b} or PWD=ab in an ODBC connection string.
-_SECRET_IN_OPTIONS = re.compile(rf"(?:{_SECRET_NAME})\w*\s*=\s*(?:\{{((?:[^}}]|\}}\}})*)\}}|([^;]*))", re.IGNORECASE)
+# An option in an ODBC connection string has its value in braces, as in PWD={a;b}, or bare, as in PWD=ab.
+_BRACED_VALUE = r"\{((?:[^}]|\}\})*)\}"  # within the braces, }} stands for }
+_BARE_VALUE = r"([^;]*)"
+_SECRET_IN_OPTIONS = re.compile(rf"(?:{_SECRET_NAME})\w*\s*=\s*(?:{_BRACED_VALUE}|{_BARE_VALUE})", re.IGNORECASE)
 # The line of a query that a PostgreSQL error quotes, and below it the caret that points at the mistake.
 _CURSOR_EXCERPT = re.compile(r'(LINE 1: )(DECLARE "\w+" CURSOR FOR )(.*\n)( *)\^')
 _PASSWORD_REFUSED = re.compile(r"no password supplied|password authentication failed")

@@ -75,7 +75,7 @@ def present_case(
         case: the cells as the user typed them, by column.
         outputs: the model's outputs for that case, as in a row of `TableModel.score_block`.
     """
-    if any(map(math.isnan, outputs)):
+    if any(map(math.isnan, outputs)):  # for example, a regression cannot take the logarithm of an exposure of 0
         answer = Answer("This case has ", "no prediction", ": a value must be above 0.")
         return CaseResult(answer, risks=(), explanation=None, drivers=())
     risks = tuple(_list_risks(model, names, outputs))
@@ -125,7 +125,7 @@ def _list_risks(model: TableModel, names: Names, outputs: list[float]) -> Iterat
         yield Risk(describe_outcome(model, names), outputs[0], averages[0])
     # `classes` is empty unless the model is a classifier.
     for level, probability, average in zip(model.classes, outputs, averages, strict=False):
-        if model.outcome_class in (None, level):  # every class, unless one class is the event
+        if model.outcome_class is None or level == model.outcome_class:
             yield Risk(names.condition(model.table.target, level), probability, average)
 
 

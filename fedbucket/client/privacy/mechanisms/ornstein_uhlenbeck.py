@@ -60,12 +60,17 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
 
         metric_multiplier = self.settings.metrics.noise_multiplier
         if metric_multiplier is not None:
-            # The metric is a count with sensitivity 1. Before noise is added, it is rounded to the lattice's step, a
-            # power of two of at most multiplier·2⁻³⁰. A step below 1 leaves integers, and so the sensitivity,
-            # unchanged. This call keeps the step below 1, by raising for a multiplier of 2²⁹ or more.
-            padded_sensitivity(1.0, metric_multiplier, dimension=1)
-            largest_count = max(entry.validation_examples or 0 for entry in self.settings.client)
-            check_fits_lattice(largest_count, metric_multiplier)
+            self._check_metric_noise(metric_multiplier)
+
+    def _check_metric_noise(self, multiplier: float) -> None:
+        """Raise ValueError unless the count of correct predictions can be released with the sensitivity 1.
+
+        Before noise is added, the count is rounded to a multiple of a small power of two, the step of the `lattice`.
+        The step grows with the noise. It must stay below 1, so that rounding changes no count.
+        """
+        padded_sensitivity(1.0, multiplier, dimension=1)  # called only because it raises if the step is too large
+        largest_count = max(entry.validation_examples or 0 for entry in self.settings.client)
+        check_fits_lattice(largest_count, multiplier)
 
     @property
     def events(self) -> tuple[PrivacyEvent, ...]:
@@ -127,6 +132,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
 
     @property
     def whole_step(self) -> "OrnsteinUhlenbeckMechanism":
+        """A variant that uses all examples in every round, for audits."""
         return replace(self, privacy=self.privacy.model_copy(update={"sampling_probability": None}))
 
     @property

@@ -1,7 +1,8 @@
-"""The messages with which a client's torchrun processes (ranks) divide a sum of clipped gradients.
+"""The messages with which a client's torchrun processes (ranks) share the work of summing clipped gradients.
 
-Rank 0 (`rank_sums`) asks each other rank (`rank_worker`) to sum a *span*: a range of consecutive slots. A message is a
-sequence of byte arrays, called *frames*. The first frame is a `RankRequest` or `RankReply` in JSON.
+A *slot* is an example's position in the sum. Rank 0 (`rank_sums`) asks each other rank (`rank_worker`) to sum a *span*:
+a range of consecutive slots. A message is a sequence of byte arrays, called *frames*. The first frame is a
+`RankRequest` or `RankReply` in JSON.
 """
 
 from typing import Literal

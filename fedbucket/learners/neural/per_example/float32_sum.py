@@ -74,7 +74,9 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
     for slots in torch.split(torch.arange(len(present)), _SLOTS_PER_GROUP):
         occupied_slots = slots[present[slots]]
         for slot in occupied_slots.tolist():
-            squares[slot], factors[slot] = group.add(slot, float(squares[slot]), max_norm)
+            total_square, factor = group.add(slot, other_square=float(squares[slot]), max_norm=max_norm)
+            squares[slot] = total_square
+            factors[slot] = factor
         group.flush()
 
     finite = squares.isfinite()
@@ -114,12 +116,12 @@ class _GroupSum:
         Args:
             other_square: the example's squared gradient norm in all other parameters.
         """
-        for layer, deltas, inputs in self._layers:
+        for product, deltas_by_slot, inputs_by_slot in self._layers:
             # The weight's gradient is δᵀ·inputs. `rows` takes a batch, which here holds a single example.
-            input_rows = layer.rows(inputs[slot])[0]
-            torch.mm(deltas[slot], input_rows, out=self._gradient_parts[layer.weight])
-            if layer.bias is not None:
-                torch.sum(deltas[slot], dim=1, out=self._gradient_parts[layer.bias])
+            input_rows = product.rows(inputs_by_slot[slot])[0]
+            torch.mm(deltas_by_slot[slot], input_rows, out=self._gradient_parts[product.weight])
+            if product.bias is not None:
+                torch.sum(deltas_by_slot[slot], dim=1, out=self._gradient_parts[product.bias])
 
         square = self._squared_norm()
         scale = 1.0

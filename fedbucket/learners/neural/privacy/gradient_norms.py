@@ -24,7 +24,10 @@ def measure_gradient_norms(
     micro_batch: int | None = None,
     load_base: LoadBase | None = None,
 ) -> list[float]:
-    """Return each example's L2 gradient norm over all trained weights, for a random sample of up to `most` examples."""
+    """Return each example's L2 gradient norm over all trained weights, for a random sample of up to `most` examples.
+
+    The norm is NaN if the model or the loss raises an error for that example.
+    """
     start_training(module.to(device), private=True)
     generator = torch.Generator().manual_seed(0)
     order = torch.randperm(len(cast(Sized, dataset)), generator=generator)
@@ -34,6 +37,7 @@ def measure_gradient_norms(
     norms = []
     with task.blamed("training"), keep_generators():
         for index in order[:most].tolist():
-            gradient = general.run(general.differentiate, rows.load(index), key=b"%d" % index)
+            seed = str(index).encode()  # for random layers, such as dropout
+            gradient = general.run(general.differentiate, rows.load(index), key=seed)
             norms.append(measure_norm(gradient))
     return norms

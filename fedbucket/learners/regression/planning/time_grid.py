@@ -56,7 +56,7 @@ def choose_grid(table: Table, rows: Columns, unit: str | None, steps: int | None
         return list(survival.grid)
     times = rows.values[survival.time]
     end = max(float(np.quantile(times, FOLLOW_UP_QUANTILE)), horizon or 0.0)
-    are_whole_numbers = not (times % 1).any()
+    are_whole_numbers = bool(np.all(times % 1 == 0))
     grids = _list_grids(end, unit, is_whole=are_whole_numbers)
     if steps is not None:
         return next(grid for grid in grids if len(grid) <= steps)
@@ -148,7 +148,7 @@ def _list_grids(end: float, unit: str | None, is_whole: bool) -> Iterator[list[f
     for exponent in range(power - 2, power + 2):  # from at least 100 steps to a single step
         step_lengths += [factor * 10.0**exponent for factor in (1, 2, 5)]
     calendar = _CALENDAR_STEPS.get(unit or "")
-    if calendar:
+    if calendar:  # within their range, the calendar's steps replace the decimal ones
         beyond_calendar = [step for step in step_lengths if not calendar[0] <= step <= calendar[-1]]
         step_lengths = sorted([*calendar, *beyond_calendar])
 

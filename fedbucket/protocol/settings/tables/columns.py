@@ -17,7 +17,7 @@ def _check_date_format(date_format: str) -> str:
     try:
         if len(date_format) > _LONGEST_FORMAT:
             raise ValueError("too long")
-        if date_format != "excel":
+        if date_format != "excel":  # this special format stands for Excel's day numbers
             example = datetime(2001, 12, 31, tzinfo=UTC).strftime(date_format)
             datetime.strptime(example, date_format)
     except (ValueError, re.error):

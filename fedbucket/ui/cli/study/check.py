@@ -178,7 +178,7 @@ def _check_table(
     fits = findings.fits and not is_refused
     report = findings.to_json() | {"fits": fits, "preflight": None}
     location = client.data if in_bucket(client.data) else source
-    *lines, _ = describe_findings(findings, location)  # its last line is a verdict that ignores the preflight
+    *lines, _verdict_without_preflight = describe_findings(findings, location)
     if preflight is not None:
         report["preflight"] = preflight.to_json()
         lines += preflight.describe()
