@@ -47,6 +47,7 @@ from fedbucket.reports.runs.site_notices import list_site_notices
 
 log = logging.getLogger(__name__)
 
+_TEST_SET = ""  # the common test set's name in a comparison; held-out sets are named after their clients
 _TEMPLATE_SPLIT = "made-up rows; each hospital sees another part of the patients"  # as `fedbucket new` writes it
 _TEMPLATE_TEST_SET = Notice(
     "data-remark",
@@ -157,12 +158,11 @@ def write_report(run: RunFolder) -> None:
 def _add_exact_evaluation(
     summary: RunSummary, federation: FederationFolder, run: RunFolder, pool: Executor, comparison: Comparison
 ) -> None:
-    """Add a table study's exact row count and, if its noised evaluation was withheld, exact ROC and calibration."""
+    """Add a table study's exact row count and, if its evaluation was withheld, exact ROC and calibration curves."""
     if not summary.evaluation:
         return
     if summary.by_client:
-        # Count only the clients' held-out rows. The common test set is stored under the name "", and is skipped.
-        held_out = sum(scores.rows for client, scores in comparison.federated.items() if client != "")
+        held_out = sum(scores.rows for name, scores in comparison.federated.items() if name != _TEST_SET)
         summary.exact_rows = pool.call("count_training_rows") + held_out
     if summary.evaluation.get("withheld"):
         curves = measure_curves(federation, run)

@@ -220,7 +220,7 @@ def composed_guarantee(settings: FederationSettings, runs: int) -> tuple[float, 
 
 def _require_usable_folder(run: RunFolder, has_started: bool) -> None:
     """Raise RunStopped if the folder holds a simulation or unrelated results, or if a simulation would reuse it."""
-    has_buckets = (run.path / "buckets").exists()
+    has_buckets = (run.path / "buckets").exists()  # a simulation records its rounds, but keeps its buckets in memory
     holds_run = has_started or has_buckets
     is_simulation = not run.is_lasting
     if is_simulation and holds_run:
@@ -247,7 +247,7 @@ def _precompute_epsilons(settings: FederationSettings, clients: Mapping[str, Cli
     for rounds, delta in product(range(1, settings.rounds + 1), deltas):
         if time.monotonic() >= end:
             return
-        epsilon(mechanism.events * rounds, delta)
+        epsilon(mechanism.events * rounds, delta)  # the call caches its result
 
 
 def _create_executor(

@@ -27,7 +27,7 @@ class ReleaseHeader(NamedTuple):
     """The privacy-related metadata of a release: a round's update, as the client keeps it in private state.
 
     Attributes:
-        entry: the SHA-256 of its charge; None if it has none.
+        entry: the SHA-256 of the ledger entry that charged for the release; None if there is none.
     """
 
     key: str
@@ -114,7 +114,7 @@ class Entries:
         """Return the listed objects' content. If the listing extends the previous one, read only the additions."""
         earlier_listing, folder = self._listings.get(prefix, (Listing([], []), {}))
         if not listing.starts_with(earlier_listing):
-            folder = {}
+            folder = {}  # treat every listed object as an addition
         num_unchanged = len(folder)
         added = list(zip(listing.keys[num_unchanged:], listing.versions[num_unchanged:], strict=True))
 

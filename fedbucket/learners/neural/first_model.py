@@ -57,7 +57,8 @@ def initial_model(
     """
     seed = settings.train.seed
     module = task.model(derive_seed(seed, "initial weights"))
-    base = base_of(task, module, derive_seed(seed, "other weights"))
+    # `base_of` builds the model again with another seed, to leave out the frozen weights that are drawn at random.
+    base = base_of(task, module, other_seed=derive_seed(seed, "other weights"))
     metadata = {"federation": settings.name, "round": "0"}
     if base:
         metadata[BASE] = digest_of(base)
@@ -73,7 +74,7 @@ def initial_model(
 
     omitted_names = set(base)
     mechanism = mechanism_of(settings, settings.roster[0])
-    if mechanism is not None:
+    if mechanism is not None:  # the study has differential privacy
         convert_batch_norms(module, settings.train.batch_norm)
         check_model_for_privacy(task, module, mechanism)
         # Omit the power-iteration vectors of spectral normalisation. No private round would update them, and stale

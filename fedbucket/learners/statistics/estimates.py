@@ -5,6 +5,9 @@ new` lists a level once m persons have it, so the name alone can reveal that the
 *learned* level is therefore shown and kept only if its noised count exceeds m + s·Φ⁻¹(1 − δ/c). Here s is the standard
 deviation of the noise, and c is the number of columns. A level with m persons passes with probability at most δ/c
 (Korolova et al., "Releasing Search Queries and Clicks Privately", WWW 2009).
+
+The counts of a numeric or date column are in this order: below the first edge, one between each two neighbouring edges,
+from the last edge on, and missing. Those of a category are one per level, followed by the unlisted values.
 """
 
 import json
@@ -48,7 +51,7 @@ class Histogram:
 
     Attributes:
         counts: the count of each bin, by its label.
-        quantiles: each quantile as a formatted number or date, keyed by its level, such as "0.5". A withheld quantile
+        quantiles: each quantile as a formatted number or date, keyed by its share, such as "0.5". A withheld quantile
             is None. The mapping is empty if all quantiles are withheld.
         count_intervals, quantile_intervals: the 95 % intervals, which cover noise and binning.
         withheld: why each withheld quantile is withheld, with the keys of `quantiles`.
@@ -220,7 +223,8 @@ def count_error(settings: FederationSettings) -> float:
     if study.table.model == "counts":
         return study.noise_sd
     learner = choose_learner(study)
-    return learner.count_scale * learner.study.noise_at(learner.plan[-1].share)
+    counting_round = learner.plan[-1]
+    return learner.count_scale * learner.study.noise_at(counting_round.share)
 
 
 def read_histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram]:
@@ -235,7 +239,7 @@ def read_histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram
         shown_edges = {}
         summaries = {}
         for name, (edges, column_counts) in columns.items():
-            if len(edges):
+            if len(edges):  # a category has no edges
                 shown_edges[name] = edges
                 without_missing = column_counts[:-1]
                 summaries[name] = BinnedColumn(edges, without_missing, of.error).summarise()
@@ -253,7 +257,7 @@ def read_histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram
         else:
             merged_counts, sds = _merge_bins(edges, column_counts, shown_edges[name], of.error)
             by_label = _bin_counts(column, shown_edges[name], merged_counts, sds)
-            digits = _EXACT_DIGITS if of.is_exact else _count_digits(edges)
+            digits = _EXACT_DIGITS if of.is_exact else _digits_to_distinguish(edges)
             quantiles = _format_quantiles(column, summaries[name], digits)
         values = {label: count.value for label, count in by_label.items()}
         intervals = {label: count.within(least=0).ends for label, count in by_label.items()}
@@ -270,15 +274,17 @@ def _split_by_column(study: Counting, counts: State | Floats) -> Mapping[str, tu
 
 def _merge_bins(edges: Floats, counts: Floats, shown_edges: Floats, sd: float) -> tuple[Floats, Floats]:
     """Merge a numeric column's bins into the coarser `shown_edges`. Return the counts and their noise sds."""
-    # The index of the coarse bin for each fine bin. The first and last bins (below all edges, missing) are kept.
-    merged_bins = np.concatenate([[0], np.searchsorted(shown_edges, edges, "right"), [len(shown_edges) + 1]])
-    merged_counts = np.bincount(merged_bins, weights=counts).astype(np.float64)
-    fine_bins_per_coarse_bin = np.bincount(merged_bins)
+    bin_below_edges = 0
+    bin_of_each_edge = np.searchsorted(shown_edges, edges, "right")  # a fine bin goes where its lower edge falls
+    bin_of_missing = len(shown_edges) + 1
+    coarse_bin_of_fine_bin = np.concatenate([[bin_below_edges], bin_of_each_edge, [bin_of_missing]])
+    merged_counts = np.bincount(coarse_bin_of_fine_bin, weights=counts).astype(np.float64)
+    fine_bins_per_coarse_bin = np.bincount(coarse_bin_of_fine_bin)
     return merged_counts, sd * np.sqrt(fine_bins_per_coarse_bin)
 
 
 def _bin_counts(column: Numeric | Date, edges: Floats, counts: Floats, sds: Floats) -> dict[str, Estimate]:
-    digits = _count_digits(edges)
+    digits = _digits_to_distinguish(edges)
     texts = [_format_value(column, digits, edge) for edge in edges]
     inner_labels = [f"{low} to {high}" for low, high in pairwise(texts)]
     labels = [f"below {texts[0]}", *inner_labels, f"{texts[-1]} and above", "missing"]
@@ -293,7 +299,7 @@ def _format_quantiles(column: Numeric | Date, summary: NumberSummary, digits: in
     withheld = {}
     for share, figure in summary.quantiles.items():
         label = f"{share:g}"
-        if isinstance(figure, str):
+        if isinstance(figure, str):  # the reason why it is withheld
             quantiles[label] = None
             withheld[label] = figure
         else:
@@ -313,7 +319,8 @@ def _level_counts(column: Category, counts: Floats, threshold: float | None, sd:
     while other_label in named_counts:  # a level may have this name, too
         other_label = f"({other_label})"
     other_rows = float(counts.sum()) - sum(named_counts.values())
-    others = estimate_from_sd(other_rows, sd * math.sqrt(len(counts) - len(named_counts)))
+    num_merged_counts = len(counts) - len(named_counts)
+    others = estimate_from_sd(other_rows, sd * math.sqrt(num_merged_counts))
     return {level: estimate_from_sd(count, sd) for level, count in named_counts.items()} | {other_label: others}
 
 
@@ -327,16 +334,19 @@ def apply_private_ranges(of: Counting, counts: State | Floats) -> Table:
         return of.table
     columns = dict(of.table.columns)
     by_column = _split_by_column(of, counts)
+    still_learned = []
     for name in of.table.learned:
         criterion = of.table.include.get(name)
         if criterion is not None and criterion.one_of:  # these levels are agreed, and must stay
             update = {"levels": tuple(dict.fromkeys(criterion.one_of))}
         else:
-            update = _derive_column_settings(columns[name], *by_column[name], of.error, of.threshold)
+            edges, column_counts = by_column[name]
+            update = _derive_column_settings(columns[name], edges, column_counts, of.error, of.threshold)
         if update:
             columns[name] = columns[name].model_copy(update=update)
-    still_learned = tuple(name for name in of.table.learned if columns[name] is of.table.columns[name])
-    return of.table.model_copy(update={"columns": columns, "learned": still_learned})
+        else:
+            still_learned.append(name)
+    return of.table.model_copy(update={"columns": columns, "learned": tuple(still_learned)})
 
 
 def _derive_column_settings(
@@ -346,10 +356,12 @@ def _derive_column_settings(
     if isinstance(column, Category):
         levels = tuple(level for level, count in zip(column.levels, counts, strict=False) if count > threshold)
         return {"levels": levels} if levels else {}
-    occupied = _find_occupied_edges(counts, sd)
-    if occupied is None:
+    edge_indices = _find_occupied_edges(counts, sd)
+    if edge_indices is None:
         return {}
-    low, high = edges[[occupied.start, occupied.stop]].tolist()
+    low_index, high_index = edge_indices
+    low = edges[low_index].item()
+    high = edges[high_index].item()
     ends: tuple[date, date] | tuple[float, float]
     if isinstance(column, Date):
         ends = (date.fromordinal(int(low)), date.fromordinal(int(high)))
@@ -357,14 +369,15 @@ def _derive_column_settings(
         ends = (low, high)
     if column.missing not in (None, "column"):  # keep an agreed substitute for missing values
         return {"range": ends}
+    # With missing = "column", the model gets an extra input that marks the missing values.
     has_missing_values = counts[-1] > threshold
     return {"range": ends, "missing": "column" if has_missing_values else None}
 
 
-def _find_occupied_edges(counts: Floats, sd: float) -> range | None:
-    """Return the indices of the edges that enclose the occupied bins, as the `start` and `stop` of a range.
+def _find_occupied_edges(counts: Floats, sd: float) -> tuple[int, int] | None:
+    """Return the indices of the two edges that enclose the occupied bins.
 
-    The range rounds have already placed the bins where the rows are, so only clearly empty outer bins are left out.
+    Earlier rounds have already placed the bins where the rows are, so only clearly empty outer bins are left out.
     Returns None if noise could explain all the counts.
     """
     below_first_edge = counts[0]
@@ -378,14 +391,15 @@ def _find_occupied_edges(counts: Floats, sd: float) -> range | None:
     negligible = min(_EDGE_SDS * sd, inner.sum() / 50)
     rows_up_to = np.cumsum(inner) + below_first_edge
     rows_from_end = np.cumsum(inner[::-1]) + from_last_edge
-    first = int(np.argmax(rows_up_to > negligible))
-    last = len(inner) - int(np.argmax(rows_from_end > negligible))
+    first = int(np.argmax(rows_up_to > negligible))  # argmax finds the first True
+    dropped_at_end = int(np.argmax(rows_from_end > negligible))
+    last = len(inner) - dropped_at_end
     if first < last:
-        return range(first, last)
-    return range(len(inner))
+        return first, last
+    return 0, len(inner)
 
 
-def _count_digits(edges: Floats) -> int:
+def _digits_to_distinguish(edges: Floats) -> int:
     """Return how many significant digits tell all edges apart, at least four."""
     for digits in range(4, 17):
         texts = {f"{edge:.{digits}g}" for edge in edges}

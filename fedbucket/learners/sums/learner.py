@@ -76,7 +76,8 @@ def study_of(settings: FederationSettings) -> StudyParameters:
     # A round may ask only a sample of the clients. Only they add noise, and their total is then scaled up to represent
     # all clients.
     coverage = settings.clients_per_round / len(settings.client)
-    noise_sd = client_noise_sd(settings, whole_budget) * math.sqrt(settings.clients_per_round) / coverage
+    sample_noise_sd = client_noise_sd(settings, whole_budget) * math.sqrt(settings.clients_per_round)
+    noise_sd = sample_noise_sd / coverage
     rows = sum(entry.examples for entry in settings.client)
     return StudyParameters(
         settings.table, settings.rounds, rows, noise_sd, tuple(settings.roster), count_pair_rounds(settings)
@@ -179,9 +180,9 @@ class SumLearner(ABC):
             units = np.arange(len(rows))
         else:
             _, units = np.unique(rows.persons, return_inverse=True)
-        if not units.any():  # at most one unit is left
+        unit_count = len(np.unique(units))
+        if unit_count <= 1:
             return np.zeros_like(total)
-        unit_count = units.max() + 1
         in_first_half = units < unit_count // 2
         first_sum = self._sum_finite_rows(round_, state, rows.take(in_first_half))
         second_sum = self._sum_finite_rows(round_, state, rows.take(~in_first_half))

@@ -33,7 +33,8 @@ from fedbucket.reports.content.run_summary import parse_run_summary, write_run_s
 from fedbucket.reports.runs.folder import FederationFolder
 
 _POLL_SECONDS = 0.2  # the pause between two reads of the logs while nothing is created
-_STALL_SECONDS = 90.0  # how long after an error a new model must appear; a function has been retried many times by then
+# A study has stalled if no new model appears for this long after an error. That leaves time for many retries.
+_STALL_SECONDS = 90.0
 
 
 class LocalCloud:
@@ -95,7 +96,7 @@ class LocalCloud:
             RunStopped: a process has died or, with `stops_on_failure`, an error has halted the federation.
         """
         finished_key = str(keys.Finished(self.federation.settings.name))
-        failed_at = None
+        failed_at = None  # the time of the first error since the latest global model
         event = None
         while event is None or event.key != finished_key:
             with suppress(Empty):

@@ -69,15 +69,15 @@ def _describe_protocol(run: RunFacts, summary: Mapping[str, Any]) -> dict[str, A
     settings = read_settings(summary)
     kind = None if settings is None else kind_of(settings)
     metrics = metric_order({name for round_ in run.rounds for name in run.measured(round_)})
-    median_round = find_typical_round(run.rounds)
+    typical_round = find_typical_round(run.rounds)
     uses_sums = settings is not None and settings.uses_sums
     return {
         "privacy": describe_privacy(run),
         "findings": round_findings,
         "masks": masked_rounds,
         "masked": masked_rounds.masked_rounds(run),
-        "timeline": timeline_chart(median_round, run.clients) if median_round else None,
-        "slowest": describe_slowest_clients(median_round) if median_round else "",
+        "timeline": timeline_chart(typical_round, run.clients) if typical_round else None,
+        "slowest": describe_slowest_clients(typical_round) if typical_round else "",
         "metric_names": metrics,
         "lines": [format_round(round_, run, metrics) for round_ in run.rounds],
         "facts": list_facts(summary),

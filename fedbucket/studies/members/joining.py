@@ -107,7 +107,7 @@ def draft_client(path: Path, client: str | None, data: str | None) -> Draft:
     """
     if path.exists():
         existing = read_client(path)
-        if existing.state is not None:
+        if existing.state is not None:  # the id is fixed once the client has private state
             _require_unchanged(path, "id", existing.id, client)
         draft = Draft(path, path.read_bytes().decode("utf-8-sig"))
     elif client is None or data is None:
@@ -159,7 +159,7 @@ def add_budget(
     budget |= {name: value for name, value in options.items() if value is not None}
     values = {"budget": budget}
     shares_default_ledger = settings.dataset == draft.settings.dataset
-    if shares_default_ledger:
+    if shares_default_ledger:  # that ledger's budget is a top-level section
         return draft.with_values(values)
     return draft.with_table_values(values)
 
@@ -265,8 +265,8 @@ def offers_min_rows(draft: Draft, consortium: str) -> bool:
     """Return whether to ask the user for `min_rows`: the member has none, and accepts studies without privacy."""
     membership = draft.settings.membership_of(consortium)
     mechanisms = membership.mechanisms if membership else None
-    accepts_no_privacy = mechanisms is None or "none" in mechanisms
-    return draft.settings.min_rows is None and accepts_no_privacy
+    accepts_studies_without_dp = mechanisms is None or "none" in mechanisms
+    return draft.settings.min_rows is None and accepts_studies_without_dp
 
 
 def check_data(draft: Draft, table: Table, is_private: bool = False) -> tuple[Draft, Fitness]:
@@ -298,7 +298,7 @@ def estimate_examples(checked: Checked, table: Table, per_person: bool) -> int:
 
     The exact number depends on the hold-out rule, and on categories and inclusion criteria that the parent chooses.
     It could therefore reveal whether a chosen person is present. The estimate instead counts the rows with any value
-    in the target or, with `per_person`, all persons. If that count is below `FREQUENT`, it counts all rows.
+    in the target or, with `per_person`, all persons. If there are few (below `FREQUENT`), it counts all rows.
     """
     count = checked.rows - checked.columns[table.target].missing
     if per_person:
@@ -322,7 +322,7 @@ def open_ledger(
     """Open the data set's privacy ledger unless it exists, and return whether it is new.
 
     Args:
-        is_disjoint: whether a person has confirmed that no earlier ledger covers the persons in these data.
+        is_disjoint: whether the user has confirmed that no earlier ledger covers the persons in these data.
 
     Raises:
         LedgerError: these data or this private state have another ledger, or had one. Nothing was written.
@@ -378,7 +378,7 @@ def sign_card(
     key = create_signing_key(state, invitation.consortium, random_bytes)
     member = MemberEntry(id=settings.id, signing_key=verifying_key(key), examples=examples, inbox=settings.inbox)
     card = Card(consortium=invitation.consortium, id=invitation.id, member=member, cloud=cloud)
-    signature = key.sign(canonical_json_bytes(card.to_bytes(), "signature"))
+    signature = key.sign(canonical_json_bytes(card.to_bytes(), seal="signature"))
     return card.model_copy(update={"signature": signature.hex()})
 
 

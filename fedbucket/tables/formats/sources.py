@@ -170,7 +170,7 @@ def tidy_names(labels: Iterable[object]) -> list[str]:
     return [tidy_text(str(label)) or default_column_name(position) for position, label in enumerate(labels, start=1)]
 
 
-def _read_partitions(folder: Path, shard: Path) -> dict[str, str]:
+def _parse_partitions(folder: Path, shard: Path) -> dict[str, str]:
     """Return the Hive partitions in a shard's path, such as {"year": "2026"} for year=2026/part.csv."""
     partitions = {}
     for part in shard.relative_to(folder).parts[:-1]:
@@ -185,7 +185,7 @@ def read_names(source: str | Path) -> list[str]:
     path = Path(source)
     first_shard = list_shards(path)[0]
     names = open_file(first_shard, declaration_of(source)).names
-    return names + [name for name in _read_partitions(path, first_shard) if name not in names]
+    return names + [name for name in _parse_partitions(path, first_shard) if name not in names]
 
 
 def require_header(source: str | Path, wanted: Sequence[str]) -> None:
@@ -194,7 +194,7 @@ def require_header(source: str | Path, wanted: Sequence[str]) -> None:
     declared = declaration_of(source)
     for shard in list_shards(path):
         names = open_file(shard, declared).names
-        partitions = [name for name in _read_partitions(path, shard) if name not in names]
+        partitions = [name for name in _parse_partitions(path, shard) if name not in names]
         _require_columns(shard, [*names, *partitions], wanted, declared)
 
 
@@ -237,12 +237,12 @@ def read_raw(source: str | Path, wanted: Sequence[str], skipped: list[Skipped] |
     bytes_done = 0
     with track_reading(path, total_bytes) as advance:
         for shard, size in sizes.items():
-            advance_shard = partial(_advance_part, advance, bytes_done, size, total_bytes)
+            advance_shard = partial(_report_shard_progress, advance, bytes_done, size, total_bytes)
             yield from _read_shard(path, shard, wanted, declaration_of(source), skipped, advance_shard)
             bytes_done += size
 
 
-def _advance_part(advance: Advance, start: int, size: int, total: int, share: float) -> None:
+def _report_shard_progress(advance: Advance, start: int, size: int, total: int, share: float) -> None:
     """Report a shard's progress `share` as progress of the whole table. `start`, `size` and `total` are in bytes."""
     advance((start + share * size) / max(total, 1))
 
@@ -257,7 +257,7 @@ def _read_shard(
 ) -> Iterator[RawBlock]:
     """Yield the wanted columns of one file of the table at `path`. A Hive partition becomes a constant column."""
     table = open_file(shard, declared)
-    partitions = {name: value for name, value in _read_partitions(path, shard).items() if name not in table.names}
+    partitions = {name: value for name, value in _parse_partitions(path, shard).items() if name not in table.names}
     header = [*table.names, *partitions]
     stored_positions = {}
     constants = {}
@@ -267,7 +267,9 @@ def _read_shard(
         else:
             constants[name] = partitions[header[position]]
 
-    positions = list(stored_positions.values()) or [0]  # if only partitions are wanted, column 0 counts the rows
+    positions = list(stored_positions.values())
+    if not positions:  # only partitions are wanted, so read the first column just to count the rows
+        positions = [0]
     for block in table.read(positions, advance):
         rows = len(block[0])
         if rows:

@@ -54,7 +54,7 @@ def list_warnings(model: RegressionModel) -> Iterator[Notice]:
     elif model.is_noised and ignores_tail(model.table):
         yield IGNORED_TAIL
     if model.is_noised and counts_disagree(model.table, model.state):
-        yield from _warn_of_counts(model)
+        yield from _warn_of_disagreeing_counts(model)
     has_robust_errors = model.is_noised or section.robust or model.table.person
     if model.table.family == "poisson" and not has_robust_errors:
         yield from _warn_of_overdispersion(model)
@@ -93,12 +93,12 @@ def _warn_of_overdispersion(model: RegressionModel) -> Iterator[Notice]:
         )
 
 
-def _warn_of_counts(model: RegressionModel) -> Iterator[Notice]:
+def _warn_of_disagreeing_counts(model: RegressionModel) -> Iterator[Notice]:
     """Warn that the round that counted the outcome saw another number of rows or persons than the fitting rounds."""
     if not model.table.person:
         yield CHANGED_ROWS
     elif model.table.family != "gaussian":
-        persons = max(0, round(float(model.tensors.counts.rows), -1))
+        persons = max(0, round(float(model.tensors.counts.rows), ndigits=-1))  # to the nearest ten
         yield Notice(
             "outcome-count",
             f"The outcome was counted in the equivalent of about {persons:,.0f} persons, "
@@ -129,7 +129,9 @@ def _describe_terms(model: RegressionModel) -> Iterator[str]:
     if references:
         yield f"Reference levels: {'; '.join(references)}."
     yield from _describe_missing(model)
-    log_columns = [design.source(name) for name in design.inputs if name not in table.columns]
+    # An input is either a column of the table, or its logarithm with a name such as "log(age)".
+    log_inputs = [name for name in design.inputs if name not in table.columns]
+    log_columns = [design.source(name) for name in log_inputs]
     if log_columns:
         yield f"Logarithms are natural. Rows with 0 or less in {format_first_names(log_columns)} are left out."
     clipped = [name for name, column in table.columns.items() if getattr(column, "range", None)]
@@ -145,7 +147,7 @@ def _describe_missing(model: RegressionModel) -> Iterator[str]:
     if model.is_noised:
         yield f"{note}."
     else:
-        flow = read_flow(model.state)
+        flow = read_flow(model.state)  # the counts of used and left-out rows
         if flow:
             rows = flow["without_outcome"].value + flow["incomplete"].value
             yield f"{note} ({rows:.0f} rows)."
@@ -192,7 +194,7 @@ def _describe_exact(model: RegressionModel) -> Iterator[str]:
         ]
         text = ", ".join(f"{name} {value:{spec}}" for name, value, spec in figures if value is not None)
         yield f"Fit: {text}."
-        lacks_estimates = any(reason != Withheld.GIVEN for reason in model.withheld)
+        lacks_estimates = any(reason != Withheld.GIVEN for reason in model.withheld)  # GIVEN: not withheld
         if table.glm and lacks_estimates:
             yield "These figures count every term as a parameter, including the terms without an estimate."
     if table.person and not table.has_only_curves:
@@ -207,6 +209,7 @@ def _describe_exact(model: RegressionModel) -> Iterator[str]:
 def _describe_private(model: RegressionModel) -> Iterator[str]:
     """Yield the notes on a private fit: how it counts persons, what it assumes and what its intervals include."""
     table = model.table
+    # Version 1 weights the rows, so its coefficients can differ from those of an ordinary fit to the pooled rows.
     estimates_pooled_fit = table.regression.version > 1 and not table.has_only_curves
     if table.person and estimates_pooled_fit:
         if table.survival:

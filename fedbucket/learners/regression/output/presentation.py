@@ -28,6 +28,7 @@ from fedbucket.protocol.notices import Notice, without_repeats
 from fedbucket.protocol.settings import Category, FederationSettings, Table
 from fedbucket.wording import capitalize_first, series
 
+# The title for each `table.family`. A survival study has no family.
 _TITLES = {"binomial": "Odds ratios", "poisson": "Rate ratios", "gaussian": "Linear regression", None: "Survival"}
 _INTERCEPT = "(intercept)"
 _UNRELIABLE = "An estimate without an interval serves only for predictions: do not report it."
@@ -110,7 +111,8 @@ def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str
 
 def _warn_if_unadjusted(terms: TermTable) -> Iterator[Notice]:
     settings = terms.names.settings
-    is_adjusted = terms.design.sites or terms.is_stratified
+    has_site_effects = bool(terms.design.sites)
+    is_adjusted = has_site_effects or terms.is_stratified
     if terms.coefficients and not is_adjusted and len(settings.roster) > 1:
         yield Notice("not-adjusted-for-site", "Not adjusted for site.")
 
@@ -147,8 +149,9 @@ def _format_cases(cases: float, settings: FederationSettings) -> str:
     study = study_of(settings)
     # `event_count_noise_sd` does not apply to version 1's method or to curves alone, so these counts get no margin.
     if study.table.regression.version == 1 or study.table.has_only_curves:
-        rounded_cases = float(f"{cases:.2g}")
-        return f"about {format_significant(rounded_cases, 1)}"
+        rounded_cases = float(f"{cases:.2g}")  # 1234.5 becomes 1200
+        # `digits` limits only the decimals: 1200 keeps all its digits, and 3.4 becomes 3.
+        return f"about {format_significant(rounded_cases, digits=1)}"
     return format_count(estimate_from_sd(cases, event_count_noise_sd(study)), with_margin=True)
 
 
@@ -195,13 +198,14 @@ def _group_withheld_terms(terms: TermTable) -> dict[str, list[str]]:
 
 def _list_missing_curves(table: Table, curves: Curves | None, names: Names) -> Iterator[Notice]:
     assert table.survival is not None, "only a survival model has curves"
-    column = table.columns.get(table.survival.group or "")
+    group_name = table.survival.group or ""  # empty if the curves are not divided into groups
+    column = table.columns.get(group_name)
     if curves is None:
         yield Notice(
             "withheld", f"There is no survival curve: too few {names.nouns} are at risk, or they have not been counted."
         )
     elif isinstance(column, Category):
-        levels = (column.levels[index] for index in table.included_levels(table.survival.group or ""))
+        levels = (column.levels[index] for index in table.included_levels(group_name))
         missing = [name_level(level) for level in levels if level not in curves.groups]
         if missing:
             yield Notice(
@@ -216,10 +220,10 @@ def _list_exhibits(terms: TermTable, curves: Curves | None, remarks: tuple[str, 
     names = terms.names
     outcome = describe_outcome(table, names)
     if curves is not None:
-        by = ""
+        grouping = ""
         if curves.survival.group:
-            by = f", by {names.phrase(curves.survival.group)}"
-        yield curves.figure(f"Unadjusted survival without {outcome}{by}")
+            grouping = f", by {names.phrase(curves.survival.group)}"
+        yield curves.figure(f"Unadjusted survival without {outcome}{grouping}")
     if terms.coefficients:
         if terms.estimates.ratio:
             caption = f"{terms.measure}s of {outcome}"

@@ -1,6 +1,6 @@
 """Find the settings within `[table]` that contradict each other, for `Table.contradictions`.
 
-A *level* is one of the values of a categorical column.
+A *level* is one of the values of a categorical column. `table.entry` is the chosen model's entry in `MODELS`.
 """
 
 from __future__ import annotations
@@ -112,6 +112,7 @@ def _task_conflicts(table: Table) -> Iterator[str]:
 
 
 def _criteria_conflicts(table: Table) -> Iterator[str]:
+    """Check the inclusion criteria. Unless a study only describes rows, two classes and each reference must remain."""
     for name, criterion in table.include.items():
         column = table.columns.get(name)
         if column is None:

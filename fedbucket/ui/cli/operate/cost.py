@@ -1,4 +1,4 @@
-"""`fedbucket cost`."""
+"""`fedbucket cost`: estimate the cloud bill from a recorded run."""
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
@@ -82,25 +82,37 @@ def command(
         parent_cloud = cloud_of(run, parent)
         costs = list(estimate_round(records, price_list, parent_cloud, clients, run, container_job))
         site_clouds = set(find_client_clouds(records, otherwise=clients).values())
-        # An idle month is priced for one site in each cloud that the sites use. With both, `--clients` comes first.
-        if len(site_clouds) == 1:
-            (first_cloud,) = site_clouds
-        else:
-            first_cloud = clients
-        costs += estimate_idle_month(price_list, parent_cloud, first_cloud, container_job)
-        payers = dict(_PAYERS)
-        if len(site_clouds) > 1:
-            (other_cloud,) = site_clouds - {first_cloud}
-            other_costs = estimate_idle_month(price_list, parent_cloud, other_cloud, container_job)
-            costs += [replace(cost, payer="other client") for cost in other_costs if cost.payer == "client"]
-            payers["client"] = f"each site in {first_cloud}"
-            payers["other client"] = f"each site in {other_cloud}"
+        idle_costs, payers = _estimate_idle_costs(price_list, parent_cloud, site_clouds, clients, container_job)
+        costs += idle_costs
         left_out = list_left_out(records, container_job)
         if as_json:
             content = {"prices": price_list.date, "items": [asdict(cost) for cost in costs], "left_out": left_out}
             click.echo(json.dumps(content, indent=2))
         else:
             click.echo("\n".join(_format_bill(costs, payers, price_list.date, left_out)))
+
+
+def _estimate_idle_costs(
+    prices: Prices, parent_cloud: CloudName, site_clouds: set[CloudName], default_cloud: CloudName, job: Job | None
+) -> tuple[list[Item], dict[str, str]]:
+    """Return the costs of an idle month, and a label for each payer.
+
+    The month is priced for the coordinator, and for one site in each of `site_clouds`. If the sites use both GCP and
+    Azure, `default_cloud` comes first.
+    """
+    if len(site_clouds) == 1:
+        (first_cloud,) = site_clouds
+    else:
+        first_cloud = default_cloud
+    costs = list(estimate_idle_month(prices, parent_cloud, first_cloud, job))
+    payers = dict(_PAYERS)
+    if len(site_clouds) > 1:
+        (other_cloud,) = site_clouds - {first_cloud}
+        other_costs = estimate_idle_month(prices, parent_cloud, other_cloud, job)
+        costs += [replace(cost, payer="other client") for cost in other_costs if cost.payer == "client"]
+        payers["client"] = f"each site in {first_cloud}"
+        payers["other client"] = f"each site in {other_cloud}"
+    return costs, payers
 
 
 def _format_bill(costs: Sequence[Item], payers: Mapping[str, str], date: str, left_out: Sequence[str]) -> Iterator[str]:

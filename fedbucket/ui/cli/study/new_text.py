@@ -30,14 +30,15 @@ def format_table_study(file: Path, request: ModelRequest, trial: Trial, prepared
     fields = list_fields(trial)
     if settings.secure_aggregation:
         fields["Keys"] = _KEY_LOCATION
-    if trial.sites.held_rows:  # rows without a file per site, as from one divided table, were copied
+    has_copied_rows = bool(trial.sites.held_rows)  # for example, if one table was divided into sites
+    if has_copied_rows:
         fields["Data"] = f"{file.with_name(DATA_FOLDER)} has a copy of each site's rows: do not share it"
     headline, *notes = request.describe(settings)
     yield from format_summary(f"Created {settings.name}: {headline}", fields)
     yield from format_list("Left out:", list_left_out(proposal))
     for note in notes:
         yield from wrap(note)
-    if prepared.precision:
+    if prepared.precision:  # a sentence on the expected width of the confidence intervals
         yield from wrap(prepared.precision)
     yield from format_notices(prepared.notices)
     has_schema_from_data = bool(proposal.table.learned)
