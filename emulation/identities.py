@@ -1,8 +1,8 @@
 """Local stand-ins for the token services of Google Cloud and Azure.
 
 Tests serve them through `emulation.internet`, so each is a callable from an HTTP request (`Asked`) to a response
-(`Answer`). Each checks the same things as the real service (signature, issuer, audience, subject and expiry), and
-refuses with the real service's messages. `door` builds a proxy that checks these tokens in front of a storage emulator.
+(`Answer`). The services that exchange tokens check their signature, issuer, audience, subject and expiry, and refuse
+with the real services' messages. `door` builds a proxy that checks these tokens in front of a storage emulator.
 """
 
 from __future__ import annotations

@@ -163,14 +163,15 @@ def _certificates(names: list[str], folder: Path) -> tuple[Path, ssl.SSLContext]
     leaf = leaf.add_extension(x509.SubjectAlternativeName(hosts), critical=False)
 
     authority = folder / "authority.pem"
-    chain = folder / "site.pem"
+    server_file = folder / "site.pem"
     authority.write_bytes(root.sign(authority_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
-    secret = key.private_bytes(
+    key_pem = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    chain.write_bytes(secret + leaf.sign(authority_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    certificate_pem = leaf.sign(authority_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+    server_file.write_bytes(key_pem + certificate_pem)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(chain)
+    context.load_cert_chain(server_file)
     return authority, context
 
 

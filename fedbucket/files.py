@@ -17,7 +17,7 @@ def replacing(path: Path, is_private: bool = False) -> Iterator[Path]:
     Args:
         is_private: make the file readable only by its owner, regardless of an earlier file's permissions.
     """
-    is_special = path.exists() and not path.is_file()
+    is_special = path.exists() and not path.is_file()  # such as a device or a pipe
     target = path if is_special else path.resolve()
     with ExitStack() as stack:
         try:

@@ -28,6 +28,7 @@ from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 log = logging.getLogger(__name__)
 
 _CACHE_BYTES = 2**26  # the memory for all clients' cached examples, so that small files are not reread in every round
+_TEST_SET = ""  # the test set's name among the evaluation sets; the others are named after their clients
 
 
 class LocalSites:
@@ -190,10 +191,10 @@ class LocalSites:
     def _score_each_set(
         self, clients: Sequence[str], score: Callable[[Site[Any], str | None], Scores | None]
     ) -> ScoresBySet:
-        """Apply `score` to the test set, whose name is "", and to each of these clients' held-out rows."""
+        """Apply `score` to the test set and to each of these clients' held-out rows."""
         jobs = {}
         if self._test_source is not None:
-            jobs[""] = partial(score, self._first_site, self._test_source)
+            jobs[_TEST_SET] = partial(score, self._first_site, self._test_source)
         if self.kind.holds_out_rows:
             jobs |= {client: partial(score, self._site(client), None) for client in clients}  # None: no test set
         by_set = {}
@@ -203,7 +204,7 @@ class LocalSites:
                 if scores is not None:
                     by_set[name] = scores
             except TaskError as error:  # such as a metric that is undefined on one client's few rows
-                evaluation_set = f"the rows of {name}" if name else "the test set"
+                evaluation_set = "the test set" if name == _TEST_SET else f"the rows of {name}"
                 log.warning("not measured on %s: %s", evaluation_set, error)
         return by_set
 

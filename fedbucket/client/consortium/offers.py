@@ -1,6 +1,6 @@
 """A member's offers: signed statements that it has a table for studies, and of that table's size.
 
-A person stores an offer beside the approvals, and the client relays it to the parent.
+`fedbucket offer` stores an offer in the member's approvals bucket. From there, it is sent to the parent.
 """
 
 from contextlib import suppress

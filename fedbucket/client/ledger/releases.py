@@ -66,7 +66,8 @@ def list_release_witnesses(state: Store, entries: Entries) -> list[Witness]:
 def list_newest_headers(state: Store, entries: Entries) -> list[ReleaseHeader]:
     """Return the header of the newest release of each federation and study.
 
-    Withdrawals and damaged releases are skipped. Each valid header is read only once.
+    Withdrawals and damaged releases are skipped. Each valid header is read only once. The result is also stored in
+    `entries.newest_releases`.
     """
     headers = []
     for releases in _list_releases(state):
@@ -121,7 +122,7 @@ def list_upload_witnesses(parent: Store, federation: str, client: str, last_clos
     """Return a witness for the client's newest upload that names a charge, or an empty list if there is none.
 
     Args:
-        last_closed: the newest round that can have an upload. Much earlier rounds are then listed only if necessary.
+        last_closed: the newest round that can have an upload. Its block of ten rounds is searched first.
     """
     prefix = keys.updates(federation, client)
     if last_closed is None:

@@ -14,7 +14,13 @@ from fedbucket.client.privacy.accounting import PrivacyEvent, epsilon_of_repeate
 
 @dataclass(frozen=True)
 class _Total:
-    """How often each event was charged, and μ² = Σ 1/z² over all charges, where z is the noise multiplier."""
+    """The sum of some rounds' charges.
+
+    Attributes:
+        events: how often each event was charged.
+        mu_squared: Σ 1/z² over the events, where z is the noise multiplier. This is μ² of Gaussian differential
+            privacy: the total with the larger value is taken as the costlier one.
+    """
 
     events: Counter[PrivacyEvent] = field(default_factory=Counter)
     mu_squared: float = 0.0

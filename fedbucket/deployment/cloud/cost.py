@@ -76,7 +76,8 @@ _FIRINGS_PER_MONTH = _MINUTES_PER_MONTH // 10  # a timer fires every ten minutes
 _GB = 1e9
 PRICES = Path(__file__).with_name("prices.toml")
 _CLOUDS: Mapping[str, CloudName] = {"gs": "gcp", "az": "azure"}
-_STEPS = {"parent": ("publish", "record", "aggregate"), "client": ("train", "unmask")}
+_PARENT_STEPS = ("publish", "record", "aggregate")
+_CLIENT_STEPS = ("train", "unmask")
 LEFT_OUT = (
     "storage, including old object versions",
     "free allowances",
@@ -122,7 +123,7 @@ class Cloud(Document):
     egress: Dollars
     vcpu_second: Dollars
     gib_second: Dollars
-    firing: Quantity
+    firing: Quantity  # the seconds that a timer call takes when there is no work
     parent: PartyCost
     client: PartyCost
     job: JobPrices | None = None
@@ -302,14 +303,14 @@ class _CostTotals:
     def _add_waiting(self, spans: Sequence[Any], job: Job) -> None:
         """Add each job's waiting time: the part of the round outside its own steps, plus one poll interval per step.
 
-        A span is (step, client, start, end), with times in seconds.
+        A job is billed while it polls for work. A span is (step, client, start, end), with times in seconds.
         """
         round_start = min(start for _, _, start, _ in spans)
         round_end = max(end for _, _, _, end in spans)
         for client, cloud in self._client_clouds.items():
             durations = []
             for step, party, start, end in spans:
-                if party == client and step in _STEPS["client"]:
+                if party == client and step in _CLIENT_STEPS:
                     durations.append(end - start)
             if not durations:
                 continue
@@ -321,19 +322,19 @@ class _CostTotals:
     def _add_compute_time(self, spans: Sequence[Any], parent_prices: Cloud) -> None:
         """Add the running time of each step. A span is (step, client, start, end), with times in seconds."""
         for step, client, start, end in spans:
-            if step in _STEPS["parent"]:
+            seconds = end - start
+            if step in _PARENT_STEPS:
                 memory = parent_prices.parent.gib
-                dollars = parent_prices.seconds(parent_prices.parent, end - start)
-                self._add_item("parent", step, "GiB-seconds", memory * (end - start), dollars)
-            elif step in _STEPS["client"] and self._job is not None:
+                dollars = parent_prices.seconds(party=parent_prices.parent, seconds=seconds)
+                self._add_item("parent", step, "GiB-seconds", memory * seconds, dollars)
+            elif step in _CLIENT_STEPS and self._job is not None:
                 _, per_second = self._price_job(self._client_clouds[client], self._job)
-                seconds = end - start
                 self._add_item("clients", step, "job-seconds", seconds, seconds * per_second)
-            elif step in _STEPS["client"]:
+            elif step in _CLIENT_STEPS:
                 cloud = self._prices[self._client_clouds[client]]
                 memory = cloud.client.gib
-                dollars = cloud.seconds(cloud.client, end - start)
-                self._add_item("clients", step, "GiB-seconds", memory * (end - start), dollars)
+                dollars = cloud.seconds(party=cloud.client, seconds=seconds)
+                self._add_item("clients", step, "GiB-seconds", memory * seconds, dollars)
 
     def items(self, rounds: int) -> Iterator[Item]:
         """Yield each item's mean per round."""

@@ -31,6 +31,7 @@ PYTHONS = {"gcp": "3.12", "azure": "3.13"}  # as in infra/modules/functions-*
 _COMMENT = re.compile(r"(^|\s)#.*")
 # Matches a line that includes another file (-r, -c), or that installs from a local path, with or without -e.
 _LOCAL_REFERENCE = re.compile(r"(-r|-c|--requirement|--constraint)|(-e\s*|--editable[\s=]+)?(\.|/|~|file:)")
+_URL = re.compile(r"[\w+]+://")  # such as https:// or git+ssh://
 _ADVICE = (
     "Remove or relax these lines. A study's digest covers its task's requirements.txt, so ask the coordinator for a "
     "corrected task, or run the site on a machine of your own"
@@ -123,7 +124,7 @@ def _parse_line(text: str) -> Requirement | None:
         raise ValueError("names a local file or folder, which is not part of the package")
     if "--hash" in text:
         raise ValueError("has a hash, so pip would require a hash for every other library too")
-    if text.startswith("-") or re.match(r"[\w+]+://", text):
+    if text.startswith("-") or _URL.match(text):
         return None
     try:
         requirement = Requirement(text.partition(" --")[0])  # without any options for pip

@@ -16,11 +16,14 @@ def s3_policies(parent: str, members: Members) -> dict[str, str]:
     if scheme.name != "s3":
         return {}
 
+    # The policy templates have the placeholders BUCKET, FEDERATION and CLIENT.
     # With a URL such as s3://bucket/prefix, every object path needs the prefix, but the bare bucket must not get it.
     # All paths in a client's template are under FEDERATION, so the prefix goes there. The parent's template has other
     # paths too, such as BUCKET/probe-*, so there the prefix goes after every "BUCKET/".
     root = f"{bucket}/{prefix}/" if prefix else f"{bucket}/"
-    policies = {"parent.json": _fill("parent", {"BUCKET/": root, "FEDERATION": members.consortium, "BUCKET": bucket})}
+    parent_values = {"BUCKET/": root, "FEDERATION": members.consortium, "BUCKET": bucket}
+    policies = {"parent.json": _fill("parent", parent_values)}
+
     folder = f"{prefix}/{members.consortium}".lstrip("/")  # the prefix may be empty
     for client in members.signing_keys:
         policies[f"client-{client}.json"] = _fill("client", {"BUCKET": bucket, "FEDERATION": folder, "CLIENT": client})

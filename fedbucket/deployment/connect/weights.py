@@ -1,5 +1,7 @@
 """Give a global model to a user's script, and turn the script's trained tensors into a round's update.
 
+A *tied* weight is one tensor with several names. `tied` maps each further name, an *alias*, to the tensor's first name.
+
 Only `GlobalModel.load_into` and `GlobalModel.state_dict` need PyTorch.
 """
 
@@ -137,7 +139,7 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
         }
         _check_values(local_weights, global_weights, is_private=assignment.mechanism is not None)
         if assignment.mechanism is None and settings.secure_aggregation is None:
-            return Learned(difference={}, weights=local_weights)  # without DP or masks, the weights are sent as is
+            return Learned(difference={}, weights=local_weights)  # an unprotected study sends whole weights
         names_without_aliases = [name for name in global_weights if name not in tied]
         difference = {
             name: np.asarray(np.subtract(local_weights[name], global_weights[name], dtype=np.float64))

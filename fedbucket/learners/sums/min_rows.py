@@ -21,6 +21,8 @@ from fedbucket.wording import count
 MAX_FOR_A_TERM = 20
 """The cap on `min_rows` for a level that is only a model term or an outcome, and has no published figures."""
 
+_UNLISTED = ""  # the label of values that are missing, or are not a level in the schema
+
 
 class SplitBy(NamedTuple):
     """Up to two categorical columns. A study has a separate sum for each combination of their levels.
@@ -138,13 +140,15 @@ class _Tally:
         split = self._split
         if split.number is not None and not self._has_missing_values:
             return  # no value is missing, so the cells would duplicate the same split without `number`
-        conditions = [] if split.number is None else [f"a value in {split.number}"]
+        number_conditions = [] if split.number is None else [f"a value in {split.number}"]
         for levels, size in sorted(self._sizes.items()):
             labels = [_find_level(table, name, level) for name, level in zip(split.columns, levels, strict=True)]
-            if split.counts_unlisted or all(labels):
-                name = " and ".join([*map(_name_level, split.columns, labels), *conditions])
-                # Rows belong to at least one person, even if none has an identifier.
-                yield CountedRows(name, max(1, size), unit, split.is_term, split.is_binding)
+            if _UNLISTED in labels and not split.counts_unlisted:
+                continue
+            level_conditions = map(_name_level, split.columns, labels)
+            name = " and ".join([*level_conditions, *number_conditions])
+            # Rows belong to at least one person, even if none has an identifier.
+            yield CountedRows(name, max(1, size), unit, split.is_term, split.is_binding)
 
 
 def _group_by(rows: Columns, categories: Sequence[str]) -> Iterator[Columns]:
@@ -159,12 +163,12 @@ def _group_by(rows: Columns, categories: Sequence[str]) -> Iterator[Columns]:
 
 
 def _find_level(table: Table, name: str, index: int) -> str:
-    """Return the label of a column's level, or "" for the index that marks missing and unlisted values."""
+    """Return the label of a column's level, or `_UNLISTED` for an index after the last level."""
     levels: tuple[str, ...] = getattr(table.columns[name], "levels", ())
-    return levels[index] if index < len(levels) else ""
+    return levels[index] if index < len(levels) else _UNLISTED
 
 
 def _name_level(column: str, level: str) -> str:
-    if level:
+    if level != _UNLISTED:
         return f"{column} = {level!r}"
     return f"{column} missing or unlisted"

@@ -23,8 +23,8 @@ from fedbucket.protocol.sums import State, Total
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-# Differential privacy requires that a row adds a vector of norm at most 1 to a sum. That vector has three parts, each
-# of norm at most 1, which get these weights. Their squares add up to 1.
+# Differential privacy requires that a row adds a vector of norm at most 1 to a sum. With DP, that vector has three
+# parts (see `ClassSums`), each of norm at most 1. They get these weights, whose squares add up to 1.
 _EVALUATION_WEIGHT = math.sqrt(0.6)
 _CELLS_WEIGHT = math.sqrt(0.28)
 _BRIER_WEIGHT = math.sqrt(0.12)
@@ -68,9 +68,11 @@ class ClassSums(OutcomeSums):
     def measure(self, state: State, predictions: Floats, rows: Columns) -> Floats:
         """Return the sum of the measuring round, with the parts that the class's docstring lists."""
         risks, outcomes = self._read_risks_and_outcomes(predictions, rows)  # shapes (n, classes) and (n,)
-        cell_of_row = np.searchsorted(self._thresholds, risks[:, 1], "right")
         if self._is_binary:
-            cell_of_row += self._cells_shape[1] * outcomes  # the events' cells follow those of the other rows
+            risk_bands = np.searchsorted(self._thresholds, risks[:, 1], side="right")
+            cell_of_row = np.ravel_multi_index((outcomes, risk_bands), self._cells_shape)
+        else:
+            cell_of_row = np.zeros_like(outcomes)  # with more classes, a single cell counts all rows
         cells = np.bincount(cell_of_row, rows.weights, math.prod(self._cells_shape))
 
         one_hot = np.eye(risks.shape[1])[outcomes]
@@ -97,7 +99,7 @@ class ClassSums(OutcomeSums):
         specificity at each threshold.
         """
         ends = np.cumsum([self._evaluation.size, math.prod(self._cells_shape), _BRIER_SUM_COUNT])
-        evaluation_sums, cells, (errors, squares), fine = np.split(total.values, ends)
+        evaluation_sums, cells, brier_sums, fine_bins = np.split(total.values, ends)
         evaluation_total = Total(evaluation_sums / _EVALUATION_WEIGHT, total.noise_sd / _EVALUATION_WEIGHT)
         binned = read_risk_counts(self._evaluation.step(_MEASURING_ROUND, state, evaluation_total))
         evaluation = evaluate_risks(binned, largest_error=math.inf)
@@ -106,22 +108,22 @@ class ClassSums(OutcomeSums):
         rows = estimate_from_sd(float(counts.sum()), noise_sd * math.sqrt(counts.size))
 
         if self._fine_size:
-            auc = fine_auc.estimate_auc(fine)
+            auc = fine_auc.estimate_auc(fine_bins)
         else:
             auc = _read_metric(evaluation, "auc")
-        brier = self._estimate_brier(
-            estimate_from_sd(errors / _BRIER_WEIGHT, total.noise_sd / _BRIER_WEIGHT), squares, rows
-        )
+        weighted_errors, squares = brier_sums
+        errors = estimate_from_sd(weighted_errors / _BRIER_WEIGHT, total.noise_sd / _BRIER_WEIGHT)
+        brier = self._estimate_brier(errors, squares, rows)
         figures = {"auc": auc, "brier": brier}
-        poolable: dict[str, Estimate] = {}
+        poolable: dict[str, Estimate] = {}  # approximations for pooling over sites; see `Findings`
         if self._is_binary:
             other_counts, event_counts = counts
-            others = _add_cells(other_counts, noise_sd)
-            events = _add_cells(event_counts, noise_sd)
+            others = _sum_cells(other_counts, noise_sd)
+            events = _sum_cells(event_counts, noise_sd)
             figures |= _allow_for_few_events(figures, events.value, others.value)
             ratio, poolable = compare_events(events, count_expected(binned), rows.value)
             events_low, _ = events.ends
-            if events_low >= FEW_EVENTS:
+            if events_low >= FEW_EVENTS:  # with many events, the inverted ratio has the narrower interval
                 ratio = _invert(evaluation.metrics.get("predicted_over_observed")) or ratio
             figures["observed_over_expected"] = ratio
 
@@ -150,6 +152,10 @@ class ClassSums(OutcomeSums):
 
         With differential privacy, the variance of a row's squared error is not measured. It is replaced by mean × (1 −
         mean), the largest variance that values from 0 to 1 can have.
+
+        Args:
+            errors: the sum of the rows' Brier scores.
+            squares: the sum of the squares of those scores.
         """
         mean = min(max(errors.value / max(rows.value, 1.0), 0.0), 1.0)
         variance_bound = max(rows.value, 0.0) * mean * (1 - mean)
@@ -157,7 +163,9 @@ class ClassSums(OutcomeSums):
             variance_of_sum = variance_bound
         else:
             variance_of_sum = max(squares - errors.value * mean, 0.0)
-        ratio = divide_sums(errors, rows, offset=estimate_from_sd(0.0, math.sqrt(variance_of_sum)))
+        # The interval of `errors` covers only the DP noise. Add the sampling error to it, as a term with mean 0.
+        sampling_error = estimate_from_sd(0.0, math.sqrt(variance_of_sum))
+        ratio = divide_sums(errors, rows, offset=sampling_error)
         if ratio is None:
             return TOO_FEW
         if ratio.width > _WIDEST_BRIER:
@@ -165,7 +173,8 @@ class ClassSums(OutcomeSums):
         ratio = ratio.within(0, 1)
         # `measure` halves the sum over the classes. That is the usual score for two classes; for more, undo it.
         factor = 1 if self._is_binary else 2
-        return estimate_from_bounds(*(factor * value for value in (ratio.value, *ratio.ends)))
+        low, high = ratio.ends
+        return estimate_from_bounds(factor * ratio.value, factor * low, factor * high)
 
 
 def _read_metric(evaluation: Evaluation, name: str) -> Figure:
@@ -174,10 +183,7 @@ def _read_metric(evaluation: Evaluation, name: str) -> Figure:
 
 
 def _invert(ratio: Estimate | None) -> Estimate | None:
-    """Invert the ratio of predicted to observed events; None if the ratio is missing or too imprecise.
-
-    With many events, the resulting Fieller interval is narrower than the interval from `compare_events`.
-    """
+    """Invert the ratio of predicted to observed events; None if the ratio is missing or too imprecise."""
     if ratio is None:
         return None
     low, high = ratio.ends
@@ -190,7 +196,7 @@ def _allow_for_few_events(figures: dict[str, Figure], events: float, others: flo
     """Return the AUC and the Brier score with wider intervals: a sample with few events understates their variance."""
     auc = figures["auc"]
     brier = figures["brier"]
-    rarer = max(min(events, others), 0.0)
+    rarer = max(min(events, others), 0.0)  # the rows with the rarer outcome; a noisy count can be negative
     if isinstance(auc, Estimate):
         auc = widen_auc(auc, events, others)
     if isinstance(brier, Estimate) and rarer < FEW_EVENTS:
@@ -204,11 +210,11 @@ def _allow_for_few_events(figures: dict[str, Figure], events: float, others: flo
     return {"auc": auc, "brier": brier}
 
 
-def _add_cells(counts: Floats, noise_sd: float) -> Estimate:
+def _sum_cells(counts: Floats, noise_sd: float) -> Estimate:
     return estimate_from_sd(float(counts.sum()), noise_sd * math.sqrt(len(counts)))
 
 
 def _estimate_share(is_counted: NDArray[np.bool_], counts: Floats, noise_sd: float) -> Figure:
-    inside = _add_cells(counts[is_counted], noise_sd)
-    outside = _add_cells(counts[~is_counted], noise_sd)
+    inside = _sum_cells(counts[is_counted], noise_sd)
+    outside = _sum_cells(counts[~is_counted], noise_sd)
     return estimate_share(inside, outside) or TOO_FEW

@@ -92,7 +92,7 @@ def export_adapter(weights: bytes, task_path: Path, folder: Path) -> list[str]:
     other_tensors = save_adapter(task, module, folder, personalized_for, exchanged=header.tensors)
     if other_tensors:
         remarks.append(f"{len(other_tensors)} trained tensors are not part of the adapter: they are in {OTHER_WEIGHTS}")
-    if names_own_base(folder):
+    if names_own_base(folder):  # the base model was exported with the adapter
         remarks.append(f"no published model equals the task's base: load the adapter on {folder / BASE_FOLDER}")
     return remarks
 
@@ -119,6 +119,9 @@ def export_metrics(found: Recorded, model: bytes, form: str, out: str | None) ->
     """Export a run's settings, metrics and model as CSV or JSON, or for TensorBoard or MLflow. Return the location.
 
     A study that ended before its first round has only initial weights, which are left out.
+
+    Args:
+        out: the destination. It is a folder, and required, for every format except MLflow.
     """
     has_model = not never_started(found.run)
     if form == "mlflow":

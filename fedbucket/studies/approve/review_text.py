@@ -99,9 +99,10 @@ def describe_budget(review: Review) -> Iterator[str]:
         f"ε = {payment.cost.after:.4g} of {payment.budget.epsilon:g} ({payment.budget.in_words})."
     )
     if payment.cost.share is not None and payment.cost.share_after is not None:
+        remaining_share = format_left(payment.cost.share_after)  # `share_after` is what all studies take together
         yield (
             f"The study takes {format_percent(payment.cost.share)} of that budget, and leaves "
-            f"{format_left(payment.cost.share_after)}. Shares add up, and ε values do not."
+            f"{remaining_share}. Shares add up, and ε values do not."
         )
 
 

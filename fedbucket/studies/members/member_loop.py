@@ -45,13 +45,13 @@ class MemberLoop:
         self._member = member
         self._participate = participate
         self._running: dict[str, Participation] = {}
-        self._logged_errors: dict[str, str] = {}
+        self._logged_errors: dict[str, str] = {}  # the last message of each step
         self._problems: dict[str, Problem] = {}
-        self._is_closed: dict[str, bool] = {}
+        self._is_closed: dict[str, bool] = {}  # for every study seen so far
         self._decided: set[str] = set()
         self._sent_offers: dict[str, list[Offer]] = {}
         self._can_skip_clean_up = False
-        self._has_keys_or_reservations = True
+        self._has_keys_or_reservations = True  # whether masking keys or reserved budget may remain
         self._has_progressed = True
         self.statuses: dict[str, int] = {}
 
@@ -142,7 +142,7 @@ class MemberLoop:
         if finished is None:
             return self._take_part(federation)
 
-        # A last step reports the ending and saves the model.
+        # Take part once more, to report the ending and save the model. The study is closed even if this step fails.
         status = self._run_step(federation, lambda: self._take_part(federation))
         self._is_closed[federation] = relay.close_if_finished(self._member, federation)
         erase_ended_studies(self._member)
@@ -158,7 +158,7 @@ class MemberLoop:
         if client is None:
             return AS_INTENDED
         participation = self._running.get(federation)
-        if participation is None or participation.settings != client.settings:  # they change if the task file moves
+        if participation is None or participation.settings != client.settings:  # such as a new task path
             participation = self._participate(client)
             self._running[federation] = participation
         if participation.has_refused:
@@ -175,7 +175,7 @@ class MemberLoop:
         approval = find_approval(self._member, federation)
         if approval is None or approval.answer != "ready":
             return AS_INTENDED
-        # Passing no approval skips the check of its expiry time, which may have passed since the study finished.
+        # An approval may expire after the study has finished. `approval=None` keeps that from counting as leaving.
         if departure_reason(self._member, federation, approval=None):
             return AS_INTENDED
         parent = self._member.open_parent(federation)

@@ -53,8 +53,8 @@ class PooledRows(StoredRows):
     """
 
     def __init__(self, sources: Sequence[str | Path], table: Table) -> None:
-        self._rows = 0  # the number of rows that have been stored so far
-        self._width = len(table.columns)
+        self._row_count = 0  # the number of rows that have been stored so far
+        self._column_count = len(table.columns)
         self._file: SpillFile | None = None
         self.by_site: list[StoredRows] = []
         all_parts = []
@@ -66,10 +66,10 @@ class PooledRows(StoredRows):
 
     def sample(self) -> Columns:
         """Return all rows or, for a large table, a uniform sample that is the same at every call."""
-        if self._rows <= rows_within(limits.LARGE_VALUES, self._width):
+        if self._row_count <= rows_within(limits.LARGE_VALUES, self._column_count):
             return join_columns(list(self))
         random = np.random.default_rng(0)  # noqa: TID251 - the same files must give the same proposal
-        share = rows_within(limits.SAMPLE_VALUES, self._width) / self._rows
+        share = rows_within(limits.SAMPLE_VALUES, self._column_count) / self._row_count
         sampled_parts = []
         for rows in self:
             is_sampled = random.random(len(rows)) < share
@@ -78,8 +78,8 @@ class PooledRows(StoredRows):
 
     def _store(self, rows: Columns, source: str | Path) -> Callable[[], Columns]:
         """Keep rows in memory or on disk, and return the function that reads them."""
-        self._rows += len(rows)
-        if self._rows <= rows_within(limits.SAMPLE_VALUES, self._width):
+        self._row_count += len(rows)
+        if self._row_count <= rows_within(limits.SAMPLE_VALUES, self._column_count):
             return lambda: rows
         if self._file is None:
             self._file = SpillFile(source)

@@ -1,6 +1,9 @@
 """Count the distinct texts in each column of a file, or in a sample of its rows. Nothing is uploaded.
 
 `fedbucket new` and `fedbucket check` detect the file's format from this *survey*.
+
+A column is sampled only if it has many distinct values. In a table that fits in memory, the sample is evenly spaced
+rows of each block. In a *large* table, it is a random sample, which is thinned to keep the counts within memory.
 """
 
 import math
@@ -17,13 +20,14 @@ from fedbucket.tables.formats.raw import RawColumn, Skipped, typed_text
 from fedbucket.tables.formats.sources import RawBlock, Source, read_raw
 
 _MAX_DISTINCT = 1500  # distinct values, beyond which a column is sampled
-_PROBED_ROWS = 2 * _MAX_DISTINCT  # rows that are inspected to decide on sampling; a shorter table is never sampled
+_PROBED_ROWS = 2 * _MAX_DISTINCT  # the first rows of a block, which are inspected to decide on sampling
 _SAMPLE_ROWS = 100  # rows that are counted per block, once a column is sampled
-_LARGE_DISTINCT = 150_000  # the budget of distinct values for a large table, shared by all its columns
-# The bounds on one column's share of `_LARGE_DISTINCT`.
+
+_DISTINCT_BUDGET = 150_000  # for all columns of a large table together
+# The bounds on one column's share of `_DISTINCT_BUDGET`.
 _MIN_KEPT = 3000
 _MAX_KEPT = 20_000
-_MIN_SAMPLED = 300  # a sampled column may keep at least this many distinct values per file, however many files exist
+_MIN_KEPT_PER_FILE = 300  # the distinct values that a sampled column may keep, however many files there are
 
 
 @dataclass
@@ -52,14 +56,14 @@ class Survey:
     files: int = 1
     _rates: dict[str, float] = field(default_factory=dict)  # each column's sampling rate, for a large table
     _random: Generator = field(default_factory=lambda: default_rng(0), compare=False)
-    _present: dict[str, Counter[str]] = field(default_factory=dict)
+    _present: dict[str, Counter[str]] = field(default_factory=dict)  # caches the results of `present`
 
     def add_block(self, block: RawBlock) -> None:
         """Count the next rows of the surveyed columns."""
         for name in self.values:
             cells = block.columns[name]
             self.add(name, cells)
-        self.rows += len(cells)
+        self.rows += len(cells)  # all columns have the same length
         self.separator = block.separator
 
     def add(self, name: str, cells: RawColumn) -> None:
@@ -106,12 +110,14 @@ class Survey:
 
     def _max_distinct(self, name: str) -> int:
         """Return how many distinct values of a column this file may keep."""
-        column_limit = min(max(_LARGE_DISTINCT // len(self.values), _MIN_KEPT), _MAX_KEPT)
+        column_share = _DISTINCT_BUDGET // len(self.values)
+        column_limit = min(max(column_share, _MIN_KEPT), _MAX_KEPT)
+        file_share = column_limit // self.files
         if name in self.sampled:
-            min_limit = _MIN_SAMPLED
-        else:
-            min_limit = min(column_limit, _MAX_DISTINCT)
-        return max(column_limit // self.files, min_limit)
+            return max(file_share, _MIN_KEPT_PER_FILE)
+        # A column with few distinct values, such as a category, is counted in full however many files there are.
+        sampling_threshold = min(column_limit, _MAX_DISTINCT)
+        return max(file_share, sampling_threshold)
 
     def _count(self, name: str, cells: RawColumn) -> None:
         counts = self.values[name]

@@ -41,13 +41,16 @@ ROW_NUMBER = "is an identifier: it counts the rows"
 MANY_CODES = "different values, more than a category has by default"
 _MAX_INTEGER_CLASSES = 10  # a target with at most this many distinct integers is a category
 _DATE_EXAMPLES = 200  # distinct texts of each file on which a shared date format is tried
-# Among n random integers from a range of width `span`, the number of repeats is about Poisson with mean n² / (2·span).
-# If that mean is at least 20, having no repeat has a probability of at most e⁻²⁰, which suggests row numbers.
+
+# Repeats tell integer measurements from row numbers: measurements repeat by chance, and row numbers do not.
+# If chance would give at least this many repeats but a column has none (probability e⁻²⁰ or less), it numbers the rows.
 _UNLIKELY_REPEATS = 20
-# Row numbers may have gaps, but n of them are assumed to span at most 100·n. Random integers in that span would still
-# have n² / (2·100·n) = n / 200 repeats, so counting repeats tells the two apart.
-_MAX_SPAN_PER_ROW = 100
-_ROWS_PER_TOLERATED_REPEAT = 1000  # row numbers may repeat once in this many rows, well below that n / 200
+_MAX_SPAN_PER_ROW = 100  # row numbers may have gaps, but their range is at most this multiple of the number of rows
+# In a large file, row numbers may repeat once in this many rows. Random integers repeat more often: about once in 200
+# rows, even over the widest range that `_MAX_SPAN_PER_ROW` allows.
+_ROWS_PER_TOLERATED_REPEAT = 1000
+
+# These constants decide whether a column named "… number" holds counts or identifiers.
 _MIN_PHONE_NUMBER = 10**8
 _MAX_UNNAMED_COUNT = 10_000  # larger values are a count only if the column's name says what is counted
 # Values count as clustered if their interquartile range is below this share of their range. Evenly spread numbers, such
@@ -174,8 +177,9 @@ def propose_sampled_input(
     max_span = rows * _MAX_SPAN_PER_ROW
     proposed = propose_input(name, counts, files, sampled_from=max_span, is_coded=is_coded, is_requested=is_requested)
     if proposed == ROW_NUMBER:
-        totals = count_persons(sites.sources, name)  # counts any column's distinct values and rows
-        repeats = totals.rows - totals.count
+        totals = count_persons(sites.sources, name)  # works for any column: each distinct value is a "person"
+        distinct_values = totals.count
+        repeats = totals.rows - distinct_values
         if repeats > totals.rows / _ROWS_PER_TOLERATED_REPEAT:
             # Judge the column again, without allowing for the gaps that sampling leaves.
             return propose_input(name, counts, files, sampled_from=0, is_coded=is_coded, is_requested=is_requested)
@@ -247,11 +251,12 @@ def _is_row_number(counts: ValueCounts, files: int, sampled_from: int) -> bool:
     values = [cell_to_number(text) for text in counts.words]
     if len(values) <= MIN_EVIDENCE or not all(value.is_integer() for value in values):
         return False
-    if max(counts.words.values()) > files:
+    max_occurrences = max(counts.words.values())
+    if max_occurrences > files:
         return False
     span = max(values) - min(values) + 1
     expected_repeats = len(values) ** 2 / (2 * span)  # among random integers, as in the birthday problem
-    is_improbably_unique = max(counts.words.values()) == 1 and expected_repeats >= _UNLIKELY_REPEATS
+    is_improbably_unique = max_occurrences == 1 and expected_repeats >= _UNLIKELY_REPEATS
     is_consecutive = span == len(set(values))
     # A sample of row numbers has gaps, but its span is at most `sampled_from` (see `propose_input`).
     return is_consecutive or span <= sampled_from or is_improbably_unique

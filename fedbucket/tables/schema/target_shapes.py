@@ -19,12 +19,15 @@ from fedbucket.tables.schema.value_counts import ValueCounts
 
 _CLASS_NAME = re.compile(r"(?i)(^|[\W_])(stage|grade|class|digit|category|type|ecog)$")
 _LARGEST_COUNT = 50  # among a few small integers, a value above this limit is taken for a code, such as 99
-_TAIL_SHARE = 0.04  # if a count has the values 0 to k, at most this share of the rows has the value k
-_MIN_TAIL_VALUES = 3  # the minimum number of values from a count's mode up to k, inclusive
+
+# A count has the values 0 to k without a gap. Its *tail* is the values from the most frequent one, the mode, up to k.
+_TAIL_SHARE = 0.04  # at most this share of the rows has the value k
+_MIN_TAIL_VALUES = 3  # the minimum number of values in the tail
 _STRAY_SHARE = 0.01  # at most this share of the rows lies above the first gap in a count's values
 _MAX_PLATEAU = 0.6  # the frequency of k - 1 is at most this fraction of the mode's frequency
+
 _RARE_EVENT = 1 / 3  # of two classes, a class with less than this share of the rows is taken as the event
-_SKEWNESS_THRESHOLD = 1.0  # the least skewness that suggests the log link; an exponential distribution has 2
+_SKEWNESS_THRESHOLD = 1.0  # a greater skewness suggests the log link; an exponential distribution has 2
 _VARIATION_THRESHOLD = 0.6  # standard deviation over mean; below it, multiplicative and additive effects hardly differ
 _REFUND_SHARE = 0.05  # negative amounts may make up this share of the rows, and of the positive total
 # An amount above this multiple of the mean positive amount is an outlier. With DP, amounts are clipped far below that,
@@ -32,7 +35,7 @@ _REFUND_SHARE = 0.05  # negative amounts may make up this share of the rows, and
 _OUTLIER_FACTOR = 50
 _OUTLIER_SHARE = 0.1  # outliers get a warning if they hold more than this share of the total
 _SITE_FACTOR = 1.7  # a larger ratio between two sites' means suggests the log link
-_MIN_SITE_ROWS = 30
+_MIN_SITE_ROWS = 30  # the means of smaller sites are not compared
 
 
 def is_count(name: str, counts: ValueCounts) -> bool:
@@ -56,10 +59,14 @@ def is_count(name: str, counts: ValueCounts) -> bool:
 
 def _has_declining_tail(frequencies: Sequence[int], total: int) -> bool:
     """Return whether the frequencies fall from their peak to a small share of `total` rows."""
-    tail = frequencies[int(np.argmax(frequencies)) :]
-    if len(tail) < _MIN_TAIL_VALUES or tail[-1] > _TAIL_SHARE * total:
+    mode = int(np.argmax(frequencies))
+    tail = frequencies[mode:]
+    if len(tail) < _MIN_TAIL_VALUES:
         return False
-    if tail[-2] > _MAX_PLATEAU * tail[0]:  # not a tail, but classes of similar size followed by one rare class
+    peak, *_, next_to_last, last = tail
+    if last > _TAIL_SHARE * total:
+        return False
+    if next_to_last > _MAX_PLATEAU * peak:  # not a tail, but classes of similar size followed by one rare class
         return False
     # Allow a rise of up to three standard errors: the difference of two Poisson counts has their sum as its variance.
     # The last value is exempt, as it may stand for "k or more".

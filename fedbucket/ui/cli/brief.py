@@ -59,7 +59,7 @@ def format_command(prefix: str, words: Sequence[str]) -> list[str]:
     """Return a shell command after a prefix such as "next: ", continued on further lines if it is long."""
     parts = [shlex.quote(words[0])]
     for before, word in pairwise(words):
-        if before.startswith("--"):  # a value stays with its flag
+        if before.startswith("--"):  # the word may be this option's value, so keep both on one line
             parts[-1] += f" {shlex.quote(word)}"
         else:
             parts.append(shlex.quote(word))

@@ -20,7 +20,7 @@ from fedbucket.protocol.settings import DpSgdPrivacy, FedAdaptive, FederationSet
 _EPOCHS_AT_A_TIME = 10
 _MAX_EPOCHS = 1000
 # Training stops if ten epochs lower the loss by less than this. The threshold is absolute for the default loss,
-# and relative for a task's own loss.
+# and relative for a task's own loss, whose scale is unknown.
 _MIN_PROGRESS = 1e-3
 
 
@@ -106,7 +106,8 @@ def train_to_convergence(
             required_loss = best_loss * (1 - _MIN_PROGRESS)
         else:
             required_loss = best_loss - _MIN_PROGRESS
-        if not loss < required_loss:  # also true for NaN
+        has_improved = loss < required_loss  # false if the loss is NaN
+        if not has_improved:
             break
         best_loss = loss
         best_weights = _copy_trained(module)

@@ -26,11 +26,18 @@ _ALIGNMENT = 64  # bytes; torch guarantees this alignment for the memory that it
 def micro_batches(slots: int, micro_batch: int, done: int = 0) -> Iterator[slice]:
     """Yield the slices of slots that are computed together, after the first `done` slots.
 
-    Each slice has `micro_batch` slots, rounded down to a multiple of `LANES` (16). If `micro_batch` is below 16, each
-    slice has a single slot.
+    Vectorised kernels process `LANES` rows together, and could round a remainder differently. So `micro_batch` is
+    rounded down to a multiple of `LANES`. If it is below `LANES`, each slice has a single slot.
+
+    Args:
+        slots: the total number of slots.
+        micro_batch: the most slots in one slice.
     """
-    whole_lanes = require_positive_integer("micro_batch", micro_batch) // LANES
-    size = max(whole_lanes * LANES, 1)
+    requested = require_positive_integer("micro_batch", micro_batch)
+    if requested < LANES:
+        size = 1
+    else:
+        size = requested - requested % LANES
     return (slice(start, min(start + size, slots)) for start in range(done, slots, size))
 
 
@@ -44,8 +51,9 @@ def fill_slots(examples: Any, slots: Slots) -> Any:
 
 def _fill_tensor_slots(examples: Tensor, slots: Slots) -> Tensor:
     batch = examples.new_zeros((len(slots), *examples.shape[1:]))
-    present = np.flatnonzero(slots != PADDING_SLOT)
-    batch[present] = examples[slots[present]]
+    occupied = np.flatnonzero(slots != PADDING_SLOT)
+    row_indices = slots[occupied]
+    batch[occupied] = examples[row_indices]
     return aligned(batch)
 
 
