@@ -16,6 +16,8 @@ from fedbucket.protocol.errors import NotFound, Refused
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store
 
+_UNANSWERED_STATES = {"waiting", "late"}  # a "late" client is past the deadline and has still uploaded nothing
+
 
 class _Holdup(NamedTuple):
     """The parties that a federation waits for. Both fields are copied into `Status`.
@@ -90,14 +92,13 @@ def _holdup_in_open_round(store: Store, settings: FederationSettings, status: St
     if status.stopping:
         return _Holdup(parent_due=_read_age(store, keys.Stop(settings.name)))
 
-    # A "late" client is past the deadline and has still uploaded nothing.
-    unanswered = [answer.client for answer in status.answers if answer.state in {"waiting", "late"}]
+    unanswered = [answer.client for answer in status.answers if answer.state in _UNANSWERED_STATES]
     departed = []
     if settings.in_consortium:  # only a consortium has members, who may leave it
         departed = list_departed(store, settings.name, status.round, unanswered)
     awaited = [client for client in unanswered if client not in departed]
 
-    answers = [answer for answer in status.answers if answer.state not in {"waiting", "late"}]
+    answers = [answer for answer in status.answers if answer.state not in _UNANSWERED_STATES]
     answer_ages = [answer.since or 0.0 for answer in answers]  # seconds since each receipt or upload
     num_usable = sum(answer.state in {"uploaded", "accepted"} for answer in answers)
     # Collect how long each pending step of the parent has been due, starting with the receipts for new uploads.

@@ -121,9 +121,14 @@ def release_scale(
         ValueError: an unknown choice, or a number out of its range.
     """
     require_one_of("debias", debias, ("exact", "none", "optimal"))
-    signal = require_positive("update_bound", update_bound) * math.sqrt(require_positive_integer("clients", clients))
-    noise = mechanism.debiased_sd * math.sqrt(require_positive_integer("dimension", dimension))
-    factors = {"exact": 1.0, "none": mechanism.contraction, "optimal": 1 / (1 + (noise / signal) ** 2)}
+    update_bound = require_positive("update_bound", update_bound)
+    clients = require_positive_integer("clients", clients)
+    dimension = require_positive_integer("dimension", dimension)
+
+    signal = update_bound * math.sqrt(clients)  # R√K
+    noise = mechanism.debiased_sd * math.sqrt(dimension)  # (s/a)√d
+    noise_to_signal = (noise / signal) ** 2  # k
+    factors = {"exact": 1.0, "none": mechanism.contraction, "optimal": 1 / (1 + noise_to_signal)}
     return factors[debias]
 
 

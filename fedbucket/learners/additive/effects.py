@@ -16,6 +16,8 @@ from fedbucket.tables.rows.encoding import Floats
 
 _HEAT_MAP_QUANTILES = 10  # the maximum number of points on a numeric axis of a heat map
 _HEAT_MAP_LEVELS = 16  # the maximum number of levels on a categorical axis
+_MAX_ROUNDING_STEP = 1.5  # in multiples of the median gap between the points of a heat map's axis
+_MAX_DECIMALS = 20
 _TAIL_SHARE = 0.01  # the share of the rows that is left out at each end of a curve
 _DOUBTFUL_ROWS = 400  # this many estimated rows at either end of a column may be only noise
 _MAX_DOUBTFUL_SHARE = 0.25  # the rows between the quartiles are never treated as noise
@@ -69,10 +71,17 @@ def _choose_points(model: AdditiveModel, term: Term) -> np.ndarray:
     if len(points) < 3:
         # Most rows share one or two values, so the quantiles coincide. Add both ends of the plotted range.
         points = np.union1d(points, central[[0, -1]])
-    gap = float(np.median(np.diff(points))) if len(points) > 1 else 1.0
-    # Round to about the gap's first digit, which keeps the points apart: a gap of 0.03 gives two decimals.
-    gap_exponent = np.floor(np.log10(1.5 * gap))
-    decimals = int(np.clip(-gap_exponent, -20, 20))
+    return _round_points(points)
+
+
+def _round_points(points: np.ndarray) -> np.ndarray:
+    """Round sorted points to multiples of a power of ten that keeps most of them apart, and drop duplicates.
+
+    Points that are 0.03 apart get two decimals, and points that are 0.08 apart get one.
+    """
+    median_gap = float(np.median(np.diff(points))) if len(points) > 1 else 1.0
+    step_exponent = np.floor(np.log10(_MAX_ROUNDING_STEP * median_gap))
+    decimals = int(np.clip(-step_exponent, -_MAX_DECIMALS, _MAX_DECIMALS))
     return np.unique(points.round(decimals)) + 0.0  # adding 0 turns −0.0 into 0.0
 
 

@@ -196,7 +196,7 @@ class PredictionRequest(ModelRequest):
         section = self.section
         if section is not None:
             content[content["model"]] = section
-        for name, default in ADDITIONS.items():
+        for name, default in ADDITIONS.items():  # "pairs" and "site_effects", which only the default model has
             chosen = getattr(self, name)
             if content["model"] == DEFAULT_MODEL:
                 content[name] = default if chosen is None else chosen
@@ -262,7 +262,8 @@ def _limit_codes(proposal: SchemaProposal) -> SchemaProposal:
             columns[name] = columns[name].model_copy(update={"levels": tuple(sorted(levels[:count]))})
         return proposal.table.model_copy(update={"columns": columns})
 
-    counts = range(max(map(len, proposal.codes.values())))
+    most_codes = max(len(levels) for levels in proposal.codes.values())
+    counts = range(most_codes)
     # Bisect for the smallest number of codes per column that makes the table too wide. `lo=2` keeps at least one code.
     too_many = bisect_left(counts, x=True, lo=2, key=lambda count: _is_too_wide(with_top_codes(count)))
     return replace(proposal, table=with_top_codes(too_many - 1))

@@ -59,9 +59,9 @@ class ResultTable(Document):
         name: the table's id on the page, and the stem of its CSV file.
         rows: the first cell of a row is its label. A cell is None if its value is missing or withheld.
         notes: sentences to print below the table.
-        chart: how to draw the table. "bars" draws the second column as one bar per row. "lines" plots each further
-            column against the first. For "forest" and "calibration", the last three columns are an estimate and its
-            interval. "forest" draws one estimate per row, with the last row as the summary. "calibration" plots the
+        chart: how to draw the table. "bars" draws the second column as up to 20 bars, one per row. "lines" plots each
+            further column against the first. For "forest" and "calibration", the last three columns are an estimate and
+            its interval. "forest" draws one estimate per row, with the last row as the summary. "calibration" plots the
             estimates against the preceding column.
         is_detail: whether the table is omitted in the terminal, and appears only on the page and in exports.
     """

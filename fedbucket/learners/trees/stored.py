@@ -31,17 +31,18 @@ def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
         raise InvalidTensorFile(f"{source} is damaged: expected trees, with the matrices 'columns' and 'cuts'")
 
     bins = count_bins(table, state["cuts"])
-    split_shape = (max(len(state["columns"]), 1), SPLITS)
+    expected_trees = max(len(state["columns"]), 1)  # at least one, so that a file without trees fails the shape check
+    split_shape = (expected_trees, SPLITS)
     outputs = len(table.classes) if len(table.classes) > 2 else 1
     numeric_inputs = sum(not isinstance(column, Category) for column in table.features.values())
     shapes: dict[str, tuple[int, ...]] = {
         "columns": split_shape,
         "leaves": split_shape,
         "sides": (*split_shape, count_words(bins)),
-        "increments": (*split_shape, 2, outputs),
+        "increments": (*split_shape, 2, outputs),  # for the left and the right side
         "intercept": (outputs,),
         "cuts": (numeric_inputs, state["cuts"].shape[1]),
-        "target": (2,),
+        "target": (2,),  # its centre and scale
     }
     check_tensors(file, shapes, source)
 

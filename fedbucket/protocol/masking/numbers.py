@@ -258,11 +258,11 @@ def masked_tensors(
     # The uploading client has clients + 1 secrets: number 0 for its own mask, and j for its pair mask with client j.
     # "commit" holds a hash of each secret and of every client's share of it. "sealed" holds one row of encrypted shares
     # for each client.
-    secrets = clients + 1
+    num_secrets = clients + 1
     hashes_per_secret = 1 + clients
     expected = {
         "masked": (word_dtype, (num_words,)),
-        "commit": ("U8", (secrets, hashes_per_secret, HASH_BYTES)),
-        "sealed": ("U8", (clients, SHARE_BYTES * secrets + SEAL_BYTES)),
+        "commit": ("U8", (num_secrets, hashes_per_secret, HASH_BYTES)),
+        "sealed": ("U8", (clients, SHARE_BYTES * num_secrets + SEAL_BYTES)),
     }
     return {name: Tensor(name, dtype, shape, begin=0, end=0) for name, (dtype, shape) in expected.items()}

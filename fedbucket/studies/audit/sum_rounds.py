@@ -34,6 +34,8 @@ from fedbucket.tables.rows.encoding import Floats
 _ROWS = 200  # rows that both neighbouring data sets have
 _PROBES = 40  # hostile global models that are tried in each round
 _RELEASES = 100  # releases per data set, for the pair of data sets whose sums differ most
+_ROWS_PER_PERSON = (1, 5, 100)  # the possible sizes of the extra unit, if it is a person
+_EXTREME_SHARE = 0.2  # the share of the extra unit's numeric cells that have extreme values
 
 
 class _NeighbouringSums(NamedTuple):
@@ -112,21 +114,24 @@ def _audit_round(
         releases = [_release(mechanism, np.full(size, value), normals) for _ in range(num_releases)]
         return np.concatenate(releases)[:trials]
 
-    def play(present: bool) -> float:
-        exact_sum = sums.with_unit if present else sums.without_unit
+    def score_release(has_unit: bool) -> float:
+        """Return the attacker's test statistic: one release, projected onto the change that the unit causes."""
+        exact_sum = sums.with_unit if has_unit else sums.without_unit
         return float(_release(mechanism, exact_sum, normals) @ difference)
 
     # Sums are scaled so that one unit's contribution has a norm of at most 1.
     with_canary = release_canaries(1.0)
     without_canary = release_canaries(-1.0 if privacy.adjacency == "replace-one" else 0.0)
+    bound_from_canaries = audited_epsilon(with_canary, without_canary, privacy.delta, confidence_per_bound)
+    bound_from_sums = audit(score_release, _RELEASES, privacy.delta, confidence_per_bound)
     return Audited(
         unit=privacy.unit,
         adjacency=privacy.adjacency,
         delta=privacy.delta,
         claimed=epsilon(mechanism.events, privacy.delta),
         confidence=confidence,
-        found=audited_epsilon(with_canary, without_canary, privacy.delta, confidence_per_bound),
-        trained=audit(play, _RELEASES, privacy.delta, confidence_per_bound),  # the bound from the neighbouring sums
+        found=bound_from_canaries,
+        trained=bound_from_sums,
         trainings=_RELEASES,
         if_masks_fail=epsilon_without_masks(mechanism.events, privacy.delta),
         round=(round_, mechanism.planned.kind),
@@ -161,11 +166,12 @@ def _find_furthest_sums(
     hostile_states = [hostile_state(honest_state, generator) for _ in range(_PROBES)]
     candidates = []
     for state in [honest_state, *hostile_states]:
-        unit_rows = int(generator.choice([1, 5, 100])) if per_person else 1
-        unit = generate_rows(learner.study.table, unit_rows, generator, extreme=0.2)
+        unit_rows = int(generator.choice(_ROWS_PER_PERSON)) if per_person else 1
+        unit = generate_rows(learner.study.table, unit_rows, generator, extreme=_EXTREME_SHARE)
         person_ids = np.zeros(unit_rows, np.int64)  # all the unit's rows belong to one person
         weights = person_weights(person_ids)
         more_rows = join_columns([Columns(unit.values, weights), rows])
+        # A round reads either the training rows or the held-out rows, so pass the same rows as both.
         without_unit = learner.row_sum(round_, state, Split(rows, rows))
         with_unit = learner.row_sum(round_, state, Split(more_rows, more_rows))
         candidates.append(_NeighbouringSums(without_unit, with_unit))

@@ -30,8 +30,8 @@ def list_unable_to_decline(store: Store, settings: FederationSettings, liveness:
     if not is_older(FIRST_VERSION, liveness.required_version):
         return []
     consortium = keys.consortium_of(settings.name) or ""
-    unknown = liveness.select_members(liveness.may_be_too_old)
-    inboxes = {entry.id: entry.inbox for entry in settings.client if entry.id in unknown}
+    possibly_too_old = liveness.select_members(liveness.may_be_too_old)
+    inboxes = {entry.id: entry.inbox for entry in settings.client if entry.id in possibly_too_old}
     inboxes |= {member.id: member.inbox for member in list_unseen_left_out(store, settings)}
     return [client for client, inbox in inboxes.items() if inbox or _has_answered(store, consortium, client)]
 

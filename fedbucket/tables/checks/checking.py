@@ -210,7 +210,8 @@ class _CellCounts:
 def _find_raw_durations(path: str | Path, table: Table, block: Block) -> Iterable[str]:
     for name, column in table.columns.items():
         cells = block[name]
-        is_converted = getattr(column, "duration", None) or declaration_of(path).column(name).factor != 1
+        has_time_unit = bool(getattr(column, "duration", None))
+        is_converted = has_time_unit or declaration_of(path).column(name).factor != 1
         if not is_converted and isinstance(cells, ParsedCells) and cells.raw.durations() is not None:
             yield name
 
@@ -220,7 +221,8 @@ def _match_header(path: str | Path, table: Table) -> tuple[tuple[str, ...], tupl
 
     Returns:
         The agreed columns that the file lacks, the file's columns that the schema does not name, and the file's
-        columns that the study does not read.
+        columns that the study does not read. The last list omits ambiguous names: those that the header repeats, and
+        those under which the study reads another column.
     """
     needed = [*table.columns, *table.embedded]
     if table.person:
@@ -242,7 +244,8 @@ def _match_header(path: str | Path, table: Table) -> tuple[tuple[str, ...], tupl
     for index, name in enumerate(header):
         if index not in known_positions:
             unknown.append(name)
-        if index not in used_positions and occurrences[name] == 1 and name not in needed:
+        is_ambiguous = occurrences[name] > 1 or name in needed
+        if index not in used_positions and not is_ambiguous:
             unused.append(name)
     return missing, tuple(unknown), unused
 
@@ -295,24 +298,37 @@ def _count_invalid_cells(
         counts = {"outside": int(is_stray.sum())}
     else:
         numbers = parse_values(column, cells)
-        low, high = possible_range or _expected_range(column)
         is_stray = np.isnan(numbers) & ~missing
         counts = {"unreadable": int(is_stray.sum())}
         if counts_negatives:
             counts["negative"] = int((numbers < 0).sum())
             numbers = numbers[numbers >= 0]
-        counts["outside"] = int(((numbers < low) | (numbers > high)).sum())
-        wide_low, wide_high = _widen_range(column, low, high)
-        counts["far_outside"] = int(((numbers < wide_low) | (numbers > wide_high)).sum())
-        if possible_range and isinstance(column, Numeric) and column.plausible:
-            allowed = numbers[(numbers >= low) & (numbers <= high)]
-            least, most = column.plausible
-            counts["implausible"] = int(((allowed < least) | (allowed > most)).sum())
+        counts |= _count_range_violations(column, numbers, possible_range)
     if is_stray.any() and len(strays) < _MAX_STRAYS:
         raw = cells.raw if isinstance(cells, ParsedCells) else RawColumn(cells)
         stray_texts = raw.take(np.flatnonzero(is_stray)).texts()
         strays.update(text.strip()[:_MAX_STRAY_LENGTH] for text in stray_texts)
     return counts | {"missing": int(missing.sum())}
+
+
+def _count_range_violations(
+    column: Numeric | Date, numbers: np.ndarray, possible_range: tuple[float, float] | None
+) -> dict[str, int]:
+    """Count the numbers that are outside, far outside or implausible, as `CheckedColumn` defines these."""
+    low, high = possible_range or _expected_range(column)
+    wide_low, wide_high = _widen_range(column, low, high)
+    counts = {
+        "outside": _count_outside(numbers, low, high),
+        "far_outside": _count_outside(numbers, wide_low, wide_high),
+    }
+    if possible_range and isinstance(column, Numeric) and column.plausible:
+        possible_numbers = numbers[(numbers >= low) & (numbers <= high)]
+        counts["implausible"] = _count_outside(possible_numbers, *column.plausible)
+    return counts
+
+
+def _count_outside(numbers: np.ndarray, low: float, high: float) -> int:
+    return int(((numbers < low) | (numbers > high)).sum())
 
 
 def _widen_range(column: Numeric | Date, low: float, high: float) -> tuple[float, float]:

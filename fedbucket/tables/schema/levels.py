@@ -89,7 +89,7 @@ def arrange_levels(levels: Sequence[str], orders: Iterable[Sequence[str]]) -> li
     sorter = TopologicalSorter[str]()
     for order in orders:
         keys = dict.fromkeys(level_key(level) for level in order)
-        keys.pop("", None)
+        keys.pop("", None)  # an empty text is not a level
         for earlier, later in pairwise(keys):
             sorter.add(later, earlier)
     try:

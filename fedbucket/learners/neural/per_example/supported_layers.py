@@ -46,6 +46,7 @@ def uses_batch_statistics(layer: nn.Module) -> bool:
     keeps_statistics = is_instance_norm(layer) and layer.track_running_stats
     if not (keeps_statistics or is_batch_norm(layer)):
         return False
+    # Without stored statistics, a batch norm uses those of the batch even in evaluation mode.
     return layer.training or not layer.track_running_stats
 
 

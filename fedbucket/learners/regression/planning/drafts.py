@@ -31,7 +31,9 @@ def complete_study(content: dict[str, Any], examples: Mapping[str, Any], changed
         return
     _update_version(content, section, changed)
 
+    # The setting is a list of the sites that get an effect, True for all sites, or "auto". The last is left unchanged.
     sites = section.get("site_effects")
+    # Without differential privacy, a survival model gives each site its own baseline hazard.
     is_stratified = content["table"]["model"] == "survival" and is_exact(content)
     has_other_roster = isinstance(sites, list) and bool(sites) and sorted(map(str, sites)) != sorted(examples)
     if is_stratified and isinstance(sites, list) and "table.survival.site_effects" not in changed:

@@ -106,15 +106,20 @@ def command(
                 with temporary_file.open("w", encoding="utf-8", newline="") as file:
                     check = write_predictions(table_model, rows, keep, file)
                 if not allow_out_of_range:
-                    remedy = "Convert the column"
-                    if table_model.table.version > 1:  # version 1 does not apply a [file] section
-                        remedy += _DECLARATION_ADVICE
-                    check.require_matching_values(str(table), _ALLOW_OUT_OF_RANGE, remedy)
+                    check.require_matching_values(str(table), _ALLOW_OUT_OF_RANGE, _suggest_remedy(table_model))
         except FedbucketError as error:
             raise FedbucketError(escape_invisible(str(error))) from error
         if out is None:
             _print_file(scratch / "predictions")
         _report(table_model, check, out)
+
+
+def _suggest_remedy(model: TableModel) -> str:
+    """Return the advice for a column that is mostly out of range or unreadable."""
+    remedy = "Convert the column"
+    if model.table.version > 1:  # version 1 does not apply a [file] section
+        remedy += _DECLARATION_ADVICE
+    return remedy
 
 
 def _adapt_to_site(model: TableModel, client_file: Path) -> TableModel:
