@@ -44,14 +44,18 @@ class Marginals:
         mass = np.zeros(self.size)
         ranges = np.zeros((len(self._terms), 2))
         for index, term in enumerate(self._terms):
+            value_nodes = slice(term.nodes.start, term.nodes.stop - 1)  # all but the node for missing values
             if isinstance(term.column, Category):
-                mass[term.nodes][:-1] = self._rows / (term.size - 1)  # spread evenly over the listed levels
+                num_levels = term.size - 1
+                mass[value_nodes] = self._rows / num_levels
                 continue
             estimate = distributions[term.name]
-            knots[term.nodes] = pad(estimate.cuts(KNOTS - 1), term.size)
+            cuts = estimate.cuts(bins=KNOTS - 1)
+            knots[term.nodes] = pad(cuts, term.size)  # the remaining nodes repeat the last cut
             rows_between = np.diff(estimate.rows_below(term.knots(knots)))
-            mass[term.nodes][:-1] = np.convolve(rows_between, [0.5, 0.5])  # half go to each adjacent knot
-            ranges[index] = estimate.edges[[0, -1]]
+            # Each knot gets half of the rows in the bin below it, and half of those in the bin above it.
+            mass[value_nodes] = np.convolve(rows_between, [0.5, 0.5])
+            ranges[index] = (estimate.edges[0], estimate.edges[-1])
         return {"model.knots": knots, "model.mass": mass, "model.ranges": ranges}
 
     def sum_rows(self, state: State, rows: Columns) -> Floats:
@@ -86,7 +90,8 @@ class Marginals:
             if isinstance(term.column, Category):
                 continue
 
-            # Keep only the counts of the occupied knots and of one neighbour at each end.
+            # Denoised counts are always positive, so empty knots would add up to a false tail. Keep only the counts
+            # of the occupied knots and of one neighbour at each end.
             first, last = occupied_span(counts[:KNOTS], noise_sd)
             first_kept = max(first - 1, 0)
             last_kept = last + 1

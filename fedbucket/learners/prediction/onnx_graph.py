@@ -54,7 +54,7 @@ class Graph:
 
     def partition(self, texts: str, separator: str) -> tuple[str, str]:
         """Return the parts of each text before and after the first `separator`. A run of spaces counts as one space."""
-        delimiter = {} if separator == " " else {"delimiter": separator}
+        delimiter = {} if separator == " " else {"delimiter": separator}  # the default is any run of whitespace
         two_part_text = f"\x01{separator}\x01"  # \x01 is an arbitrary filler
         parts = self._split(texts, widest=two_part_text, maxsplit=1, **delimiter)
         return self._part(parts, 0), self._part(parts, 1)

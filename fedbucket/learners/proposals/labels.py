@@ -28,16 +28,24 @@ def add_labels(table: Table, scope: Scope, available: Collection[str]) -> Table:
     if not scope.labels and not scope.units and scope.noun is None:
         return table
     content = table.model_dump(mode="json")
-    for field, setting, texts in (("labels", "label", scope.labels), ("units", "unit", scope.units)):
-        for name, text in texts.items():
-            column = content["columns"].get(match_name(name, table.columns))
-            if column is not None:
-                if setting == "unit":
-                    _check_unit(name, column, text)
-                column[setting] = text
-            elif name not in available:
-                examples = join_first_few([*available], _MAX_LISTED_COLUMNS)
-                raise RequestError(field, f"expected one of the columns ({examples}), got {name!r}")
+
+    def find_column(name: str, field: str) -> dict[str, Any] | None:
+        """Return a column's settings in `content`; None if the column is available, but the table does not use it."""
+        column: dict[str, Any] | None = content["columns"].get(match_name(name, table.columns))
+        if column is None and name not in available:
+            examples = join_first_few([*available], _MAX_LISTED_COLUMNS)
+            raise RequestError(field, f"expected one of the columns ({examples}), got {name!r}")
+        return column
+
+    for name, label in scope.labels.items():
+        column = find_column(name, field="labels")
+        if column is not None:
+            column["label"] = label
+    for name, unit in scope.units.items():
+        column = find_column(name, field="units")
+        if column is not None:
+            _check_unit(name, column, unit)
+            column["unit"] = unit
     if scope.noun is not None:
         content["noun"] = scope.noun
     field_by_setting = {"label": "labels", "unit": "units"}  # so that an error names the scope's field

@@ -39,6 +39,7 @@ def estimate_by_site(model: RegressionModel) -> Iterator[SiteEstimate]:
             if problem is not None:
                 yield SiteEstimate(site=site, term=term, rows=rows, problem=problem)
                 continue
+            # Convert from standardised units to those of the input and the target.
             scale = float(fit.target_scale * design.to_own_units(state)[index, index])
             value = scale * float(fit.coefficients[index])
             error = scale * math.sqrt(fit.covariance[index, index])
@@ -56,7 +57,8 @@ def _find_problem(site_model: RegressionModel, index: int) -> str | None:
         return "no events"
     if site_model.table.family == "binomial" and events == rows:
         return "only events"
-    if site_model.withheld[index] != Withheld.GIVEN:
+    has_interval = site_model.withheld[index] == Withheld.GIVEN  # any other value is a reason to withhold it
+    if not has_interval:
         return "constant or collinear"
 
     variance = fit.covariance[index, index]
@@ -65,7 +67,8 @@ def _find_problem(site_model: RegressionModel, index: int) -> str | None:
         return "too few rows"
     # `accepted_coefficients` is where the last Newton step started.
     step = abs(fit.coefficients[index] - fit.accepted_coefficients[index])
-    has_settled = step < _LARGEST_STEP and variance < _LARGEST_ERROR**2 and not fit.flagged[index]
+    is_collinear_or_separated = bool(fit.flagged[index])
+    has_settled = step < _LARGEST_STEP and variance < _LARGEST_ERROR**2 and not is_collinear_or_separated
     if site_model.status == FitStatus.CONVERGED or has_settled:
         return None
     if site_model.status == FitStatus.SEPARATED:

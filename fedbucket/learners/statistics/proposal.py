@@ -68,8 +68,8 @@ class StatisticsRequest(ModelRequest):
             raise RequestError("by", "a count has no groups", related=["only_counts"])
 
     def propose_from_files(self, sites: Sites, scope: Scope) -> SchemaProposal:
-        by = [match_name(self.by, sites.names)] if self.by else []
-        proposal = _propose_columns(sites, scope, by)
+        groups = [match_name(self.by, sites.names)] if self.by else []
+        proposal = _propose_columns(sites, scope, groups)
         table = self.propose_from_schema(proposal.table, scope)
         has_exact_statistics = not scope.is_private and not self.only_counts
         if has_exact_statistics:
@@ -105,7 +105,10 @@ def _propose_columns(sites: Sites, scope: Scope, groups: Sequence[str]) -> Schem
     candidates = [name for name in sites.names if persons is None or name != persons.column]
 
     def count_distinct_values(name: str) -> int:
-        return len(sum(sites.values(name), Counter[str]()))
+        pooled_counts: Counter[str] = Counter()
+        for site_counts in sites.values(name):
+            pooled_counts += site_counts
+        return len(pooled_counts)
 
     # The column with the fewest values is the least likely to be an identifier.
     for target in sorted(candidates, key=count_distinct_values):

@@ -44,6 +44,7 @@ def _compile_pattern(pattern: str) -> re.Pattern[str]:
 
 
 def _field_expression(name: str, format_spec: str | None) -> str:
+    """Return the regular expression for one field of a pattern, such as {client} or {round:06d}."""
     if format_spec:  # a number: "06d" has six digits
         digits = int(format_spec.removesuffix("d"))
         return "[0-9]" * digits

@@ -33,14 +33,14 @@ def format_promised_epsilon(settings: FederationSettings) -> str | None:
 def epsilon_if_masks_fail(settings: FederationSettings) -> float | None:
     """Return the ε of all rounds under only the client's own share of the noise; None if no noise is shared.
 
-    The shares of h honest clients together have the noise multiplier z, so a single share has z/√h. The noise of a
-    metric is never shared.
+    The shares of h honest clients together have the noise multiplier z, so a single share has z/√h. A release with the
+    multiplier z costs μ = 1/z, and the μ² of all releases add up. The noise of a metric is never shared.
     """
     guarantee = settings.guarantee
     if guarantee is None or not settings.shares_noise:
         return None
     sampled = find_sampled_privacy(settings)
-    if sampled is not None:
+    if sampled is not None:  # each round samples the rows; the settings then store this ε
         return sampled.epsilon_if_masks_fail
 
     mu = gaussian_mu(guarantee.epsilon, guarantee.delta)

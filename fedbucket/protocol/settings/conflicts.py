@@ -173,7 +173,7 @@ def _metrics_conflict(settings: FederationSettings) -> str | None:
     guarantee = settings.guarantee
     is_noised = settings.metrics.share == "noised"
     has_multiplier = settings.metrics.noise_multiplier is not None
-    if has_multiplier != is_noised:
+    if (is_noised and not has_multiplier) or (has_multiplier and not is_noised):
         return 'metrics.noise_multiplier: is required with share = "noised", and not allowed otherwise'
     if not is_noised:
         return None

@@ -50,7 +50,7 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
     if settings is None:
         findings = StudyResult("Federated model")
     else:
-        findings = _read_own_findings(settings, summary, is_fitted=not run.is_unfitted)
+        findings = _read_model_findings(settings, summary, is_fitted=not run.is_unfitted)
     comparison = present_comparison(run, summary)
     has_two_answers = findings.answer and comparison.answer
     is_finished_local_run = run.finished and run.by_client
@@ -104,12 +104,12 @@ def read_findings(settings: FederationSettings, fields: Mapping[str, Any], is_fi
     Args:
         is_fitted: whether a fitting round was completed. Otherwise there is no answer, and no method was applied.
     """
-    findings = _read_own_findings(settings, fields, is_fitted)
+    findings = _read_model_findings(settings, fields, is_fitted)
     notices = (*findings.notices, *state_privacy(privacy_of(settings), settings).notices)
     return replace(findings, notices=add_study_notices(settings, notices))
 
 
-def _read_own_findings(settings: FederationSettings, fields: Mapping[str, Any], is_fitted: bool) -> StudyResult:
+def _read_model_findings(settings: FederationSettings, fields: Mapping[str, Any], is_fitted: bool) -> StudyResult:
     """Return the model kind's result with the flow of rows, the stored tables and the stored notices added."""
     result = kind_of(settings).present(fields)
     stored_tables = tables_in(fields)

@@ -100,7 +100,7 @@ def summarize_study(settings: FederationSettings, notices: Sequence[Notice] | No
         notices=without_repeats([*notices, *warn_of_custom_code(settings)]),
         facts={
             ASKED: _describe_question(settings),
-            TABLE: SummaryLine(study.table or "Each member's default table", _count_columns(settings)),
+            TABLE: SummaryLine(study.table or "Each member's default table", _format_column_count(settings)),
             LEAVES: _describe_updates(settings),
             COSTS: _describe_guarantee(settings, state_total_epsilon(settings)),
         },
@@ -157,7 +157,7 @@ def _name_columns(table: Table) -> Iterator[str]:
         yield f"Person column: {table.person!r}."
 
 
-def _count_columns(settings: FederationSettings) -> str:
+def _format_column_count(settings: FederationSettings) -> str:
     if settings.table:
         return f", {count(len(settings.table.read_columns), 'column')}"
     return ""
@@ -206,7 +206,7 @@ def _describe_table(review: Review) -> SummaryLine:
         table = review.table.approved or review.table.current
     if table is None:
         return SummaryLine(f"{review.table.label!r} is not offered here.", tone="warn")
-    columns = _count_columns(review.settings)
+    columns = _format_column_count(review.settings)
     if table.name == DEFAULT_TABLE:
         return SummaryLine(table.source, columns)
     return SummaryLine(table.name, f" ({table.source}){columns}")
@@ -243,6 +243,7 @@ def _list_caveats(balance: Balance) -> Iterator[str]:
     if balance.open_metrics:
         yield f"The total leaves out the metrics that {join_first_few(balance.open_metrics)} shared without noise."
     if balance.true_bound is not None:
+        # An earlier study could use one row for both training and evaluation, so those two costs add up.
         yield f"Outdated hold-out rules make the true total so far ε = {format_spent(balance.true_bound.epsilon)}."
 
 

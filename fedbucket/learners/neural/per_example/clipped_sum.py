@@ -65,7 +65,8 @@ _NON_FINITE_WARNING = (
     "%d of %d examples count as 0: their gradients are not finite. Look for NaN in the data, an index beyond its "
     "embedding, or BCELoss on numbers outside 0 to 1"
 )
-_NO_TAPS = "general"  # a checkpoint's key for whether the interrupted sum tapped no layer; unrelated to `general_path`
+# A checkpoint's key for whether the interrupted sum tapped no layer. Stored checkpoints fix its spelling.
+_NO_TAPS = "general"
 SLOTS = ".slots"  # the slots' key in a checkpoint; no parameter's name begins with a dot
 
 

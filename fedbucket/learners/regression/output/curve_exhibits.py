@@ -28,6 +28,8 @@ _STRIDES = (1, 2, 4, 6)  # the table lists every k-th time; these values of k di
 _MAX_FOOTER_COUNTS = 8  # the maximum number of at-risk counts below a curve
 _MAX_LABEL_CHARACTERS = 24  # for a group's name beside its at-risk counts
 _MIN_SHARE_AT_RISK = 0.1  # the share of a group that must still be at risk at the time that the answer names
+_ZOOM_THRESHOLD = 0.8  # if no band falls below this survival, the vertical axis starts at `_ZOOMED_BOTTOM`
+_ZOOMED_BOTTOM = 0.75
 _MEDIAN_NOTE = (
     "The median is interpolated within its interval. Its confidence interval spans the intervals in which the band "
     "crosses one half. NR, not reached."
@@ -78,13 +80,13 @@ class Curves:
             when = f"At {self.names.phrase(self.survival.time)} = {format_compact(time)}"
         if self.survival.group is None:
             overall = shares[""]  # without a group column, the only curve has an empty name
-            value, interval = format_share(overall, CI).split(" ", 1)
+            value, interval = _format_value_and_interval(overall)
             return Answer(f"{when}, ", f"unadjusted event-free survival was {value}", f" {interval}.")
 
         order = sorted(shares, key=lambda group: shares[group].value)
         lowest = self.names.condition(self.survival.group, order[0])
         highest = self.names.condition(self.survival.group, order[-1])
-        value, interval = format_share(shares[order[0]], CI).split(" ", 1)
+        value, interval = _format_value_and_interval(shares[order[0]])
         if len(order) == 1:
             return Answer(f"{when}, ", f"unadjusted event-free survival was {value}", f" {interval} with {lowest}.")
         other = f"{format_share(shares[order[-1]])} with {highest}"
@@ -107,7 +109,8 @@ class Curves:
             points = [Point(0, 1, 1, 1)]  # at time 0, the survival and both ends of its band are 1
             numbers_at_risk = []
             for point in curve:
-                midpoint = (points[-1].x + point.time) / 2
+                previous_time = points[-1].x
+                midpoint = (previous_time + point.time) / 2
                 numbers_at_risk.append((midpoint, self._format_count(point.at_risk)))
                 points.append(Point(point.time, point.survival, point.low, point.high))
             series.append(Series(self.name_group(group), tuple(points)))
@@ -115,7 +118,7 @@ class Curves:
 
         lowest = min(point.low for point in self.estimates.curves)
         x = Axis(self.time_label, limits=(0, max(point.time for point in self.estimates.curves)))
-        bottom = 0.0 if lowest < 0.8 else 0.75  # zoom in on curves that stay high
+        bottom = 0.0 if lowest < _ZOOM_THRESHOLD else _ZOOMED_BOTTOM
         y = Axis("Without the event", "percent", limits=(bottom, 1.0))
         title = "Number at risk in each interval"
         plot = LinePlot("Survival curves", x, y, tuple(series), footer_title=title, footer=tuple(footer))
@@ -229,6 +232,12 @@ class Curves:
 
 def _survival_estimate(point: CurvePoint) -> Estimate:
     return estimate_from_bounds(point.survival, point.low, point.high)
+
+
+def _format_value_and_interval(share: Estimate) -> tuple[str, str]:
+    """Return a percentage and its bracketed interval separately, so that an answer can emphasise the percentage."""
+    value, interval = format_share(share, CI).split(" ", 1)  # "62 %" stays whole, because it has a no-break space
+    return value, interval
 
 
 class MedianSurvival(NamedTuple):

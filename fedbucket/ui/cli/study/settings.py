@@ -29,7 +29,7 @@ def command(federation: Path, fingerprints: bool) -> None:
     with plain_errors():
         settings = read_federation(federation)
         if fingerprints:
-            click.echo("\n".join(_fingerprints(settings)))
+            click.echo("\n".join(_list_fingerprints(settings)))
             return
         click.echo(settings.to_bytes(), nl=False)
         if epsilon_if_masks_fail(settings) is not None:
@@ -37,7 +37,7 @@ def command(federation: Path, fingerprints: bool) -> None:
         click.echo(settings.sha256, err=True)
 
 
-def _fingerprints(settings: FederationSettings) -> Iterator[str]:
+def _list_fingerprints(settings: FederationSettings) -> Iterator[str]:
     """Yield a line for the settings, and one for each client's key: 30 digits, to be read out on the telephone."""
     yield _format_fingerprint("settings", settings.sha256)
     for entry in settings.client:
