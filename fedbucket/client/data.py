@@ -294,6 +294,9 @@ def _is_in_versioned_table(store: Store, name: str) -> bool:
     def list_folder(*path: str) -> Iterator[ObjectInfo]:
         return store.list("/".join(path) + "/")
 
+    def has_objects(*path: str) -> bool:
+        return any(list_folder(*path))
+
     # Walk up through the partition folders, such as year=2024, and through Iceberg's folder "data".
     while parts and ("=" in parts[-1] or parts[-1] == "data"):
         folder = parts.pop()  # `parts` is now the path of this folder's parent
@@ -301,7 +304,7 @@ def _is_in_versioned_table(store: Store, name: str) -> bool:
             if folder == "data":
                 has_log = any(info.key.endswith(".metadata.json") for info in list_folder(*parts, "metadata"))
             else:
-                has_log = any(any(list_folder(*parts, log_folder)) for log_folder in LOG_FOLDERS)
+                has_log = any(has_objects(*parts, log_folder) for log_folder in LOG_FOLDERS)
             if has_log:
                 return True
     return False

@@ -43,7 +43,7 @@ def can_fork(federation: FederationFolder) -> bool:
 
 @contextmanager
 def forking() -> Iterator[None]:
-    """Defer Ctrl-C while the caller starts forks, so that no fork is missing from its list when it cleans up.
+    """Defer Ctrl-C while the caller starts forks, so that the caller can record every fork for its cleanup.
 
     The forks themselves never receive Ctrl-C. This process ends them instead.
     """
@@ -67,8 +67,8 @@ class Fork:
         self._run = run
         self._jobs = jobs
         self._connection, child_end = Pipe(duplex=True)  # a pair of sockets, which is faster than a pipe
-        arguments = [arguments for _, arguments in jobs]
-        self._process = get_context("fork").Process(target=_run_jobs, args=(worker, run, arguments, child_end))
+        job_arguments = [arguments for _, arguments in jobs]
+        self._process = get_context("fork").Process(target=_run_jobs, args=(worker, run, job_arguments, child_end))
         self._process.start()
         child_end.close()
 

@@ -43,6 +43,10 @@ from fedbucket.protocol.sums import FIT, PAIRS, SumRound
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
+# Without a total from the marginal round, the prior histograms are treated as noisy counts. This is the assumed ratio
+# of the declared rows to that noise's standard deviation.
+_PRIOR_ROWS_PER_NOISE_SD = 30
+
 
 class EvaluationRounds(Protocol):
     """The sums and steps of the two evaluation rounds, whose `index` is 0 or 1."""
@@ -236,7 +240,7 @@ class AdditiveLearner(SumLearner):
         if marginals:
             noise_sd = marginals.extrapolated.noise_sd  # after scaling up to the rows of all clients
         else:
-            noise_sd = self.study.rows / 30  # nothing was counted, so treat the prior histograms as noisy counts
+            noise_sd = self.study.rows / _PRIOR_ROWS_PER_NOISE_SD
         # The clients multiplied each column's counts by its weight, so dividing by that weight gives the noise in rows.
         start = dict(self._newton.start(state, noise_sd / self._marginals.weights))
         if self._amounts:
@@ -250,16 +254,17 @@ class AdditiveLearner(SumLearner):
         fit = AdditiveState(state)
         scale = fit.target_scale
         average = fit.average_weights  # shape (features, outputs)
+        # A curve is stored as its values at the column's nodes, such as a category's levels or a number's knots.
         effects = np.zeros((self._marginals.size, average.shape[1]))  # shape (nodes, outputs)
         for block in self._blocks:
             effects[block.term.nodes] = block.matrix(fit.basis) @ average[block.features]
 
         # The pair rounds also correct the curves and the intercepts: one per site, followed by the common intercept.
-        published: dict[str, Floats] = {}
+        tensors: dict[str, Floats] = {}
         intercept_corrections = np.zeros(self._site_count + 1)
         if self._pairs:
             pair_weights, curve_corrections, intercept_corrections = self._pairs.read_fitted(state)
-            published["model.pair_weights"] = scale * pair_weights
+            tensors["model.pair_weights"] = scale * pair_weights
             for block, weights in zip(self._blocks, curve_corrections, strict=True):
                 effects[block.term.nodes, 0] += fit.pair_basis[block.term.nodes] @ weights
 
@@ -270,8 +275,8 @@ class AdditiveLearner(SumLearner):
         if self._sites:
             mean_site_effect, site_tensors = self._sites.publish(state, site_corrections)
             intercept = intercept + mean_site_effect
-            published |= site_tensors
-        return published | {"model.effects": scale * effects, "model.intercept": intercept}
+            tensors |= site_tensors
+        return tensors | {"model.effects": scale * effects, "model.intercept": intercept}
 
 
 def _choose_newton(study: StudyParameters) -> type[Newton]:

@@ -38,10 +38,11 @@ class SiteEffects:
     def __init__(self, study: StudyParameters, last: Block) -> None:
         self._study = study
         self.count = len(study.sites)
-        matrix = _INDICATOR_SCALE * np.eye(self.count + 1, self.count)  # the last row is all 0, and means "no site"
+        # Row i holds the features of site i. The extra last row is all 0, and means "no site".
+        matrix = _INDICATOR_SCALE * np.eye(self.count + 1, self.count)
         term = Term(SITE, Category(kind="category", levels=study.sites), slice(0, self.count + 1))
         features = slice(last.features.stop, last.features.stop + self.count)
-        stored = slice(last.stored.stop, last.stored.stop + matrix.size)
+        stored = slice(last.stored.stop, last.stored.stop + matrix.size)  # the matrix's place in the flat basis
         self.block = Block(term, features, stored, fixed=matrix)
 
     def initial_state(self) -> State:
@@ -69,13 +70,14 @@ class SiteEffects:
         """
         # `append_counts` scaled each part by the square root of its share, which is undone here.
         # Noise can make a count negative, so each count is raised to at least half the noise's standard deviation.
-        rows = np.maximum(total.values[-self.count :], total.noise_sd / 2) / math.sqrt(_COUNT_SHARE)
+        scaled_counts = np.maximum(total.values[-self.count :], total.noise_sd / 2)
+        row_counts = scaled_counts / math.sqrt(_COUNT_SHARE)
         # `coverage` is the share of the declared rows that the answering sites hold.
         absent_rows = (1 - total.coverage) * self._study.rows
-        rows[self.find_absent(total)] = absent_rows / max(len(total.absent), 1)
+        row_counts[self.find_absent(total)] = absent_rows / max(len(total.absent), 1)
         weight = math.sqrt(1 - _COUNT_SHARE)
         marginals = replace(total, values=total.values[: -self.count] / weight, noise_sd=total.noise_sd / weight)
-        return {"fit.site_rows": rows}, marginals
+        return {"fit.site_rows": row_counts}, marginals
 
     def find_absent(self, total: Total) -> np.ndarray:
         """Return for each site whether the total lacks its rows."""
@@ -91,6 +93,7 @@ class SiteEffects:
         if not total.absent:
             return total
         # The gradient has the shape (features, outputs), and the curvature (matrices, features, features).
+        # The statistic is one more sum over the rows, which measures how well the model fits them.
         gradient, statistic, curvature = layout.unpack(total.values)
         fit = AdditiveState(state)
         first_site = self.block.features.start
@@ -150,8 +153,9 @@ class SiteEffects:
         """Return the approximate standard error of each effect from sampling and noise, shape (sites, 1)."""
         table = self._study.table
         if table.classes:
-            target = terms_of(table)[-1]
-            counts = fit.mass[target.nodes][:-1] + _PSEUDO_COUNT  # the estimated rows of each class
+            *_inputs, target = terms_of(table)
+            histogram = fit.mass[target.nodes]  # the estimated rows of each class, and then of unlisted values
+            counts = histogram[:-1] + _PSEUDO_COUNT
             shares = counts / counts.sum()
             variance = max(float(np.mean(shares * (1 - shares))), _MIN_VARIANCE)
             slope = variance  # under the logit link, a probability's derivative equals its variance

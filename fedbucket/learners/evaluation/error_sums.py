@@ -20,7 +20,7 @@ _ERROR_EDGES = 2.0 ** (np.arange(47) / 2 - 4)  # the first round's standardised 
 _WEIGHTS = np.sqrt([0.06, 0.1, 0.3, 0.44, 0.1])
 _DEFAULT_LIMIT = 3.0  # the clipping limit if the first round is void
 _NOISY_LIMIT = 2.0  # the clipping limit if noise hides every bin of the first round
-_FEW_CLIPPED = 0.015  # the limit may clip up to this share of the rows
+_MAX_CLIPPED_SHARE = 0.015  # the limit may clip up to this share of the rows
 _AFFORDABLE_NOISE = 0.03  # the tolerated noise in r², approximated as noise × limit² / rows
 _SIGNIFICANT_SDS = 4.0  # a bin counts as occupied if its count exceeds this many standard deviations of noise
 _NEIGHBOUR_SDS = 2.0  # the lower threshold for a bin next to an occupied bin
@@ -131,7 +131,7 @@ def _find_limit(counts: Floats, noise_sd: float) -> float:
     rows = cumulative[-1]
     # Bin i ends at edge i. `covering_bin` has the lowest edge that clips few enough rows. `affordable_bin` has the
     # highest edge with noise_sd × edge² / rows ≤ `_AFFORDABLE_NOISE`.
-    covers_enough = cumulative >= (1 - _FEW_CLIPPED) * rows  # for each bin, starting at the first occupied one
+    covers_enough = cumulative >= (1 - _MAX_CLIPPED_SHARE) * rows  # for each bin, from the first occupied one
     covering_bin = occupied[0] + int(np.argmax(covers_enough))
     affordable_bin = int(np.searchsorted(noise_sd * _ERROR_EDGES**2, _AFFORDABLE_NOISE * rows, "right")) - 1
     # Take the higher of the two, but never go beyond the last occupied bin, or the last edge.

@@ -58,7 +58,7 @@ class LocalOptimizer:
     def step(self) -> None:
         """Take one step along the gradients."""
         trained = {index: weight for index, weight in enumerate(self._parameters) if weight.grad is not None}
-        gradients = [weight.grad for weight in trained.values() if weight.grad is not None]
+        gradients = [weight.grad for weight in trained.values() if weight.grad is not None]  # filtered again for mypy
         if self._kind == "sgd":
             self._step_sgd(trained, gradients)
         else:

@@ -14,7 +14,7 @@ A difference is None if neither group varies.
 
 def find_compared_groups(baseline: BaselineTable) -> list[int]:
     """Return the indices of the two groups to compare; [] unless the table is exact and has two named groups."""
-    # In a table by site, the first group has a site's name instead of "all".
+    # Group 0 is normally "all", the total of the others. A table by site has a site's name there, and is not compared.
     if not baseline.exact or baseline.by is None or baseline.groups[0] != "all":
         return []
     unnamed = (*UNNAMED, "(missing)")
@@ -58,4 +58,4 @@ def list_data(differences: Differences) -> list[DataTable]:
     columns = ["column", "statistic", "level", "difference"]
     if not differences:
         return []
-    return [DataTable("standardised-differences", columns, [[*line, value] for line, value in differences.items()])]
+    return [DataTable("standardised-differences", columns, [[*key, value] for key, value in differences.items()])]

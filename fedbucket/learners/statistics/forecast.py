@@ -15,6 +15,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, Table
 
 _WIDE_POINTS = 10.0  # a wider margin, in percentage points, causes a warning
+_WIDE_POINTS_IN_SMALL_GROUP = 2 * _WIDE_POINTS
 _SMALL_GROUP = 0.1  # the assumed share of a small group, because the real sizes are not known beforehand
 _FEW_COLUMNS = 3  # dropping columns is suggested only if the table has more columns than this
 
@@ -26,16 +27,18 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
         return Forecast()
     table = study.table
     learner = choose_learner(study)
-    # The margin of a count over all groups.
+    # The margin of a count over all groups. Rows are counted in the last round, with that round's share of the budget.
     count_margin = Z * learner.count_scale * study.noise_at(learner.plan[-1].share)
 
     margin_points = {"overall": 100 * count_margin / study.rows}
     by = table.baseline.by if table.baseline else None  # the column that defines the groups
-    group_factor = 1.0
+    group_factor = 1.0  # the ratio of a group's margin to the overall margin
     if by is not None:
-        # A group has 1 / levels of the rows, and 1 / √groups of the noise in a count over all groups. `groups`
-        # can exceed `levels`, because it may include a group for the values that the schema does not list.
-        group_factor = len(table.included_levels(by)) / math.sqrt(len(learner.groups))
+        # Assume that the rows are divided equally among the column's levels, which multiplies the margin by their
+        # number. But one group's count has less noise than the overall count, which adds up the noise of all groups.
+        level_count = len(table.included_levels(by))
+        group_count = len(learner.groups)  # may include an extra group for values that the schema does not list
+        group_factor = level_count / math.sqrt(group_count)
         margin_points["in groups of equal size"] = margin_points["overall"] * group_factor
     if table.per_site:
         fewest_rows = min(entry.examples for entry in settings.client)
@@ -48,7 +51,7 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
         # A small group has the same noise as any other group, but its count is divided by fewer rows.
         small_group_margin = margin_points["overall"] / math.sqrt(len(learner.groups)) / _SMALL_GROUP
         margin_points["in a group with a tenth of the rows"] = small_group_margin
-        is_wide |= small_group_margin > 2 * _WIDE_POINTS
+        is_wide |= small_group_margin > _WIDE_POINTS_IN_SMALL_GROUP
 
     margins = ", ".join(f"±{format_margin(min(value, 100))} {where}" for where, value in margin_points.items())
     criteria = ""

@@ -36,6 +36,8 @@ RUN_COLOURS = 6  # the number of curve colours that compared.html defines
 _LABEL_GAP = 16  # px between the labels at the curves' ends
 _BAR_GAP = 6  # px between the plot and an interval's bar, and between two bars
 _ROUND_AXIS_HEIGHT = 30  # px below the plot, for the round numbers
+_TICK_LABELS_WIDTH = 48  # px left of the plot
+_END_LABELS_WIDTH = 132  # px right of the plot of one run
 _SMALLEST_RELATIVE_SPAN = 1e-4  # values that differ by less, relative to their size, are drawn as one value
 _SMALLEST_SPAN = 10 * SMALLEST  # the same limit as an absolute difference, for values near zero
 _WHOLE_PERCENT_SPAN = 0.05  # an accuracy axis with a wider range is labelled in whole percent
@@ -128,7 +130,7 @@ def curve_chart(result: MetricComparison, scored: Scores, void: Sequence[int], c
     values = {model_label(model, constant): value for model, value in result.values.items()}
     description = ", ".join(f"{model} {metric(result.metric, value)}" for model, value in values.items())
     drawing = canvas(f"{result.metric} by round", f"{description}.", height + _ROUND_AXIS_HEIGHT, parts)
-    return Chart(drawing, left=48, right=132)
+    return Chart(drawing, left=_TICK_LABELS_WIDTH, right=_END_LABELS_WIDTH)
 
 
 def _choose_baselines(result: MetricComparison) -> tuple[str, str]:
@@ -146,34 +148,34 @@ def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
     runs = {run: _blank_nonfinite(scored) for run, scored in runs.items()}
     all_early = []
     all_late = []
-    final = {}
+    final_values = {}
     for run, scored in runs.items():
         early, late = _split_in_half(scored)
         all_early += early
         all_late += late
-        final[run] = late[-1] if late else nan
+        final_values[run] = late[-1] if late else nan
     y_scale = choose_axis(needed=all_late, welcome=all_early)
     rounds = [round_ for scored in runs.values() for round_, _ in scored]
     x_scale = Scale(min(rounds), max(rounds))
 
     parts = level_axis(y_scale, height, _choose_tick_format(name, y_scale))
     parts += round_axis(x_scale, height, min(rounds), max(rounds))
-    label_heights = spread_labels([y_scale.down(value, height) for value in final.values()], _LABEL_GAP)
+    label_heights = spread_labels([y_scale.down(value, height) for value in final_values.values()], _LABEL_GAP)
     for index, (run, scored) in enumerate(runs.items()):
         y = label_heights[index]
         colour = f"run-{index % RUN_COLOURS}"
         curve = _draw_curve(name, scored, x_scale, y_scale, height)
         parts.append(tag("svg", *curve, class_=f"clip {colour}", height=height))
-        value = tag("tspan", metric(name, final[run]), class_="strong")
+        value = tag("tspan", metric(name, final_values[run]), class_="strong")
         label_class = f"label federated {colour}"
         parts.append(
             text(value, f" {shorten_name(run)}", x="100%", dx=8, y=round(y + TEXT_DROP, 1), class_=label_class)
         )
-    description = ", ".join(f"{run} {metric(name, value)}" for run, value in final.items())
+    description = ", ".join(f"{run} {metric(name, value)}" for run, value in final_values.items())
     # A placeholder value reserves the width of each label.
     right = gutter_width([f"{metric(name, 0.999)} {shorten_name(run)}" for run in runs])
     drawing = canvas(f"{name} by round", f"{description}.", height + _ROUND_AXIS_HEIGHT, parts)
-    return Chart(drawing, left=48, right=right)
+    return Chart(drawing, left=_TICK_LABELS_WIDTH, right=right)
 
 
 def _choose_tick_format(name: str, scale: Scale) -> Write:
@@ -218,13 +220,13 @@ def _draw_intervals(result: MetricComparison, y_scale: Scale, height: int) -> li
     # federated + gain for an error metric, and federated − gain for a metric in which higher is better.
     sign = 1 if is_error(result.metric) else -1
     bars = []
-    for place, model in enumerate(_choose_baselines(result)):
+    for bar_number, model in enumerate(_choose_baselines(result), start=1):
         gain = result.gains.get(model)
         if gain is not None and gain.low is not None and gain.high is not None:
             ends = [result.values["federated"] + sign * end for end in (gain.low, gain.high)]
             top = min(height, max(0, y_scale.down(max(ends), height)))
             bottom = min(height, max(0, y_scale.down(min(ends), height)))
-            move = f"translate({_BAR_GAP * (place + 1)} 0)"
+            move = f"translate({_BAR_GAP * bar_number} 0)"
             bars.append(
                 tag(
                     "line",

@@ -31,6 +31,7 @@ _LINE_HEIGHT = 18  # px
 _SERIES_GAP = 7  # px between the marks in one row of a dot plot
 _ROW_PADDING = 16  # px in each row of a dot plot, besides the room for its marks
 _TOP_PADDING = 8  # px above a plot and its legend
+_RIGHT_PADDING = 28  # px
 _LEGEND_DROP = 2  # px by which a legend is moved towards its plot
 _BAR_HEIGHT = 14  # px
 _HEIGHT_BY_NUM_PLOTS = {1: 280, 2: 240}  # px
@@ -69,9 +70,13 @@ def draw_mark(mark: Mark, axis: FittedAxis, y: float | str, series: int = 0) -> 
         if mark.high > axis.high:
             parts.append(text("▸", x="100%", y=y, dy=4, class_="arrow middle"))
     if axis.low <= mark.value <= axis.high:
-        shape = "hollow" if mark.is_reference or series % 2 else "point"
+        shape = "hollow" if mark.is_reference or _has_hollow_points(series) else "point"
         parts.append(tag("circle", cx=axis.across(mark.value), cy=y, r=4, class_=shape))
     return parts
+
+
+def _has_hollow_points(series_index: int) -> bool:
+    return series_index % 2 == 1
 
 
 def _draw_lines(plot: LinePlot, height: int) -> Chart:
@@ -98,7 +103,7 @@ def _draw_lines(plot: LinePlot, height: int) -> Chart:
     if plot.y.label:
         parts.append(text(plot.y.label, x=TITLE_INSET - left, y=-12, class_="name"))
         label_height = _LINE_HEIGHT
-    legend = _draw_legend([series.name for series in plot.series], has_lines=True, above=label_height)
+    legend = _draw_legend([series.name for series in plot.series], has_lines=True, gap=label_height)
     top = _LINE_HEIGHT * len(legend) + _TOP_PADDING + label_height
 
     footer = _draw_footer(plot, x_axis, height + AXIS_HEIGHT + _LINE_HEIGHT, left)
@@ -106,7 +111,7 @@ def _draw_lines(plot: LinePlot, height: int) -> Chart:
     if plot.footer:
         bottom += _LINE_HEIGHT * (1 + 2 * len(plot.footer))  # a title, and two lines per series
     drawing = canvas(plot.title, _describe_lines(plot, x_axis, y_axis), height + bottom, [*parts, *legend, *footer])
-    return Chart(drawing, left=left, right=28, top=top)
+    return Chart(drawing, left=left, right=_RIGHT_PADDING, top=top)
 
 
 def _draw_curve(series: Series, x_axis: FittedAxis, y_axis: FittedAxis, height: int) -> list[Markup]:
@@ -154,24 +159,24 @@ def _draw_scatter(series: Series, x_axis: FittedAxis, y_axis: FittedAxis, height
     return parts
 
 
-def _draw_legend(names: Sequence[str], has_lines: bool, above: int = 0) -> list[Markup]:
+def _draw_legend(names: Sequence[str], has_lines: bool, gap: int = 0) -> list[Markup]:
     """Return the legend above the plot, with one entry per series. A single series gets no legend.
 
     Args:
         has_lines: mark each series with a sample of its line, instead of its point.
-        above: the pixels to leave free between the plot and the legend.
+        gap: the pixels to leave free between the plot and the legend.
     """
     if len(names) < 2:
         return []
     legend_height = _LINE_HEIGHT * len(names)
-    first_y = _LEGEND_DROP - above - legend_height  # the first entry's centre in px; negative is above the plot
+    first_y = _LEGEND_DROP - gap - legend_height  # the first entry's centre in px; negative is above the plot
     entries = []
     for index, name in enumerate(names):
         y = first_y + _LINE_HEIGHT * index
         if has_lines:
             sample = tag("line", x1=0, x2=24, y1=y, y2=y, class_="path")
         else:
-            shape = "hollow" if index % 2 else "point"
+            shape = "hollow" if _has_hollow_points(index) else "point"
             sample = tag("circle", cx=18, cy=y, r=4, class_=shape)
         label = text(shorten_name(name, _LONGEST_LEGEND), x=30, y=y + TEXT_DROP, class_="name")
         entries.append(tag("g", sample, label, class_=f"series-{index % COLOURS}"))
@@ -232,7 +237,9 @@ def _draw_dots(plot: DotPlot) -> Chart:
     legend = _draw_legend(plot.series, has_lines=False)
     bottom = AXIS_HEIGHT if plot.axis.label else TICKS_HEIGHT
     drawing = canvas(plot.title, _describe_dots(plot, axis), height + bottom, [*parts, *legend])
-    return Chart(drawing, left=gutter_width(labels), right=28, top=_LINE_HEIGHT * len(legend) + _TOP_PADDING)
+    return Chart(
+        drawing, left=gutter_width(labels), right=_RIGHT_PADDING, top=_LINE_HEIGHT * len(legend) + _TOP_PADDING
+    )
 
 
 def _describe_dots(plot: DotPlot, axis: FittedAxis) -> str:

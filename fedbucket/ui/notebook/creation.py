@@ -105,8 +105,10 @@ def new(
         study.run().result.estimates.frame()
     """
     model_options: dict[str, Any] = {key: value for key, value in options.items() if value is not None}
+    # `naming_arguments` rewrites errors, so that they name Python arguments instead of command-line flags.
     with wrap_user_errors("tables"), naming_arguments(options={}):
-        _check_plain_arguments({"site": site, "target": target, "model": model, "person": person, "name": name}, task)
+        _check_strings({"site": site, "target": target, "model": model, "person": person, "name": name})
+        _check_task(task)
         request_class = choose_request_class(model, model_options)
         columns = _list_texts("inputs", inputs)
         # Some kinds, such as regressions, have their own option `inputs`. The others get the columns from the scope.
@@ -137,10 +139,13 @@ def new(
     return study
 
 
-def _check_plain_arguments(texts: Mapping[str, object], task: object) -> None:
-    for name, value in texts.items():
+def _check_strings(arguments: Mapping[str, object]) -> None:
+    for name, value in arguments.items():
         if value is not None and not isinstance(value, str):
             raise RequestError(name, f"expected a name, got {type(value).__name__}")
+
+
+def _check_task(task: object) -> None:
     if task not in (None, "classification", "regression"):
         raise RequestError("task", f"expected 'classification' or 'regression', got {task!r}")
 

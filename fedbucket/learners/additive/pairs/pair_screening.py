@@ -22,8 +22,8 @@ _TINY = 1e-100  # keeps a divisor above 0
 
 # The rounds that fit interactions also correct each column's main effect, its *curve*. The features of a curve are
 # multiplied by a scale, whose square is the sum of two parts with these weights.
-_PAIRED_CURVE = 0.12  # multiplies the sum of the squared scales of the pairs that include the column
-_ANY_CURVE = 0.1  # is divided equally among all columns
+_PAIRED_CURVE_WEIGHT = 0.12  # multiplies the sum of the squared scales of the pairs that include the column
+_BASE_CURVE_WEIGHT = 0.1  # is divided equally among all columns
 
 
 def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) -> State:
@@ -37,10 +37,11 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     # The total ends with two sums that must be positive: the squared residuals and the residuals' slopes.
     # The clients scaled each by the square root of its half of `STATISTICS_SHARE`.
     floor = max(2 * total.noise_sd, 1e-9)
-    residual_squares, relative_slope = np.maximum(total.values[-2:], floor) / math.sqrt(STATISTICS_SHARE / 2)
+    scaled_statistics = np.maximum(total.values[-2:], floor)
+    residual_squares, relative_slope = scaled_statistics / math.sqrt(STATISTICS_SHARE / 2)
     # The clients scaled each row's slope to 0…1. Undo that scaling.
     if has_classes:
-        slope = relative_slope / 2.0
+        slope = relative_slope / 2.0  # a classification's slope is at most 1/2, so the clients doubled it
         typical_weight = _TYPICAL_LOG_ODDS
     else:
         slope = relative_slope / (THRESHOLD_FACTOR * fit.threshold)
@@ -56,8 +57,9 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     is_shortlisted = np.zeros_like(gains)
     is_shortlisted[first[shortlist], second[shortlist]] = 1.0
 
-    # Divide a row's squared feature norm among the best pairs, in proportion to their gains. If the gains are
-    # uncertain, the pairs together get a smaller part of it.
+    # Clients scale each row's features to a norm of at most 1, so large features for one pair leave less signal for the
+    # others. Give each of the best pairs a share (its squared scale) in proportion to its gain. The shares add up to
+    # `confidence`, which is near 1 for clear gains and near 0 for uncertain ones.
     best = ranking[: sums.pairs]
     assured_gains = np.maximum(lower_bounds[best], 0.0)
     total_gain = assured_gains.sum()
@@ -66,11 +68,12 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     shares = assured_gains * (confidence / max(total_gain, _TINY))
     # A pair's share counts for both of its columns.
     shares_by_column = np.bincount(pairs[best].ravel(), np.repeat(shares, 2), len(sums.terms))
+    curve_shares = _PAIRED_CURVE_WEIGHT * shares_by_column + _BASE_CURVE_WEIGHT / len(sums.terms)
     return {
         "pairs.candidates": is_shortlisted,
         "model.pair_columns": pairs[best].astype(np.float64),
         "pairs.scales": np.sqrt(shares),
-        "pairs.curve_scales": np.sqrt(_PAIRED_CURVE * shares_by_column + _ANY_CURVE / len(sums.terms)),
+        "pairs.curve_scales": np.sqrt(curve_shares),
         "pairs.statistics": np.array([residual_squares, slope]),
     }
 

@@ -29,7 +29,7 @@ DEPENDS_ON_ORDER = (
 )
 
 _SEED_KEY = b"preflight"  # seeds the random number generators, so that every run of a row gets the same draws
-_SKETCH_SIZE = 4093  # to save memory, a gradient is folded into this many sums
+_SKETCH_SIZE = 4093  # to save memory, a gradient is cut into chunks of this length, which are added up
 _ROUNDING_TOLERANCE = 1e-4  # relative; some kernels add in an order that varies
 
 

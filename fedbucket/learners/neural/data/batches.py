@@ -48,7 +48,7 @@ def in_memory(dataset: Dataset[Any]) -> tuple[Tensor, ...] | None:
         loaded_parts = [part for part in parts if part is not None]
         if len(loaded_parts) < len(parts):
             return None
-        columns = list(zip(*loaded_parts, strict=True))
+        columns = list(zip(*loaded_parts, strict=True))  # such as all parts' inputs, and all parts' targets
         if not all(map(_can_concatenate, columns)):
             return None
         return tuple(map(torch.cat, columns))

@@ -85,12 +85,14 @@ def _depends_on_other_rows(operation: Callable[[Tensor], Tensor], dtype: torch.d
     shape = (len(_EXTREME_VALUES), _ROWS, _WIDTH)  # one group of rows for each extreme value
     indices = np.arange(np.prod(shape)).reshape(shape)
     rows = np.sin(indices) * _MAGNITUDES[indices % len(_MAGNITUDES)]  # irregular values
+    even = slice(0, None, 2)
+    odd = slice(1, None, 2)
     perturbed_rows = rows.copy()
-    perturbed_rows[:, 1::2] = np.array(_EXTREME_VALUES)[:, None, None]
+    perturbed_rows[:, odd] = np.array(_EXTREME_VALUES)[:, None, None]
 
     original = _apply(operation, torch.tensor(rows, dtype=dtype, device=device)).cpu().numpy()
     perturbed = _apply(operation, torch.tensor(perturbed_rows, dtype=dtype, device=device)).cpu().numpy()
-    return not np.array_equal(original[:, ::2], perturbed[:, ::2], equal_nan=True)
+    return not np.array_equal(original[:, even], perturbed[:, even], equal_nan=True)
 
 
 def _apply(operation: Callable[[Tensor], Tensor], rows: Tensor) -> Tensor:

@@ -17,7 +17,7 @@ class StatisticsEntry(ModelEntry):
     """The entry of a statistics study in `MODELS`.
 
     With differential privacy, the first rounds estimate the ranges that the schema does not state. Without it, they
-    search for the quantiles instead, unless `table.method` is 1.
+    search for the quantiles instead, unless the study uses the older method (`table.method = 1`).
     """
 
     def count_range_rounds(self, table: Table) -> int:

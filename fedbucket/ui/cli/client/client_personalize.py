@@ -109,8 +109,8 @@ def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Mode
     if (folder.path / "buckets").is_dir():
         store, name = parent_bucket(str(folder.path), federation)
         settings, model = read_newest_model(client, store, name)
-        # The key depends on which privacy ledger the run has charged. A trial charges a scratch ledger in the run's own
-        # folder, so that it spends no real budget.
+        # The holdout key depends on which privacy ledger the run has charged. A trial run spends no real budget: it
+        # charges a scratch ledger in the run's own folder.
         has_scratch_ledger = any(folder.state(client.id).list(keys.LEDGERS))
         if not has_scratch_ledger:  # the run has charged the real ledgers, or none
             return _ModelToAdapt(client, settings, model)

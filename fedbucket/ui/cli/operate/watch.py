@@ -45,9 +45,9 @@ def command(run: str, federation: str | None, once: bool, web: bool) -> None:
     with plain_errors("report" if web else None):
         store, name = parent_bucket(run, federation)
         watch = Watch(store, name, run_folder(run))
-        pause = choose_poll_interval(store)
+        poll_seconds = choose_poll_interval(store)
         if web:
-            _serve(run, federation, pause)
+            _serve(run, federation, poll_seconds)
         live = sys.stdout.isatty() and not once
         try:
             while True:
@@ -59,18 +59,18 @@ def command(run: str, federation: str | None, once: bool, web: bool) -> None:
                     click.echo("\n".join([format_view(view), *client_lines]))
                 if not live or view.status.finished:
                     break
-                time.sleep(pause)
+                time.sleep(poll_seconds)
         except KeyboardInterrupt:  # the normal way to stop watching
             raise SystemExit(AS_INTENDED) from None
         outcome = view.status.outcome
         raise SystemExit(outcome.exit_status if outcome else AS_INTENDED)
 
 
-def _serve(run: str, federation: str | None, pause: int) -> NoReturn:
+def _serve(run: str, federation: str | None, poll_seconds: int) -> NoReturn:
     """Serve the page until Ctrl-C."""
     from fedbucket.reports.render.serving import page_server  # imports Jinja
 
-    with page_server(lambda: read_recorded_run(run, federation), _POLLS_PER_REFRESH * pause) as server:
+    with page_server(lambda: read_recorded_run(run, federation), _POLLS_PER_REFRESH * poll_seconds) as server:
         click.echo(f"open http://127.0.0.1:{server.server_port}/ (Ctrl-C stops the server)")
         with suppress(KeyboardInterrupt):
             server.serve_forever()

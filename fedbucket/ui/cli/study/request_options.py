@@ -75,12 +75,13 @@ class Choice:
 
     def _describe_error(self, error: RequestError) -> str:
         """Return the error's message, with flags in place of the names of request fields."""
-        usages = dict(self.flags)
+        usages = dict(self.flags)  # by field, its flag and any placeholder, such as "--validate STUDY"
         for option in self.options:
             if option.field is not None:
                 usages[option.field] = f"{option.name} {option.metavar or ''}".strip()
         related = [usages[field] for field in error.related if field in usages]  # the options that the remedy refers to
-        flag, _, _metavar = usages.get(error.field, error.field).partition(" ")
+        usage = usages.get(error.field, error.field)
+        flag, _, _placeholder = usage.partition(" ")
         message = f"{flag}: {error.problem}"
         if related:
             message += f" (see {', '.join(related)})"
