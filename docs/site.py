@@ -5,9 +5,13 @@ from pathlib import Path
 from typing import Any
 
 # Captures the text and the path of a Markdown link. Images, URLs and links with an anchor do not match.
-_LINK = re.compile(r"(?<!!)\[([^\]]+)\]\(((?![a-z]+:|#)[^)#\s]+)\)")
+_LINK = re.compile(
+    r"(?<!!)"  # not after the "!" of an image
+    r"\[([^\]]+)\]"  # [text]
+    r"\(((?![a-z]+:|#)[^)#\s]+)\)"  # (path), without a scheme or a "#"
+)
 _PUBLISHED_SUFFIXES = {".md", ".svg", ".png", ".json"}
-_SCRIPTS = Path(__file__).resolve().parents[1] / "deploy"  # not part of the site
+_DEPLOY_FOLDER = Path(__file__).resolve().parents[1] / "deploy"  # not part of the site
 
 
 def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
@@ -21,8 +25,8 @@ def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
         text, link = match.groups()
         if (folder / link / "README.md").exists():
             return f"[{text}]({link.rstrip('/')}/README.md)"
-        is_in_scripts = (folder / link).resolve().is_relative_to(_SCRIPTS)
-        if Path(link).suffix in _PUBLISHED_SUFFIXES and not is_in_scripts:
+        is_deploy_file = (folder / link).resolve().is_relative_to(_DEPLOY_FOLDER)
+        if Path(link).suffix in _PUBLISHED_SUFFIXES and not is_deploy_file:
             return match[0]
         return text
 

@@ -58,6 +58,8 @@ class Optimizer:
     def step(self, pieces: Sequence[Piece], old: Values, mean: Values) -> tuple[Values, bytes]:
         """Return a stripe's new weights, and the bytes of its optimizer state after the step.
 
+        A stripe is a part of the model's weights that is aggregated at one time.
+
         Args:
             pieces: the slices of tensors that make up the stripe.
             old: the global model's weights in the stripe, flattened.

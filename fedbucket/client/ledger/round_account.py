@@ -61,7 +61,8 @@ class RoundAccount:
         """
         entries = self._snapshot.entries
         has_cached_ledger = entries.last_seen is not None
-        # A process lists all of the client's uploads at its first check, and afterwards starts with the recent ones.
+        # The search for the client's newest upload starts near the round `last_closed`, which saves a long listing.
+        # At a process's first check, when nothing is cached, it is None, and all rounds are listed.
         last_closed = None
         if has_cached_ledger and self.round > 0:
             last_closed = self.round - 1
@@ -115,7 +116,7 @@ class RoundAccount:
     def _check_fresh_history(self) -> None:
         # A charge is written before its witness, so ledgers that are listed after the witnesses must cover them all.
         self._snapshot.refresh()
-        if self._snapshot.was_rewritten:
+        if self._snapshot.was_rewritten:  # an entry has changed or vanished, so the earlier check no longer holds
             self.check_consortiums()
         self._check_history()
 

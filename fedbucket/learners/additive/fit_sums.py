@@ -77,7 +77,8 @@ class FitLayout:
         if self.matrices:
             rows, columns, scale = self._triangle
             triangles = values[gradient_size + 1 :].reshape(self.matrices, -1) / (self.curvature_weight * scale)
-            curvature[:, rows, columns] = curvature[:, columns, rows] = triangles
+            curvature[:, rows, columns] = triangles
+            curvature[:, columns, rows] = triangles
         if self.statistic_weight:
             statistic = float(values[gradient_size]) / self.statistic_weight
         else:
@@ -132,7 +133,7 @@ class NodeDesign:
             # A row's features are a·u + b·v, for those of two nodes u and v. The square is a²‖u‖² + b²‖v‖² + 2ab·uᵀv.
             upper_weight = position.fraction
             lower_weight = 1 - position.fraction
-            with_next_node = np.append(gram.diagonal(1), 0)  # the dot product of adjacent nodes' features
+            with_next_node = np.append(gram.diagonal(1), 0)  # uᵀv; 0 for the last node, which has no next one
             squares += lower_weight**2 * diagonal.take(position.lower) + upper_weight**2 * diagonal.take(position.upper)
             squares += 2 * lower_weight * upper_weight * with_next_node.take(position.lower)
         return np.sqrt(squares)
@@ -246,7 +247,8 @@ def fit_sum(
     capped_curvatures = np.minimum(curvatures * lengths / cap, 1.0)
     curvature = design.curvature(row_weights * capped_curvatures / lengths**2)
 
-    # A `statistic_weight` of 0 means that the solver does not use the statistic.
+    # A classifier whose solver needs no statistic has a `statistic_weight` of 0. It takes the cheaper second branch,
+    # whose result `pack` multiplies by 0.
     if has_classes and layout.statistic_weight:
         losses = _softmax_derivatives(design.scores(fit.average_weights), targets).loss
         statistics = np.minimum(losses / LARGEST_LOG_LOSS, 1.0)

@@ -126,7 +126,8 @@ class NoisyNewton(Newton):
         """Return the weights after a step from `start`, and their average over the later rounds."""
         weights = start - velocity
         burn_in = self.study.rounds // 3  # the average leaves out the first third of the rounds
-        averaged_rounds = max(1, int(fit.fitted_rounds) + 1 - burn_in)
+        completed_rounds = int(fit.fitted_rounds) + 1  # including this round
+        averaged_rounds = max(1, completed_rounds - burn_in)  # during the burn-in, only the newest weights count
         return {
             "fit.weights": weights,
             "fit.velocity": velocity,
@@ -160,6 +161,7 @@ class NoisyNewton(Newton):
 
         Args:
             gradient: the gradient of the penalised loss.
+            noise_sd: the standard deviation of the gradient's noise, in units of `threshold`.
             threshold: the threshold at which the clients clipped their residuals.
             rates: each output's step size. The output's curvature is divided by it.
         """
@@ -169,7 +171,7 @@ class NoisyNewton(Newton):
 
         # All classes share one curvature matrix, which is scaled by each class's share of the variance.
         floors = np.full(self.outputs, fit.curvature_floor)
-        if self.outputs > 1:
+        if self.outputs > 1:  # a heuristic: a class with a smaller share has less curvature, and gets a lower floor
             floors *= _CLASS_FLOOR * np.sqrt(fit.output_shares)
         floored_eigenvalues = np.maximum(eigenvalues[:, None] * fit.output_shares, floors)
         scales = floored_eigenvalues / rates + self._choose_penalty(fit, threshold)
@@ -192,17 +194,18 @@ class NoisyNewton(Newton):
         A regression's curvature is constant, so all measurements are averaged. A classifier uses only the newest.
         """
         cap = fit.curvature_cap
-        releases = 1.0 if self.study.table.classes else fit.curvature_releases + 1
+        num_averaged = 1.0 if self.study.table.classes else fit.curvature_releases + 1
         floor_factor = min(_MAX_FLOOR_FACTOR, 1 + _FLOOR_GROWTH[self.study.table.task] * self._noise_per_row(fit))
         # A symmetric d × d matrix of noise with standard deviation s has a spectral norm of about 2·s·√d. Here s is
-        # noise_sd / √(2·releases): `unpack` divides off-diagonal elements by √2, and `releases` matrices are averaged.
-        spectral_norm_per_sd = np.sqrt(2 * fit.active.sum() / releases)
+        # noise_sd / √(2·num_averaged), because of the averaging and because `unpack` divides off-diagonals by √2.
+        spectral_norm_per_sd = np.sqrt(2 * fit.active.sum() / num_averaged)
         # The clients sent the curvature in units of `cap`, so both the matrix and its noise are multiplied by it.
         floor = floor_factor * cap * noise_sd * spectral_norm_per_sd
+        running_mean = fit.curvature + (cap * curvature - fit.curvature) / num_averaged
         return {
-            "fit.curvature": fit.curvature + (cap * curvature - fit.curvature) / releases,
+            "fit.curvature": running_mean,
             "fit.curvature_floor": np.array([floor]),
-            "fit.curvature_releases": np.array([releases]),
+            "fit.curvature_releases": np.array([num_averaged]),
         }
 
     def _adapt_threshold(self, fit: AdditiveState, residual_squares: float, noise_sd: float) -> dict[str, Floats]:

@@ -41,7 +41,7 @@ class StudyResult:
         data: the exhibits' numbers, unrounded, with one table per CSV file.
         main_figures: the numbers behind the answer, if they are not in `estimates`. The table's first columns are
             `ESTIMATE_COLUMNS`.
-        last_stage: the label of the used rows in the flow diagram.
+        last_stage: the label of the flow diagram's last box, which counts the rows that the study used.
         released_answer: the answer from the study's released sums. It is set only if `answer` instead uses exact
             numbers, which only a local run can compute.
     """

@@ -40,12 +40,11 @@ def describe_training(settings: FederationSettings) -> Iterator[str]:
     yield _describe_local_training(settings)
     if not settings.is_external:
         yield from _describe_optimizer_options(train)
-    if settings.is_external and settings.protects_examples:
-        yield "Each site supplied the model and its examples from its own script, which the study did not record."
-    if train.gradient_clip is not None and not settings.is_external:
-        yield f"The gradient of each step was clipped to an L2 norm of {format_compact(train.gradient_clip)}."
-    if not settings.is_external:
+        if train.gradient_clip is not None:
+            yield f"The gradient of each step was clipped to an L2 norm of {format_compact(train.gradient_clip)}."
         yield from _describe_memory_savings(train)
+    elif settings.protects_examples:
+        yield "Each site supplied the model and its examples from its own script, which the study did not record."
     if settings.round.max_update_norm is not None:
         yield f"Updates were limited to an L2 norm of {format_compact(settings.round.max_update_norm)}."
     yield from _describe_privacy(settings)

@@ -60,7 +60,9 @@ def run_emulated(
     """
     folder = read_folder(federation)
     if folder.settings.is_external:
-        folder.kind.load_task()  # there is no task, so this raises an error that names the commands to use instead
+        # The sites train with their own scripts, which this command cannot run. Trying to load their missing task
+        # raises an error that names the commands to use instead.
+        folder.kind.load_task()
     progress = Progress(show, folder.settings.total_rounds)
     placement = _choose_placement(folder, parent, progress)
     run = EmulatedRun((out or Path("runs") / folder.settings.name).resolve())
@@ -72,13 +74,13 @@ def run_emulated(
             return participants(open_store(placement.parent_bucket), published.settings, round_)
 
         _, _, bucket_name = placement.parent_bucket.partition("://")
-        watch = BucketRecorder(bucket_name, progress, list_participants)
-        _run_to_end(placement, run, model, watch, chaos)
+        recorder = BucketRecorder(bucket_name, progress, list_participants)
+        _run_to_end(placement, run, model, recorder, chaos)
         progress.end()
 
         extra_fields = {
             "emulated": {"parent": parent, "clients": placement.places},
-            "last_upload_to_model_seconds": results.seconds_to_model(watch.created, folder.settings.name),
+            "last_upload_to_model_seconds": results.seconds_to_model(recorder.created, folder.settings.name),
         }
         extra_fields |= _compare_with_local(folder, run, model, progress)
         with Pool(published, run) as pool:
@@ -95,18 +97,20 @@ def _choose_placement(folder: FederationFolder, parent: Cloud, progress: Progres
     return Placement(folder, parent, clouds=("gcp",))
 
 
-def _run_to_end(placement: Placement, run: EmulatedRun, model: bytes, watch: BucketRecorder, chaos: int | None) -> None:
+def _run_to_end(
+    placement: Placement, run: EmulatedRun, model: bytes, recorder: BucketRecorder, chaos: int | None
+) -> None:
     """Run the storage, the functions and the router until the federation ends, and copy the buckets."""
     settings = placement.settings()
     faults = None if chaos is None else Chaos(chaos)
     with (
         Router(faults, dead_letters=run.dead_letters) as router,
-        running_storage(placement, run, router, watch.record_event) as emulators,
+        running_storage(placement, run, router, recorder.record_event) as emulators,
     ):
         functions = Functions(placement, list_variables(emulators), run.path / "functions", run.logs, router)
         with functions.running(settings):
             rounds.start(open_store(placement.parent_bucket), settings, model)
-            if not watch.wait_for(str(keys.Finished(settings.name)), _STALL_TIMEOUT):
+            if not recorder.wait_for(str(keys.Finished(settings.name)), _STALL_TIMEOUT):
                 raise RunStopped(
                     f"nothing was created for {_STALL_TIMEOUT:.0f} s; the functions' logs are in {run.logs}"
                 )

@@ -25,7 +25,7 @@ SAFETY_FACTOR = 1 + 1e-9  # safety factor on the noise, so that rounding never t
 _INTERVALS = (1e-3, 3e-4, 1e-4)  # discretisations of the privacy loss; the last is dp-accounting's default
 # The desired interval, in standard deviations of one step's privacy loss. At this value, ε is overstated by 0.01 %. The
 # excess grows with the square of the interval.
-_SHARE_OF_LOSS = 0.028
+_INTERVAL_PER_LOSS_SD = 0.028
 _TOLERANCE = 1.001  # relative precision of a sampled step's z; about 0.2 % of ε
 # A step has room for a fixed number of examples (`client.privacy.secret_slots`). This bounds the probability that its
 # random sample is larger. Each step uses up this much of δ.
@@ -147,7 +147,7 @@ def _accurate_interval(mu: float, sampled: tuple[tuple[float, float, int], ...])
     loss_sds = [_step_loss_sd(rate, multiplier) for rate, multiplier, _ in sampled]
     if mu:
         loss_sds.append(mu)  # the privacy loss of μ-GDP has the standard deviation μ
-    return _SHARE_OF_LOSS * min(loss_sds)
+    return _INTERVAL_PER_LOSS_SD * min(loss_sds)
 
 
 def _choose_interval(mu: float, sampled: tuple[tuple[float, float, int], ...]) -> float:
@@ -166,7 +166,13 @@ def _choose_interval(mu: float, sampled: tuple[tuple[float, float, int], ...]) -
 def pld_epsilon(
     mu: float, sampled: tuple[tuple[float, float, int], ...], delta: float, interval: float | None = None
 ) -> float:
-    """Return the ε of Gaussian releases and sampled steps together. See `choose_coarse_interval` for the arguments."""
+    """Return the ε of Gaussian releases and sampled steps together.
+
+    Args:
+        mu: μ of the Gaussian releases; 0 for none.
+        sampled: (sampling probability, noise multiplier, number of steps) for each kind of step.
+        interval: the grid's spacing; None chooses one that adds little to ε.
+    """
     interval = interval or _choose_interval(mu, sampled)
     query = f"{mu!r} {sampled!r} {delta!r} {interval!r}"
     epsilon = _file_cache.find(query)

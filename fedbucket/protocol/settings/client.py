@@ -216,7 +216,8 @@ class ClientSettings(Document):
         default = self.tables.get(DEFAULT_TABLE, top_level)
         tables = {DEFAULT_TABLE: default} | self.tables
 
-        # A ledger has the budget of the first table that states one. The default ledger has the default table's.
+        # The default ledger takes the default table's budget, even if that is None. Any other ledger takes the budget
+        # of its first table that states one.
         budgets = {default.dataset: default.budget}
         for table in tables.values():
             if table.budget is not None:

@@ -9,7 +9,10 @@ from fedbucket.wording import format_compact
 
 
 def list_public_facts(settings: FederationSettings) -> list[str]:
-    """Return lines on the columns, the inclusion criteria and, last, the sites' sizes; none if `table.version` is 1."""
+    """Return lines on the columns, the inclusion criteria and, last, the sites' sizes.
+
+    The list is empty for a study without a table, or with the older table settings (`table.version` 1).
+    """
     if settings.table is None or settings.table.version == 1:
         return []
     return [escape_invisible(line) for line in _describe_facts(settings)]
@@ -52,11 +55,11 @@ def _describe_column(column: Numeric | Category | Date) -> str:
     if column.missing is not None:
         text += ", with missing values"
     if isinstance(column, Numeric):
-        text += "".join(f"; {fact}" for fact in _list_typical_values(column))
+        text += "".join(f"; {fact}" for fact in _describe_numeric_settings(column))
     return text
 
 
-def _list_typical_values(column: Numeric) -> Iterator[str]:
+def _describe_numeric_settings(column: Numeric) -> Iterator[str]:
     if column.missing not in (None, "column"):
         yield f"missing values count as {column.missing}"
     if column.plausible:

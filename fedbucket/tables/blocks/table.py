@@ -111,6 +111,7 @@ class MemoryRows(TableRows):
 
     def __init__(self, split: Split) -> None:
         self._split = split
+        # The row weights of each unit (a person or a row) add up to 1, so their total is the number of units.
         self.counts = RowCounts(
             training=len(split.training),
             held_out=len(split.held_out),
@@ -149,6 +150,7 @@ class BlockRows(TableRows):
         self._manifest = manifest
         blocks = manifest.blocks
         self._files = [BlockFile(lease.path / manifest.build, plan, info, LeftOut()) for info in blocks]
+        # The first part carries the whole table's counts of left-out rows, so that a sum over parts has them once.
         self._files[0] = self._files[0]._replace(left_out=manifest.left_out)
         self.counts = RowCounts(
             training=sum(block.training for block in blocks),
@@ -161,7 +163,8 @@ class BlockRows(TableRows):
         )
         max_sample_rows = rows_within(limits.SAMPLE_VALUES, len(plan.table.columns))
         total_rows = self.counts.training + self.counts.held_out
-        self.sampled_share = max_sample_rows / max(total_rows, max_sample_rows)  # 1 if all rows fit into the sample
+        if total_rows > max_sample_rows:
+            self.sampled_share = max_sample_rows / total_rows
 
     def parts(self, with_persons: bool = False) -> Iterator[Split]:
         return self._track(file.read(with_persons) for file in self._files)

@@ -202,7 +202,7 @@ class Sites:
         ranges = []
         for detection, local_name in self._locate(name):
             numbers = read_numbers(detection, local_name)
-            if len(numbers) > _MAX_CODES:
+            if len(numbers) > _MAX_CODES:  # fewer distinct numbers may be codes, which have no unit
                 low, high = _find_central_range(numbers)
                 ranges.append(_CentralRange(low, high, self._label(detection)))
         if not ranges:
@@ -226,7 +226,7 @@ class Sites:
             )
         levels_by_file = []
         for keys in keys_by_file:
-            if len(keys) > 1:
+            if len(keys) > 1:  # a single level, such as the site's region, may well be unique to its file
                 levels_by_file.append({merged.get(key, key) for key in keys})
         for first, second in combinations(levels_by_file, 2):
             if first.isdisjoint(second):
@@ -314,13 +314,14 @@ def _merge_booleans(keys: Sequence[str]) -> dict[str, str]:
 def _match_names(names: Sequence[str], header: Sequence[str]) -> dict[str, str]:
     """Map each name to the header's spelling of it, ignoring case and punctuation if there is no exact match."""
     exact = set(header)
-    folded = {name_key(name): name for name in set(header) - set(names)}
+    unmatched = set(header) - set(names)
+    unmatched_by_key = {name_key(name): name for name in unmatched}
     matches = {}
     for name in names:
         if name in exact:
             matches[name] = name
-        elif name_key(name) in folded:
-            matches[name] = folded[name_key(name)]
+        elif name_key(name) in unmatched_by_key:
+            matches[name] = unmatched_by_key[name_key(name)]
     return matches
 
 

@@ -166,13 +166,14 @@ def count_numbers(sites: Sites, name: str) -> list[Counter[float]]:
 
 
 def _may_be_category(counts: ValueCounts, is_requested: bool) -> bool:
+    """Return whether a column may become a category. `is_requested` lifts the limit on its number of values."""
     if is_requested and counts.common():
         return True
     return len(counts.words) <= MAX_LEVELS or has_common_codes(counts)
 
 
 def has_common_codes(counts: ValueCounts) -> bool:
-    """Return whether a column's most frequent values cover at least half of its rows."""
+    """Return whether 2 to `MAX_LEVELS` frequent values cover at least half of a column's non-missing cells."""
     common = [rows for _, rows in counts.words.most_common(MAX_LEVELS) if rows >= MIN_PERSONS]
     return len(common) > 1 and sum(common) >= counts.present / 2
 
@@ -206,6 +207,8 @@ def propose_date(counts: ValueCounts) -> dict[str, Any] | None:
 
 def _find_range(values: Mapping[str, float], counts: ValueCounts) -> list[float] | None:
     """Return a column's range without its tails; None if too few cells parse, or if all values are equal.
+
+    If only one value would remain without the tails, the full range is returned.
 
     Args:
         values: the parsed number of each distinct text, or NaN if the text does not parse.

@@ -33,7 +33,7 @@ def choose_cleaner(dialect: str, column: Sequence[Any]) -> Callable[[Any], Any] 
     if dialect in MYSQL_DIALECTS and type_code in _MYSQL_DATES:
         return _drop_invalid_date
     if dialect in MYSQL_DIALECTS and type_code == _MYSQL_BIT:
-        width = column[3] or 64  # the description's internal size
+        width = column[3] or 64  # the description's internal size, or else the largest width of a BIT column
         return partial(_read_bits, width)
     if dialect == "duckdb" and str(type_code).upper().startswith(("DATE", "TIMESTAMP")):
         return _drop_extreme_date

@@ -135,17 +135,19 @@ def _loses_class_weights(task: Task, output: Any, like: Any, generator: torch.Ge
     if like.is_floating_point():
         classes = 2  # float targets are taken for binary labels
     else:
-        classes = max(2, min(_MAX_CLASSES, output[0].numel()))
+        outputs_per_row = output[0].numel()
+        model_classes = max(2, outputs_per_row)  # a binary classifier may have a single output
+        classes = min(model_classes, _MAX_CLASSES)
     each_class_twice = torch.arange(classes).repeat(2)
     labels = each_class_twice.reshape(-1, *like.shape[1:]).to(like)
     uniforms = torch.rand((len(labels), *output.shape[1:]), generator=generator)
     scores = (0.25 + uniforms / 2).to(output)  # from 0.25 to 0.75, so valid both as logits and as probabilities
     try:
-        (batch_gradient,), (row_gradient,) = _output_gradients(task, scores, labels)
+        batch_gradients, row_gradients = _output_gradients(task, scores, labels)
     except Exception:  # noqa: BLE001 - a task need not accept made-up values
         return False
-    batch_gradient = batch_gradient.reshape(len(labels), -1)
-    row_gradient = row_gradient.reshape(len(labels), -1)
+    batch_gradient = batch_gradients[0].reshape(len(labels), -1)  # `scores` is the only output
+    row_gradient = row_gradients[0].reshape(len(labels), -1)
 
     row_factors = batch_gradient.norm(dim=1) / row_gradient.norm(dim=1)  # w_i / Σ w_i, if the loss is a weighted mean
     is_proportional = torch.allclose(batch_gradient, row_gradient * row_factors[:, None], rtol=1e-3, atol=1e-6)
@@ -167,7 +169,7 @@ def _output_gradients(task: Task, output: Any, targets: Any) -> tuple[list[Tenso
         return _differentiate(loss, floating)
 
     all_rows = torch.arange(len(floating[0]))
-    gradients_by_row = [differentiate_rows(row[None]) for row in all_rows]
+    gradients_by_row = [differentiate_rows(row.reshape(1)) for row in all_rows]
     batch_gradients = differentiate_rows(all_rows)
     # A single row's loss has a zero gradient in all other rows, so adding the gradients assembles them into one tensor.
     row_gradients = []

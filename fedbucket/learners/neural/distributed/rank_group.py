@@ -50,8 +50,8 @@ class RankGroup:
                 store, _, _ = next(meet_at("env://", rank, size, timeout=_JOIN_TIMEOUT))
             else:
                 store = distributed.FileStore(str(rendezvous), size)  # type: ignore[attr-defined]
-            own_keys = distributed.PrefixStore(f"fedbucket/{restarts}", store)  # type: ignore[attr-defined]
-            self._group: Any = distributed.ProcessGroupGloo(own_keys, rank, size, _JOIN_TIMEOUT)
+            prefixed_store = distributed.PrefixStore(f"fedbucket/{restarts}", store)  # type: ignore[attr-defined]
+            self._group: Any = distributed.ProcessGroupGloo(prefixed_store, rank, size, _JOIN_TIMEOUT)
 
     @property
     def is_broken(self) -> bool:
@@ -82,14 +82,15 @@ class RankGroup:
         while frames := self._receive(0):
             self._send(0, answer(frames))
         with suppress(RankLost):
-            self._send(0, [])
+            self._send(0, [])  # acknowledge the request to stop
 
     def _send(self, rank: int, frames: Frames) -> None:
         """Send the number of frames, their sizes in bytes, and then the frames."""
         arrays = (np.require(frame, requirements=["C", "W"]) for frame in frames)  # contiguous and writeable
         parts = [array.reshape(-1).view(np.uint8) for array in arrays]
+        count = np.array([len(parts)], np.int64)
         sizes = np.array([len(part) for part in parts], np.int64)
-        self._transfer(self._group.send, rank, [np.array([len(parts)], np.int64), sizes, *parts])
+        self._transfer(self._group.send, rank, [count, sizes, *parts])
 
     def _receive(self, rank: int) -> Frames:
         (count,) = self._transfer(self._group.recv, rank, [np.empty(1, np.int64)])

@@ -1,10 +1,10 @@
-"""Reads an adapter in the format of Hugging Face PEFT, as initial weights."""
+"""Read an adapter in the format of Hugging Face PEFT, as initial weights."""
 
 from pathlib import Path
 
 from torch.nn import Module
 
-from fedbucket.learners.neural.peft.peft_export import save_adapter as save_adapter
+from fedbucket.learners.neural.peft.peft_export import save_adapter as save_adapter  # re-exported
 from fedbucket.learners.neural.peft.peft_models import OTHER_WEIGHTS, WEIGHTS, find_adapted
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError

@@ -82,12 +82,11 @@ class App:
         properties = {"host": "127.0.0.1", "protos": PROTOCOL}
         _check(self._call_runtime(engine.worker_init_request, properties, worker_init_request=init))
 
-        # Only the first request has properties. The later ones pass {}.
-        indexed = self._call_runtime(engine.functions_metadata_request, {}).function_metadata_results
+        indexed = self._call_runtime(engine.functions_metadata_request, properties={}).function_metadata_results
         self.functions: dict[str, Any] = {function.name: function for function in indexed or []}
         for function in self.functions.values():
             load = Message(function_id=function.function_id, metadata=None)
-            _check(self._call_runtime(engine.function_load_request, {}, function_load_request=load))
+            _check(self._call_runtime(engine.function_load_request, properties={}, function_load_request=load))
 
     def bindings(self, name: str) -> list[dict[str, Any]]:
         """Return a function's trigger and outputs, as function.json would have them."""
@@ -118,8 +117,7 @@ class App:
             trace_context=Message(trace_parent="", trace_state="", attributes={}),
             retry_context=Message(retry_count=0, max_retry_count=0, exception=None),
         )
-        # An invocation has no properties, hence {}.
-        response = self._call_runtime(self._engine.invocation_request, {}, invocation_request=request)
+        response = self._call_runtime(self._engine.invocation_request, properties={}, invocation_request=request)
         if response.result.status == StatusResult.Success:
             queues = {}
             for binding in self.bindings(name):
@@ -194,7 +192,8 @@ class Handler(BaseHTTPRequestHandler):
         if queue_function:
             self._deliver_message(queue_function, name, body)
         elif route == "/admin/functions" and name in self.app.functions:
-            failed = self.app.call(name, Message(json=json.dumps(TIMER)), {}) is None  # {}: no trigger metadata
+            enqueued = self.app.call(name, Message(json=json.dumps(TIMER)), metadata={})
+            failed = enqueued is None
             self._respond(500 if failed else 202)
         else:
             self.send_error(404, f"no function is called by {self.path}")
