@@ -1,11 +1,11 @@
-"""Compute the next global model from a round's cohort, the stored list of the updates (its members) to average.
+"""Compute the next global model from a round's cohort, the stored list of the updates to average.
 
 `plan` opens the inputs and chooses how to combine them. `commit` writes the result to end the round, and `compute` only
 hashes it, for verification. The model is written once. Every writer produces the same bytes, except that a table model
 may differ by rounding (see `is_result`).
 
 The plan is a `NextModel` if the clients send trained weights, and a `SolvedModel` if they send sums over table rows.
-A *frozen* update is one that the cohort lists, with its version and digest.
+An update that the cohort lists is a *member*. It is *frozen*: the cohort records its version and digest.
 """
 
 import hashlib
@@ -55,7 +55,7 @@ class NextModel:
         header: the model's header.
         state_header: the optimizer state's header; None without state.
         model: the previous global model.
-        decision: the aggregation rule that computes the new weights.
+        decision: the strategy's plan. Its `rule` computes the new weights, and is None for a void round.
         before: the previous round's summary; None for the first round.
         outcome: whether the masks of the cohort's sum could be removed; None without secure aggregation.
         too_long: whether the norm of that sum exceeds what honest clients can produce, which voids the round.

@@ -37,7 +37,7 @@ def summarise(
         void_because = "norm"
     void = cohort.void or void_because is not None
     void_rounds = 0
-    forgiven_rounds = 0
+    forgiven_rounds = 0  # the void rounds that do not count towards `VOID_ROUNDS`
     if void:
         void_rounds = before.void_rounds + 1 if before else 1
         forgiven_rounds = _count_forgiven(before, outcome)
@@ -47,7 +47,8 @@ def summarise(
     best, stale_rounds = _track_progress(stop_metric, before)
     relative_change = change.relative if change else None
 
-    ending = _find_ending(settings, cohort.round, relative_change, stale_rounds, void_rounds - forgiven_rounds)
+    counted_void_rounds = void_rounds - forgiven_rounds
+    ending = _find_ending(settings, cohort.round, relative_change, stale_rounds, counted_void_rounds)
     if cohort.abandoned:
         ending = "abandoned"
     elif cohort.stopped:

@@ -29,9 +29,9 @@ def steps() -> Steps[Any]:
 @cache
 def side() -> dispatch.Side:
     """Return the client's handlers with their stores opened. This runs once per instance, when a step needs it."""
-    from fedbucket.deployment.runtime.client_side import side
+    from fedbucket.deployment.runtime import client_side
 
-    return side(os.environ, Path(__file__).parent, Path(gettempdir()) / "data")
+    return client_side.side(os.environ, Path(__file__).parent, Path(gettempdir()) / "data")
 
 
 @app.queue_trigger(arg_name="message", queue_name="%FEDBUCKET_QUEUE%", connection="FEDBUCKET_QUEUE_CONNECTION")

@@ -105,7 +105,7 @@ class RunOutcome:
         """The warning to print first: who was never averaged, and what else went wrong; None if nothing did."""
         sentences = []
         if self.never_averaged:
-            sentences.append(self._describe_absences())
+            sentences.append(self._describe_never_averaged())
         sentences.extend(self._describe_model_problems())
         return " ".join(sentences) or None
 
@@ -134,7 +134,7 @@ class RunOutcome:
                 cause = "The last round was void"
             yield f"{cause}: the last model is unchanged from the round before."
 
-    def _describe_absences(self) -> str:
+    def _describe_never_averaged(self) -> str:
         clients_by_cause: dict[str, list[str]] = {}
         for client, cause in self.never_averaged.items():
             clients_by_cause.setdefault(cause, []).append(client)
@@ -161,6 +161,7 @@ def describe_run_end(rounds: int, reason: str) -> str:
 
 def _explain_cause(cause: str) -> str:
     if cause in _CAUSES:
+        # In a round's records, "withdrawn" means that the client skipped the round.
         label = "skipped" if cause == "withdrawn" else cause
         return f"{label} ({_CAUSES[cause]})"
     return cause

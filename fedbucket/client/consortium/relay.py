@@ -191,10 +191,10 @@ def prepare_study(
     copy_status(member, federation)
     opening = find(member.state, str(keys.Opening(federation)), Opening)
     approval = find_approval(member, federation)
-    is_ready = opening is not None and member.id in opening.ready
-    # The opening can list a client that has no approval only if the client has restored a backup from before the
-    # approval. Continue in that case, so that a departure is still relayed.
-    if approval is None and not is_ready:
+    is_in_opening = opening is not None and member.id in opening.ready
+    # A member that has restored an old backup can be in the opening although its approval is lost. It can still
+    # withdraw, so continue in that case to send its departure.
+    if approval is None and not is_in_opening:
         return None
 
     if approval is not None and opening is None:
@@ -205,7 +205,7 @@ def prepare_study(
         return None
     if approval is None or approval.answer != "ready":
         return None
-    if opening is None or not is_ready:  # the study has not started, or has started without this member
+    if opening is None or not is_in_opening:  # the study has not started, or has started without this member
         return None
     return study_client(member, settings, approval, opening)
 

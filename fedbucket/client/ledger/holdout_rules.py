@@ -62,6 +62,7 @@ def compute_true_bound(chain: Chain, delta: float, has_disjoint_sets: Callable[[
     Args:
         has_disjoint_sets: returns whether the named study keeps its training rows and evaluation rows disjoint.
     """
+    # The chain keys each study's name and cost by the digest of its settings.
     evaluated_studies = {chain.federations[digest] for digest, cost in chain.costs.items() if cost.evaluation.events}
     outdated_studies = {name for name in evaluated_studies if not has_disjoint_sets(name)}
     if not outdated_studies:

@@ -43,10 +43,11 @@ def delete_unused_copies(client: Client, member: "Member | None", cache: Path) -
         if not any(copies.values()):
             return
 
-        for data in copies.keys() - _list_tables_in_use(client, member):
+        unused_sources = copies.keys() - _list_tables_in_use(client, member)
+        for source in unused_sources:
             if isinstance(client.learn, SiteUpdates):
-                client.learn.close_sites(data)
-            for copy in copies[data]:
+                client.learn.close_sites(source)  # frees the parsed rows
+            for copy in copies[source]:
                 with suppress(FileNotFoundError):  # another process is deleting it
                     shutil.rmtree(copy)
     except (FedbucketError, OSError) as error:
@@ -62,7 +63,7 @@ def delete_unused_blocks(client: Client, member: "Member | None") -> None:
                 if isinstance(client.learn, SiteUpdates):
                     client.learn.close_study(study)
                 blocks.delete(study)
-                close_clusters()
+                close_clusters()  # disconnects from Dask; the next sum connects again
         except (FedbucketError, OSError) as error:
             log.warning("%s: could not check or delete its blocks; the next call tries again: %s", study, error)
 

@@ -1,6 +1,7 @@
 """Estimate the distribution of one numeric column from noised histograms. This costs no further privacy budget.
 
-The coordinator calls `from_grid` after the first range round, and `Distribution.refine` after each later range round.
+The first rounds of a study collect these histograms to find each column's range. The coordinator calls `from_grid` on
+the first histogram, and `Distribution.refine` on each later one.
 
 A *bin* is an interval of one histogram, and lies between two *cuts*. A *cell* is an interval of the estimate, and lies
 between two *edges*. Each new histogram subdivides the cells.
@@ -20,12 +21,13 @@ _MIN_FALLBACK_OCCUPANCY = 0.1  # rows that are unaccounted for go to a bin only 
 _SIGNIFICANT_SDS = 3.0
 # Below this many rows per standard deviation of noise, a thin tail looks the same as empty bins.
 _MIN_ROWS_PER_NOISE = 40
-_SPREAD_WEIGHT = 0.4  # cuts divide a blend of mass and √(mass × width) evenly; this is the weight of the latter
+_SPREAD_WEIGHT = 0.4  # from 0 to 1: how strongly `Distribution.cuts` favours wide, sparse cells
 _CUT_TOLERANCE = 0.3  # share of a bin by which a cut may move to reach a round number
 _RELATIVE_EXTENSIONS = np.array([0.5, 2.0])  # distances of new outer edges, as multiples of the known range's width
 _ABSOLUTE_EXTENSIONS = 10.0 ** np.arange(-2, 7)  # distances of new outer edges, if all known edges are near 0
 MAX_NEW_CELLS = 2 * len(_ABSOLUTE_EXTENSIONS)  # the most cells that one refinement adds outside its cuts
 _MIN_NOISE_SD = 1e-6  # in rows: stands in for no noise, so that one formula serves both cases
+_MIN_MASS = _MIN_NOISE_SD**2  # in rows: keeps estimates positive, and is negligible beside even the smallest noise
 _CANDIDATE_SIZES = 24  # the number of grid points in the log-uniform prior on an occupied bin's row count
 
 
@@ -51,6 +53,7 @@ class Distribution:
 
     def cuts(self, bins: int) -> Floats:
         """Return at most `bins` + 1 round numbers that divide the rows about evenly, with more cuts in sparse tails."""
+        # Bins of equal mass would leave few cuts in the tails. Blend in √(mass × width), which favours wide cells.
         spread = np.sqrt(self.mass * np.diff(self.edges))
         blended_cdf = _cumulative(
             (1 - _SPREAD_WEIGHT) * self.mass / self.mass.sum() + _SPREAD_WEIGHT * spread / spread.sum()
@@ -74,7 +77,7 @@ class Distribution:
         count_above = counts[-1]
 
         # Divide the cells at the new cuts, and rescale each bin's cells so that they add up to the bin's count.
-        expected = np.maximum(np.diff(self.rows_below(cuts)), _MIN_NOISE_SD**2)
+        expected = np.maximum(np.diff(self.rows_below(cuts)), _MIN_MASS)
         edges = np.union1d(self.edges, cuts)
         cell_starts = edges[:-1]
         last_cut_before = np.searchsorted(cuts, cell_starts, "right") - 1
@@ -140,7 +143,7 @@ def denoise_counts(counts: Floats, expected: Floats, noise_sd: float) -> Floats:
     noise_sd = max(noise_sd, _MIN_NOISE_SD)
     # The likelihood N(count, noise_sd²) times the prior exp(−x / expected) is proportional to a normal with the mean
     # count − noise_sd² / expected. In units of the noise, the posterior is therefore N(centre, 1), truncated to x > 0.
-    centres = counts / noise_sd - noise_sd / np.maximum(expected, _MIN_NOISE_SD**2)
+    centres = counts / noise_sd - noise_sd / np.maximum(expected, _MIN_MASS)
     posterior = noise_sd * np.array([_positive_normal_mean(centre) for centre in centres.tolist()])
     return np.where(counts > _SIGNIFICANT_SDS * noise_sd, np.maximum(posterior, counts - noise_sd), posterior)
 
@@ -163,7 +166,7 @@ def occupied_span(counts: Floats, noise_sd: float) -> tuple[int, int]:
 def _count_leading_empty_bins(counts: Floats, noise_sd: float) -> int:
     thresholds = _SIGNIFICANT_SDS * noise_sd * np.sqrt(np.arange(1, len(counts) + 1))  # for sums of 1, 2, … bins
     is_significant = (counts > thresholds[0]) | (np.cumsum(counts) > thresholds)
-    return int(np.argmax(is_significant))
+    return int(np.argmax(is_significant))  # the first significant bin; 0 if there is none
 
 
 def round_between(low: float, high: float) -> float:
@@ -245,7 +248,7 @@ def _trim(edges: Floats, mass: Floats, noise_sd: float) -> Distribution:
         inner_cells = np.arange(len(mass))
     first, last = inner_cells[[0, -1]]
     # Keep both edges of the last cell.
-    return Distribution(edges[first : last + 2], np.maximum(mass[first : last + 1], _MIN_NOISE_SD**2))
+    return Distribution(edges[first : last + 2], np.maximum(mass[first : last + 1], _MIN_MASS))
 
 
 def _cumulative(mass: Floats) -> Floats:

@@ -102,7 +102,7 @@ class _PartSum:
         if self.uses_held_out:
             held_out = part.held_out
         else:
-            held_out = part.held_out.take(slice(0))
+            held_out = part.held_out.take(slice(0))  # no rows
         split = replace(part, training=training, held_out=held_out)
         return kind.learner.for_site(self.client).row_sum(self.round, layout.load(self.model), split)
 
@@ -179,14 +179,15 @@ class TableSums:
         total = next(part_sums)
         for part_sum in part_sums:  # in the order of the blocks, so that rounding does not depend on the workers
             total = total + part_sum
-            # Give a job the chance to shut down between blocks. The checkpoint is only a placeholder.
+            # Let a job pause between blocks. Pausing requires a checkpoint, but a resumed sum starts again from the
+            # first block, so a placeholder is enough.
             assignment.saves.step_done(lambda: Checkpoint({"cached": np.zeros(1)}, {}))
         if has_blocks:
             total = learner.finish_sum(round_, total)
         return Learned({SUM: total}, is_sum=True)
 
     def read(self, settings: FederationSettings) -> SiteFacts:
-        """Return the client's rows, whatever task its agreement names; raises TaskError."""
+        """Locate the client's file, and return its rows; raises TaskError."""
         try:
             return self.read_located(self._find_source(), settings)
         except (NotFound, TaskError):
@@ -206,8 +207,8 @@ class TableSums:
         actual = rows.counts.training_units
         if not any(sum_kind_of(settings).count_summed_rows(part.training) for part in rows.parts()):
             return [str(NO_USABLE_ROWS)]
-        comparable_sizes = divide_as_declared(settings, trained=actual, held_out=rows.counts.held_out_units)
-        if entry.fits(*comparable_sizes) or settings.is_within_offer(entry.id, actual):
+        trained, held_out = divide_as_declared(settings, trained=actual, held_out=rows.counts.held_out_units)
+        if entry.fits(trained, held_out) or settings.is_within_offer(entry.id, actual):
             return []
         if abs(actual - entry.examples) < _NOTABLE_ROW_GAP:
             return []

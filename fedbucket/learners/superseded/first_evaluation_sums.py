@@ -70,6 +70,7 @@ class FirstEvaluationSums:
         deviations = standardize(targets, state)
         errors = deviations - standardize(scores[:, 0], state)
         if index == 0:
+            # The threshold will clip both the errors and the deviations, so count the larger of the two.
             bins = np.searchsorted(edges, np.maximum(np.abs(errors), np.abs(deviations)))
             return np.bincount(bins, rows.weights, self.size).astype(np.float64)
         threshold = max(EvaluationState(state).threshold, 1e-6)
@@ -83,6 +84,7 @@ class FirstEvaluationSums:
         """Return the tensors that evaluation round `index` changes. Round 0 also sets round 1's bins or threshold."""
         if not self._table.classes and index == 0:
             return {"evaluation.threshold": np.array([_find_threshold(total.values, total.noise_sd)])}
+        # `sum_rows` divided by `scale` to bound each row's norm. Undo that.
         if self._table.classes:
             scale = math.sqrt(self._outputs)
             counts = scale * total.values.reshape(self._shape)  # shape (outputs, 2, bins)
@@ -115,9 +117,14 @@ class FirstEvaluationSums:
 
 
 def used_bins(edges: Floats, counts: Floats) -> tuple[Floats, Floats]:
-    """Return the distinct edges, and the counts along the last axis without the empty bins between repeated edges."""
+    """Return the distinct edges, and the counts along the last axis without the empty bins between repeated edges.
+
+    `edges` was padded to a fixed length by repeating its last edge, so the empty bins lie just before the last bin.
+    """
     distinct = np.unique(edges)
-    return distinct, np.concatenate([counts[..., : len(distinct)], counts[..., -1:]], axis=-1)
+    below_last_edge = counts[..., : len(distinct)]
+    above_last_edge = counts[..., -1:]
+    return distinct, np.concatenate([below_last_edge, above_last_edge], axis=-1)
 
 
 def _next_edges(counts: Floats, noise_sd: float) -> Floats:
@@ -151,7 +158,8 @@ def _find_threshold(counts: Floats, noise_sd: float) -> float:
     """
     occupied = np.flatnonzero(counts > _OCCUPIED_ERROR_SDS * noise_sd + 1e-3)  # 1e-3 allows for rounding error
     if len(occupied):
-        return float(_ERROR_EDGES[min(occupied[-1], _EDGE_COUNT - 1)])
+        edge_index = min(occupied[-1], _EDGE_COUNT - 1)  # the last bin has no upper edge, so use its lower edge
+        return float(_ERROR_EDGES[edge_index])
     return 2.0
 
 

@@ -157,7 +157,8 @@ def _lease_scratch(running: ExitStack) -> dict[str, str]:
     The folder holds the party's copies of its data, and gunicorn's socket.
     """
     folder = running.enter_context(private_scratch())
-    # A client's `scratch` setting can name another folder. Also delete the copies that a killed client leaves there.
+    # A client's `scratch` setting can name another folder, to which a note in this one points. Follow such notes, to
+    # delete the copies that a killed client has left there.
     running.callback(delete_abandoned, scratch_root(folder))
     return dict.fromkeys(("TMPDIR", "FEDBUCKET_SCRATCH", "XDG_RUNTIME_DIR"), str(folder))
 

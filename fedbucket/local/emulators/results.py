@@ -44,6 +44,7 @@ def write_rounds(federation: FederationFolder, run: RunFolder, pool: Executor, b
     closed_rounds = range(newest_model(run.parent, settings.name) or 0)
     evaluations = []
     if federation.local.test is not None:
+        # Round r produces model r + 1.
         evaluations = [pool.submit("evaluate", round_ + 1) for round_ in closed_rounds]
     for round_ in closed_rounds:
         metrics = value_of(evaluations[round_]) if evaluations else {}

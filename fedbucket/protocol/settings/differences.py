@@ -23,8 +23,9 @@ def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
 def _flatten(value: Any, name: str = "") -> Iterator[tuple[str, Any]]:
     if isinstance(value, dict):
         for key, inner in value.items():
-            yield from _flatten(inner, f"{name}.{key}".lstrip("."))
-    elif name == "client":
+            path = f"{name}.{key}".lstrip(".")  # `name` is empty at the top level
+            yield from _flatten(inner, path)
+    elif name == "client":  # the list of clients, whose entries are addressed by id
         for entry in value:
             yield from _flatten(entry, f"client.{entry['id']}")
     else:

@@ -23,7 +23,9 @@ CHANGES = {
     ("person", "add-or-remove"): "Adding or removing all rows of one person at one site",
     ("person", "replace-one"): "Replacing all rows of one person at one site by those of another",
 }
+# Special values of `SpentBudget.left`.
 _NOTHING_LEFT = "0.000"
+_NOT_LIMITED = "not limited"
 
 
 @dataclass(frozen=True)
@@ -147,7 +149,7 @@ def _list_ledgers(privacy: StatedPrivacy) -> list[SpentBudget]:
 def _format_ledger(client: str, spent: float, budget: float | None, delta: float) -> SpentBudget:
     # Round up to three decimals. Subtracting 1e-6 keeps a floating-point error from turning 1.000 into 1.001.
     rounded_up = math.ceil(1000 * spent - 1e-6) / 1000
-    remainder = "not limited"
+    remainder = _NOT_LIMITED
     if budget is not None:
         remainder = f"{max(0.0, budget - rounded_up):.3f}"
     return SpentBudget(
@@ -181,7 +183,7 @@ def _describe_spending(run: RunFacts, ledgers: list[SpentBudget]) -> str:
         return f"{who} has spent its whole budget: {low}."
     remainders = {ledger.left for ledger in ledgers}
     remark = ""
-    if len(remainders) == 1 and "not limited" not in remainders:
+    if len(remainders) == 1 and _NOT_LIMITED not in remainders:
         remark = f"; {remainders.pop()} of its budget is left"
     return f"{who} has spent {low}{remark}."
 
@@ -226,7 +228,10 @@ def _describe_observed_disclosures(run: RunFacts) -> dict[str, str]:
         return dict.fromkeys(subjects, "not known, because only the coordinator can read the rounds' records")
 
     counts = {incident: occurrences for occurrences, incident in count_incidents(run.rounds)}
-    dropouts = [count(counts[incident], incident) for incident in ("absence", "skipped round") if counts[incident]]
+    dropouts = []
+    for incident in ("absence", "skipped round"):
+        if counts[incident]:
+            dropouts.append(count(counts[incident], incident))
     dropout_text = series(dropouts) if dropouts else "none"
 
     rejection_text = "none in this run"

@@ -86,6 +86,7 @@ def read_spent_privacy(privacy: Mapping[str, Any]) -> Spent | None:
         if_masks_fail = privacy.get("epsilon_if_masks_fail")
         return Spent(privacy["epsilon"], unit, privacy["delta"], agreed=True, epsilon_if_masks_fail=if_masks_fail)
 
+    # Take the largest ε, with the δ of the same ledger.
     epsilon, delta = max((ledger["epsilon_spent"], ledger["delta"]) for ledger in ledgers)
     fallback_epsilons = [ledger.get("epsilon_spent_if_masks_fail") for ledger in ledgers]
     if_masks_fail = max((fallback for fallback in fallback_epsilons if fallback), default=None)

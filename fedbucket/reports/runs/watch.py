@@ -92,13 +92,14 @@ class Watch:
         seconds_left = self._estimate_seconds_left(current)
         return View(current, metrics, privacy, seconds_left, interrupted)
 
-    def _read_metrics(self, newest: int) -> Mapping[int, Metrics]:
+    def _read_metrics(self, closed_rounds: int) -> Mapping[int, Metrics]:
+        """Return the metrics on the test set if there are any, and otherwise those that the clients shared."""
         lines = read_rounds(self._run.rounds) if self._run else []
         test_metrics = {line["round"]: _restore_nan(line["metrics"]) for line in lines}
         if any(test_metrics.values()):
             return test_metrics
         first_unread = len(self._shared_metrics)
-        for round_ in range(first_unread, newest):
+        for round_ in range(first_unread, closed_rounds):
             summary = read_summary(self._store, self._federation, round_)
             self._shared_metrics[round_] = summary.metrics if summary else {}
         return self._shared_metrics
@@ -115,8 +116,10 @@ class Watch:
             spent = guarantee.epsilon_after(spent_share(self._settings, range(charged_rounds)))
         else:
             spent = 0.0
-        amount = "a part" if spent is None else f"ε = {spent:.3g}"
-        return f"{amount} of the agreed {privacy_statement(self._settings).guarantee}"
+        agreed = privacy_statement(self._settings).guarantee
+        if spent is None:
+            return f"a part of the agreed {agreed}"
+        return f"ε = {spent:.3g} of the agreed {agreed}"
 
     def _estimate_seconds_left(self, current: Status) -> float | None:
         """Extrapolate from the times at which the global models were created.

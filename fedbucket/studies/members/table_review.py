@@ -27,7 +27,7 @@ class TableReview:
         can_confirm: whether a person may still confirm a change: the approval is in force, and nothing was released.
         renamed: maps a column's name in the study to its name in the member's file, where the two differ.
         other_person: the approved study's person column, if the member has since declared another. The client then
-            sends nothing, and no confirmation changes that.
+            sends nothing, even if an approver confirms the table.
     """
 
     label: str | None

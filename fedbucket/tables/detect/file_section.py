@@ -65,7 +65,10 @@ def place_headings(text: str, table: str) -> str:
 
 
 def update_declaration(text: str, declared: FileFormat, table: str = DEFAULT_TABLE) -> str:
-    """Return the client.toml `text` with `declared` as the format of `table`. Comments and other settings are kept."""
+    """Return the client.toml `text` with `declared` merged into the format of `table`.
+
+    Only settings that differ from the defaults are written. Comments and all other settings are kept.
+    """
     document: Any = tomlkit.parse(text)
     if table != DEFAULT_TABLE:
         _merge(document["tables"][table], {"file": declared.model_dump(mode="json", exclude_defaults=True)})

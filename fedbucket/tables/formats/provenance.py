@@ -14,11 +14,12 @@ from fedbucket.protocol.stores import ObjectInfo, Store
 
 QUERY_KEY = "fedbucket.query_sha256"
 
-_PAIR = re.compile(re.escape(QUERY_KEY.encode()) + rb"\x18\x40([0-9a-f]{64})")  # 0x18: the header; 0x40: the length 64
+# The key, the field header 0x18, the length 0x40 (64 characters), and the digest.
+_PAIR = re.compile(re.escape(QUERY_KEY.encode()) + rb"\x18\x40([0-9a-f]{64})")
 _MAGIC = b"PAR1"
 _TRAILER_BYTES = 8  # bytes at the end of a file: the footer's length, and the magic number
 _MAX_CACHED = 100_000
-_digests: dict[tuple[str, str, str, int], str | None] = {}
+_digests: dict[tuple[str, str, str, int], str | None] = {}  # a cache, by bucket URL, key, version and size
 
 
 def read_file_digest(path: Path) -> str | None:

@@ -49,8 +49,8 @@ _UNSUPPORTED = {  # the explanation for an unknown argument whose name contains 
 # Flags that are rewritten together with their value. The first alternative matches a known choice, as in "--model glm".
 # The second matches a column's name at the end of a message, as in "pass --target COLUMN."
 _FLAG_WITH_VALUE = re.compile(
-    r"--(task|link|model) (classification|regression|identity|log|additive|glm)\b"
-    r"|(?<=pass )--(category|target) ('.*'|\S+)(?=\.$)"
+    r"--(?P<choice_flag>task|link|model) (?P<choice>classification|regression|identity|log|additive|glm)\b"
+    r"|(?<=pass )--(?P<column_flag>category|target) (?P<column>'.*'|\S+)(?=\.$)"
 )
 _ARGUMENT_BY_FIELD = {
     "is_private": "privacy",
@@ -163,15 +163,14 @@ def _convert_one(name: str, option: Option, value: Any) -> Any:
 
 
 def _check_bounds(name: str, option: Option, value: float) -> None:
-    conditions = {
-        "that is finite": math.isfinite(value),
-        f"of at least {option.at_least}": option.at_least is None or value >= option.at_least,
-        f"above {option.above}": option.above is None or value > option.above,
-        f"below {option.below}": option.below is None or value < option.below,
-    }
-    for condition, is_met in conditions.items():
-        if not is_met:
-            raise RequestError(name, f"expected a number {condition}, got {value}")
+    if not math.isfinite(value):
+        raise RequestError(name, f"expected a number that is finite, got {value}")
+    if option.at_least is not None and value < option.at_least:
+        raise RequestError(name, f"expected a number of at least {option.at_least}, got {value}")
+    if option.above is not None and value <= option.above:
+        raise RequestError(name, f"expected a number above {option.above}, got {value}")
+    if option.below is not None and value >= option.below:
+        raise RequestError(name, f"expected a number below {option.below}, got {value}")
 
 
 def require_supported_argument(function: str, name: str) -> None:
@@ -208,7 +207,8 @@ def _map_flags() -> dict[str, str]:
 
 def _write_argument(match: re.Match[str]) -> str:
     """Return a match of `_FLAG_WITH_VALUE` as a Python argument: `--model glm` becomes model='glm'."""
-    flag, value = [group for group in match.groups() if group]  # only one alternative of the pattern has matched
+    flag = match["choice_flag"] or match["column_flag"]
+    value = match["choice"] or match["column"]
     with suppress(ValueError):  # remove the shell's quotes, or keep the value if it is not one shell word
         (value,) = shlex.split(value)
     if flag == "category":

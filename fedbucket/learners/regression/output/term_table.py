@@ -176,6 +176,7 @@ class TermTable:
                 yield self._make_row(self.level(term[0]), term, full_label=self.name_factor(term[0]))
 
     def _make_row(self, label: str, term: Term, is_strong: bool = False, full_label: str | None = None) -> Row:
+        """Return a term's row. A level under a heading is indented, and has a `full_label` that names its input too."""
         effect = self.effect(term)
         p_value = self.coefficients[term].p_value
         if effect is None:
