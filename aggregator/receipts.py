@@ -285,15 +285,15 @@ def _scan_weights(update: WeightFile, model: WeightFile, workers: int) -> tuple[
     return digest.hexdigest(), sqrt(squared_distance)
 
 
-def _scan_sum(update: WeightFile, planned: SumRound, limit: float) -> tuple[str, float]:
+def _scan_sum(update: WeightFile, sum_round: SumRound, limit: float) -> tuple[str, float]:
     """Return the SHA-256 and the L2 norm of a table study's sum. An honest client's norm is at most `limit`."""
     head = _read_head(update)
-    ((dtype, data),) = update.read_raw([Piece(SUM, 0, planned.size)])
+    ((dtype, data),) = update.read_raw([Piece(SUM, 0, sum_round.size)])
     with np.errstate(invalid="ignore", over="ignore"):
         values = layout.decode(dtype, data).astype(np.float64)
         # The limit follows from the declared number of rows. `declared_part` omits the elements which that number does
         # not bound, such as the counts of the rows that the study leaves out.
-        norm = sqrt(float(np.square(values[planned.declared_part]).sum()))
+        norm = sqrt(float(np.square(values[sum_round.declared_part]).sum()))
     if not np.isfinite(values).all():
         raise UpdateRejected(RejectionCode.NON_FINITE, f"tensor {SUM!r} holds a value that is not finite")
     if not isfinite(norm) or norm > limit:

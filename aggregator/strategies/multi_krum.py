@@ -87,12 +87,12 @@ def select_nearest(
         distances_to_others = sorted(row[:index] + row[index + 1 :])
         scores.append(sum(distances_to_others[:num_neighbours]))
 
-    def rank(index: int) -> tuple[float, int, int]:
+    def sort_key(index: int) -> tuple[float, int, int]:
         may_be_clipped = norms[index] * scale > _LARGEST_DIFFERENCE
         penalty = norms[index] if may_be_clipped else 0.0
         return penalty, scores[index], index
 
-    ranking = sorted(range(len(members)), key=rank)
+    ranking = sorted(range(len(members)), key=sort_key)
     return sorted(ranking[:select])
 
 

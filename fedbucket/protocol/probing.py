@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 Trigger = Literal["event", "timer"]
 _HOUR = 3600.0
-# Seconds for all permission tests. A call by the timer needs the rest of its time to sweep for undone work.
+# Seconds for all permission tests. A call by the timer needs the rest of its time to find and do missed work.
 _TIME_LIMIT = 60.0
 _FIX_NETWORK = "check the network path to this bucket, and rerun: its permissions could not be tested"
 _FIX_BUCKETS = (
@@ -173,25 +173,29 @@ class ProbeResponder:
         the probe must also exist in the home bucket, where only the operators can put it.
 
         A marker records that the answer was started. If the checks use up the function's time, the marker prevents the
-        next timer call from repeating them instead of sweeping.
+        next timer call from repeating them instead of doing its regular work.
         """
         try:
             if exists(self.home, keys.probe("", name)):  # "": at the bucket's top level
                 with suppress(AlreadyExists):  # another call has created the marker
                     marker_key = keys.probe("", f"{name}-{trigger}-begun")
                     self.home.create(marker_key, b"")
-                    permission_probe_name = f"{name}-{trigger}-right"
-                    findings = tuple(self.examine(permission_probe_name))
-                    answer = ProbeAnswer(
-                        package=self.package,
-                        time=self.clock(),
-                        alerts=self.alerts,
-                        findings=findings,
-                        by_schedule=self.by_schedule,
-                    )
-                    self.home.create(answer_key(name, trigger), answer.to_bytes())
+                    self._write_answer(name, trigger)
         except FedbucketError as error:
             log.error("could not answer the probe of `fedbucket doctor`: %s", error)
+
+    def _write_answer(self, name: str, trigger: Trigger) -> None:
+        """Run all checks, and store their results in the home bucket."""
+        permission_probe_name = f"{name}-{trigger}-right"  # "right" as in access right
+        findings = tuple(self.examine(permission_probe_name))
+        answer = ProbeAnswer(
+            package=self.package,
+            time=self.clock(),
+            alerts=self.alerts,
+            findings=findings,
+            by_schedule=self.by_schedule,
+        )
+        self.home.create(answer_key(name, trigger), answer.to_bytes())
 
     def answer_waiting(self) -> None:
         """Answer the unanswered probes of the last hour. The doctor no longer waits for older probes."""

@@ -101,7 +101,7 @@ class HealthFolder:
 
             with (self.path / "running").open() as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        except BlockingIOError:  # another process holds the lock
             return True
         except (OSError, ImportError):
             return False
@@ -153,6 +153,7 @@ class Pauses:
             time.sleep(seconds)
             should_retry = False
         if should_retry or not problems:
+            # The next poll sees the files as they are now, so only a later change should trigger another retry.
             self._stamps_at_last_attempt = self._read_stamps()
             self._folder.clear_request()
         self._folder.write(health.model_copy(update={"next_poll_at": None}))

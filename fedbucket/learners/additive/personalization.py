@@ -89,15 +89,18 @@ def _weigh_values(scores: Floats, targets: NDArray[Any]) -> tuple[Floats, Floats
     """
     means = scores.mean(axis=1)  # from shape (models, n, 1) to (models, 1)
     centred = scores[:, :, 0] - means
-    deviations = targets - targets.mean()
-    best_residual_sd = (deviations - centred).std(axis=1).min()
+    centred_targets = targets - targets.mean()
+    residuals = centred_targets - centred  # shape (models, n)
+    best_residual_sd = residuals.std(axis=1).min()
     # The scale must stay above 0 even if a model fits perfectly, or if the target is constant.
-    scale = max(best_residual_sd, 1e-6 * deviations.std()) or 1.0
+    scale = max(best_residual_sd, 1e-6 * centred_targets.std())
+    if scale == 0:
+        scale = 1.0
 
     # The prior enters as one more observation per model.
-    prior_weight = np.sqrt(_WEIGHT_PENALTY)
-    design = np.vstack([centred.T / scale, prior_weight * np.eye(len(_PRIOR_WEIGHTS))])
-    response = np.append(deviations / scale, prior_weight * _PRIOR_WEIGHTS)
+    inverse_prior_sd = np.sqrt(_WEIGHT_PENALTY)
+    design = np.vstack([centred.T / scale, inverse_prior_sd * np.eye(len(_PRIOR_WEIGHTS))])
+    response = np.append(centred_targets / scale, inverse_prior_sd * _PRIOR_WEIGHTS)
     norms = np.linalg.norm(design, axis=0)  # solve with columns of unit length, for numerical stability
     scaled_weights, _ = nnls(design / norms, response, maxiter=100)
     weights = scaled_weights / norms

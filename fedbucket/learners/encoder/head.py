@@ -1,4 +1,7 @@
-"""The linear classifier on embeddings, built from the tensors of a global model."""
+"""The linear classifier on embeddings, built from the tensors of a global model.
+
+`to_grid` rounds values to fixed point, so that no row's result depends on the other rows (see `exact_rows`).
+"""
 
 import math
 from dataclasses import dataclass
@@ -81,7 +84,7 @@ class Head:
         # Shorten each row's component along each direction by that direction's share in `damping`.
         components = rows @ self.directions
         removed = to_grid(components * self.damping) @ self.directions.T
-        whitened = math.sqrt(1 - INTERCEPT**2) * normalize(rows - removed)  # the factor leaves room for the constant
+        whitened = math.sqrt(1 - INTERCEPT**2) * normalize(rows - removed)  # with the constant, the norm is at most 1
         return to_grid(np.column_stack([whitened, np.full(len(rows), INTERCEPT)]))
 
     def probabilities(self, embeddings: Floats) -> Floats:

@@ -81,11 +81,12 @@ class RoundTrainer:
         """Return the round's update, without metrics. `dataset` is None if the task trains itself."""
         settings = assignment.settings
         mechanism = assignment.mechanism
+        # `own_model` is the model as the task built it, before the global weights were loaded.
         module, own_model = self._models.build(task, settings, assignment.model)
 
         # A changed task or row count invalidates the checkpoints.
         row_count = 0 if dataset is None else len(cast(Sized, dataset))
-        saves = assignment.saves.with_identity(task_sha256=task.version, examples=str(row_count))
+        checkpointer = assignment.saves.with_identity(task_sha256=task.version, examples=str(row_count))
         if mechanism is not None:
             hold_statistics(module, settings.train.batch_norm)
             check_model_for_privacy(task, module, mechanism)
@@ -93,12 +94,12 @@ class RoundTrainer:
         if dataset is not None and mechanism is not None and mechanism.privacy.unit == "example":
             with watch_frozen(task, module):
                 difference = self._train_per_example(
-                    task, module, own_model, dataset, mechanism, saves, assignment.round
+                    task, module, own_model, dataset, mechanism, checkpointer, assignment.round
                 )
             ties = find_ties(module)
             unverified_device = find_unverified_device(self._client.device)
             return Learned(difference, tied=ties, unshown=unverified_device)
-        return self._train_whole_update(task, module, source, dataset, assignment, saves)
+        return self._train_whole_update(task, module, source, dataset, assignment, checkpointer)
 
     def _train_per_example(
         self,
@@ -107,7 +108,7 @@ class RoundTrainer:
         own_model: OwnModel | None,
         dataset: Dataset[Any],
         mechanism: Mechanism,
-        saves: Checkpointer,
+        checkpointer: Checkpointer,
         round_: int,
     ) -> Difference:
         """Train with each example's contribution bounded, and return the change of the weights."""
@@ -129,7 +130,7 @@ class RoundTrainer:
                 micro_batch=micro_batch,
                 normals=self._normals,
                 uniforms=self._uniforms,
-                saves=saves,
+                saves=checkpointer,
                 round=round_,
                 own=own_model,
             )
@@ -146,7 +147,7 @@ class RoundTrainer:
         source: str,
         dataset: Dataset[Any] | None,
         assignment: Assignment,
-        saves: Checkpointer,
+        checkpointer: Checkpointer,
     ) -> Learned:
         """Train without per-example clipping. Any privacy mechanism later protects the update as a whole."""
         settings = assignment.settings
@@ -165,9 +166,10 @@ class RoundTrainer:
                 seed_torch(seed)
                 task.train(module, source, assignment.round)
             else:
-                train = settings.train.for_round(assignment.round, settings.rounds)
-                train = limit_micro_batch(train, self._client.micro_batch)
-                fit(task, module, dataset, train, seed, train.local_epochs, self._client.device, saves, is_private)
+                train_settings = settings.train.for_round(assignment.round, settings.rounds)
+                train_settings = limit_micro_batch(train_settings, self._client.micro_batch)
+                epochs = train_settings.local_epochs
+                fit(task, module, dataset, train_settings, seed, epochs, self._client.device, checkpointer, is_private)
 
         state = module.state_dict()
         after = views_of({name: state[name] for name in floating_names})

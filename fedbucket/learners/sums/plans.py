@@ -82,14 +82,15 @@ def warn_of_superseded(settings: FederationSettings) -> list[Notice]:
     if table is None or not settings.uses_sums:
         return []
     is_evaluated = table.holds_out_rows and not table.entry.is_report
-    needs_line = {
+    # Each key is a line of TOML that the warning may ask the user to add.
+    is_needed_by_line = {
         "version = 2": table.version == 1,
         f"method = {NEWEST_METHOD}": table.method < NEWEST_METHOD,
         'holdout = "secret"': is_evaluated and table.holdout != "secret",
     }
     if table.has_solver_choice and settings.uses_dp:
-        needs_line[f"solver = {NEWEST_SOLVER}"] = table.solver < NEWEST_SOLVER
-    lines = [line for line, is_needed in needs_line.items() if is_needed]
+        is_needed_by_line[f"solver = {NEWEST_SOLVER}"] = table.solver < NEWEST_SOLVER
+    lines = [line for line, is_needed in is_needed_by_line.items() if is_needed]
     if not lines:
         return []
     remedy = f"For a new study, set {series(lines)} in [table]."

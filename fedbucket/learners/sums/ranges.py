@@ -27,11 +27,11 @@ GRID_SHARE = 0.45
 TARGET_WEIGHT = 2.0  # the target sets the model's intercept and scale, so its counts get less noise than an input's
 
 _POWERS = range(-12, 19)  # the powers of ten in the first grid
-_MAX_EDGES = 2 * 3 * len(_POWERS) + 2  # enough for the finest grid: both signs, and three edges per decade
+_MAX_CUTS = 2 * 3 * len(_POWERS) + 2  # enough for the finest grid: both signs, and three cuts per decade
 _MIN_BINS = 4  # in each histogram after the first
 _MAX_BINS = 32
 # The first grid, plus the most cells that each round can add: one per cut, and those outside the cuts.
-_MAX_CELLS = _MAX_EDGES + RANGE_ROUNDS * (_MAX_BINS + 1 + MAX_NEW_CELLS)
+_MAX_CELLS = _MAX_CUTS + RANGE_ROUNDS * (_MAX_BINS + 1 + MAX_NEW_CELLS)
 _ROWS_PER_NOISE = 4  # the intended size of a bin, in standard deviations of noise
 _FINE_GRID_ROWS_PER_NOISE = 20  # above this many rows per SD of noise, the first grid has three bins per decade
 _YEARS = (1, 1800, *range(1900, 2101, 10), 9999)  # the first grid of a date column
@@ -58,7 +58,7 @@ class RangeFinder:
         is_target = [name == study.table.target for name in columns]
         weights = np.where(is_target, TARGET_WEIGHT, 1.0)
         self._scales = np.linalg.norm(weights) / weights  # a row adds 1 / scale to its bin in each column
-        self.size = len(columns) * (_MAX_EDGES + 1)
+        self.size = len(columns) * (_MAX_CUTS + 1)
 
         grid_share = share * GRID_SHARE
         refinements = RANGE_ROUNDS - 1
@@ -74,9 +74,9 @@ class RangeFinder:
 
     def initial_state(self) -> State:
         """Return the tensors before the first round."""
-        grids = [pad(self._make_first_grid(column), _MAX_EDGES) for column in self._columns.values()]
+        grids = [pad(self._make_first_grid(column), _MAX_CUTS) for column in self._columns.values()]
         return {
-            "ranges.cuts": np.reshape(grids, (len(grids), _MAX_EDGES)),
+            "ranges.cuts": np.reshape(grids, (len(grids), _MAX_CUTS)),
             "ranges.edges": np.zeros((len(grids), _MAX_CELLS + 1)),
             "ranges.mass": np.zeros((len(grids), _MAX_CELLS)),  # the estimated rows between neighbouring edges
         }
@@ -88,14 +88,14 @@ class RangeFinder:
             values = within_agreed_range(column, rows.values[name])
             bins = np.searchsorted(np.sort(cuts), values, "right")
             weights = np.where(np.isnan(values), 0.0, rows.weights)
-            counts.append(np.bincount(bins, weights, minlength=_MAX_EDGES + 1))  # k edges make k + 1 bins
+            counts.append(np.bincount(bins, weights, minlength=_MAX_CUTS + 1))  # k cuts make k + 1 bins
         scaled_counts = np.array(counts) / self._scales[:, None]  # shape (columns, bins)
         return np.asarray(scaled_counts.ravel(), np.float64)
 
     def step(self, state: State, total: Total) -> State:
         """Return the estimates after a histogram, and the cuts of the next one."""
         total = total.extrapolated  # scaled up to the rows of all clients
-        counts = self._scales[:, None] * total.values.reshape(-1, _MAX_EDGES + 1)
+        counts = self._scales[:, None] * total.values.reshape(-1, _MAX_CUTS + 1)
         noise_sds = self._scales * total.noise_sd
         estimates = []
         columns = zip(self._read_estimates(state), _RangeState(state).cuts, counts, noise_sds, strict=True)
@@ -104,12 +104,12 @@ class RangeFinder:
             # The padding repeats the last cut. Drop the empty bins between its copies, and keep the bin above them.
             histogram = np.append(histogram[: len(cuts)], histogram[-1])
             if previous is None:
-                counts_within_grid = histogram[1:-1]
+                counts_within_grid = histogram[1:-1]  # without the open-ended bin at each end
                 estimates.append(from_grid(cuts, counts_within_grid, noise_sd, self._rows))
             else:
                 estimates.append(previous.refine(cuts, histogram, noise_sd))
         return {
-            "ranges.cuts": np.array([pad(estimate.cuts(self._bins), _MAX_EDGES) for estimate in estimates]),
+            "ranges.cuts": np.array([pad(estimate.cuts(self._bins), _MAX_CUTS) for estimate in estimates]),
             "ranges.edges": np.array([pad(estimate.edges, _MAX_CELLS + 1) for estimate in estimates]),
             "ranges.mass": np.array(
                 [np.pad(estimate.mass, (0, _MAX_CELLS - len(estimate.mass))) for estimate in estimates]
@@ -130,7 +130,7 @@ class RangeFinder:
         stored = _RangeState(state)
         estimates: list[Distribution | None] = []
         for edges, mass in zip(stored.edges, stored.mass, strict=True):
-            cells = np.count_nonzero(mass)
+            cells = np.count_nonzero(mass)  # every cell has a positive mass, and the padding is 0
             if cells:
                 estimates.append(Distribution(edges[: cells + 1], mass[:cells]))
             else:

@@ -72,6 +72,7 @@ class ExclusionCounts:
         complete = rows.take(is_complete)
         self.rows += len(rows)
         self.complete += len(complete)
+        # If a row with valid inputs is still unusable, its predicted risk is not valid.
         self._invalid_risks += int(np.count_nonzero(has_valid_inputs & ~is_complete))
         self._zero_outcomes += int(np.count_nonzero(complete.values[table.target] == 0))
 
@@ -130,7 +131,7 @@ def _compare_events(table: Table, observed: int, expected: float) -> Iterator[Re
     """Yield a remark if the two numbers of events differ implausibly, and the larger is at least `FREQUENT`."""
     smaller, larger = sorted([observed, expected])
     if larger >= max(FREQUENT, _IMPLAUSIBLE_RATIO * smaller):
-        sources = join_first_few([*map(repr, _list_sources(table))])
+        sources = join_first_few([repr(name) for name in _list_sources(table)])
         mismatch = f"has {count(observed, 'event')} where the predictions expect {expected:,.0f}"
         yield Remark(
             table.target, f"{mismatch}: unless the model really is this poor, check the unit and coding of {sources}"

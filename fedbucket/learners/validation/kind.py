@@ -119,9 +119,9 @@ class ValidationKind(ReportKind):
             thresholds = ", ".join(f"{threshold:g}" for threshold in section.thresholds)
             details.append(f"Rows are also counted above and below the risk thresholds {thresholds}.")
         groups = f", also by {section.by!r}" if section.by else ""
-        model = f"Validation of {source} against {outcome}, on all included rows{groups}"
+        headline = f"Validation of {source} against {outcome}, on all included rows{groups}"
         notices = (*self.reconstruction_notices, *self.per_site_notices, *self._describe_overlap())
-        return Description(model, tuple(details), notices)
+        return Description(headline, tuple(details), notices)
 
     def list_splits(self) -> list[SplitBy]:
         by = section_of(self.table).by

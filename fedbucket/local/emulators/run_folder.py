@@ -11,8 +11,8 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.lock import lock_run
 
-_MARK = ".emulated"  # an empty file, which shows that an emulated run wrote the folder
-_PARTS = ("buckets", "private", "functions", "embedded")  # subfolders of a run
+_MARKER_FILE = ".emulated"  # an empty file, which shows that an emulated run wrote the folder
+_SUBFOLDERS = ("buckets", "private", "functions", "embedded")
 
 
 @dataclass(frozen=True)
@@ -55,10 +55,10 @@ def claim_folder(run: EmulatedRun, keep_earlier: bool) -> Iterator[Path | None]:
     Raises:
         RunStopped: the folder is in use, or the run would overwrite files that no emulated run has written.
     """
-    run_paths = [run.path / name for name in _PARTS]
+    run_paths = [run.path / name for name in _SUBFOLDERS]
     run_paths += [run.logs, run.client_files, run.environment_file, run.dead_letters, run.rounds, *run.results]
     existing = [path for path in run_paths if path.exists()]
-    if existing and not (run.path / _MARK).exists():
+    if existing and not (run.path / _MARKER_FILE).exists():
         raise RunStopped(f"{existing[0]} is not from an emulated run: choose another folder with --out")
     run.path.mkdir(parents=True, exist_ok=True)
     with lock_run(run):
@@ -66,12 +66,13 @@ def claim_folder(run: EmulatedRun, keep_earlier: bool) -> Iterator[Path | None]:
         is_kept = keep_earlier and (earlier / "buckets").exists()
         if not is_kept:
             shutil.rmtree(earlier)
-        (run.path / _MARK).touch()
+        (run.path / _MARKER_FILE).touch()
         run.logs.mkdir()
         yield earlier if is_kept else None
 
 
 def _move_aside(run: EmulatedRun, paths: list[Path]) -> Path:
+    """Move `paths` into a new subfolder "earlier-N" of the run, and return that subfolder."""
     number = 1
     while (run.path / f"earlier-{number}").exists():
         number += 1

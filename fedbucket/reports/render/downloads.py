@@ -59,14 +59,18 @@ def list_downloads(result: StudyResult, name: str, title: str, data: Iterable[Da
             "Tables, figures and methods (Word)", f"{name}.docx", _WORD_MEDIA_TYPE, write_document(result, title)
         )
     for file_name, _, content in list_files(result, with_details=False):
-        stem = file_name.removesuffix(".svg").replace("-", " ").capitalize()
-        if stem == "Flow":
-            label = "Flow diagram"
-        else:
-            label = stem.replace("Roc ", "ROC ").replace("Auc ", "AUC ")
+        label = _label_figure(file_name)
         yield Download(f"{label} (SVG)", f"{name}-{file_name}", "image/svg+xml", content.encode())
     archive = io.BytesIO()
     with ZipFile(archive, "w") as files:
         for table in data:
             files.writestr(ZipInfo(f"{table.name}.csv"), format_csv(table), ZIP_DEFLATED)
     yield Download("All numbers (CSV)", f"{name}-csv.zip", "application/zip", archive.getvalue())
+
+
+def _label_figure(file_name: str) -> str:
+    """Turn a figure's file name into a label: "roc-curve.svg" becomes "ROC curve"."""
+    label = file_name.removesuffix(".svg").replace("-", " ").capitalize()
+    if label == "Flow":
+        return "Flow diagram"
+    return label.replace("Roc ", "ROC ").replace("Auc ", "AUC ")

@@ -53,8 +53,8 @@ def _run_round(
 ) -> NDArray[np.float64]:
     """Run one round from a model of `num_weights` zeros, with or without the canary, and return the new model."""
     assert mechanism.canary_norm is not None, "only a mechanism with one release per round is tested with canaries"
-    secrets = {name: X25519PrivateKey.generate() for name in mechanism.settings.roster}
-    settings = _with_keys(mechanism.settings, secrets)
+    private_keys = {name: X25519PrivateKey.generate() for name in mechanism.settings.roster}
+    settings = _with_keys(mechanism.settings, private_keys)
     parent = _start_parent(settings, num_weights)
     if has_canary:
         canary = mechanism.canary_norm
@@ -68,7 +68,7 @@ def _run_round(
     for name in settings.roster:
         difference = np.full(num_weights, canary if name == client else 0.0)
         noise: NoiseSource = normals if name in honest_clients else np.zeros
-        participants.append(_make_client(settings, name, secrets[name], parent, difference, noise))
+        participants.append(_make_client(settings, name, private_keys[name], parent, difference, noise))
 
     # Play round 0. The parent aggregates twice: first to close the round, and then to unmask the sum.
     for participant in participants:
@@ -120,14 +120,15 @@ def _make_client(
     return replace(audited_client, open_key=lambda _: key)
 
 
-def _with_keys(settings: FederationSettings, secrets: Mapping[str, X25519PrivateKey]) -> FederationSettings:
+def _with_keys(settings: FederationSettings, private_keys: Mapping[str, X25519PrivateKey]) -> FederationSettings:
     """Return the settings with the audit's own masking keys, and with plain FedAvg.
 
     The audit reads the sum from the next global model, and a server optimizer would distort it.
     """
     mean = FedAvg(name="fedavg", weights=getattr(settings.strategy, "weights", "examples"))
     roster = tuple(
-        entry.model_copy(update={"key": public_line(secrets[entry.id]), "inbox": None}) for entry in settings.client
+        entry.model_copy(update={"key": public_line(private_keys[entry.id]), "inbox": None})
+        for entry in settings.client
     )
     changed = settings.model_copy(update={"client": roster, "strategy": mean})
     return FederationSettings.from_bytes(changed.to_bytes(), settings.name)

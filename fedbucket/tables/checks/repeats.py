@@ -151,18 +151,19 @@ def _count_repeats(source: Source, names: Sequence[str], unit: str | None) -> li
         return []
     tallies = {name: Tally(source) for name in names}
     columns = [*names, unit] if unit else names
+    (missing_hash,) = hash_texts([""])  # `_list_keys` returns "" for a missing cell
     for block in read_raw(source, columns):
         units = None
         if unit:
             units = hash_texts(_list_keys(block.columns[unit], source))
         for name, tally in tallies.items():
-            codes = hash_texts(_list_keys(block.columns[name], source))
+            hashes = hash_texts(_list_keys(block.columns[name], source))
             if units is None:
-                values = codes
+                values = hashes
             else:
                 # A tally counts single values, so join each pair of 8-byte hashes into one 16-byte string.
-                values = np.column_stack([codes, units]).view("S16").ravel()
-            is_present = codes != hash("")
+                values = np.column_stack([hashes, units]).view("S16").ravel()
+            is_present = hashes != missing_hash
             tally.add(values[is_present])
 
     repeats = []
@@ -179,7 +180,8 @@ def _drop_units(pairs: Tally, source: Source) -> Tally:
     """Turn a tally of (identifier, unit) pairs into a tally that counts each identifier once per unit."""
     identifiers = Tally(source)
     for distinct, _ in pairs:
-        identifiers.add(distinct.view(np.int64)[::2])  # the first hash of each pair
+        hash_pairs = distinct.view(np.int64).reshape(-1, 2)  # split each 16-byte string into its two hashes
+        identifiers.add(hash_pairs[:, 0])
     return identifiers
 
 
@@ -224,8 +226,9 @@ def _may_identify(name: str, cells: Sequence[str]) -> bool:
     if are_measurements(counts):
         return False
     is_spread = max(counts.values(), default=0) <= counts.total() / 4  # no single value dominates
-    has_codes = all(len(text) <= _MAX_IDENTIFIER_LENGTH for text in counts) and not _PLACES.search(name)
-    return _has_identifier_name(name) or (is_spread and has_codes)
+    are_short = all(len(text) <= _MAX_IDENTIFIER_LENGTH for text in counts)
+    is_place = _PLACES.search(name) is not None
+    return _has_identifier_name(name) or (is_spread and are_short and not is_place)
 
 
 def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
@@ -276,12 +279,15 @@ def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: 
 
     is_consecutive = len(numbers) >= _MIN_FORM_SHARE * (high - low + 1)
     present = [cell for cell in cells if cell]
-    runs = 1 + sum(before != after for before, after in pairwise(present))
+    runs = 1 + sum(before != after for before, after in pairwise(present))  # stretches of equal adjacent values
     is_grouped = len(counts) >= _MIN_FORM_SHARE * runs  # equal values are mostly in adjacent rows
     is_balanced = len(set(counts.values())) == 1 or _repeat_evenly(counts)
     if is_consecutive:
-        counts_from_one = low <= 1 and (is_grouped or is_balanced)
-        return low >= _MIN_LONG_SERIAL or counts_from_one
+        # Small consecutive numbers could also be ages or scores, so they need further evidence.
+        is_numbered_from_one = low <= 1 and (is_grouped or is_balanced)
+        return low >= _MIN_LONG_SERIAL or is_numbered_from_one
+
+    # Numbers with gaps count as identifiers only if chance is unlikely to explain their repeats.
     repeats_often = len(counts) <= _MAX_DISTINCT_SHARE * counts.total()
     is_sparse = high - low > max(_SPARSE_SPAN_PER_CELL * counts.total(), _MIN_SPARSE_SPAN)
     is_grouped_serial = is_grouped and low >= _MIN_LONG_SERIAL

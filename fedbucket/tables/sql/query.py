@@ -11,11 +11,18 @@ from pathlib import Path
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import FedbucketError
 
-_COMMENT_OR_QUOTED = re.compile(r"""--[^\n]*|/\*.*?\*/|'[^']*'|"[^"]*"|`[^`]*`""", re.DOTALL)
+_COMMENT = r"--[^\n]*|/\*.*?\*/"
+_IN_SINGLE_QUOTES = r"'[^']*'"
+_IN_DOUBLE_QUOTES = r'"[^"]*"'
+_IN_BACKTICKS = r"`[^`]*`"
+_IN_BRACKETS = r"\[[^\]]*\]"
+_QUOTED_NAME = r'"(?P<name>(?:[^"]|"")*)"'  # within the name, "" is an escaped quote
+
+_COMMENT_OR_QUOTED = re.compile(f"{_COMMENT}|{_IN_SINGLE_QUOTES}|{_IN_DOUBLE_QUOTES}|{_IN_BACKTICKS}", re.DOTALL)
 # Captures a name in double quotes. Comments and other quoted texts match too, so that quotes inside them are skipped.
-_SQLITE_QUOTED = re.compile(r"""--[^\n]*|/\*.*?\*/|'[^']*'|`[^`]*`|\[[^\]]*\]|"(?P<name>(?:[^"]|"")*)\"""", re.DOTALL)
+_SQLITE_QUOTED = re.compile(f"{_COMMENT}|{_IN_SINGLE_QUOTES}|{_IN_BACKTICKS}|{_IN_BRACKETS}|{_QUOTED_NAME}", re.DOTALL)
 _PARENTHESES = re.compile(r"\([^()]*\)")
-# In the searched text, "#" stands for an expression in parentheses, as in TOP (10).
+# `find_row_limit` first replaces each expression in parentheses by "#", so TOP (10) is matched as TOP #.
 _ROW_LIMIT = re.compile(r"\b(limit|offset|top|fetch\s+(?:first|next))\b\s*(?:\d|#|rows?\b)", re.IGNORECASE)
 # Matches a sampling clause, unless its method is BERNOULLI, which may follow the size: USING SAMPLE 10% (bernoulli).
 _SAMPLE = re.compile(r"\b(tablesample|using\s+sample)\b(?![\s\d.%(]*(?:percent[\s(]*)?bernoulli)", re.IGNORECASE)

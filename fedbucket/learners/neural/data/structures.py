@@ -241,9 +241,11 @@ def _read_signature(forward: Callable[..., Any]) -> tuple[set[str], float, bool]
     return {parameter.name for parameter in parameters}, positional_count, inspect.Parameter.VAR_KEYWORD in kinds
 
 
-def _pad(tensor: Tensor, shape: Sequence[int], value: int) -> Tensor:
-    if list(tensor.shape[1:]) == list(shape):
+def _pad(tensor: Tensor, row_shape: Sequence[int], value: int) -> Tensor:
+    """Extend each row to `row_shape`, by appending `value` along each of its axes."""
+    if list(tensor.shape[1:]) == list(row_shape):
         return tensor
-    padded = tensor.new_full((len(tensor), *shape), value)
-    padded[tuple(slice(size) for size in tensor.shape)] = tensor
+    padded = tensor.new_full((len(tensor), *row_shape), value)
+    original_region = tuple(slice(0, size) for size in tensor.shape)
+    padded[original_region] = tensor
     return padded

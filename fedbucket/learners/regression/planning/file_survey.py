@@ -164,8 +164,15 @@ def describe_loose_bounds(table: Table, parts: Iterable[Columns]) -> dict[str, s
     if not isinstance(target, Numeric) or target.range is None:
         return {}
     low, high = target.range
-    ends = [(rows.values[table.target].min(), rows.values[table.target].max()) for rows in parts if len(rows)]
-    if not ends or np.ptp(ends) >= _MIN_FILLED_SHARE * (high - low):
+    extremes = []
+    for rows in parts:
+        if len(rows):
+            values = rows.values[table.target]
+            extremes += [values.min(), values.max()]
+    if not extremes:
+        return {}
+    observed_span = np.ptp(extremes)
+    if observed_span >= _MIN_FILLED_SHARE * (high - low):
         return {}
     remedy = "pass the tightest --bounds that you know without these files"
     return {table.target: f"fills under a quarter of its bounds, which can widen intervals several times: {remedy}"}

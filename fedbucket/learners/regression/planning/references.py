@@ -36,29 +36,29 @@ def choose_references(table: Table, rows: Columns | None = None, ordered: Collec
             counts = np.ones(len(column.levels), np.int64)
         else:
             counts = np.bincount(complete.values[name], minlength=len(column.levels))
-        sizes = {column.levels[index]: int(counts[index]) for index in table.included_levels(name)}
-        sizes.pop("", None)  # the level for missing values is not a candidate
-        if len(sizes) < 2:
+        row_counts = {column.levels[index]: int(counts[index]) for index in table.included_levels(name)}
+        row_counts.pop("", None)  # the level for missing values is not a candidate
+        if len(row_counts) < 2:
             continue
-        reference = _choose_level(sizes, is_ordered=name in ordered)
+        reference = _choose_level(row_counts, is_ordered=name in ordered)
         if reference != column.levels[design.reference_of(name)]:
             columns[name] = column.model_copy(update={"reference": reference})
     return table.model_copy(update={"columns": columns})
 
 
-def _choose_level(sizes: Mapping[str, int], is_ordered: bool) -> str:
+def _choose_level(row_counts: Mapping[str, int], is_ordered: bool) -> str:
     """Return the natural reference level, or else the first level. If it is too rare, return the most frequent one."""
-    levels = list(sizes)
-    largest = max(sizes, key=lambda level: sizes[level])
+    levels = list(row_counts)
+    largest = max(row_counts, key=lambda level: row_counts[level])
     natural = find_baseline(levels)
     if not natural:
         natural = levels[0] if is_ordered else _find_lowest_grade(levels)
     if natural is None:
-        if sizes[levels[0]] >= _MIN_ARBITRARY_RATIO * sizes[largest]:
+        if row_counts[levels[0]] >= _MIN_ARBITRARY_RATIO * row_counts[largest]:
             return levels[0]
         return largest
     # Of two levels, keep the natural one even if it is rare: reversing the comparison would gain no precision.
-    if len(levels) == 2 or sizes[natural] >= _MIN_NATURAL_RATIO * sizes[largest]:
+    if len(levels) == 2 or row_counts[natural] >= _MIN_NATURAL_RATIO * row_counts[largest]:
         return natural
     return largest
 

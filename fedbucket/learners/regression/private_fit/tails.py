@@ -27,6 +27,7 @@ def count_outliers(terms: Floats, weights: Floats) -> Floats:
 
     Args:
         terms: the standardised numeric terms, shape (terms, n).
+        weights: each row's weight, shape (n,).
     """
     bins = np.searchsorted(TAIL_EDGES, np.abs(terms), "right")
     outliers_per_row = np.count_nonzero(bins, axis=0)  # bin 0 holds the ordinary values, and is not sent
@@ -50,7 +51,7 @@ def estimate_spread(counts: Floats, noise_sd: float, rows: float) -> Floats:
     squares = []
     for histogram in counts.reshape(-1, len(TAIL_EDGES)):
         clear_counts = np.where(_find_clear(histogram, noise_sd), histogram, 0.0)
-        # A bin's values are taken to be √2 times its lower edge.
+        # A bin's values are taken to be √2 times its lower edge, so each has a square of 2 × edge².
         squares.append(2 * np.square(TAIL_EDGES) @ clear_counts)
     return np.sqrt(np.array(squares, np.float64) / rows)
 
@@ -58,14 +59,19 @@ def estimate_spread(counts: Floats, noise_sd: float, rows: float) -> Floats:
 def _find_clear(counts: Floats, noise_sd: float) -> NDArray[np.bool_]:
     """Mark the clear bins. An isolated bin needs more evidence, as a false positive would inflate the term's reach."""
     z_scores = counts / noise_sd
-    # A bin counts as a gap only if it misses `_CLEAR_SDS` by at least one standard deviation.
-    has_no_gap_so_far = np.logical_and.accumulate(z_scores > _CLEAR_SDS - 1)
-    continues_bulk = np.append([True], has_no_gap_so_far[:-1])
+
+    # A bin counts as empty only if it misses `_CLEAR_SDS` by at least one standard deviation.
+    may_be_occupied = z_scores > _CLEAR_SDS - 1
+    no_earlier_bin_is_empty = np.array([may_be_occupied[:index].all() for index in range(len(counts))])
+    is_clear_in_sequence = no_earlier_bin_is_empty & (z_scores > _CLEAR_SDS)
+
     next_z_scores = np.append(z_scores[1:], 0)
     previous_z_scores = np.append(0, z_scores[:-1])
     larger_neighbours = np.maximum(next_z_scores, previous_z_scores)
-    is_pair = np.minimum(z_scores, larger_neighbours) > _CLEAR_IN_PAIRS
-    return np.asarray((continues_bulk & (z_scores > _CLEAR_SDS)) | is_pair | (z_scores > _CLEAR_ALONE))
+    is_clear_in_pair = (z_scores > _CLEAR_IN_PAIRS) & (larger_neighbours > _CLEAR_IN_PAIRS)
+
+    is_clear_alone = z_scores > _CLEAR_ALONE
+    return np.asarray(is_clear_in_sequence | is_clear_in_pair | is_clear_alone)
 
 
 def _extrapolate(counts: Floats, noise_sd: float, beyond: float) -> float:
@@ -76,10 +82,10 @@ def _extrapolate(counts: Floats, noise_sd: float, beyond: float) -> float:
         return np.inf
     next_counts = np.maximum(counts[clear_bins + 1], 0)
     # Noise may hide rows in the next bin, so add 1.5 standard deviations to its count.
-    # `least_fall` is then a lower bound on the ratio (rows beyond this edge) / (rows beyond the next edge).
-    least_fall = 1 + counts[clear_bins] / (next_counts + 1.5 * noise_sd)
+    # `min_tail_ratios` is then a lower bound on the ratio (rows beyond this edge) / (rows beyond the next edge).
+    min_tail_ratios = 1 + counts[clear_bins] / (next_counts + 1.5 * noise_sd)
     log_widths = np.log(TAIL_EDGES[clear_bins + 1] / TAIL_EDGES[clear_bins])
-    pareto_indices = np.clip(np.log(least_fall) / log_widths, *_PARETO_INDEX_LIMITS)
+    pareto_indices = np.clip(np.log(min_tail_ratios) / log_widths, *_PARETO_INDEX_LIMITS)
     tail_rows = counts[clear_bins] + next_counts
     # In a Pareto tail, tail_rows × (edge / x)^index rows exceed x. Solve for the x that `beyond` rows exceed.
     reaches = TAIL_EDGES[clear_bins] * np.maximum(tail_rows / beyond, 1) ** (1 / pareto_indices)

@@ -21,7 +21,8 @@ def confirm(question: str, flag: str, is_given: bool, can_ask: bool) -> None:
     """Raise ConsentRefused or click.Abort unless the user confirms, with a flag or at a prompt.
 
     Args:
-        flag, is_given: the option that confirms in advance, such as "--yes", and whether the user has passed it.
+        flag: the option that confirms in advance, such as "--yes".
+        is_given: whether the user has passed that option.
         can_ask: whether a prompt is possible.
     """
     if is_given:

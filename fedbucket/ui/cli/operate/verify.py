@@ -74,10 +74,10 @@ def _verify_model_file(run: str, store: Store, federation: str) -> Iterator[insp
     finished = find(store, str(keys.Finished(federation)), Finished)
     if is_bucket(run) or finished is None:
         return
-    copy = RunFolder(run_path(run)).model
-    if not copy.exists():
+    model_file = RunFolder(run_path(run)).model
+    if not model_file.exists():
         return
-    with copy.open("rb") as file:
+    with model_file.open("rb") as file:
         if file_digest(file, "sha256").hexdigest() != finished.sha256:
             last_round = finished.round - 1  # round r produces model r + 1
-            yield inspection.Verdict(last_round, "bad", f"{copy} differs from model {finished.round}")
+            yield inspection.Verdict(last_round, "bad", f"{model_file} differs from model {finished.round}")
