@@ -48,8 +48,8 @@ def conform_weights(weights: Weights, like: Weights, problem: str, remedy: str) 
 
 
 def select_floating(weights: Weights) -> Weights:
-    """Return the arrays that are trained. Integer arrays stay as they are in global model 0."""
-    return {name: array for name, array in weights.items() if array.dtype.kind == "f"}
+    """Return the arrays that are trained. Integer arrays stay as they are in the initial model."""
+    return {name: array for name, array in weights.items() if _is_floating(array)}
 
 
 def list_non_finite(weights: Weights) -> list[str]:
@@ -62,11 +62,15 @@ def is_unchanged(weights: Weights, before: Weights) -> bool:
     return all(np.array_equal(array, before[name]) for name, array in select_floating(weights).items())
 
 
+def _is_floating(array: NDArray[Any]) -> bool:
+    return array.dtype.kind == "f"
+
+
 def _describe_differences(weights: Weights, like: Weights) -> Iterator[str]:
     for name in sorted(weights.keys() | like.keys()):
         got = weights[name].shape if name in weights else "absent"
         expected = like[name].shape if name in like else "absent"
         if got != expected:
             yield f"  {escape_invisible(name)}: expected {expected}, got {got}"
-        elif (weights[name].dtype.kind == "f") != (like[name].dtype.kind == "f"):  # only one is floating-point
+        elif _is_floating(weights[name]) != _is_floating(like[name]):
             yield f"  {escape_invisible(name)}: expected {like[name].dtype}, got {weights[name].dtype}"

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 MAX_BYTES = MAX_IMAGE
 MAX_PIXELS = 50_000_000
 _FORMATS = ("JPEG", "PNG", "BMP", "WEBP", "TIFF")
+_WHITE = 255
+_SCALE_16_TO_8_BITS = np.float32(65_535 / 255)
 
 
 def require_pillow() -> None:
@@ -72,8 +74,9 @@ def _to_rgb(image: "Image") -> "Image":
         raise UnreadableInput("has 32-bit or signed pixels, whose range is not known: save it with 8 or 16 bits")
     if image.mode.startswith("I;16"):  # Pillow's own conversion would clip at 255
         values = np.asarray(image)
-        grey = ((values.astype(np.uint32) + 128) // 257).astype(np.uint8)  # rounds 0–65,535 to 0–255
-        grey[values == image.info.get("transparency", -1)] = 255  # the file may declare one grey value transparent
+        grey = np.rint(values / _SCALE_16_TO_8_BITS).astype(np.uint8)
+        if "transparency" in image.info:  # the file declares one grey value transparent
+            grey[values == image.info["transparency"]] = _WHITE
         return Image.fromarray(grey).convert("RGB")
     if not image.has_transparency_data:
         return image.convert("RGB")

@@ -55,7 +55,9 @@ class EncoderSite(SumSite):
         self._folder = locate_own_copy(access.client, access.folder)
         self._cache = EmbeddingCache(access.state, self.settings.name, sha256(self._encoder.to_bytes()))
         self._embedder = Embedder(self._encoder, self._folder, self._cache, self.id, access.client.device)
-        self._table_reader = self._sums  # the base class's reader, which gives texts and paths
+        # The base class reads its rows through `_sums`. Keep that reader for the texts and paths, and give the base
+        # class one that returns embeddings.
+        self._table_reader = self._sums
         self._sums = _EmbeddedSums(access, self._find_source, self._embed_split)
         self._num_downloads = 0
         self._test_sets: dict[str, Columns] = {}
@@ -140,6 +142,7 @@ class EncoderSite(SumSite):
         is_emptied = is_image_folder and not (has_images(folder) or find_manifest(folder))
         if is_emptied:
             return _make_empty_split(self.table)
+        # An encoder study holds its whole table in memory, so `sample` returns every row.
         return self._table_reader.read_located(source, self.settings).rows.sample()
 
     def _embed_split(self) -> Split:
@@ -155,7 +158,7 @@ class EncoderSite(SumSite):
         source = self.source
         split = self._read_split(source)
         rows = self._embed(join_columns(list(split)), source)
-        # `join_columns` drops the persons, so add them again.
+        # `join_columns` drops the rows' person ids, so add them again.
         if split.training.persons is not None and split.held_out.persons is not None:
             rows = replace(rows, persons=np.concatenate([split.training.persons, split.held_out.persons]))
 
@@ -174,6 +177,7 @@ class EncoderSite(SumSite):
         return replace(rows, values={**rows.values, column: embeddings})
 
     def _after_download(self, stamp: bytes, content: bytes) -> None:
+        """Embed a downloaded image now, so that it need not be downloaded again. `stamp` is its key in the cache."""
         self._embedder.add_downloaded(stamp, content)
         self._num_downloads += 1
         if self._num_downloads % REPORTED_ROWS == 0:

@@ -81,7 +81,7 @@ def fit_boosting(
     fits = 1 + len(validated)
     validation_rows = np.concatenate(validated)
     validation_fits = np.repeat(np.arange(1, fits), [len(fold) for fold in validated])
-    out_of_fold = (validation_fits, validation_rows)
+    out_of_fold = (validation_fits, validation_rows)  # indexes each row in the fit that leaves it out
     is_fitted = np.ones((fits, len(rows)), bool)
     is_fitted[out_of_fold] = False
 
@@ -107,9 +107,7 @@ def fit_boosting(
         sample = _draw_sample(table, is_fitted, residuals, curvatures, random)
         leaves, splits = grow_trees(binned, sample, fits, random)  # `leaves` has the shape (fits, n)
         leaves += LEAVES * np.arange(fits)[:, None]  # number the leaves of all fits consecutively
-        leaf_residuals = _sum_leaves(leaves, is_fitted, residuals)
-        leaf_curvatures = _sum_leaves(leaves, is_fitted, curvatures)
-        newton_steps = leaf_residuals / (leaf_curvatures + L2_PENALTY)
+        newton_steps = _compute_newton_steps(leaves, is_fitted, residuals, curvatures)
         values = round_increments(effort.rate * newton_steps)  # shape (fits × LEAVES, outputs)
         scores += values.take(leaves, axis=0)
         trees.append((splits, values[:LEAVES]))  # keep only the tree of fit 0
@@ -121,11 +119,15 @@ def fit_boosting(
     forest = _build_forest(count_bins(table, cuts), trees[:tree_count], intercepts[0])
     model = BoostedTrees(table, forest, cuts, centre, scale)
     if table.has_log_link:
-        # Trees that stop early predict too small a total, so rescale the predictions to the observed total.
-        shift = find_balancing_shift(model.outputs(rows.values), rows.values[table.target])
-        model = replace(model, centre=centre + shift)
+        model = _match_observed_total(model, rows)
     # Take the exposures out of the scores, and undo the standardisation of the target.
     return model, model.centre + scale * (best_scores - offsets[validation_rows])
+
+
+def _match_observed_total(model: BoostedTrees, rows: Columns) -> BoostedTrees:
+    """Rescale a model with the log link to the observed total, because trees that stop early predict too little."""
+    shift = find_balancing_shift(model.outputs(rows.values), rows.values[model.table.target])
+    return replace(model, centre=model.centre + shift)
 
 
 def _sum_losses(table: Table, scores: Floats, targets: Floats) -> float:
@@ -145,6 +147,7 @@ def _has_stalled(losses: Sequence[float], patience: int) -> bool:
 
 
 def _place_cuts(table: Table, rows: Columns, rows_per_cut: int) -> Floats:
+    """Return one row of cuts per numeric or date input. The rows are padded to equal length with `LARGEST`."""
     numbers = {name: column for name, column in table.features.items() if not isinstance(column, Category)}
     max_cuts = int(np.clip(len(rows) // rows_per_cut, _MIN_CUTS, _MAX_CUTS))
     cuts = np.full((len(numbers), max_cuts), LARGEST)
@@ -164,9 +167,12 @@ def _bin_inputs(table: Table, cuts: Floats, rows: Columns) -> BinnedRows:
     is_category = np.array([isinstance(column, Category) for column in table.features.values()])
     widths = np.array(count_bins(table, cuts))
     # `cuts` has one row per numeric input, padded with LARGEST.
-    widths[~is_category] = (cuts < LARGEST).sum(axis=1) + 2  # k cuts make k + 1 bins, and missing values have one more
-    # This limit affects only missing numbers, which move from after the padding to the column's new last bin.
-    bins = np.minimum(bin_rows(table, cuts, rows.values), widths[:, None] - 1)  # shape (inputs, n)
+    cut_counts = (cuts < LARGEST).sum(axis=1)
+    widths[~is_category] = cut_counts + 2  # k cuts make k + 1 bins, and missing values have one more
+    padded_bins = bin_rows(table, cuts, rows.values)  # shape (inputs, n)
+    # `bin_rows` puts missing numbers in a bin after the padding. Move them to the column's new last bin.
+    last_bins = widths[:, None] - 1
+    bins = np.minimum(padded_bins, last_bins)
     return BinnedRows(bins, widths, is_category)
 
 
@@ -195,7 +201,8 @@ def _choose_intercept(table: Table, observed: Floats) -> Floats:
         return round_increments(observed.mean(axis=0))
     counts = observed.sum(axis=0) + 0.5  # half a row per class keeps the logit of an empty class finite
     if len(table.classes) == 2:  # `counts` has only the second class
-        reference_count = len(observed) + 1 - counts  # the first class's rows, also plus half a row
+        first_class_rows = len(observed) - observed.sum(axis=0)
+        reference_count = first_class_rows + 0.5
     else:
         reference_count = counts.mean()
     return round_increments(np.log(counts / reference_count))
@@ -232,12 +239,21 @@ def _draw_sample(
     return Sample(fits, rows, channels, _MIN_LEAF_CURVATURE if table.classes else _MIN_LEAF_ROWS)
 
 
+def _compute_newton_steps(
+    leaves: Indices, is_fitted: NDArray[np.bool_], residuals: Floats, curvatures: Floats
+) -> Floats:
+    """Return the penalised Newton step of each leaf of each fit, shape (fits × LEAVES, outputs)."""
+    leaf_residuals = _sum_leaves(leaves, is_fitted, residuals)
+    leaf_curvatures = _sum_leaves(leaves, is_fitted, curvatures)
+    return leaf_residuals / (leaf_curvatures + L2_PENALTY)
+
+
 def _sum_leaves(leaves: Indices, is_fitted: NDArray[np.bool_], values: Floats) -> Floats:
     """Return the sums over the fitted rows of each leaf of each fit, shape (fits × LEAVES, outputs)."""
     sums = []
     for output_values in np.moveaxis(values, 2, 0):
         fitted_values = (output_values * is_fitted).ravel()
-        sums.append(np.bincount(leaves.ravel(), fitted_values, len(leaves) * LEAVES))
+        sums.append(np.bincount(leaves.ravel(), weights=fitted_values, minlength=len(leaves) * LEAVES))
     return np.column_stack(sums)
 
 
@@ -264,7 +280,7 @@ def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[LeafSplit], 
             increments[tree, split, side] = values[leaf]
         if not splits:  # a tree with a single leaf adds a constant
             intercept = intercept + values[0]
-    steps = np.zeros(shape, np.intp)
+    steps = np.zeros(shape, np.intp)  # the federated step that made each split; a local fit has no such steps
     return Forest(bins, columns, leaves, steps, sides, increments, intercept)
 
 

@@ -17,7 +17,7 @@ LETTER = 7.2  # an upper estimate of a character's width in a 12 px label, in px
 # The largest and smallest magnitudes that an axis shows. A difference of two such values cannot overflow.
 LARGEST = 1e300
 SMALLEST = 1e-300
-_NEAR_ZERO = 1000 * SMALLEST  # above this, a tenth of a value is still far larger than `SMALLEST`
+_NEAR_ZERO = 1000 * SMALLEST  # `constant_axis_margin` treats magnitudes up to this as zero
 _MAX_OVERSHOOT = 1000  # a value is placed at most this many axis lengths outside its axis
 _SPREAD_PASSES = 20  # separating two labels can push one into a third, so `spread_labels` repeats
 _SMALLEST_RELATIVE_SPAN = 1e-12  # an axis that is shorter, relative to its values, gets a single tick
@@ -31,6 +31,9 @@ TICKS_HEIGHT = 26  # the room below a plot for tick labels alone
 AXIS_HEIGHT = 46  # the room below a plot for tick labels and the axis's title
 TITLE_INSET = 8  # from the left edge of a chart's padding to a title
 _GUTTER_PADDING = 12  # beside the longest label
+_TICK_GAP = 8  # from the labels of a y axis to the plot
+_ROUND_TITLE_GAP = 12  # from the title "round" to the plot
+_ROUND_BASELINE = 22  # from the bottom of a plot to the round numbers, which lie below the y axis's lowest label
 
 Write = Callable[[float], str]
 """A function that formats the value of a tick."""
@@ -57,7 +60,7 @@ class Scale:
         """Return a value's position, from 0 at `low` to 1 at `high`. It is 0.5 for NaN, or if `low` equals `high`."""
         low = clamp(self.low)
         high = clamp(self.high)
-        if isnan(value) or not high > low:
+        if isnan(value) or high <= low:
             return 0.5
         share = (clamp(value) - low) / (high - low)
         return min(max(share, -_MAX_OVERSHOOT), _MAX_OVERSHOOT)
@@ -157,8 +160,8 @@ def spread_labels(positions: Sequence[float], gap: float) -> list[float]:
 
 def round_axis(scale: Scale, height: float, first: int, last: int) -> list[Markup]:
     """Return the x axis that counts the federation's rounds."""
-    y = height + 22  # below the lowest label of the y axis
-    parts = [text("round", x=-12, y=y, class_="tick end")]
+    y = height + _ROUND_BASELINE
+    parts = [text("round", x=-_ROUND_TITLE_GAP, y=y, class_="tick end")]
     for value in ticks(first, last, most=11):
         if value == int(value):
             parts.append(text(f"{value:.0f}", x=scale.across(value), y=y, class_="tick middle"))
@@ -186,5 +189,5 @@ def level_axis(scale: Scale, height: float, write: Write, most: int = 6) -> list
     for value in ticks(scale.low, scale.high, most):
         y = scale.down(value, height)
         parts.append(tag("line", x1="0%", x2="100%", y1=y, y2=y, class_="grid"))
-        parts.append(text(write(value), x=-8, y=y + TEXT_DROP, class_="tick end"))
+        parts.append(text(write(value), x=-_TICK_GAP, y=y + TEXT_DROP, class_="tick end"))
     return parts

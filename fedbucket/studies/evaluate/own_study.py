@@ -34,7 +34,11 @@ def open_study(path: Path, study: str) -> tuple[Store, ClientSettings]:
     is_approved = approval is not None and approval.answer == "ready"
     if has_custom_task and not is_approved:
         raise ConsentRefused(f"{member.id} has not approved {study}, so its task is not run")
-    task = find_task(Installed(tasks=dict(member.list_tasks()), has_torch=True), settings)
+
+    # Only the task's location is needed here. `has_torch=True` skips the check for libraries in `find_task`.
+    installed = Installed(tasks=dict(member.list_tasks()), has_torch=True)
+    task = find_task(installed, settings)
+
     # The consent check needs a budget in the study's unit. Nothing is charged here, so the study's own ε will do.
     budget = None
     guarantee = settings.guarantee

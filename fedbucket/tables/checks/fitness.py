@@ -82,8 +82,10 @@ def assess(source: str | Path, table: Table, is_private: bool = False, *, holdou
     if is_private:
         unfiltered = _check_without_criteria(detection.source, table, checked)
         blocking_losses = _find_broad_losses(unfiltered, table, losses)
-    for name, loss in (losses | blocking_losses).items():
-        if name in detection.ambiguous or declared.column(name).accept:
+    all_losses = losses | blocking_losses  # the check without inclusion criteria can find losses in further columns
+    for name, loss in all_losses.items():
+        is_already_reported = name in detection.ambiguous
+        if is_already_reported or declared.column(name).accept:
             continue
         text = _format_loss(name, loss)
         if name in blocking_losses:
@@ -137,6 +139,7 @@ def detect_and_check(
     Args:
         least_cells: how many cells must show a decimal mark, a date format or an encoding before it is detected.
     """
+    # `check` fills the survey as it reads, so that `detect` need not read the rows again.
     survey = Survey({name: Counter() for name in table.columns})
     checked = None
     try:

@@ -59,6 +59,7 @@ def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -
     if checked.skipped_lines and not declared.skip_malformed:
         skipped_message = f"{count(len(checked.skipped_lines), 'malformed line')} would be left out of the study"
         if has_too_many_malformed(len(checked.skipped_lines), checked.rows):
+            # The table is refused after all, so any warnings are reported as problems.
             problems = [*problems, skipped_message, *warnings]
             warnings = []
         else:
@@ -114,26 +115,26 @@ def _list_refused_losses(checked: Checked, table: Table, declared: FileFormat) -
     if table.version > 1:
         remedy = ", or `accept = true` to use it as it is"
     losses = {}
-    for name in _list_lost_columns(checked, table):
+    for name in _list_unusable_columns(checked, table):
         if not declared.column(name).accept:
             losses[name] = f"{name!r}: {described.get(name, generic)} in {column_heading(name)}{remedy}"
     return losses
 
 
-def _list_lost_columns(checked: Checked, table: Table) -> Iterator[str]:
+def _list_unusable_columns(checked: Checked, table: Table) -> Iterator[str]:
     """Yield the columns for which the table is refused, using only the counts that the module's docstring allows."""
     for name, counts in checked.columns.items():
         if name in table.non_negative:
-            is_lost = counts.outside + counts.unreadable >= FREQUENT  # `outside` counts the cells out of range
+            is_unusable = counts.outside + counts.unreadable >= FREQUENT  # `outside` counts the cells out of range
         elif name == table.risk_column and counts.outside >= FREQUENT:
-            is_lost = True
+            is_unusable = True
         elif isinstance(table.columns[name], Category):
-            is_lost = table.version > 1 and _is_spelled_otherwise(checked, table, name)
+            is_unusable = table.version > 1 and _is_spelled_otherwise(checked, table, name)
         else:
-            unfit = counts.far_outside + counts.unreadable
+            unfit = counts.far_outside + counts.unreadable  # `far_outside` uses the widened range
             present = checked.rows - counts.missing
-            is_lost = unfit >= FREQUENT and unfit > present / 2
-        if is_lost:
+            is_unusable = unfit >= FREQUENT and unfit > present / 2
+        if is_unusable:
             yield name
 
 

@@ -31,13 +31,14 @@ _SCORING_ROWS = 50_000  # per block; only one block is in memory at a time
 _TRAINING_ROWS = 1024  # per block, so that its cells stay in the CPU cache while each column is parsed
 _SEPARATORS = ",;\t|"
 _BYTE_ORDER_MARKS = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
+_PARQUET_SIGNATURE = b"PAR1"
 _OTHER_FORMATS = {
     b"PK\x03\x04": "an Excel file or a zip",
     b"\xd0\xcf\x11\xe0": "an old Excel file",
     b"\x1f\x8b": "compressed",
 }
-_NUMBER = re.compile(r"\s*[-+]?[\d.,]*\d[\d.,]*(?:[eE][-+]?\d+)?\s*")
-_DECIMAL_COMMA = re.compile(r"\s*[-+]?(\d+|\d{1,3}(\.\d{3})+),\d+\s*")
+_NUMBER = re.compile(r"\s*[-+]?[\d.,]*\d[\d.,]*(?:[eE][-+]?\d+)?\s*")  # such as 12, -1,5 or 2.5e-3
+_DECIMAL_COMMA = re.compile(r"\s*[-+]?(\d+|\d{1,3}(\.\d{3})+),\d+\s*")  # such as 1234,5 or 1.234,5
 _REPORTED_LINES = 10_000  # lines between two progress reports
 _MAX_LISTED_COLUMNS = 5  # in an error message
 
@@ -150,7 +151,7 @@ def _open_table(path: Path, wanted: Sequence[str] | None = None, every_row: bool
             head = file.read(4096)
     except OSError as error:
         raise TaskError(f"{path}: expected a CSV or Parquet file: {error.strerror or error}") from error
-    if head.startswith(b"PAR1"):
+    if head.startswith(_PARQUET_SIGNATURE):
         from fedbucket.tables.formats.parquet import open_parquet  # imported lazily, because pyarrow is optional
 
         return _OpenTable(*open_parquet(path, wanted))
@@ -193,7 +194,7 @@ def _open_text(path: Path, encoding: str, every_row: bool) -> _OpenTable:
 
 
 def _with_empty_rows(rows: Iterator[tuple[int, list[str]]], width: int) -> Iterator[tuple[int, list[str]]]:
-    """Yield the rows, with empty ones at full width. A blank line is a row only in a table of one column."""
+    """Yield the rows, and give each empty row `width` cells. A blank line is a row only in a table of one column."""
     blank_lines = 0  # these are yielded only once another row follows, so those at the end of the file are dropped
     for line, cells in rows:
         if not cells:

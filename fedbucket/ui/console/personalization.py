@@ -36,7 +36,7 @@ def fit(name: str) -> str:
     file = locate_own_model(name)
     store, client = open_agreed_study(client_file, name)
     settings, model = personalization.read_newest_model(client, store, name)
-    personalization.check_output_path(file, "move it away")
+    personalization.check_output_path(file, remedy="move it away")
     with private_scratch(client.scratch) as cache:
         personalized = personalization.personalize(client, settings, model, client_file.resolve().parent, cache)
     with current_party().changing:  # a lock, so that two requests do not write the file at once

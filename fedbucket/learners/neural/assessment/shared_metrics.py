@@ -41,6 +41,7 @@ def evaluate_global_model(
 
     # Evaluation gets a separate module, because a model could store held-out rows in its state, and so leak them into
     # training. The digest of the frozen weights (the base) is checked later, when training builds its module.
+    # `own_model` is the task's model before the global weights are loaded.
     module, own_model = models.build(task, settings, assignment.model, checks_base=False)
     if share == "noised" and declared is not None:
         slots = random_slots(len(cast(Sized, held_out)), count_slots(declared), uniforms)

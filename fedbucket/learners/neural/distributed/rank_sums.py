@@ -59,7 +59,7 @@ def _request_all(ranks: Ranks, frames: Frames) -> None:
 def save_if_rank_is_lost(saves: Checkpointer, now: Callable[[], Checkpoint]) -> Iterator[None]:
     """Save the finished steps before RankLost propagates.
 
-    `saves.step_done` saves only if a checkpoint is due. A job makes one due when it loses a rank, as on SIGTERM.
+    `saves.step_done` saves only if a checkpoint is due. Losing a rank makes one due, just as SIGTERM does.
     The TrainingPaused that follows the save is suppressed, so that the caller sees RankLost.
 
     Args:
@@ -104,7 +104,7 @@ class DividedSums:
         self._model = model
         self._setup = setup
         self._local_sums = own
-        self._has_compared = False
+        self._has_compared_setups = False
         self._row_error: BaseException | None = None
 
     def __call__(self, sample: Slots | None, slots: Slots, saves: Checkpointer) -> ClippedSum:
@@ -128,7 +128,7 @@ class DividedSums:
         # The tensor shares memory with `rows`, so resuming also restores the saved assignment of rows to slots.
         checkpointed = {**sums, SLOTS: torch.from_numpy(rows)}
         resumed = resume(saves, checkpointed, optimizer=None)
-        # "slots" counts the slots summed so far, and "non_finite" the examples among them that counted as 0.
+        # "slots" counts the slots summed so far, and "non_finite" the examples whose gradient was replaced by 0.
         progress = {name: resumed.get(name, 0) for name in ("slots", "non_finite")}
         take_snapshot = partial(snapshot, checkpointed, optimizer=None, place=progress)
         unsent_weights = list_changing_tensors(self._model)  # only a sum's first requests carry the weights
@@ -171,7 +171,7 @@ class DividedSums:
 
     def _compare_setups(self) -> None:
         """On the first call, read the ranks' replies to `open_round`; raise TaskError if a rank's setup differs."""
-        if self._has_compared:
+        if self._has_compared_setups:
             return
         for rank in range(1, self._ranks.size):
             reply, _ = self._read_reply(rank)
@@ -183,7 +183,7 @@ class DividedSums:
                     else:
                         remedy = "Start all ranks again with the same code and settings"
                     raise TaskError(f"ranks 0 and {rank} differ in their {name}, so nothing was charged. {remedy}")
-        self._has_compared = True
+        self._has_compared_setups = True
         log.info("%d ranks have the same rows, and divide them", self._ranks.size)
 
     def _read_reply(self, rank: int) -> tuple[RankReply, Frames]:

@@ -123,7 +123,7 @@ def s3() -> Iterator[Mapping[str, str]]:
 
 @contextmanager
 def gcs(created: Created | None = None) -> Iterator[Mapping[str, str]]:
-    """Run Cloud Storage in memory, and yield its environment variables. `created` gets each new object's resource."""
+    """Run Cloud Storage in memory, and yield its environment variables. `created` gets each new object's metadata."""
     with gcs_emulator(created) as running:
         yield running.environment
 

@@ -157,7 +157,7 @@ def command(
         draft_from = partial(
             draft_member, invitation=invitation, request=request, index=LedgerIndex.of_user(os.environ)
         )
-        add_membership = partial(
+        join_with_limits = partial(
             _add_membership,
             invitation=invitation,
             require_dp=require_dp,
@@ -171,7 +171,7 @@ def command(
             joining.add_membership(joining.add_stores(draft, stores), invitation)
             confirm_same_persons(draft, same_persons)
             draft, examples = check_data(draft, invitation, examples)
-            draft = add_membership(joining.add_stores(draft, stores))
+            draft = join_with_limits(joining.add_stores(draft, stores))
             card, out = _finish(draft, invitation, examples, new_ledger, out)
             echo_lines(_next_steps(draft, invitation, card, out))
             return
@@ -183,24 +183,30 @@ def command(
         if client.exists():
             draft_from(client)  # called only to refuse a changed id or budget
         if not deployment.finish:
-            draft = add_membership(draft_from(root.folder / "client.toml"), relayed=True)
+            draft = join_with_limits(draft_from(root.folder / "client.toml"), relayed=True)
             confirm_same_persons(draft, same_persons)
             record = _prepare_root(root, record, draft, invitation, examples, deployment)
         elif require_dp is not None or max_epsilon_if_masks_fail is not None:
             echo_notice(_IGNORED_LIMITS)
 
-        finish_command = ["fedbucket", "join", str(invite), "--client", str(client)]
-        if new_ledger:
-            finish_command.append("--new-ledger")
-        if out is not None:
-            finish_command += ["--out", str(out)]
-        if deployment.apply_root(root, shlex.join(finish_command)):
+        is_deployed = deployment.apply_root(root, _format_join_command(invite, client, new_ledger, out))
+        if is_deployed:
             draft, terraform_card = cloud_member.read_deployment(root, record, client)
             draft = joining.add_membership(draft, invitation)  # raises if the deployment used a different invitation
             draft = table_drafts.choose_table(draft, invitation.consortium, label=None, data=None, dataset=None)
             card, out = _finish(draft, invitation, examples or record.examples, new_ledger, out, terraform_card)
             steps = cloud_member.list_next_steps(root, record, card, out, shlex.quote(str(client)))
             echo_lines(steps)
+
+
+def _format_join_command(invite: Path, client: Path, new_ledger: bool, out: Path | None) -> str:
+    """Return the command that the user repeats, with --finish added, after running Terraform by hand."""
+    arguments = ["fedbucket", "join", str(invite), "--client", str(client)]
+    if new_ledger:
+        arguments.append("--new-ledger")
+    if out is not None:
+        arguments += ["--out", str(out)]
+    return shlex.join(arguments)
 
 
 def _add_membership(
@@ -224,7 +230,8 @@ def _add_membership(
     joined = joining.limit_fallback(joined, invitation.consortium, max_epsilon_if_masks_fail)
     if is_new and is_interactive() and joining.offers_min_rows(joined, invitation.consortium):
         min_rows = click.prompt(ASK_FOR_MIN_ROWS, default=_USUAL_MIN_ROWS, type=click.IntRange(0))
-        return joined.with_values({"min_rows": min_rows} if min_rows else {})  # the answer 0 sets no minimum
+        if min_rows > 0:  # the answer 0 sets no minimum
+            joined = joined.with_values({"min_rows": min_rows})
     return joined
 
 
