@@ -9,7 +9,8 @@ from collections.abc import Iterable
 from typing import Any
 
 # Control characters other than tab and line feed, bidirectional controls, invisible joiners and fillers, and variation
-# selectors: Default_Ignorable_Code_Point, or the categories Cc and Cf, in https://www.unicode.org/reports/tr44.
+# selectors (see Default_Ignorable_Code_Point, Cc and Cf in https://www.unicode.org/reports/tr44). The line and
+# paragraph separators and the blank Braille pattern are included too.
 _INVISIBLE = re.compile(
     "[\x00-\x08\x0b-\x1f\x7f-\x9f\xad\u034f\u061c\u115f\u1160\u17b4\u17b5\u180b-\u180f\u200b-\u200f\u2028-\u202e"
     "\u2060-\u206f\u2800\u3164\ufe00-\ufe0f\ufeff\uffa0\ufff0-\ufffb\U0001bca0-\U0001bca3\U0001d173-\U0001d17a"

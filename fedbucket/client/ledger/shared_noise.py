@@ -52,6 +52,7 @@ def apply_shared_noise(chain: Chain, dataset: str, entries: Entries, earlier: Ch
     Raises:
         InvalidDocument: the note of a charge is lost or damaged, so the ε if secure aggregation fails would be too low.
     """
+    # New charges come last in `chain.charges`. Reading from the end avoids a pass over the whole ledger.
     num_new_charges = len(chain.charges) - len(earlier.charges)
     new_charges = islice(reversed(chain.charges.items()), num_new_charges)
     sampled_charges = {digest: charge for digest, charge in new_charges if _is_sampled(charge)}

@@ -34,12 +34,13 @@ ARCHITECTURES = {
 # The files in which a text encoder states its pooling, length and prompts. Only `pin_encoder` reads them, and it copies
 # the values into the study's settings.
 _POOLING = "1_Pooling/config.json"
-_SENTENCES = "sentence_bert_config.json"
+_SENTENCE_CONFIG = "sentence_bert_config.json"
 _PROMPTS = "config_sentence_transformers.json"
 _TOKENIZER_SETTINGS = "tokenizer_config.json"
-_INSTRUCTIONS = (_POOLING, _SENTENCES, _PROMPTS, _TOKENIZER_SETTINGS)
-# These architectures can use all their position embeddings for tokens. The other architectures reserve two.
-_FULL_POSITIONS = ("bert", "distilbert", "albert", "electra")
+_TEXT_CONFIGS = (_POOLING, _SENTENCE_CONFIG, _PROMPTS, _TOKENIZER_SETTINGS)
+_DEFAULT_POSITIONS = 512  # the number of position embeddings, if the configuration states none
+_RESERVED_POSITIONS = 2  # position embeddings that architectures such as RoBERTa cannot use for tokens
+_WITHOUT_RESERVED_POSITIONS = ("bert", "distilbert", "albert", "electra")
 _DEFAULT_TOKENS = 256
 _MAX_TOKENS = 2048
 _DEFAULT_PIXELS = 224
@@ -65,7 +66,7 @@ def pin_encoder(name: str, reads: Literal["image", "text"], column: str, image_s
         # Check the configuration before the weights are downloaded.
         folder = _download(name, revision=None, files=(CONFIG,))
         _read_config(name, reads, _read_files(folder, (CONFIG,), name))  # raises for an unsupported encoder
-        folder = _download(name, revision=None, files=(*ENCODER_FILES[reads], *_INSTRUCTIONS))
+        folder = _download(name, revision=None, files=(*ENCODER_FILES[reads], *_TEXT_CONFIGS))
         revision = folder.name  # a snapshot's folder is named after its commit
     else:
         raise TaskError(f"--encoder {name}: expected a folder, or a name on the Hugging Face Hub")
@@ -74,13 +75,13 @@ def pin_encoder(name: str, reads: Literal["image", "text"], column: str, image_s
     config = _read_config(name, reads, files)
     prefix = None
     if reads == "text":
-        instructions = {file: _read_optional(name, folder / file) for file in _INSTRUCTIONS}
-        size = _choose_tokens(config, instructions)
-        prefix = _choose_prefix(instructions[_PROMPTS])
-        pooling_config = instructions[_POOLING]
+        text_configs = {file: _read_optional(name, folder / file) for file in _TEXT_CONFIGS}
+        size = _choose_token_limit(config, text_configs)
+        prefix = _choose_prefix(text_configs[_PROMPTS])
+        pooling_config = text_configs[_POOLING]
         pools_first_token = pooling_config.get("pooling_mode_cls_token") or pooling_config.get("pooling_mode") == "cls"
     else:
-        size = _choose_pixels(config, _read_json(name, files[PREPROCESSOR]), image_side)
+        size = _choose_image_side(config, _read_json(name, files[PREPROCESSOR]), image_side)
         is_convolutional = "hidden_sizes" in config
         pools_first_token = not is_convolutional  # a vision transformer's first token is its class token
 
@@ -236,20 +237,21 @@ def _read_config(source: str, reads: str, files: Mapping[str, bytes]) -> dict[st
     return config
 
 
-def _choose_tokens(config: Mapping[str, Any], instructions: Mapping[str, Mapping[str, Any]]) -> int:
+def _choose_token_limit(config: Mapping[str, Any], text_configs: Mapping[str, Mapping[str, Any]]) -> int:
     """Return the number of tokens after which a text is cut.
 
     This is the length that the encoder states, or else a default. It never exceeds the number of position embeddings.
     """
-    # The architectures outside `_FULL_POSITIONS` reserve two of these positions. Without a stated length, two are
-    # left free in every architecture.
-    positions = config.get("max_position_embeddings", 512)
-    stated_length = instructions[_SENTENCES].get("max_seq_length")
+    positions = config.get("max_position_embeddings", _DEFAULT_POSITIONS)
+    stated_length = text_configs[_SENTENCE_CONFIG].get("max_seq_length")
     if isinstance(stated_length, int):
-        usable_positions = positions if config["model_type"] in _FULL_POSITIONS else positions - 2
+        usable_positions = positions
+        if config["model_type"] not in _WITHOUT_RESERVED_POSITIONS:
+            usable_positions -= _RESERVED_POSITIONS
         limits = [stated_length, _MAX_TOKENS, usable_positions]
     else:
-        limits = [_DEFAULT_TOKENS, positions - 2, instructions[_TOKENIZER_SETTINGS].get("model_max_length")]
+        safe_positions = positions - _RESERVED_POSITIONS  # usable in every architecture
+        limits = [_DEFAULT_TOKENS, safe_positions, text_configs[_TOKENIZER_SETTINGS].get("model_max_length")]
     return min(limit for limit in limits if isinstance(limit, int))
 
 
@@ -271,7 +273,7 @@ def _choose_prefix(settings: Mapping[str, Any]) -> Any:
     return None
 
 
-def _choose_pixels(config: Mapping[str, Any], preprocessor: Mapping[str, Any], image_side: int | None) -> int:
+def _choose_image_side(config: Mapping[str, Any], preprocessor: Mapping[str, Any], image_side: int | None) -> int:
     """Return the side to which images are resized.
 
     This is usually the encoder's native size. For DINOv2, it is reduced to the smallest of `_SMALL_SIDES` that is at

@@ -140,10 +140,12 @@ def _format_cells(column: Numeric | Category | Date | None, values: Any) -> list
 
     # pandas reads the level "007" as 7, and "1.50" as 1.5. Map such a number back, unless several levels share it.
     numbers = [cell_to_number(level) for level in column.levels]
-    levels = {value: level for value, level in zip(numbers, column.levels, strict=True) if numbers.count(value) == 1}
+    level_by_number = {
+        number: level for number, level in zip(numbers, column.levels, strict=True) if numbers.count(number) == 1
+    }
     cells = []
     for value in values:
-        level = levels.get(float(value)) if _is_number(value) else None
+        level = level_by_number.get(float(value)) if _is_number(value) else None
         cells.append(level or _format_cell(value))
     return cells
 

@@ -55,8 +55,7 @@ def can_parse(date_format: str | None) -> bool:
         return False
     for field in _FIELDS.findall(date_format):
         directives = re.findall("%.", field)
-        needs_fixed_widths = len(directives) > 1 and _DATE_PART.search(field)
-        supported = _WIDTHS if needs_fixed_widths else _PATTERNS
+        supported = _WIDTHS if _needs_fixed_widths(field) else _PATTERNS
         if not all(directive in supported for directive in directives):
             return False
     return True
@@ -113,13 +112,18 @@ def _parse(graph: Graph, texts: str, date_format: str, is_padded: bool = False) 
     return graph.op("Where", is_valid, graph.op("Cast", ordinal, to=TensorProto.DOUBLE), np.nan)
 
 
+def _needs_fixed_widths(field: str) -> bool:
+    """Return whether a field must be split by counting digits, as %Y%m%d must. A time of day alone is never split."""
+    directives = re.findall("%.", field)
+    return len(directives) > 1 and bool(_DATE_PART.search(field))
+
+
 def _build_regex(piece: str, is_padded: bool) -> str:
     """Return the regular expression for one piece of a format: a field, or the literal text between fields."""
     directives = re.findall("%.", piece)
     if not directives:
         return " +".join(map(re.escape, piece.split(" ")))
-    needs_fixed_widths = len(directives) > 1 and bool(_DATE_PART.search(piece))
-    is_padded = is_padded or needs_fixed_widths
+    is_padded = is_padded or _needs_fixed_widths(piece)
     patterns = "".join(f"(?:{_PATTERNS[directive]})" for directive in directives)
     if is_padded:  # make the leading digit mandatory: "0?[1-9]" becomes "0[1-9]", and "[0-5]?" becomes "[0-5]"
         return patterns.replace("0?", "0").replace("]?", "]")
@@ -143,6 +147,7 @@ def _count_months(graph: Graph, numbers: dict[str, str]) -> str:
     """Return the months since March of year 0. Counting from March puts the leap day at the end of a year."""
     year = numbers.get("%Y", 1900)  # the default year of `strptime`
     if "%y" in numbers:  # as in `strptime`, 69 to 99 mean 1969 to 1999, and 00 to 68 mean 2000 to 2068
+        # This is (year − 69) mod 100, with 100 added to keep the dividend positive.
         since_1969 = graph.op("Mod", graph.op("Add", numbers["%y"], 100 - 69), 100)
         year = graph.op("Add", since_1969, 1969)
     months = graph.op("Add", graph.op("Mul", year, 12), numbers.get("%m", 1))
@@ -158,6 +163,6 @@ def _days_before(graph: Graph, months: str) -> str:
     year_start = graph.op("Mul", year, 365)
     month_start = graph.op("Gather", starts, graph.op("Mod", months, 12))
     days = graph.op("Add", year_start, month_start)
-    for sign, period in (("Add", 4), ("Sub", 100), ("Add", 400)):  # Gregorian leap days
-        days = graph.op(sign, days, graph.op("Div", year, period))
+    for operation, period in (("Add", 4), ("Sub", 100), ("Add", 400)):  # Gregorian leap days
+        days = graph.op(operation, days, graph.op("Div", year, period))
     return days

@@ -104,7 +104,7 @@ def estimate_ratio(
     # The interval holds each ratio value + s for which Σ (above − (value + s)·below)·counts is within Z standard
     # deviations of 0.
     value = dividend / divisor
-    centred = above - value * below
+    centred = above - value * below  # the weights in that sum at s = 0
     variance = float((centred**2 * variances).sum())
     if added:
         variance += added.error**2

@@ -29,7 +29,7 @@ def find_block_obstacle(settings: FederationSettings, client: ClientSettings, is
         return "blocks need `version = 2` in [table]"
     learner = learner_of(settings)
     if not learner.adds_up:
-        return learner.needs_all_rows
+        return learner.needs_all_rows  # the reason, as text
     # A person's rows must fit into one block. If the parent chose the column, it could name one with few values, whose
     # "persons" would exhaust the memory. A local trial (a client without state) has no parent to distrust.
     if table.person is not None and client.person is None and client.state is not None:
@@ -67,8 +67,9 @@ def judge_size(
         max_rows = limits.MAX_ROWS
     # `rows` is only an upper bound. `check_row_limit` counts exactly, and raises only if there are too many.
     if rows > max_rows:
-        remedy = f"this study holds all rows in memory, because {obstacle}"
-        check_row_limit(skipping_malformed(source), columns[0], max_rows, remedy)
+        # The error shows this reason only for the memory limit, which applies only if there is an obstacle.
+        reason = f"this study holds all rows in memory, because {obstacle}"
+        check_row_limit(skipping_malformed(source), columns[0], max_rows, reason)
     if obstacle is None:
         return None
     return Notice("in-memory", "This study holds the whole table in memory.", f"That is because {obstacle}.")

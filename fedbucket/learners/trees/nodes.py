@@ -85,8 +85,11 @@ def _find_missing_bins(model: BoostedTrees) -> list[int]:
     """Return the bin of a missing value in each input."""
     empty_row = {}
     for name, column in model.table.features.items():
-        value = len(column.levels) if isinstance(column, Category) else np.nan
-        empty_row[name] = np.array([value])
+        if isinstance(column, Category):
+            unlisted_level = len(column.levels)  # the index after the last listed level
+            empty_row[name] = np.array([unlisted_level])
+        else:
+            empty_row[name] = np.array([np.nan])
     return [int(bins[0]) for bins in bin_rows(model.table, model.cuts, empty_row)]
 
 

@@ -39,9 +39,9 @@ def add_mask(words: Words, kind: bytes, secret: int, first: int, sign: int) -> N
 
     apply_mask = np.add if sign > 0 else np.subtract
     keystream = bytearray(len(_ZEROS) + _CIPHER_BLOCK - 1)  # the library requires space for a partial block
-    size = len(_ZEROS) // words.itemsize
-    for start in range(0, len(words), size):
-        block = words[start : start + size]
-        stream.update_into(_ZEROS[: block.nbytes], keystream)  # encrypting zeros gives the keystream itself
-        mask = np.frombuffer(keystream, words.dtype, len(block))
-        apply_mask(block, mask, out=block)
+    chunk_words = len(_ZEROS) // words.itemsize
+    for start in range(0, len(words), chunk_words):
+        chunk = words[start : start + chunk_words]
+        stream.update_into(_ZEROS[: chunk.nbytes], keystream)  # encrypting zeros gives the keystream itself
+        mask = np.frombuffer(keystream, words.dtype, len(chunk))
+        apply_mask(chunk, mask, out=chunk)

@@ -1,6 +1,7 @@
 """Audit one round of a task: how well can the parent distinguish two neighbouring data sets by their uploads?
 
-Each test is a *game*: a function that runs a round on one of the two data sets, and returns the attacker's score.
+Each test is a *game*: a function that runs a round on one of the two data sets, and returns the attacker's score. Its
+argument `present` selects the data set that contains the unit under test.
 
 The canary game tests the noise. One data set gives an update of the largest norm that one unit can cause (the canary).
 The other gives zero or, under replace-one, the opposite update.
@@ -103,7 +104,7 @@ def audit_round(
     training_bound = None
     general_bound = None
     trainings = max(_MIN_TRAININGS, trials // 10)
-    if _trains_networks(mechanism):
+    if _has_training_games(mechanism):
         with one_thread():
             seed = int(uniforms(1)[0] * 2.0**53)  # a uniform float64 has 53 random bits
             layer_probes = list(make_probes(_ROWS, _PROBES, seed=seed))
@@ -156,7 +157,7 @@ def _canary_length(mechanism: Mechanism, norm: float) -> float:
     return norm
 
 
-def _trains_networks(mechanism: Mechanism) -> bool:
+def _has_training_games(mechanism: Mechanism) -> bool:
     """Return whether the training games, which train neural networks, apply to this mechanism.
 
     They do not if noise is added only after several local steps, because that guarantee needs a convex model.
@@ -218,12 +219,14 @@ class _NeighbouringData:
 
         weights = _flatten(self._model, like=self._model)
         float_spacing = np.spacing(np.abs(weights))  # the distance from each weight to the next float64
-        noise_sd = mechanism.noise_sd(weights.size) or _noise_of_a_step(mechanism)
+        noise_sd = mechanism.noise_sd(weights.size)
+        if not noise_sd:  # DP-SGD adds its noise during training, so the noise on the uploaded weights is not known
+            noise_sd = _compute_step_noise_sd(mechanism)
         difference = self._train_without_noise(present=True) - self._train_without_noise(present=False)
         self.difference = np.where(float_spacing < noise_sd, difference, 0.0)
 
     def release_update(self, present: bool) -> NDArray[np.float64]:
-        """Return the uploaded weights minus the model's, as a vector, with or without the extra row."""
+        """Return the uploaded weights minus the model's, as a vector, with or without the probe's first row."""
         uploaded = _upload(self._mechanism, self._client, self._model, self._noisy[present], self._normals)
         return _flatten(uploaded, like=self._model) - _flatten(self._model, like=self._model)
 
@@ -236,7 +239,7 @@ class _NeighbouringData:
         return _flatten(self._noiseless[present](assignment).difference, like=self._model)
 
 
-def _noise_of_a_step(mechanism: Mechanism) -> float:
+def _compute_step_noise_sd(mechanism: Mechanism) -> float:
     """Return the standard deviation of the noise that one full-batch step of DP-SGD would add to each weight."""
     noise = mechanism.sensitivity * mechanism.event.noise_multiplier
     return mechanism.settings.train.learning_rate * noise / mechanism.entry.examples

@@ -63,7 +63,8 @@ class StudyOverview:
     Attributes:
         round, rounds: the number of closed rounds, and of planned ones.
         result: how it ended and what went wrong, or why it cannot be read.
-        charged_rounds: in a client's overview, the rounds for which its ledger was charged.
+        charged_rounds: in a client's overview, the rounds for which its ledger was charged. For a stand-alone
+            federation, reserved rounds count too.
         budget_warning: in a client's overview, why its budget cannot finish the federation.
         decision: in a member's overview, its decision on the study.
         rejected: in a client's overview, the rejection code of each rejected update, by round (numbered from 0).

@@ -181,7 +181,10 @@ def _resolve_ambiguous_numbers(
 
 
 def _collect_decimal_evidence(texts: Counter[str], least_cells: int) -> dict[str, str]:
-    """Return an example of each kind of `decimal_evidence` that enough cells of a column give."""
+    """Return an example cell for each kind of evidence that at least `least_cells` cells of a column give.
+
+    The kinds "." and "," prove that decimal mark. The kinds "?." and "?," are ambiguous, as in 1.234 and 1,234.
+    """
     examples = {}
     cells = Counter[str]()
     for text, rows in texts.items():
@@ -214,10 +217,12 @@ def _detect_dates(detection: Detection, study_formats: Mapping[str, str | None],
     for name, form in study_formats.items():
         texts = detection.survey.present(name)
         current = detection.date_format(name, form)
-        probe = dict(texts.most_common(_PROBED_DATES))
-        if detection.declared.column(name).date_format or _need_no_format(probe):
+        frequent_texts = dict(texts.most_common(_PROBED_DATES))
+        if detection.declared.column(name).date_format or _are_unambiguous_dates(frequent_texts):
             continue
-        candidates = [candidate for candidate in (current, _DAY_FIRST, _MONTH_FIRST) if count_dates(probe, candidate)]
+        candidates = [
+            candidate for candidate in (current, _DAY_FIRST, _MONTH_FIRST) if count_dates(frequent_texts, candidate)
+        ]
         if not candidates:
             continue
         dates_read = {candidate: count_dates(texts, candidate) for candidate in candidates}
@@ -242,7 +247,7 @@ def _detect_dates(detection: Detection, study_formats: Mapping[str, str | None],
             detection.ambiguous[name] = Ambiguity(reason, "date_format", _guess_date_format(texts))
 
 
-def _need_no_format(texts: Mapping[str, int]) -> bool:
+def _are_unambiguous_dates(texts: Mapping[str, int]) -> bool:
     """Return whether all texts are dates that need no format. Dotted dates may need one, to put the month first."""
     cells = sum(texts.values())
     if cells == 0 or count_dates(texts, form=None) != cells:
@@ -276,7 +281,7 @@ def _detect_encoding(detection: Detection, table: Table) -> None:
         return
     matches = dict.fromkeys(_ENCODINGS, 0)
     for text, expected_keys in _list_unmatched_texts(detection, table):
-        original_bytes = b"".join(map(_western_byte, text))
+        original_bytes = b"".join(map(_recover_original_byte, text))
         for encoding in _ENCODINGS:
             if level_key(original_bytes.decode(encoding, "replace")) in expected_keys:
                 matches[encoding] += 1
@@ -304,8 +309,9 @@ def _list_unmatched_texts(detection: Detection, table: Table) -> Iterator[tuple[
                 yield text, level_keys
 
 
-def _western_byte(character: str) -> bytes:
+def _recover_original_byte(character: str) -> bytes:
     """Return the byte from which a character was decoded as Windows-1252."""
+    # Windows-1252 leaves five bytes undefined, and Latin-1 covers those.
     return character.encode("cp1252", "ignore") or character.encode("latin-1", "replace")
 
 

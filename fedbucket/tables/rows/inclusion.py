@@ -27,8 +27,10 @@ _BOUNDS = {
     "=": ("at_least", "at_most"),
 }
 _SPELLINGS = {"≥": ">=", "≤": "<=", "==": "=", "≠": "!="}
+_SYMBOL_OPERATOR = ">=|<=|==|!=|[<>=≥≤≠]"
+_WORD_OPERATOR = r"(?<=\s)(?:not in|in)(?=[\s(\[])"  # after a space, and before a space or an opening bracket
 # The part of a condition after the column's name. Its two groups are the operator, and the value or values.
-_CONDITION = re.compile(r"\s*(>=|<=|==|!=|[<>=≥≤≠]|(?<=\s)(?:not in|in)(?=[\s(\[]))\s*(\S.*)", re.DOTALL)
+_CONDITION = re.compile(rf"\s*({_SYMBOL_OPERATOR}|{_WORD_OPERATOR})\s*(\S.*)", re.DOTALL)
 _EXAMPLES = "'age >= 18', 'admitted < 2026-01-01' or 'ward in a, b'"
 
 

@@ -179,7 +179,7 @@ def _prepare(consortium: _Consortium, source: DraftSource, name: str) -> Prepare
     """Return the study that the posted form asks for; raises FedbucketError."""
     store = consortium.store
     members = consortium.members
-    form = StudyForm(request.form, source, _read_validated(consortium))
+    form = StudyForm(request.form, source, _read_schema_to_validate(consortium))
     analysis = form.read_analysis(partial(read_final_model, store, members))
     included = proposals.read_included()
     _check_name(name)
@@ -187,29 +187,31 @@ def _prepare(consortium: _Consortium, source: DraftSource, name: str) -> Prepare
     changes = {
         **form.list_kept_settings(),
         "privacy": form.read_privacy(),
-        **_keep_sizes(source, members, included),
+        **_keep_earlier_sizes(source, members, included),
         **_read_other_settings(),
     }
     # Turn secure aggregation off if this study cannot use it. That is unnecessary if the draft marks it as optional,
     # because a conflict then turns it off automatically.
-    keeps_default_masking = can_mask(len(included), form.is_per_site) or are_masks_optional(source.draft, changed=())
+    masked: bool | None = None  # None keeps the default
+    if not can_mask(len(included), form.is_per_site) and not are_masks_optional(source.draft, changed=()):
+        masked = False
 
     study_request = StudyRequest(
         name,
         purpose,
         changes,
         without=[client for client in members.signing_keys if client not in included],
-        masked=None if keeps_default_masking else False,
+        masked=masked,
         analysis=analysis,
         event_rate=form.event_rate,
         scope=form.read_scope(),
-        table=_read_table(consortium, source, included),
+        table=_read_table_label(consortium, source, included),
     )
     basis = FromDraft(store, members, form.narrow_draft(), earlier=source.earlier)
     return prepare_study(basis, study_request)
 
 
-def _read_validated(consortium: _Consortium) -> Table | None:
+def _read_schema_to_validate(consortium: _Consortium) -> Table | None:
     """Return the schema of the study whose model is to be validated; None if the form names no such study."""
     study = read_field("validated")
     if read_field("kind") != "validation" or study in (form_choices.SCORE, form_choices.COLUMN):
@@ -230,7 +232,7 @@ def _read_purpose() -> str:
     return read_field("purpose")
 
 
-def _read_table(consortium: _Consortium, source: DraftSource, included: list[str]) -> str:
+def _read_table_label(consortium: _Consortium, source: DraftSource, included: list[str]) -> str:
     """Return the chosen table's label; raises RequestError if a member lacks the table, or its columns may differ."""
     label = read_field("table")
     offer_by_client = select_offers(consortium.offers, label)
@@ -283,7 +285,7 @@ def _read_other_settings() -> dict[str, Any]:
     return changes
 
 
-def _keep_sizes(source: DraftSource, members: Members, included: list[str]) -> dict[str, int]:
+def _keep_earlier_sizes(source: DraftSource, members: Members, included: list[str]) -> dict[str, int]:
     """Return settings that keep each member's number of examples from the earlier study, if it exceeds its card's.
 
     The *card* is the file with which a member joined. Its number describes only the member's default table, so nothing

@@ -40,7 +40,7 @@ class StudyRow:
 
     @property
     def has_warning(self) -> bool:
-        """Whether the study's terms or findings have a warning. The page then highlights the first of `notes`."""
+        """Whether the study's settings or findings have a warning. The page then highlights the first of `notes`."""
         if self.details.study.terms_warning:
             return True
         findings = self.details.findings
@@ -98,13 +98,13 @@ def is_held_up(status: Status | None) -> bool:
 def _build_row(details: StudyDetails) -> StudyRow:
     study = details.study
     settings = details.settings
-    terms = settings.study if settings else None
+    study_settings = settings.study if settings else None
     deadline = None
-    if terms is not None and details.proposed_at is not None and _needs_decision(details):
-        deadline = details.proposed_at + terms.wait
+    if study_settings is not None and details.proposed_at is not None and _needs_decision(details):
+        deadline = details.proposed_at + study_settings.wait
     return StudyRow(
         details,
-        title=shorten(terms.purpose, _TITLE_WORDS) if terms else study.federation,
+        title=shorten(study_settings.purpose, _TITLE_WORDS) if study_settings else study.federation,
         kind=name_kind(settings) if settings else "",
         table=study.table,
         state=_describe_state(details),

@@ -40,7 +40,7 @@ class SiteScorer:
     def get_metadata_routing(self) -> MetadataRequest:
         """Return the request for `sites`, which scikit-learn reads."""
         request = MetadataRequest(owner=type(self).__name__)
-        request.score.add_request(param="sites", alias=True)
+        request.score.add_request(param="sites", alias=True)  # True requests it under its own name
         return request
 
 

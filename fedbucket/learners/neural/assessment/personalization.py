@@ -11,7 +11,7 @@ A *candidate* is one number of steps that the cross-validation tries: 0, 16, 32,
 from collections.abc import Callable, Iterator, Sequence, Sized
 from itertools import islice
 from math import ceil, inf, isfinite, sqrt
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -35,13 +35,12 @@ from fedbucket.tables.rows.training_rows import read_training_rows
 _FOLDS = 3
 _BATCH_SIZE = 64
 _FIRST_STEPS = 16  # each further candidate takes twice as many
-# No candidate takes more than max(_MAX_STEPS, the steps of _MAX_EPOCHS epochs).
-_MAX_STEPS = 256
-_MAX_EPOCHS = 20
-_MAX_EVALUATED = 2000  # the most rows on which one loss is measured
+_MAX_EPOCHS = 20  # limits a candidate's steps
+_SMALL_DATA_STEP_LIMIT = 256  # a small data set may take this many steps, even if they exceed `_MAX_EPOCHS`
+_MAX_EVALUATED_ROWS = 2000  # the most rows on which one loss is measured
 _LARGEST_SCALE = 64  # the largest factor on the last layer's weights
-_FIRST_MOVE = 1e-2  # DoG's first step, as a share of the weights' norm
-_AVERAGING = 8  # γ in DoG's polynomial-decay average of the iterates
+_INITIAL_DISTANCE = 1e-2  # DoG's first step, as a share of the weights' norm
+_AVERAGING_GAMMA = 8  # γ in DoG's polynomial-decay average of the iterates
 
 
 @restores_loss
@@ -75,36 +74,14 @@ def personalize_module(
     tuner = _FineTuner(task, module.to(device), dataset, min(batch_size or _BATCH_SIZE, _BATCH_SIZE), device)
 
     scale = tuner.fit_scale(np.arange(rows))
-    best_loss = inf
-    description = UNCHANGED
-    weights = tuner.start
-
-    def validate(fold_weights: Sequence[Tensor]) -> float:
-        fold_losses = []
-        for vector, (_, held_out) in zip(fold_weights, folds, strict=True):
-            fold_losses.append(len(held_out) * tuner.loss(vector, held_out))
-        return sum(fold_losses)
-
-    def losses() -> Iterator[float]:
-        """Yield each candidate's validation loss, and keep the best candidate so far in `weights` and `description`."""
-        nonlocal best_loss, description, weights
-        # The folds are fine-tuned side by side: each run yields its weights once per candidate.
-        fold_runs = [tuner.fine_tune(scale, training_rows) for training_rows, _ in folds]
-        for steps, *fold_weights in zip(tuner.list_steps(), *fold_runs, strict=True):
-            loss = validate(fold_weights)
-            if loss < best_loss:  # only the best candidate stays in memory
-                best_loss = loss
-                weights = torch.stack(fold_weights).mean(dim=0)
-                description = f"last layer × {scale}, and {steps} steps of fine-tuning"
-            yield loss
-            if is_overdue():
-                return
-
-    global_loss = validate([tuner.start] * len(folds))
-    # Fine-tuning runs as `choose_candidate` reads `losses()`, and stops once the candidates no longer improve.
-    if choose_candidate(global_loss, losses()) is None:  # no candidate beats the global model
-        description = UNCHANGED
+    best = _search_candidates(tuner, scale, folds, is_overdue)
+    if best is None:
         weights = tuner.start
+        description = UNCHANGED
+    else:
+        weights = best.weights
+        description = f"last layer × {scale}, and {best.steps} steps of fine-tuning"
+
     load_into(module, global_model)  # restores the buffers
     tuner.assign(weights)
     refresh_buffers(module)
@@ -119,6 +96,45 @@ def find_persons(task: Task, source: str, table: Table | None) -> Indices | None
         return None
     _, persons = read_training_rows(source, table)
     return persons
+
+
+class _Candidate(NamedTuple):
+    """A number of steps, with its validation loss and the mean of the folds' weights."""
+
+    steps: int
+    loss: float
+    weights: Tensor
+
+
+def _search_candidates(
+    tuner: "_FineTuner", scale: int, folds: Sequence[tuple[Indices, Indices]], is_overdue: Callable[[], bool]
+) -> _Candidate | None:
+    """Return the candidate with the lowest validation loss; None if no candidate beats the global model."""
+    best = _Candidate(steps=0, loss=inf, weights=tuner.start)
+
+    def validate(fold_weights: Sequence[Tensor]) -> float:
+        fold_losses = []
+        for weights, (_, held_out) in zip(fold_weights, folds, strict=True):
+            fold_losses.append(len(held_out) * tuner.loss(weights, held_out))
+        return sum(fold_losses)
+
+    def try_candidates() -> Iterator[float]:
+        """Yield each candidate's validation loss. To save memory, only the `best` candidate's weights are kept."""
+        nonlocal best
+        # The folds are fine-tuned side by side: each run yields its weights once per candidate.
+        fold_runs = [tuner.fine_tune(scale, training_rows) for training_rows, _ in folds]
+        for steps, *fold_weights in zip(tuner.list_steps(), *fold_runs, strict=True):
+            loss = validate(fold_weights)
+            if loss < best.loss:
+                best = _Candidate(steps, loss, torch.stack(fold_weights).mean(dim=0))
+            yield loss
+            if is_overdue():
+                return
+
+    global_loss = validate([tuner.start] * len(folds))
+    # `choose_candidate` stops reading losses once they no longer improve, so later candidates are never trained.
+    beats_global_model = choose_candidate(global_loss, try_candidates()) is not None
+    return best if beats_global_model else None
 
 
 class _FineTuner:
@@ -144,7 +160,7 @@ class _FineTuner:
         weights = start.clone()
         average = start.clone()
         step = 0
-        max_distance = _FIRST_MOVE * (float(start.norm()) or 1.0)
+        max_distance = _INITIAL_DISTANCE * (float(start.norm()) or 1.0)
         squared_gradient_sum = 0.0
         for candidate_steps in self.list_steps():
             remaining_steps = candidate_steps - step
@@ -156,14 +172,14 @@ class _FineTuner:
                     squared_gradient_sum += norm**2
                     # DoG's step size: the largest distance so far, over the root of the summed squared gradients.
                     weights.sub_(gradient, alpha=max_distance / sqrt(squared_gradient_sum))
-                average.lerp_(weights, (1 + _AVERAGING) / (step + _AVERAGING))  # recent steps weigh more
+                average.lerp_(weights, (1 + _AVERAGING_GAMMA) / (step + _AVERAGING_GAMMA))  # recent steps weigh more
             yield average
 
     def loss(self, weights: Tensor, rows: Indices) -> float:
         """Return the mean loss of `weights` on `rows`, or on an evenly spaced sample if there are many."""
         self.assign(weights)
         refresh_buffers(self._module)
-        stride = ceil(len(rows) / _MAX_EVALUATED)
+        stride = ceil(len(rows) / _MAX_EVALUATED_ROWS)
         sample = Subset(self._dataset, rows[::stride].tolist())
         return mean_loss(self._task, self._module, sample, self._device)
 
@@ -175,7 +191,7 @@ class _FineTuner:
 
     def list_steps(self) -> list[int]:
         """Return the candidates' numbers of steps."""
-        step_limit = max(_MAX_STEPS, _MAX_EPOCHS * len(cast(Sized, self._dataset)) // self._batch_size)
+        step_limit = max(_SMALL_DATA_STEP_LIMIT, _MAX_EPOCHS * len(cast(Sized, self._dataset)) // self._batch_size)
         candidates = [0]
         steps = _FIRST_STEPS
         while steps <= step_limit:

@@ -41,9 +41,9 @@ def multi_head_attention(taps: "Taps", *args: Any, **kwargs: Any) -> tuple[Tenso
     return output.transpose(0, 1).contiguous(), None
 
 
-def _attend(parts: tuple[Tensor, ...], mask: Tensor | None, dropout: float) -> Tensor:
-    """Return softmax(QKᵀ/√width + mask)·V for `parts` Q, K and V, all of shape (batch, time, width)."""
-    query, key, value = parts
+def _attend(head_inputs: tuple[Tensor, ...], mask: Tensor | None, dropout: float) -> Tensor:
+    """Return softmax(QKᵀ/√d + mask)·V for one head's Q, K and V, all of shape (batch, time, d)."""
+    query, key, value = head_inputs
     if mask is not None:  # use torch's function, which also handles rows that are entirely masked
         return functional.scaled_dot_product_attention(query, key, value, mask, dropout)
     # Drop a batch dimension of size 1. With 2-D matrices, autograd need not copy K's gradient into K's memory order.

@@ -42,7 +42,7 @@ def make_neighbouring_tasks(probe: Probe, adjacency: Adjacency) -> dict[bool, Ta
     if adjacency == "add-or-remove":
         other_rows = slice(1, None)
     else:
-        other_rows = [1, *range(1, len(probe.inputs))]
+        other_rows = [1, *range(1, len(probe.inputs))]  # row 1 takes the place of row 0
     return {True: _build_task(probe, slice(None)), False: _build_task(probe, other_rows)}
 
 

@@ -1,4 +1,4 @@
-"""`fedbucket run --emulators`."""
+"""`fedbucket run --emulators`: run a study on local emulators of the clouds."""
 
 import json
 import sys
