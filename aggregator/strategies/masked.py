@@ -34,9 +34,9 @@ def unmasked_mean(inputs: Inputs) -> Rule:
 
     examples = [member.record.num_examples for member in inputs.members]
     total_weight = sum(weight_of(inputs.settings, num_examples) for num_examples in examples)
-    mean = partial(_unmask_stripe, inputs, fixed_point_of(inputs.settings), total_weight, offsets)
+    compute_stripe = partial(_unmask_stripe, inputs, fixed_point_of(inputs.settings), total_weight, offsets)
     max_distance = max_update_sum_norm(inputs.settings, examples, num_elements) / total_weight
-    return Rule(mean, _STRIPE_ELEMENTS, reach=max_distance)
+    return Rule(compute_stripe, _STRIPE_ELEMENTS, reach=max_distance)
 
 
 def _unmask_stripe(

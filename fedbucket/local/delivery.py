@@ -14,7 +14,7 @@ _FIRST_BACKOFF = 0.05  # seconds, doubled with each attempt. Clouds start at 10 
 
 @dataclass(frozen=True)
 class Chaos:
-    """The faults to inject into event delivery. All probabilities are per event."""
+    """The faults to inject into event delivery. `duplicate`, `delay` and `fail` are probabilities."""
 
     seed: int
     duplicate: float = 0.3
@@ -52,7 +52,7 @@ class Queue(Generic[Item]):
     """The events that have not been handled yet.
 
     Args:
-        chaos: None delivers each event once, in order.
+        chaos: the faults to inject; None for no faults.
     """
 
     def __init__(self, chaos: Chaos | None) -> None:
@@ -64,7 +64,7 @@ class Queue(Generic[Item]):
 
     @property
     def is_ordered(self) -> bool:
-        """Whether each event arrives once, in order."""
+        """Whether each event arrives once and in order, apart from retries."""
         return self._chaos is None
 
     def post(self, event: Item, now: float) -> None:

@@ -101,7 +101,7 @@ def read_task_files(task: Path) -> TaskFiles:
 
 
 def _list_folder(folder: Path) -> Iterator[str]:
-    """Yield requirements.txt and all modules that could be imported, except those of virtual environments."""
+    """Yield requirements.txt and the importable modules, skipping virtual environments and symlinked folders."""
     if (folder / REQUIREMENTS).is_file():
         yield REQUIREMENTS
     for root, subfolders, files in os.walk(folder):

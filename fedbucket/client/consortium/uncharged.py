@@ -237,7 +237,7 @@ def _make_uncharged_record(
         return None
 
     answers = (keys.Answer(study, client.settings.id, round_) for round_ in uploaded if round_ < settings.total_rounds)
-    charged_uploads = tuple(answer.round for answer in answers if _names_a_charge(parent, answer))
+    charged_uploads = tuple(answer.round for answer in answers if _refers_to_ledger_entry(parent, answer))
     # Without uploads, the study still counts if it started with this client, because its updates may have been pruned.
     if not charged_uploads:
         if decision is None or decision.answer != "ready":
@@ -255,7 +255,7 @@ def _make_uncharged_record(
     return Uncharged(federation=study, settings_sha256=digest, approved_rounds=rounds, uploaded_rounds=charged_uploads)
 
 
-def _names_a_charge(parent: Store, answer: keys.Answer) -> bool:
+def _refers_to_ledger_entry(parent: Store, answer: keys.Answer) -> bool:
     """Return whether an upload's metadata names a ledger entry. An upload made by another tool names no entry."""
     try:
         return ENTRY in open_weights(parent, str(answer)).layout.metadata

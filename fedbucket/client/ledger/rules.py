@@ -46,7 +46,9 @@ def require_same_person_column(chain: Chain, spending: Spending) -> None:
     first = next(iter(entries.values()))
     if first.person == spending.person:
         return
-    if first.person and spending.person and name_key(first.person) in spending.same_persons:
+    # A site can declare that differently named columns of its tables identify the same persons.
+    equivalent_columns = spending.same_persons
+    if first.person and spending.person and name_key(first.person) in equivalent_columns:
         return
     raise LedgerError(
         f"the ledger of {chain.genesis.dataset!r} identifies a person by the column {first.person!r}, and "

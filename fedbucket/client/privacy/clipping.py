@@ -39,12 +39,12 @@ def clip_l2(difference: Mapping[str, NDArray[Any]], clip_norm: float) -> Clipped
     """
     target = require_positive("clip_norm", clip_norm) * _SAFETY_FACTOR
     arrays = {name: np.array(tensor, dtype=np.float64) for name, tensor in difference.items()}
-    peak = _peak(arrays)
+    peak = _largest_magnitude(arrays)
     if not math.isfinite(peak):
         zeros = {name: np.zeros_like(array) for name, array in arrays.items()}
         return Clipped(zeros, norm=0.0, finite=False)
 
-    relative_squares = [_relative_square(array, peak) for array in arrays.values()]
+    relative_squares = [_sum_relative_squares(array, peak) for array in arrays.values()]
     relative_norm = math.sqrt(math.fsum(relative_squares))
     norm = peak * relative_norm
     if norm > target:
@@ -55,14 +55,14 @@ def clip_l2(difference: Mapping[str, NDArray[Any]], clip_norm: float) -> Clipped
     return Clipped(arrays, norm, finite=True)
 
 
-def _relative_square(array: NDArray[np.float64], peak: float) -> float:
+def _sum_relative_squares(array: NDArray[np.float64], peak: float) -> float:
     """Return the sum of (array / peak)². The division prevents overflow, and only negligible squares underflow."""
     if peak:
         return float(np.square(array / peak).sum())
     return 0.0
 
 
-def _peak(arrays: Mapping[str, NDArray[np.float64]]) -> float:
+def _largest_magnitude(arrays: Mapping[str, NDArray[np.float64]]) -> float:
     """Return the largest magnitude in all arrays. NaN and infinity propagate."""
     peaks = [np.abs(array).max(initial=0.0) for array in arrays.values()]
     return float(np.max(peaks, initial=0.0))

@@ -2,7 +2,8 @@
 
 fedbucket calls the function itself, and so controls which examples the function sees. Each example appears at most
 once, in a secret slot of a batch of fixed shape (`client.privacy.secret_slots`). Each gradient is clipped in float64.
-`gradient_probe` tests the function first.
+`gradient_probe` tests the function first. The examples come as *columns*: arrays with one example per row, such as the
+inputs and the targets.
 """
 
 import logging

@@ -30,6 +30,7 @@ from fedbucket.tables.formats.sources import Source, declaration_of, list_shards
 from fedbucket.tables.rows.encoding import Floats, read_contents
 
 _CHANCE_AUC = 0.5
+_MAX_QUOTED_LENGTH = 200  # characters of a path or text in a warning
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -78,7 +79,11 @@ class EncoderTableModel(TableModel):
         unscored = cells[np.isnan(outputs[:, 0])].tolist()
         reasons = find_unreadable(encoder, unscored, self.image_folder)
         check.add(block, {encoder.column: cells})
-        check.add_unscored([f"{cell[:200]!r}, which {reasons.get(cell, 'has no embedding')}" for cell in unscored])
+        descriptions = []
+        for cell in unscored:
+            reason = reasons.get(cell, "has no embedding")
+            descriptions.append(f"{cell[:_MAX_QUOTED_LENGTH]!r}, which {reason}")
+        check.add_unscored(descriptions)
         return self.order_outputs(outputs)
 
     def decide(self, outputs: Floats) -> NDArray[Any]:

@@ -54,7 +54,7 @@ class InitialModel:
 
 def build_initial_model(model: Any, settings: FederationSettings) -> InitialModel:
     """Build global model 0 as for a task: without the frozen base, and with batch normalisation converted under DP."""
-    task = _build_task({"model": _make_builder(model), "data": lambda *_: None}, "new_from_model()")
+    task = _build_task_without_data(model, "new_from_model()")
     with keep_generators():
         content = initial_model(task, settings)
         module = task.model(seed=0)
@@ -67,7 +67,7 @@ def build_initial_model(model: Any, settings: FederationSettings) -> InitialMode
 def load_global_model(model: Any, content: bytes) -> Module:
     """Load a global model's weights into `model`, and return the module. If `model` is a function, call it first."""
     if not isinstance(model, Module):
-        task = _build_task({"model": _make_builder(model), "data": lambda *_: None}, "load_into()")
+        task = _build_task_without_data(model, "load_into()")
         with keep_generators():
             module = task.model(seed=0)
     elif has_keras_layers(model) and not set(layout.load(content)).issubset(model.state_dict()):
@@ -126,10 +126,10 @@ class ScriptModel:
         dataset = task.data(client.data, "train")
         assert dataset is not None, "train() has stored the script's data set"
         notes = check_task(task, dataset, settings, client.device)
-        declared = settings.declared(client.id)
+        roster_entry = settings.declared(client.id)
         example_count = len(self._dataset)
-        if example_count < declared.examples and not declared.fits(example_count):
-            notes.append(f"{declared.examples} examples are declared, but there are only {example_count}")
+        if example_count < roster_entry.examples and not roster_entry.fits(example_count):
+            notes.append(f"{roster_entry.examples} examples are declared, but there are only {example_count}")
         for note in notes:
             if note not in self._logged_notes:
                 log.warning("%s", Notice("data-doubt", f"{client.id}: {note}").line)
@@ -144,6 +144,10 @@ def _build_task(functions: dict[str, Any], name: str) -> Task:
     """Build a task from those `functions` that are not None. Its error messages start with `name`."""
     defined_functions = {role: function for role, function in functions.items() if function is not None}
     return replace(task_of(defined_functions, version=""), path=Path(name))
+
+
+def _build_task_without_data(model: Any, name: str) -> Task:
+    return _build_task({"model": _make_builder(model), "data": lambda *_: None}, name)
 
 
 def _to_dataset(dataset: Any) -> Any:
@@ -192,7 +196,7 @@ def _to_tensor(part: Any) -> torch.Tensor:
 
 
 def _make_builder(model: Any, *, reinitialise: bool = False) -> Callable[[], Any]:
-    """Return a function that gives a new copy of the model at each call."""
+    """Return a function that copies `model` if it is a module, or calls `model` if it is a function."""
     if has_keras_layers(model):
         raise TaskError("a copy of a Keras model can rename its weights: pass the function that builds it instead")
     if not callable(model):

@@ -15,6 +15,7 @@ Scale = Literal["logit", "log", "identity"]
 # Values are clipped to these limits, within which their transform is finite.
 _LIMITS = {"logit": (1e-3, 1 - 1e-3), "log": (1e-9, math.inf), "identity": (-math.inf, math.inf)}
 _MIN_VARIANCE_RATIO = 1e-12
+_MAX_EXPONENT = 30.0  # prevents an overflow in exp()
 _TINY = 1e-200  # keeps a divisor above 0
 
 
@@ -81,5 +82,5 @@ def _invert(effect: float, scale: Scale) -> float:
     """Convert a value on `scale` back to the metric's original scale."""
     if scale == "identity":
         return effect
-    exponential = math.exp(min(effect, 30.0))  # the limit prevents an overflow
+    exponential = math.exp(min(effect, _MAX_EXPONENT))
     return exponential / (1 + exponential) if scale == "logit" else exponential

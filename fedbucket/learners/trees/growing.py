@@ -54,17 +54,18 @@ def count_steps(schedule: Schedule, state: State, name: str = "fitted_rounds") -
 def grow(table: Table, schedule: Schedule, state: State, total: Floats) -> State:
     """Return the tensors that a step changes, from the losses and histograms of all clients."""
     step = count_steps(schedule, state)
+    # `total` has two loss summaries of `LOSSES` numbers each, followed by the histograms.
     training = _Losses(*total[:LOSSES])
     held_out = _Losses(*total[LOSSES : 2 * LOSSES])
     histograms = total[2 * LOSSES :]
     if training.rows < 1:
         return {}
 
-    rate = _adapt_rate(schedule, state, training, is_squared=not table.classes)
+    rate = _adapt_rate(schedule, state, training, has_squared_loss=not table.classes)
     forest = Forest.from_state(schedule, state, step)
-    growths = schedule.growths(step)  # the unfinished trees, each with the columns on which it may split
+    growths = schedule.growths(step)  # the unfinished trees, each with the columns drawn for its splits
     grown = {name: state[f"model.{name}"].copy() for name in _SPLIT_TENSORS}
-    are_categories = [isinstance(column, Category) for column in table.features.values()]
+    is_category = [isinstance(column, Category) for column in table.features.values()]
     predicted_decrease = 0.0
     for growth, by_column in zip(growths, split_histograms(schedule, growths, histograms), strict=True):
         leaves = open_leaves(forest, growth, step)
@@ -72,8 +73,8 @@ def grow(table: Table, schedule: Schedule, state: State, total: Floats) -> State
             continue
         open_nodes = [sums[:, : len(leaves)] for sums in by_column]  # each of shape (channels, open leaves, bins)
         is_root = growth.nodes == 1
-        are_drawn_categories = [are_categories[column] for column in growth.columns]
-        for split in choose_splits(open_nodes, are_drawn_categories, schedule.outputs):
+        is_drawn_column_category = [is_category[column] for column in growth.columns]
+        for split in choose_splits(open_nodes, is_drawn_column_category, schedule.outputs):
             # `split.values` has each side's Newton update, and `split.own_value` that of the undivided node. A node
             # below the root was already updated by the split that created it, so its sides add only the difference.
             values = split.values if is_root else split.values - split.own_value
@@ -100,7 +101,7 @@ def _append_split(
     tensors["gains"][tree, index] = split.gain
 
 
-def _adapt_rate(schedule: Schedule, state: State, training: _Losses, is_squared: bool) -> float:
+def _adapt_rate(schedule: Schedule, state: State, training: _Losses, has_squared_loss: bool) -> float:
     """Return this step's learning rate, adapted to how much the previous step lowered the loss.
 
     All growing trees correct the same residuals. If there are few columns, or a few dominant columns, the trees make
@@ -108,7 +109,7 @@ def _adapt_rate(schedule: Schedule, state: State, training: _Losses, is_squared:
     """
     rate = TreesState(state).rate
     predicted_decrease = TreesState(state).predicted_decrease
-    if is_squared:
+    if has_squared_loss:
         predicted_decrease *= 2  # the slope of a squared error is twice its residual
     if predicted_decrease <= 0:
         return rate
@@ -144,7 +145,8 @@ def _record_losses(state: State, step: int, training: _Losses, held_out: _Losses
 
     best_step = step
     if step and measured_steps[HELD_OUT]:
-        newest_first = losses[1 : step + 1, HELD_OUT][::-1]  # of equal losses, the latest wins
+        held_out_losses = losses[1 : step + 1, HELD_OUT]  # without entry 0, because at least one step is kept
+        newest_first = np.flip(held_out_losses)  # `argmin` takes the first minimum, and the latest should win a tie
         steps_since_best = int(newest_first.argmin())
         best_step = step - steps_since_best
     # The step just taken has no measured loss yet. Keep it too, if the latest measured step is the best.

@@ -27,6 +27,7 @@ UNDERESTIMATED = "more events occur than the model expects, but the expected num
 RESULT_DEPENDENT_REASONS = (CLIPPED, FEW_SURVIVORS, UNDERESTIMATED)
 """Reasons for withholding that depend on a site's own result. Pooling only the other sites would be biased."""
 _SIGNIFICANT_SDS = 3.0  # standard deviations of noise
+_MIN_NONZERO_COUNT = 0.5  # counts are floats, and a smaller one rounds to 0
 
 
 class PredictionGroup(NamedTuple):
@@ -65,10 +66,11 @@ def compare_events(observed: Estimate, expected: Estimate, rows: float) -> tuple
     if ratio is not None:
         return ratio, {"observed_over_expected": approximate_event_ratio(observed, expected, rows)}
     _, most_expected = expected.ends
-    # Even after allowing for noise, there are events (more than 0.5), and more of them than the model can expect.
-    if observed.value - _SIGNIFICANT_SDS * observed.error > max(most_expected, 0.5):
+    fewest_observed = observed.value - _SIGNIFICANT_SDS * observed.error
+    if fewest_observed > max(most_expected, _MIN_NONZERO_COUNT):
         return UNDERESTIMATED, {}
-    if observed.error or rows < 0.5:  # the count is noisy, or there are no rows
+    is_noisy = observed.error != 0
+    if is_noisy or rows < _MIN_NONZERO_COUNT:
         return TOO_FEW, {}
     return "the model expects no event", {}
 

@@ -54,7 +54,7 @@ def _check_public_key(value: str) -> str:
 def absent_unless_used(value: Any) -> bool:
     """Return whether a newer, optional field is unset, and so omitted from the published JSON.
 
-    Clients pin the digest of the settings, so an extra field would break the pin of every running federation.
+    Clients agree to the settings by their digest. An extra field would change the digest of every running federation.
     """
     return value is None
 

@@ -43,7 +43,8 @@ def _list_gaps(run: RunFacts) -> list[str]:
 
 def is_incomplete(run: RunFacts) -> bool:
     """Return whether any round was void, or lacks the update of a client that was asked to take part."""
-    expected_updates = run.stated_privacy.sample or len(run.clients)
+    sampled_per_round = run.stated_privacy.sample  # None if every client takes part
+    expected_updates = sampled_per_round or len(run.clients)
     return any(round_.void or len(round_.cohort) < expected_updates for round_ in run.rounds)
 
 

@@ -104,6 +104,7 @@ def publish_members(store: Store, current: Members, changed: Members) -> None:
     """
     if changed == current:
         return
+    # Take the number first. If another command then publishes a list, either the comparison or the write fails.
     number = list_member_lists(store, current.consortium)[-1].number
     if read_members(store, current.consortium) != current:
         raise _race_error(current)

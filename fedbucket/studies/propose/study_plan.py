@@ -86,7 +86,7 @@ def plan_next_study(
         base["table"].pop("holdout", None)  # a new study must not inherit an outdated rule for holding out rows
     content = build_content(base, source, members, roster, request, offers)
 
-    masked = request.masked
+    masked = request.masked  # if this stays None, secure aggregation is used if possible
     if masked is None:
         if request.sets_secure_aggregation:
             masked = True

@@ -27,20 +27,21 @@ def is_large(source: str | Path, columns: int, most_values: int | None = None) -
     if path.is_file() and path.stat().st_size < _SMALL_FILE_BYTES and detect_kind(path) in ("workbook", "statistical"):
         return False
     max_rows = rows_within(most_values or limits.LARGE_VALUES, columns)
-    return any(rows > max_rows for rows in accumulate(_count_in_steps(source)))
+    running_totals = accumulate(_count_in_pieces(source))
+    return any(total > max_rows for total in running_totals)  # stops reading as soon as there are too many rows
 
 
 def count_rows(source: str | Path) -> int:
     """Return an upper bound on a table's rows. A text file counts one row per line. Raises TaskError."""
-    return sum(_count_in_steps(source))
+    return sum(_count_in_pieces(source))
 
 
-def _count_in_steps(source: str | Path) -> Iterator[int]:
+def _count_in_pieces(source: str | Path) -> Iterator[int]:
     for shard in list_shards(Path(source)):
         yield from _count_shard(shard, declaration_of(source))
 
 
-def _count_shard(shard: Path, declared: FileFormat) -> Iterator[int]:
+def _count_shard(shard: Path, file_format: FileFormat) -> Iterator[int]:
     """Yield a file's number of rows or lines piece by piece, so that the caller can stop early."""
     kind = detect_kind(shard)
     if kind == "text":
@@ -50,7 +51,7 @@ def _count_shard(shard: Path, declared: FileFormat) -> Iterator[int]:
                 carriage_returns = chunk.count(b"\r") if b"\r" in chunk else 0  # searching is faster than counting
                 yield max(line_feeds, carriage_returns)  # lines end in LF, CR or CRLF; a sum would count CRLF twice
         return
-    table = open_file(shard, declared)  # refuses a damaged file, or a missing library
+    table = open_file(shard, file_format)  # refuses a damaged file, or a missing library
     if kind == "parquet":
         from pyarrow import parquet
 

@@ -63,7 +63,12 @@ def show_reading(out: TextIO | None, clock: Callable[[], float] = time.monotonic
             is_drawn = True
             max_width = shutil.get_terminal_size().columns - 1  # a full line could wrap
             print(_CLEAR + _describe(path, share)[:max_width], end="", file=out, flush=True)
-        elif is_drawn:
+        else:
+            erase()
+
+    def erase() -> None:
+        nonlocal is_drawn
+        if is_drawn:
             is_drawn = False
             print(_CLEAR, end="", file=out, flush=True)
 
@@ -81,7 +86,7 @@ def show_reading(out: TextIO | None, clock: Callable[[], float] = time.monotonic
         with report_reading(draw if is_terminal else log):
             yield
     finally:
-        draw(Path(), 1.0)  # erases the live line, if there is one
+        erase()
 
 
 def _describe(path: Path, share: float) -> str:

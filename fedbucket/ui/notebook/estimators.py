@@ -133,12 +133,11 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         if reserved_names:
             name = reserved_names[0]
             raise UnusableInput(f"options: leave out {name!r}, because the estimator or fit() sets it")
-        prediction_request_class = request_named(None)  # the default kind of study is a prediction
-        is_prediction = request_named(self.model) is prediction_request_class
-        if is_prediction and "inputs" not in arguments:
+        if _is_tabular_predictor(self.model) and "inputs" not in arguments:
+            # Use every column of X, except those that only repeat `sites`.
             column_by_input = dict(zip(inputs, frame.columns, strict=True))
             usable_inputs = [name for name in inputs if not _identifies_site(frame[column_by_input[name]], sites)]
-            arguments["inputs"] = usable_inputs or None
+            arguments["inputs"] = usable_inputs or None  # with None, `new` chooses the inputs
         for role, values in {"target": y, "site": sites, "person": persons}.items():
             if values is not None:
                 arguments[role] = _add_column(frame, role, values)
@@ -222,7 +221,9 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             if self.model_.sites and client not in self.model_.sites:
                 unknown_sites.append(repr(name))
             model = self.model_.at_site(client)
-            if not model.sites:  # a personalised model has a notice if it is used at another site than its own
+            if not model.sites:
+                # A personalised model lists no sites, so the check above misses it. Instead, `at_site` gives it a
+                # notice if it was personalised for another site.
                 warn_of(notice for notice in model.notices if notice.code == "mean-intercept")
             yield model, names == name
         if unknown_sites:
@@ -315,7 +316,7 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         unknown = set(y.tolist()) - set(self.classes_.tolist())
         if unknown:
             raise UnusableInput(f"y: expected the classes {self.classes_.tolist()}, got {unknown.pop()!r}")
-        levels = np.full(len(self.classes_), None)  # a class that the study left out is missing
+        levels = np.full(len(self.classes_), None)  # stays None for a class that the study left out
         levels[self._class_places] = self.model_.classes
         class_indices = np.searchsorted(self.classes_, y)  # `classes_` is sorted
         return np.asarray(levels[class_indices])
@@ -397,6 +398,12 @@ def _require_no_extra_arguments(arguments: Mapping[str, Any]) -> None:
         problem = str(error).replace("exposure=", 'options={"exposure": COLUMN}').replace("person=", "persons=")
         raise TypeError(problem) from None
     raise TypeError(f"fit() got an unexpected keyword argument {name!r}")
+
+
+def _is_tabular_predictor(model: str | None) -> bool:
+    """Return whether `model` shares the default model's options, as "trees" does and "glm" does not."""
+    default_request_class = request_named(model=None)
+    return request_named(model) is default_request_class
 
 
 def _identifies_site(column: pd.Series, sites: Any) -> bool:

@@ -174,6 +174,7 @@ class Taps(TorchFunctionMode):
         """Compute `torch.nn.functional.linear`, with a tap."""
         are_both_watched = id(weight) in self._names and id(bias) in self._names
         if bias is None or not are_both_watched or weight.ndim != 2 or bias.ndim != 1:
+            # The general case. The shortcut below needs a watched weight matrix and a watched bias vector.
             output = functional.linear(input, *self.detach_parameters(weight, bias))
             return self.tap(output, weight, bias, input, linear_gradient)
 
@@ -204,10 +205,10 @@ class Taps(TorchFunctionMode):
         if isinstance(padding, str) or groups != 1 or input.ndim != 4:  # `unfold` cannot express these convolutions
             return functional.conv2d(input, weight, bias, stride, padding, dilation, groups)
         output = functional.conv2d(input, *self.detach_parameters(weight, bias), stride, padding, dilation)
-        patches = partial(
+        extract_patches = partial(
             functional.unfold, kernel_size=weight.shape[2:], stride=stride, padding=padding, dilation=dilation
         )
-        return self.tap(output, weight, bias, input, partial(convolution_gradient, patches))
+        return self.tap(output, weight, bias, input, partial(convolution_gradient, extract_patches))
 
     def _embedding(
         self,
@@ -313,7 +314,7 @@ def find_layers(model: nn.Module, loss: Loss, parameters: Mapping[str, Tensor], 
             return {}
 
     called_once = {name for name, calls in taps.calls.items() if calls == 1}
-    used_elsewhere = _find_reached(trial_loss, {name: leaves[name] for name in taps.calls})
+    used_elsewhere = _find_leaves_with_gradient(trial_loss, {name: leaves[name] for name in taps.calls})
     tappable = called_once - used_elsewhere - taps.overwritten()
     layers = {}
     for name, layer in taps.layers.items():
@@ -323,7 +324,7 @@ def find_layers(model: nn.Module, loss: Loss, parameters: Mapping[str, Tensor], 
     return layers
 
 
-def _find_reached(loss: Tensor, leaves: Mapping[str, Tensor]) -> set[str]:
+def _find_leaves_with_gradient(loss: Tensor, leaves: Mapping[str, Tensor]) -> set[str]:
     """Return the names of the leaves that the gradient of `loss` reaches."""
     if not loss.requires_grad or not leaves:
         return set()

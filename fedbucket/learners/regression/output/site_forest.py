@@ -1,6 +1,7 @@
 """Present each site's own estimate of the main input's effect as a forest plot, with a random-effects summary.
 
-The *main input* is the input of primary interest. The *joint model* is the study's fit to the rows of all sites.
+The *main input* is the input of primary interest. The *joint model* is the study's fit to the rows of all sites. An
+effect is shown *per step* of its input, such as an odds ratio per 10 years.
 """
 
 from collections.abc import Iterator
@@ -101,7 +102,7 @@ class SiteForest:
             if site.rows is None:
                 size = NOT_GIVEN
             else:
-                size = format_count(estimate_from_sd(site.rows, 0.0))
+                size = _format_exact_count(site.rows)
             if estimate is None:
                 yield Row(site.site, (f"not fitted: {site.problem}", size), is_indented=True)
             else:
@@ -117,10 +118,14 @@ class SiteForest:
         if term in self.terms.coefficients:
             joint = self.terms.effect(term)
         if joint is not None:
-            yield self._make_row("Joint model", joint, format_count(estimate_from_sd(self.terms.estimates.rows, 0.0)))
+            yield self._make_row("Joint model", joint, _format_exact_count(self.terms.estimates.rows))
 
     def _make_row(self, label: str, effect: Estimate, size: str) -> Row:
         return Row(label, (self.terms.format_effect(effect), size), Mark(effect.value, *effect.ends), is_indented=True)
+
+
+def _format_exact_count(count: float) -> str:
+    return format_count(estimate_from_sd(count, 0.0))
 
 
 def _to_estimate(site: SiteEstimate) -> Estimate | None:

@@ -38,6 +38,7 @@ def find_inseparable_inputs(table: Table, sites: Sequence[StoredRows]) -> list[s
     if len(sites) < 2 or not design.inputs:
         return []
 
+    # Centre the numeric inputs on their means over all sites.
     rows_by_site = Counter[StoredRows]()
     input_sums = np.zeros(len(design.numbers))
     for site in sites:
@@ -46,9 +47,9 @@ def find_inseparable_inputs(table: Table, sites: Sequence[StoredRows]) -> list[s
             input_sums += [np.nan_to_num(design.values_of(name, chunk.values)).sum() for name in design.numbers]
     if len(rows_by_site) < 2:
         return []
-
     state = design.initial_state()
     state["design.centres"] = input_sums / rows_by_site.total()
+
     term_sums_by_site = {}
     for site in rows_by_site:
         term_sums_by_site[site] = sum(
@@ -63,13 +64,13 @@ def find_inseparable_inputs(table: Table, sites: Sequence[StoredRows]) -> list[s
 
     pooled_scatter = scatter(list(rows_by_site))
     within_scatter = np.zeros_like(pooled_scatter)
-    for site, rows in rows_by_site.items():
-        if _has_varying_outcome(design, state, site, rows):
+    for site, row_count in rows_by_site.items():
+        if _has_varying_outcome(design, state, site, row_count):
             within_scatter += scatter([site])
 
-    variances = np.diag(pooled_scatter)
-    is_aliased_within_sites = _find_aliased(within_scatter, variances)
-    is_aliased_when_pooled = _find_aliased(pooled_scatter, variances)
+    sums_of_squares = np.diag(pooled_scatter)
+    is_aliased_within_sites = _find_aliased(within_scatter, sums_of_squares)
+    is_aliased_when_pooled = _find_aliased(pooled_scatter, sums_of_squares)
     is_inseparable = is_aliased_within_sites & ~is_aliased_when_pooled
     inseparable_factors = chain.from_iterable(design.terms[index] for index in np.flatnonzero(is_inseparable))
     return sorted({design.source(factor.column) for factor in inseparable_factors})
@@ -81,7 +82,7 @@ def _read_chunks(design: Design, sites: Sequence[StoredRows]) -> Iterator[Column
             yield from design.complete_rows(rows).chunks()
 
 
-def _has_varying_outcome(design: Design, state: State, site: StoredRows, rows: int) -> bool:
+def _has_varying_outcome(design: Design, state: State, site: StoredRows, row_count: int) -> bool:
     """Return whether a site's rows carry information on the slopes.
 
     They do not if the site has no events or, in a logistic regression, only events. Its own intercept would then fit
@@ -92,13 +93,13 @@ def _has_varying_outcome(design: Design, state: State, site: StoredRows, rows: i
     events = 0
     for chunk in _read_chunks(design, [site]):
         events += int(np.count_nonzero(response_of(design, state, chunk.values)))
-    has_only_events = design.table.family == "binomial" and events == rows
+    has_only_events = design.table.family == "binomial" and events == row_count
     return events > 0 and not has_only_events
 
 
-def _find_aliased(scatter: Floats, variances: Floats) -> NDArray[np.bool_]:
+def _find_aliased(scatter: Floats, sums_of_squares: Floats) -> NDArray[np.bool_]:
     """Mark the terms that are constant, or linear combinations of other terms, according to a scatter matrix."""
-    scales = np.sqrt(np.where(variances > 0, variances, 1.0))
+    scales = np.sqrt(np.where(sums_of_squares > 0, sums_of_squares, 1.0))
     eigenvalues, eigenvectors = np.linalg.eigh(scatter / np.outer(scales, scales))
     null_space = eigenvectors[:, eigenvalues < _SINGULAR_EIGENVALUE]  # shape (terms, terms − rank)
     return np.asarray(np.square(null_space).sum(axis=1) > _ALIASED_SHARE)

@@ -43,18 +43,18 @@ def plan_root(
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the root's variables and the parent's Terraform card; raises SettingsError. Nothing is written."""
     settings = draft.settings
-    card = check_parent_card(invitation, settings.id, root.read_card(record.consortium))
+    parent_card = check_parent_card(invitation, settings.id, root.read_card(record.consortium))
     existing = root.read_variables()
     variables = merge_variables(record, existing, options.placement, settings.id, os.urandom, root.may_hold_storage)
     variables |= job_variables(record, existing, options.job, options.registry)
     variables |= scratch_variables(record, variables, options.job_scratch)
     require_one_data_bucket(settings)
-    return variables | data_variables(record, settings.data, settings.encoder), card
+    return variables | data_variables(record, settings.data, settings.encoder), parent_card
 
 
 def write_root(root: Root, record: Record, draft: Draft, invitation: Invitation, options: CloudOptions) -> None:
     """Write the root with the functions' settings, the parent's card and the package."""
-    variables, card = plan_root(root, record, draft, invitation, options)
+    variables, parent_card = plan_root(root, record, draft, invitation, options)
     table = invitation.table
     schema_has_encoder = table is not None and table.encoder is not None
     needs_encoders = options.encoders or bool(draft.settings.encoder) or schema_has_encoder
@@ -69,12 +69,11 @@ def write_root(root: Root, record: Record, draft: Draft, invitation: Invitation,
             add_encoder_requirements(root.folder)
         build_package(root.folder, record.cloud, options.libraries, click.echo, has_job=bool(variables.get("job")))
     root.write(record, variables)
-    root.write_card(record.consortium, card)
+    root.write_card(record.consortium, parent_card)
     draft.write()
-    click.echo(
-        escape_invisible(f"The coordinator's {describe_identity(card)} may create and read tickets in your inbox.")
-    )
-    if record.cloud == "azure" and card["azure"]:
+    identity = describe_identity(parent_card)
+    click.echo(escape_invisible(f"The coordinator's {identity} may create and read tickets in your inbox."))
+    if record.cloud == "azure" and parent_card["azure"]:
         click.echo(
             "If the coordinator is in another tenant, you get no inbox, and the apply registers an application for "
             "your functions. That needs the Entra role Application Developer, unless all users may register "
@@ -84,13 +83,13 @@ def write_root(root: Root, record: Record, draft: Draft, invitation: Invitation,
 
 def read_deployment(root: Root, record: Record, client: Path) -> tuple[Draft, dict[str, Any]]:
     """Return the deployed settings as a draft of the file `client`, and the member's Terraform card."""
-    settings, cards = root.read_outputs("settings", "cards")
+    deployed_text, cards = root.read_outputs("settings", "cards")
     source = root.folder / "client.toml"
     # The deployed settings contain the text of `source`, unless that file has changed since the last apply.
-    is_applied = record.consortium in cards and source.read_bytes().decode("utf-8-sig") in settings
+    is_applied = record.consortium in cards and source.read_bytes().decode("utf-8-sig") in deployed_text
     if not is_applied:
         raise root.not_applied()
-    return Draft(client, _HEADING.format(source=source) + settings), cards[record.consortium]
+    return Draft(client, _HEADING.format(source=source) + deployed_text), cards[record.consortium]
 
 
 def check_existing_client_file(root: Root, client: Path) -> None:

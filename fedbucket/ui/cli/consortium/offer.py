@@ -99,6 +99,7 @@ def command(
         consortium = offering.choose_consortium(member.client.settings, consortium, str(client))
         root = Root(client.parent / FOLDER)
         has_terraform_root = root.read_record("client") is not None
+        # With a Terraform root, `client` is generated from the root's client.toml, so changes go into that file.
         settings_file = root.folder / "client.toml" if has_terraform_root else client
         draft = joining.draft_client(settings_file, client=None, data=None)
 

@@ -1,4 +1,7 @@
-"""`fedbucket privacy audit`."""
+"""`fedbucket privacy audit`: attack a study's privacy mechanism, and compare the measured ε with the claimed ε.
+
+A *canary* is a synthetic contribution whose presence the attack tries to detect in a round's output.
+"""
 
 import json
 from pathlib import Path
