@@ -36,7 +36,7 @@ from fedbucket.protocol.stores import Store, open_store
 from fedbucket.protocol.stores.cloud import CloudStore
 from fedbucket.ui.cli import main as fedbucket
 
-require_modules("transformers", "transformers", "PIL")
+require_modules("transformers", "transformers", "PIL")  # the make target, and then the modules that it installs
 
 _PILOT_IMAGES = 100  # images from which the study is drafted
 _IMAGE_SIDE = 32  # pixels

@@ -13,16 +13,16 @@ from examples.prepare import Data, federate, privacy_options
 # Hutto and Gilbert, "VADER: A Parsimonious Rule-based Model for Sentiment Analysis of Social Media Text", ICWSM 2014:
 # texts, each with the mean of twenty people's ratings from −4 to 4.
 TEXTS = Path(__file__).parents[2] / ".cache" / "texts" / "vaderSentiment-0.5.zip"
-INSIDE = "vaderSentiment-0.5/additional_resources/hutto_ICWSM_2014.tar.gz"  # the archive of texts within the zip file
+INNER_ARCHIVE = "vaderSentiment-0.5/additional_resources/hutto_ICWSM_2014.tar.gz"  # a path within the zip file
 CLIENTS = {
     "films": "movieReviewSnippets",
     "goods": "amazonReviewSnippets",
     "messages": "tweets",
     "press": "nytEditorialSnippets",
 }
-CLEAR = 0.5  # a text with a rating between −0.5 and 0.5 has no clear opinion, and is left out
-TRAINED = 500  # training texts per client
-TESTED = 250  # test texts per client
+NEUTRAL_LIMIT = 0.5  # a text with a rating between −0.5 and 0.5 has no clear opinion, and is left out
+TRAINING_TEXTS = 500  # per client
+TEST_TEXTS = 250  # per client
 LENGTH = 24  # texts are cut or padded to this many tokens
 BASELINE = """
 [baseline_train]
@@ -37,13 +37,15 @@ def opinions() -> dict[str, list[tuple[str, bool]]]:
     if not TEXTS.exists():
         command = f"pip download --no-deps --no-binary :all: --dest {TEXTS.parent} vaderSentiment==0.5"
         raise click.ClickException(f"{TEXTS} is missing. Download it with: {command}")
-    with ZipFile(TEXTS) as archive, tarfile.open(fileobj=BytesIO(archive.read(INSIDE))) as files:
+    with ZipFile(TEXTS) as archive, tarfile.open(fileobj=BytesIO(archive.read(INNER_ARCHIVE))) as files:
         rated_texts = {}
         for client, name in CLIENTS.items():
             file = files.extractfile(f"hutto_ICWSM_2014/{name}_GroundTruth.txt")
             assert file is not None
             rows = [line.split("\t") for line in file.read().decode("utf-8", errors="replace").splitlines()]
-            rated_texts[client] = [(text, float(rating) > 0) for _, rating, text in rows if abs(float(rating)) > CLEAR]
+            rated_texts[client] = [
+                (text, float(rating) > 0) for _, rating, text in rows if abs(float(rating)) > NEUTRAL_LIMIT
+            ]
     return rated_texts
 
 
@@ -60,14 +62,14 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
     train = {}
     tests = []
     for client, rated_texts in opinions().items():
-        indices = random.permutation(len(rated_texts))[: TRAINED + TESTED]
+        indices = random.permutation(len(rated_texts))[: TRAINING_TEXTS + TEST_TEXTS]
         sample = [rated_texts[index] for index in indices]
         texts = [text for text, _ in sample]
         labels = [is_positive for _, is_positive in sample]
         tokens = tokenizer(texts, padding="max_length", truncation=True, max_length=LENGTH, return_tensors="np")
         data = Data(tokens["input_ids"].astype(np.int64), np.array(labels, np.int64))
-        train[client] = data.part(np.arange(TRAINED))
-        tests.append(data.part(np.arange(TRAINED, TRAINED + TESTED)))
+        train[client] = data.part(np.arange(TRAINING_TEXTS))
+        tests.append(data.part(np.arange(TRAINING_TEXTS, TRAINING_TEXTS + TEST_TEXTS)))
     inputs = np.concatenate([part.inputs for part in tests])
     targets = np.concatenate([part.targets for part in tests])
     return train, Data(inputs, targets)
@@ -80,7 +82,7 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
 def main(seed: int, epsilon: float | None, out: Path) -> None:
     """Train an adapter across four sites, each with a different kind of text."""
     clients, test = dealt(seed)
-    # The test set consists of one block of TESTED texts per client.
+    # The test set consists of one block of TEST_TEXTS rows per client.
     blocks = np.split(np.arange(len(test)), len(clients))
     held_out = {client: test.part(block) for client, block in zip(clients, blocks, strict=True)}
     split = "four sites: opinions on films, on goods, in messages and in the press"

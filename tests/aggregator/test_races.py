@@ -1,5 +1,6 @@
 """Races between two serverless functions: every single interruption at a store call, and some random interleavings."""
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -34,8 +35,18 @@ def aggregate(client: str) -> Act:
     return lambda federation: federation.deliver(receipt_event(client))
 
 
+def run_before_store_calls(federation: Federation, hook: Callable[[str], None]) -> None:
+    """Make the federation's handlers run `hook("METHOD KEY")` before each store call."""
+
+    def before(call: str) -> int:
+        hook(call)
+        return 0  # WatchedStore passes this number to `after`, which ignores it
+
+    federation.watch = lambda store: WatchedStore(store, before, after=lambda _: None)
+
+
 def count_model_writers(federation: Federation) -> int:
-    """Return how many functions wrote model 1."""
+    """Return how many functions tried to write model 1."""
     return sum(key == "orchard/public/models/000001.safetensors" for key, _ in federation.parent_bucket.attempts)
 
 
@@ -124,15 +135,14 @@ def test_existing_model_is_tolerated_at_any_write_stage(moment: str):
     federation = ready_to_close()
     key = "orchard/public/models/000001.safetensors"
 
-    def before(call: str) -> int:
+    def before(call: str) -> None:
         if call == f"{moment} {key}":  # at this moment, a second function writes the whole model
             federation.watch = lambda store: store
             federation.deliver(receipt_event("alder"))
             assert federation.models[1:] == [MODEL_1]
             raise AlreadyExists(key)
-        return 0
 
-    federation.watch = lambda store: WatchedStore(store, before, lambda number: None)
+    run_before_store_calls(federation, before)
     federation.deliver(receipt_event("alder"))
     assert federation.models[1:] == [MODEL_1]
 
@@ -141,12 +151,11 @@ def test_conflicting_model_is_an_error():
     federation = ready_to_close()
     key = "orchard/public/models/000001.safetensors"
 
-    def before(call: str) -> int:
+    def before(call: str) -> None:
         if call == f"begin {key}":
             federation.parent_bucket.create(key, MODEL_1[:-1] + b"\xff")
-        return 0
 
-    federation.watch = lambda store: WatchedStore(store, before, lambda number: None)
+    run_before_store_calls(federation, before)
     with pytest.raises(DifferentContent, match="000001"):
         federation.deliver(receipt_event("alder"))
 
@@ -170,7 +179,7 @@ def test_either_update_or_withdrawal_can_win_a_race():
         federation = Federation(SETTINGS).start()
         federation.events.clear()
         federation.upload("alder", 0, update_file(trained(FIRST, "alder", 0), "alder", 0))
-        federation.upload("alder", 0, None)
+        federation.upload("alder", 0, data=None)  # a withdrawal
         return federation
 
     def record(withdrawn: bool) -> Act:

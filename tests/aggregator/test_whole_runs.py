@@ -3,8 +3,7 @@
 The expected models are computed with NumPy only (tests/support/federations/arithmetic.py).
 """
 
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from random import Random
 
@@ -32,6 +31,20 @@ def assert_outcome(federation: Federation, cohorts: Sequence[Sequence[str]]) -> 
     for round_, clients in enumerate(cohorts):
         assert federation.summary(round_).averaged == tuple(sorted(clients))
     federation.assert_sound()
+
+
+def withdraw(federation: Federation, client: str, round_: int) -> None:
+    federation.upload(client, round_, data=None)
+
+
+def run_before_store_calls(federation: Federation, hook: Callable[[str], None]) -> None:
+    """Make the federation's handlers run `hook("METHOD KEY")` before each store call."""
+
+    def before(call: str) -> int:
+        hook(call)
+        return 0  # WatchedStore passes this number to `after`, which ignores it
+
+    federation.watch = lambda store: WatchedStore(store, before, after=lambda _: None)
 
 
 def test_models_match_the_reference():
@@ -112,7 +125,7 @@ def test_timers_complete_a_run_without_events(inboxes: bool):
 
 def test_timer_records_withdrawals_and_rejections():
     federation = Federation()
-    federation.instead[("birch", 0)] = lambda: federation.upload("birch", 0, None)
+    federation.instead[("birch", 0)] = lambda: withdraw(federation, "birch", 0)
     federation.instead[("cedar", 1)] = lambda: federation.upload("cedar", 1, b"garbage")
     started_at = federation.clock.now
     assert_outcome(federation.run(lossy=True), [("alder", "cedar"), ("alder", "birch"), CLIENTS])
@@ -121,11 +134,14 @@ def test_timer_records_withdrawals_and_rejections():
 
 def test_a_store_may_list_its_objects_in_any_order():
     class Backwards(WatchedStore):
+        def __init__(self, store):
+            super().__init__(store, before=lambda _: 0, after=lambda _: None)  # hooks that do nothing
+
         def list(self, prefix):
             return reversed(list(super().list(prefix)))
 
     federation = Federation(federation_settings(quorum=3))
-    federation.watch = lambda store: Backwards(store, lambda call: 0, lambda number: None)
+    federation.watch = Backwards
     assert_outcome(federation.run(), FULL_COHORTS)
 
 
@@ -157,7 +173,7 @@ def test_a_client_that_missed_a_round_is_back_in_the_next():
 
 def test_fully_answered_round_closes_at_once():
     federation = Federation()
-    federation.instead[("birch", 1)] = lambda: federation.upload("birch", 1, None)
+    federation.instead[("birch", 1)] = lambda: withdraw(federation, "birch", 1)
     started_at = federation.clock.now
     assert_outcome(federation.run(), [CLIENTS, ("alder", "cedar"), CLIENTS])
     assert federation.clock.now == started_at
@@ -215,11 +231,11 @@ def test_tickets_report_the_previous_outcome():
     federation = Federation(federation_settings(rounds=4, quorum=2))
     invalid_update = update_file({"layer.bias": drift("birch", 1, (3,))}, "birch", 1)
     federation.instead = {
-        ("alder", 0): lambda: federation.upload("alder", 0, None),
+        ("alder", 0): lambda: withdraw(federation, "alder", 0),
         ("birch", 1): lambda: federation.upload("birch", 1, invalid_update),
         ("cedar", 1): lambda: None,
-        ("alder", 2): lambda: federation.upload("alder", 2, None),
-        ("birch", 2): lambda: federation.upload("birch", 2, None),
+        ("alder", 2): lambda: withdraw(federation, "alder", 2),
+        ("birch", 2): lambda: withdraw(federation, "birch", 2),
     }
     federation.run()
     assert {client: [ticket.last for ticket in federation.tickets(client)] for client in CLIENTS} == {
@@ -283,12 +299,11 @@ def test_slow_inboxes_do_not_block_aggregation():
 def test_unreadable_update_does_not_block_others(error: type[Exception]):
     federation = Federation()
 
-    def before(call: str) -> int:
+    def before(call: str) -> None:
         if call.startswith("read_into orchard/updates/birch/000000"):
             raise error("encrypted with a key that the parent may not use")
-        return 0
 
-    federation.watch = lambda store: WatchedStore(store, before, lambda number: None)
+    run_before_store_calls(federation, before)
     federation.start()
     event = federation.deliver_until(keys.Answer("orchard", "birch", 0))
     with pytest.raises(error):
@@ -316,12 +331,11 @@ def test_bug_in_one_federation_does_not_block_others():
     put(federation.parent_bucket, "apiary/public/federation.json", b"any")
     federation.events.clear()
 
-    def before(call: str) -> int:
+    def before(call: str) -> None:
         if "apiary/" in call:
             raise RuntimeError("a bug")
-        return 0
 
-    federation.watch = lambda store: WatchedStore(store, before, lambda _: None)
+    run_before_store_calls(federation, before)
     with pytest.raises(ExceptionGroup, match="sweep"):
         federation.sweep_parent()
     assert contents(federation.inboxes["alder"]).keys() == {"orchard/inbox/000000.json"}
@@ -337,13 +351,8 @@ def test_a_second_federation_of_the_same_name_is_refused():
 
 def test_instance_reads_each_receipt_once():
     federation = Federation(federation_settings(rounds=1)).start()
-    reads: Counter[str] = Counter()
-
-    def record_call(call: str) -> int:
-        reads[call] += 1
-        return 0
-
-    instance = replace(federation.parent, store=WatchedStore(federation.parent_bucket, record_call, lambda _: None))
+    log = Crash()  # without arguments, it only records the store's calls
+    instance = replace(federation.parent, store=CrashingStore(federation.parent_bucket, log))
     for client in CLIENTS:
         client_rounds.train(federation.client(client), "orchard", 0)
     while federation.events:
@@ -352,19 +361,16 @@ def test_instance_reads_each_receipt_once():
             # Other instances write the receipts. If `instance` wrote them, it would cache them and never read them.
             is_answer = isinstance(keys.parse(event.key), keys.Answer)
             handle(federation.parent if is_answer else instance, event)
-    assert {reads[f"read {keys.Receipt('orchard', 0, client)}"] for client in CLIENTS} == {1}
+    for client in CLIENTS:
+        receipt = keys.Receipt("orchard", 0, client)
+        assert log.calls.count(f"read {receipt}") == 1
     assert federation.finished
 
 
 def test_warm_sweep_does_not_reread_objects():
     federation = Federation().start()
     calls: list[str] = []
-
-    def record_call(call: str) -> int:
-        calls.append(call)
-        return 0
-
-    federation.watch = lambda store: WatchedStore(store, record_call, lambda _: None)
+    run_before_store_calls(federation, calls.append)
     federation.offline = {"birch", "cedar"}
     federation.deliver_all()
     instance = federation.parent
@@ -373,7 +379,7 @@ def test_warm_sweep_does_not_reread_objects():
     sweep(instance, "the second firing")
     assert [call for call in calls if "/inbox/" in call] == ["stat orchard/inbox/000000.json"] * len(CLIENTS)
     assert not [call for call in calls if call.startswith("create") or "receipts/alder" in call]
-    assert Counter(calls)["read_into orchard/public/models/000000.safetensors"] == 0
+    assert "read_into orchard/public/models/000000.safetensors" not in calls
 
 
 def test_every_sweep_reports_a_foreign_ticket():
@@ -392,12 +398,7 @@ def test_every_sweep_reports_a_foreign_ticket():
 def test_sweep_skips_a_finished_federation():
     federation = Federation(federation_settings(rounds=1)).run()
     calls: list[str] = []
-
-    def record_call(call: str) -> int:
-        calls.append(call)
-        return 0
-
-    federation.watch = lambda store: WatchedStore(store, record_call, lambda _: None)
+    run_before_store_calls(federation, calls.append)
     federation.sweep_parent()
     assert calls == ["folders", "stat orchard/public/finished.json"]
 

@@ -23,6 +23,7 @@ def test_event_flood_makes_one_model_in_constant_memory(tmp_path: Path) -> None:
     assert figures["acknowledged"] == 1000
     assert figures["dead_letters"] == 0
     assert figures["aggregations_begun"] == figures["models_made"] == 1
+    # The model equals that of a parent that receives no duplicate events.
     assert figures["model"] == figures["model_of_a_parent_told_once"]
     memory = figures["mib_of_a_function_process"]
     assert memory["peak"] < memory["warm"] + ALLOWED_GROWTH

@@ -64,7 +64,10 @@ def test_new_proposes_and_warns_as_it_does_in_memory(options, monkeypatch, tmp_p
     streamed = invoke(new, f"study --from {options}")
     assert read_federation(Path("study/federation.toml")) == expected
     assert [sentence for sentence in printed.split(". ") if sentence not in streamed] == []
-    assert ("rest on a sample" in streamed) == expected.table.is_regression
+    if expected.table.is_regression:
+        assert "rest on a sample" in streamed
+    else:
+        assert "rest on a sample" not in streamed
 
 
 @pytest.mark.parametrize("source", ["all.csv", "parts"])
@@ -73,9 +76,9 @@ def test_split_keeps_all_rows_and_each_person_together(source, frame, monkeypatc
     invoke(new, f"study --from {source} --target y --sites 2")
     files = sorted(Path("study/data").glob("site-*"))
     sites = [pd.read_parquet(file) if file.is_dir() else pd.read_csv(file) for file in files]
-    assert sorted(pd.concat(sites)[["months", "diet"]].values.tolist()) == sorted(
-        frame[["months", "diet"]].values.tolist()
-    )
+    split_rows = pd.concat(sites)[["months", "diet"]].values.tolist()
+    original_rows = frame[["months", "diet"]].values.tolist()
+    assert sorted(split_rows) == sorted(original_rows)
     persons_by_site = [set(site.patient_id.dropna().str.lower()) - {""} for site in sites]
     assert set.intersection(*persons_by_site) == set()
     assert not any(file.stat().st_mode & 0o077 for file in files)  # only the owner has access
@@ -87,7 +90,9 @@ def test_split_keeps_all_rows_and_each_person_together(source, frame, monkeypatc
 def test_sampling_does_not_miss_one_negative_time(monkeypatch, tmp_path):
     use_tiny_limits(monkeypatch, tmp_path)
     rows = np.arange(20_000)
-    pd.DataFrame({"months": np.where(rows == 17_001, -1, rows / 8), "x": rows % 7, "y": rows % 2}).to_csv("times.csv")
+    months = rows / 8
+    months[17_001] = -1
+    pd.DataFrame({"months": months, "x": rows % 7, "y": rows % 2}).to_csv("times.csv")
     assert "(1 rows)" in invoke(new, f"study --from times.csv {COX}", status=1)
 
 

@@ -24,7 +24,7 @@ DATA = bytes(range(251)) * 20_000
 def xfs(tmp_path: Path) -> Iterator[Path]:
     """An empty file system that has reflinks."""
     if os.geteuid() != 0 or not shutil.which("mkfs.xfs"):
-        pytest.skip("to mount XFS takes root, and xfsprogs")
+        pytest.skip("mounting XFS requires root and xfsprogs")
     image = tmp_path / "image"
     folder = tmp_path / "xfs"
     folder.mkdir()
@@ -45,7 +45,7 @@ def test_an_update_takes_no_room_beside_its_release(xfs: Path) -> None:
 
 
 @pytest.mark.parametrize("disk", ["tmp_path", pytest.param("xfs", marks=pytest.mark.slow)])
-@pytest.mark.parametrize("uploaded", [DATA, DATA[::-1], b"less"], ids=["the release", "as long", "shorter"])
+@pytest.mark.parametrize("uploaded", [DATA, DATA[::-1], b"less"], ids=["the release", "same length", "shorter"])
 def test_upload_and_release_stay_independent(request: pytest.FixtureRequest, disk: str, uploaded: bytes) -> None:
     run = RunFolder(request.getfixturevalue(disk))
     run.state("birch").create(RELEASE, DATA)

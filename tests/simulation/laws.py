@@ -247,7 +247,7 @@ def _members_were_in_the_bucket(world: World, round_: int, cohort: Cohort) -> No
 
 
 def _nobody_was_left_out(world: World, round_: int, cohort: Cohort) -> None:
-    """No available client is left out of a round that opened after the faults ended, unless it was voided early."""
+    """A round that opens after fault injection ends, and is not voided early, leaves out no available client."""
     opened_at = _creation_of(world, keys.Model(world.settings.name, round_)).at
     frozen_at = _creation_of(world, keys.Cohort(world.settings.name, round_)).at
     # A round waits twice the deadline for its quorum. It is voided earlier only if the quorum has become unreachable.

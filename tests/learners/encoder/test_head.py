@@ -13,6 +13,7 @@ from fedbucket.tables.rows.columns import Columns, Split
 from tests.support.learners.sensitivity import largest_moves
 
 PRIVATE_NOISE_SD = NOISES["ε = 4, secure aggregation"]
+UNWHITENED_WIDTH = 1100  # the learner whitens only embeddings of up to 1,024 elements
 
 
 def learner_of(width=24, classes=3, rounds=2, rows=2000, noise_sd=2.0):
@@ -28,20 +29,20 @@ def clusters(count, shares, spread, width=32):
     return centres[labels] + scatter, labels
 
 
-@pytest.mark.parametrize(("width", "classes"), [(24, 2), (24, 5), (1100, 3)])
+@pytest.mark.parametrize(("width", "classes"), [(24, 2), (24, 5), (UNWHITENED_WIDTH, 3)])
 def test_one_row_moves_every_sum_by_at_most_its_bound(width, classes):
     """Each move is the largest change that a search finds for one row, as a multiple of the bound."""
-    moves = largest_moves(learner_of(width, classes), 8)
+    moves = largest_moves(learner_of(width, classes), probes=8)
     assert (moves <= 1).all(), moves
     assert (moves > 0.5).all(), moves
 
 
 def test_search_detects_unclipped_residuals(monkeypatch):
     monkeypatch.setattr(head_learner, "limit_norms", lambda rows, shortest: rows)
-    assert largest_moves(learner_of(), 8).max() > 1.1
+    assert largest_moves(learner_of(), probes=8).max() > 1.1
 
 
-@pytest.mark.parametrize("width", [24, 1100])
+@pytest.mark.parametrize("width", [24, UNWHITENED_WIDTH])
 def test_training_and_held_out_budget_shares_each_sum_to_one(width):
     plan = learner_of(width, classes=3, rounds=2).plan
     assert len(plan) == 2 + embedding_table(width, 3).extra_rounds
@@ -76,20 +77,20 @@ def test_parent_tolerates_extreme_totals(noise_sd, scale):
 def test_the_fit_comes_close_to_a_pooled_logistic_regression():
     from sklearn.linear_model import LogisticRegression
 
-    embeddings, labels = clusters(3000, [0.25] * 4, 0.3)
+    embeddings, labels = clusters(3000, shares=[0.25] * 4, spread=0.3)
     tested, trained = np.split(np.random.default_rng(0).permutation(3000), [1000])  # as the benchmark splits them
     reference = LogisticRegression(max_iter=1000).fit(embeddings[trained], labels[trained])
     expected = reference.score(embeddings[tested], labels[tested])
     # None fits the pooled baseline, and 0.0 runs the federated fit without noise.
     for noise_sd, tolerance in ((None, 0.02), (0.0, 0.02), (PRIVATE_NOISE_SD, 0.04)):
-        metrics = fit_and_measure(embeddings, labels, 2000, noise_sd, 0)
+        metrics = fit_and_measure(embeddings, labels, trained=2000, noise_sd=noise_sd, seed=0)
         assert metrics["accuracy"] > expected - tolerance
         assert metrics["calibration_error"] < 0.06
 
 
 @pytest.mark.parametrize("declared", [4000, 9000])
 def test_a_rare_class_gets_its_frequency_as_mean_probability(declared):
-    embeddings, labels = clusters(4000, [0.94, 0.06], 0.2)
+    embeddings, labels = clusters(4000, shares=[0.94, 0.06], spread=0.2)
     learner = learner_of(width=32, classes=2, rounds=25, rows=declared, noise_sd=PRIVATE_NOISE_SD)
     rows = Columns({"x": embeddings, "y": labels}, np.ones(4000))
     state = run_in_memory(learner, Split(rows, rows), np.random.default_rng(0).standard_normal)

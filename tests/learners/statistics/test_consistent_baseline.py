@@ -26,8 +26,9 @@ from tests.support.studies.member_folders import run
 
 pytestmark = pytest.mark.lengthy
 RANDOM = np.random.default_rng(0)
+PREVALENCES = {"sign0": 0.04, "sign1": 0.05, "sign2": 0.1, "sign3": 0.3, "sign4": 0.5}
 FRAME = pd.DataFrame(
-    {f"sign{k}": RANDOM.choice(["no", "yes"], 1000, p=[1 - p, p]) for k, p in enumerate([0.04, 0.05, 0.1, 0.3, 0.5])}
+    {sign: RANDOM.choice(["no", "yes"], 1000, p=[1 - p, p]) for sign, p in PREVALENCES.items()}
     | {"age": RANDOM.normal(54, 12, 1000).round(), "arm": RANDOM.choice(["a", "b"], 1000, p=[0.85, 0.15])}
 )
 
@@ -53,7 +54,7 @@ def tables(tmp_path_factory):
 def test_levels_add_up_to_their_group_and_groups_to_the_total(tables):
     for table in tables:
         sizes = [cell.value for cell in table.baseline.lines[0].cells]
-        for name in FRAME.filter(like="sign"):
+        for name in PREVALENCES:
             # One row per level. Column 0 counts all patients, and each further column counts one group.
             counts = np.array([[cell.value for cell in line.cells] for line in table.columns[name]])
             assert counts.min() >= 0
@@ -78,7 +79,7 @@ def test_counts_and_shares_keep_their_coverage(tables):
 def test_a_level_that_nobody_has_is_rarely_called_present(tables):
     def has_false_level(table):
         """Return whether the table reports missing values, although FRAME has none."""
-        rows = [row for row in table.tabulate("", "").rows if "missing" in row.label.lower()]
+        rows = [row for row in table.tabulate(name="", caption="").rows if "missing" in row.label.lower()]
         # A count that may be zero is printed as "0 to N". The last cell holds the margin of the noise.
         return any(not cell.startswith("0 to") for row in rows for cell in row.cells[:-1])
 
@@ -129,10 +130,11 @@ def test_two_exact_groups_get_standardised_differences(tmp_path):
     shares = FRAME.sign3.eq("yes").groupby(FRAME.arm).mean()
     # A standardised mean difference (SMD) divides by the root of the two groups' mean variance.
     # For a share p, that variance is p − p².
-    assert table.differences["age", "mean", ""] == pytest.approx(ages.mean().diff()["b"] / ages.var().mean() ** 0.5)
-    assert table.differences["sign3", "count", "yes"] == pytest.approx(
-        shares.diff()["b"] / (shares - shares**2).mean() ** 0.5
-    )
-    printed = table.tabulate("", "")
+    mean_ages = ages.mean()
+    age_smd = (mean_ages["b"] - mean_ages["a"]) / ages.var().mean() ** 0.5
+    share_smd = (shares["b"] - shares["a"]) / (shares - shares**2).mean() ** 0.5
+    assert table.differences["age", "mean", ""] == pytest.approx(age_smd)
+    assert table.differences["sign3", "count", "yes"] == pytest.approx(share_smd)
+    printed = table.tabulate(name="", caption="")
     assert printed.head[-1] == "SMD"
     assert {len(row.cells) for row in printed.rows} == {0, 4}  # a heading, or: overall, both arms and the SMD

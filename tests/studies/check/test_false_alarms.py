@@ -14,7 +14,8 @@ from tests.support.studies.parties import Parties, write_table
     [
         ("patient_id", lambda row: row, 1),
         ("patient_id", lambda row: row // 2, 2),
-        ("patient_id", lambda row: row if row >= 3 else "", 4),  # 3 rows lack an ID, and may be a fourth row's person
+        # The 3 rows without an ID could all belong to a patient who also has 1 row with an ID.
+        ("patient_id", lambda row: row if row >= 3 else "", 4),
         ("visit_id", lambda row: row, 100),  # visits say nothing about persons
     ],
 )

@@ -13,6 +13,11 @@ from tests.support.studies.polling import StopPolling, run_client
 IDLE_POLLS = 50  # enough polls without progress for the pause to reach its maximum of 60 s
 
 
+def exclude_alder_from_steps(grove):
+    """Stop `grove.step` from polling for alder, whose own polling loop is under test."""
+    grove.entries[:] = [entry for entry in grove.entries if entry.id != "alder"]
+
+
 def test_pauses_grow_to_a_minute_unless_fixed():
     pacing = Pacing()
     pauses = [pacing.next_pause(has_progressed=True)]
@@ -53,7 +58,7 @@ def test_member_polls_slowly_when_idle_and_fast_in_rounds(tmp_path, monkeypatch)
     grove = MemberFolders(tmp_path)
     pauses = []
     grove.start(rounds=1)
-    grove.entries.pop(0)  # `step` must not poll for alder, whose own loop is under test
+    exclude_alder_from_steps(grove)
 
     def between_polls(_, seconds):
         pauses.append(seconds)
@@ -77,7 +82,7 @@ def test_running_client_waits_for_valid_settings(tmp_path, monkeypatch):
     grove.start(rounds=1)
     grove.approve("alder")
     grove.approve("birch")
-    grove.entries.pop(0)  # `step` must not poll for alder, whose own loop is under test
+    exclude_alder_from_steps(grove)
     file = grove.file("alder")
     answered = []
     settings = file.read_text()
@@ -89,7 +94,7 @@ def test_running_client_waits_for_valid_settings(tmp_path, monkeypatch):
             file.write_text(settings + "mistake = 1\n")
             rows = tmp_path / "alder/rows.csv"
             rows.write_text("Export of May\n" + rows.read_text())
-            grove.step(2)
+            grove.step(times=2)
         elif number == 2:
             file.write_text(settings + "[file]\ntitle_lines = 1\n")
         elif number == 3:

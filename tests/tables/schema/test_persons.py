@@ -35,6 +35,11 @@ def visits(person, count, generator):
     return [[person, age, ph, "abc"[ward], y] for age, ph, ward, y in zip(*rows.values(), strict=True)]
 
 
+def rows_with_repeated_ids(rows_per_id):
+    """Return 400 rows of an ID, an age and an outcome. The IDs are not consecutive numbers."""
+    return [[13 * (row // rows_per_id), row % 17, row % 2] for row in range(400)]
+
+
 def by_person(**more):
     return table_settings(privacy=PERSON, table=schema(PATIENTS, person="id"), **more)
 
@@ -197,14 +202,14 @@ def test_the_numbered_header_that_pandas_writes_is_a_header(tmp_path):
 
 @pytest.mark.parametrize("column", ["nr", "idcode", "ID_no"])
 def test_generic_identifier_is_the_person_column(tmp_path, column):
-    rows = [[13 * (n // 8), n % 17, n % 2] for n in range(400)]
+    rows = rows_with_repeated_ids(rows_per_id=8)
     assert propose([write(tmp_path / "a.csv", [column, "age", "y"], rows)]).table.person == column
 
 
 @pytest.mark.parametrize(("repeats", "person", "warns"), [(8, None, True), (1, None, False), (8, "", False)])
 def test_unused_repeating_identifier_warns(tmp_path, repeats, person, warns):
     """With `person=""`, the user has declined a person column, and so needs no warning."""
-    rows = [[13 * (n // repeats), n % 17, n % 2] for n in range(400)]
+    rows = rows_with_repeated_ids(rows_per_id=repeats)
     files = [write(tmp_path / name, ["mother_id", "age", "y"], rows) for name in ("a.csv", "b.csv")]
     doubt = propose(files, person=person).doubtful.get("mother_id", "")
     has_warning = "up to 8 rows" in doubt

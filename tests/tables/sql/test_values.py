@@ -146,8 +146,8 @@ def test_extract_and_csv_give_the_same_study(extract, database, monkeypatch):
             for words in (["new", "study", "--no-privacy", "--from", table.name], ["run", "study/federation.toml"]):
                 done = CliRunner().invoke(main, words)
                 assert done.exit_code == 0, done.output
-        final = max((table.parent / "runs/study").rglob("public/*/*.safetensors"))
-        return read_federation(table.parent / "study/federation.toml"), final.read_bytes()
+        models = sorted((table.parent / "runs/study").rglob("public/*/*.safetensors"))
+        return read_federation(table.parent / "study/federation.toml"), models[-1].read_bytes()
 
     settings, model = fit(Path("extract/site.parquet"))
     from_csv, csv_model = fit(Path("csv/site.csv"))

@@ -95,4 +95,4 @@ def test_a_run_leaves_no_rows_threads_or_settings_behind(study):
     assert count_parsed_tables() <= tables
     assert set(threading.enumerate()) <= threads
     assert dict(os.environ) == environment
-    assert sampled_loss._file_cache.path is None
+    assert sampled_loss._file_cache.path is None  # the privacy accountant keeps no cache file of the run

@@ -69,7 +69,8 @@ def observe_sum(self, sample, slots, saves):
 
 
 def observe_span(self, slots, all_slots):
-    record("span", study=studies[-1] if studies else None, share=len(slots) / all_slots, draw=torch.rand(4).tolist())
+    study = studies[-1] if studies else None
+    record("span", study=study, share=len(slots) / all_slots, draw=torch.rand(4).tolist())
     return sum_span(self, slots, all_slots)
 
 

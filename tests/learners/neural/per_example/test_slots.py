@@ -1,4 +1,7 @@
-"""The assignment of rows to slots is secret, and reveals nothing about which rows are present."""
+"""The assignment of rows to slots is secret, and reveals nothing about which rows are present.
+
+A slot is a position in a padded batch. Slots come in multiples of 16, the rows that vectorised kernels process at once.
+"""
 
 import itertools
 from collections import Counter
@@ -52,7 +55,7 @@ def test_full_batch_has_a_slot_for_every_row():
 
 def test_rows_are_copied_into_aligned_memory():
     unaligned = torch.from_numpy(np.arange(31, dtype=np.float32)[1:].reshape(10, 3))
-    assert unaligned.data_ptr() % 16
+    assert unaligned.data_ptr() % 16 != 0
     batch = fill_slots(unaligned, np.array([3, PADDING_SLOT, 9]))
     assert batch.data_ptr() % 64 == 0
     assert batch.tolist() == [[10, 11, 12], [0, 0, 0], [28, 29, 30]]

@@ -103,10 +103,8 @@ def test_ledger_forecasts_the_cost_of_a_federation(tmp_path: Path, client: Path)
     other = write_settings(tmp_path, "other.toml", FEDERATION.replace("readmission", "triage"))
     lines = run_privacy("ledger", client, "--federation", other).splitlines()
     assert lines[4].endswith("within the budget")
-    assert (
-        lines[5]
-        == f"  all 30   ε = {gaussian_epsilon([MULTIPLIER] * 32):.4f}: beyond the budget: the site would skip rounds"
-    )
+    total_epsilon = gaussian_epsilon([MULTIPLIER] * 32)  # 2 rounds of readmission and 30 of triage
+    assert lines[5] == f"  all 30   ε = {total_epsilon:.4f}: beyond the budget: the site would skip rounds"
     forecast = json.loads(run_privacy("ledger", client, "--federation", other, "--json"))
     assert forecast["rounds_left"] == 30
     assert forecast["epsilon_with_one_more_round"] < forecast["epsilon_budget"] < forecast["epsilon_with_all_rounds"]
@@ -117,9 +115,8 @@ def test_costs_of_different_units_are_never_added(tmp_path: Path, client: Path):
     refused = run_privacy("ledger", client, "--federation", federation, status=1)
     assert "is for unit example (add-or-remove), the study readmission is for unit client" in refused
     other = write_settings(tmp_path, "other.toml", CLIENT, unit="client")
-    assert "is for unit example (add-or-remove), the budget is for unit client" in run_privacy(
-        "ledger", other, status=1
-    )
+    refused = run_privacy("ledger", other, status=1)
+    assert "is for unit example (add-or-remove), the budget is for unit client" in refused
 
 
 def test_large_delta_causes_a_warning():
