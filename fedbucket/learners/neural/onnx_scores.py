@@ -27,7 +27,7 @@ def dense_scores(graph: Graph, model: "DenseModel", parsed: dict[str, str]) -> s
     for part in parts:
         scores = graph.op("Add", scores, part)
     for weight, bias in model.layers[1:]:  # a weight has the shape (outputs, inputs)
-        activations = graph.op("Max", scores, 0.0)
+        activations = graph.op("Max", scores, 0.0)  # ReLU
         scores = graph.op("Add", graph.op("MatMul", activations, weight.T), bias)
     if table.classes:
         return scores

@@ -10,6 +10,8 @@
 `data` gives the same examples at each call, or None for a split that the source does not have. An example, and a batch,
 is a pair (input, target) of tensors, dicts or tuples, or one dict with the key "labels", as in Hugging Face. A
 module finds the federation's [table] as its global TABLE, before any of its code runs.
+
+A model's *base* is its frozen part, such as the pretrained network under a trained adapter.
 """
 
 import gc
@@ -43,11 +45,11 @@ from fedbucket.protocol.visible import escape_invisible
 _DEFAULT_LOSS_DESCRIPTION = "cross entropy, the loss of a task without loss(output, target),"
 _MAX_DESCRIBED_PARTS = 4  # a longer list is described as a whole
 _LARGE_BASE_BYTES = 2**24  # frozen weights above this size count as large
-_large_modules: WeakSet[Module] = WeakSet()
-_keras_tasks: WeakSet[ModuleType] = WeakSet()
+_large_models: WeakSet[Module] = WeakSet()  # the models with a large base that are still in memory
+_keras_tasks: WeakSet[ModuleType] = WeakSet()  # the tasks that are known to build a Keras model
 
 Loss = Callable[[Any, Any], torch.Tensor]
-Load = Callable[[Path, Table | None], "Task"]
+Load = Callable[[Path, Table | None], "Task"]  # a function like `load_task`
 
 
 @dataclass(frozen=True)
@@ -69,7 +71,7 @@ class Task:
 
     def model(self, seed: int) -> Module:
         """Return the model with initial weights drawn from `seed`."""
-        if _large_modules:  # an earlier model with large frozen weights is still in memory
+        if _large_models:  # an earlier model with large frozen weights is still in memory
             gc.collect()  # hooks and adapters form reference cycles, which would keep old frozen weights in memory
         with self.blamed("model()"):
             model = self._build(seed)
@@ -90,7 +92,7 @@ class Task:
             raise TaskError(f"{self.path}: model() has no weights to train, expected at least one floating parameter")
         self._require_supported_base(model)
         if has_large_base(model):
-            _large_modules.add(model)
+            _large_models.add(model)
         return model
 
     def _build(self, seed: int) -> Any:
@@ -205,7 +207,8 @@ class Task:
     def metrics(self, output: Any, target: Any) -> Metrics:
         """Return the metrics of a whole split."""
         if not self.has_own_metrics:
-            correct, counted = tally_rows(*self.align_classes(output, target)).sum(dim=0)
+            scores, labels = self.align_classes(output, target)
+            correct, counted = tally_rows(scores, labels).sum(dim=0)
             return {"accuracy": (correct / counted).item()}
         with self.blamed("metrics()"):
             values = self.module.metrics(output, target)
@@ -216,7 +219,7 @@ class Task:
             return {str(name): float(value) for name, value in values.items()}
 
     def align_classes(self, output: Any, target: Any, predicts_next: bool = False) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return class scores (n, classes, …) and labels (n, …). Outputs that have no accuracy are refused."""
+        """Return class scores (n, classes, …) and labels (n, …). Raises TaskError for other kinds of output."""
         aligned = align_classes(output, target, predicts_next)
         if aligned is None:
             raise TaskError(

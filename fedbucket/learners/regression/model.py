@@ -26,7 +26,7 @@ from fedbucket.tables.rows.encoding import Floats, range_ends
 
 # Thresholds for the share of a term's variance that the site effects explain.
 _INSEPARABLE_SHARE = 0.99  # above it, the interval is withheld
-_NEARLY_INSEPARABLE = 0.95  # above it, an interval that is already withheld is attributed to the site effects
+_NEARLY_INSEPARABLE_SHARE = 0.95  # above it, an interval that is already withheld is attributed to the site effects
 
 _MIN_INFORMATION = 0.1  # the floor for the eigenvalues of the whitened information per row, which should be near 1
 _PLAUSIBLE_SCALES = 6  # a value is reported as unusual if |value − centre| / scale exceeds this
@@ -36,8 +36,9 @@ _LARGEST_LOG = 700  # its exponential is still a finite float
 class Goodness(NamedTuple):
     """The goodness of an exact fit, as statsmodels defines it.
 
-    The dispersion is Pearson's χ² over the residual degrees of freedom. Cox's model has only a partial likelihood, and
-    a penalised fit has no AIC. Unlike in statsmodels, a term without an estimate always counts as a parameter.
+    The dispersion is Pearson's χ² over the residual degrees of freedom. Cox's model has only a partial likelihood. A
+    fit with a penalty or an inseparable term has no AIC. Unlike in statsmodels, a term without an estimate always
+    counts as a parameter.
     """
 
     log_likelihood: float | None
@@ -93,13 +94,17 @@ class RegressionModel:
         codes = self.state.get("model.withheld", np.zeros(len(self.design.terms)))
         is_clipped_fit = "late.information" in self.state  # only the private `ClippedLearner` stores this tensor
         if is_clipped_fit and len(self.design.sites) > 1 and self.status == FitStatus.CONVERGED:
-            limits = np.where(codes == Withheld.GIVEN, _INSEPARABLE_SHARE, _NEARLY_INSEPARABLE)
-            codes = np.where(self._measure_site_collinearity() > limits, Withheld.INSEPARABLE, codes)
+            shares = self._measure_site_collinearity()
+            is_already_withheld = codes != Withheld.GIVEN
+            is_collinear = shares > _INSEPARABLE_SHARE
+            is_likely_cause = is_already_withheld & (shares > _NEARLY_INSEPARABLE_SHARE)
+            codes = np.where(is_collinear | is_likely_cause, Withheld.INSEPARABLE, codes)
         inseparable = codes == Withheld.INSEPARABLE
-        # Converting to the columns' own units mixes an interaction into its main effects, so withhold those too.
         if inseparable.any():
-            # The conversion matrix has the shape (reported terms, fitted terms).
-            depends_on_inseparable = (self.design.to_own_units(self.state)[:, inseparable] != 0).any(axis=1)
+            # Terms are fitted on standardised columns, but reported in the columns' own units. The conversion mixes an
+            # interaction into its main effects, so an inseparable interaction makes those inseparable too.
+            conversion = self.design.to_own_units(self.state)  # shape (reported terms, fitted terms)
+            depends_on_inseparable = (conversion[:, inseparable] != 0).any(axis=1)
             codes = np.where(depends_on_inseparable, Withheld.INSEPARABLE, codes)
         # Replace any code that is not a member of `Withheld`.
         codes = np.where(np.isin(codes, list(Withheld)), codes, Withheld.NO_INFORMATION)
@@ -113,17 +118,21 @@ class RegressionModel:
         of the errors of the site effects.
         """
         fit = ClippedState(self.state)
-        is_site = self.design.is_intercept[1:]  # a mask over the slopes: all terms after the overall intercept
+        # Here, the slopes are all terms after the overall intercept. The intercepts among them are the site effects.
+        is_site = self.design.is_intercept[1:]
         # The fit has learned a linear map, `whitening`, under which the mean information per row is about the identity.
         # `late_information` sums that whitened information over all rows, and over the last `tally.rounds` rounds.
         expected_information = fit.tally.rounds * fit.scale.rows
         eigenvalues, eigenvectors = np.linalg.eigh(fit.late_information / max(expected_information, 1.0))
+        eigenvalues = np.maximum(eigenvalues, _MIN_INFORMATION)
+
+        slope_count = len(is_site)
+        whitened_to_slopes = fit.whitening.T[:slope_count]  # unlike the design, the fit puts the slopes first
         # errors·errorsᵀ is the slopes' block of the inverse information, which is proportional to their covariance.
         # So row i of `errors` expresses slope i's estimation error as a linear combination of independent errors.
-        # Unlike the design, the fit orders its parameters with the slopes first.
-        slope_count = len(is_site)
-        errors = fit.whitening.T[:slope_count] @ eigenvectors / np.sqrt(np.maximum(eigenvalues, _MIN_INFORMATION))
+        errors = whitened_to_slopes @ eigenvectors / np.sqrt(eigenvalues)
 
+        # Project each slope's error onto the space that the site effects' errors span.
         site_basis, _ = np.linalg.qr(errors[is_site].T)  # shape (parameters, site effects)
         explained_variances = np.square(errors @ site_basis).sum(axis=1)
         variances = np.maximum(np.square(errors).sum(axis=1), 1e-100)  # the floor prevents a division by 0
@@ -147,7 +156,7 @@ class RegressionModel:
             deviance = pearson = deviance * self.tensors.target_scale**2
             if not 0 < deviance < math.inf:
                 return None
-            # The normal log-likelihood at the fitted variance, deviance / rows. The squared residuals give the final 1.
+            # The normal log-likelihood at its maximum is −n/2 · (log(2πσ²) + 1), with σ² = deviance / n.
             log_likelihood = -rows / 2 * (math.log(2 * math.pi * deviance / max(rows, 1)) + 1)
 
         aic = None
@@ -194,8 +203,9 @@ class RegressionModel:
         term_values = design.matrix(self.state, self._add_site_column(row))[0]  # the matrix has a single row
         effects = term_values * self.tensors.coefficients
         for term, effect in zip(design.terms[1:], effects[1:].tolist(), strict=True):
-            columns = dict.fromkeys(design.source(factor.column) for factor in term if factor.column != SITE)
-            parts[tuple(columns)] += effect
+            columns = [design.source(factor.column) for factor in term if factor.column != SITE]
+            distinct_columns = tuple(dict.fromkeys(columns))
+            parts[distinct_columns] += effect
         return dict(parts)
 
     def _add_site_column(self, parsed: Parsed) -> Parsed:

@@ -115,9 +115,9 @@ class SumKind(ModelKind):
 
     @classmethod
     def build_learner(cls, study: StudyParameters) -> SumLearner:
-        """Return the algorithm as a study runs it: from `table.method = 2` on, it also counts the flow of rows."""
+        """Wrap the algorithm of `make_learner`, to count the flow of rows and add any per-site results."""
         learner = cls.make_learner(study)
-        if study.table.method == 1:
+        if study.table.method == 1:  # the first version of the method has neither feature
             return learner
         usable_rows = partial(cls.usable_rows, study.table)
         learner = FlowCountingLearner(learner, usable_rows, counts_used=not cls.counts_own_rows)
@@ -128,12 +128,12 @@ class SumKind(ModelKind):
     @cached_property
     def learner(self) -> SumLearner:
         """The algorithm for this federation's settings."""
-        return _make_learner(type(self), self.settings.published)
+        return _build_cached_learner(type(self), self.settings.published)
 
     @property
     def table(self) -> Table:
         """The agreed schema."""
-        assert self.settings.table is not None, "the schema names this kind"
+        assert self.settings.table is not None, "a SumKind is chosen by table.model, so there is a table"
         return self.settings.table
 
     @property
@@ -243,10 +243,12 @@ class SumKind(ModelKind):
                 sites[site] = self.count_fates(site_state, known_counts) or known_counts
 
         absences = read_absences(store, self.settings, self.plan, round_)
-        # `absences.missed` has the types of round that each site missed.
-        # "fitting" marks the rounds that determine the result, even in a study that fits nothing.
-        has_all_sites = absences is not None and not any("fitting" in missed for missed in absences.missed.values())
-        rows_changed = has_all_sites and have_rows_changed(store, self.settings.name, self.plan, round_, state)
+        rows_changed = False
+        if absences is not None:
+            # A change of rows is detected by comparing the fitting rounds' row counts, which an absence also lowers.
+            has_missed_fitting_round = any("fitting" in purposes for purposes in absences.missed.values())
+            if not has_missed_fitting_round:
+                rows_changed = have_rows_changed(store, self.settings.name, self.plan, round_, state)
         counts = self.count_fates(state, own)
         columns = self.list_flow_columns()
         return describe_flow(self.settings, counts, absences, columns=columns, sites=sites, rows_changed=rows_changed)
@@ -296,7 +298,7 @@ class SumKind(ModelKind):
         return TableModel(predictor, file.privacy, is_fitted=count_fitted_rounds(file.state) > 0)
 
     def fit_without_noise(self, rows: Columns) -> Predictor | None:
-        """Fit a baseline to rows in memory, without differential privacy; None if the kind has no baselines."""
+        """Fit a comparison model to rows in memory, without differential privacy; None if the kind has none."""
         study = StudyParameters(self.table, self.settings.rounds, rows=max(len(rows), 1), noise_sd=0.0)
         learner = self.make_learner(study)
         unweighted = Columns(rows.values, np.ones(len(rows)))
@@ -363,5 +365,5 @@ class SumKind(ModelKind):
 
 
 @lru_cache(maxsize=8)  # the learner is needed in every step of every round
-def _make_learner(kind: type[SumKind], settings: bytes) -> SumLearner:
+def _build_cached_learner(kind: type[SumKind], settings: bytes) -> SumLearner:
     return kind.build_learner(study_of(FederationSettings.from_bytes(settings, "federation.json")))

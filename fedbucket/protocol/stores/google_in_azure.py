@@ -1,6 +1,6 @@
 """Keyless access to Azure for a Google service account, through a federated credential.
 
-The function's metadata server issues an ID token, and Microsoft Entra ID exchanges it for an access token.
+Google Cloud's metadata server issues an ID token, and Microsoft Entra ID exchanges it for an access token.
 """
 
 from contextlib import suppress
@@ -26,16 +26,17 @@ class GoogleInAzureCredential(FederatedCredential):
     """
 
     def __init__(self, tenant: str, client: str) -> None:
-        super().__init__(tenant, client, self._assertion)
+        super().__init__(tenant, client, self._get_assertion)
         self._http = Request()
         self._google_credentials: Any = None
 
-    def _assertion(self) -> str:
+    def _get_assertion(self) -> str:
+        """Return the ID token to present to Entra ID; raises Azure's error type if Google issues none."""
         with suppress(GoogleAuthError, ValueError):
-            return self._id_token()
+            return self._fetch_id_token()
         raise ClientAuthenticationError(NO_GOOGLE_TOKEN)
 
-    def _id_token(self) -> str:
+    def _fetch_id_token(self) -> str:
         if self._google_credentials is None:
             self._google_credentials = fetch_id_token_credentials(AUDIENCE, self._http)
         if not self._google_credentials.valid:

@@ -12,8 +12,9 @@ from docx.oxml.ns import nsdecls
 from docx.shared import Pt
 from resvg_py import svg_to_bytes
 
-_PIXEL = Pt(0.75)  # an SVG pixel is 1/96 inch
-_PIXELS_PER_POINT = 2.5  # the PNG's resolution: 180 pixels per inch
+_EMU_PER_POINT = Pt(1)  # Word measures lengths in English Metric Units (EMU)
+_EMU_PER_SVG_PIXEL = Pt(0.75)  # an SVG pixel is 1/96 inch
+_PNG_PIXELS_PER_POINT = 2.5  # the PNG's resolution: 180 pixels per inch
 _FONTS = "svg, text { font-family: Helvetica, Arial, 'Liberation Sans', 'DejaVu Sans', 'Noto Sans', sans-serif }"
 # The Office XML that attaches an SVG version to a picture. The placeholder takes the id of the SVG's relationship.
 _SVG_EXTENSION = (
@@ -26,11 +27,13 @@ _SVG_EXTENSION = (
 def add_picture(document: WordDocument, svg: str, description: str, room: tuple[int, int]) -> None:
     """Add a drawing at its own size, or shrunk to fit `room`: a width and a height in EMU (914,400 per inch)."""
     attributes = fromstring(svg).attrib
-    width = int(attributes["width"]) * _PIXEL
-    height = int(attributes["height"]) * _PIXEL
+    width = int(attributes["width"]) * _EMU_PER_SVG_PIXEL
+    height = int(attributes["height"]) * _EMU_PER_SVG_PIXEL
     max_width, max_height = room
-    fitted_width = round(width * min(1, max_width / width, max_height / height))
-    png = _rasterise(svg, round(_PIXELS_PER_POINT * fitted_width / Pt(1)))
+    scale = min(1, max_width / width, max_height / height)
+    fitted_width = round(width * scale)
+    png_width = round(_PNG_PIXELS_PER_POINT * fitted_width / _EMU_PER_POINT)
+    png = _rasterise(svg, png_width)
     paragraph = document.add_paragraph()
     paragraph.add_run().add_picture(io.BytesIO(png), width=fitted_width)
 

@@ -1,7 +1,7 @@
 """Set up the database session of `fedbucket extract`, for each SQL dialect.
 
-As far as `SETUP` covers its dialect, the session is read-only, does not silently truncate results, and returns the same
-values whatever the server's time zone and date style.
+The session is read-only for the dialects in `SETUP`. For some of them, `SETUP` also overrides server settings that
+would change or truncate the result, such as the time zone or a limit on rows.
 """
 
 from collections.abc import Iterator, Mapping
@@ -14,7 +14,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from fedbucket.protocol.errors import FedbucketError
 
 MYSQL_DIALECTS = ("mysql", "mariadb")
-_MYSQL = (
+_MYSQL_SETUP = (
     # The whole session is read-only, because TRUNCATE and DROP commit implicitly, and so escape a single transaction.
     "SET SESSION TRANSACTION READ ONLY",
     # Lift the limits on the number of rows (to 2⁶⁴ - 1), and on the length of a GROUP_CONCAT (to 1 GiB).
@@ -34,16 +34,19 @@ SETUP: Mapping[str, tuple[str, ...]] = {
         "SET LOCAL cursor_tuple_fraction = 1",  # plan for all rows, and not for the first ones
     ),
     "sqlite": ("PRAGMA query_only = ON",),
-    "mysql": _MYSQL,
-    "mariadb": _MYSQL,
+    "mysql": _MYSQL_SETUP,
+    "mariadb": _MYSQL_SETUP,
     "duckdb": ("SET TimeZone = 'UTC'", "SET Calendar = 'gregorian'"),  # its file is opened read-only
     "oracle": ("SET TRANSACTION READ ONLY",),
 }
 """The first statements of a session, for each dialect that can refuse writes."""
 
-# The warning codes of MySQL and MariaDB for a truncated GROUP_CONCAT, a value larger than max_allowed_packet, and
-# missing rows.
-_INCOMPLETE = {1260, 1301, 1931}
+# The warnings by which MySQL and MariaDB report an incomplete result.
+_INCOMPLETE_RESULT_CODES = {
+    1260,  # a GROUP_CONCAT was truncated
+    1301,  # a value was larger than max_allowed_packet
+    1931,  # the query reached its limit on examined rows
+}
 
 
 @contextmanager
@@ -84,13 +87,13 @@ def read_quoting(connection: Connection) -> dict[str, list[str]]:
 def read_warnings(connection: Connection) -> list[str]:
     """Return the first warning of each kind about the last query; raises FedbucketError if its result was cut short.
 
-    MySQL and MariaDB only warn where other databases fail.
+    Only MySQL and MariaDB are checked, because they report as warnings some problems that are errors elsewhere.
     """
     if connection.dialect.name not in MYSQL_DIALECTS:
         return []
     listed = connection.exec_driver_sql("SHOW WARNINGS").all()
     messages = {code: message for _, code, message in reversed(listed)}  # reversed, so that the first one wins
-    incomplete = messages.keys() & _INCOMPLETE
+    incomplete = messages.keys() & _INCOMPLETE_RESULT_CODES
     if incomplete:
         message = messages[incomplete.pop()]
         raise FedbucketError(

@@ -100,7 +100,7 @@ def render_preview(
     Args:
         addresses: two URLs to which the page can post `fields`. The first publishes the study, the second edits it.
         fields: the submitted form's names and values, which the page repeats as hidden fields.
-        changes: for a derived study, its differences from the earlier study.
+        changes: for a study that is based on an earlier one, the settings that differ.
     """
     settings = prepared.settings
     consortium = consortium_of(settings.name) or ""
@@ -141,9 +141,9 @@ def publish_previewed(store: Store, prepared: PreparedStudy) -> str:
 
 def _add_to_spending(settings: FederationSettings, studies: Sequence[StudyDetails]) -> TableSpending | None:
     """Return the privacy spending on the new study's table, with that study included."""
-    label = settings.study.table if settings.study else None
+    table_name = settings.study.table if settings.study else None
     for spending in sum_spending(studies, settings):
-        if spending.table == label:
+        if spending.table == table_name:
             return spending
     return None
 

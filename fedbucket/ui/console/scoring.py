@@ -51,7 +51,7 @@ from fedbucket.ui.console.uploads import open_scratch_file
 pages = Blueprint("scoring", __name__)
 
 _PREVIEW_ROWS = 10
-_OUT_OF_RANGE_BOX = "the box “Score it even if most of a column is out of range”"
+_OUT_OF_RANGE_CHECKBOX = "the box “Score it even if most of a column is out of range”"
 _OUTDATED = Notice(
     "unfinished", "This model is not based on the study's final model.", remedy="Personalise the final model."
 )
@@ -81,7 +81,7 @@ def score_table(name: str) -> str | tuple[str, int]:
             rows, notes = _open_upload(path, model)
             predictions, check = _score(_at_horizon(model, scratch), rows, copied_columns)
             if not read_field("allow_out_of_range"):
-                check.require_matching_values(str(path), _OUT_OF_RANGE_BOX)
+                check.require_matching_values(str(path), _OUT_OF_RANGE_CHECKBOX)
         except (FedbucketError, ValueError) as error:
             return _render_forms(name, model, str(error).replace(str(path), upload.filename)), 422
     return _render_scores(name, model, predictions, check, notes)
@@ -158,11 +158,11 @@ def _describe_early_end(store: Store, settings: FederationSettings) -> str | Non
         return None
 
     completed_rounds = newest_round  # model n is written after n rounds
-    if reason in DISCARDING:  # these endings discard the last round
+    if reason in DISCARDING:  # the study was stopped or abandoned, which discards its last round
         completed_rounds -= 1
-    else:  # a series of void rounds ended the study
+    else:  # the study ended because its last `VOID_ROUNDS` rounds were void
         completed_rounds -= VOID_ROUNDS
-    plan = kind_of(settings).plan
+    plan = kind_of(settings).plan  # the planned rounds; only a model that is fitted from sums has them
     defects = []
     # The rounds on held-out rows only evaluate. The model is complete if no other kind of round was left.
     is_training_complete = plan and all(planned.held_out for planned in plan[completed_rounds:])
@@ -210,7 +210,7 @@ def _read_case(model: TableModel) -> dict[str, str]:
 def _at_horizon(model: TableModel, scratch: Path) -> TableModel:
     """Return a survival model that predicts the risk up to the form's horizon; without a horizon, `model` itself.
 
-    A model that was fitted without noise needs the member's own table for its baseline hazard.
+    A model that was fitted without DP needs the member's own table for its baseline hazard.
     """
     horizon = read_field("horizon")
     if not horizon:
@@ -248,7 +248,8 @@ def _read_names(name: str) -> Names:
 def _find_known_ranges(model: TableModel) -> dict[str, tuple[float, float]]:
     """Return the ranges to show beside the inputs.
 
-    For a GLM or a survival model, only agreed ranges are shown. Its other limits serve only to detect a wrong unit.
+    Where the schema has no range, a GLM or a survival model derives a very wide one from the data, to detect a wrong
+    unit. Such a range is not shown.
     """
     ranges = {name: ends for name, ends in model.ranges.items() if all(map(math.isfinite, ends))}
     if not model.table.is_regression:

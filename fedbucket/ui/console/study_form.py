@@ -43,7 +43,7 @@ from fedbucket.ui.console.study_source import DraftSource
 _WITHOUT_FIELD = ("ridge", "robust", "ties")  # a regression's settings that the form has no field for
 # A regression's `version` selects its fitting method. Without DP, this version fails on terms whose effects it cannot
 # tell apart, whereas the newer version 4 withholds their estimates.
-_OLDER_EXACT_VERSION = 2
+_OLDER_VERSION = 2
 
 
 @dataclass(frozen=True)
@@ -92,9 +92,13 @@ class StudyForm:
             raise RequestError("event_rate", "expected a percentage below 100")
         return percent / 100
 
+    @property
+    def _is_private(self) -> bool:
+        return self._read("privacy") != "none"
+
     def read_privacy(self) -> dict[str, Any]:
         """Return the `[privacy]` section with the chosen ε. The source's section is kept if it suits the model."""
-        if self._read("privacy") == "none":
+        if not self._is_private:
             return {"mechanism": "none"}
         epsilon: float | None = suggest_epsilon(self.source, self.kind)
         if self._read("privacy") == "other":  # the user entered an ε instead of taking the suggested one
@@ -102,6 +106,7 @@ class StudyForm:
         if epsilon is None:
             raise RequestError("epsilon", "is missing")
         privacy = self.source.draft.get("privacy") or {}
+        # Proposed table studies use the DP mechanism `MECHANISM`, and protect rows or persons instead of whole sites.
         suits_table_models = privacy.get("mechanism") == MECHANISM and privacy.get("unit") != "client"
         is_private_draft = self.kind == AS_DRAFTED and "epsilon" in privacy
         if suits_table_models or is_private_draft:
@@ -125,7 +130,7 @@ class StudyForm:
         target = None
         if self.kind in {"odds", "prediction"}:
             target = self._read_outcome()
-        return Scope(target, include=include, is_private=self._read("privacy") != "none")
+        return Scope(target, include=include, is_private=self._is_private)
 
     def read_analysis(self, find_model: FindModel) -> ModelRequest | None:
         """Return the request of the chosen kind; None for the draft's own analysis."""
@@ -139,7 +144,7 @@ class StudyForm:
             "baseline": lambda: {"by": self._read_column("by"), "per_site": self.is_per_site},
             "odds": self._read_odds,
             "survival": self._read_survival,
-            "prediction": self._read_additions,
+            "prediction": self._read_prediction,
             "validation": self._read_validation,
         }
         options = readers[self.kind]()
@@ -149,8 +154,8 @@ class StudyForm:
         """Return the settings of an uploaded draft for which the form has no field, by path."""
         schema = self.source.schema
         draft = self.source.draft
-        is_other_method = self.kind == "prediction" and self._read("method") not in ("", schema.model)
-        if not self.is_drafted_kind or self.kind == AS_DRAFTED or is_other_method:
+        is_other_model = self.kind == "prediction" and self._read("method") not in ("", schema.model)
+        if not self.is_drafted_kind or self.kind == AS_DRAFTED or is_other_model:
             return {}
 
         section = draft["table"].get(schema.model, {})
@@ -161,22 +166,34 @@ class StudyForm:
         if schema.survival is not None and tuple(self._read_grid()) == schema.survival.grid:
             settings["table.survival.fine_grid"] = schema.survival.fine_grid
 
-        was_exact = draft.get("privacy", {}).get("mechanism") == "none"
-        is_exact = self._read("privacy") == "none"
-        has_only_curves = self.kind == "survival" and not self._read_inputs()
-        changes_privacy = was_exact != is_exact
-        changes_survival_method = has_only_curves != schema.has_only_curves
-        if changes_privacy or changes_survival_method:
-            return settings  # the draft's rounds were chosen for another method
-        settings["rounds"] = draft.get("rounds")
-
-        # A draft that names the older fitting method, or none, keeps it, unless the form asks for a newer feature.
-        is_exact_regression = schema.is_regression and is_exact
-        needs_newer_method = self._read("site_effects") == AUTO or self.is_per_site
-        drafted_version = section.get("version", _OLDER_EXACT_VERSION)
-        if is_exact_regression and not needs_newer_method and drafted_version == _OLDER_EXACT_VERSION:
-            settings[f"table.{schema.model}.version"] = _OLDER_EXACT_VERSION
+        if self._can_keep_rounds():
+            settings["rounds"] = draft.get("rounds")
+            if self._keeps_older_version(section):
+                settings[f"table.{schema.model}.version"] = _OLDER_VERSION
         return settings
+
+    def _can_keep_rounds(self) -> bool:
+        """Return whether the draft's number of rounds still suits the study.
+
+        It does not if the form turns DP on or off, or switches between plain survival curves and a regression.
+        """
+        was_private = self.source.draft.get("privacy", {}).get("mechanism") != "none"
+        has_only_curves = self.kind == "survival" and not self._read_inputs()
+        if self._is_private != was_private:
+            return False
+        return has_only_curves == self.source.schema.has_only_curves
+
+    def _keeps_older_version(self, section: Mapping[str, Any]) -> bool:
+        """Return whether a regression without DP stays at `_OLDER_VERSION`.
+
+        Args:
+            section: the draft's section for its model, such as `[table.glm]`.
+        """
+        if self._is_private or not self.source.schema.is_regression:
+            return False
+        if self._read("site_effects") == AUTO or self.is_per_site:
+            return False  # these features need a newer version
+        return "version" not in section or section["version"] == _OLDER_VERSION
 
     def narrow_draft(self) -> dict[str, Any]:
         """Return the source's draft with only the chosen columns, and without the settings of its earlier analysis."""
@@ -200,10 +217,11 @@ class StudyForm:
             criteria_columns = {name: model_columns[name] for name in self.validated.include}
             table["columns"] = criteria_columns | table["columns"]
 
-        kept_columns = self._list_kept_columns() or list(table["columns"])
-        if self.kind in {"odds", "survival", "prediction"} or table["target"] not in kept_columns:
-            target = self._find_target(kept_columns) if self.kind == "baseline" else self._read_outcome()
-            _move_target(table, target)
+        kept_columns = self._list_kept_columns(list(table["columns"]))
+        if self.kind in {"odds", "survival", "prediction"}:
+            _set_target(table, self._read_outcome())
+        elif self.kind == "baseline" and table["target"] not in kept_columns:
+            _set_target(table, self._find_target(kept_columns))
         if MODELS[self.model].is_descriptive and not self.is_drafted_kind:
             table["outcome_required"] = False  # the form names no outcome, so no row is left out for lack of one
         _drop_other_columns(table, kept_columns)
@@ -224,10 +242,11 @@ class StudyForm:
         form_field_by_setting = {"label": "labels", "unit": "units", "reference": "reference_levels"}  # for errors
         build_table(table, form_field_by_setting)  # called only to validate the table
 
-    def _list_kept_columns(self) -> list[str] | None:
-        """Return the columns to keep for a baseline table or a prediction, which use every column in their schema.
+    def _list_kept_columns(self, all_columns: list[str]) -> list[str]:
+        """Return the columns of the new study's schema.
 
-        Return None for the other kinds, which name the columns that they use.
+        A baseline table or a prediction uses every column in its schema, so it keeps only the chosen columns. The other
+        kinds name the columns that they use, and keep `all_columns`.
         """
         criteria_columns = list(self._read_criteria())
         if self.kind == "baseline":
@@ -239,7 +258,7 @@ class StudyForm:
                 raise RequestError("described", "tick at least two columns")
             return columns
         if self.kind != "prediction":
-            return None
+            return all_columns
         outcome = self._read_outcome()
         inputs = self._read_inputs()
         unticked = [name for name in criteria_columns if name not in (outcome, *inputs)]
@@ -255,11 +274,10 @@ class StudyForm:
                 return name
         raise RequestError("described", "tick a number or a category too")
 
-    def _read_additions(self) -> dict[str, Any]:
+    def _read_prediction(self) -> dict[str, Any]:
         """Return the options for a prediction's optional terms: `pairs` (interactions) and `site_effects`.
 
-        An option is False if the form turns it off. Otherwise `pairs` is True if an uploaded draft requires pairs, and
-        None for the default.
+        False turns the terms off, True requires them, and None selects the default. The form can only turn them off.
         """
         options: dict[str, Any] = {"pairs": None}
         follows_draft = self.is_drafted_kind and self._read("method") in ("", self.model)
@@ -277,8 +295,9 @@ class StudyForm:
         assert isinstance(column, Category), "only a category has events"
         first, second = column.levels
         position = list(self.source.schema.columns).index(name)
+        has_reference = column.reference is not None or bool(self._read(f"reference-{position}"))
         # Unless the schema or the form names a reference, the first level is the reference and the second the event.
-        is_default = level == second and column.reference is None and not self._read(f"reference-{position}")
+        is_default = level == second and not has_reference
         other_level = first if level == second else second
         references = [] if is_default else [f"{name}={other_level}"]
         return self._read_terms() | {"family": "binomial", "references": references}
@@ -302,20 +321,23 @@ class StudyForm:
         interactions = []
         for first, second in zip(self.fields.getlist("first"), self.fields.getlist("second"), strict=False):
             if first or second:
-                interactions.append(f"{self._name_term(first, terms)}:{self._name_term(second, terms)}")
-        site_effects = self._read("site_effects")
+                interactions.append(f"{self._find_term_at(first, terms)}:{self._find_term_at(second, terms)}")
+        site_effects = None  # chosen automatically
+        if self._read("site_effects") != AUTO:
+            site_effects = bool(self._read("site_effects"))
         return {
             "inputs": terms or [""],  # "" asks for no inputs
             "main_input": main,
             "interactions": interactions,
+            # Reference levels are chosen automatically, unless the source is a regression, whose references are kept.
             "chooses_references": not self.source.schema.is_regression,
-            "site_effects": None if site_effects == AUTO else bool(site_effects),
+            "site_effects": site_effects,
             "per_site": self.is_per_site,
         }
 
-    def _name_term(self, position: str, terms: list[str]) -> str:
+    def _find_term_at(self, position: str, terms: list[str]) -> str:
         """Return the regression term of the column at `position`, such as "age" or "log(age)"."""
-        name = self._name_column("interactions", position)
+        name = self._find_column_at("interactions", position)
         if not _is_input(name, terms):
             raise RequestError("interactions", f"tick {name!r} among the inputs too", related=["inputs"])
         return name if name in terms else f"log({name})"
@@ -376,7 +398,7 @@ class StudyForm:
                 continue  # an unused row of the form
             if not position or not value:
                 raise RequestError("include", "give each criterion a column and a value, or leave both empty")
-            name = self._name_column("include", position)
+            name = self._find_column_at("include", position)
             criteria.setdefault(name, []).append((sign, value))
         return criteria
 
@@ -399,13 +421,13 @@ class StudyForm:
 
     def _read_column(self, field: str) -> str | None:
         if self._read(field):
-            return self._name_column(field, self._read(field))
+            return self._find_column_at(field, self._read(field))
         return None
 
     def _read_columns(self, field: str) -> list[str]:
-        return [self._name_column(field, position) for position in self.fields.getlist(field)]
+        return [self._find_column_at(field, position) for position in self.fields.getlist(field)]
 
-    def _name_column(self, field: str, position: str) -> str:
+    def _find_column_at(self, field: str, position: str) -> str:
         names = {str(number): name for number, name in enumerate(self.source.schema.columns)}
         if position not in names:
             raise RequestError(field, "choose one of the columns")
@@ -434,7 +456,7 @@ def _count_levels(column: object) -> int:
     return len(getattr(column, "levels", ()))
 
 
-def _move_target(table: dict[str, Any], target: str) -> None:
+def _set_target(table: dict[str, Any], target: str) -> None:
     """Set a `[table]`'s target. If it changes, remove the settings that were chosen for the previous target."""
     columns: Mapping[str, Any] = table["columns"]
     if target != table["target"]:

@@ -88,7 +88,7 @@ def check_weight_options(context: click.Context) -> None:
 def create_from_weights(context: click.Context) -> None:
     """Create the federation that the command's options ask for, and describe it."""
     options = context.params
-    path = context.params["path"]
+    path = options["path"]
     _check_privacy_options(options)
     unit = options["protect"] or "client"
     default_rounds = FULL_BATCH_ROUNDS if unit == "example" else DEFAULT_ROUNDS
@@ -123,7 +123,8 @@ def _check_privacy_options(options: dict[str, Any]) -> None:
 def _parse_clients(pairs: Sequence[str], sites: int | None) -> dict[str, int]:
     """Return each site's number of examples, by id. Without --client, every site gets 1, for equal weights."""
     if not pairs:
-        return {f"site-{letter}": 1 for letter in ascii_lowercase[: sites or DEFAULT_SITES]}
+        site_count = sites or DEFAULT_SITES
+        return {f"site-{letter}": 1 for letter in ascii_lowercase[:site_count]}
     if sites is not None:
         raise click.UsageError("expected either --client or --sites")
     examples = {}
