@@ -139,7 +139,7 @@ def _explain_never_averaged(
 
 
 def explain_unused_answers(answers: Sequence[keys.Answer | keys.Release], rejections: Mapping[int, str]) -> str | None:
-    """Return why a client's last answer was unused if every answer was a skip or was rejected; otherwise None.
+    """Return why a client's last answer was unused if every answer was a withdrawal or was rejected; otherwise None.
 
     Args:
         rejections: the client's rejection codes, by round.

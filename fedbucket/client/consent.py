@@ -229,10 +229,10 @@ def list_warnings(client: ClientSettings, settings: FederationSettings) -> list[
             f"secure aggregation fails"
         )
     other_agreements = [other for other in client.agreement if other is not agreement]
-    sharing_key = [other.federation for other in other_agreements if other.key == agreement.key]
-    if agreement.key is not None and sharing_key:
+    same_key_studies = [other.federation for other in other_agreements if other.key == agreement.key]
+    if agreement.key is not None and same_key_studies:
         warnings.append(
-            f"the masking key of {settings.name} also serves {', '.join(sharing_key)}: whoever obtains it can unmask "
-            "this site's uploads to all of them. Run `fedbucket keygen` for each study"
+            f"the masking key of {settings.name} also serves {', '.join(same_key_studies)}: whoever obtains it can "
+            "unmask this site's uploads to all of them. Run `fedbucket keygen` for each study"
         )
     return warnings

@@ -23,25 +23,25 @@ def check_clients(pool: Executor, roster: Sequence[str]) -> int:
         RunStopped: lists every problem, by client.
     """
     jobs = {client: pool.submit("check", client) for client in roster}
-    models: dict[str, PreflightResult] = {}
+    results: dict[str, PreflightResult] = {}
     clients_by_error: dict[str, list[str]] = {}
     clients_by_note: dict[str, list[str]] = {}
     for client, job in jobs.items():
         try:
-            models[client] = value_of(job)
+            results[client] = value_of(job)
         except RunStopped as error:
             clients_by_error.setdefault(str(error), []).append(client)
             continue
-        for note in models[client].notes:
+        for note in results[client].notes:
             clients_by_note.setdefault(note, []).append(client)
     for note, clients in clients_by_note.items():
         log.warning("%s: %s", series(clients), note)
     mistakes = [f"{series(clients)}: {error}" for error, clients in clients_by_error.items()]
     if not mistakes:
-        mistakes = _compare_models(models)
+        mistakes = _compare_models(results)
     if mistakes:
         raise RunStopped("\n".join([*mistakes, "The run did not start. Fix the errors above and rerun."]))
-    weight_count = sum(prod(shape) for shape in models[roster[0]].shapes.values())
+    weight_count = sum(prod(shape) for shape in results[roster[0]].shapes.values())
     return _FLOAT32_BYTES * weight_count
 
 
@@ -64,20 +64,20 @@ def require_identical_task_copies(tasks: Mapping[str, Path]) -> None:
             )
 
 
-def _compare_models(models: Mapping[str, PreflightResult]) -> list[str]:
+def _compare_models(results: Mapping[str, PreflightResult]) -> list[str]:
     """Describe each client whose model differs from the first client's model, which becomes global model 0."""
-    first, *others = models
-    _, expected_shapes, expected_frozen = models[first]
+    first, *others = results
+    expected_shapes = results[first].shapes
     problems = []
     for client in others:
-        _, shapes, frozen = models[client]
+        shapes = results[client].shapes
         names = [name for name in sorted({*expected_shapes, *shapes}) if expected_shapes.get(name) != shapes.get(name)]
         if names:
             details = ", ".join(
                 f"{name}: {shapes.get(name, 'absent')}, not {expected_shapes.get(name, 'absent')}" for name in names
             )
             problems.append(f"{client}: its task's model() is not that of {first}: {details}")
-        elif frozen != expected_frozen:
+        elif results[client].frozen != results[first].frozen:
             problems.append(
                 f"{client}: the frozen weights of its task's model() differ from those at {first}: "
                 "use the same base model"

@@ -78,7 +78,8 @@ class Newton(ABC):
         matrices, feature_norm = self._build_features(marginals, noise_sds)  # matrices of shape (nodes, features)
         is_active = [np.abs(matrix).max(axis=0) > _ZERO_FEATURE for matrix in matrices]
 
-        counts = marginals.mass[self.target.nodes][:-1]  # the estimated rows at each class or knot of the target
+        # The estimated rows at each class or knot of the target, without the last node (missing values).
+        counts = marginals.mass[self.target.nodes][:-1]
         weights = np.zeros((self.features, self.outputs))
         centre_and_scale = np.array([0.0, 1.0])  # a classifier's target is not standardised
         output_shares = np.ones(1)
@@ -112,11 +113,12 @@ class Newton(ABC):
         matrices = []
         squared_norm = 1.0  # the constant feature
         for index, block in enumerate(self.blocks):
-            if block.fixed is None:  # a column; only the site's block has a preset matrix
+            if block.fixed is None:  # a column of the table
                 mass = marginals.mass[block.term.nodes]  # the estimated rows at each node
                 matrix = build_matrix(block, marginals.knots, marginals.ranges[index], mass, noise_sds[index])
-                squared_norm += mass @ (matrix**2).sum(axis=1) / mass.sum()
-            else:
+                squared_norm_by_node = (matrix**2).sum(axis=1)
+                squared_norm += mass @ squared_norm_by_node / mass.sum()  # the mean over the rows
+            else:  # the block that indicates a row's site
                 matrix = block.fixed
                 squared_norm += matrix[0] @ matrix[0]  # every site's indicator has the same norm
             matrices.append(matrix)

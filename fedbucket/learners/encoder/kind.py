@@ -1,4 +1,4 @@
-"""A classifier on a pretrained encoder as a kind of model."""
+"""The kind of study that fits a linear classifier to a pretrained encoder's embeddings."""
 
 import math
 from pathlib import PurePosixPath

@@ -3,6 +3,8 @@
 Example-level privacy needs a choice for each shape of example: whether its gradients can be vectorised, or must be
 computed one by one. This choice is called a *verdict*. It is tested at the task's initial weights, which the
 coordinator cannot influence. An `OwnModel` holds those weights and the cached verdicts.
+
+A model's *base* is its frozen weights.
 """
 
 from collections import defaultdict
@@ -74,8 +76,8 @@ class GlobalModels:
         """Return the module with the global weights and, under example-level privacy, the task's initial weights."""
         is_per_example = settings.guarantee is not None and settings.guarantee.unit == "example"
         # A verdict also depends on which batch norms became group norms, which a parent can change between rounds.
-        # So these conversions are part of the cache key. Otherwise one example, by getting a verdict cached in an
-        # earlier round, could affect how other examples of its shape are computed.
+        # So these conversions are part of the cache key. Otherwise a verdict would depend on the round in which its
+        # shape was first seen, and so one example could affect how the other examples of its shape are computed.
         conversions = [(name, array.tobytes()) for name, array in layout.load(model).items() if name.endswith(GROUPS)]
         verdicts = None
         if is_per_example:

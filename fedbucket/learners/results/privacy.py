@@ -18,10 +18,10 @@ NO_COLLUSION = Notice(
     "Secure aggregation can fail if one member works with the coordinator, or loses its key.",
 )
 _SITE_FIGURES = "Site effects make each site's size, outcome rate and input means visible"
-_TO_HOLDERS = "Every holder of the model learns each site's rate, also under secure aggregation."
+_WHO_LEARNS = "Every holder of the model learns each site's rate, also under secure aggregation."
 _HOW_TO_AVOID = "A study created with --no-site-effects avoids this."
-NOISED_SITE_DISCLOSURE = Notice("noised-site-effects", f"{_SITE_FIGURES}, with noise.", _TO_HOLDERS, _HOW_TO_AVOID)
-EXACT_SITE_DISCLOSURE = Notice("site-effects", f"{_SITE_FIGURES}, without noise.", _TO_HOLDERS, _HOW_TO_AVOID)
+NOISED_SITE_DISCLOSURE = Notice("noised-site-effects", f"{_SITE_FIGURES}, with noise.", _WHO_LEARNS, _HOW_TO_AVOID)
+EXACT_SITE_DISCLOSURE = Notice("site-effects", f"{_SITE_FIGURES}, without noise.", _WHO_LEARNS, _HOW_TO_AVOID)
 _NOT_RECORDED = "not recorded: assume that there was none"
 
 
@@ -83,12 +83,12 @@ def read_privacy(privacy: Mapping[str, Any], unit_names: Mapping[str, str], true
         sentence += f" (ε = {format_spent(unmasked_epsilon)} if secure aggregation failed)"
     notices = _list_notices(privacy, epsilon)
     if true_bound is not None:
-        limit = (
+        caveat = (
             f"under its outdated hold-out rule, the true bound is ε = {format_spent(true_bound)} for the same "
             "unit and δ"
         )
-        sentence = f"{sentence}; {limit}"
-        notices += (Notice("outdated-holdout", f"This study's ε is understated: {limit}."),)
+        sentence = f"{sentence}; {caveat}"
+        notices += (Notice("outdated-holdout", f"This study's ε is understated: {caveat}."),)
     return Privacy(is_private=True, brief=brief, sentence=f"{sentence}.", notices=notices)
 
 

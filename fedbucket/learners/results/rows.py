@@ -35,5 +35,6 @@ class Rows(tuple[Row, ...]):
 def _as_dict(row: Any) -> dict[str, Any]:
     if isinstance(row, Document):
         return row.model_dump()
-    fields: dict[str, Any] = row._asdict() if hasattr(row, "_asdict") else asdict(row)
-    return fields
+    if hasattr(row, "_asdict"):  # a named tuple
+        return dict(row._asdict())
+    return asdict(row)

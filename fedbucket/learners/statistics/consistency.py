@@ -21,6 +21,7 @@ from fedbucket.tables.rows.encoding import Floats
 _FALSE_PRESENCE_RATE = 0.025  # the chance that noise makes any empty level of a table look occupied
 _MAX_ITERATIONS = 2000
 _TOTALS_TOLERANCE = 1e-7  # in rows
+_ROUNDING_ERROR = 1e-6  # in rows
 
 
 class Count(NamedTuple):
@@ -41,8 +42,9 @@ def estimate_count(histogram: Floats, bins: Sequence[int], noise_sd: float, size
     """
     raw_count = float(histogram[list(bins)].sum())
     bin_share = len(bins) / len(histogram) if noise_sd else 0.0  # an exact count needs no adjustment
+    deviation = raw_count - bin_share * float(histogram.sum())
     # The count is deviation + bin_share × size, a weighted sum of two independent terms.
-    terms = np.array([raw_count - bin_share * float(histogram.sum()), size.value])
+    terms = np.array([deviation, size.value])
     # Subtracting the bins' share of the histogram's total removes that share of their noise variance.
     variances = np.array([noise_sd**2 * len(bins) * (1 - bin_share), size.error**2])
     weights = np.array([1.0, bin_share])
@@ -121,7 +123,7 @@ def _project_table(values: Floats, sizes: Floats, is_used: NDArray[np.bool_]) ->
     projected[is_used, 0] = level_totals
     if len(sizes) > 1:
         projected[is_used, 1:] = _project_cells(values[is_used, 1:], level_totals, group_totals=sizes[1:])
-    return np.where(projected < 1e-6, 0.0, projected)  # less than a millionth of a row is rounding error
+    return np.where(projected < _ROUNDING_ERROR, 0.0, projected)
 
 
 def _project_cells(cells: Floats, level_totals: Floats, group_totals: Floats) -> Floats:
@@ -147,10 +149,13 @@ def _find_shifts(matrix: Floats, totals: Floats) -> Floats:
     For example, [5, 3, −2] with the total 6 gets the shift −1, because 4 + 2 = 6.
     """
     descending = -np.sort(-matrix, axis=1)
-    # Column k − 1 has the shift at which the k largest values add up to the total. The positive values add up to at
-    # least as much, so no such shift is too small, and the smallest one is the answer.
-    shifts = (totals[:, None] - np.cumsum(descending, axis=1)) / np.arange(1, matrix.shape[1] + 1)
-    return np.asarray(shifts.min(axis=1))
+    # The values that stay positive are the k largest, but k is unknown. So for every k, compute the shift at which the
+    # k largest values add up to the total. In the example, these candidates are 1, −1 and 0.
+    k = np.arange(1, matrix.shape[1] + 1)
+    sums_of_largest = np.cumsum(descending, axis=1)
+    candidates = (totals[:, None] - sums_of_largest) / k
+    # A wrong k omits a positive value or includes a negative one, and needs a larger shift to make up for that.
+    return np.asarray(candidates.min(axis=1))
 
 
 def _replace_count(count: Count, value: float, size: Estimate, is_present: bool) -> Count:

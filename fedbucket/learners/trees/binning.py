@@ -55,20 +55,22 @@ def bin_rows(table: Table, cuts: Floats, rows: Parsed) -> list[NDArray[np.intp]]
 
 
 def _count_cuts(cuts: Floats, values: Floats) -> NDArray[np.intp]:
-    """Count the cuts that do not exceed each value, by a branchless binary search. NaN gets len(cuts) + 1.
+    """Count the cuts that do not exceed each value. NaN gets len(cuts) + 1.
 
-    Each count is built from its highest bit down: it advances by `stride` unless the value is below the last cut that
-    this would pass. The padding with infinity stops every number at len(cuts). NaN is below nothing, so it runs on.
+    This equals `np.searchsorted(np.append(cuts, np.inf), values, "right")`. For speed, it is written as a binary search
+    of all values at once, without branches. With 6 cuts, for example, each value tries to pass 4 cuts, then 2 more, and
+    then 1 more. It passes them unless it is below the last of them.
     """
     bits = (len(cuts) + 1).bit_length()
-    padded = np.append(cuts, np.full(2**bits - len(cuts), np.inf))
+    padded = np.append(cuts, np.full(2**bits - len(cuts), np.inf))  # no finite value passes the padding
     counts = np.zeros(len(values), np.min_scalar_type(2**bits - 1))
     for bit in reversed(range(bits)):
         stride = 2**bit
-        is_below = values < padded[stride - 1 :].take(counts)  # compares with padded[counts + stride − 1]
-        advances = (~is_below).view(np.uint8)  # always 1 for NaN
-        counts += advances * counts.dtype.type(stride)
-    return np.asarray(np.minimum(counts, len(cuts) + 1), np.intp)
+        last_cut_to_pass = padded[stride - 1 :].take(counts)  # padded[counts + stride − 1]
+        passes = ~(values < last_cut_to_pass)  # unlike `>=`, this is true for NaN, so NaN passes the padding too
+        counts += passes.view(np.uint8) * counts.dtype.type(stride)  # counts[passes] += stride
+    missing_bin = len(cuts) + 1
+    return np.asarray(np.minimum(counts, missing_bin), np.intp)
 
 
 class BinFinder:
@@ -120,9 +122,12 @@ class BinFinder:
 
     def read_spans(self, state: State, total: Floats) -> State:
         """Return the final bins."""
-        cells = map(self._list_cell_edges, TreesState(state).spans)
-        by_column = zip(cells, total.reshape(len(self._columns), self._zoom_cells), strict=True)
-        return self._place_bins([(lows, highs, counts[: len(lows)]) for (lows, highs), counts in by_column])
+        by_column = total.reshape(len(self._columns), self._zoom_cells)
+        histograms = []
+        for spans, padded_counts in zip(TreesState(state).spans, by_column, strict=True):
+            lows, highs = self._list_cell_edges(spans)
+            histograms.append((lows, highs, padded_counts[: len(lows)]))
+        return self._place_bins(histograms)
 
     def _count(self, rows: Parsed, lower_edges: list[Floats], size: int) -> Floats:
         """Return the row counts in each column's cells, padded to `size` and concatenated. NaN is not counted."""
@@ -157,7 +162,8 @@ class BinFinder:
             shares = np.sqrt([counts[group].sum() for group in groups])
             starts = [self._grid[group[0]] for group in groups]
             ends = [self._grid[group[-1] + 1] for group in groups]  # the upper edge of each group's last cell
-            spare_cells = self._zoom_cells - len(groups) - 1  # each span gets one cell in any case
+            usable_cells = self._zoom_cells - 1  # keep a margin of one cell
+            spare_cells = usable_cells - len(groups)  # what remains after each span has its first cell
             cell_counts = 1 + np.floor(spare_cells * shares / shares.sum())
             spans[: len(groups)] = np.column_stack([starts, ends, cell_counts])
         return spans

@@ -30,6 +30,7 @@ class NodeSplit(NamedTuple):
 
     Attributes:
         place: the index of the split's column in the `histograms` of `choose_splits`.
+        goes_right: shape (bins,): whether each bin of that column goes to the right.
         values: shape (2, outputs): each side's Newton step.
         own_value: shape (outputs,): the node's Newton step.
         residuals: shape (2, outputs): each side's sum of residuals.
@@ -52,11 +53,11 @@ def choose_splits(histograms: Sequence[Floats], are_categories: Sequence[bool], 
     Args:
         histograms: one for each column on which the tree may split, shape (channels, nodes, bins).
     """
-    totals = histograms[0].sum(axis=2)
+    totals = histograms[0].sum(axis=2)  # shape (channels, nodes); every column has the same totals
     nodes = np.flatnonzero(totals[_ROWS] >= 2 * SMALLEST_LEAF)  # enough rows for two leaves
     best: dict[int, NodeSplit] = {}
-    for place, (all_nodes, is_category) in enumerate(zip(histograms, are_categories, strict=True)):
-        sums = all_nodes[:, nodes]
+    for place, (histogram, is_category) in enumerate(zip(histograms, are_categories, strict=True)):
+        sums = histogram[:, nodes]
         for order, left in _list_candidates(sums, is_category, outputs):
             gains = _measure_gains(totals[:, nodes, None], left, outputs)
             best_cuts = gains.argmax(axis=1).tolist()
@@ -92,14 +93,16 @@ def _list_candidates(sums: Floats, is_category: bool, outputs: int) -> Iterator[
         for class_of_node in ranked_classes:  # each node's best class, then each node's second best, and so on
             level_means = means[class_of_node, np.arange(len(class_of_node))]
             order = np.argsort(level_means, axis=1, kind="stable")
-            yield order, np.take_along_axis(sums, order[None], 2).cumsum(axis=2)
+            ordered_sums = np.take_along_axis(sums, order[None], axis=2)
+            yield order, ordered_sums.cumsum(axis=2)
         return
 
     used_bins = np.flatnonzero(sums[_ROWS].any(axis=0))
     order = np.broadcast_to(used_bins, (sums.shape[1], len(used_bins)))
     yield order, sums[:, :, used_bins].cumsum(axis=2)
-    if sums[_ROWS, :, -1].any():
-        # Some values are missing. Also try their bin first instead of last, so that they can join either side.
+    has_missing_values = sums[_ROWS, :, -1].any()  # the last bin holds them
+    if has_missing_values:
+        # Also try the missing values' bin first instead of last, so that they can join either side.
         yield np.roll(order, 1, axis=1), sums[:, :, np.roll(used_bins, 1)].cumsum(axis=2)
 
 

@@ -41,7 +41,7 @@ def prepare_run(
     if settings.is_external:
         model = kind.initial_model(init or kind.find_init(federation.path))
     else:
-        _refuse_real_buckets(federation)
+        _require_local_sources(federation)
         require_identical_task_copies({client: federation.task_path(client) for client in settings.roster})
         with Pool(federation, run) as pool:
             check_clients(pool, settings.roster)
@@ -59,7 +59,7 @@ def prepare_run(
     return federation, model
 
 
-def _refuse_real_buckets(federation: FederationFolder) -> None:
+def _require_local_sources(federation: FederationFolder) -> None:
     sources = {"local.toml": [federation.local.test]}
     sources |= {f"{name}.toml": [client.data, client.encoder] for name, client in federation.clients.items()}
     for file, values in sources.items():

@@ -35,7 +35,8 @@ class RunBucket(FileStore):
         """
         objects = sorted(self.list(""), key=lambda info: info.created)  # "": the whole bucket
         if objects and objects[-1].created < booted:
-            for info in dropwhile(self._is_intact, objects):
+            truncated_and_later = dropwhile(self._is_intact, objects)
+            for info in truncated_and_later:
                 self.remove(info.key)
 
     def _is_intact(self, info: ObjectInfo) -> bool:
@@ -73,7 +74,8 @@ class ParentBucket(RunBucket):
         if not can_reflink or not isinstance(answer, keys.Answer):
             return super().create(key, data)
         # Before it uploads an answer, a client saves the same bytes in its private state. That copy is the release.
-        release = self._private / answer.client / str(keys.Release(answer.federation, answer.round, answer.withdrawn))
+        release_key = keys.Release(answer.federation, answer.round, answer.withdrawn)
+        release = self._private / answer.client / str(release_key)
         with self.writer(key, len(data)) as out:
             if not _try_reflink(release, cast(BinaryIO, out), data):
                 out.write(data)

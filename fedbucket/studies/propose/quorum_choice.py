@@ -46,12 +46,12 @@ def list_draft_quorums(
     if not isinstance(draft_quorum, int | None):
         return Quorums([draft_quorum], draft_quorum)  # validation reports the wrong type
 
-    clients = _count_asked_clients(content)
+    client_count = _count_asked_clients(content)
     allows_absences = draft_quorum and draft_quorum < draft_clients
     if _needs_all_clients(content) and not allows_absences:
-        return Quorums([clients], clients)
+        return Quorums([client_count], client_count)
 
-    unmasked_quorum = min(draft_quorum or clients, clients)
+    unmasked_quorum = min(draft_quorum or client_count, client_count)
     # Choose the smallest quorum to try with secure aggregation. If the draft's quorum was meant for secure aggregation,
     # start there. Otherwise raise it until only a few clients may be absent: a quorum of 2 of 10 becomes 8.
     is_unmasked_fallback = fallback_quorum is not None and are_masks_optional(draft, request.changes)
@@ -59,9 +59,9 @@ def list_draft_quorums(
     if was_meant_for_masks:
         smallest = unmasked_quorum
     else:
-        absences = max(1, int(_ABSENT_SHARE * clients))
-        smallest = max(unmasked_quorum, clients - absences)
-    return Quorums(list(range(smallest, clients + 1)), unmasked_quorum)
+        absences = max(1, int(_ABSENT_SHARE * client_count))
+        smallest = max(unmasked_quorum, client_count - absences)
+    return Quorums(list(range(smallest, client_count + 1)), unmasked_quorum)
 
 
 def list_derived_quorums(
@@ -71,17 +71,17 @@ def list_derived_quorums(
     if "round.quorum" in request.changes:
         quorum = content["round"]["quorum"]
         return Quorums([quorum], quorum)
-    clients = _count_asked_clients(content)
+    client_count = _count_asked_clients(content)
     if _needs_all_clients(content):
-        return Quorums([clients], clients)
+        return Quorums([client_count], client_count)
 
     if earlier.secure_aggregation is None:
-        masked_quorums = list(range(max(1, clients - 1), clients + 1))  # try to allow one absent client, and then none
-    elif len(content["client"]) == len(earlier.client) and clients == earlier.clients_per_round:
-        masked_quorums = list(range(earlier.round.quorum, clients + 1))
+        masked_quorums = list(range(max(1, client_count - 1), client_count + 1))  # allow one absent client, or none
+    elif len(content["client"]) == len(earlier.client) and client_count == earlier.clients_per_round:
+        masked_quorums = list(range(earlier.round.quorum, client_count + 1))
     else:
         masked_quorums = [_find_closest_quorum(content, source, earlier)]
-    return Quorums(masked_quorums, unmasked=min(earlier.round.quorum, clients))
+    return Quorums(masked_quorums, unmasked=min(earlier.round.quorum, client_count))
 
 
 def choose_quorum(content: Mapping[str, Any], source: str, quorums: Quorums, *, masked: bool | None) -> StudyPlan:
@@ -156,10 +156,10 @@ def _find_closest_quorum(content: Mapping[str, Any], source: str, earlier: Feder
     noise, each adds 1/h of its variance, so a larger h raises the ε that holds if secure aggregation fails. If they
     do not, a smaller h is weaker, because it hides each update among fewer others.
     """
-    clients = _count_asked_clients(content)
+    client_count = _count_asked_clients(content)
     candidates = []
-    smallest_majority = clients // 2 + 1
-    for quorum in range(smallest_majority, clients + 1):
+    smallest_majority = client_count // 2 + 1
+    for quorum in range(smallest_majority, client_count + 1):
         try:
             settings = _with_quorum(content, source, quorum, masked=True)
         except SettingsError:
@@ -171,7 +171,7 @@ def _find_closest_quorum(content: Mapping[str, Any], source: str, earlier: Feder
             is_weaker = added_honest < 0
         candidates.append((is_weaker, abs(added_honest), quorum))
     if not candidates:
-        return clients
+        return client_count
     _, _, quorum = min(candidates)  # prefer one that is not weaker, then the closest h, then the smallest quorum
     return quorum
 

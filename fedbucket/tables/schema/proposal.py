@@ -155,7 +155,8 @@ def propose(
         content["person"] = person_column
     columns = content["columns"]
     codes = _rank_codes(features, input_counts, requested)
-    _order_levels(sites, {name: column for name, column in columns.items() if name not in codes}, target)
+    unranked_columns = {name: column for name, column in columns.items() if name not in codes}
+    _order_levels(sites, unranked_columns, target)
 
     classes = target_column.get("levels", ())
     event = None
@@ -309,7 +310,10 @@ def _list_doubts(
     doubtful = {name: doubt for name, doubt in doubts_by_column.items() if doubt}
     inputs = [name for name in columns if name in counts]
     for name in inputs:
-        if is_measurement(name, counts[name], len(sites.files)) and not COUNTED.search(name):
+        # A column called "… number" can hold counts or identifiers. A name like "platelet number" leaves no doubt.
+        is_taken_for_count = is_measurement(name, counts[name], len(sites.files))
+        name_implies_count = COUNTED.search(name) is not None
+        if is_taken_for_count and not name_implies_count:
             doubtful[name] = "is treated as a count: if it is an identifier, move it to `ignore`"
     for name, column in columns.items():
         doubts = [doubtful[name]] if name in doubtful else []
@@ -322,7 +326,12 @@ def _list_doubts(
 def _propose_input(
     sites: Sites, name: str, counts: ValueCounts, is_coded: bool, is_requested: bool
 ) -> dict[str, Any] | str:
-    """Return an input's settings, or the reason to ignore it. A type that the files declare takes precedence."""
+    """Return an input's settings, or the reason to ignore it. A type that the files declare takes precedence.
+
+    Args:
+        is_coded: treat the values as a category's levels, even if they look like numbers or dates.
+        is_requested: whether the user has named this input.
+    """
     if sites.is_category(name) and (is_requested or len(counts.words) <= MAX_LEVELS):
         is_coded = True
     duration = propose_duration(sites, name, counts)

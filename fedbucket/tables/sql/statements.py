@@ -21,8 +21,8 @@ _QUERIES = {"SELECT", "WITH", "VALUES", "TABLE"}  # the keywords that can start 
 _DUCKDB_QUERIES = {"FROM", "PIVOT", "UNPIVOT"}
 _WRITES = {"INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE"}
 _SET_OPERATORS = {"UNION", "ALL", "EXCEPT", "INTERSECT"}
-_DESCRIPTIONS = {"DESCRIBE", "DESC", "SHOW", "SUMMARIZE"}  # DuckDB takes them as subqueries
-_SUBQUERIES = _QUERIES | _DUCKDB_QUERIES | _DESCRIPTIONS | {"PIVOT_WIDER", "PIVOT_LONGER"}
+_DESCRIBE_KEYWORDS = {"DESCRIBE", "DESC", "SHOW", "SUMMARIZE"}  # DuckDB takes them as subqueries
+_SUBQUERIES = _QUERIES | _DUCKDB_QUERIES | _DESCRIBE_KEYWORDS | {"PIVOT_WIDER", "PIVOT_LONGER"}
 _BEFORE_STATEMENT = {"", ";", "("}  # a statement can start after these tokens; "" is the start of the text
 _BEFORE_NAME = {".", "@", "AS", ",", "WITH", "RECURSIVE"}  # after these tokens, a word is a name and not a keyword
 # These change the session, write a file, or run a statement that this check cannot read.
@@ -181,8 +181,10 @@ def _find_writes(words: Sequence[_Word], query_keywords: set[str], backend: str)
             yield word
         elif word.text in _WRITES:
             # For example, the DELETE in `WITH name AS (DELETE …)`, or in Db2's `FROM OLD TABLE (DELETE …)`.
-            starts_body = word.previous == "(" and words[index - 1].previous in ("AS", "MATERIALIZED", "TABLE")
-            if starts_body or word.depth in open_withs:
+            second_previous = words[index - 1].previous
+            starts_subquery = word.previous == "(" and second_previous in ("AS", "MATERIALIZED", "TABLE")
+            starts_main_statement = word.depth in open_withs
+            if starts_subquery or starts_main_statement:
                 yield word
 
 
@@ -210,7 +212,7 @@ def _find_refused_calls(words: Sequence[_Word]) -> Iterator[_Word]:
 def _list_statements_in_withs(words: Sequence[_Word]) -> Iterator[_Word]:
     """Yield the first word of each subquery in a WITH clause, and of the main statement after the clause."""
     for index, word in enumerate(words):
-        if word.text == "WITH" and word.previous in _BEFORE_STATEMENT | _DESCRIPTIONS:
+        if word.text == "WITH" and word.previous in _BEFORE_STATEMENT | _DESCRIBE_KEYWORDS:
             for start in _locate_statements(words, index):
                 yield _skip_parentheses(words, start)
 
@@ -218,22 +220,22 @@ def _list_statements_in_withs(words: Sequence[_Word]) -> Iterator[_Word]:
 def _locate_statements(words: Sequence[_Word], start: int) -> Iterator[int]:
     """Yield the positions of the subqueries in the WITH clause at `start`, and then its main statement's position."""
     depth = words[start].depth
-    follows_body = False  # whether the previous item at this depth was the subquery of `name AS (…)`
+    follows_subquery = False  # whether the previous item at this depth was the subquery of `name AS (…)`
     for index in range(start + 1, len(words)):
         word = words[index]
         if word.depth < depth:
             return
         if word.depth > depth or word.text == ")":
             continue
-        if follows_body:  # a comma, or a recursive query's SEARCH or CYCLE option, continues the WITH clause
+        if follows_subquery:  # a comma, or a recursive query's SEARCH or CYCLE option, continues the WITH clause
             is_main = word.text not in (",", "SEARCH", "CYCLE")
         else:
             is_main = word.text in _QUERIES and word.previous not in _BEFORE_NAME
         if is_main:
             yield index
             return
-        follows_body = word.text == "(" and word.previous in ("AS", "MATERIALIZED")
-        if follows_body:
+        follows_subquery = word.text == "(" and word.previous in ("AS", "MATERIALIZED")
+        if follows_subquery:
             yield index
 
 

@@ -116,9 +116,11 @@ def _find_removal_effect(task: Task, source: str) -> Moved:
     for size in (EXTRACT_ROWS, _LARGE_EXTRACT_ROWS):
         with private_scratch(scratch_of(source)) as folder, _skipping_on_error():
             has_moved = _moves_split(task, Path(source), folder, size)
+            if has_moved:
+                return "split"
             is_conclusive = has_moved is not None
             if is_conclusive:
-                return "split" if has_moved else effect
+                return effect
         if not _has_validation(task, source):
             break
     return effect

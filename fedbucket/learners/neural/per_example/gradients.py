@@ -182,7 +182,7 @@ def convolution_gradient(
 def embedding_gradient(padding: int | None, weight: str, _: str | None, seen: Tensor, delta: Tensor) -> LookupGradient:
     """Return an embedding's gradient from the looked-up indices `seen`, shape (examples, …), and δ.
 
-    Lookups of the `padding` index get a zero gradient.
+    Lookups of the `padding` index get a zero gradient. `_` is unused, because an embedding has no bias.
     """
     indices = seen.flatten(1)
     values = delta.reshape(len(delta), -1, delta.shape[-1])
@@ -216,6 +216,8 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
     for gradient in others:
         squares += gradient.squared_norms()
 
+    # A `Product` must be multiplied out before its norm is known. To limit memory, do so for one chunk of examples at a
+    # time. The other gradients are added at the end, when every example's clipping factor is known.
     factors = torch.empty_like(squares)
     finite = torch.empty_like(present)
     product_size = sum(sums[product.weight].numel() for product in products)

@@ -235,9 +235,11 @@ def _find_main_input(name: str | None, inputs: Collection[str]) -> str | None:
 
 def _split_pair(text: str, names: Collection[str]) -> list[str]:
     """Split FIRST:SECOND at the colon that leaves two known inputs. A column's name may itself contain colons."""
-    for index, letter in enumerate(text):
+    for index, character in enumerate(text):
+        if character != ":":
+            continue
         pair = [text[:index], text[index + 1 :]]
-        if letter == ":" and all(source_column(name, names) in names for name in pair):
+        if all(source_column(name, names) in names for name in pair):
             return pair
     raise RequestError("interactions", f"expected two columns as FIRST:SECOND, got {text!r}")
 
