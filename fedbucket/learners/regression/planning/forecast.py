@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 
 from fedbucket.learners.prediction.coefficients import WEIGHTED_ROWS
 from fedbucket.learners.regression.design import Design
+from fedbucket.learners.regression.private_fit.caps import LARGEST_NOISE, expected_error
 from fedbucket.learners.regression.private_fit.clipped import fit_share
 from fedbucket.learners.regression.private_fit.clipped_intervals import LARGEST_ERROR
-from fedbucket.learners.regression.private_fit.clipped_newton import LARGEST_NOISE, expected_error
 from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.learners.regression.private_fit.long_tails import IGNORED_TAIL, ignores_tail
 from fedbucket.learners.sums.forecast import Forecast

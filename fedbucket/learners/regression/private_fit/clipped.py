@@ -24,8 +24,9 @@ import numpy as np
 
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.life_table import LifeTable
+from fedbucket.learners.regression.private_fit.caps import MEASUREMENTS_SHARE
 from fedbucket.learners.regression.private_fit.clipped_intervals import conclude, publish_point
-from fedbucket.learners.regression.private_fit.clipped_newton import MEASUREMENTS_SHARE, ClippedNewton
+from fedbucket.learners.regression.private_fit.clipped_newton import ClippedNewton
 from fedbucket.learners.regression.private_fit.clipped_sums import EDGES, ClippedSums
 from fedbucket.learners.regression.private_fit.responses import BoundedResponses
 from fedbucket.learners.regression.private_fit.state import ClippedState
