@@ -39,5 +39,12 @@ def is_visible(text: str) -> bool:
 
 
 def escape_invisible(text: str) -> str:
-    """Return `text` with each invisible or bidirectional control character written as a `\\u` escape."""
-    return _INVISIBLE.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
+    """Return `text` with each invisible or bidirectional control character written as a `\\u` or `\\U` escape."""
+    return _INVISIBLE.sub(_escape_character, text)
+
+
+def _escape_character(match: re.Match[str]) -> str:
+    code_point = ord(match[0])
+    if code_point > 0xFFFF:
+        return f"\\U{code_point:08x}"
+    return f"\\u{code_point:04x}"

@@ -12,13 +12,18 @@ from fedbucket.protocol.visible import escape_invisible, is_visible
     "character",
     [
         *("\x00", "\x1b", "\x7f", "\x85", "\u00ad", "\u061c", "\u200b", "\u200f", "\u202e", "\u2066", "\u3164"),
-        *("\ufe0f", "\ufeff", "\U000e0041"),
+        *("\ufe0f", "\ufeff"),
     ],
     ids=lambda character: f"{ord(character):x}",
 )
 def test_invisible_character_is_escaped(character: str) -> None:
     assert not is_visible(f"a{character}b")
     assert escape_invisible(f"a{character}b") == f"a\\u{ord(character):04x}b"
+
+
+def test_a_character_above_ffff_is_escaped_with_eight_digits() -> None:
+    assert not is_visible("a\U000e0041b")
+    assert escape_invisible("a\U000e0041b") == r"a\U000e0041b"
 
 
 def test_all_bidirectional_controls_are_detected() -> None:
