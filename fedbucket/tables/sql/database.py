@@ -129,6 +129,7 @@ class Database:
                     yield value
                 for in_braces, bare in _SECRET_IN_OPTIONS.findall(value):
                     yield in_braces or bare
+                    yield in_braces.replace("}}", "}")  # a driver may quote either spelling
 
 
 def _clarify(message: str) -> str:

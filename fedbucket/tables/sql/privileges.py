@@ -31,7 +31,11 @@ SELECT
     EXISTS (SELECT 1 FROM roles WHERE rolsuper OR rolname IN ('pg_write_server_files', 'pg_execute_server_program'))
 """
 _MYSQL_GRANT = re.compile(r"GRANT (?P<privileges>.+?) ON (?P<scope>\S+)")
-_MYSQL_WRITES = {"ALL PRIVILEGES", "ALTER", "CREATE", "DELETE", "DROP", "INSERT", "SUPER", "UPDATE"}
+_MYSQL_WRITES = {
+    *("ALL PRIVILEGES", "SUPER"),
+    *("DELETE", "DELETE HISTORY", "INSERT", "UPDATE"),
+    *("ALTER", "ALTER ROUTINE", "CREATE", "CREATE ROUTINE", "CREATE VIEW", "DROP", "EVENT", "INDEX", "TRIGGER"),
+}
 
 
 def warn_of_privileges(connection: Connection) -> list[str]:

@@ -22,7 +22,7 @@ _COMMENT_OR_QUOTED = re.compile(f"{_COMMENT}|{_IN_SINGLE_QUOTES}|{_IN_DOUBLE_QUO
 # Captures a name in double quotes. Comments and other quoted texts match too, so that quotes inside them are skipped.
 _SQLITE_QUOTED = re.compile(f"{_COMMENT}|{_IN_SINGLE_QUOTES}|{_IN_BACKTICKS}|{_IN_BRACKETS}|{_QUOTED_NAME}", re.DOTALL)
 _PARENTHESES = re.compile(r"\([^()]*\)")
-# `find_row_limit` first replaces each expression in parentheses by "#", so TOP (10) is matched as TOP #.
+# `find_row_limit` first replaces strings and expressions in parentheses by "#", so TOP (10) is matched as TOP #.
 _ROW_LIMIT = re.compile(r"\b(limit|offset|top|fetch\s+(?:first|next))\b\s*(?:\d|#|rows?\b)", re.IGNORECASE)
 # Matches a sampling clause, unless its method is BERNOULLI, which may follow the size: USING SAMPLE 10% (bernoulli).
 _SAMPLE = re.compile(r"\b(tablesample|using\s+sample)\b(?![\s\d.%(]*(?:percent[\s(]*)?bernoulli)", re.IGNORECASE)
@@ -46,9 +46,9 @@ class Query:
         assumes that it cannot. A limit counts only in the outermost query, and a sample counts anywhere. A Bernoulli
         sample does not count, because it draws each row independently.
         """
-        code = _COMMENT_OR_QUOTED.sub(" ", self.text)
+        code = _COMMENT_OR_QUOTED.sub(_blank_out, self.text)
         sample = _SAMPLE.search(code)
-        outer = code
+        outer = re.sub(r"^[\s(]+", "", code)  # leading parentheses enclose the query itself, not a subquery
         while _PARENTHESES.search(outer):  # replace subqueries and arguments by "#", from the inside out
             outer = _PARENTHESES.sub(" # ", outer)
         match = _ROW_LIMIT.search(outer) or sample
@@ -57,6 +57,11 @@ class Query:
     def quote_with_backticks(self) -> str:
         """Return the text with backticks in place of double quotes, which SQLite then reads only as names."""
         return _SQLITE_QUOTED.sub(_requote, self.text)
+
+
+def _blank_out(match: re.Match[str]) -> str:
+    """Return "#" for a string, as in LIMIT '10', and a space for a comment or a quoted name."""
+    return " # " if match[0].startswith("'") else " "
 
 
 def _requote(match: re.Match[str]) -> str:

@@ -158,6 +158,9 @@ def test_only_a_changed_query_gets_a_warning(extract, sqlite):
     ("text", "keyword"),
     [
         ("SELECT * FROM t LIMIT 100", "LIMIT"),
+        ("SELECT * FROM t LIMIT '10'", "LIMIT"),
+        ("/* cohort */ ( (SELECT abs(x) FROM t LIMIT 10)) ORDER BY 1", "LIMIT"),
+        ("(SELECT (SELECT x FROM m LIMIT 1) FROM t)", None),
         ("select top (10) * from t", "TOP"),
         ("SELECT * FROM t FETCH FIRST ROW ONLY", "FETCH FIRST"),
         ("SELECT * FROM (SELECT * FROM t USING SAMPLE 10)", "USING SAMPLE"),
@@ -242,11 +245,12 @@ def test_no_error_shows_the_password(extract, url):
     assert "Hunter2x" not in done.output
 
 
-def test_a_password_inside_an_odbc_string_is_hidden_too(sqlite):
-    options = quote_plus("UID=a;PWD={Hunter;2x};")
+@pytest.mark.parametrize("spelling", ["Hunter;}}2x", "Hunter;}2x"])
+def test_a_password_inside_an_odbc_string_is_hidden_too(sqlite, spelling):
+    options = quote_plus("UID=a;PWD={Hunter;}}2x};")
     database = Database.from_url(f"{sqlite.url}?uri=true&odbc_connect={options}")
     with pytest.raises(FedbucketError) as raised, database.connect():
-        raise ValueError("bad option Hunter;2x")
+        raise ValueError(f"bad option {spelling}")
     assert str(raised.value).endswith("bad option ***")
     assert "Hunter" not in repr(database)
 

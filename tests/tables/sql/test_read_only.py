@@ -189,6 +189,8 @@ def list_account_warnings(extract, database, **account):
         ("postgresql", "pg_write_server_files", ["create files"]),
         ("mariadb", "SHOW VIEW ON t", []),
         ("mariadb", "UPDATE (x) ON t", ["change the database"]),
+        ("mariadb", "TRIGGER ON t", ["change the database"]),
+        ("mariadb", "CREATE VIEW ON t", ["change the database"]),
         ("mariadb", "FILE ON *.*", ["create files"]),
     ],
 )
