@@ -239,7 +239,7 @@ class Sites:
     def _label(self, detection: Detection) -> str:
         """Return a file's name, with as many parent folders as are needed to make it unique."""
         parts = Path(detection.source).parts
-        for depth in range(1, len(parts)):
+        for depth in range(1, len(parts) + 1):
             endings = [Path(file).parts[-depth:] for file in self.files]
             if endings.count(parts[-depth:]) == 1:
                 return str(Path(*parts[-depth:]))

@@ -62,3 +62,11 @@ def test_files_of_one_name_are_told_apart_by_their_folders(tmp_path):
     doubt = propose([write_site(tmp_path / "north"), write_site(tmp_path / "south", scale=88)]).doubtful["dose"]
     assert " in north/data.csv" in doubt
     assert " in south/data.csv" in doubt
+
+
+def test_a_warning_distinguishes_relative_paths_with_one_file_name(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    files = [write_site(tmp_path / "a"), write_site(tmp_path / "b", scale=1000)]
+    warning = propose([file.relative_to(tmp_path) for file in files]).doubtful["dose"]
+    assert "in a/data.csv" in warning
+    assert "in b/data.csv" in warning
