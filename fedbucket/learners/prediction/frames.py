@@ -35,7 +35,7 @@ def frame_blocks(table: Table, frame: Any) -> Iterator[Block]:
     row_count = lengths.pop()
     for start in range(0, row_count, _BLOCK_ROWS):
         block = {
-            name: _format_cells(table.columns.get(name), values[start : start + _BLOCK_ROWS])
+            name: _format_cells(table.columns.get(name), values[start : start + _BLOCK_ROWS], table.version)
             for name, values in columns.items()
         }
         if table.version == 1:  # the older schema version takes cells as text, without parsing them first
@@ -129,11 +129,11 @@ def _list_values(values: Any) -> Any:
     return column.to_pylist()
 
 
-def _format_cells(column: Numeric | Category | Date | None, values: Any) -> list[str]:
+def _format_cells(column: Numeric | Category | Date | None, values: Any, schema_version: int) -> list[str]:
     """Return a column's values as text, in the spelling that the schema expects."""
     if isinstance(column, Numeric) and column.duration:
         return [typed_text(count_days(value)) or _format_cell(value) for value in values]
-    if isinstance(column, Date):
+    if isinstance(column, Date) and schema_version == 1:  # later versions read an ISO date under any format
         return [_format_cell(value, column.format) for value in values]
     if not isinstance(column, Category):
         return [_format_cell(value) for value in values]
