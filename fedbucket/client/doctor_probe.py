@@ -17,7 +17,7 @@ from fedbucket.client.private_state import open_state
 from fedbucket.client.rounds import Client
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import list_studies, read_members
-from fedbucket.protocol.errors import AlreadyExists, FedbucketError, SettingsError, StoreError
+from fedbucket.protocol.errors import AlreadyExists, FedbucketError, SettingsError, StoreError, StoreUnavailable
 from fedbucket.protocol.probing import Finding, Permission, ProbeResponder, describe_failure, read_alerts_flag
 from fedbucket.protocol.settings import Agreement, Membership
 from fedbucket.protocol.stores import Store, exists, open_store
@@ -140,15 +140,19 @@ def _check_discovery(client: Client, membership: Membership) -> Iterator[Finding
 def check_final_deletion(masking_keys: Store) -> Iterator[Finding]:
     """Check that a deleted masking key cannot be restored from its cloud bucket.
 
-    No finding is yielded if a request fails, for example because the caller may not read the bucket's settings.
+    No finding is yielded if a request is refused, for example because the caller may not read the bucket's settings.
     """
     if not isinstance(masking_keys, CloudStore):
         return
+    check = f"final deletion in {masking_keys.url}"
     probe = keys.probe("", "final-deletion")  # "": at the bucket's top level
     try:
         with suppress(AlreadyExists):
             masking_keys.create(probe, b"")
         protection = masking_keys.protection(probe)
+    except StoreUnavailable as error:
+        yield Finding(check=check, sound=False, came=str(error), todo="check the network, and run the doctor again")
+        return
     except StoreError:  # missing permissions have their own findings
         return
     features = {
@@ -157,7 +161,6 @@ def check_final_deletion(masking_keys: Store) -> Iterator[Finding]:
         "retention": protection.retention,
     }
     enabled_features = ", ".join(name for name, value in features.items() if value)
-    check = f"final deletion in {masking_keys.url}"
     if enabled_features:
         todo = "turn that off: a restored masking key can unmask past uploads"
         yield Finding(check=check, sound=False, came=f"deleted keys survive: {enabled_features}", todo=todo)
