@@ -140,7 +140,7 @@ class RunOutcome:
             clients_by_cause.setdefault(cause, []).append(client)
         groups = [f"{_list_clients(clients)}: {_explain_cause(cause)}" for cause, clients in clients_by_cause.items()]
         details = "; ".join(groups)
-        if self.reason in DISCARDING and self.rounds == 1:
+        if self.reason == "stopped" and self.rounds == 1:
             details = "It was stopped in its first round"
         if not self.learned:
             return f"No round was averaged, so nothing was learned: the last model is the first one. {details}."
