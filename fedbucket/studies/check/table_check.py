@@ -213,8 +213,8 @@ def _describe_minimum(findings: TableFindings) -> Iterator[str]:
         yield f"{coverage_text}; min_rows in client.toml sets a minimum"
     else:
         yield f"{coverage_text}, which meets min_rows = {min_rows}"
-        if 0 < findings.checked.held_out < min_rows:
-            yield f"the {findings.checked.held_out} held-out rows are fewer than min_rows, so they are not used"
+    if min_rows and 0 < findings.checked.held_out < min_rows:
+        yield f"the {findings.checked.held_out} held-out rows are fewer than min_rows, so they are not used"
 
 
 def _describe_rows(findings: TableFindings) -> Iterator[str]:

@@ -4,6 +4,8 @@ The minimum counts persons, applies to every non-empty group (*cell*), and never
 combination of two categories, such as a ward and an outcome. A small crossed cell causes only a warning.
 """
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
@@ -148,3 +150,11 @@ def test_a_crossed_cell_below_the_minimum_is_a_warning(tmp_path):
     site = open_site(tmp_path, persons_in_c=5, min_rows=5, **STUDIES["baseline groups"])
     findings = check_table(assess(site.source, site.table), site.access.client, site.settings, site)
     assert [notice.code for notice in findings.notices] == ["small-crossed-cell"]
+
+
+def test_unused_held_out_rows_are_reported_beside_a_crossed_cell(tmp_path):
+    site = open_site(tmp_path, persons_in_c=5, min_rows=5, **STUDIES["baseline groups"])
+    findings = check_table(assess(site.source, site.table), site.access.client, site.settings, site)
+    checked = findings.checked.model_copy(update={"held_out": 3})
+    lines = describe_findings(replace(findings, checked=checked), "rows.csv")
+    assert "3 held-out rows are fewer" in " ".join(lines)
