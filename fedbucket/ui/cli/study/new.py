@@ -196,10 +196,10 @@ def command(
 
     has_table_options = any([others, site_column, target, task, person, include, labels, units, noun])
     needs_tables = has_table_options or not choice.is_default
-    if first is None and needs_tables:
-        raise click.UsageError(_EXPECTED_TABLES)
     has_privacy_option = epsilon is not None or no_privacy
-    if first is None and cards is not None and has_privacy_option:  # --deployed takes no privacy option
+    if first is None and cards is not None and (needs_tables or has_privacy_option):
+        raise click.UsageError("--deployed takes no data, model or privacy option: edit the federation.toml it writes")
+    if first is None and needs_tables:
         raise click.UsageError(_EXPECTED_TABLES)
     _check_source_options(click.get_current_context().params)
 
