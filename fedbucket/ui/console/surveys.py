@@ -81,7 +81,7 @@ def survey_member(party: ConsoleUser) -> MemberSurvey:
             balances=balances,
             without_dp=list_studies_without_dp(member),
             tables=list_member_tables(member),
-            missing_charges=describe_missing_charges(member) if balances else None,
+            missing_charges=describe_missing_charges(member),
             unreachable=_list_approved(member, unreadable),
         )
 

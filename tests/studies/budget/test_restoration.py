@@ -17,6 +17,8 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.errors import LedgerError
 from fedbucket.protocol.stores import exists
 from fedbucket.studies.budget.restoration import find_uncharged, restore_charges
+from fedbucket.ui.console.pages import ConsoleUser
+from fedbucket.ui.console.surveys import survey_member
 from tests.support.settings import PRIVATE
 from tests.support.stores.watched import Crash, CrashingStore, Unavailable
 from tests.support.studies.backups import back_up
@@ -221,3 +223,25 @@ def test_the_commands_report_and_restore_a_lost_study(tmp_path, client):
     assert overview["budget"]["epsilon_spent"] == pytest.approx(4, rel=1e-3)
     # With ε = 4 spent, the budget of 5 pays for only part of the second study.
     assert "Confirm with --partial" in text(grove.approve(client, "second"))
+
+
+@pytest.mark.lengthy
+def test_lost_charges_are_reported_without_a_budget(tmp_path):
+    grove = MemberFolders(tmp_path)
+    shutil.copytree(tmp_path / "alder", tmp_path / "backup")
+    grove.start(rounds=1)
+    grove.approve("alder")
+    grove.approve("birch")
+    grove.step(2)
+    shutil.rmtree(tmp_path / "alder")
+    (tmp_path / "backup").rename(tmp_path / "alder")
+    file = grove.file("alder")
+    file.write_text(file.read_text().replace("budget = ", "# budget = "))
+    shutil.rmtree(tmp_path / "alder/state" / keys.ledger("data"))  # the backup is older than budget and ledger
+
+    printed = text(run("privacy", "ledger", file))
+    assert "has no [budget]" in printed
+    assert "grove.first" in printed
+    assert "no study has used it" not in printed
+    assert "grove.first" in read_json("privacy", "ledger", file)["warning"]
+    assert "grove.first" in survey_member(ConsoleUser(str(file))).missing_charges

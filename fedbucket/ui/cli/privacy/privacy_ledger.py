@@ -72,7 +72,7 @@ def command(client: Path, run: str | None, federation: str | None, as_json: bool
         has_budget = bool(budget_by_ledger) or settings.budget is not None
         has_budget_or_ledger = has_budget or any(state.list(keys.ledger(settings.dataset)))
         if not has_budget_or_ledger:
-            _echo_without_budget(settings, without_dp, as_json)
+            _echo_without_budget(settings, without_dp, warning, as_json=as_json)
             return
 
         planned = _find_settings(client, settings, federation)
@@ -94,13 +94,19 @@ def _echo_ledgers(ledgers: list[dict[str, Any]], warning: str | None, *, as_json
         click.echo("\n".join(_describe_ledger(ledger) for ledger in ledgers))
 
 
-def _echo_without_budget(client: ClientSettings, without_dp: list[str], as_json: bool) -> None:
+def _echo_without_budget(client: ClientSettings, without_dp: list[str], warning: str | None, *, as_json: bool) -> None:
+    content = {"client": client.id, "dataset": client.dataset, "charges": [], "studies_without_dp": without_dp}
+    if warning:
+        content["warning"] = warning
+        echo_notice(Notice("missing-charges", warning))
     if as_json:
-        content = {"client": client.id, "dataset": client.dataset, "charges": [], "studies_without_dp": without_dp}
         click.echo(json.dumps(content, indent=2))
         return
     click.echo(f"data set {client.dataset!r} of {client.id} has no [budget], and so no privacy ledger")
-    click.echo(f"  {describe_without_dp(without_dp) or 'no study has used it'}")
+    if without_dp:
+        click.echo(f"  {describe_without_dp(without_dp)}")
+    elif not warning:
+        click.echo("  no study has used it")
 
 
 def _find_settings(path: Path, client: ClientSettings, name_or_file: str | None) -> FederationSettings | None:
