@@ -49,6 +49,7 @@ class MemberLoop:
         self._problems: dict[str, Problem] = {}
         self._is_closed: dict[str, bool] = {}  # for every study seen so far
         self._decided: set[str] = set()
+        self._reported_unknown: set[str] = set()
         self._sent_offers: dict[str, list[Offer]] = {}
         self._can_skip_clean_up = False
         self._has_keys_or_reservations = True  # whether masking keys or reserved budget may remain
@@ -100,7 +101,13 @@ class MemberLoop:
         self._has_progressed = True
 
     def status_of(self, federation: str) -> int | None:
-        """Return a study's exit status, even if it ended before this process started. Return None while it runs."""
+        """Return a study's exit status, even if it ended before this process started. Return None while it runs.
+
+        A study that no poll has found gets one warning: its name may be misspelt, or it may be proposed later.
+        """
+        if federation not in self._is_closed and federation not in self._reported_unknown:
+            log.warning("%s: no such study was found yet; check the name after --until", federation)
+            self._reported_unknown.add(federation)
         if federation not in self.statuses and exists(self._member.state, str(keys.Closed(federation))):
             with suppress(StoreUnavailable):
                 finished = find(self._member.state, str(keys.Closed(federation)), Finished)

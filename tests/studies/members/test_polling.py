@@ -7,7 +7,7 @@ from fedbucket.deployment.self_hosted.polling import Pacing
 from fedbucket.protocol import keys
 from fedbucket.protocol.stores import exists
 from tests.support.studies.consortium import Consortium
-from tests.support.studies.member_folders import MemberFolders
+from tests.support.studies.member_folders import MemberFolders, run
 from tests.support.studies.polling import StopPolling, run_client
 
 IDLE_POLLS = 50  # enough polls without progress for the pause to reach its maximum of 60 s
@@ -102,3 +102,14 @@ def test_running_client_waits_for_valid_settings(tmp_path, monkeypatch):
 
     run_client(grove, monkeypatch, between_polls)
     assert answered == [False, False, False, True]
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize("party", ["parent", "client"])
+@pytest.mark.parametrize(("study", "warnings"), [("first", 0), ("frist", 1)])
+def test_until_warns_of_an_unknown_study(tmp_path, caplog, party, study, warnings):
+    grove = MemberFolders(tmp_path)
+    grove.start(rounds=1)
+    source = grove.bucket.url if party == "parent" else grove.file("alder")
+    assert run(party, "run", source, "--once", "--until", study).exit_code == 0
+    assert caplog.text.count("no such study") == warnings

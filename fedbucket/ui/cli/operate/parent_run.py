@@ -1,5 +1,6 @@
 """`fedbucket parent run`: run the aggregator on the coordinator's own machine."""
 
+import logging
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,6 +20,8 @@ from fedbucket.protocol.settings import ParentSettings, read_toml, validate
 from fedbucket.ui.cli.naming import PARENT, NamingCommand
 from fedbucket.ui.cli.polling import EVERY
 from fedbucket.ui.cli.terminal import UNTIL, log_to_terminal, plain_errors
+
+log = logging.getLogger(__name__)
 
 
 @click.command(name="run", cls=NamingCommand)
@@ -47,11 +50,15 @@ def command(parent: str, once: bool, every: int | None, until: str | None = None
         finished_before = []
         with suppress(StoreUnavailable):  # the polls report it, and retry
             finished_before = list_finished(aggregator.store)
+            if until is not None and find_study(aggregator.store, until) is None:
+                log.warning("%s: no such study was found yet; check the name after --until", until)
         has_succeeded = run_parent(aggregator, once=once, every=every, until=until)
         if not has_succeeded:
             raise SystemExit(FAILED)
 
         study = None if until is None else find_study(aggregator.store, until)
         if study is not None:
+            if study not in list_finished(aggregator.store):  # with --once, it may not even have started
+                return
             raise SystemExit(report_federations(aggregator.store, [study]))
         raise SystemExit(report_outcomes(aggregator.store, finished_before))
