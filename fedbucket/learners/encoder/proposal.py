@@ -139,7 +139,7 @@ def propose_encoder(
         "columns": columns | {target: {"kind": "category", "levels": classes}},
     }
     rare_classes = sorted(target_counts.words.keys() - classes)  # `words` counts the rows with each value
-    doubtful = _find_text_doubts(sites, target, encoder) if reads == "text" else {}
+    doubtful = _find_doubts(sites, target, encoder)
     table = validate(Table, content, str(sites.files[0]))
     return SchemaProposal(
         table,
@@ -158,12 +158,14 @@ def describe_encoder(settings: FederationSettings) -> Iterator[str]:
     yield f"{len(kind.table.classes)} classes: {join_first_few(kind.table.classes, _LISTED_CLASSES)}"
 
 
-def _find_text_doubts(sites: Sites, target: str, encoder: Encoder) -> dict[str, str]:
-    """Return the warnings about the target and the texts, by column."""
+def _find_doubts(sites: Sites, target: str, encoder: Encoder) -> dict[str, str]:
+    """Return the warnings about the target and any texts, by column."""
     doubts = {}
     target_doubt = next(sites.list_doubts(target, "category"), None)
     if target_doubt:
         doubts[target] = target_doubt
+    if encoder.reads == "image":
+        return doubts
     texts_by_site = map(list, sites.values(encoder.column))
     script_warning = warn_of_script(encoder.name, read_tokenizer(encoder), texts_by_site)
     if script_warning:

@@ -198,3 +198,13 @@ def test_copies_of_an_image_are_reported_and_stay_in_one_set(encoders, tmp_path)
     run("run", tmp_path / "skin/federation.toml", "--rounds", 2, "--no-baselines", "--out", tmp_path / "run")
     assert (tmp_path / "run/summary.json").exists()
     assert not list(tmp_path.glob("run/private/**/embeddings/*"))
+
+
+def test_image_classes_that_differ_between_sites_get_a_warning(encoders, tmp_path):
+    sites = [tmp_path / "north", tmp_path / "south"]
+    for seed, site in enumerate(sites):
+        write_images(site, 25, seed)
+    for folder in list(sites[1].iterdir()):
+        folder.rename(folder.with_name(f"dark-{folder.name}"))
+    proposed = run("new", tmp_path / "skin", "--images", "--encoder", encoders["image"], "--from", *sites)
+    assert "no value in both" in text(proposed)
