@@ -17,6 +17,8 @@ from fedbucket.tables.schema.levels import find_baseline
 _MIN_NATURAL_RATIO = 0.1
 _MIN_ARBITRARY_RATIO = 0.5
 _GRADED = re.compile(r"(?i).*(\d|\b(i{1,3}|iv|v)[abc]?$).*")  # has a digit, or ends with a stage such as "IIIa"
+# A hyphen is a minus sign, unless it joins a range or a word, as in "40-59", "5%-9%" and "grade-2".
+_NUMBER = re.compile(r"(?:(?<![\w%])-)?\d+\.?\d*")
 
 
 def choose_references(table: Table, rows: Columns | None = None, ordered: Collection[str] = ()) -> Table:
@@ -78,7 +80,8 @@ def _find_lowest_grade(levels: Sequence[str]) -> str | None:
 def _rank_grade(level: str) -> tuple[int, list[float]]:
     """Return a sort key that puts a level such as "<40" first, and orders the others by their numbers."""
     priority = 0 if level.startswith(("<", "≤")) else 1
-    numbers = [float(text) for text in re.findall(r"\d+\.?\d*", level)]
+    with_hyphens = level.replace("\N{MINUS SIGN}", "-")
+    numbers = [float(text) for text in _NUMBER.findall(with_hyphens)]
     if not numbers:
         # Roman numerals all get the same key. They come after "stage 0", and keep the order in which they are listed.
         numbers = [1.0]
