@@ -86,13 +86,14 @@ class StackedTableModel(TableModel):
     is_row_independent = True
 
     def at_site(self, client: str) -> TableModel:
+        other_notices = tuple(notice for notice in self.notices if notice.code != "mean-intercept")
         is_same_site = self.client in (client, make_id(str(client)))  # `client` may be an id or a name
         if self.client is None or is_same_site:
-            return replace(self, notices=(), warnings=())
+            return replace(self, notices=other_notices, warnings=())
         sentence = f"The model was personalised for {self.client}, and predicts for that site instead of {client}."
         remedy = "Use the study's model, or personalise the study's model at your own site."
         notice = Notice("mean-intercept", sentence, remedy=remedy)
-        return replace(self, notices=(notice,), warnings=())
+        return replace(self, notices=(*other_notices, notice), warnings=())
 
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:

@@ -19,6 +19,7 @@ from fedbucket.learners.personalization import Personalized, dump_personalized
 from fedbucket.learners.stacking.own_models import fit_own_models, fit_pooled_boosting
 from fedbucket.protocol.errors import InvalidTensorFile
 from fedbucket.protocol.model_file import read_model_file
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table, validate
 from fedbucket.protocol.weights import layout
 from fedbucket.tables.rows.columns import Columns
@@ -198,3 +199,10 @@ def test_a_damaged_file_is_refused():
                 load(stack.table, others | damaged)
     with pytest.raises(InvalidTensorFile, match="out of range"):
         load(stack.table, tensors | {"boosting.columns": tensors["boosting.columns"] + 2})
+
+
+def test_a_stack_keeps_other_notices_at_any_site():
+    stack = fit(REGRESSION).stack
+    notice = Notice("unfinished", "The study has not finished.")
+    model = replace(load(stack.table, stack.to_tensors()), notices=(notice,))
+    assert model.at_site("b").at_site("a").notices == (notice,)
