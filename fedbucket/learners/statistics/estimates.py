@@ -355,6 +355,8 @@ def _derive_column_settings(
     """Return the setting `levels` or `range` as estimated from a column's counts; {} if noise could explain them."""
     if isinstance(column, Category):
         levels = tuple(level for level, count in zip(column.levels, counts, strict=False) if count > threshold)
+        if column.reference is not None and column.reference not in levels:
+            return {}  # the column must list its reference level, which these counts cannot confirm
         return {"levels": levels} if levels else {}
     edge_indices = _find_occupied_edges(counts, sd)
     if edge_indices is None:
@@ -412,4 +414,6 @@ def _format_value(column: Numeric | Date, digits: int, value: float) -> str:
     if isinstance(column, Date):
         return date.fromordinal(int(np.clip(value, 1, date.max.toordinal()))).isoformat()
     rounded = float(f"{value:.{digits}g}")
+    if digits > 15:
+        return repr(rounded).removesuffix(".0")  # the shortest text that identifies the float
     return f"{rounded:.15g}"

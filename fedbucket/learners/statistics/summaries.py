@@ -26,6 +26,7 @@ QUANTILES = (0.05, 0.25, 0.5, 0.75, 0.95)
 TOO_FEW = "too few rows for this noise"
 NO_ROWS = "no rows"
 _UNBOUNDED = "the bins do not enclose it under this noise: agree on a range, or spend a larger ε"
+_UNBOUNDED_IN_AGREED_RANGE = "the bins do not enclose it under this noise: widen the range, or spend a larger ε"
 _UNRESOLVED = "the learned bins are too wide for the values: agree on a range"
 _OUTSIDE = "too many rows may lie outside the learned range: agree on a range"
 
@@ -125,7 +126,7 @@ class BinnedColumn:
             reason = TOO_FEW if self.noise_sd else NO_ROWS
             return NumberSummary(reason, dict.fromkeys(QUANTILES, reason))
 
-        quantiles = {share: self._quantile(share) for share in QUANTILES}
+        quantiles = {share: self._quantile(share, is_agreed) for share in QUANTILES}
         vast_bins = [] if is_agreed else list(self._list_vast_bins())
         if vast_bins:
             quantiles = {share: _withhold_within(vast_bins, figure) for share, figure in quantiles.items()}
@@ -195,7 +196,7 @@ class BinnedColumn:
         mean, low, high = (measured.centre + measured.radius * value for value in (scaled.value, *scaled.ends))
         return estimate_from_bounds(mean, low, high)
 
-    def _quantile(self, share: float) -> Figure:
+    def _quantile(self, share: float, is_agreed: bool) -> Figure:
         """Return a quantile, or why it is withheld.
 
         Its interval runs between the nearest edges that have significantly less, and significantly more, than `share`
@@ -220,7 +221,7 @@ class BinnedColumn:
         lows = self.edges[(excess < -margin) & (self.edges <= value)]
         highs = self.edges[(excess > margin) & (self.edges >= value)]
         if not len(lows) or not len(highs):
-            return _UNBOUNDED
+            return _UNBOUNDED_IN_AGREED_RANGE if is_agreed else _UNBOUNDED
         low = float(lows[-1])
         high = float(highs[0])
 

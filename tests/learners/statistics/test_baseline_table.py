@@ -140,3 +140,8 @@ def test_names_stay_text_in_the_csv():
     csv_text = format_csv(baseline.to_data("baseline"))
     rows = {row["level"]: row for row in csv.DictReader(io.StringIO(csv_text))}
     assert float(rows["'=1+1"]["share"]) == pytest.approx(1 / 3, abs=0.05)
+
+
+def test_quantile_beyond_an_agreed_range_advises_a_wider_range():
+    column = BinnedColumn(np.array([0.0, 1.0, 2.0]), np.array([0.0, 400.0, 400.0, 200.0]), noise_sd=5.0)
+    assert "widen the range" in column.summarise(is_agreed=True).quantiles[0.95]
