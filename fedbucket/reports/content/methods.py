@@ -177,7 +177,8 @@ def _describe_missing_sites(run: RunFacts, summary: Mapping[str, Any]) -> Iterat
     else:
         if run.hidden_rounds:  # the reader may not read the rounds' records
             yield "Whether a site was missing from a round is known only to the coordinator."
-        return
+        missed = {}
+        total = 0
     if missed:
         absences = [f"{site} {verb} {rounds}" for site, rounds in missed.items()]
         yield f"Of {count(total, 'completed round')}, {series(absences)}."

@@ -114,7 +114,9 @@ def _explain_guarantee(privacy: StatedPrivacy) -> str:
     if privacy.epsilon <= WEAK_EPSILON:
         bound = _round_up(math.exp(privacy.epsilon))
     if privacy.delta:
-        bound += f", plus 1 in {group_digits(round(1 / privacy.delta))}"
+        # Round down, so that δ is not understated. The factor keeps a floating-point error from making 1 / 1e-5 99 999.
+        one_in = math.floor(1 / privacy.delta * (1 + 1e-15))
+        bound += f", plus 1 in {group_digits(one_in)}"
 
     meaning = f"{change} changes the chance of whatever is seen in its updates by a factor of at most {bound}."
     if privacy.sample:
@@ -184,7 +186,8 @@ def _describe_spending(run: RunFacts, ledgers: list[SpentBudget]) -> str:
     remainders = {ledger.left for ledger in ledgers}
     remark = ""
     if len(remainders) == 1 and _NOT_LIMITED not in remainders:
-        remark = f"; {remainders.pop()} of its budget is left"
+        # Another study's ε can exceed this difference, because ε composes sublinearly.
+        remark = f"; its spent ε can still grow by {remainders.pop()}"
     return f"{who} has spent {low}{remark}."
 
 

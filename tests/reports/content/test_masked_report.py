@@ -23,7 +23,7 @@ def test_the_page_names_both_epsilons_wherever_it_names_one() -> None:
     assert "spent its whole budget" not in text
     assert (
         f"Each site has spent ε = 1.999 {unit}; if secure aggregation fails, ε = 4.1 {unit}; "
-        "0.001 of its budget is left" in text
+        "its spent ε can still grow by 0.001" in text
     )
     assert "More than one site colluding, lying or wrong" in text
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fedbucket.learners.results.exhibits import Row, Table
+from fedbucket.learners.results.exhibits import Axis, Figure, LinePlot, Row, Table
 from fedbucket.learners.results.study import StudyResult
 from fedbucket.reports.content import facts
 from fedbucket.reports.content.baseline_exhibits import list_test_tables
@@ -142,3 +142,20 @@ def test_small_count_in_the_details_gets_a_notice() -> None:
     table = Table("at-risk", "At risk", ("Year", "Rows"), (Row("5", ("3†",)),))
     result = _mark_small_counts(StudyResult("Survival", details=(table,)))
     assert [notice.code for notice in result.notices] == ["small-counts"]
+
+
+def test_small_group_size_below_a_curve_gets_a_notice() -> None:
+    plot = LinePlot("Survival", Axis("days"), Axis("share"), (), footer=(("a (n = 3†)", ()),))
+    result = _mark_small_counts(StudyResult("Survival", exhibits=(Figure("curves", "Curves", (plot,)),)))
+    assert [notice.code for notice in result.notices] == ["small-counts"]
+
+
+def test_delta_is_never_understated() -> None:
+    text = page_with_changes(private(), privacy=make_privacy(names(10)) | {"delta": 6e-5}).text
+    assert "plus 1 in 16 666." in text
+
+
+def test_limited_report_names_members_that_took_no_part() -> None:
+    summary, _ = plain()
+    summary |= {"limited": "a site's view", "not_taking_part": ["north declined"]}
+    assert "Not every member took part (north declined)." in page((summary, [])).text
