@@ -93,6 +93,15 @@ def _split_in_half(scored: Scores) -> tuple[list[float], list[float]]:
     return values[:middle], values[middle:]
 
 
+def _note_early_end(scored: Scores) -> str:
+    """Return a note such as " (round 7)" if the scores end before the last round, as when a model diverges."""
+    scored_rounds = [round_ for round_, value in scored if value is not None]
+    last_round, _ = scored[-1]
+    if not scored_rounds or last_round in scored_rounds:
+        return ""
+    return f" (round {scored_rounds[-1]})"
+
+
 def curve_chart(result: MetricComparison, scored: Scores, void: Sequence[int], constant: str, height: int) -> Chart:
     """Draw a metric of the federated model by round, with the baselines as reference lines.
 
@@ -126,7 +135,7 @@ def curve_chart(result: MetricComparison, scored: Scores, void: Sequence[int], c
     parts += _draw_intervals(result, y_scale, height)
 
     final_values = {"federated": late[-1]} if late else {}
-    parts += _draw_end_labels(result.metric, final_values | baselines, y_scale, height)
+    parts += _draw_end_labels(result.metric, final_values | baselines, y_scale, height, _note_early_end(scored))
     values = {model_label(model, constant): value for model, value in result.values.items()}
     description = ", ".join(f"{model} {metric(result.metric, value)}" for model, value in values.items())
     drawing = canvas(f"{result.metric} by round", f"{description}.", height + _ROUND_AXIS_HEIGHT, parts)
@@ -146,6 +155,8 @@ def _css_class(model: str) -> str:
 def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
     """Draw a metric of several runs by round. Each curve has its own colour, and its name at its end."""
     runs = {run: _blank_nonfinite(scored) for run, scored in runs.items()}
+    notes = {run: _note_early_end(scored) for run, scored in runs.items()}
+    captions = {run: shorten_name(run) + notes[run] for run in runs}
     all_early = []
     all_late = []
     final_values = {}
@@ -168,12 +179,10 @@ def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
         parts.append(tag("svg", *curve, class_=f"clip {colour}", height=height))
         value = tag("tspan", metric(name, final_values[run]), class_="strong")
         label_class = f"label federated {colour}"
-        parts.append(
-            text(value, f" {shorten_name(run)}", x="100%", dx=8, y=round(y + TEXT_DROP, 1), class_=label_class)
-        )
-    description = ", ".join(f"{run} {metric(name, value)}" for run, value in final_values.items())
+        parts.append(text(value, f" {captions[run]}", x="100%", dx=8, y=round(y + TEXT_DROP, 1), class_=label_class))
+    description = ", ".join(f"{run} {metric(name, value)}{notes[run]}" for run, value in final_values.items())
     # A placeholder value reserves the width of each label.
-    right = gutter_width([f"{metric(name, 0.999)} {shorten_name(run)}" for run in runs])
+    right = gutter_width([f"{metric(name, 0.999)} {captions[run]}" for run in runs])
     drawing = canvas(f"{name} by round", f"{description}.", height + _ROUND_AXIS_HEIGHT, parts)
     return Chart(drawing, left=_TICK_LABELS_WIDTH, right=right)
 
@@ -241,12 +250,17 @@ def _draw_intervals(result: MetricComparison, y_scale: Scale, height: int) -> li
     return bars
 
 
-def _draw_end_labels(name: str, final_values: Mapping[str, float], y_scale: Scale, height: int) -> list[Markup]:
+def _draw_end_labels(
+    name: str, final_values: Mapping[str, float], y_scale: Scale, height: int, early_end: str
+) -> list[Markup]:
     """Return a label at the right end of each model's line. Labels that would overlap are moved apart."""
     label_heights = spread_labels([y_scale.down(value, height) for value in final_values.values()], _LABEL_GAP)
     labels = []
     for (model, value), y in zip(final_values.items(), label_heights, strict=True):
         figure = tag("tspan", metric(name, value), class_="strong")
         style = f"label {_css_class(model)}"
-        labels.append(text(figure, f" {model_label(model)}", x="100%", dx=20, y=round(y + TEXT_DROP, 1), class_=style))
+        caption = f" {model_label(model)}"
+        if model == "federated" and early_end:
+            caption = early_end  # there is no room for both the name and this note
+        labels.append(text(figure, caption, x="100%", dx=20, y=round(y + TEXT_DROP, 1), class_=style))
     return labels

@@ -134,3 +134,11 @@ def test_a_time_line(times):
         Span(step="aggregate", client=None, start=second[0], end=second[1]),
     ]
     assert_drawn(timeline_chart(SimpleNamespace(number=1, spans=spans), ["a"]).svg)
+
+
+def test_end_label_of_an_earlier_score_names_its_round():
+    diverged = [(1, 0.5), (2, 0.7), (3, math.nan)]
+    assert "(round 2)</text>" in curve_chart(MetricComparison("auc", {}, {}), diverged, [], "constant", 200).svg
+    compared = runs_chart("auc", {"diverged": diverged, "short": diverged[:2]}, 200).svg
+    assert "diverged (round 2)</text>" in compared
+    assert "short</text>" in compared
