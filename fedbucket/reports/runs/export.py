@@ -211,8 +211,8 @@ def _log_rounds(client: Any, run: Any, recorded: Recorded) -> int:
     end_ms = round(1000 * start_time)
     metrics = []
     for point in measurements(recorded.run):
+        end_ms = round(1000 * (start_time + point.ended))
         if point.round >= first_new_round:
-            end_ms = round(1000 * (start_time + point.ended))
             metrics.append(Metric(point.path, point.value, end_ms, point.round))
     for cost in list_privacy_costs(recorded):
         metrics.append(Metric(cost.path, cost.epsilon_spent, end_ms, len(recorded.rounds)))

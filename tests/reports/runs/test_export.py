@@ -124,8 +124,8 @@ def test_repeated_mlflow_export_adds_only_new_rounds(run, monkeypatch, reason, s
     tracking_uri = Path("tracked").resolve().as_uri()
     summary = json.loads((run / "summary.json").read_text())
     summary["finished"]["reason"] = reason
-    # Export the run after two rounds, and then twice after it has ended.
-    for rounds, finished in ((2, None), (5, summary["finished"]), (5, summary["finished"])):
+    # Export the run after two and after five rounds, and then twice after it has ended.
+    for rounds, finished in ((2, None), (5, None), (5, summary["finished"]), (5, summary["finished"])):
         (run / "rounds.jsonl").write_text("".join(journal.splitlines(keepends=True)[:rounds]))
         (run / "summary.json").write_text(json.dumps(summary | {"finished": finished}))
         command_output("export", "clinic", "--to", "mlflow", "--out", tracking_uri)
@@ -134,6 +134,7 @@ def test_repeated_mlflow_export_adds_only_new_rounds(run, monkeypatch, reason, s
     steps = [point.step for point in client.get_metric_history(mlflow_run.info.run_id, "test/accuracy")]
     assert sorted(steps) == [0, 1, 2, 3, 4]
     assert mlflow_run.info.status == status
+    assert mlflow_run.info.end_time > mlflow_run.info.start_time
 
 
 @pytest.mark.parametrize("rounds", [0, 2])
