@@ -7,10 +7,14 @@ from markupsafe import Markup
 from benchmarks.pictures import WIDTH, format_share, picture
 from fedbucket.reports.figures.svg import tag, text
 
-WITHIN = 0.03  # a bar changes colour if its accuracy is more than this below FedAvg's accuracy without an attack
+_MAX_DROP = 0.03  # a bar changes colour if its accuracy is more than this below FedAvg's accuracy without an attack
 _HEIGHT = 520
 _TITLE = "Accuracy when one of ten sites poisons its update"
-_LEFT = 192
+_MARGIN = 28
+_LABEL_WIDTH = 164
+_LEFT = _MARGIN + _LABEL_WIDTH
+_LINE_HEIGHT = 20
+_HEADING_GAP = 14
 _BAR_WIDTH = 236
 _ROW_HEIGHT = 28
 _PANEL_HEIGHT = 190
@@ -24,7 +28,7 @@ def draw(measurements: dict[str, Any]) -> str:
     rows = measurements["rows"]
     accuracy_without_attack = {row["strategy"]: row["mean"] for row in rows if row["lie"] == "nobody lies"}
     fedavg_without_attack = accuracy_without_attack["mean"]  # here, "mean" is the name of a strategy
-    parts = [text(_TITLE, class_="title", x=28, y=40), *_subtitle(conditions)]
+    parts = [text(_TITLE, class_="title", x=_MARGIN, y=40), *_subtitle(conditions)]
     for number, attack in enumerate(_list_attacks(rows)):
         grid_row, grid_column = divmod(number, 2)
         left = _LEFT + grid_column * WIDTH / 2
@@ -44,34 +48,36 @@ def _subtitle(conditions: dict[str, Any]) -> list[Markup]:
     lines = [
         "Accuracy on test digits. Dashed: the mean without an attack.",
         f"Means over {conditions['seeds']} seeds; lines on the bars: from the lowest to the highest. "
-        f"Brown (orange on a dark page): over {format_share(WITHIN)} below the dashed line.",
+        f"Brown (orange on a dark page): over {format_share(_MAX_DROP)} below the dashed line.",
     ]
-    return [text(line, class_="dim", x=28, y=64 + 20 * number) for number, line in enumerate(lines)]
+    return [text(line, class_="dim", x=_MARGIN, y=64 + _LINE_HEIGHT * number) for number, line in enumerate(lines)]
 
 
 def _panel(left: float, top: float, attack: str, rows: list[_Row], accuracy_without_attack: float) -> list[Markup]:
     """Draw one attack's bars, with whiskers for the range over seeds, and a dashed line for the run without attack."""
-    parts = [text(_panel_title(attack), class_="head", x=left - 164, y=top)]
+    parts = [text(_panel_title(attack), class_="head", x=left - _LABEL_WIDTH, y=top)]
     for number, row in enumerate(rows):
-        y = top + 14 + _ROW_HEIGHT * number
-        has_withstood = row["mean"] >= accuracy_without_attack - WITHIN
+        row_top = top + _HEADING_GAP + _ROW_HEIGHT * number
+        bar_y = row_top + 9
+        text_y = row_top + 13
+        has_withstood = row["mean"] >= accuracy_without_attack - _MAX_DROP
         colour = "first" if has_withstood else "second"  # classes of the picture's style sheet
-        parts.append(text(row["strategy"], class_="small dim end", x=left - 8, y=y + 13))
-        parts.append(_line(left, left + _BAR_WIDTH * row["mean"], y + 9, f"bar {colour}"))
+        parts.append(text(row["strategy"], class_="small dim end", x=left - 8, y=text_y))
+        parts.append(_line(left, left + _BAR_WIDTH * row["mean"], bar_y, f"bar {colour}"))
         low = round(left + _BAR_WIDTH * min(row["accuracies"]), 1)
         high = round(left + _BAR_WIDTH * max(row["accuracies"]), 1)
-        parts.append(_line(low, high, y + 9, "around"))  # the whisker's outline, in the page's colour
-        parts.append(_line(low, high, y + 9, "whisker"))
+        parts.append(_line(low, high, bar_y, "around"))  # the whisker's outline, in the page's colour
+        parts.append(_line(low, high, bar_y, "whisker"))
         parts.append(
             text(
                 format_share(row["mean"], 3),
                 class_=f"small strong {colour}",
                 x=round(left + _BAR_WIDTH + 10, 1),
-                y=y + 13,
+                y=text_y,
             )
         )
     x = round(left + _BAR_WIDTH * accuracy_without_attack, 1)
-    bottom = top + 14 + _ROW_HEIGHT * len(rows)
+    bottom = top + _HEADING_GAP + _ROW_HEIGHT * len(rows)
     return [*parts, tag("line", class_="level third", x1=x, x2=x, y1=top + 10, y2=bottom - 4)]
 
 
@@ -94,7 +100,10 @@ def _notes(conditions: dict[str, Any]) -> list[Markup]:
         f"max_update_norm = {conditions['max_update_norm']:g} rejects an update before it can be averaged.",
         f"Made by: python -m benchmarks.poison --seeds {conditions['seeds']}",
     ]
-    return [text(line, class_="small dim", x=28, y=_HEIGHT - 34 + 20 * number) for number, line in enumerate(lines)]
+    return [
+        text(line, class_="small dim", x=_MARGIN, y=_HEIGHT - 34 + _LINE_HEIGHT * number)
+        for number, line in enumerate(lines)
+    ]
 
 
 def _description(conditions: dict[str, Any], rows: list[_Row]) -> str:

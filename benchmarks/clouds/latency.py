@@ -79,11 +79,13 @@ def main(
     for checkout in checkouts:
         if not (checkout / "fedbucket/__init__.py").is_file():
             raise click.UsageError(f"--checkout: expected fedbucket's source, but {checkout} has no such package")
+    if not checkouts:
+        checkouts = (_CHECKOUT,)
     mask_choices = (True, False) if masks is None else (masks,)
     results = []
     for cloud, study, is_masked in product(clouds, studies, mask_choices):
         case = Case(cloud, study, is_masked, rounds, delay / 1000, timer)
-        measured = [measure_checkout(checkout, case) for checkout in checkouts or (_CHECKOUT,)]
+        measured = [measure_checkout(checkout, case) for checkout in checkouts]
         for figures in measured[1:]:
             figures["time_ratio"] = round(figures["seconds"] / measured[0]["seconds"], 2)
         for figures in measured:

@@ -1,6 +1,9 @@
 """A federation's status, and the verification of its history.
 
 A run's exit status is 0 for success, 1 for failure, and 4 if some client's updates were never averaged.
+
+`federation.instead[client, round]` replaces a client's handlers in one round, so `lambda: None` makes it absent.
+An upload of None is a withdrawal.
 """
 
 from dataclasses import replace

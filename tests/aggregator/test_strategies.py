@@ -42,18 +42,18 @@ def weighted_mean(members: Sequence[tuple[Arrays, int]], name: str) -> np.ndarra
     return np.asarray(total / sum(count for _, count in members))
 
 
-def adaptive(second: Callable[[Any, Any], Any]) -> Callable[..., Any]:
+def adaptive(update_v: Callable[[Any, Any], Any]) -> Callable[..., Any]:
     """Return an adaptive optimizer's step, following Reddi et al. 2021, algorithm 2, lines 11 to 13.
 
     The step maps (mean difference, m, v) to (change of the model, new m, new v).
 
     Args:
-        second: computes the new second moment from v and the squared mean difference.
+        update_v: computes the new second moment from v and the squared mean difference.
     """
 
     def step(delta: Any, m: Any, v: Any) -> Any:
         m = BETA_1 * m + (1 - BETA_1) * delta
-        v = second(v, delta**2)
+        v = update_v(v, delta**2)
         return ETA * m / (np.sqrt(v) + TAU), m, v
 
     return step
@@ -173,6 +173,7 @@ def test_stateless_strategies_store_no_state():
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_void_rounds_keep_model_and_optimizer_state(name: str):
     federation = Federation(settings_of(name, rounds=5))
+    # An upload of None is a withdrawal. Without birch, a round has no quorum.
     for round_ in (1, 2):
         federation.instead[("birch", round_)] = lambda round_=round_: federation.upload("birch", round_, None)
     federation.run()
@@ -230,11 +231,11 @@ ROBUST = [
 def test_optimizer_survives_a_crash_at_any_call():
     settings = settings_of("fedyogi", rounds=2)
     undisturbed = Federation(settings).run()
-    plan = Crash()
+    plan = Crash()  # without arguments, it only records the store's calls
     counted = Federation(settings).start()
     counted.watch = lambda store: CrashingStore(store, plan)
     counted.run()
-    assert any(call == "commit orchard/rounds/000001/optimizer.safetensors" for call in plan.calls)
+    assert "commit orchard/rounds/000001/optimizer.safetensors" in plan.calls
     for when in ("before", "after"):
         for call_index in range(len(plan.calls)):
             crash = Crash(call_index, when, Killed)
@@ -312,7 +313,7 @@ def test_robust_rule_withstands_a_byzantine_client(strategy: dict[str, Any]):
         federation.instead[("cedar", round_)] = lambda round_=round_: upload_outlier(federation, round_)
     federation.run()
     for data in federation.models[1:]:
-        assert all(np.abs(array).max() < 20 for array in layout.load(data).values())
+        assert all(np.abs(array).max() < 20 for array in layout.load(data).values())  # cedar uploads 1e6
     assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard", workers=2)] == ["good"] * 3
     again = Federation(settings)
     again.instead = {("cedar", round_): partial(upload_outlier, again, round_) for round_ in range(3)}
@@ -374,5 +375,6 @@ def test_model_and_update_are_read_once(strategy: FedAvgM | None):
         rule = mean
     bytes_read.clear()
     write_data(model, rule, discard)
-    floating = sum(tensor.end - tensor.begin for tensor in update.layout.floating)
-    assert bytes_read == {"model": model.layout.size - model.layout.data_begin, "update": floating}
+    model_bytes = model.layout.size - model.layout.data_begin
+    update_bytes = sum(tensor.end - tensor.begin for tensor in update.layout.floating)
+    assert bytes_read == {"model": model_bytes, "update": update_bytes}

@@ -70,6 +70,7 @@ def documented_names(source):
     """Return the dotted names below `fedbucket` that the docs mention; some are file names and do not resolve."""
     pages = [source / "README.md", *source.glob("docs/**/*.md"), *source.glob("examples/*.ipynb")]
     text = "\n".join(page.read_text() for page in pages)
+    # The lookbehind skips a "fedbucket" that is the end of a longer name or of a path.
     names = set(re.findall(r"(?<![\w./-])fedbucket(?:\.[A-Za-z]\w*)+", text))
     for module, imported in re.findall(r"from (fedbucket[\w.]*) import (\w+(?:, \w+)*)", text):
         names.update(f"{module}.{name}" for name in imported.split(", "))
@@ -103,7 +104,10 @@ def modules():
 
 
 def describe(source, settings_module="fedbucket.exchange.settings"):
-    """Return the surface of the source tree `source`, except for its Python API and its modules."""
+    """Return the surface of the source tree `source`, except for its Python API and its modules.
+
+    `settings_module` holds the settings classes. The default is that module's name in earlier releases.
+    """
     kinds = {name: resolve_name(f"{settings_module}:{name}Settings") for name in ("Federation", "Client", "Parent")}
     main_command = resolve_name(project(source)["scripts"]["fedbucket"])
     return {
@@ -118,8 +122,8 @@ def describe(source, settings_module="fedbucket.exchange.settings"):
 
 if __name__ == "__main__":
     tree = Path(sys.argv[1])
-    one_package = not (tree / "exchange").is_dir()  # in early commits, `exchange` was a top-level package
-    surface = describe(tree) if one_package else describe(tree, "exchange.spec")
+    is_single_package = not (tree / "exchange").is_dir()  # in early commits, `exchange` was a top-level package
+    surface = describe(tree) if is_single_package else describe(tree, "exchange.spec")
     surface["python"] = sorted(python_api(documented_names(tree)))
-    surface["modules"] = sorted(modules()) if one_package else []
+    surface["modules"] = sorted(modules()) if is_single_package else []
     print(json.dumps(surface))

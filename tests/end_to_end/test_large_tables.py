@@ -36,7 +36,7 @@ def root(monkeypatch, tmp_path):
 
 def execute_job():
     environment = {"FEDBUCKET_CLIENT": Path("client.toml").read_text()}
-    job(environment, Path.cwd(), Path.cwd() / uuid4().hex, lambda: False).sweep("timer")
+    job(environment, Path.cwd(), Path.cwd() / uuid4().hex, is_shutting_down=lambda: False).sweep("timer")
 
 
 def list_blocks(root, study):
@@ -57,7 +57,7 @@ def test_jobs_reuse_blocks_until_end_or_withdrawal(network, root):
     execute_job()
     assert len(network.uploads("model")) == 2
     assert list_blocks(root, "one.model") == blocks
-    assert not list_blocks(root, "one.births")
+    assert not list_blocks(root, "one.births")  # that study has ended by now
     network.run("withdraw client.toml model --yes")
     assert not list(root.rglob("*.block"))
 
@@ -72,7 +72,7 @@ def test_large_table_needs_a_job_instead_of_a_function(network, root, monkeypatc
     assert has_decided(network)
 
 
-@pytest.mark.parametrize("remaining", [900, 6])
+@pytest.mark.parametrize("remaining", [900, 6], ids=["still large", "now small"])
 def test_erased_rows_leave_the_sums_and_the_disk(root, tmp_path, remaining):
     settings = table_settings(table=schema({"age": NUMERIC}))
     client = client_with(write_parts(tmp_path / "a", visits()))
@@ -81,7 +81,7 @@ def test_erased_rows_leave_the_sums_and_the_disk(root, tmp_path, remaining):
     blocks = list_blocks(root, "study")
     assert blocks
     write_parts(tmp_path / "a", visits()[:remaining])
-    # A function keeps no blocks, so it gives an independent sum.
+    # A cloud function keeps no blocks, so it gives an independent sum.
     expected = sum_round(TableSums(client, tmp_path, None, is_function=True), settings)
     assert sum_round(learn, settings) == pytest.approx(expected)
     assert not blocks & list_blocks(root, "study")
@@ -99,10 +99,11 @@ def test_blocks_do_not_outlive_a_removed_table(root, tmp_path):
 
 
 def test_shared_process_uses_blocks_for_smaller_tables(root, tmp_path, monkeypatch):
+    """A table in blocks keeps only a sample in memory, so a `sampled_share` below 1 shows that blocks are used."""
     settings = table_settings(table=schema({"age": NUMERIC}))
     client = client_with(write_parts(tmp_path / "a", visits()))
     monkeypatch.setattr(limits, "LARGE_VALUES", 10**6)
-    monkeypatch.setattr(limits, "CROWDED_VALUES", 4000)
+    monkeypatch.setattr(limits, "CROWDED_VALUES", 4000)  # the limit for a process that simulates several sites
     assert TableSums(client, tmp_path, None).read(settings).rows.sampled_share == 1
     assert TableSums(client, tmp_path, None, shares_memory=True).read(settings).rows.sampled_share < 1
 

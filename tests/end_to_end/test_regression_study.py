@@ -10,13 +10,12 @@ from tests.support.studies.parties import DRAFT, Parties
 
 pytestmark = pytest.mark.lengthy
 
-FIRST = "start federation.toml --purpose Audit"
+START_FROM_DRAFT = "start federation.toml --purpose Audit"
 PRIVATE = DRAFT.replace('model = "additive"', 'model = "glm"\n[table.glm]\nfamily = "binomial"').replace(
     "rounds = 2", "rounds = 12"
 )
-# The same draft without differential privacy.
-EXACT = PRIVATE[: PRIVATE.index("mechanism")] + 'mechanism = "none"\n' + PRIVATE[PRIVATE.index("[table]") :]
-SITES = "--set table.glm.site_effects=true"
+PRIVACY_SETTINGS = PRIVATE[PRIVATE.index("mechanism") : PRIVATE.index("[table]")]
+EXACT = PRIVATE.replace(PRIVACY_SETTINGS, 'mechanism = "none"\n')
 
 
 def consortium(folder, draft):
@@ -33,12 +32,12 @@ def study(parties, name="readmission"):
 
 def test_old_draft_gets_the_new_method_and_a_forecast(tmp_path):
     parties = consortium(tmp_path, PRIVATE)
-    printed = parties.parent(f"{FIRST} --set privacy.epsilon=1")
+    printed = parties.parent(f"{START_FROM_DRAFT} --set privacy.epsilon=1")
     assert study(parties).table.glm.version == 2
     assert study(parties).rounds == 25
     assert "Intervals are likely to be withheld" in printed
     assert "secure aggregation with all sites required" in printed
-    assert "method of version 1" in parties.parent(f"{FIRST} --name old --set table.glm.version=1")
+    assert "method of version 1" in parties.parent(f"{START_FROM_DRAFT} --name old --set table.glm.version=1")
     assert study(parties, "old").table.glm.version == 1
     assert study(parties, "old").rounds == 12
 
@@ -55,7 +54,7 @@ def test_old_draft_gets_the_new_method_and_a_forecast(tmp_path):
 )
 def test_exact_regression_needs_all_sites_by_default(tmp_path, draft, options, quorum):
     parties = consortium(tmp_path, draft)
-    parties.parent(f"{FIRST} {options}")
+    parties.parent(f"{START_FROM_DRAFT} {options}")
     parties.parent("start --from readmission --name next --allow-weaker")
     assert study(parties).round.quorum == quorum
     assert study(parties, "next").round.quorum == 4
@@ -65,10 +64,12 @@ def test_start_downgrades_the_method_for_an_older_member(tmp_path, monkeypatch):
     parties = consortium(tmp_path, EXACT)
 
     def start(name, options=""):
-        output = parties.parent(f"{FIRST} --name {name} --set table.glm.site_effects=auto {options}")
+        output = parties.parent(f"{START_FROM_DRAFT} --name {name} --set table.glm.site_effects=auto {options}")
         return output, study(parties, name).table.glm
 
-    assert start("current")[1].version == 4
+    _, glm = start("current")
+    assert glm.version == 4
+    # Lyon sends a heartbeat that reports release 0.3.0.
     with monkeypatch.context() as patch:
         patch.setattr("fedbucket.protocol.consortium.heartbeats.__version__", "0.3.0")
         parties.run("lyon", "client run client.toml --once")
@@ -83,11 +84,11 @@ def test_start_downgrades_the_method_for_an_older_member(tmp_path, monkeypatch):
 
 def test_site_effects_follow_the_roster_and_are_disclosed(tmp_path):
     parties = consortium(tmp_path, PRIVATE)
-    parties.parent(FIRST)
-    derived = f"start --from readmission --name sites {SITES} --set client.lyon.examples=900"
+    parties.parent(START_FROM_DRAFT)
+    derived = "start --from readmission --name sites --set table.glm.site_effects=true --set client.lyon.examples=900"
     assert "site effects reveal" in parties.parent(derived, status=1)
     parties.parent(f"{derived} --allow-weaker")
-    assert study(parties, "sites").table.glm.site_effects == ("lyon", "basel", "genoa", "porto")
+    assert study(parties, "sites").table.glm.site_effects == ("lyon", "basel", "genoa", "porto")  # the largest first
     review = parties.run("basel", f"approve client.toml sites --yes --fingerprint {parties.members.fingerprint}")
     assert "each site's size, outcome rate and input means visible, with noise" in review
     parties.parent("start --from sites --name fewer --without lyon --allow-weaker")

@@ -47,6 +47,7 @@ NEEDS_PROVIDER = """terraform {
 
 
 def check(root: Path, files: dict[str, str], **environment: str) -> subprocess.CompletedProcess[str]:
+    """Run check.py offline on a valid module `a`, after adding or replacing `files`."""
     for name, text in ({"a/main.tf": MODULE, "a/tests/a.tftest.hcl": TEST} | files).items():
         (root / "infra" / name).parent.mkdir(parents=True, exist_ok=True)
         (root / "infra" / name).write_text(text)
@@ -69,7 +70,7 @@ def check(root: Path, files: dict[str, str], **environment: str) -> subprocess.C
         ({"b/main.tf": MODULE.replace("var.n", "var.n + local.missing")}, 1, "FAILED:\n  b\n"),
         ({"b/main.tf": NEEDS_PROVIDER}, 2, "NOT CHECKED:\n  b\n"),
     ],
-    ids=["own tfvars", "failing test", "no test runs", "format", "lint", "invalid", "missing provider"],
+    ids=["local tfvars are ignored", "failing test", "no test runs", "format", "lint", "invalid", "missing provider"],
 )
 def test_the_exit_status_and_the_summary_name_each_problem(tmp_path, files, status, listed):
     process = check(tmp_path, files)

@@ -3,7 +3,7 @@
 Each test is one attempt and its result. `docs/specification/threat-model.md` lists them.
 
 Birch is the attacker. `federation.instead[client, round]` replaces a client's handlers in one round. `reference`
-computes the expected global models from the clients that each round averages.
+computes the expected global models from the clients that each round averages. An upload of None is a withdrawal.
 """
 
 import json
@@ -91,8 +91,9 @@ def test_norm_bound_limits_a_clients_influence():
     bound = 3.0
     federation = Federation(federation_settings(rounds=1, round={"max_update_norm": bound}))
     unchanged = {name: array for name, array in FIRST.items() if array.dtype.kind == "f"}
-    # The model has 9 float values, so this shift puts the update's norm just below the bound.
-    at_the_bound = {name: array + np.float32(bound / np.sqrt(9.001)) for name, array in unchanged.items()}
+    # The model has 9 float values, so the update's norm is √9 times the shift. The 0.001 keeps it below the bound.
+    shift = np.float32(bound / np.sqrt(9.001))
+    at_the_bound = {name: array + shift for name, array in unchanged.items()}
     for client in CLIENTS:
         update = update_file(at_the_bound if client == "birch" else unchanged, client, 0)
         federation.instead[(client, 0)] = lambda client=client, update=update: federation.upload(client, 0, update)
@@ -110,7 +111,7 @@ def test_norm_bound_limits_a_clients_influence():
         update_file(trained(FIRST, "birch", 0) | {"\x1b[31m\n": np.zeros(2, np.float32)}, "birch", 0),
         update_file(trained(FIRST, "birch", 0), "birch\x1b[31m\n", 0),
         update_file(trained(FIRST, "birch", 0), "birch", 0, metrics='{"\x1b[31m": 1, "\x1b[31m": 2}'),
-        b"\x02\0\0\0\0\0\0\0\x1b[31m\n",
+        b"\x02\0\0\0\0\0\0\0\x1b[31m\n",  # a header length of 2, followed by an escape sequence instead of JSON
     ],
     ids=["tensor", "client", "metrics", "bytes"],
 )

@@ -39,6 +39,11 @@ def in_order(calls: list[str], parts: tuple[str, ...]) -> bool:
     return not pending
 
 
+def regions_given_to_terraform(folder: Path) -> set[str]:
+    """Return the regions that stand-in.sh recorded at the last `terraform apply` or `terraform destroy`."""
+    return set((folder / "tools" / "region").read_text().split())
+
+
 @for_both_scripts
 def test_trial_runs_its_steps_in_order(script: str, tmp_path: Path) -> None:
     trial = Trial(tmp_path, script)
@@ -77,7 +82,7 @@ def test_failed_trial_can_be_resumed(tmp_path: Path) -> None:
     suffix = (trial.work / "suffix").read_text()
     assert trial.run().returncode == 0
     assert (trial.work / "suffix").read_text() == suffix
-    assert "python3 -m venv" not in "\n".join(trial.calls), "installed before"
+    assert "python3 -m venv" not in "\n".join(trial.calls), "the first run has already installed fedbucket"
 
 
 @pytest.mark.parametrize(
@@ -134,22 +139,21 @@ def test_local_trial_trains_and_verifies_three_rounds(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("script", "region"), [("try-it.sh", "europe-west1"), ("try-it-azure.sh", "swedencentral")])
 def test_a_trial_has_a_default_region(script: str, region: str, tmp_path: Path) -> None:
     assert Trial(tmp_path, script).run().returncode == 0
-    assert set((tmp_path / "tools" / "region").read_text().split()) == {region}
+    assert regions_given_to_terraform(tmp_path) == {region}
 
 
 @for_both_scripts
 def test_trial_keeps_its_region_until_destroyed(script: str, tmp_path: Path) -> None:
     trial = Trial(tmp_path, script)
-    applied = tmp_path / "tools" / "region"
     for arguments in (["north1"], []):
         assert trial.run(*arguments).returncode == 0
-        assert set(applied.read_text().split()) == {"north1"}
+        assert regions_given_to_terraform(tmp_path) == {"north1"}
     moved = trial.run("south2")
     assert moved.returncode == 1
     assert "north1" in moved.stderr
     assert not any(" init " in call for call in trial.calls)
     assert trial.run("destroy").returncode == 0
-    assert set(applied.read_text().split()) == {"north1"}
+    assert regions_given_to_terraform(tmp_path) == {"north1"}
     assert trial.run("south2").returncode == 0
 
 
@@ -158,7 +162,7 @@ def test_older_trial_takes_its_region_from_the_state(tmp_path: Path) -> None:
     trial.work.mkdir(parents=True)
     (trial.work / "terraform.tfstate").write_text('{\n  "location": "westeurope",\n}')
     assert trial.run().returncode == 0
-    assert set((tmp_path / "tools" / "region").read_text().split()) == {"westeurope"}
+    assert regions_given_to_terraform(tmp_path) == {"westeurope"}
 
 
 def test_a_refused_region_is_named_and_not_retried(tmp_path: Path) -> None:

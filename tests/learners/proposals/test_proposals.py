@@ -95,12 +95,12 @@ def test_a_schema_gives_the_regression_that_its_files_give(draft, files, tmp_pat
     assert from_schema.table.columns == from_files.table.columns
     assert from_schema.table.include == from_files.table.include
     if analysis.site_effects:
-        assert from_schema.table.glm.site_effects == ("genoa", "basel", "lyon")
+        assert from_schema.table.glm.site_effects == ("genoa", "basel", "lyon")  # the largest member is first
     else:
-        sections = [
-            settings.table.regression.model_dump(exclude={"site_effects"}) for settings in (from_schema, from_files)
-        ]
-        assert sections[0] == sections[1]  # except for site effects, for which the files have too few rows
+        # The default for site effects can differ, because the files have far fewer rows than the members declare.
+        schema_section = from_schema.table.regression.model_dump(exclude={"site_effects"})
+        files_section = from_files.table.regression.model_dump(exclude={"site_effects"})
+        assert schema_section == files_section
 
 
 def test_the_earlier_outcome_is_no_input_unless_it_is_asked_for(draft):

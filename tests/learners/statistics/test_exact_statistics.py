@@ -14,16 +14,18 @@ from fedbucket.learners.sums.learner import Total
 from fedbucket.tables.rows.columns import Split
 from tests.support.data.tables import NUMERIC, PATIENTS, TableFederation, columns_of, schema, table_settings
 
+ALL_SITES = (0, 1, 2)
+ROWS = 302
 DRAW = np.random.default_rng(0)
 FRAME = pd.DataFrame(
     {
-        "skewed": np.where(DRAW.random(302) < 0.4, 0, DRAW.lognormal(3, 3, 302).round(2)),
-        "signed": np.where(DRAW.random(302) < 0.1, np.nan, DRAW.normal(0, 1e-4, 302)),
-        "offset": 1e6 + DRAW.integers(50, size=302) / 10,
-        "outlier": np.append(DRAW.integers(5, size=301), 1e12),
-        "constant": np.full(302, 7.4),
-        "arm": np.append(DRAW.integers(2, size=301), 2),
-        "y": DRAW.integers(2, size=302),
+        "skewed": np.where(DRAW.random(ROWS) < 0.4, 0, DRAW.lognormal(3, 3, ROWS).round(2)),
+        "signed": np.where(DRAW.random(ROWS) < 0.1, np.nan, DRAW.normal(0, 1e-4, ROWS)),
+        "offset": 1e6 + DRAW.integers(50, size=ROWS) / 10,
+        "outlier": np.append(DRAW.integers(5, size=ROWS - 1), 1e12),
+        "constant": np.full(ROWS, 7.4),
+        "arm": np.append(DRAW.integers(2, size=ROWS - 1), 2),  # only the last row has level 2, "single"
+        "y": DRAW.integers(2, size=ROWS),
     }
 )
 NUMBERS = ["skewed", "signed", "offset", "outlier", "constant"]
@@ -39,17 +41,22 @@ STATISTICS = {
 }
 
 
-def run(answering=lambda round_: (0, 1, 2)):
+def run(answering=lambda round_: ALL_SITES):
     """Run a study of three sites, and return it with its final state. `answering` gives each round's present sites."""
     table = schema(INPUTS, baseline={"by": "arm"})
-    study = plan_statistics_study(table_settings(privacy={"mechanism": "none"}, table=table), 1.0)
+    study = plan_statistics_study(table_settings(privacy={"mechanism": "none"}, table=table), epsilon=1.0)
     rows = columns_of(**{name: FRAME[name].to_numpy() for name in FRAME})
-    sites = [Split(rows.take(slice(site, None, 3)), rows.take(slice(0))) for site in range(3)]
+    no_rows = rows.take(slice(0))
+    sites = []
+    for site in ALL_SITES:
+        every_third_row = rows.take(slice(site, None, 3))
+        sites.append(Split(training=every_third_row, held_out=no_rows))
     state = study.learner.initial_state()
     assert len(study.learner.plan) == study.settings.total_rounds
     for round_ in range(len(study.learner.plan)):
         sums = [study.learner.row_sum(round_, state, sites[site]) for site in answering(round_)]
-        state = study.learner.advance(round_, state, Total(sum(sums), 0.0) if sums else None)
+        total = Total(sum(sums), noise_sd=0.0) if sums else None
+        state = study.learner.advance(round_, state, total)
     return study, state
 
 
@@ -82,14 +89,22 @@ def test_histograms_count_every_row_in_adapted_bins():
     assert float(by_column["offset"].quantiles["0.95"]) == FRAME.offset.quantile(0.95)
 
 
+def all_sites_miss_two_rounds(round_):
+    return () if round_ in (1, 2) else ALL_SITES
+
+
+def only_first_site_stays(round_):
+    return ALL_SITES if round_ < 3 else (0,)
+
+
 @pytest.mark.parametrize(
-    ("answering", "row_step"),
-    [(lambda round_: () if round_ in (1, 2) else (0, 1, 2), 1), (lambda round_: (0, 1, 2) if round_ < 3 else (0,), 3)],
+    ("answering", "rows"),
+    [(all_sites_miss_two_rounds, FRAME), (only_first_site_stays, FRAME[::3])],
     ids=["all sites miss two rounds", "two sites leave"],
 )
-def test_median_is_bracketed_or_withheld_after_absences(answering, row_step):
+def test_median_is_bracketed_or_withheld_after_absences(answering, rows):
+    """`rows` are the rows of the sites that answer in the last round. The first site holds every third row."""
     lines = lines_of(baseline_table(*run(answering)))
-    rows = FRAME[::row_step]  # the rows of the sites in the last round: all rows, or every third row for site 0
     for name in NUMBERS:
         assert lines[name, "mean"]["cells"][0]["value"] == pytest.approx(rows[name].mean())
         cell = lines[name, "median"]["cells"][0]

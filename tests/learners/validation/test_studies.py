@@ -23,7 +23,14 @@ from tests.support.studies.member_folders import ROWS, TABLE, MemberFolders, rea
 
 DISCLOSURE = "every party sees each site's own figures"
 # A risk score, as a TOML file. It gives the same risks as the column `risk` of `frames`.
-SCORE = 'link = "logit"\nintercept = -3\n[coefficients]\nAGE = 0.04\nward = { B = 1 }\n[points]\nage = [[70, 0.5]]\n'
+SCORE = """link = "logit"
+intercept = -3
+[coefficients]
+AGE = 0.04
+ward = { B = 1 }
+[points]
+age = [[70, 0.5]]
+"""
 
 
 @pytest.fixture
@@ -207,7 +214,8 @@ def test_a_model_of_mostly_zero_costs_is_validated_with_a_range(frames, tmp_path
 
     summary = read_json("run", "check/federation.toml", "--simulate", "--set", "table.columns.cost.range=[0,20000]")
     pooled = pd.concat(frames.values())
-    errors = np.polyval(np.polyfit(pooled.age, pooled.cost, 1), pooled.age) - pooled.cost
+    least_squares_line = np.polyfit(pooled.age, pooled.cost, deg=1)
+    errors = np.polyval(least_squares_line, pooled.age) - pooled.cost
     assert summary["validation"]["overall"]["metrics"]["mae"]["value"] == pytest.approx(errors.abs().mean(), rel=0.01)
 
 

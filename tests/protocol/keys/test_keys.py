@@ -241,13 +241,32 @@ def test_invalid_round_does_not_parse(number: str) -> None:
 @pytest.mark.parametrize("text", EXAMPLES)
 def test_near_misses_do_not_parse(text: str) -> None:
     for changed in (
-        text + "\n", "\n" + text, text + " ", " " + text, text + "/", "/" + text, "./" + text, "../" + text,
+        text + "\n",
+        "\n" + text,
+        text + " ",
+        " " + text,
+        text + "/",
+        "/" + text,
+        "./" + text,
+        "../" + text,
         "x/" + text,
-        text + ".json", text + ".tmp", text + "\0", text.upper(), text.capitalize(), text.replace("/", "//", 1),
-        text.replace("/", "/./", 1), text.replace("/", "/../", 1), text.replace("/", "\\"), text.replace(".", "_"),
-        text.replace(".", "x"), text[:-1] + text[-1].upper(),
-        text.replace("/", "\u2215"), text.replace("/", "%2F"), text[:-1], text.partition("/")[2],
-    ):  # fmt: skip
+        text + ".json",
+        text + ".tmp",
+        text + "\0",
+        text.upper(),
+        text.capitalize(),
+        text.replace("/", "//", 1),
+        text.replace("/", "/./", 1),
+        text.replace("/", "/../", 1),
+        text.replace("/", "\\"),
+        text.replace(".", "_"),
+        text.replace(".", "x"),
+        text[:-1] + text[-1].upper(),
+        text.replace("/", "\u2215"),
+        text.replace("/", "%2F"),
+        text[:-1],
+        text.partition("/")[2],  # without the first folder
+    ):
         assert keys.parse(changed) is None, changed
 
 

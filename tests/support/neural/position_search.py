@@ -36,15 +36,15 @@ OUTLIER_FACTORS = (1.0, 1e30, math.nan, 1e-42)  # the removed row is multiplied 
 # In clip norms. The control must exceed this value, to show that the search can detect a leak on this machine.
 CONTROL = 5.0
 MAX_CONTROL_ATTEMPTS = 200  # the search stops waiting for such a control after this many comparisons
-UNEVEN = 1 / 3  # the share of comparisons in which rounding is forced to depend on a row's position
-NARROW = 1 / 2  # the share of comparisons that add gradients in float32, as is done for large models
-SPARSE = 1 / 2  # the share of comparisons in which a third of the slots are empty, as under DP-SGD
+UNEVEN_SHARE = 1 / 3  # the share of comparisons in which rounding is forced to depend on a row's position
+NARROW_SHARE = 1 / 2  # the share of comparisons that add gradients in float32, as is done for large models
+SPARSE_SHARE = 1 / 2  # the share of comparisons in which a third of the slots are empty, as under DP-SGD
 CONTROL_MICRO_BATCH = 64  # at this size, rounding depends on a row's position on most processors
 
 
 @dataclass(frozen=True)
 class Compared:
-    """How far removing one row moved the results whose claimed sensitivity is 1.
+    """The effect of removing one row. The privacy guarantee needs `movement` and `count` to be at most 1.
 
     Attributes:
         layer: the kind of layer.
@@ -64,7 +64,7 @@ def search(seed: int, device: str = "cpu") -> Iterator[Compared]:
     draw = Random(seed)
     while True:
         for layer in BODIES:
-            with uneven_rounding(draw.random() < UNEVEN), narrow_sums(draw.random() < NARROW):
+            with uneven_rounding(draw.random() < UNEVEN_SHARE), narrow_sums(draw.random() < NARROW_SHARE):
                 compared = compare(draw, layer, device)
             yield compared
 
@@ -78,15 +78,15 @@ def compare(draw: Random, layer: str, device: str) -> Compared:
     x = x.to(device, dtype)
     y = y.to(device)
     torch.set_num_threads(draw.choice(THREADS))
-    rows = len(x)
-    removed_row = draw.randrange(len(x))
+    row_count = len(x)
+    removed_row = draw.randrange(row_count)
     uniforms = np.random.default_rng(draw.getrandbits(32)).random
-    spare_slots = rows // 2 if draw.random() < SPARSE else 0
-    slots = random_slots(rows, count_slots(rows + spare_slots), uniforms)
+    spare_slots = row_count // 2 if draw.random() < SPARSE_SHARE else 0
+    slots = random_slots(row_count, count_slots(row_count + spare_slots), uniforms)
     with_outlier = x.clone()
     with_outlier[removed_row] *= draw.choice(OUTLIER_FACTORS)
     micro_batch = draw.choice(MICRO_BATCHES)
-    is_other_row = torch.arange(rows, device=device) != removed_row
+    is_other_row = torch.arange(row_count, device=device) != removed_row
 
     def movement(x: Tensor, slots: Slots, neighbour_slots: Slots, size: int) -> float:
         full_sum = _flat_clipped_sum(model, x, y, slots, size)
@@ -95,7 +95,7 @@ def compare(draw: Random, layer: str, device: str) -> Compared:
 
     slots_after_removal = slots_without_row(slots, removed_row)
     moved = movement(with_outlier, slots, slots_after_removal, micro_batch)
-    control = movement(x, in_order(rows), in_order(rows - 1, declared=rows), CONTROL_MICRO_BATCH)
+    control = movement(x, in_order(row_count), in_order(row_count - 1, declared=row_count), CONTROL_MICRO_BATCH)
     correct_before = _count_correct_predictions(model, with_outlier, y, slots)
     correct_after = _count_correct_predictions(model, x[is_other_row], y[is_other_row], slots_after_removal)
     return Compared(layer, moved, abs(correct_before - correct_after), control)

@@ -129,7 +129,7 @@ def test_scoring_warns_of_the_month_after_a_long_range():
     assert "1 of 2 values later" in " ".join(check.list_notes())
 
 
-def site(folder, min_rows, privacy, **table):
+def set_up_site(folder, min_rows, privacy, **table):
     """Set up a site with 78 rows, of which 60 are adults and so meet the criteria. Twenty adults have no ward.
 
     Return a function that computes the site's sum for a round, the findings of `check`, and the study's plan of rounds.
@@ -154,10 +154,10 @@ def site(folder, min_rows, privacy, **table):
 
 def test_an_exact_sum_needs_the_minimum_of_complete_included_rows(tmp_path):
     glm = {"model": "glm", "glm": {"family": "binomial"}}
-    send, findings, _ = site(tmp_path, min_rows=40, privacy=NO_PRIVACY, **glm)
+    send, findings, _ = set_up_site(tmp_path, min_rows=40, privacy=NO_PRIVACY, **glm)
     assert findings["fits"]
     assert send(round_=0).any()
-    send, findings, _ = site(tmp_path, min_rows=41, privacy=NO_PRIVACY, **glm)
+    send, findings, _ = set_up_site(tmp_path, min_rows=41, privacy=NO_PRIVACY, **glm)
     assert findings["fits"] is False
     assert findings["excluded"] == 18
     assert findings["rows_in_exact_sums"] == 40
@@ -170,13 +170,13 @@ def test_an_exact_sum_needs_the_minimum_of_complete_included_rows(tmp_path):
 
 @pytest.mark.parametrize(("min_rows", "is_sent"), [(1, True), (30, False)])
 def test_too_few_held_out_rows_are_left_out_of_the_evaluation(tmp_path, min_rows, is_sent):
-    send, _, plan = site(tmp_path, min_rows, NO_PRIVACY)
+    send, _, plan = set_up_site(tmp_path, min_rows, NO_PRIVACY)
     assert send(round_=0).any()
     assert send(len(plan) - 1).any() == is_sent  # the last round evaluates the model
 
 
 def test_minimum_does_not_apply_under_dp(tmp_path):
-    send, findings, _ = site(tmp_path, min_rows=1000, privacy=PRIVACY)
+    send, findings, _ = set_up_site(tmp_path, min_rows=1000, privacy=PRIVACY)
     assert findings["fits"]
     assert send(round_=0).any()
 

@@ -33,7 +33,9 @@ def test_every_page_needs_the_cookie(alder, coordinator):
         answers += [stranger.post(url, data=form, headers=ORIGIN) for url in list_addresses(visitor, "POST")]
         assert len(answers) > 10
         assert {answer.status_code for answer in answers} == {403}
-        assert not any(visitor.guard.prefix in answer.text or "Set-Cookie" in answer.headers for answer in answers)
+        for answer in answers:
+            assert visitor.guard.prefix not in answer.text
+            assert "Set-Cookie" not in answer.headers
 
 
 def test_secret_is_exchanged_for_a_restricted_cookie(alder):
@@ -90,11 +92,13 @@ def test_no_get_changes_anything(folders, alder, coordinator):
 
 def test_pages_allow_no_inline_code_and_documents_no_script(folders, alder):
     folders.start()
-    page = alder.overview().headers["Content-Security-Policy"]
-    sheet = alder.post("sheet").headers["Content-Security-Policy"]
-    assert all("default-src 'none'" in policy and "frame-ancestors 'none'" in policy for policy in (page, sheet))
-    assert "unsafe" not in page
-    assert "script-src" not in sheet
+    page_policy = alder.overview().headers["Content-Security-Policy"]
+    sheet_policy = alder.post("sheet").headers["Content-Security-Policy"]
+    for policy in (page_policy, sheet_policy):
+        assert "default-src 'none'" in policy
+        assert "frame-ancestors 'none'" in policy
+    assert "unsafe" not in page_policy
+    assert "script-src" not in sheet_policy
     assert alder.overview().headers["Cache-Control"] == "no-store"
 
 

@@ -40,6 +40,12 @@ def upload(visitor, content, name="new.csv", **fields):
     return visitor.post("score/table", table=(io.BytesIO(content), name), **fields)
 
 
+def score_case(visitor, age, smoker):
+    """Submit the form for one case. The form numbers its inputs, and sends a category as the index of its level."""
+    level_indices = {"no": "0", "yes": "1", None: ""}
+    return visitor.post("score/case", input0=age, input1=level_indices[smoker])
+
+
 def predictions(page):
     """Return the CSV text that a page embeds in its download link."""
     return b64decode(re.search(r"base64,([^\"]+)", page.text)[1]).decode()
@@ -64,7 +70,7 @@ def test_a_typed_case_gets_the_prediction_of_the_downloaded_model(alder, tmp_pat
     path = tmp_path / "model.safetensors"
     path.write_bytes(alder.get("model.safetensors").data)
     risks = fedbucket.load(path).predict_proba({"age": [71.125, 35], "smoker": ["yes", "no"]})[:, 1]
-    pages = [alder.post("score/case", input0=age, input1=level) for age, level in [("71.125", "1"), ("35", "0")]]
+    pages = [score_case(alder, age="71.125", smoker="yes"), score_case(alder, age="35", smoker="no")]
     rows = [next(csv.DictReader(io.StringIO(predictions(page)))) for page in pages]
     console_risks = [float(row["probability_yes"]) for row in rows]
     assert console_risks == pytest.approx(risks)
@@ -72,8 +78,8 @@ def test_a_typed_case_gets_the_prediction_of_the_downloaded_model(alder, tmp_pat
 
 
 def test_a_case_outside_the_range_or_with_a_gap_gets_a_warning(alder):
-    assert "outside" in text(alder.post("score/case", input0="400", input1="1"))
-    assert 'class="problem"' in alder.post("score/case", input0="", input1="1").text
+    assert "outside" in text(score_case(alder, age="400", smoker="yes"))
+    assert 'class="problem"' in score_case(alder, age="", smoker="yes").text
 
 
 @pytest.mark.parametrize("content", [b"", b"\x00\xff\x00", b"weight\n70\n", b"age,smoker\n" + b"900,yes\n" * 30])
@@ -122,14 +128,14 @@ def test_a_statistics_study_has_a_report_and_nothing_to_score(tmp_path):
 
 
 def test_an_empty_case_is_refused(alder):
-    page = alder.post("score/case", input0=" ", input1="")
+    page = score_case(alder, age=" ", smoker=None)
     assert page.status_code == 422
     assert "fill in at least one" in text(page)
 
 
 def test_void_rounds_do_not_count_as_training(monkeypatch):
     settings = table_settings(rounds=6)
-    # The three void rounds are the last training round and both evaluation rounds.
+    # Three void rounds in a row end a study. Here they are the last training round and both evaluation rounds.
     monkeypatch.setattr(scoring, "require_newest_model", lambda *_: settings.total_rounds)
     monkeypatch.setattr(scoring, "open_model", lambda *_: None)
     monkeypatch.setattr(scoring, "final_reason", lambda _: "void")
