@@ -109,15 +109,15 @@ class Transformer(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.words = nn.Embedding(4096, 192)
+        self.embedding = nn.Embedding(4096, 192)
         layer = nn.TransformerEncoderLayer(
             192, nhead=4, dim_feedforward=512, dropout=0.0, batch_first=True, norm_first=True
         )
         self.layers = nn.TransformerEncoder(layer, num_layers=2, enable_nested_tensor=False)
         self.head = nn.Linear(192, 4)
 
-    def forward(self, words: Tensor) -> Tensor:
-        logits: Tensor = self.head(self.layers(self.words(words)).mean(1))
+    def forward(self, tokens: Tensor) -> Tensor:
+        logits: Tensor = self.head(self.layers(self.embedding(tokens)).mean(1))
         return logits
 
 
@@ -132,6 +132,7 @@ def _messages(random: np.random.Generator, rows: int) -> tuple[Tensor, Tensor]:
     from fedbucket.studies.create.templates import make_texts
 
     task = _import_lora_task()
+    # `client` only selects the most frequent class. It is fixed, so all clients and the test set share that class.
     content = make_texts(random, rows, client=3).decode()
     messages = list(csv.DictReader(StringIO(content)))
     tokenizer = task.AutoTokenizer.from_pretrained(task.ENCODER)

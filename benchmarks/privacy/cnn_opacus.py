@@ -34,11 +34,11 @@ from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 
 EXAMPLE = Example(Path(str(cnn.__file__)).parent, cnn.dealt)
 EPSILON = 8.0
-WITHIN = 0.02  # the tolerated difference from the Opacus federation's mean accuracy
+TOLERANCE = 0.02  # the tolerated difference from the Opacus federation's mean accuracy
 WAYS = ("fedbucket", "Opacus at the sites", "Opacus on pooled data")
 
 
-def work(seed: int) -> dict[str, list[float]]:
+def measure_curves(seed: int) -> dict[str, list[float]]:
     """Train in each of the `WAYS`, and return the accuracy of every model, starting with model 0. Needs Opacus."""
     import torch
 
@@ -47,7 +47,7 @@ def work(seed: int) -> dict[str, list[float]]:
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder:
         sites = deal(EXAMPLE, seed, Path(folder))
-        mechanism = plan_of(sites)
+        mechanism = calibrate_mechanism(sites)
         fedbucket_curve = [sites.accuracy_of(model) for model in sites.models(mechanism.settings)]
         torch.manual_seed(seed)  # seeds Opacus's samples and noise
         opacus_curve = [sites.accuracy(model) for model in federated(sites, mechanism)]
@@ -55,7 +55,7 @@ def work(seed: int) -> dict[str, list[float]]:
     return dict(zip(WAYS, (fedbucket_curve, opacus_curve, pooled_curve), strict=True))
 
 
-def plan_of(dealt: Dealt) -> DpSgdMechanism:
+def calibrate_mechanism(dealt: Dealt) -> DpSgdMechanism:
     """Return a client's DP-SGD mechanism at the benchmark's ε."""
     settings = dealt.settings(EPSILON)
     mechanism = mechanism_of(settings, settings.roster[0])
@@ -63,7 +63,7 @@ def plan_of(dealt: Dealt) -> DpSgdMechanism:
     return mechanism
 
 
-def accounts(mechanism: DpSgdMechanism) -> dict[str, float]:
+def compute_epsilons(mechanism: DpSgdMechanism) -> dict[str, float]:
     """Return the ε of a whole run by fedbucket's accountant and by Opacus's, at the settings' δ; needs Opacus."""
     from opacus.accountants import PRVAccountant, RDPAccountant
 
@@ -84,13 +84,13 @@ def conditions(seeds: int) -> dict[str, Any]:
 
     with tempfile.TemporaryDirectory() as folder:
         sites = deal(EXAMPLE, 0, Path(folder))
-        mechanism = plan_of(sites)
+        mechanism = calibrate_mechanism(sites)
         return {
             "seeds": seeds,
             "unit": mechanism.privacy.unit,
             "adjacency": mechanism.privacy.adjacency,
             "delta": mechanism.privacy.delta,
-            "epsilon": accounts(mechanism),
+            "epsilon": compute_epsilons(mechanism),
             "noise_multiplier": mechanism.event.noise_multiplier,
             "sampling_probability": mechanism.event.sampling_probability,
             "steps_in_a_round": mechanism.event.steps,
@@ -109,7 +109,7 @@ def conditions(seeds: int) -> dict[str, Any]:
         }
 
 
-def table(runs: list[dict[str, list[float]]]) -> list[dict[str, Any]]:
+def summarize_runs(runs: list[dict[str, list[float]]]) -> list[dict[str, Any]]:
     """Return a row for each of the `WAYS`: each seed's final accuracy, and the mean accuracy after every round."""
     rows = []
     for way in WAYS:
@@ -143,13 +143,13 @@ def worker(seeds: int) -> None:
     start = time.perf_counter()
     runs = []
     for seed in range(seeds):
-        runs.append(work(seed))
+        runs.append(measure_curves(seed))
         final_accuracies = ", ".join(f"{way} {curve[-1]:.3f}" for way, curve in runs[-1].items())
         print(f"{time.perf_counter() - start:5.0f} s  seed {seed}: {final_accuracies}", flush=True)
-    rows = table(runs)
+    rows = summarize_runs(runs)
     fedbucket_row, opacus_row, _ = rows
     difference = round(fedbucket_row["mean"] - opacus_row["mean"], 4)
-    verdict = {"difference": difference, "within": WITHIN, "kept": abs(difference) <= WITHIN}
+    verdict = {"difference": difference, "within": TOLERANCE, "kept": abs(difference) <= TOLERANCE}
     print(json.dumps({"conditions": conditions(seeds), "rows": rows, "fedbucket_and_opacus": verdict}))
 
 

@@ -39,6 +39,7 @@ def test_buffers_are_averaged_without_the_optimizer(strategy):
 
 
 def test_restart_keeps_a_first_model_without_buffers():
+    """An earlier version may have listed no buffers in model 0. Repeating `start` with a list changes no model."""
     federation = run(OPTIMIZERS[0])
     before = federation.models
     settings = federation.settings

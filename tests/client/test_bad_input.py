@@ -96,7 +96,8 @@ def test_only_the_pinned_settings_are_accepted(data: bytes):
 def test_huge_header_is_refused_after_one_short_read():
     """A million tensors need 95 MB of JSON, which would take half a minute to parse."""
     federation = federation_with_ticket()
-    federation.parent_bucket.replace(MODEL, (95_000_000).to_bytes(8, "little") + bytes(99_000_000))
+    header_length = (95_000_000).to_bytes(8, "little")  # the first field of a safetensors file
+    federation.parent_bucket.replace(MODEL, header_length + bytes(99_000_000))
     stores: list[CountingStore] = []
 
     def count_reads(store):

@@ -69,6 +69,7 @@ def without_corrected_figures(statistics):
     for line in statistics["baseline"]["lines"]:
         reduced = {key: line[key] for key in ("column", "statistic", "level")}
         if line["level"]:
+            # This line counts one level of a category. A negative noisy count is now reported as 0.
             reduced["cells"] = [{"value": max(cell["value"], 0.0)} for cell in line["cells"]]
         lines.append(reduced)
     return statistics | {"columns": columns, "baseline": statistics["baseline"] | {"lines": lines}}
@@ -99,7 +100,10 @@ def without_adjusted_counts(earlier, current):
 
     The counts cannot match exactly, because the current version adjusts noisy counts so that they add up.
     """
-    if not earlier.get("baseline") or not earlier["error"]:
+    if not earlier.get("baseline"):
+        return earlier
+    is_private = bool(earlier["error"])
+    if not is_private:
         return earlier
     earlier = deepcopy(earlier)
     for field in ("baseline", "baseline_by_site"):
@@ -134,7 +138,7 @@ def test_a_finished_study_verifies_and_gives_the_same_figures(commit, name, unpa
     expected = without_corrected_intervals(expected)
     expected = without_adjusted_counts(expected, results)
     assert_contains(results, expected)
-    assert before.items() <= stored_objects().items()
+    assert before.items() <= stored_objects().items()  # no object was changed or removed
 
 
 @pytest.mark.lengthy

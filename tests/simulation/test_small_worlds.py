@@ -10,6 +10,7 @@ from tests.simulation.small_worlds import Race, every_call, explore, races
 RACES = {race.name: race for race in races()}
 PRIVATE_RACES = [race for name, race in RACES.items() if "with DP" in name]
 PAST_THE_DEADLINE = RACES["sweep and aggregate past the deadline in round 1"]
+PRIVATE_REDELIVERY = RACES["train and its redelivery, with DP, in round 1"]
 
 
 @pytest.fixture(autouse=True)
@@ -40,7 +41,7 @@ def test_every_interleaving_keeps_the_invariants(race: Race):
         pytest.param("train and its redelivery in round 1", marks=pytest.mark.slow),
     ],
 )
-def test_the_reduction_finds_the_ends_of_all_interleavings(name: str):
+def test_skipping_equivalent_interleavings_loses_no_outcome(name: str):
     reduced = explore(RACES[name])
     full = explore(RACES[name], every_call)
     assert reduced.ends == full.ends
@@ -52,7 +53,7 @@ def test_the_reduction_finds_the_ends_of_all_interleavings(name: str):
     ("mutant", "race"),
     [
         ("receipts are listed again after the cohort is frozen", PAST_THE_DEADLINE),
-        ("a client uploads newly drawn noise instead of its stored release", PRIVATE_RACES[1]),
+        ("a client uploads newly drawn noise instead of its stored release", PRIVATE_REDELIVERY),
     ],
     ids=["cohort", "noise"],
 )

@@ -27,7 +27,7 @@ from tests.support.data.tables import NUMERIC, columns_of, table_of, write_csv
 INPUTS = {"risk": NUMERIC, "size": NUMERIC, "years": NUMERIC}
 LOG_LINK = {"method": 2, "link": "log", "site_effects": True}
 TABLE = table_of(INPUTS, classes=0, **LOG_LINK)
-EXPOSED = table_of(INPUTS, classes=0, **LOG_LINK, exposure_column="years", include={"years": {"above": 0}})
+EXPOSURE_TABLE = table_of(INPUTS, classes=0, **LOG_LINK, exposure_column="years", include={"years": {"above": 0}})
 
 
 def draw(count, seed=0, unit=100.0, positive=0.3, spread=0.7):
@@ -43,7 +43,7 @@ def draw(count, seed=0, unit=100.0, positive=0.3, spread=0.7):
 def fit(sites, table=TABLE, noise_sd=1.2, absent=None, held_out=None):
     """Fit and return the model. `absent` maps a kind of round to the sites that miss those rounds."""
     size = sum(rows.weights.sum() for rows in sites.values())
-    learner = learner_for(StudyParameters(table, 10, round(size), noise_sd, tuple(sites)))
+    learner = learner_for(StudyParameters(table, rounds=10, rows=round(size), noise_sd=noise_sd, sites=tuple(sites)))
     state = learner.initial_state()
     generator = np.random.default_rng(0)
     for round_, planned in enumerate(learner.plan):
@@ -74,7 +74,7 @@ def test_predictions_of_mostly_zero_amounts_add_up(noise_sd, unit, tolerance):
 
 @pytest.mark.parametrize("absent", [{}, {"level": ["a"]}, {"magnitudes": ["b"]}])
 def test_site_effect_is_a_factor_despite_missed_rounds(absent):
-    sites = {"a": draw(2000, positive=1), "b": draw(2000, 1, unit=800, positive=1)}
+    sites = {"a": draw(2000, positive=1), "b": draw(2000, seed=1, unit=800, positive=1)}
     model = fit(sites, absent=absent)
     for site, rows in sites.items():
         assert measure_ratio(model.at_site(site), rows) == pytest.approx(1, abs=0.15)
@@ -90,7 +90,7 @@ def test_a_person_with_two_equal_rows_counts_as_one_row():
 @pytest.mark.parametrize("is_personalized", [False, pytest.param(True, marks=pytest.mark.lengthy)])
 def test_predictions_and_onnx_are_proportional_to_the_exposure(is_personalized):
     rows = draw(2000, positive=0.8)
-    model = fit({"a": rows}, EXPOSED)
+    model = fit({"a": rows}, EXPOSURE_TABLE)
     if is_personalized:
         model = model.personalize(pd.DataFrame(rows.values))
     cases = {"risk": np.zeros(5), "size": np.zeros(5), "years": np.array([1, 20, 0, -1, np.nan])}
@@ -104,7 +104,7 @@ def test_predictions_and_onnx_are_proportional_to_the_exposure(is_personalized):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("positive", [0.0, 0.3])
 def test_personalised_amounts_are_positive_and_add_up(positive):
-    site_rows = draw(500, 1, unit=10, positive=positive, spread=1.5)
+    site_rows = draw(500, seed=1, unit=10, positive=positive, spread=1.5)
     model = fit({"a": draw(2000)}).personalize(pd.DataFrame(site_rows.values))
     predicted = model.predictor.outputs(site_rows.values)
     assert predicted.min() > 0
@@ -123,7 +123,7 @@ def test_never_negative_clips_the_identity_link():
 def test_no_sum_distinguishes_a_negative_amount_from_zero():
     rows = draw(300)
     refunds = with_values(rows, y=np.where(rows.values["y"] == 0, -50.0, rows.values["y"]))
-    learner = learner_for(StudyParameters(TABLE, 2, 300, 1.0, pair_rounds=3))
+    learner = learner_for(StudyParameters(TABLE, rounds=2, rows=300, noise_sd=1.0, pair_rounds=3))
     for round_, state in enumerate(honest_states(learner, rows)):
         expected = learner.row_sum(round_, state, Split(rows, rows))
         np.testing.assert_array_equal(learner.row_sum(round_, state, Split(refunds, refunds)), expected)
@@ -139,17 +139,19 @@ def test_negative_amounts_get_a_local_note_and_no_refusal(tmp_path):
 
 @pytest.mark.parametrize("probes", [8, pytest.param(100, marks=pytest.mark.lengthy)])
 def test_row_bound_holds_with_sites_pairs_and_exposure(probes):
-    learner = learner_for(StudyParameters(EXPOSED, 2, 300, 1.0, ("a", "b"), pair_rounds=3)).for_site("b")
+    learner = learner_for(
+        StudyParameters(EXPOSURE_TABLE, rounds=2, rows=300, noise_sd=1.0, sites=("a", "b"), pair_rounds=3)
+    ).for_site("b")
     generator = np.random.default_rng(0)
     for round_, honest in enumerate(honest_states(learner, draw(300))):
         for _ in range(probes):
-            row = generate_rows(EXPOSED, 1, generator, extreme=0.3)
+            row = generate_rows(EXPOSURE_TABLE, 1, generator, extreme=0.3)
             assert np.linalg.norm(learner.row_sum(round_, hostile_state(honest, generator), Split(row, row))) <= 1
 
 
 @pytest.mark.parametrize("amount", [0.0, 1e30])
 def test_a_row_beyond_every_cap_stays_within_the_bound(amount):
-    learner = learner_for(StudyParameters(TABLE, 2, 300, 1.0))
+    learner = learner_for(StudyParameters(TABLE, rounds=2, rows=300, noise_sd=1.0))
     row = with_values(draw(1), y=np.array([amount]))
     # The model has a log link, so it now predicts e⁴⁰, which is above every cap.
     inflated = {"model.intercept": np.array([40.0]), "model.ceiling": np.array([40.0])}

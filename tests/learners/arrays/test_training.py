@@ -8,6 +8,7 @@ import pytest
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.consortium.tasks import Installed, find_task
+from fedbucket.client.preflight import PreflightResult
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.deployment.runtime.sites import open_site
 from fedbucket.learners.arrays.detection import is_array_task
@@ -16,7 +17,7 @@ from fedbucket.protocol.errors import ConsentRefused, InvalidTensorFile, TaskErr
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.propose.start import first_model
 from tests.support.settings import PRIVATE, client_settings, federation_settings
-from tests.support.studies.consortium import TASK as DIGEST
+from tests.support.studies.consortium import TASK as TASK_DIGEST
 from tests.support.studies.consortium import Consortium
 
 TASK = """
@@ -49,6 +50,8 @@ FAILURES = {
 
 
 class Site:
+    """A client with two rows, whose task is `TASK` followed by `code`. `sections` are the study's settings."""
+
     def __init__(self, folder, code="", **sections):
         self.settings = federation_settings(**sections)
         self.client = client_settings("alder", self.settings)
@@ -59,6 +62,7 @@ class Site:
         self.mechanism = mechanism_of(self.settings, "alder")
 
     def learn(self, **changed):
+        """Train in round 1. `changed` replaces or adds tensors of the global model."""
         weights = {"w": np.ones(2, np.float32), "b": np.zeros(()), "steps": np.zeros(1, int)} | changed
         model = layout.dump(weights, {})
         assignment = Assignment(self.client.agreement[0], self.settings, 1, model, self.mechanism, NO_CHECKPOINTS)
@@ -113,7 +117,7 @@ def test_extreme_weights_of_the_parent_give_a_bounded_release(tmp_path, value):
         ({"more": np.zeros(1)}, TaskError),
     ],
 )
-def test_an_unfit_model_is_refused_before_any_row_is_read(tmp_path, changed, error):
+def test_an_invalid_model_is_refused_before_any_row_is_read(tmp_path, changed, error):
     site = Site(tmp_path, "def train(weights, source, config):\n    open(source + '.read', 'w')", privacy=PRIVATE)
     with pytest.raises(error, match="global model"):
         site.learn(**changed)
@@ -154,7 +158,7 @@ def test_preflight_refuses_a_train_that_learns_nothing(tmp_path, line, message):
 
 def test_the_preflight_passes_a_sound_task(tmp_path):
     site = Site(tmp_path, privacy=PRIVATE)
-    assert site.training.check() == ([], {"w": (2,), "b": (), "steps": (1,)}, None)
+    assert site.training.check() == PreflightResult(notes=[], shapes={"w": (2,), "b": (), "steps": (1,)}, frozen=None)
 
 
 def test_unit_example_is_refused_with_the_remedy_everywhere(tmp_path):
@@ -189,6 +193,8 @@ def test_the_kind_of_a_task_is_read_from_its_source(tmp_path, source, expected):
 
 def test_member_without_torch_accepts_only_numpy_tasks():
     study = Consortium().settings()
-    assert find_task(Installed(tasks={DIGEST: "t.py"}, has_torch=False, array_tasks=(DIGEST,)), study) == "t.py"
+    assert (
+        find_task(Installed(tasks={TASK_DIGEST: "t.py"}, has_torch=False, array_tasks=(TASK_DIGEST,)), study) == "t.py"
+    )
     with pytest.raises(ConsentRefused, match="PyTorch"):
-        find_task(Installed(tasks={DIGEST: "t.py"}, has_torch=False), study)
+        find_task(Installed(tasks={TASK_DIGEST: "t.py"}, has_torch=False), study)

@@ -13,7 +13,7 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import TrainSettings
 from tests.support.neural.task_file import TASK, task, write_data, write_task
 
-STEP = TrainSettings(learning_rate=0.1, batch_size=4)
+TRAINING = TrainSettings(learning_rate=0.1, batch_size=4)
 EXAMPLES = TensorDataset(torch.randn(6, 2), torch.zeros(6, dtype=torch.long))
 
 
@@ -179,7 +179,7 @@ def test_a_plain_list_of_pairs_is_a_dataset(tmp_path: Path):
     loaded = task(tmp_path, "def data(source, split): return [(torch.ones(2), 1)] * 5")
     assert len(loaded.data("x", "train")) == 5
     assert len(loaded.data("x", "train", limit=3)) == 3
-    losses = fit(loaded, loaded.model(0), loaded.data("x", "train"), STEP, 0, 1, "cpu")
+    losses = fit(loaded, loaded.model(0), loaded.data("x", "train"), TRAINING, seed=0, epochs=1, device="cpu")
     assert losses[0] > 0
 
 
@@ -221,14 +221,14 @@ def test_default_and_custom_loss_and_metrics(tmp_path: Path):
 def test_loss_error_has_its_line(tmp_path: Path):
     loaded = task(tmp_path, "def loss(output, target):\n    return output.no_such_method()")
     with pytest.raises(TaskError) as caught:
-        fit(loaded, loaded.model(0), EXAMPLES, STEP, 0, 1, "cpu")
+        fit(loaded, loaded.model(0), EXAMPLES, TRAINING, seed=0, epochs=1, device="cpu")
     assert_error_names(caught, loaded.path, "loss() raised AttributeError", at="no_such_method")
 
 
 def test_forward_error_becomes_a_task_error(tmp_path: Path):
     loaded = task(tmp_path, "def model(): return torch.nn.Linear(7, 3)")
     with pytest.raises(TaskError) as caught:
-        fit(loaded, loaded.model(0), EXAMPLES, STEP, 0, 1, "cpu")
+        fit(loaded, loaded.model(0), EXAMPLES, TRAINING, seed=0, epochs=1, device="cpu")
     assert_error_names(caught, loaded.path, "training raised RuntimeError", "shapes cannot be multiplied")
 
 
@@ -250,7 +250,7 @@ def test_dataset_error_has_its_line(tmp_path: Path):
         """,
     )
     with pytest.raises(TaskError) as caught:
-        fit(loaded, loaded.model(0), loaded.data("x", "train"), STEP, 0, 1, "cpu")
+        fit(loaded, loaded.model(0), loaded.data("x", "train"), TRAINING, seed=0, epochs=1, device="cpu")
     assert_error_names(caught, loaded.path, "training raised OSError: bad sector", at="raise OSError")
 
 
@@ -260,7 +260,7 @@ def test_dataset_error_has_its_line(tmp_path: Path):
 def test_non_scalar_loss_is_refused(tmp_path: Path, loss: str, what: str):
     loaded = task(tmp_path, f"def loss(output, target): return {loss}")
     with pytest.raises(TaskError) as caught:
-        fit(loaded, loaded.model(0), EXAMPLES, STEP, 0, 1, "cpu")
+        fit(loaded, loaded.model(0), EXAMPLES, TRAINING, seed=0, epochs=1, device="cpu")
     assert_error_names(caught, loaded.path, f"loss() returned {what}, expected one number: the mean of the batch")
 
 
@@ -268,7 +268,7 @@ def test_default_loss_error_suggests_a_custom_loss(tmp_path: Path):
     loaded = task(tmp_path)
     regression_rows = TensorDataset(torch.randn(6, 2), torch.zeros(6))
     with pytest.raises(TaskError) as caught:
-        fit(loaded, loaded.model(0), regression_rows, STEP, 0, 1, "cpu")
+        fit(loaded, loaded.model(0), regression_rows, TRAINING, seed=0, epochs=1, device="cpu")
     assert_error_names(caught, loaded.path, "cross entropy, the loss of a task without loss(output, target), raised")
 
 

@@ -61,7 +61,7 @@ def test_personalize_writes_one_private_file_without_torch(trained, tmp_path):
 @pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore:.* of 600 values")
 @pytest.mark.parametrize("model", ["additive", "logistic"])
-def test_predict_load_and_onnx_take_the_file_and_mark_it(trained, tmp_path, model):
+def test_predict_load_and_onnx_accept_the_file_and_show_its_privacy_notice(trained, tmp_path, model):
     run = trained(model)
     file = tmp_path / "own.safetensors"
     assert (
@@ -78,7 +78,7 @@ def test_predict_load_and_onnx_take_the_file_and_mark_it(trained, tmp_path, mode
     assert PRIVACY_NOTICE in cli("predict", file, table).stderr
     assert PRIVACY_NOTICE in cli("export", file, "--to", "onnx", "--out", tmp_path / "own.onnx").stderr
     assert PRIVACY_NOTICE.encode() in (tmp_path / "own.onnx").read_bytes()
-    (tmp_path / "risks.csv").touch(0o644)
+    (tmp_path / "risks.csv").touch(0o644)  # an existing, readable file must become private too
     cli("predict", file, table, "--out", tmp_path / "risks.csv")
     assert {(tmp_path / name).stat().st_mode & 0o777 for name in ("own.onnx", "risks.csv")} == {0o600}
     loaded_with_task = fedbucket.load(file, task=run / "summary.json")
@@ -158,7 +158,7 @@ def test_run_and_command_personalise_pytorch_models_alike(tmp_path, monkeypatch)
     assert row["personalized_gains"]["auc"]["gain"] == pytest.approx(auc["personalized"] - auc["alone"])
 
 
-def test_losers_are_counted_before_and_after_personalisation():
+def test_worse_off_sites_are_counted_before_and_after_personalisation():
     def client(name, gain):
         interval = {"gain": gain, "low": gain - 0.02, "high": gain + 0.02}
         gains = {"gains": {"accuracy": {"gain": -0.1}}, "personalized_gains": {"accuracy": interval}}

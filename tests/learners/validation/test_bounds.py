@@ -27,10 +27,16 @@ SECTIONS = {
 }
 
 
-def learner_with(count, section, inputs=INPUTS):
-    """Return one site's learner for the validation of an outcome with `count` classes."""
-    table = table_of(inputs, count, model="validation", method=2, per_site=True, validation=section)
-    return learner_for(StudyParameters(table, 1, 2000, 2.0, ("north", "south"))).for_site("north")
+def learner_with(class_count, section, inputs=INPUTS):
+    """Return one site's learner for the validation of an outcome with `class_count` classes."""
+    table = table_of(inputs, class_count, model="validation", method=2, per_site=True, validation=section)
+    study = StudyParameters(table, rounds=1, rows=2000, noise_sd=2.0, sites=("north", "south"))
+    return learner_for(study).for_site("north")
+
+
+def training_only(rows):
+    """Return a split with no held-out rows."""
+    return Split(training=rows, held_out=rows.take(slice(0)))
 
 
 def largest_moves(learner, pinned=None, probes=24):
@@ -54,21 +60,20 @@ def largest_moves(learner, pinned=None, probes=24):
             position = generator.integers(len(rows) + 1)
             extra = generate_rows(table, 1, generator, extreme=0.25)
             extended = join_columns([rows.take(slice(position)), extra, rows.take(slice(position, None))])
-            without, with_extra = (
-                learner.row_sum(round_, state, Split(part, part.take(slice(0)))) for part in (rows, extended)
-            )
+            without = learner.row_sum(round_, state, training_only(rows))
+            with_extra = learner.row_sum(round_, state, training_only(extended))
             round_moves.append(np.linalg.norm(with_extra - without))
         moves.append(np.max(round_moves))
-        values = learner.row_sum(round_, honest, Split(typical, typical.take(slice(0))))
+        values = learner.row_sum(round_, honest, training_only(typical))
         honest = learner.advance(round_, honest, Total(values, learner.study.noise_at(planned.share)))
     return np.array(moves)
 
 
-def choose_model(kind, count, scale):
-    """Return the file of a fitted model with `count` classes. The parent has multiplied its weights by `scale`."""
+def choose_model(kind, class_count, scale):
+    """Return the file of a fitted model with `class_count` classes, with its weights multiplied by `scale`."""
     model_section = {"glm": {"family": "binomial", "version": 2}} if kind == "glm" else {}
     settings = table_settings(
-        rounds=8, table=schema(INPUTS, count, model=kind, **model_section), privacy={"mechanism": "none"}
+        rounds=8, table=schema(INPUTS, class_count, model=kind, **model_section), privacy={"mechanism": "none"}
     )
     rows = generate_rows(settings.table, 300, np.random.default_rng(1))
     state = dict(run_in_memory(kind_of(settings).learner, Split(rows, rows)))
@@ -86,15 +91,16 @@ def test_one_row_moves_every_sum_by_at_most_its_bound(name):
 
 
 @pytest.mark.parametrize("scale", [1.0, 1e30])
-@pytest.mark.parametrize(("kind", "count"), [("additive", 2), ("additive", 3), ("trees", 0), ("glm", 2)])
-def test_the_bound_holds_for_a_model_that_the_parent_chose(kind, count, scale):
-    data = choose_model(kind, count, scale)
-    learner = learner_with(count, {"model": {"kind": kind, "sha256": sha256(data), "size": len(data)}})
+@pytest.mark.parametrize(("kind", "class_count"), [("additive", 2), ("additive", 3), ("trees", 0), ("glm", 2)])
+def test_the_bound_holds_for_a_model_that_the_parent_chose(kind, class_count, scale):
+    data = choose_model(kind, class_count, scale)
+    learner = learner_with(class_count, {"model": {"kind": kind, "sha256": sha256(data), "size": len(data)}})
     moves = largest_moves(learner, data, probes=4)
     assert ((moves > 0.5) & (moves <= 1)).all(), moves
 
 
 def test_search_detects_an_unscaled_part(monkeypatch):
+    """The parts of a sum are scaled down to share the bound of 1. Without one part's factor, the bound must break."""
     monkeypatch.setattr(classes, "_CELLS_WEIGHT", 1.0)
     assert largest_moves(learner_with(*SECTIONS["column"])).max() > 1
 
@@ -105,7 +111,8 @@ def test_a_count_has_the_bound_too():
 
 
 def test_unpinned_model_is_refused_for_any_rows():
-    data, other = (choose_model("glm", 2, scale) for scale in (1.0, 2.0))
+    data = choose_model("glm", 2, scale=1.0)
+    other = choose_model("glm", 2, scale=2.0)
     learner = learner_with(2, {"model": {"kind": "glm", "sha256": sha256(data), "size": len(data)}})
     rows = generate_rows(learner.study.table, 5, np.random.default_rng(0))
     for site_rows in (rows, rows.take(slice(0))):
@@ -117,8 +124,8 @@ def test_unpinned_model_is_refused_for_any_rows():
 
 @pytest.mark.parametrize("name", SECTIONS)
 def test_all_rounds_share_one_budget(name):
-    count, section = SECTIONS[name]
-    table = schema(INPUTS, count, model="validation", method=2, validation=section)
+    class_count, section = SECTIONS[name]
+    table = schema(INPUTS, class_count, model="validation", method=2, validation=section)
     settings = table_settings(rounds=1, table=table, privacy=PRIVACY)
     plan = kind_of(settings).plan
     assert len(plan) == settings.total_rounds

@@ -38,7 +38,13 @@ def spent(consortium):
 
 
 def lose_a_study(when="before the approval", prefix="", **fields):
-    """Run a study and then restore alder's earlier backup. Return the consortium, the settings and the true ε."""
+    """Run a study and then roll alder's state back. Return the consortium, the settings and the true ε.
+
+    Args:
+        when: the time of the backup, "before the approval" or "after the approval".
+        prefix: only objects under this key prefix are lost.
+        fields: the fields of alder's approval.
+    """
     consortium = Consortium()
     settings = consortium.start(quorum=2)
     roll_back = back_up(consortium, prefix)
@@ -163,7 +169,7 @@ def test_a_withdrawal_survives_a_backup_from_before_it(privacy, is_deleted):
     consortium.assert_clean()
 
 
-def test_approval_after_a_restore_keeps_the_signed_limit():
+def test_approval_after_a_rollback_keeps_the_signed_limit():
     consortium = Consortium()
     settings = consortium.start(quorum=2)
     roll_back = back_up(consortium)
@@ -176,7 +182,7 @@ def test_approval_after_a_restore_keeps_the_signed_limit():
 
 
 @pytest.mark.lengthy
-def test_restored_member_shows_its_withdrawal_at_once(tmp_path):
+def test_rolled_back_member_shows_its_withdrawal_at_once(tmp_path):
     grove = MemberFolders(tmp_path)
     grove.start()
     grove.approve("alder")
@@ -197,7 +203,9 @@ def test_an_idle_sweep_does_not_list_the_uploads():
     relay.sweep(consortium.member("alder"))
     assert plan.calls
     # Departure records and heartbeats are stored under /updates/ too, but they are not model updates.
-    assert not [call for call in plan.calls if "/updates/" in call and "departure" not in call and "_heart" not in call]
+    for call in plan.calls:
+        if "/updates/" in call:
+            assert "departure" in call or "_heartbeats" in call
 
 
 @pytest.mark.lengthy
@@ -208,7 +216,7 @@ def test_the_commands_report_and_restore_a_lost_study(tmp_path, client):
     grove.start(rounds=1)
     grove.approve("alder")
     grove.approve("birch")
-    grove.step(7)
+    grove.step(times=7)
     shutil.rmtree(tmp_path / client)
     (tmp_path / "backup").rename(tmp_path / client)
     grove.start("second", rounds=1)
@@ -232,7 +240,7 @@ def test_lost_charges_are_reported_without_a_budget(tmp_path):
     grove.start(rounds=1)
     grove.approve("alder")
     grove.approve("birch")
-    grove.step(2)
+    grove.step(times=2)
     shutil.rmtree(tmp_path / "alder")
     (tmp_path / "backup").rename(tmp_path / "alder")
     file = grove.file("alder")

@@ -44,14 +44,14 @@ def test_a_weak_fallback_has_its_epsilon_and_remedies_that_work():
     assert select_fallback(add_study_notices(settings, found=[])) == []
 
 
-def test_more_collusion_is_no_remedy_for_three_sites():
+def test_tolerating_more_collusion_is_not_suggested_for_three_sites():
     (notice,) = select_fallback(list_study_notices(masked_study(sites=3, epsilon=9.0)))
     assert "colluding" not in notice.remedy
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("site_effects", "words"), [(True, "our own outcome rate"), (False, "only their total")])
-def test_first_screen_discloses_site_effects(tmp_path, site_effects, words):
+def test_approval_summary_discloses_site_effects(tmp_path, site_effects, words):
     grove = MemberFolders(tmp_path, clients=("alder", "birch", "cedar"))
     grove.start(secure_aggregation={}, table=TABLE | {"method": 2, "site_effects": site_effects})
     assert words in text(grove.approve("alder"))

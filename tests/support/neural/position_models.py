@@ -58,47 +58,47 @@ class Tokens(nn.Module):
 class Encoder(nn.Module):
     """A transformer layer. In half of the models, a row's values determine which of its tokens are padding."""
 
-    def __init__(self, draw: Random, tokens: int, width: int) -> None:
+    def __init__(self, random: Random, tokens: int, width: int) -> None:
         super().__init__()
         self.layer = nn.TransformerEncoderLayer(
-            width, _heads(draw, width), dim_feedforward=9, dropout=0.0, batch_first=True
+            width, _choose_head_count(random, width), dim_feedforward=9, dropout=0.0, batch_first=True
         )
-        self.masks = draw.choice((False, True))
+        self.masks_padding = random.choice((False, True))
 
     def forward(self, x: Tensor) -> Tensor:
-        is_padding = x[:, :, 0] > 1 if self.masks else None
+        is_padding = x[:, :, 0] > 1 if self.masks_padding else None
         return self.layer(x, src_key_padding_mask=is_padding)
 
 
-def _heads(draw: Random, width: int) -> int:
-    return draw.choice([heads for heads in (1, 2, 3, 5) if width % heads == 0])
+def _choose_head_count(random: Random, width: int) -> int:
+    return random.choice([heads for heads in (1, 2, 3, 5) if width % heads == 0])
 
 
-def _attention(draw: Random, tokens: int, width: int) -> nn.Module:
-    return OutputOnly(nn.MultiheadAttention(width, _heads(draw, width), batch_first=True))
+def _attention(random: Random, tokens: int, width: int) -> nn.Module:
+    return OutputOnly(nn.MultiheadAttention(width, _choose_head_count(random, width), batch_first=True))
 
 
-def _conv2d(draw: Random, tokens: int, width: int) -> nn.Module:
-    convolution = nn.Conv2d(1, draw.randint(1, 9), draw.choice((1, 3)), padding=1)
+def _conv2d(random: Random, tokens: int, width: int) -> nn.Module:
+    convolution = nn.Conv2d(1, random.randint(1, 9), random.choice((1, 3)), padding=1)
     return nn.Sequential(nn.Unflatten(1, (1, tokens)), convolution, nn.ReLU(), nn.MaxPool2d(2))
 
 
-def _group_norm(draw: Random, tokens: int, width: int) -> nn.Module:
-    return nn.Sequential(nn.Conv1d(tokens, 12, 3, padding=1), nn.GroupNorm(draw.choice((1, 2, 3)), 12), nn.ReLU())
+def _group_norm(random: Random, tokens: int, width: int) -> nn.Module:
+    return nn.Sequential(nn.Conv1d(tokens, 12, 3, padding=1), nn.GroupNorm(random.choice((1, 2, 3)), 12), nn.ReLU())
 
 
 BODIES: Mapping[str, Callable[[Random, int, int], nn.Module]] = {
-    "linear": lambda draw, tokens, width: nn.Sequential(nn.Linear(width, draw.randint(3, 40)), nn.ReLU()),
-    "conv1d": lambda draw, tokens, width: nn.Sequential(
-        nn.Conv1d(tokens, draw.randint(2, 20), 3, padding=1), nn.Tanh()
+    "linear": lambda random, tokens, width: nn.Sequential(nn.Linear(width, random.randint(3, 40)), nn.ReLU()),
+    "conv1d": lambda random, tokens, width: nn.Sequential(
+        nn.Conv1d(tokens, random.randint(2, 20), 3, padding=1), nn.Tanh()
     ),
     "conv2d": _conv2d,
-    "lstm": lambda draw, tokens, width: OutputOnly(nn.LSTM(width, draw.randint(2, 13), batch_first=True)),
+    "lstm": lambda random, tokens, width: OutputOnly(nn.LSTM(width, random.randint(2, 13), batch_first=True)),
     "attention": _attention,
     "transformer": Encoder,
-    "layer norm": lambda draw, tokens, width: nn.Sequential(nn.Linear(width, 11), nn.LayerNorm(11), nn.GELU()),
+    "layer norm": lambda random, tokens, width: nn.Sequential(nn.Linear(width, 11), nn.LayerNorm(11), nn.GELU()),
     "group norm": _group_norm,
-    "embedding": lambda draw, tokens, width: Tokens(width),
-    "tied weights": lambda draw, tokens, width: Tied(width, draw.randint(2, 9)),
+    "embedding": lambda random, tokens, width: Tokens(width),
+    "tied weights": lambda random, tokens, width: Tied(width, random.randint(2, 9)),
 }
 """For each kind of layer, a function that builds a random body for rows of shape (tokens, width)."""

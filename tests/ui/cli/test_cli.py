@@ -27,7 +27,7 @@ from tests.support.patience import PATIENCE
 from tests.support.stores.buckets import contents
 from tests.support.ui.command_line import ROUNDS, fedbucket, model_of, new_federation
 
-REGRESSION = """
+MSE_METRIC = """
 def metrics(output, target):
     return {"mse": float(((output[:, 1] - target) ** 2).mean() / 1e3)}
 """
@@ -188,7 +188,7 @@ def interrupted(
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
-    assert process.returncode == 130, message
+    assert process.returncode == 130, message  # the conventional exit status after Ctrl-C
     return message
 
 
@@ -289,7 +289,7 @@ def test_run_resumes_after_a_task_error(tmp_path: Path) -> None:
     message = fedbucket("run", federation, cwd=tmp_path, status=1).stderr
     assert "no such ward" in message
     assert "task.py" in message
-    task.write_text(f"print('loaded')\n{original}\n{REGRESSION}")
+    task.write_text(f"print('loaded')\n{original}\n{MSE_METRIC}")
     result = fedbucket("run", federation, "--json", cwd=tmp_path)  # what a task prints is not among the results
     assert json.loads(result.stdout)["rounds"] == ROUNDS
     assert "loaded" in result.stderr
@@ -369,6 +369,7 @@ def test_template_split_is_stable_when_a_row_is_removed(tmp_path: Path) -> None:
         assert len(full_set) > 10
         for left_out in range(0, len(rows), 7):
             reduced_set = split(name, rows[:left_out] + rows[left_out + 1 :])
+            # No row has joined the split or changed its order, and at most one has left it.
             assert [row for row in full_set if row in reduced_set] == reduced_set
             assert len(full_set) - len(reduced_set) in (0, 1)
 

@@ -75,7 +75,7 @@ def test_an_exposure_stays_a_number_and_must_be_positive():
         ([400, 120, 40, 20], 1, "classification"),  # no zero
     ],
 )
-def test_only_a_count_with_a_tail_is_a_number(frequencies, first, task):
+def test_only_a_count_with_a_tail_gets_a_regression(frequencies, first, task):
     """The target takes consecutive values from `first`, and `frequencies` gives the number of rows with each value."""
     table, notices = propose(np.repeat(first + np.arange(len(frequencies)), frequencies))
     assert table.task == task
@@ -93,13 +93,13 @@ def test_classes_on_request_warn_of_the_rows_that_are_left_out():
     [
         (["bad"] * 100 + ["good"] * 500, {}, "bad"),
         (["bad"] * 250 + ["good"] * 350, {}, "good"),  # neither class is rare
-        (["no"] * 100 + ["yes"] * 500, {}, "yes"),  # a known pair
+        (["no"] * 100 + ["yes"] * 500, {}, "yes"),  # by convention, "yes" is the event
         (pd.Categorical(["bad"] * 100 + ["good"] * 500, ordered=True), {}, "good"),
         (["bad"] * 100 + ["good"] * 500, {"target": "y=good"}, "good"),
         (["bad"] * 100 + ["good"] * 500, {"model": "glm"}, "good"),
     ],
 )
-def test_a_rare_class_of_an_unknown_pair_is_the_event(y, options, event):
+def test_the_rare_class_is_the_event_unless_labels_or_options_decide(y, options, event):
     table, notices = propose(y, **options)
     assert table.positive_class == event
     if event == "bad":  # it was chosen for being rare, so a notice says how to choose the other class
@@ -137,6 +137,7 @@ def test_most_frequent_codes_are_kept_in_name_order(monkeypatch):
 
 
 def test_a_requested_code_of_one_person_is_not_published():
+    # Each code has 20 rows, which all belong to one patient.
     columns = {"diagnosis": np.repeat(CODES, 20), "patient": np.arange(5000) // 20}
     table, notices = propose(np.arange(5000) % 3 == 0, columns, inputs=["age", "diagnosis"], person="patient")
     assert "diagnosis" not in table.columns
@@ -146,7 +147,7 @@ def test_a_requested_code_of_one_person_is_not_published():
 @pytest.mark.parametrize(
     ("options", "remedy"), [({}, "categories=['area']"), ({"model": "glm", "privacy": False}, "references=")]
 )
-def test_codes_of_digits_get_a_warning_and_measurements_none(options, remedy):
+def test_numeric_codes_get_a_warning_but_measurements_do_not(options, remedy):
     areas = np.tile(np.random.default_rng(0).integers(10_000, 99_999, 20), 30)
     columns = {"area": areas, "zip": np.arange(600) % 40 + 1000, "height": HEIGHTS.round()}
     _, notices = propose(COSTS, columns, **options)

@@ -17,9 +17,11 @@ CALLS = {
     "causal": lambda x: {"attn_mask": CAUSAL_MASK, "is_causal": True},
     "wrongly called causal": lambda x: {"attn_mask": CAUSAL_MASK.T, "is_causal": True},
     "padded": lambda x: {"key_padding_mask": x[:, :, 0].T > 0},
-    "all padding": lambda x: {"key_padding_mask": x[:, :, 0].T < 100},
+    "all padding": lambda x: {"key_padding_mask": x[:, :, 0].T < 100},  # true for every token
     "causal and padded": lambda x: {"attn_mask": CAUSAL_MASK, "key_padding_mask": x[:, :, 0].T > 0},
-    "a mask for each head": lambda x: {"attn_mask": torch.stack([CAUSAL_MASK, CAUSAL_MASK.T] * 3)},
+    "a mask for each head": lambda x: {
+        "attn_mask": torch.stack([CAUSAL_MASK, CAUSAL_MASK.T] * 3)
+    },  # 2 sequences × 3 heads
     "other keys": lambda x: {"key": x.sin()},
     "other values": lambda x: {"value": x.sin()},
     "with weights": lambda x: {"need_weights": True},
@@ -33,14 +35,15 @@ class Attending(nn.Module):
     def __init__(self, call: str, **options: Any) -> None:
         super().__init__()
         self.call = CALLS[call]
-        self.layer = nn.MultiheadAttention(12, 3, **options)
+        self.layer = nn.MultiheadAttention(embed_dim=12, num_heads=3, **options)
 
     def forward(self, x: Tensor) -> Tensor:
         example = x[0]  # the batch has one example
         defaults = {"query": example, "key": example, "value": example, "need_weights": False}
         arguments = defaults | self.call(example)
         outputs = self.layer(**arguments)
-        return torch.cat([output.view(-1) for output in outputs if output is not None])[None]
+        logits = torch.cat([output.view(-1) for output in outputs if output is not None])
+        return logits.unsqueeze(0)
 
 
 @pytest.mark.lengthy

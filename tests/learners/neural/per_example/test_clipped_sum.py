@@ -2,6 +2,8 @@
 
 Before the first sum, a *trial* runs the model on one synthetic row to find the layers that can be *hooked*. The
 gradients of a hooked layer are computed from its inputs and the gradients of its outputs.
+
+A *slot* is a position in the batch. It holds either a row or padding.
 """
 
 import math
@@ -34,7 +36,7 @@ class Tied(nn.Module):
         return self.decoder(self.embedding(x.argmax(dim=1)).tanh())
 
 
-class Twice(nn.Module):
+class LayerUsedTwice(nn.Module):
     def __init__(self):
         super().__init__()
         self.linear = nn.Linear(6, 6)
@@ -108,7 +110,7 @@ class Product(torch.autograd.Function):
         return gradient @ weight, gradient.T @ x
 
 
-class Hidden(nn.Module):
+class HiddenWeightUse(nn.Module):
     def __init__(self):
         super().__init__()
         self.linear = nn.Linear(6, 3)
@@ -129,7 +131,7 @@ class SharedBias(nn.Module):
         return self.first(x) + self.scale * self.second(x.cos())
 
 
-class Keywords(nn.Module):
+class LinearByKeywords(nn.Module):
     def __init__(self):
         super().__init__()
         self.weight = nn.Parameter(torch.randn(3, 6))
@@ -139,7 +141,7 @@ class Keywords(nn.Module):
         return functional.linear(weight=self.weight, bias=self.bias, input=x)
 
 
-class Words(nn.Module):
+class TokenEmbedding(nn.Module):
     def __init__(self, **options):
         super().__init__()
         self.words = nn.Embedding(4, 5, padding_idx=1, **options)
@@ -180,7 +182,7 @@ class Frames(nn.Module):
         return self.layer(x.flatten(0, 1)).unflatten(0, x.shape[:2]).mean(1)
 
 
-class Single(nn.Module):
+class UnbatchedConvolution(nn.Module):
     """Convolves each image without a batch dimension."""
 
     def __init__(self):
@@ -198,7 +200,8 @@ def convolution(channels, kernel, **options):
 
 class ChannelsLast(nn.GroupNorm):
     def forward(self, x):
-        return super().forward(x.view(-1, 2, 2, 4).permute(0, 3, 1, 2)).flatten(1)
+        images = x.view(-1, 2, 2, 4).permute(0, 3, 1, 2)  # the four channels stay last in memory
+        return super().forward(images).flatten(1)
 
 
 def frozen():
@@ -246,7 +249,7 @@ MODELS = {
         lambda: nn.Sequential(nn.Unflatten(1, (2, 1, 3, 1)), Frames(nn.Conv2d(1, 3, (2, 1))), nn.Flatten()),
         {"1.layer.weight"},
     ),
-    "a convolution of one image": (lambda: nn.Sequential(nn.Unflatten(1, (1, 2, 3)), Single()), set()),
+    "a convolution of one image": (lambda: nn.Sequential(nn.Unflatten(1, (1, 2, 3)), UnbatchedConvolution()), set()),
     "a convolution with padding by name": (lambda: convolution(3, 3, padding="same"), set()),
     "no linear layer": (lambda: nn.Sequential(nn.Unflatten(1, (1, 6)), nn.Conv1d(1, 3, 6), nn.Flatten()), set()),
     "smooth activations": (
@@ -255,10 +258,10 @@ MODELS = {
     ),
     "a norm with channels last": (lambda: nn.Sequential(nn.Linear(6, 16), ChannelsLast(2, 4)), {"0.weight"}),
     "a tied weight": (Tied, set()),
-    "a layer used twice": (Twice, {"head.weight"}),
+    "a layer used twice": (LayerUsedTwice, {"head.weight"}),
     "a layer on several rows": (Sequence, {"rows.weight", "head.weight"}),
-    "an embedding with repeated tokens": (Words, {"words.weight", "head.weight"}),
-    "an embedding that scales by frequency": (lambda: Words(scale_grad_by_freq=True), {"head.weight"}),
+    "an embedding with repeated tokens": (TokenEmbedding, {"words.weight", "head.weight"}),
+    "an embedding that scales by frequency": (lambda: TokenEmbedding(scale_grad_by_freq=True), {"head.weight"}),
     "an LSTM": (lambda: Recurrent(nn.LSTM), recurrent_weight_names("l0")),
     "a deep bidirectional LSTM": (
         lambda: Recurrent(nn.LSTM, num_layers=2, bidirectional=True),
@@ -268,9 +271,9 @@ MODELS = {
     "an LSTM with a projection": (lambda: Recurrent(nn.LSTM, proj_size=2), recurrent_weight_names("l0")),
     "attention": (Attention, {"attention.in_proj_weight", "attention.out_proj.weight", "head.weight"}),
     "changes in place": (InPlace, {"attention.in_proj_weight", "attention.out_proj.weight"}),
-    "a weight with a hidden use": (Hidden, set()),
+    "a weight with a hidden use": (HiddenWeightUse, set()),
     "a shared bias": (SharedBias, set()),
-    "no layer, a function": (Keywords, {"weight"}),
+    "functional.linear with keyword arguments": (LinearByKeywords, {"weight"}),
     "frozen parameters": (frozen, {"2.weight"}),
     "a parametrised weight": (parametrised, {"2.weight"}),
 }
@@ -322,7 +325,7 @@ def test_the_sum_is_that_of_examples_taken_one_by_one(generator, name, clip_norm
 @pytest.mark.filterwarnings("ignore:LSTM with projections is not supported with oneDNN")
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize("clip_norm", [0.2, 1e6])
-def test_float32_sum_matches_within_the_slack(generator, name, clip_norm):
+def test_float32_sum_matches_within_rounding_error(generator, name, clip_norm):
     torch.manual_seed(1)
     model = build_model(name)
     x, y = batch(generator, 20)
@@ -366,7 +369,7 @@ def test_the_loss_is_that_of_a_batch_of_one(generator, name):
     for i in range(20):
         row_loss = loss(model(x[i : i + 1]), y[i : i + 1])
         (gradient,) = torch.autograd.grad(row_loss, model.bias)
-        expected += gradient.nan_to_num()
+        expected += gradient.nan_to_num()  # a NaN gradient counts as zero
     bias_sum = clipped_gradient_sum(model, loss, x, y, clip_norm=1e6).tensors["bias"]
     torch.testing.assert_close(bias_sum.float(), expected)
 
@@ -450,10 +453,8 @@ def test_no_more_than_a_micro_batch_is_computed_at_a_time(generator):
         ([nn.Linear(6, 500), nn.Linear(500, 700), nn.Linear(700, 3)], 2),  # limited by the number of weights
         ([nn.Linear(6, 1500), nn.Linear(1500, 1500)], 3),  # over 2²¹ weights
         ([nn.Linear(6, 600), nn.Unflatten(1, (600, 1)), nn.Linear(1, 32), nn.Flatten()], 3),  # a long sequence
-        (
-            [nn.Linear(6, 6).requires_grad_(requires_grad=False), nn.Linear(6, 3)],
-            3,
-        ),  # a frozen part, whose activations are unknown
+        # a frozen part, whose activations are unknown
+        ([nn.Linear(6, 6).requires_grad_(requires_grad=False), nn.Linear(6, 3)], 3),
     ],
 )
 def test_default_micro_batch_follows_the_model_size(generator, layers, batches):
@@ -531,12 +532,12 @@ def test_clipped_norm_is_just_below_the_bound(generator):
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
 @pytest.mark.parametrize("name", MODELS)
 def test_a_large_gradient_is_clipped_in_every_precision(generator, name, dtype):
-    def steep(output, target):
+    def steep_loss(output, target):
         return 100 * functional.cross_entropy(output, target)
 
     torch.manual_seed(1)
     x, y = batch(generator, 1)
-    sums = clipped_gradient_sum(build_model(name).to(dtype), steep, x.to(dtype), y, 1.0).tensors
+    sums = clipped_gradient_sum(build_model(name).to(dtype), steep_loss, x.to(dtype), y, 1.0).tensors
     assert 1 - 1e-9 < math.sqrt(sum(float(total.square().sum()) for total in sums.values())) <= 1
 
 
@@ -588,6 +589,7 @@ def test_out_of_range_index_in_one_row_raises_no_error():
 
     model = nn.Sequential(Shifted(10, 3), nn.Linear(3, 3))
     model[0].register_buffer("offset", torch.tensor(1))
+    # The offset moves only the last row's index, 9, out of the embedding's range.
     clipped = clipped_gradient_sum(model, functional.cross_entropy, torch.arange(10), torch.zeros(10).long(), 1.0)
     assert clipped.non_finite == 1
 
@@ -596,12 +598,12 @@ def test_out_of_range_index_in_one_row_raises_no_error():
 def test_failure_on_padding_is_independent_of_the_row_count(rows):
     """Of the 16 slots, 15 rows leave one for padding and 16 rows leave none. Both cases must fail alike."""
 
-    def from_one(output, y):
+    def one_based_loss(output, y):
         """Expect labels that count from 1, and so fail on padding, whose label is 0."""
         return functional.cross_entropy(output, y - 1)
 
     with pytest.raises(RuntimeError, match="out of bounds"):
-        clipped_gradient_sum(nn.Linear(6, 3), from_one, torch.ones(rows, 6), torch.ones(rows).long(), 1.0)
+        clipped_gradient_sum(nn.Linear(6, 3), one_based_loss, torch.ones(rows, 6), torch.ones(rows).long(), 1.0)
 
 
 def test_a_layer_with_two_names_keeps_its_parameters(generator):
@@ -684,7 +686,7 @@ def test_no_state_passes_between_examples(generator, model):
     assert distance(*sums) <= 0.25
 
 
-def test_a_buffer_carries_no_row_into_the_count_of_later_ones():
+def test_one_row_cannot_change_later_predictions_through_a_buffer():
     """If the infinite row 0 reached the running mean, later rows would be classified wrongly too."""
     model = RunningMean()
     x = torch.zeros(640, 6)
@@ -694,7 +696,7 @@ def test_a_buffer_carries_no_row_into_the_count_of_later_ones():
     assert right_answers(model, x, y, in_order(640)) == 639
 
 
-def test_count_falls_back_if_the_model_fails_on_padding():
+def test_correct_predictions_are_counted_even_if_the_model_fails_on_padding():
     # Padding consists of zeros, for which gather() gets the invalid index -1.
     model = perturbed_linear(lambda x: x.gather(1, x.long() - 1))
     x = torch.ones(15, 6)
@@ -702,7 +704,7 @@ def test_count_falls_back_if_the_model_fails_on_padding():
 
 
 def test_sum_is_correct_if_the_synthetic_trial_fails(generator):
-    def picky(output, target):
+    def loss_that_fails_the_trial(output, target):
         # Real examples arrive wrapped by vmap, and the trial's synthetic row does not.
         if not torch._C._functorch.is_functorch_wrapped_tensor(target):
             raise ValueError("expected a real example")
@@ -711,7 +713,7 @@ def test_sum_is_correct_if_the_synthetic_trial_fails(generator):
     torch.manual_seed(1)
     model = build_model("all linear")
     x, y = batch(generator)
-    sums = clipped_gradient_sum(model, picky, x, y, 0.25).tensors
+    sums = clipped_gradient_sum(model, loss_that_fails_the_trial, x, y, 0.25).tensors
     for name, expected in one_by_one(model, x, y, 0.25).items():
         torch.testing.assert_close(sums[name], expected, rtol=1e-4, atol=1e-6)
 
@@ -780,14 +782,14 @@ def test_data_dependent_branch_is_refused_unless_avoidable(generator):
     assert not torch.compiler.is_compiling()
 
 
-def perturbed_linear(draw):
-    """Return a linear layer that first adds `draw(|x|)` to its input x."""
+def perturbed_linear(perturbation):
+    """Return a linear layer that first adds `perturbation(|x|)` to its input x."""
 
-    class Drawing(nn.Linear):
+    class PerturbedLinear(nn.Linear):
         def forward(self, x):
-            return super().forward(x + draw(x.abs()))
+            return super().forward(x + perturbation(x.abs()))
 
-    return Drawing(6, 3)
+    return PerturbedLinear(6, 3)
 
 
 # Each key is a fragment of the expected error message.

@@ -59,10 +59,9 @@ def test_low_noise_fit_matches_the_pooled_fit(kind):
     ridge = 30.0 if kind == "binomial" else 0.0
     table = simulated_table(kind, public_scales=False, interactions=[["age", "sex"]], ridge=ridge)
     rows = simulate_rows(kind, 3000, np.random.default_rng(0))[0]
-    pairs = zip(
-        estimate(fit(table, rows, noise_sd=0.01)).coefficients, fit_pooled(table, [rows]).coefficients, strict=True
-    )
-    for private, pooled in pairs:
+    private_fit = estimate(fit(table, rows, noise_sd=0.01))
+    pooled_fit = fit_pooled(table, [rows])
+    for private, pooled in zip(private_fit.coefficients, pooled_fit.coefficients, strict=True):
         assert private.estimate == pytest.approx(pooled.estimate, abs=0.7 * pooled.standard_error), pooled.term
         assert private.standard_error == pytest.approx(pooled.standard_error, rel=0.15), pooled.term
 
@@ -73,10 +72,9 @@ def test_persons_count_by_their_rows_and_errors_are_clustered():
     persons = np.repeat(np.arange(len(rows)), sizes)
     rows = replace(rows.take(persons), persons=persons, weights=person_weights(persons))
     table = table.model_copy(update={"person": "id"})
-    pairs = zip(
-        estimate(fit(table, rows, noise_sd=0.01)).coefficients, fit_pooled(table, [rows]).coefficients, strict=True
-    )
-    for private, pooled in pairs:
+    private_fit = estimate(fit(table, rows, noise_sd=0.01))
+    pooled_fit = fit_pooled(table, [rows])
+    for private, pooled in zip(private_fit.coefficients, pooled_fit.coefficients, strict=True):
         assert private.estimate == pytest.approx(pooled.estimate, abs=0.3 * pooled.standard_error)
         assert private.standard_error == pytest.approx(pooled.standard_error, rel=0.1)
 
@@ -99,7 +97,7 @@ def test_reference_level_with_three_events_gets_no_interval():
     order = np.arange(len(rows))
     treated = order >= 700
     # Three of the 700 untreated patients die, and one in 20 of the treated ones.
-    died = np.where(order < 700, order < 3, order % 20 == 0)
+    died = np.where(treated, order % 20 == 0, order < 3)
     rows = replace(rows, values={**rows.values, "treated": treated.astype(int), "y": died.astype(int)})
     coverage = measure_coverage(table, [rows], NOISE, studies=25)
     _, marker_intervals, treated_intervals = coverage.is_given.sum(axis=0)
@@ -147,7 +145,7 @@ def test_the_predicted_risk_matches_the_true_one():
 
 
 @pytest.mark.parametrize(("void", "is_given"), [((3,), True), ((18, 28), True), (range(23, 29), False)])
-def test_a_few_void_rounds_cost_no_interval_and_many_do(void, is_given):
+def test_intervals_are_withheld_only_after_many_void_rounds(void, is_given):
     """`void` lists the rounds that end without a total."""
     table, rows = make_misspecified("binomial", spread=0.3)
     learner = choose_method(StudyParameters(table, rounds=25, rows=len(rows), noise_sd=NOISE))
@@ -167,15 +165,15 @@ def test_a_few_void_rounds_cost_no_interval_and_many_do(void, is_given):
 
 @pytest.mark.parametrize("kind", ["binomial", "poisson", "survival"])
 @pytest.mark.parametrize(
-    ("rows_per_person", "first_rows", "has_gaps"),
+    ("rows_per_person", "first_rows", "has_missing_inputs"),
     [(1, 3000, True), (1, 4000, True), (2, 4000, True), (2, 3000, False), (2, 4000, False)],
 )
-def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_person, first_rows, has_gaps):
+def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_person, first_rows, has_missing_inputs):
     """The rounds for ranges and totals see only `first_rows` of the 4,000 rows. Later rounds see all of them."""
     table, rows = make_misspecified(kind, 4000)
     table = table.model_copy(update={"method": 2})  # method 2 counts the rows that are used and left out
     random = np.random.default_rng(0)
-    if has_gaps:
+    if has_missing_inputs:
         rows.values["marker"][::3] = np.nan
     if rows_per_person > 1:
         table = table.model_copy(update={"person": "id"})
@@ -199,7 +197,7 @@ def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_perso
     if table.person:
         assert not warns_of_rows
         # The warning compares the persons counted for the outcome with those fitted, so missing inputs trigger it too.
-        assert warns_of_outcome == (has_grown or has_gaps)
+        assert warns_of_outcome == (has_grown or has_missing_inputs)
     else:
         assert warns_of_rows == has_grown
         assert not warns_of_outcome
