@@ -23,7 +23,8 @@ from typing import Any
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")
 from tests.support.neural.position_search import CONTROL, Compared, search, timed
 
-CLAIMED = 1.001  # the most that one row may move a sum, in clip norms, with a margin for the comparison's rounding
+MAX_MOVEMENT = 1.001  # the most that one row may move the gradient sum, in clip norms, with a margin for rounding
+MAX_COUNT_CHANGE = 1  # the most that one row may change the number of correct predictions
 
 
 def main() -> int:
@@ -56,7 +57,7 @@ def summarise(comparisons: Iterable[Compared]) -> dict[str, Any]:
 
 def has_passed(summary: dict[str, Any]) -> bool:
     """Return whether every row stayed within the bound, while the positive control exceeded it."""
-    is_within_bound = summary["worst_movement"] <= CLAIMED and summary["worst_count"] <= 1
+    is_within_bound = summary["worst_movement"] <= MAX_MOVEMENT and summary["worst_count"] <= MAX_COUNT_CHANGE
     return bool(is_within_bound and summary["control_movement"] > CONTROL)
 
 

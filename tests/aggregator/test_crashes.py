@@ -26,11 +26,11 @@ def inject_crashes(federation: Federation, plan: Crash) -> None:
     federation.watch = lambda store: CrashingStore(store, plan)
 
 
-def count_calls(act: Callable[[Federation], object], federation: Federation) -> int:
+def count_calls(act: Callable[[], object], federation: Federation) -> int:
     """Return how many calls to stores `act` makes when nothing goes wrong."""
     plan = Crash()
     inject_crashes(federation, plan)
-    act(federation)
+    act()
     return len(plan.calls)
 
 
@@ -54,7 +54,8 @@ def test_a_crash_at_any_call_of_a_run_changes_nothing(
     when: str, settings: FederationSettings, error: type[BaseException], redelivered: bool
 ):
     undisturbed = reference(SETTINGS, [PAIR, PAIR])
-    calls = count_calls(Federation.run, Federation(settings).start())
+    healthy = Federation(settings).start()
+    calls = count_calls(healthy.run, healthy)
     assert calls > 100
     for call_index in range(calls):
         plan = Crash(call_index, when, error)
@@ -108,29 +109,29 @@ def models_of_uploads(federation: Federation) -> list[bytes]:
 
 @dataclass(frozen=True)
 class Scene:
-    """A federation in which `event`, or the timer of the party `timer`, is about to trigger a handler."""
+    """A federation in which a handler is about to run, triggered by `event` or by the timer of the party `timer_of`."""
 
     federation: Federation
     event: ObjectCreated | None = None
-    timer: str | None = None
+    timer_of: str | None = None
 
-    def act(self, federation: Federation) -> None:
+    def act(self) -> None:
         """Trigger the handler once."""
         if self.event is not None:
-            federation.deliver(self.event)
-        elif self.timer == "parent":
-            federation.sweep_parent()
+            self.federation.deliver(self.event)
+        elif self.timer_of == "parent":
+            self.federation.sweep_parent()
         else:
-            federation.sweep_client(self.timer)
+            self.federation.sweep_client(self.timer_of)
 
     def retry(self) -> None:
         """Redeliver the event, or fire the timer three times, each time after the time limit has passed."""
         if self.event:
-            self.act(self.federation)
+            self.act()
             return
         for _ in range(3):
             self.federation.clock.advance(TIME_LIMIT)
-            self.act(self.federation)
+            self.act()
 
     def outcome(self) -> dict[tuple[str, str], object]:
         """Return the buckets' contents, without attempt markers, old tickets and the cohorts' event ids."""
@@ -212,7 +213,7 @@ def sweep_lost_events() -> Scene:
     federation.events.clear()
     for client in PAIR:
         federation.upload(client, 0, update_file(trained(FIRST, client, 0), client, 0))
-    return Scene(federation, timer="parent")
+    return Scene(federation, timer_of="parent")
 
 
 def sweep_a_deadline() -> Scene:
@@ -220,16 +221,16 @@ def sweep_a_deadline() -> Scene:
     federation.offline = {"cedar"}
     federation.deliver_all()
     federation.clock.advance(DEADLINE)
-    return Scene(federation, timer="parent")
+    return Scene(federation, timer_of="parent")
 
 
 def sweep_the_end() -> Scene:
     scene = publish_the_end()
-    return Scene(scene.federation, timer="parent")
+    return Scene(scene.federation, timer_of="parent")
 
 
 def sweep_as_a_client() -> Scene:
-    return Scene(Federation(federation_settings(PAIR, inboxes=False)).start(), timer="birch")
+    return Scene(Federation(federation_settings(PAIR, inboxes=False)).start(), timer_of="birch")
 
 
 SCENES = [
@@ -264,7 +265,7 @@ def test_handler_recovers_from_a_crash_at_any_call(prepare: Callable[[], Scene],
             plan = Crash(call_index, when, error)
             inject_crashes(scene.federation, plan)
             with suppress_injected_failures():
-                scene.act(scene.federation)
+                scene.act()
             assert plan.crashed, f"call {call_index} did not fail"
             scene.retry()
             assert scene.outcome() == undisturbed.outcome(), (
@@ -276,7 +277,7 @@ def test_handler_recovers_from_a_crash_at_any_call(prepare: Callable[[], Scene],
 @pytest.mark.parametrize("prepare", SCENES)
 def test_handlers_are_idempotent(prepare: Callable[[], Scene]):
     scene = prepare()
-    scene.act(scene.federation)
+    scene.act()
     scene.retry()
     before = scene.outcome()
     scene.retry()
@@ -290,7 +291,7 @@ def test_release_is_stored_before_it_is_uploaded(settings: FederationSettings):
         plan = Crash("create orchard/releases/000000.safetensors", when, Killed)
         inject_crashes(scene.federation, plan)
         with suppress_injected_failures():
-            scene.act(scene.federation)
+            scene.act()
         assert plan.crashed
         assert scene.federation.uploads() == {}
 
@@ -305,7 +306,7 @@ def test_crashed_client_releases_and_pays_once(when: str, error: type[BaseExcept
         plan = Crash(call_index, when, error)
         inject_crashes(scene.federation, plan)
         with suppress_injected_failures():
-            scene.act(scene.federation)
+            scene.act()
         assert plan.crashed
         scene.federation.assert_sound()
         scene.retry()
@@ -320,7 +321,7 @@ def test_release_is_charged_before_it_is_stored():
         plan = Crash("create ledger/data/000001.json", when, Killed)
         inject_crashes(scene.federation, plan)
         with suppress_injected_failures():
-            scene.act(scene.federation)
+            scene.act()
         assert plan.crashed
         assert not [key for key in contents(scene.federation.states["alder"]) if "release" in key]
 
@@ -330,7 +331,7 @@ def test_summary_is_written_before_the_model():
     plan = Crash("commit orchard/public/models/000001.safetensors", "before", Killed)
     inject_crashes(scene.federation, plan)
     with suppress_injected_failures():
-        scene.act(scene.federation)
+        scene.act()
     assert plan.crashed
     assert scene.federation.summary(0) is not None
     assert len(scene.federation.models) == 1

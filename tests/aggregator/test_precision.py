@@ -3,6 +3,9 @@
 A client's weight w is proportional to 1 / (τ²/n + s²). Here n is its number of examples, s is the standard deviation of
 its noise, and τ² is the heterogeneity of the clients' data. Weights are integers, scaled so that the largest is 2²⁰.
 The three test clients have 100, 50 and 7 examples.
+
+`weights` estimates τ² from the updates' norms, from the norm of their mean (`moved`), and from the model's size
+(`elements`).
 """
 
 from functools import partial
@@ -22,9 +25,10 @@ from tests.support.federations.federation import Federation
 from tests.support.settings import CLIENTS, EXAMPLES, PRIVATE, federation_settings
 
 FULL_WEIGHT = 2**20
+FLOAT_TENSORS = ("layer.bias", "layer.weight")  # the test model's tensors that are averaged
 BY_PRECISION = {"name": "fedavg", "weights": "precision"}
 PER_EXAMPLE = PRIVATE | {"unit": "example"}
-NOISED = {"share": "noised", "noise_multiplier": 50.0}
+NOISED_METRICS = {"share": "noised", "noise_multiplier": 50.0}
 ENTRIES = [{"id": client, "examples": count, "validation_examples": 10} for client, count in EXAMPLES.items()]
 
 
@@ -38,7 +42,7 @@ CASES = [
     {"privacy": PER_EXAMPLE},
     {"privacy": PER_EXAMPLE | {"epsilon": 600.0}},
     {"privacy": PER_EXAMPLE | {"adjacency": "replace-one", "epsilon": 1.0}},
-    {"privacy": PER_EXAMPLE, "metrics": NOISED, "client": ENTRIES},
+    {"privacy": PER_EXAMPLE, "metrics": NOISED_METRICS, "client": ENTRIES},
     {"privacy": PER_EXAMPLE | {"clip_norm": 0.5}, "train": {"learning_rate": 0.25}, "rounds": 40},
 ]
 
@@ -91,7 +95,7 @@ def test_single_update_gets_the_full_weight():
     assert weights(settings_of(PER_EXAMPLE), [stored_update("birch", 5.0)], moved=5.0, elements=10) == [FULL_WEIGHT]
 
 
-@pytest.mark.parametrize("norms", [(1.3e154, 1.0, 1.0), (1.3e154, 1.3e154, 1.0)], ids=["one liar", "two liars"])
+@pytest.mark.parametrize("norms", [(1.3e154, 1.0, 1.0), (1.3e154, 1.3e154, 1.0)], ids=["one huge", "two huge"])
 def test_overflowing_norms_leave_positive_weights(norms: tuple[float, ...]):
     # The square of 1.3e154 is just below the largest float64. So τ² is huge, and w ∝ n.
     members = [stored_update(client, norm) for client, norm in zip(CLIENTS, norms, strict=True)]
@@ -106,16 +110,18 @@ def test_weights_recover_the_true_heterogeneity():
     settings = settings_of(PER_EXAMPLE)
     elements = 200_000
     tau = 7.0
+    true_mean = 3.0
     generator = np.random.default_rng(0)
     noise = [noise_sd(settings, EXAMPLES[client]) for client in CLIENTS]
     releases = [
-        3.0 + generator.standard_normal(elements) * np.sqrt(tau**2 / EXAMPLES[client] + sd**2)
+        true_mean + generator.standard_normal(elements) * np.sqrt(tau**2 / EXAMPLES[client] + sd**2)
         for client, sd in zip(CLIENTS, noise, strict=True)
     ]
     members = [
         stored_update(client, float(np.linalg.norm(release))) for client, release in zip(CLIENTS, releases, strict=True)
     ]
-    client_weights = weights(settings, members, float(np.linalg.norm(np.mean(releases, axis=0))), elements)
+    moved = float(np.linalg.norm(np.mean(releases, axis=0)))
+    client_weights = weights(settings, members, moved, elements)
     precisions = np.array([1 / (tau**2 / EXAMPLES[client] + sd**2) for client, sd in zip(CLIENTS, noise, strict=True)])
     assert np.array(client_weights) / FULL_WEIGHT == pytest.approx(precisions / precisions.max(), rel=0.02)
 
@@ -127,13 +133,13 @@ def test_run_uses_precision_weights_and_ignores_claims():
     updates = federation.folder("updates/")
     members = list(federation.cohort(0).members)
     squared_distances = []
-    for name in honest:
-        if name != "steps":
-            mean = np.mean([layout.load(data)[name] for data in updates.values()], axis=0)
-            squared_distances.append(np.sum((mean.astype(np.float64) - FIRST[name]) ** 2))
+    for name in FLOAT_TENSORS:
+        mean = np.mean([layout.load(data)[name] for data in updates.values()], axis=0)
+        squared_distances.append(np.sum((mean.astype(np.float64) - FIRST[name]) ** 2))
     moved = float(np.sqrt(sum(squared_distances)))
-    client_weights = weights(federation.settings, members, moved, elements=9)
-    for name in ("layer.weight", "layer.bias"):
+    elements = sum(FIRST[name].size for name in FLOAT_TENSORS)
+    client_weights = weights(federation.settings, members, moved, elements)
+    for name in FLOAT_TENSORS:
         parts = [layout.load(data)[name].astype(np.float64) for data in updates.values()]
         expected = sum(part * weight for part, weight in zip(parts, client_weights, strict=True)) / sum(client_weights)
         assert np.allclose(honest[name], expected, rtol=1e-6)
@@ -144,7 +150,7 @@ def test_run_uses_precision_weights_and_ignores_claims():
         # Claim almost no noise. The true multiplier moves to an extra field, which keeps the JSON valid.
         false_claim = claim.replace('"noise_multiplier": ', '"noise_multiplier": 0.000001, "claimed": ')
         assert false_claim != claim
-        arrays = {name: layout.load(data)[name] for name in ("layer.weight", "layer.bias")}
+        arrays = {name: layout.load(data)[name] for name in FLOAT_TENSORS}
         forged_update = update_file(arrays, client, 0, privacy=false_claim)
         forged_run.instead[(client, 0)] = partial(forged_run.upload, client, 0, forged_update)
     forged_run.deliver_all()

@@ -23,6 +23,8 @@ WEIGHTS = trained(FIRST, "birch", 0)
 VALID_UPDATE = update_file(WEIGHTS, "birch", 0)
 WEIGHT = "layer.weight"
 BIAS = "layer.bias"
+FLOAT32_MAX = float(np.finfo(np.float32).max)
+FLOAT32_OVERFLOW = (FLOAT32_MAX + 2.0**128) / 2  # the smallest value that float32 rounds to infinity
 
 
 def with_bias(*values: float, dtype: type = np.float32) -> bytes:
@@ -31,6 +33,7 @@ def with_bias(*values: float, dtype: type = np.float32) -> bytes:
 
 def with_header(change) -> bytes:
     """Return the valid update after `change` has edited its header in place, or returned a replacement."""
+    # A safetensors file holds the header's length in 8 bytes, then the JSON header, and then the tensors.
     length = int.from_bytes(VALID_UPDATE[:8], "little")
     header = json.loads(VALID_UPDATE[8 : 8 + length])
     header = change(header) or header
@@ -121,7 +124,7 @@ REJECTED = {
     "infinity in half precision": (with_bias(0, 0, float("inf"), dtype=np.float16), "non-finite", "'layer.bias'"),
     "1e39, which float32 cannot hold": (with_bias(0, -1e39, 0, dtype=np.float64), "non-finite", "finite in F32"),
     "a double that float32 rounds to infinity": (
-        with_bias(0, 0, float.fromhex("0x1.ffffffp127"), dtype=np.float64),
+        with_bias(0, 0, FLOAT32_OVERFLOW, dtype=np.float64),
         "non-finite",
         "finite in F32",
     ),
@@ -200,8 +203,8 @@ def test_unmodified_update_is_accepted():
         '{"accuracy": 1, "accuracy": 0}',
         "[" * 5000,
         '{"accuracy": ' + "9" * 5000 + "}",
-        json.dumps({f"metric {number}": 1 for number in range(33)}),
-        json.dumps({"m" * 101: 1}),
+        json.dumps({f"metric {number}": 1 for number in range(33)}),  # the limit is 32 metrics
+        json.dumps({"m" * 101: 1}),  # the limit is 100 characters
     ],
     ids=lambda text: text[:30],
 )
@@ -283,8 +286,8 @@ def test_overflowing_norm_is_rejected():
         (np.float16, 65504.5, True),
         (np.float16, 65519.99, True),
         (np.float16, 65520.0, False),
-        (np.float32, float.fromhex("0x1.fffffep127") * (1 + 2**-26), True),
-        (np.float32, float.fromhex("0x1.ffffffp127"), False),
+        (np.float32, FLOAT32_MAX * (1 + 2**-26), True),
+        (np.float32, FLOAT32_OVERFLOW, False),
     ],
 )
 def test_value_is_accepted_only_if_it_rounds_to_finite(dtype: type, beyond: float, accepted: bool):
@@ -318,7 +321,7 @@ def test_other_floating_dtypes_are_accepted(dtype: type):
 
 
 def test_value_just_above_float32_max_is_accepted():
-    above = np.nextafter(float(np.finfo(np.float32).max), np.inf)
+    above = np.nextafter(FLOAT32_MAX, np.inf)
     federation = run_with_upload(with_bias(0, 0, above, dtype=np.float64))
     assert federation.receipt("birch", 0).outcome == "accepted"
     assert np.isfinite(layout.load(federation.models[1])[BIAS]).all()
@@ -486,7 +489,7 @@ def test_restored_member_is_averaged(stop: dict):
 @pytest.mark.parametrize(
     ("mixed_dtypes", "reverse", "code"),
     [(False, False, None), (True, False, None), (False, True, "order")],
-    ids=["by name", "by name, of a model with two dtypes in turn", "reversed"],
+    ids=["by name", "by name, of a model with alternating dtypes", "reversed"],
 )
 def test_tensor_order_that_needs_many_reads_is_rejected(mixed_dtypes: bool, reverse: bool, code: str | None):
     """`mixed_dtypes` makes every second tensor of the model float64. `reverse` reverses the update's tensor order."""

@@ -22,7 +22,7 @@ def count_parent_requests(clients: int) -> int:
         calls.append(call)
         return 0
 
-    store = WatchedStore(federation.parent_bucket, record_call, lambda number: None)
+    store = WatchedStore(federation.parent_bucket, before=record_call, after=lambda _: None)
     parent = Parent(store, federation._open_inbox, time_limit=1)
     federation.clock.advance(2)  # past the time limit, after which any invocation may resend the requests for shares
     for client in names:
@@ -33,6 +33,6 @@ def count_parent_requests(clients: int) -> int:
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("few", [8])
-def test_twice_as_many_answers_take_twice_as_many_requests(few: int) -> None:
-    assert count_parent_requests(2 * few) < 2.2 * count_parent_requests(few)
+def test_twice_as_many_answers_take_twice_as_many_requests() -> None:
+    growth = count_parent_requests(clients=16) / count_parent_requests(clients=8)
+    assert growth < 2.2  # quadratic growth would give 4

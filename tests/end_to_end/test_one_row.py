@@ -32,7 +32,15 @@ from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.rows.columns import Split, read_split
 from fedbucket.ui.cli.consortium.join import check_data
 from tests.support.data.tables import NUMERIC, patients, schema, table_of, table_settings
-from tests.support.studies.extreme_studies import ORDINARY, PRIVATE_SUM_MODELS, WARD, extra_rows, studies, write_rows
+from tests.support.studies.extreme_studies import (
+    HEADER,
+    ORDINARY,
+    PRIVATE_SUM_MODELS,
+    WARD,
+    extra_rows,
+    studies,
+    write_rows,
+)
 
 
 def open_site(study, path):
@@ -61,19 +69,21 @@ def test_one_row_cannot_prevent_an_answer(model, data, extra, seed):
     with np.errstate(all="ignore"):
         states = list(honest_states(learner, generate_rows(study.table, 30, generator)))
     with TemporaryDirectory() as folder:
-        paths = [write_rows(Path(folder, f"{n}.csv"), rows) for n, rows in enumerate([ORDINARY, [*ORDINARY, extra]])]
-        assert fits(study, paths[0]) == fits(study, paths[1])
-        sites = [open_site(study, path) for path in paths]
+        ordinary_path = write_rows(Path(folder, "ordinary.csv"), ORDINARY)
+        extended_path = write_rows(Path(folder, "extended.csv"), [*ORDINARY, extra])
+        assert fits(study, ordinary_path) == fits(study, extended_path)
+        sites = [open_site(study, ordinary_path), open_site(study, extended_path)]
         for round_, honest in enumerate(states):
             mechanism = mechanism_of(study, "a", round_)
             state = layout.dump(hostile_state(honest, generator), {})
             assignment = Assignment(Agreement(federation="study", task="table"), study, round_, state, mechanism, None)
             without, with_ = (site.update(assignment).difference for site in sites)
-            # Column 4 is the person's id. Person p0 already has rows, so their contribution is replaced, not added.
-            same_person = study.protects_persons and extra[4] == "p0"
+            # Person p0 already has rows, so their contribution is replaced, not added.
+            same_person = study.protects_persons and extra[HEADER.index("id")] == "p0"
             sensitivity = 2 if same_person else 1
             assert np.linalg.norm(with_[SUM] - without[SUM]) <= sensitivity
-            assert np.isfinite(mechanism.release(with_, generator.standard_normal)[0][SUM]).all()
+            noised_update = mechanism.release(with_, generator.standard_normal)[0]
+            assert np.isfinite(noised_update[SUM]).all()
 
 
 @pytest.mark.parametrize(
@@ -96,12 +106,13 @@ def test_a_row_that_cannot_be_computed_counts_as_zero(monkeypatch):
     learner = learner_for(StudyParameters(table_of({"age": NUMERIC}), 2, 100, 1.0))
     rows = generate_rows(learner.study.table, 21, np.random.default_rng(0))
     sum_rows = learner.sum_rows
-    others = rows.take(np.arange(21) != 13)
+    faulty_row = 13
+    others = rows.take(np.arange(21) != faulty_row)
     state = learner.initial_state()
     expected = learner.row_sum(0, state, Split(others, others))
 
     def sum_with_faulty_row(round_, state, batch):
-        has_faulty_row = rows.values["age"][13] in batch.values["age"]
+        has_faulty_row = rows.values["age"][faulty_row] in batch.values["age"]
         fault = np.nan if has_faulty_row else 0
         return sum_rows(round_, state, batch) + fault
 
@@ -110,6 +121,7 @@ def test_a_row_that_cannot_be_computed_counts_as_zero(monkeypatch):
 
 
 def test_a_card_does_not_show_who_meets_the_criteria(tmp_path):
+    """The row count that a member declares on its card must not depend on the inclusion criteria."""
     study = table_settings(table=schema({"age": NUMERIC}, include={"age": {"at_least": 97.0}}))
     invitation = Invitation(consortium="grove", id="1" * 64, parent="gs://p", table=study.table, privacy=study.privacy)
     declared = set()
@@ -129,6 +141,7 @@ def test_misspelled_class_is_refused(tmp_path):
 
 @pytest.mark.parametrize(("holdout", "is_stable"), [("inputs", True), ("divided", False)])
 def test_row_keeps_its_set_when_other_rows_change(tmp_path, holdout, is_stable):
+    """The rule "inputs" uses only a row's inputs. "divided" also uses its target and its index among identical rows."""
     table = table_of({"age": NUMERIC}, holdout=holdout)
     generator = np.random.default_rng(0)
     destinations_by_age = {age: set() for age in range(12)}
@@ -151,7 +164,11 @@ def test_row_keeps_its_set_when_other_rows_change(tmp_path, holdout, is_stable):
         for age, destinations in destinations_by_age.items():
             destinations.add(destination_of([age, generator.integers(2)], others))
     assert set().union(*destinations_by_age.values()) == {"training", "held-out"}
-    assert all(len(destinations) == 1 for destinations in destinations_by_age.values()) == is_stable
+    moved_ages = [age for age, destinations in destinations_by_age.items() if len(destinations) > 1]
+    if is_stable:
+        assert not moved_ages
+    else:
+        assert moved_ages
 
 
 @pytest.mark.parametrize(

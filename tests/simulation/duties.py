@@ -7,6 +7,7 @@ The simulated cloud (`World`) calls `check` after each *task*, which is one invo
 `bucket.has(key)` asks whether an object exists now, and `bucket.had(key, task.began)` whether it had been created when
 the task started. A *decision* is the record that determines the next model: the round's cohort or, with secure
 aggregation, the outcome of unmasking. The first task to write that record *freezes* it.
+`bucket.first` maps each key to its first creation. `task.began` is a scheduler step, and `task.began_at` is in seconds.
 """
 
 import json
@@ -102,6 +103,7 @@ def _leaf_errors(error: BaseException) -> Iterator[BaseException]:
 def _is_excused(world: World, task: Task, trigger: Trigger, error: BaseException) -> bool:
     """Return whether an injected fault explains an error."""
     others = world.others
+    # Interference means that another tool tried to answer for this client, or that its inbox held a forged ticket.
     had_interference = any(client == trigger.actor for client, _ in others.by_hand | others.forged_tickets)
     was_asked_twice = any(client == trigger.actor for client, _ in others.liars.asked_twice)
     is_state_damaged = trigger.actor != PARENT and bool(world.states[trigger.actor].tampered)
@@ -192,9 +194,9 @@ def _owes_model(world: World, task: Task, round_: int, event_id: str) -> None:
     else:
         decision = cohort_key
     if parent.has(decision):
-        law = _find_obligation(world, task, decision, event_id)
-        if law:
-            raise Violation(law, f"{task.name} did not write model {round_ + 1}")
+        invariant = _find_obligation(world, task, decision, event_id)
+        if invariant:
+            raise Violation(invariant, f"{task.name} did not write model {round_ + 1}")
     elif _find_obligation(world, task, cohort_key, event_id):
         # The masked cohort is frozen but has no outcome yet, so the task must have asked the clients for their shares.
         unmasking.owes_requests(world, task, round_, set())

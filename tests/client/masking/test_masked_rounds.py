@@ -1,12 +1,10 @@
 """Whole rounds with masked updates, through the production handlers.
 
 Once the cohort is frozen, the parent asks each client to reveal the secret shares that remove the masks from the sum.
-The request holds one row per member of the cohort: the shares that this member sealed for the client. To seal is
-to encrypt.
+The request holds one row per member of the cohort: the shares that this member sealed (encrypted) for the client.
 """
 
 import json
-from base64 import b64encode
 from dataclasses import replace
 from random import Random
 
@@ -167,7 +165,7 @@ def test_forged_answer_is_ignored() -> None:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     key = keys.UnmaskAnswer("orchard", "alder", 0)
     forged_answer = json.loads(federation.parent_bucket.read(str(key)))
-    forged_answer["shares"]["birch"]["own"] = "1" * 64
+    forged_answer["shares"]["birch"]["own"] = "1" * 64  # alder's share of the seed of birch's self mask
     replace_object(federation, key, json.dumps(forged_answer).encode())
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert sorted(outcome(federation).answers) == without("alder")
@@ -183,7 +181,7 @@ def test_dispute_voids_one_round_and_excludes_a_client() -> None:
     decision = outcome(federation)
     assert decision.void
     assert decision.disputes == (("birch", "alder"), ("birch", "cedar"), ("birch", "elm"))
-    assert decision.forgiven == 1
+    assert decision.forgiven is True
     federation.run()
     assert [federation.summary(round_).averaged for round_ in range(3)] == [
         (),
@@ -228,7 +226,7 @@ def test_a_forged_row_is_refused() -> None:
     federation = start_unmasking()
     original = request(federation, "alder")
     alder, birch, *others = original.members
-    forged_birch = birch.model_copy(update={"row": b64encode(b"\1" * 240)})
+    forged_birch = birch.model_copy(update={"row": b"\1" * len(birch.row)})
     forged = original.model_copy(update={"members": (alder, forged_birch, *others)})
     replace_object(federation, keys.UnmaskRequest("orchard", "alder", 0), forged.to_bytes())
     client_rounds.unmask(federation.client("alder"), "orchard", 0)
@@ -250,7 +248,7 @@ def test_first_of_two_racing_outcomes_wins() -> None:
     for client in FIVE[:4]:
         client_rounds.unmask(federation.client(client), "orchard", 0)
 
-    def before(call: str) -> int:
+    def overtake(call: str) -> int:
         # Just before the slow function stores its outcome, elm answers, and another function finishes the round.
         if call.startswith("create orchard/rounds/000000/outcome") and "elm" not in answering():
             client_rounds.unmask(federation.client("elm"), "orchard", 0)
@@ -260,7 +258,8 @@ def test_first_of_two_racing_outcomes_wins() -> None:
     def answering() -> list[str]:
         return [client for client in FIVE if federation.folder(f"updates/{client}/000000.unmask")]
 
-    slow = replace(federation.parent, store=WatchedStore(federation.parent_bucket, before, lambda number: None))
+    store = WatchedStore(federation.parent_bucket, before=overtake, after=lambda _: None)
+    slow = replace(federation.parent, store=store)
     parent_rounds.aggregate(slow, "orchard", 0, "the slow one")
     assert outcome(federation).frozen_by == "the other"
     assert sorted(outcome(federation).answers) == list(FIVE)

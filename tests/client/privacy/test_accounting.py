@@ -126,7 +126,9 @@ def test_sampled_steps_match_the_pld_accountant(multiplier, expected):
 def test_discretisation_error_is_small_and_conservative(rate, multiplier):
     # As above, each of the 50 steps reserves 1e-12 of δ for an oversized sample.
     reference = pld_epsilon([poisson(rate, multiplier, 50)], 1e-5 - 50e-12)
-    assert reference <= epsilon([SampledSteps(rate, multiplier, 50)], 1e-5) * (1 + 1e-9) <= 1.0002 * reference
+    spent = epsilon([SampledSteps(rate, multiplier, 50)], 1e-5)
+    rounding_margin = 1 + 1e-9
+    assert reference <= spent * rounding_margin <= 1.0002 * reference
 
 
 @pytest.mark.lengthy

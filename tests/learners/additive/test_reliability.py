@@ -1,4 +1,7 @@
-"""The warnings of a model that noise or clipping has distorted."""
+"""The warnings of a model that noise or clipping has distorted.
+
+`classes=0` means that the target is numeric.
+"""
 
 from dataclasses import replace
 

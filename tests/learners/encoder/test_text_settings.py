@@ -41,7 +41,9 @@ def read_tokenizer(name):
 def test_english_encoder_warns_of_other_scripts(encoder):
     tokenizer = read_tokenizer(encoder)
     for script, note in OTHER_SCRIPTS.items():
-        warning = warn_of_script(encoder, tokenizer, [LATIN * 100, [note, *LATIN]])
+        large_site = LATIN * 100
+        small_site = [note, *LATIN]
+        warning = warn_of_script(encoder, tokenizer, [large_site, small_site])
         assert script in warning
         assert MULTILINGUAL_ENCODER in warning
     # A single Greek note among a site's 41 notes is too rare for a warning.

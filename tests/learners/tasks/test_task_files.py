@@ -1,7 +1,8 @@
 """A task of several files: what its digest covers, how it imports, and where it is installed and packaged.
 
 `write` creates the sample task PROJECT. Its train() returns `nets.SCALE`, which is 1 by default, and its
-initial_weights() returns 6 by way of lib/. The parameter `form` names a task by its folder ("") or by its main file.
+initial_weights() uses the modules in lib/ to return 6. A task's path is either its folder (`subpath` is "") or its
+main file (`subpath` is "task.py").
 """
 
 import shutil
@@ -28,20 +29,20 @@ def test_single_file_digest_ignores_neighbouring_files(tmp_path):
 
 
 @pytest.mark.parametrize("name", PROJECT)
-@pytest.mark.parametrize("form", ["", "task.py"])
-def test_task_with_a_changed_module_is_not_run(tmp_path, name, form):
-    approved = digest(write(tmp_path) / form)
+@pytest.mark.parametrize("subpath", ["", "task.py"])
+def test_task_with_a_changed_module_is_not_run(tmp_path, name, subpath):
+    approved = digest(write(tmp_path) / subpath)
     write(tmp_path, {name: PROJECT[name] + "raise SystemExit\n"})
     with pytest.raises(TaskError, match="was not run"):
-        load_array_task(tmp_path / form, approved_sha256=approved)
+        load_array_task(tmp_path / subpath, approved_sha256=approved)
 
 
 def test_folder_digest_covers_only_modules_and_requirements(tmp_path):
     before = digest(write(tmp_path))
     write(tmp_path, {"data/a.csv": "1", "env/pyvenv.cfg": "", "env/site.py": "", ".git/hook.py": "", "._nets.py": ""})
     assert digest(tmp_path) == digest(tmp_path / "task.py") == before
-    later = [digest(write(tmp_path, {name: "x"})) for name in ("requirements.txt", "plugins/unused.py")]
-    assert len({before, *later}) == 3
+    after_each_addition = [digest(write(tmp_path, {name: "x"})) for name in ("requirements.txt", "plugins/unused.py")]
+    assert len({before, *after_each_addition}) == 3
 
 
 def test_tasks_run_the_modules_read_at_load_time(tmp_path, monkeypatch):
@@ -56,8 +57,10 @@ def test_tasks_run_the_modules_read_at_load_time(tmp_path, monkeypatch):
 
 
 def test_computed_imports_work_and_libraries_take_precedence(tmp_path):
-    more = "import importlib.metadata\nzoo = importlib.import_module('zoo.' + 'big')\nimportlib.metadata.version\n"
-    write(tmp_path, PROJECT | {"zoo/big.py": "N = 5", "json/make.py": ""}, task=PROJECT["task.py"] + more)
+    extra_code = (
+        "import importlib.metadata\nzoo = importlib.import_module('zoo.' + 'big')\nimportlib.metadata.version\n"
+    )
+    write(tmp_path, PROJECT | {"zoo/big.py": "N = 5", "json/make.py": ""}, task=PROJECT["task.py"] + extra_code)
     module = load_array_task(tmp_path).module
     assert module.zoo.N == 5
     assert module.json.loads("1") == 1
@@ -78,9 +81,9 @@ def test_approving_the_main_module_excludes_its_helpers(tmp_path):
 
 
 @pytest.mark.parametrize("place", ["tasks", "tasks/any name"])
-@pytest.mark.parametrize("form", ["", "task.py"])
-def test_a_member_has_a_task_only_with_the_same_modules(tmp_path, place, form):
-    approved = digest(write(tmp_path / "parent", PROJECT | {"requirements.txt": "einops"}) / form)
+@pytest.mark.parametrize("subpath", ["", "task.py"])
+def test_a_member_has_a_task_only_with_the_same_modules(tmp_path, place, subpath):
+    approved = digest(write(tmp_path / "parent", PROJECT | {"requirements.txt": "einops"}) / subpath)
     member = tmp_path / "member"
     shutil.copytree(tmp_path / "parent", member / place)
     assert load_array_task(member / list_task_files(member)[approved], None, approved).module.train() == 1
@@ -89,9 +92,9 @@ def test_a_member_has_a_task_only_with_the_same_modules(tmp_path, place, form):
 
 
 @pytest.mark.parametrize("is_member_package", [False, True])
-@pytest.mark.parametrize("form", ["", "task.py"])
-def test_a_package_has_the_task_with_its_digest_and_no_data(tmp_path, form, is_member_package):
-    task = write(tmp_path / "project", PROJECT | {"requirements.txt": "einops==0.8.1", "rows.csv": "1"}) / form
+@pytest.mark.parametrize("subpath", ["", "task.py"])
+def test_a_package_has_the_task_with_its_digest_and_no_data(tmp_path, subpath, is_member_package):
+    task = write(tmp_path / "project", PROJECT | {"requirements.txt": "einops==0.8.1", "rows.csv": "1"}) / subpath
     if is_member_package:
         add_tasks(tmp_path, [task], None)
         build_package(tmp_path, "gcp", None, print)

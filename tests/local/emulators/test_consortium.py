@@ -23,7 +23,7 @@ def test_relayed_members_run_several_studies_without_restart(tmp_path):
     outcome = run_consortium(tmp_path / "run", studies)
     assert {study: ending.reason for study, ending in outcome.endings.items()} == dict.fromkeys(STUDIES, "rounds")
     assert len({ending.sha256 for ending in outcome.endings.values()}) == 3
-    assert outcome.processes == 6  # the function hosts that are still running
+    assert outcome.processes == 6  # all hosts still run: two per party in Google Cloud, and one per party in Azure
     assert outcome.refused_requests == []
     assert outcome.masking_keys_left == 0
     for client in MEMBERS:
@@ -57,9 +57,9 @@ def test_image_study_runs_in_the_functions_of_both_clouds(tmp_path):
     outcome = run_consortium(tmp_path / "run", studies, Subject(draft, upload, encoders=True))
     assert outcome.endings["skin"].reason == "rounds"
     for client in MEMBERS:
-        # The outline is a local copy of the bucket's folder, with an empty file in place of each image.
-        outline = [path.stat().st_size for path in (tmp_path / "run" / client / "data").rglob("*.png")]
-        assert not any(outline), "the functions kept no image; a sweep may have deleted the empty outline too"
+        # The functions mirror the bucket's folder with an empty file per image. A sweep may have deleted these files.
+        image_sizes = [path.stat().st_size for path in (tmp_path / "run" / client / "data").rglob("*.png")]
+        assert not any(image_sizes), "the functions must not keep an image on disk"
         assert "no usable" not in (tmp_path / "run" / client / "functions.log").read_text()
 
 

@@ -160,7 +160,7 @@ def test_version_is_stable_from_creation(store: FileStore, monkeypatch: pytest.M
     def link_and_wait(source: Path, target: Path) -> None:
         link(source, target)
         seen.append(pool.submit(lambda: store.stat("a").version))
-        time.sleep(0.03)
+        time.sleep(0.03)  # let the reader start while the temporary link still exists
 
     seen: list[Future[str]] = []
     monkeypatch.setattr(os, "link", link_and_wait)
@@ -183,7 +183,7 @@ def test_creation_times_are_the_stores_own(tmp_path: Path) -> None:
 
 
 class Overwriting:
-    """A buffer that overwrites the source file just before it is filled."""
+    """A buffer that overwrites the source file when `read_into` slices the buffer, just before filling it."""
 
     def __init__(self, path: Path, size: int, data: bytes) -> None:
         self.path = path

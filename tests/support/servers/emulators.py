@@ -25,7 +25,7 @@ def environment(cloud: str) -> Mapping[str, str]:
 
 @contextmanager
 def _sizeless() -> Iterator[Mapping[str, str]]:
-    """Run the Cloud Storage emulator of `tests.support.servers.sizeless`."""
+    """Run a Cloud Storage emulator that omits the size of an empty object."""
     port = free_port()
     command = [sys.executable, "-m", "tests.support.servers.sizeless", str(port)]
     variables = {"STORAGE_EMULATOR_HOST": f"http://127.0.0.1:{port}"}

@@ -16,6 +16,7 @@ from tests.support.ui.hospitals import Hospitals
 
 pytestmark = pytest.mark.lengthy
 _MAX_TAB_PRESSES = 60
+_MAX_WORDS_IN_VIEW = 150
 SCREEN = {"width": 1280, "height": 800}
 # A script that returns the visible words above the window's lower edge. A word has at least one letter or digit.
 _WORDS_IN_VIEW = """() => {
@@ -40,7 +41,7 @@ class Person:
         self.page = context.new_page()
         self.has_mouse = has_mouse
         self.errors = []
-        self.page.set_default_timeout(1000 * PATIENCE)
+        self.page.set_default_timeout(1000 * PATIENCE)  # in milliseconds
         self.page.on("console", lambda message: self.errors.append(message.text))
         self.page.on("pageerror", lambda error: self.errors.append(str(error)))
         self.page.goto(link)
@@ -161,8 +162,8 @@ def test_review_fits_on_the_first_screen(browser, tmp_path):  # noqa: F811
     task.parent.mkdir()
     task.write_text(TORCH_TASK)
     terms = {"purpose": "Does the published readmission score work at each hospital?", "coordinator": "Heart network"}
-    count = TABLE | {"model": "counts", "method": 2, "per_site": True, "include": {"smoker": {"one_of": ["yes"]}}}
-    folders.start("sites", terms, table=count, rounds=1)
+    count_table = TABLE | {"model": "counts", "method": 2, "per_site": True, "include": {"smoker": {"one_of": ["yes"]}}}
+    folders.start("sites", terms, table=count_table, rounds=1)
     folders.start("exact", terms, privacy={"mechanism": "none"})
     folders.start("torch", terms | {"task_sha256": sha256(task.read_bytes())}, task=task, table=None)
     warnings = {"sites": "own figures", "exact": "can reconstruct single rows", "torch": "Custom code runs"}
@@ -173,7 +174,7 @@ def test_review_fits_on_the_first_screen(browser, tmp_path):  # noqa: F811
             person.page.goto(f"{home}studies/grove.{study}")
             person.follow("button", "Review and decide")
             words = person.page.evaluate(_WORDS_IN_VIEW)
-            assert len(words) <= 150
+            assert len(words) <= _MAX_WORDS_IN_VIEW
             assert warning in " ".join(words)
             assert {"Approve", "Decline…"} <= set(words)
             assert "member list is new" in " ".join(words)
@@ -228,7 +229,7 @@ def test_six_studies_run_without_the_command_line(browser, tmp_path):  # noqa: F
 
             member.follow("link", "Studies", check_page=False)
             member.follow("button", re.compile("^Review by"), check_page=False)
-            assert len(member.page.evaluate(_WORDS_IN_VIEW)) <= 150
+            assert len(member.page.evaluate(_WORDS_IN_VIEW)) <= _MAX_WORDS_IN_VIEW
             assert "Weaker" not in member.page.inner_text(".split")
             if is_first:
                 member.type("fingerprint", hospitals.members.fingerprint)

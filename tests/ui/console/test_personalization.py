@@ -40,12 +40,13 @@ def test_member_personalizes_and_scores_locally(tmp_path):
     run("client", "personalize", folders.file("birch"), "--out", tmp_path / "same.safetensors")
     assert (tmp_path / "same.safetensors").read_bytes() == file.read_bytes()
 
-    assert (
-        birch.get("score?model=own").text.count('name="model" value="own"') == 2
-    )  # in the forms for a case and a file
-    risk = re.search(r"estimated risk is (\d+) %", text(birch.post("score/case", input0="0", model="own")))[1]
+    scoring_page = birch.get("score?model=own").text
+    assert scoring_page.count('name="model" value="own"') == 2  # in the forms for a case and a file
+    # The form numbers its inputs and their levels. Input 0 is `smoker`, and its level 0 is "no".
+    non_smoker_page = text(birch.post("score/case", input0="0", model="own"))
+    risk = re.search(r"estimated risk is (\d+) %", non_smoker_page)[1]
     assert int(risk) == pytest.approx(80, abs=6)
-    for model, prediction in (("own", "yes"), ("", "no")):
+    for model, prediction in (("own", "yes"), ("", "no")):  # "" selects the federated model
         scored = birch.post("score/table", table=(io.BytesIO(b"smoker\nno\n"), "new.csv"), model=model).text
         encoded = re.search(r'base64,([^"]+)', scored)[1]
         _header, first_row, *_ = base64.b64decode(encoded).decode().split()

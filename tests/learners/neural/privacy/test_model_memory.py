@@ -2,6 +2,7 @@
 
 The tests cover each kind of data set, both mechanisms, and three paths to per-example gradients: vectorised with hooks
 on the layers ("tapped"), vectorised without hooks ("untapped"), and one example at a time ("general").
+Training chooses the path by trials on synthetic rows, and records in `verdicts` whether each trial passed.
 """
 
 from functools import partial
@@ -25,7 +26,7 @@ pytestmark = pytest.mark.lengthy
 
 ROWS = 192
 CANARY = 100  # the index of the only row whose input is not zero
-WARM_UP = 4  # the number of calls before a model starts to remember, so that the trials that choose a path miss it
+WARM_UP = 4  # a model keeps no input during this many calls, so that it looks stateless in the trials
 STEPS = 2
 
 
@@ -134,6 +135,7 @@ def take_dp_sgd_steps(*arguments, own):
         declared_examples=ROWS,
         micro_batch=16,
     )
+    # With zeros in place of random numbers, there is no noise.
     return dp_sgd(*arguments, settings, normals=np.zeros, uniforms=np.zeros, own=own)
 
 
@@ -158,7 +160,7 @@ def test_one_row_moves_a_step_by_one_clip_norm(memory, path, data_set, train):
 @pytest.mark.parametrize("data_set", DATA_SETS)
 @pytest.mark.parametrize("path", ["tapped", "general"])
 @pytest.mark.parametrize("memory", MEMORIES)
-def test_one_row_changes_no_other_answer_of_a_noised_accuracy(memory, path, data_set):
+def test_one_row_changes_no_other_prediction_in_evaluation(memory, path, data_set):
     """Every prediction is correct, unless the model remembers the canary and subtracts it from later rows."""
     task, dataset = make_data(data_set, rows=448, canary=300)
     model = Remembering(MEMORIES[memory], path)
@@ -188,7 +190,7 @@ def make_linear_task(loss):
     return make_task(model=lambda: nn.Linear(4, 2), data=lambda _, split: rows if split == "train" else None, loss=loss)
 
 
-def test_the_checks_leave_no_real_row_in_a_loss():
+def test_preflight_leaves_the_state_of_a_loss_unchanged():
     loss = CountingLoss()
     settings = study("example")
     trainer(make_linear_task(loss), settings).run_preflight(settings)

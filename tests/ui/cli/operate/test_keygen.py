@@ -36,16 +36,16 @@ def agreement(key: str) -> Agreement:
 
 def test_key_file_is_private_and_never_overwritten(tmp_path: Path) -> None:
     path = tmp_path / "orchard.key"
-    line = invoke("keygen", path).output
+    output = invoke("keygen", path).output
     assert path.stat().st_mode & 0o777 == 0o600
     key = read_key(agreement("orchard.key"), tmp_path, {})
-    assert line == f'key = "{public_line(key)}"\n'
+    assert output == f'key = "{public_line(key)}"\n'
     private = path.read_text()
     again = invoke("keygen", path)
     assert again.exit_code == 1
     assert path.read_text() == private
     assert "never overwritten" in again.output
-    assert public_line(read_key(agreement("env:KEY"), tmp_path, {"KEY": private})) in line
+    assert public_line(read_key(agreement("env:KEY"), tmp_path, {"KEY": private})) in output
 
 
 @pytest.mark.parametrize("key", ["absent.key", "env:ABSENT", "other.txt"])
@@ -55,7 +55,7 @@ def test_error_names_the_missing_key(tmp_path: Path, key: str) -> None:
         read_key(agreement(key), tmp_path, {})
 
 
-def federation(folder: Path, keys: dict[str, str]) -> Path:
+def write_federation(folder: Path, keys: dict[str, str]) -> Path:
     clients = "".join(f'[[client]]\nid = "{client}"\nexamples = 10\nkey = "{key}"\n' for client, key in keys.items())
     path = folder / "federation.toml"
     path.write_text(FEDERATION + clients)
@@ -64,11 +64,11 @@ def federation(folder: Path, keys: dict[str, str]) -> Path:
 
 def test_changed_key_changes_the_fingerprints(tmp_path: Path) -> None:
     keys = {client: public_line(key_of(client)) for client in FIVE}
-    before = invoke("settings", "--fingerprints", federation(tmp_path, keys)).output.splitlines()
+    before = invoke("settings", "--fingerprints", write_federation(tmp_path, keys)).output.splitlines()
     assert [line.split()[0] for line in before] == ["settings", *FIVE]
     assert all(re.fullmatch(r"\S+ +(\d{5} ){5}\d{5}", line) for line in before)  # a name, and six groups of five digits
     keys["birch"] = public_line(key_of("somebody else"))
-    after = invoke("settings", "--fingerprints", federation(tmp_path, keys)).output.splitlines()
+    after = invoke("settings", "--fingerprints", write_federation(tmp_path, keys)).output.splitlines()
     changed = [line.split()[0] for line, other in zip(before, after, strict=True) if line != other]
     assert changed == ["settings", "birch"]
 
