@@ -9,7 +9,6 @@ Each part can have an *answer* (the report's opening sentence), *context* (the s
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import filterfalse
 from typing import Any
 
 from fedbucket.learners.kinds import kind_of
@@ -52,8 +51,6 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
         findings = StudyResult("Federated model")
     else:
         findings = _read_model_findings(settings, summary, is_fitted=not run.is_unfitted)
-    if not run.finished:
-        findings = replace(findings, notices=tuple(filterfalse(_asks_for_more_rounds, findings.notices)))
     comparison = present_comparison(run, summary)
     has_two_answers = findings.answer and comparison.answer
     is_finished_local_run = run.finished and run.by_client
@@ -91,11 +88,6 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
         return result
     interim = Notice("unfinished", f"{ending(run)}.", "These figures will change, and are not for publication.")
     return replace(result, notices=(interim, *result.notices))
-
-
-def _asks_for_more_rounds(notice: Notice) -> bool:
-    """Return whether a notice only says that the fit has not converged. Its code also covers collinear terms."""
-    return notice.code == "not-converged" and "has not converged" in notice.sentence
 
 
 def read_settings(summary: Mapping[str, Any]) -> FederationSettings | None:
