@@ -48,7 +48,7 @@ def _memoize_headers(parse: Callable[[bytes, Any], Any]) -> Callable[[bytes, Any
     # The parser's second argument is its own cache, which does not affect the result.
     cached_parse = lru_cache(maxsize=_CACHE_SIZE)(lambda header: parse(header, {}))
 
-    def parse_header(header: bytes, _parser_cache: Any) -> Any:
+    def parse_header(header: bytes, cache: Any) -> Any:
         metadata, tensors = cached_parse(header)
         return dict(metadata), tensors
 

@@ -104,7 +104,7 @@ def _select_row_cells(shape: tuple[int, ...], is_binary: bool) -> Floats:
     all_cells = np.ones(shape)
     if is_binary:
         return all_cells
-    return all_cells * _POSITIVES
+    return np.asarray(all_cells * _POSITIVES)
 
 
 def _estimate_mean_auc(total: RiskCounts, largest_error: float) -> Estimate | str:

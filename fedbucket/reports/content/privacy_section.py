@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
+from decimal import Decimal
 
 from fedbucket.learners.results.lenient import as_number
 from fedbucket.learners.results.privacy import WEAK_EPSILON
@@ -114,8 +115,8 @@ def _explain_guarantee(privacy: StatedPrivacy) -> str:
     if privacy.epsilon <= WEAK_EPSILON:
         bound = _round_up(math.exp(privacy.epsilon))
     if privacy.delta:
-        # Round down, so that δ is not understated. The factor keeps a floating-point error from making 1 / 1e-5 99 999.
-        one_in = math.floor(1 / privacy.delta * (1 + 1e-15))
+        # Round down, so that δ is not understated. Divide in decimal, because 1 / 1e-5 is inexact as a float.
+        one_in = math.floor(1 / Decimal(str(privacy.delta)))
         bound += f", plus 1 in {group_digits(one_in)}"
 
     meaning = f"{change} changes the chance of whatever is seen in its updates by a factor of at most {bound}."

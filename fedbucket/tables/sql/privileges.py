@@ -32,9 +32,21 @@ SELECT
 """
 _MYSQL_GRANT = re.compile(r"GRANT (?P<privileges>.+?) ON (?P<scope>\S+)")
 _MYSQL_WRITES = {
-    *("ALL PRIVILEGES", "SUPER"),
-    *("DELETE", "DELETE HISTORY", "INSERT", "UPDATE"),
-    *("ALTER", "ALTER ROUTINE", "CREATE", "CREATE ROUTINE", "CREATE VIEW", "DROP", "EVENT", "INDEX", "TRIGGER"),
+    "ALL PRIVILEGES",
+    "SUPER",
+    "DELETE",
+    "DELETE HISTORY",
+    "INSERT",
+    "UPDATE",
+    "ALTER",
+    "ALTER ROUTINE",
+    "CREATE",
+    "CREATE ROUTINE",
+    "CREATE VIEW",
+    "DROP",
+    "EVENT",
+    "INDEX",
+    "TRIGGER",
 }
 
 

@@ -184,7 +184,11 @@ def test_keys_start_with_their_listing_prefix(key: Key) -> None:
         case keys.LedgerEntry(dataset, _):
             assert text.startswith(keys.ledger(dataset))
         case _:
-            assert not text.startswith((keys.models("f"), keys.receipts("f", 0), keys.attempts("f", 0)))
+            federation = getattr(key, "federation", "any")
+            round_ = getattr(key, "round", 0)
+            assert not text.startswith(keys.models(federation))
+            assert not text.startswith(keys.receipts(federation, round_))
+            assert not text.startswith(keys.attempts(federation, round_))
 
 
 def test_a_federation_cannot_be_mistaken_for_the_ledger() -> None:
