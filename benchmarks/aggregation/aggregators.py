@@ -1,6 +1,6 @@
-"""Time one aggregator once: `python -m benchmarks.aggregators NAME …` prints one line of JSON.
+"""Time one aggregator once: `python -m benchmarks.aggregation.aggregators NAME …` prints one line of JSON.
 
-`benchmarks.aggregate` starts this script in the aggregator's own virtual environment (`benchmarks.environments`). Each
+`aggregate.py` starts this script in the aggregator's own virtual environment (`benchmarks.environments`). Each
 aggregator starts from the bytes that it would receive over the network, and ends with the bytes that it would send:
 
 - fedbucket: weight files in a store.
@@ -59,7 +59,7 @@ def fedbucket(task: Task) -> Prepared:
             data = self.read(key, version, limit=sys.maxsize)
             np.frombuffer(buffer, np.uint8)[:] = np.frombuffer(data, np.uint8, count=len(buffer), offset=offset)
 
-    store = CopyingStore(lambda: 0.0)
+    store = CopyingStore(lambda: 0.0)  # the clock is irrelevant here
     store.create("model", layout.dump(task.parts(0), {}))
     for client, (arrays, _) in enumerate(task.received, start=1):
         store.create(str(client), layout.dump(arrays, {"client": str(client)}))

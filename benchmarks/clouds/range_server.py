@@ -1,6 +1,6 @@
-"""Serve one file through the download protocols of three clouds: `python -m benchmarks.range_server FILE`.
+"""Serve one file through the download protocols of three clouds: `python -m benchmarks.clouds.range_server FILE`.
 
-`benchmarks.download` starts this server. Every object's content is FILE. Byte ranges are sent straight from the page
+`download.py` starts this server. Every object's content is FILE. Byte ranges are sent straight from the page
 cache, so that the benchmark measures the downloading client and not the server. The server prints its URL, and exits
 when its standard input closes.
 """
@@ -14,7 +14,7 @@ from pathlib import Path
 from threading import Thread
 from typing import BinaryIO
 
-_TIME = "2026-01-01T00:00:00.000Z"
+_CREATED = "2026-01-01T00:00:00.000Z"
 
 
 class _Connection(socketserver.StreamRequestHandler):
@@ -34,7 +34,13 @@ class _Connection(socketserver.StreamRequestHandler):
         method, target = request_line[:2]
         is_gcs_metadata_request = target.startswith("/storage/v1/") and "alt=media" not in target
         if is_gcs_metadata_request:
-            fields = {"name": "object", "bucket": "bucket", "generation": "1", "size": str(size), "timeCreated": _TIME}
+            fields = {
+                "name": "object",
+                "bucket": "bucket",
+                "generation": "1",
+                "size": str(size),
+                "timeCreated": _CREATED,
+            }
             body = json.dumps(fields).encode()
             self._send_headers(200, "application/json", len(body))
             self.wfile.write(body)

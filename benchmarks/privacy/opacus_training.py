@@ -1,4 +1,4 @@
-"""Training with Opacus 1.6, for `benchmarks.cnn_opacus`. This module runs in Opacus's environment.
+"""Training with Opacus 1.6, for `benchmarks.privacy.cnn_opacus`. This module runs in Opacus's environment.
 
 `dealt` holds the task and each client's data. `mechanism` holds fedbucket's DP-SGD parameters, which Opacus reuses.
 """
@@ -23,9 +23,9 @@ def federated(dealt: Dealt, mechanism: DpSgdMechanism) -> Iterator[nn.Module]:
     """Yield every global model, starting with model 0. Clients train with Opacus, and are weighted by examples."""
     model = _initial_model(dealt, mechanism)
     yield model
-    sizes = torch.tensor([len(part) for part in dealt.clients.values()], dtype=torch.float64)
+    sizes = torch.tensor([len(data) for data in dealt.clients.values()], dtype=torch.float64)
     for _ in range(mechanism.settings.rounds):
-        states = [_train_client(deepcopy(model).train(), part, mechanism) for part in dealt.clients.values()]
+        states = [_train_client(deepcopy(model).train(), data, mechanism) for data in dealt.clients.values()]
         model.load_state_dict(_mean(states, sizes / sizes.sum()))
         yield model
 
@@ -34,8 +34,8 @@ def pooled(dealt: Dealt, mechanism: DpSgdMechanism) -> Iterator[nn.Module]:
     """Train with Opacus on all data. Yield the initial model, and then the model after each round's worth of steps."""
     model = _initial_model(dealt, mechanism)
     yield model
-    inputs = torch.cat([torch.from_numpy(part.inputs) for part in dealt.clients.values()])
-    targets = torch.cat([torch.from_numpy(part.targets) for part in dealt.clients.values()])
+    inputs = torch.cat([torch.from_numpy(data.inputs) for data in dealt.clients.values()])
+    targets = torch.cat([torch.from_numpy(data.targets) for data in dealt.clients.values()])
     private_module, optimizer = _make_private(model, len(inputs), mechanism)
     for _ in range(mechanism.settings.rounds):
         private_module.train()  # the caller has switched the model to evaluation mode
@@ -44,8 +44,8 @@ def pooled(dealt: Dealt, mechanism: DpSgdMechanism) -> Iterator[nn.Module]:
         yield model
 
 
-def _train_client(module: nn.Module, part: Data, mechanism: DpSgdMechanism) -> dict[str, Tensor]:
-    inputs, targets = _tensors(part)
+def _train_client(module: nn.Module, data: Data, mechanism: DpSgdMechanism) -> dict[str, Tensor]:
+    inputs, targets = _tensors(data)
     private_module, optimizer = _make_private(module, len(inputs), mechanism)
     global_weights = [parameter.detach().clone() for parameter in module.parameters()]
     for _ in range(mechanism.event.steps):
@@ -97,5 +97,5 @@ def _mean(states: list[dict[str, Tensor]], shares: Tensor) -> dict[str, Tensor]:
     return means
 
 
-def _tensors(part: Data) -> tuple[Tensor, Tensor]:
-    return torch.from_numpy(part.inputs), torch.from_numpy(part.targets)
+def _tensors(data: Data) -> tuple[Tensor, Tensor]:
+    return torch.from_numpy(data.inputs), torch.from_numpy(data.targets)

@@ -79,25 +79,25 @@ def run_study(
     row_count = sum(map(len, sites.values()))
     study = StudyParameters(table, rounds=1, rows=row_count, noise_sd=total_sd, sites=tuple(sites))
     learner = ValidationKind.build_learner(study)
-    reader = ValidationLearner(study)
+    reporter = ValidationLearner(study)
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
         noise_sd = site_sd / math.sqrt(planned.share)
-        parts = {}
+        site_totals = {}
         for site, rows in sites.items():
             split = Split(training=rows, held_out=rows.take(slice(0)))  # no row is held out
             values = learner.for_site(site).row_sum(round_, state, split)
-            parts[site] = Total(values + noise_sd * generator.standard_normal(planned.size), noise_sd)
-        total = np.sum([part.values for part in parts.values()], axis=0)
-        state = learner.advance(round_, state, Total(total, noise_sd * math.sqrt(len(sites)), parts=parts))
+            site_totals[site] = Total(values + noise_sd * generator.standard_normal(planned.size), noise_sd)
+        total = np.sum([part.values for part in site_totals.values()], axis=0)
+        state = learner.advance(round_, state, Total(total, noise_sd * math.sqrt(len(sites)), parts=site_totals))
 
-    findings = {ALL: reader.report(state)}
+    findings = {ALL: reporter.report(state)}
     for site, site_state in read_sites(state, sites).items():
         if site_state is not None:
-            findings[site] = reader.report(site_state)
-    if len(reader.groups) > 1:
-        for level in reader.groups[:2]:  # the two values of the group column `g`
-            findings[f"group {level}"] = reader.report(state, level)
+            findings[site] = reporter.report(site_state)
+    if len(reporter.groups) > 1:
+        for level in reporter.groups[:2]:  # the two values of the group column `g`
+            findings[f"group {level}"] = reporter.report(state, level)
     return findings
 
 
@@ -116,14 +116,14 @@ def compute_risk(table: Table, rows: Columns) -> float:
 def judge_calibration(table: Table, findings: Findings, rows: Columns) -> Iterator[bool | None]:
     """For each bin of a calibration curve, yield whether its interval contains the exact risk of the bin's rows."""
     predictions = rows.values["p"]
-    for group in findings.calibration:
+    for risk_bin in findings.calibration:
         # The last bin includes a risk of exactly 1.
-        is_below = (predictions < group.predicted_below) | (group.predicted_below == 1)
-        group_rows = rows.take((predictions >= group.predicted_from) & is_below)
-        if len(group_rows) == 0:
+        is_below = (predictions < risk_bin.predicted_below) | (risk_bin.predicted_below == 1)
+        bin_rows = rows.take((predictions >= risk_bin.predicted_from) & is_below)
+        if len(bin_rows) == 0:
             yield False  # a released bin without rows counts as a miss
         else:
-            yield _contains(group.observed, compute_risk(table, group_rows))
+            yield _contains(risk_bin.observed, compute_risk(table, bin_rows))
 
 
 def compute_exact(table: Table, rows: Columns) -> dict[str, float]:

@@ -18,6 +18,7 @@ from tests.support.settings import federation_settings
 
 ROOT = Path(__file__).parents[2]
 CLIENTS = tuple(f"client-{number}" for number in range(9))
+EXAMPLE_COUNTS = [100 + 7 * number for number in range(len(CLIENTS))]  # unequal, so that weighting matters
 ROUNDS = 4
 ELEMENTS = 500
 ADAPTIVE = {"learning_rate": 0.3, "beta_1": 0.8, "tau": 0.05}
@@ -35,7 +36,7 @@ STRATEGIES: dict[str, dict[str, Any]] = {
 
 
 def settings_of(strategy: dict[str, Any]) -> FederationSettings:
-    entries = [{"id": client, "examples": 100 + 7 * number} for number, client in enumerate(CLIENTS)]
+    entries = [{"id": client, "examples": count} for client, count in zip(CLIENTS, EXAMPLE_COUNTS, strict=True)]
     return federation_settings(CLIENTS, rounds=ROUNDS, quorum=len(CLIENTS), strategy=strategy, client=entries)
 
 
@@ -61,7 +62,7 @@ def inputs() -> dict[str, Any]:
     return {
         "model": generator.standard_normal(ELEMENTS).astype(np.float32),
         "updates": updates,
-        "examples": np.array([100 + 7 * number for number in range(len(CLIENTS))]),
+        "examples": np.array(EXAMPLE_COUNTS),
     }
 
 

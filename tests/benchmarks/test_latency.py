@@ -20,7 +20,10 @@ def test_the_proxy_forwards_and_classifies_requests(cloud):
     requests = []
     with emulators.running(cloud) as bucket:
         make_bucket(bucket)
-        with delaying_proxy(emulators.environment(cloud), 0, requests) as variables, in_environment(variables):
+        with (
+            delaying_proxy(emulators.environment(cloud), delay=0, requests=requests) as variables,
+            in_environment(variables),
+        ):
             open_store(bucket).create(key, b"{}")
             store = open_store(bucket)
             assert store.stat(key).size == 2

@@ -1,4 +1,4 @@
-"""The memory that secure aggregation takes does not grow with the model."""
+"""Limits on the peak memory of secure aggregation, for the parent and for a client."""
 
 import tracemalloc
 
@@ -23,7 +23,7 @@ def test_parent_unmasks_in_bounded_memory() -> None:
 
 
 def test_client_masks_in_bounded_memory() -> None:
-    """Holding all four masks and the intermediate values would take six arrays of the model's size."""
+    """Holding the masks for all four peers and the intermediate values would take six arrays of the model's size."""
     elements = 2**20
     model = layout.dump({"layer": np.zeros(elements, np.float32)}, {})
     difference = {"layer": np.ones(elements)}

@@ -16,8 +16,8 @@ from tests.compatibility.make_fixtures import CLIENTS, EPSILON, READERS, ROUNDS,
 from tests.support.patience import PATIENCE
 
 FINISHED = [f"{commit}/finished" for commit in TASK_COMMITS]
-NOISED = [f"{commit}/{name}" for commit in TASK_COMMITS for name in ("interrupted", "interrupted-dp-sgd")]
-INTERRUPTED = [*NOISED, "a625a72c/masked-dp-sgd", "857a6ba/masked"]
+INTERRUPTED_WITH_DP = [f"{commit}/{name}" for commit in TASK_COMMITS for name in ("interrupted", "interrupted-dp-sgd")]
+INTERRUPTED = [*INTERRUPTED_WITH_DP, "a625a72c/masked-dp-sgd", "857a6ba/masked"]
 BUCKET = Path("run/buckets/parent/study")
 
 
@@ -31,33 +31,33 @@ def stored(request, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def printed(*words):
+def json_output(*words):
     """Run a command and return its parsed JSON output."""
     result = CliRunner().invoke(main, words, catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return json.loads(result.stdout)
 
 
-def run():
+def run_study():
     command = [sys.executable, "-m", "fedbucket", "run", "study/federation.toml", "--out", "run", "--json"]
     process = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
     assert process.returncode == 0, process.stderr
     return json.loads(process.stdout)
 
 
-def objects():
+def read_objects():
     """Return the content of the run's records and weight files, in its buckets and its private state, by path."""
     files = [*Path("run/buckets").rglob("*"), *Path("run/private").rglob("*")]
     return {path: path.read_bytes() for path in files if path.suffix in (".json", ".safetensors")}
 
 
 def assert_finished_with_one_charge_per_round():
-    assert printed(*READERS["status"])["finished"] == "rounds"
-    printed(*READERS["verify"])
+    assert json_output(*READERS["status"])["finished"] == "rounds"
+    json_output(*READERS["verify"])  # asserts that the command succeeds
     summaries = [json.loads(path.read_text()) for path in BUCKET.glob("rounds/*/summary.json")]
     assert [len(summary["averaged"]) for summary in summaries] == [len(CLIENTS)] * ROUNDS
     for client in CLIENTS:
-        ledger = printed("privacy", "ledger", f"study/clients/{client}.toml", "--run", "run", "--json")
+        ledger = json_output("privacy", "ledger", f"study/clients/{client}.toml", "--run", "run", "--json")
         assert [charge["round"] for charge in ledger["charges"]] == list(range(ROUNDS))
         assert 0.9 * EPSILON < ledger["epsilon_spent"] <= EPSILON
 
@@ -65,7 +65,7 @@ def assert_finished_with_one_charge_per_round():
 @pytest.mark.parametrize("stored", FINISHED + INTERRUPTED, indirect=True)
 def test_json_outputs_match_the_earlier_version(stored):
     earlier = json.loads(Path("printed.json").read_text())
-    current = {name: printed(*words) for name, words in READERS.items()}
+    current = {name: json_output(*words) for name, words in READERS.items()}
     assert field_names(earlier) - field_names(current) == set()
     assert current["status"]["finished"] == earlier["status"]["finished"]
     assert current["ledger"]["epsilon_spent"] == pytest.approx(earlier["ledger"]["epsilon_spent"], rel=1e-3)
@@ -82,7 +82,7 @@ def test_verify_finds_a_changed_update_in_a_stored_run(stored):
 
 @pytest.mark.parametrize("stored", FINISHED, indirect=True)
 def test_a_finished_run_gives_its_report_and_its_model(stored):
-    report = printed("report", "run", "--json")
+    report = json_output("report", "run", "--json")
     assert [line["round"] for line in report["rounds"]] == list(range(ROUNDS))
     assert report["summary"]["privacy"]["epsilon"] == EPSILON
     model = fedbucket.load("run/model.safetensors", task="study/task.py")
@@ -92,25 +92,25 @@ def test_a_finished_run_gives_its_report_and_its_model(stored):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("stored", FINISHED, indirect=True)
 def test_rerun_keeps_objects_and_summary_fields(stored):
-    before = objects()
+    before = read_objects()
     summary = json.loads(Path("run/summary.json").read_text())
-    assert field_names(summary) - field_names(run()) == set()
-    assert before.items() <= objects().items()
+    assert field_names(summary) - field_names(run_study()) == set()
+    assert before.items() <= read_objects().items()
     assert_finished_with_one_charge_per_round()
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("stored", INTERRUPTED, indirect=True)
 def test_an_interrupted_run_resumes(stored):
-    assert printed(*READERS["status"])["finished"] is None
-    before = objects()
-    run()
-    assert before.items() <= objects().items()
+    assert json_output(*READERS["status"])["finished"] is None
+    before = read_objects()
+    run_study()
+    assert before.items() <= read_objects().items()
     assert_finished_with_one_charge_per_round()
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("stored", [NOISED[0], NOISED[-1]], indirect=True)
+@pytest.mark.parametrize("stored", [INTERRUPTED_WITH_DP[0], INTERRUPTED_WITH_DP[-1]], indirect=True)
 def test_lost_upload_is_resent_without_new_noise(stored):
     update = BUCKET / "updates/hospital-a/000001.safetensors"
     content = update.read_bytes()
@@ -118,6 +118,6 @@ def test_lost_upload_is_resent_without_new_noise(stored):
     (BUCKET / "rounds/000001/receipts/hospital-a.json").unlink()
     for attempt in Path("run/private").glob("*/study/attempts/*/*"):
         os.utime(attempt, (0, 0))  # the attempt's time limit has long passed
-    run()
+    run_study()
     assert update.read_bytes() == content
     assert_finished_with_one_charge_per_round()

@@ -22,7 +22,7 @@ from tests.support.studies.parties import Parties
 @pytest.mark.lengthy
 @pytest.mark.parametrize("client", ["alder", "birch"])
 @pytest.mark.parametrize(
-    ("is_stated", "table", "message"),
+    ("states_version", "table", "message"),
     [
         (True, {}, "needs fedbucket 9.1.0"),
         (False, {}, "newer version"),
@@ -30,10 +30,10 @@ from tests.support.studies.parties import Parties
         (False, {"model": "later"}, "newer version"),
     ],
 )
-def test_outdated_member_can_decline(tmp_path, client, is_stated, table, message):
+def test_outdated_member_can_decline(tmp_path, client, states_version, table, message):
     grove = MemberFolders(tmp_path)
     first = grove.start()
-    digest = publish_later(grove, first, is_stated, **table)
+    digest = publish_later(grove, first, states_version, **table)
     refused = grove.approve(client, "later")
     assert refused.exit_code == 1
     assert all(words in text(refused) for words in (message, "upgrade", "--decline"))
@@ -108,17 +108,30 @@ def test_start_and_status_name_outdated_parties(tmp_path, monkeypatch):
 @pytest.mark.lengthy
 def test_start_asks_if_functions_may_be_outdated(tmp_path, monkeypatch):
     grove = MemberFolders(tmp_path)
+    # Version 0.2.0 can read the first study, because it has no `holdout` setting.
     grove.start(table={name: value for name, value in TABLE.items() if name != "holdout"})
     entries = [entry.model_copy(update={"examples": 400}) for entry in grove.entries]
+    # With an inbox, alder appears to run a cloud function. It has not reported its version.
     entries[0] = entries[0].model_copy(update={"inbox": "gs://alder"})
     grove.bucket.create(str(keys.Members(NAME, 2)), Members(consortium=NAME, id=ID, members=tuple(entries)).to_bytes())
-    start = ("start", "--parent", grove.bucket.url, "--from", "first", "--name")
-    assert "unknown" not in text(run("status", grove.bucket.url, "--study", "first")), "0.2.0 reads this one"
-    newer = (*start, "newer", "--set", "table.noun=patient")
-    refused = run(*newer)
+    assert "unknown" not in text(run("status", grove.bucket.url, "--study", "first"))
+
+    # Version 0.2.0 cannot read the second study, because it sets `table.noun`.
+    start_newer = (
+        "start",
+        "--parent",
+        grove.bucket.url,
+        "--from",
+        "first",
+        "--name",
+        "newer",
+        "--set",
+        "table.noun=patient",
+    )
+    refused = run(*start_newer)
     assert refused.exit_code == 1
     assert "alder may still run 0.2.0" in text(refused)
     monkeypatch.setattr("fedbucket.ui.cli.study.start.is_interactive", lambda: True)
-    assert run(*newer, input="n").exit_code == 1
+    assert run(*start_newer, input="n").exit_code == 1
     assert not exists(grove.bucket, str(keys.Settings("grove.newer")))
-    assert run(*newer, "--yes").exit_code == 0
+    assert run(*start_newer, "--yes").exit_code == 0

@@ -11,7 +11,7 @@ from fedbucket.ui.cli import main
 from tests.infra.deploy_guide import DEPLOY, blocks_under
 from tests.infra.terraform import INFRA, blocks, text_of
 
-LIBRARIES = (INFRA.parent / "deploy" / "azure-libraries.sh").read_text(encoding="utf-8")
+AZURE_LIBRARIES_SCRIPT = (INFRA.parent / "deploy" / "azure-libraries.sh").read_text(encoding="utf-8")
 HOW_TO = INFRA.parent / "docs" / "how-to"
 LINES = [
     line
@@ -35,11 +35,14 @@ def test_a_trial_takes_five_commands_and_three_values_at_most():
 
 
 def test_deployment_needs_at_most_25_commands():
+    # The guide's headings number its steps from "1." to "5.".
     steps = [[line for block in blocks_under(f"{number}[.]") for line in block] for number in range(1, 6)]
     commands = [line for step in steps for line in step]
     assert len(commands) <= 25
     assert not [line for line in commands if re.match(r"terraform|cat|cp|cd", line)]
-    assert [line.split()[1] for line in steps[-1]] == ["start", "approve", "approve"], "all that a further study needs"
+    # Each further study repeats only the last step.
+    subcommands = [line.split()[1] for line in steps[-1]]
+    assert subcommands == ["start", "approve", "approve"]
 
 
 def test_guide_passes_no_variable_on_the_command_line():
@@ -74,6 +77,7 @@ def test_documented_options_exist():
     for name, *arguments in commands:
         command = main.get_command(click.Context(main), name)
         known = {option for parameter in command.params for option in parameter.opts}
+        # Some positional arguments can also be given as options. Their metavar shows how: "(RUN | --parent URL)".
         known |= {word for parameter in command.params for word in re.findall(r"--\w+", parameter.metavar or "")}
         assert {word for word in arguments if word.startswith("--")} <= known, name
 
@@ -81,7 +85,7 @@ def test_documented_options_exist():
 def test_the_libraries_are_for_the_python_that_azure_runs():
     app = blocks(INFRA / "modules" / "functions-azure", "resource")["azapi_resource.app"]
     runtime = app["body"]["properties"]["functionAppConfig"]["runtime"]
-    assert f"--python-version {text_of(runtime['version'])} " in LIBRARIES
+    assert f"--python-version {text_of(runtime['version'])} " in AZURE_LIBRARIES_SCRIPT
 
 
 def test_every_alert_is_documented():

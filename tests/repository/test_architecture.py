@@ -1,4 +1,4 @@
-"""Rules of the architecture: imports point to lower layers, and few packages import cloud SDKs or torch."""
+"""Rules of the architecture: allowed imports, declared dependencies, and the hierarchy of exceptions."""
 
 from __future__ import annotations
 
@@ -126,16 +126,17 @@ FOR_ONE_KIND = {
 
 
 def test_only_its_own_folder_imports_a_kind_of_model() -> None:
-    strays = set()
+    outside_imports = set()
     for entry in imports():
-        # The folder is "trees" for fedbucket.learners.trees.kind, and empty for a module outside the learners.
-        folder = entry.module.partition("fedbucket.learners.")[2].partition(".")[0]
+        if not entry.module.startswith("fedbucket.learners."):
+            continue
+        folder = entry.module.split(".")[2]  # "trees" for fedbucket.learners.trees.kind
         is_outside = not entry.path.startswith((f"fedbucket/learners/{folder}/", "fedbucket/learners/superseded/"))
         if entry.path.startswith("fedbucket/learners/stacking/") and folder in ("additive", "trees"):
             continue  # stacking combines these two kinds
         if folder in KIND_FOLDERS and is_outside and package_of(entry.path) not in UNINSTALLED:
-            strays.add((entry.path, folder))
-    assert strays == set(FOR_ONE_KIND.items())
+            outside_imports.add((entry.path, folder))
+    assert outside_imports == set(FOR_ONE_KIND.items())
 
 
 def test_every_table_model_has_a_kind() -> None:
@@ -494,6 +495,7 @@ def drawn_tree() -> dict[str, str]:
     path: list[str] = []  # the classes from the root to the current line
     parents = {}
     for line in (errors.__doc__ or "").splitlines():
+        # A subclass is drawn as in "    │   ├── Name".
         match = re.match(r"    ((?:│   |    )*)(?:[├└]── )(\w+)", line)
         if match:
             indentation, name = match.groups()
@@ -534,7 +536,7 @@ def test_every_exception_is_defined_in_the_tree() -> None:
 
 def test_no_lazy_tempfile_import_or_stray_signal_handler():
     """No function imports `tempfile`, and only the command line installs signal handlers: see docs/development.md."""
-    sources = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
+    files = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
     handler = re.compile(r"signal\.signal\((?!.*SIG_IGN)")  # ignoring a signal installs no handler
-    assert [path for path in sources if re.search(r"(?m)^ +(import|from) tempfile", path.read_text())] == []
-    assert {path.parent.name for path in sources if handler.search(path.read_text())} == {"cli"}
+    assert [path for path in files if re.search(r"(?m)^ +(import|from) tempfile", path.read_text())] == []
+    assert {path.parent.name for path in files if handler.search(path.read_text())} == {"cli"}

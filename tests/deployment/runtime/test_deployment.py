@@ -59,6 +59,7 @@ def test_client_reloads_a_fixed_task(tmp_path: Path):
     start(parent, SETTINGS, initial_model(task(tmp_path), SETTINGS))
     write_task(tmp_path, "def loss(output, target): raise ValueError('broken')")
     settings = make_settings(tmp_path, data="own.npz")
+    # A client waits `time_limit` seconds before it retries a failed round. With 0, the next sweep retries at once.
     client = replace(deployed(settings, tmp_path, tmp_path / "cache", "own.toml"), time_limit=0)
     with pytest.raises(ExceptionGroup) as failed:
         rounds.sweep(client)
@@ -83,7 +84,7 @@ def test_an_agreement_without_a_parent_is_named(tmp_path: Path):
 def test_only_a_function_has_a_training_deadline(tmp_path: Path):
     function = deployed(make_settings(tmp_path), tmp_path, tmp_path, "own.toml", is_function=True).pace
     machine = deployed(make_settings(tmp_path), tmp_path, tmp_path, "own.toml", is_function=False).pace
-    # A quarter and three quarters of the default time limit of 540 s.
+    # Both save after each quarter of the default time limit of 540 s. A function stops after three quarters.
     assert (function.save_every, function.stop_after) == (135, 405)
     assert (machine.save_every, machine.stop_after) == (135, float("inf"))
 
@@ -97,7 +98,7 @@ def test_timer_limit_keeps_the_checkpoint_interval(tmp_path: Path, monkeypatch: 
         functions = side({"FEDBUCKET_CLIENT": toml + more}, tmp_path, tmp_path)
         functions.handle(ObjectCreated("inbox", "a key", "an event"))
         functions.sweep("a firing")
-    # Only the sweep with `timer_limit` trains for longer: three quarters of 1,800 s, instead of 540 s.
+    # Training stops after three quarters of its limit: 1,800 s for the sweep with `timer_limit`, otherwise 540 s.
     assert [(pace.save_every, pace.stop_after) for pace in paces] == [(135, 405), (135, 405), (135, 405), (135, 1350)]
 
 

@@ -30,9 +30,9 @@ def charsmap(replacement):
     return {"type": "Precompiled", "precompiled_charsmap": base64.b64encode(bytes(4) + replacement.encode()).decode()}
 
 
-def template(*pieces, ids=1):
-    """Return a post-processor that joins `pieces`. Each SPECIAL piece expands to `ids` tokens."""
-    special = {"x": {"id": "x", "ids": [0] * ids, "tokens": ["x"] * ids}}
+def template(*pieces, special_length=1):
+    """Return a post-processor that joins `pieces`. Each SPECIAL piece expands to `special_length` tokens."""
+    special = {"x": {"id": "x", "ids": [0] * special_length, "tokens": ["x"] * special_length}}
     return {"post_processor": {"type": "TemplateProcessing", "single": pieces, "pair": [], "special_tokens": special}}
 
 
@@ -51,16 +51,16 @@ TOKENIZERS = {
     "a backtracking split": {"pre_tokenizer": {"type": "Split", "pattern": {"Regex": "(a+)+b"}}},
     "an unknown step": {"normalizer": {"type": "Future"}},
     "a repeated text": template(*[TEXT] * 100),
-    "many special tokens": template(TEXT, SPECIAL, ids=31),
+    "many special tokens": template(TEXT, SPECIAL, special_length=31),
     "long words": {"model": {"type": "WordPiece", "vocab": {}, "max_input_chars_per_word": 10**6}},
     "a long unknown token": {"model": {"type": "WordLevel", "vocab": {"?" * 10**5: 0}, "unk_token": "?" * 10**5}},
     "no model": {"model": None},
 }
 
 
-def copy_with_changes(encoders, folder, reads, name, changes):
+def copy_with_changes(encoders, folder, modality, name, changes):
     """Copy the "text" or "image" encoder, merge `changes` into its JSON file `name`, and return the copy's folder."""
-    path = shutil.copytree(encoders[reads], folder / "encoder") / name
+    path = shutil.copytree(encoders[modality], folder / "encoder") / name
     path.write_text(json.dumps(json.loads(path.read_text()) | changes))
     return str(path.parent)
 
@@ -72,23 +72,23 @@ def test_a_tokenizer_without_a_bound_is_refused(encoders, tmp_path, changes):
 
 
 @pytest.mark.parametrize(
-    ("reads", "changes"),
+    ("modality", "changes"),
     [
         ("text", {"model_type": "albert", "num_hidden_layers": 10**6}),
         ("text", {"intermediate_size": 10**7}),
         ("image", {"image_size": 1024, "patch_size": 1}),
     ],
 )
-def test_an_encoder_that_is_too_large_is_refused(encoders, tmp_path, reads, changes):
+def test_an_encoder_that_is_too_large_is_refused(encoders, tmp_path, modality, changes):
     with pytest.raises(TaskError, match="refused"):
-        pin_encoder(copy_with_changes(encoders, tmp_path, reads, "config.json", changes), reads, "note")
+        pin_encoder(copy_with_changes(encoders, tmp_path, modality, "config.json", changes), modality, "note")
 
 
 def test_a_tokenizer_that_lengthens_texts_reads_fewer_characters():
     plain = {"model": {}} | template(SPECIAL, TEXT, SPECIAL)
     longer = plain | normalizer(replace("~", "~" * 1000), replace(" {2,}", " ", "Regex"))
-    assert limit_text_length(plain, 256) == 20_000
-    assert limit_text_length(longer, 256) == 750  # at most 750,000 characters after an expansion by 1,000
+    assert limit_text_length(plain, size=256) == 20_000
+    assert limit_text_length(longer, size=256) == 750  # at most 750,000 characters after an expansion by 1,000
 
 
 @pytest.mark.parametrize("cells", [[], ["calm"]], ids=["no row", "a cached row"])

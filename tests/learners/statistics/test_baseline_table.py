@@ -68,7 +68,10 @@ def test_a_mean_that_is_clipped_in_one_group_gets_a_warning(generator):
 
 
 def skewed_rows(count, generator):
-    """Return three laboratory columns that are half small integers, a mostly zero column, and a column far from 0."""
+    """Return three laboratory columns, a column that is mostly zero, and a column far from 0.
+
+    About half of the laboratory values are small integers. The others have a long upper tail.
+    """
     labs = {
         f"lab{index}": np.where(
             generator.random(count) < 0.5, generator.integers(8, 15, count), generator.lognormal(5.5, 1.5, count)
@@ -81,15 +84,17 @@ def skewed_rows(count, generator):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("method", [1, 2])
-@pytest.mark.parametrize(("included", "epsilon", "given"), [(300, 1.0, 0.0), (300, 4.0, 0.4), (2400, 4.0, 0.9)])
-def test_intervals_cover_skewed_columns(included, epsilon, given, method):
-    rows = skewed_rows(included, np.random.default_rng(1))
+@pytest.mark.parametrize(
+    ("row_count", "epsilon", "released_share"), [(300, 1.0, 0.0), (300, 4.0, 0.4), (2400, 4.0, 0.9)]
+)
+def test_intervals_cover_skewed_columns(row_count, epsilon, released_share, method):
+    rows = skewed_rows(row_count, np.random.default_rng(1))
     table = schema({name: NUMERIC for name in rows.values if name != "y"}, method=method)
     settings = table_settings(privacy=PRIVACY | {"epsilon": epsilon}, table=table)
     summaries = summarise_trials(list(tabulate_repeatedly(settings, rows, runs=30, seed=0)))
     assert all(summary["coverage"] >= 0.9 for summary in summaries.values() if summary["figures"] >= 30), summaries
-    # `given` is the share of figures that method 2 must release. Method 1 may withhold them all.
-    min_given = given if method == 2 else 0
+    # "given" is the share of figures that were released. Method 1 may withhold them all.
+    min_given = released_share if method == 2 else 0
     assert min(summary["given"] for summary in summaries.values()) >= min_given, summaries
 
 
@@ -139,6 +144,7 @@ def test_names_stay_text_in_the_csv():
     baseline = parse_field(BaselineTable, table, "baseline")
     csv_text = format_csv(baseline.to_data("baseline"))
     rows = {row["level"]: row for row in csv.DictReader(io.StringIO(csv_text))}
+    # The added apostrophe stops a spreadsheet from running the name as a formula.
     assert float(rows["'=1+1"]["share"]) == pytest.approx(1 / 3, abs=0.05)
 
 

@@ -45,7 +45,7 @@ def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
     assert (moves <= 1).all(), moves
     # With a log link, few random rows come close to the bound. additive/test_amounts.py tests rows that do.
     min_move = 0.2 if TABLES[name].has_log_link else 0.6
-    assert (moves > min_move).all(), "the probes come close to the bound, so the test could see a breach"
+    assert (moves > min_move).all(), "the probes must come close to the bound, or they could miss a violation"
 
 
 @pytest.mark.parametrize("name", ["binary", "multiclass", "regression"])
@@ -62,7 +62,7 @@ def test_a_sum_is_the_sum_of_its_rows_taken_one_by_one(name):
     single_rows = [rows.take(slice(index, index + 1)) for index in range(len(rows))]
     for round_, honest in enumerate(honest_states(learner, generate_rows(learner.study.table, 300, generator))):
         state = hostile_state(honest, generator)
-        row_by_row = sum(learner.row_sum(round_, state, Split(row, row)) for row in single_rows)
+        row_by_row = sum(learner.row_sum(round_, state, Split(training=row, held_out=row)) for row in single_rows)
         assert np.linalg.norm(learner.row_sum(round_, state, Split(rows, rows)) - row_by_row) < 1e-9
 
 
@@ -82,11 +82,11 @@ def test_rounds_read_either_training_or_held_out_rows():
             assert not reads_held_out
 
 
-@pytest.mark.parametrize("change", [{"fit.weights": np.zeros(1)}, {"extra": np.zeros(1)}])
-def test_wrong_tensors_are_refused_before_reading_rows(change):
+@pytest.mark.parametrize("tensor_name", ["fit.weights", "extra"], ids=["wrong shape", "unknown name"])
+def test_wrong_tensors_are_refused_before_reading_rows(tensor_name):
     learner = learner_of("binary")
-    with pytest.raises(InvalidTensorFile, match=next(iter(change))):
-        learner.row_sum(0, {**learner.initial_state(), **change}, None)
+    with pytest.raises(InvalidTensorFile, match=tensor_name):
+        learner.row_sum(0, {**learner.initial_state(), tensor_name: np.zeros(1)}, None)
 
 
 @pytest.mark.parametrize("noise_sd", [0.0, 2.0])

@@ -51,9 +51,9 @@ OVERRIDES = (
     "IDENTITY_HEADER",
 )  # variables that could redirect an SDK away from its production endpoints
 
-AZURE = "https://storage.azure.com"
-GOOGLE = "https://storage.googleapis.com"
-NOW = time.time  # the real clock, which `shift_clock` replaces
+AZURE_AUDIENCE = "https://storage.azure.com"
+GOOGLE_AUDIENCE = "https://storage.googleapis.com"
+REAL_CLOCK = time.time  # saved because `shift_clock` replaces `time.time`
 
 
 @dataclass
@@ -130,7 +130,7 @@ def google_to_azure(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, s
     identity = GoogleInAzure(
         trust="gcp-to-azure", bucket=url.rpartition("/")[0], tenant=entra.tenant, client=entra.client
     )
-    return Route(url, identity, google, entra.azure, entra, metadata, AZURE, gateway), sites, {}
+    return Route(url, identity, google, entra.azure, entra, metadata, AZURE_AUDIENCE, gateway), sites, {}
 
 
 def azure_to_azure(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, str]]:
@@ -141,7 +141,7 @@ def azure_to_azure(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, st
     sites = {"identity.invalid": platform, "login.microsoftonline.com": entra, host: gateway}
     variables = {"IDENTITY_ENDPOINT": "http://identity.invalid/msi/token", "AZURE_CLIENT_ID": "chosen-client"}
     identity = AzureInAzure(trust="azure-to-azure", bucket=url, tenant=entra.tenant, client=entra.client)
-    route = Route(url, identity, own_tenant, entra.azure, entra, platform, AZURE, gateway)
+    route = Route(url, identity, own_tenant, entra.azure, entra, platform, AZURE_AUDIENCE, gateway)
     return route, sites, platform.environment | variables
 
 
@@ -157,14 +157,14 @@ def azure_door(trusted: Issuer) -> tuple[str, Site]:
         datetime.now(UTC) + timedelta(days=1),
     )
     upstream = service.url.removesuffix("/").removesuffix(f"/{account}")
-    return f"{account}.blob.core.windows.net", door(upstream, f"/{account}", trusted, AZURE, sas)
+    return f"{account}.blob.core.windows.net", door(upstream, f"/{account}", trusted, AZURE_AUDIENCE, sas)
 
 
 def azure_to_google(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, str]]:
-    azure = Issuer("https://sts.windows.net/11111111/")
-    platform = AppService(azure)
-    sts = GoogleSts(azure)
-    gateway = door(environment("gcs")["STORAGE_EMULATOR_HOST"], "", sts.google, GOOGLE)
+    tenant = Issuer("https://sts.windows.net/11111111/")
+    platform = AppService(tenant)
+    sts = GoogleSts(tenant)
+    gateway = door(environment("gcs")["STORAGE_EMULATOR_HOST"], "", sts.google, GOOGLE_AUDIENCE)
     sites = {
         "169.254.129.5": platform,
         "sts.googleapis.com": sts,
@@ -172,7 +172,11 @@ def azure_to_google(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, s
         "storage.googleapis.com": gateway,
     }
     identity = AzureInGoogle(trust="azure-to-gcp", bucket=url, provider=sts.provider, resource=sts.audience)
-    return Route(url, identity, azure, sts.google, sts, platform, GOOGLE, gateway), sites, platform.environment
+    return (
+        Route(url, identity, tenant, sts.google, sts, platform, GOOGLE_AUDIENCE, gateway),
+        sites,
+        platform.environment,
+    )
 
 
 def test_function_can_use_a_bucket_in_another_cloud(route: Route) -> None:
@@ -201,8 +205,10 @@ def test_tokens_are_renewed_shortly_before_they_expire(route: Route, monkeypatch
 
 def shift_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
     """Move the clock of both clouds and of this process."""
-    monkeypatch.setattr(time, "time", lambda: NOW() + seconds)
-    monkeypatch.setattr(_helpers, "utcnow", lambda: datetime.fromtimestamp(NOW() + seconds, UTC).replace(tzinfo=None))
+    monkeypatch.setattr(time, "time", lambda: REAL_CLOCK() + seconds)
+    monkeypatch.setattr(
+        _helpers, "utcnow", lambda: datetime.fromtimestamp(REAL_CLOCK() + seconds, UTC).replace(tzinfo=None)
+    )
 
 
 @pytest.mark.parametrize("route", ["azure-to-gcp"], indirect=True)
@@ -288,7 +294,7 @@ def google_home(home: Home) -> tuple[Mapping[str, Site], Mapping[str, str]]:
         "metadata.google.internal": metadata,
         "169.254.169.254": metadata,
         "iamcredentials.googleapis.com": home.site(boundary),
-        "storage.googleapis.com": door(environment("gcs")["STORAGE_EMULATOR_HOST"], "", home.tokens, GOOGLE),
+        "storage.googleapis.com": door(environment("gcs")["STORAGE_EMULATOR_HOST"], "", home.tokens, GOOGLE_AUDIENCE),
     }
     return sites, {}
 
@@ -298,7 +304,7 @@ def test_all_stores_of_a_function_share_its_own_identity(home: Home) -> None:
     for number in range(3):
         assert open_store(home.url).create(f"a/{number}", b"data")
     assert len(home.tokens.issued) == 1
-    assert len(set(home.asked)) == len(home.asked)
+    assert len(set(home.asked)) == len(home.asked), "no request may be repeated"
 
 
 @pytest.mark.parametrize("home", ["azure"], indirect=True)
@@ -446,7 +452,7 @@ def test_no_token_appears_in_logs_or_reprs(
         with store.writer(f"large-{seconds}", 9_000_000) as out:
             out.write(bytes(9_000_000))
         store.read(f"large-{seconds}")
-    logging.getLogger().debug("the end")
+    logging.getLogger().debug("the end")  # proves that debug messages are captured
     assert any("the end" in line for line in captured_log.lines)
     captured_log.lines += [repr(value) for value in (store, vars(store), route.identity, route.credential())]
     assert route.token_counts == (2, 2)

@@ -246,20 +246,20 @@ class TestApprovals:
         assert reason in network.run("status client.toml --study births")
         assert "Nothing is sent" not in network.offer("--person mother_id")
 
-    def change(self, network, what):
+    def change(self, network, aspect):
         """Change the table, and return the function that restores it."""
         before = Path("client.toml").read_text()
-        if what == "query":
+        if aspect == "query":
             network.extract("n < 50")
             return lambda: network.extract("n < 90")
-        if what == "source":
+        if aspect == "source":
             Path("copy.parquet").write_bytes(Path("cohort.parquet").read_bytes())
             network.edit("cohort.parquet", "copy.parquet")
-        elif what == "ledger" and network.uploads("births"):  # `offer` refuses a new ledger for a used table
+        elif aspect == "ledger" and network.uploads("births"):  # `offer` refuses a new ledger for a used table
             budget = 'budget = { unit = "example", adjacency = "add-or-remove", epsilon = 9.0, delta = 1e-5 }'
             network.edit("[tables.births]", f'[tables.births]\ndataset = "births"\n{budget}')
             Ledger(open_member(Path("client.toml")).state, "births").open("example", "add-or-remove", bytes(32))
-        elif what == "ledger":
+        elif aspect == "ledger":
             network.run("offer client.toml --table births --new-ledger --budget 9 --yes")
         else:  # "assignment": the offered name now selects another table
             network.edit('births = "births"', 'births = "default"')
@@ -274,9 +274,9 @@ class TestApprovals:
         printed = approved.run("approve client.toml --study births --confirm-table --yes")
         assert "unreachable" in printed
 
-    @pytest.mark.parametrize("what", ["source", "ledger", "query"])
-    def test_change_before_the_first_release_needs_confirmation(self, approved, what):
-        self.change(approved, what)
+    @pytest.mark.parametrize("aspect", ["source", "ledger", "query"])
+    def test_change_before_the_first_release_needs_confirmation(self, approved, aspect):
+        self.change(approved, aspect)
         approved.step(2)
         assert approved.uploads("births") == []
         assert approved.charged() == set()
@@ -287,15 +287,15 @@ class TestApprovals:
         approved.run("approve client.toml --study births --confirm-table --yes")
         approved.step()
         assert len(approved.uploads("births")) == 1
-        ledger = "births" if what == "ledger" else "data"
+        ledger = "births" if aspect == "ledger" else "data"
         assert approved.charged(ledger) == approved.reserved(ledger) == {"one.births"}
         if ledger != "data":
             assert approved.reserved() == set()
 
-    @pytest.mark.parametrize("what", ["source", "ledger", "query", "assignment"])
-    def test_change_after_the_first_release_must_be_undone(self, approved, what):
+    @pytest.mark.parametrize("aspect", ["source", "ledger", "query", "assignment"])
+    def test_change_after_the_first_release_must_be_undone(self, approved, aspect):
         approved.step()
-        restore = self.change(approved, what)
+        restore = self.change(approved, aspect)
         approved.run("approve client.toml --study births --confirm-table --yes", status=1)
         approved.step(2)
         assert len(approved.uploads("births")) == 1
@@ -444,11 +444,11 @@ class TestPersons:
         assert network.count("births") == near(65)
         assert network.charged() == {"one.patients", "one.births"}
 
-    @pytest.mark.parametrize("declared", ["", "--person mother_id"])
-    def test_unless_both_are_declared_the_ledger_keeps_its_guard(self, network, declared):
+    @pytest.mark.parametrize("person_option", ["", "--person mother_id"])
+    def test_ledger_refuses_a_second_person_column(self, network, person_option):
         """A ledger refuses a second person column unless both tables declare theirs. The first table declares none."""
-        output = network.offer(declared)
-        if declared:
+        output = network.offer(person_option)
+        if person_option:
             assert "refuses studies" in output
         else:
             assert "refuses studies" not in output
@@ -456,14 +456,14 @@ class TestPersons:
         assert "'patient_id'" in network.approve("births", status=1)
         assert "one.births" not in network.reserved()
 
-    @pytest.mark.parametrize("named", ["visit", "Mother ID"])
-    def test_other_person_column_is_refused_before_any_charge(self, network, named):
+    @pytest.mark.parametrize("other_column", ["visit", "Mother ID"])
+    def test_other_person_column_is_refused_before_any_charge(self, network, other_column):
         header, *lines = Path("births.csv").read_text().splitlines()
-        # Add the column `named`, which has a different value in each row.
+        # Add the column `other_column`, which has a different value in each row.
         numbered_lines = [f"{number},{line}" for number, line in enumerate(lines)]
-        Path("births.csv").write_text("\n".join([f"{named},{header}", *numbered_lines]))
+        Path("births.csv").write_text("\n".join([f"{other_column},{header}", *numbered_lines]))
         network.offer("--person mother_id --new-ledger --budget 9")
-        network.start_births(person=named)
+        network.start_births(person=other_column)
         assert "'mother_id'" in network.approve("births", status=1)
         assert network.reserved("births") == set()
 

@@ -43,10 +43,11 @@ MECHANISMS: dict[str, dict[str, Any]] = {
         "sampling_probability": 0.5,
     },
 }
-# Keys in a client's private state, and then the keys of alder's answers in the parent bucket, for round 0.
+# Keys in a client's private state: the ledger's prefix, and the release of round 0.
 LEDGER = "ledger/data/"
 RELEASE = str(keys.Release("orchard", 0))
 WITHDRAWN = str(keys.Release("orchard", 0, withdrawn=True))
+# Keys in the parent bucket: alder's answers in round 0.
 UPDATE = str(keys.Answer("orchard", "alder", 0))
 UPDATE_WITHDRAWN = str(keys.Answer("orchard", "alder", 0, withdrawn=True))
 

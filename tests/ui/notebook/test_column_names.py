@@ -21,4 +21,5 @@ def test_untidy_names_are_found_in_columns_and_in_the_index(frame):
     assert len(model.table.inputs) == len(NAMES) + 2  # with "age" and "treated"
     predicted = model.predict(frame)
     assert len(predicted) == len(frame)
-    np.testing.assert_array_equal(model.predict(pa.table(frame.reset_index().rename(columns=str))), predicted)
+    arrow_table = pa.table(frame.reset_index().rename(columns=str))  # Arrow's column names are strings
+    np.testing.assert_array_equal(model.predict(arrow_table), predicted)

@@ -25,9 +25,10 @@ from tests.support.studies.member_folders import MemberFolders, run
 
 def test_every_slot_is_in_one_span_of_whole_micro_batches():
     for slots, micro_batch, ranks in product(range(16, 700, 16), (1, 16, 48, 1024), (2, 3, 8)):
-        spans = [range(slots)[span] for span in divide_slots(0, slots, micro_batch, ranks)]
-        assert [slot for span in spans for slot in span] == list(range(slots))
-        assert all(span.start % micro_batch == 0 for span in spans if span)
+        all_slots = list(range(slots))
+        spans = [all_slots[span] for span in divide_slots(0, slots, micro_batch, ranks)]
+        assert [slot for span in spans for slot in span] == all_slots
+        assert all(span[0] % micro_batch == 0 for span in spans if span)
 
 
 def test_several_machines_need_a_trusted_network():
@@ -40,7 +41,7 @@ def test_several_machines_need_a_trusted_network():
 def test_rendezvous_needs_a_private_folder(tmp_path):
     """The ranks find each other through torchrun's log folder, which is derived from the error file's path."""
     launch = Launch(rank=0, size=2, local_rank=0, local_size=2)
-    tmp_path.chmod(0o777)
+    tmp_path.chmod(0o777)  # every user has access
     for file in ("", str(tmp_path / "attempt_0/0/error.json")):
         with pytest.raises(SettingsError, match="private log folder"):
             choose_rendezvous(launch, Torchrun(), {"TORCHELASTIC_ERROR_FILE": file})

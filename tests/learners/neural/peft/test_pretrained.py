@@ -10,6 +10,7 @@ from fedbucket.learners.neural.first_model import first_model_of, initial_model
 from fedbucket.learners.neural.task import load_task
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.model_file import PERSONALIZED
+from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.propose.start import given_model
 from fedbucket.ui.cli import main
@@ -36,11 +37,18 @@ def model():
 def data(source, split):
     return [{"input_ids": [row % 12, 3, 4], "labels": [-100, -100, 4]} for row in range(32)]
 """
+# Appended to TASK, this code redefines `model` to add a linear head.
+ADD_HEAD = """
+lora_model = model
+
+def model():
+    return torch.nn.ModuleDict({"body": lora_model(), "head": torch.nn.Linear(2, 2)})
+"""
 
 
-def write_task(folder, alpha=8, more=""):
+def write_task(folder, alpha=8, extra_code=""):
     path = folder / f"task{alpha}.py"
-    path.write_text(TASK.replace("ALPHA", str(alpha)) + more)
+    path.write_text(TASK.replace("ALPHA", str(alpha)) + extra_code)
     return load_task(path)
 
 
@@ -74,11 +82,8 @@ def test_private_adapter_loads_in_peft_and_in_a_federation(tmp_path):
 
 
 def test_a_head_beside_the_adapter_is_exported_and_loaded_too(tmp_path):
-    head = (
-        "\nadapted = model\ndef model(): return torch.nn.ModuleDict({'body': adapted(), 'head': torch.nn.Linear(2, 2)})"
-    )
-    task = write_task(tmp_path, more=head)
-    module = task.model(5)
+    task = write_task(tmp_path, extra_code=ADD_HEAD)
+    module = task.model(seed=5)
     adapter = export(task, module, tmp_path)
     initial = layout.load(first_model_of(task, study("none"), adapter))
     assert (initial["head.weight"] == module["head"].weight.detach().numpy()).all()
@@ -86,8 +91,8 @@ def test_a_head_beside_the_adapter_is_exported_and_loaded_too(tmp_path):
 
 def test_personalised_adapter_starts_no_private_federation(tmp_path):
     task = write_task(tmp_path)
-    export(task, task.model(5), tmp_path)  # leaves files with ordinary permissions, which the next export replaces
-    adapter = export(task, task.model(5), tmp_path, {PERSONALIZED: "a"})
+    export(task, task.model(seed=5), tmp_path)  # leaves files with ordinary permissions, which the next export replaces
+    adapter = export(task, task.model(seed=5), tmp_path, {PERSONALIZED: "a"})
     assert {path.stat().st_mode & 0o777 for path in adapter.iterdir()} == {0o600}
     peft.PeftModel.from_pretrained(task.module.base(), adapter)
     for source in (adapter, adapter / "adapter_model.safetensors"):
@@ -115,9 +120,9 @@ def resnet():
 
 def images(*_):
     """Return constant images, whose pixels are -1 for class 0 and +1 for class 1."""
-    return [
-        {"pixel_values": torch.full((3, 16, 16), 2.0 * (index % 2) - 1), "labels": index % 2} for index in range(32)
-    ]
+    pixel_by_label = {0: -1.0, 1: 1.0}
+    labels = [0, 1] * 16
+    return [{"pixel_values": torch.full((3, 16, 16), pixel_by_label[label]), "labels": label} for label in labels]
 
 
 @pytest.mark.parametrize("privacy", ["none", "example"])
@@ -129,7 +134,7 @@ def test_a_resnet_with_frozen_batch_norms_trains(privacy):
 def test_buffers_are_listed_only_for_a_server_optimizer():
     task = make_task(model=resnet, data=images)
     plain = study("none")
-    momentum = type(plain).model_validate_json(
+    momentum = FederationSettings.model_validate_json(
         json.dumps(plain.model_dump(mode="json") | {"strategy": {"name": "fedavgm"}})
     )
     assert "buffers" not in layout.layout_of(initial_model(task, plain)).metadata
@@ -159,7 +164,7 @@ def test_an_exported_classifier_loads_without_further_arguments(tmp_path, classe
     encoder.save_pretrained(tmp_path / "encoder")
     (tmp_path / "task.py").write_text(CLASSIFIER.format(base=str(tmp_path / "encoder"), classes=classes))
     task = load_task(tmp_path)
-    trained = task.model(5).eval()
+    trained = task.model(seed=5).eval()
     tokens = torch.tensor([[1, 3, 4]])
     adapter = export(task, trained, tmp_path)
     loaded = peft.AutoPeftModelForSequenceClassification.from_pretrained(adapter).eval()

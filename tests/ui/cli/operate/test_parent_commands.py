@@ -54,8 +54,8 @@ def test_start_is_idempotent(folder: Path) -> None:
     assert contents(bucket) == before
     for key in before:
         assert f"{bucket.url}/{key}" in result.stdout
-    pinned = fedbucket("settings", "clinic/federation.toml", cwd=folder).stderr.strip()
-    assert f'settings_sha256 = "{pinned}"' in result.stdout
+    digest = fedbucket("settings", "clinic/federation.toml", cwd=folder).stderr.strip()
+    assert f'settings_sha256 = "{digest}"' in result.stdout
     assert "round 1/4" in fedbucket("status", bucket.url, cwd=folder).stdout
 
 
@@ -156,9 +156,10 @@ def finished(tmp_path: Path) -> FileStore:
 def test_pruning_shows_what_it_would_remove_and_asks(finished: FileStore, tmp_path: Path) -> None:
     before = contents(finished)
     command = ("prune", finished.url, "--federation", "orchard", "--before", 2)
-    sizes = [len(data) for key, data in before.items() if "/updates/" in key and "/000002." not in key]
+    updates = {key: data for key, data in before.items() if "/updates/" in key}
+    pruned_bytes = sum(len(data) for key, data in updates.items() if "/000002." not in key)  # round 2 is kept
     result = fedbucket(*command, cwd=tmp_path, status=1)  # the prompt gets no answer
-    assert f"6 updates ({sum(sizes) / 1000:.2f}\N{NO-BREAK SPACE}kB) of rounds 0–1 of orchard" in result.stdout
+    assert f"6 updates ({pruned_bytes / 1000:.2f}\N{NO-BREAK SPACE}kB) of rounds 0–1 of orchard" in result.stdout
     assert contents(finished) == before
     fedbucket(*command, "--yes", cwd=tmp_path)
     report = json.loads(fedbucket("verify", finished.url, "--json", cwd=tmp_path).stdout)
