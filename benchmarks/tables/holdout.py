@@ -32,7 +32,7 @@ from fedbucket.protocol.settings.reading import read_federation
 from fedbucket.studies.create.trial import federation_from
 from fedbucket.tables.rows.columns import Columns, Split, join_columns, read_split
 
-_FIGURES = ("auc", "log_loss", "r2")
+_METRICS = ("auc", "log_loss", "r2")
 
 
 def propose(table: Path, rows: int, sites: int, epsilon: float, holdout: str) -> FederationSettings:
@@ -73,7 +73,7 @@ def judge_run(
     truth = measure(outputs, population.values[table.target])
     evaluation = read_evaluation(table, state)
     released = evaluation.metrics if evaluation and table.holds_out_rows else {}
-    yield from (judge(name, released.get(name), truth[name]) for name in _FIGURES if name in truth)
+    yield from (judge(name, released.get(name), truth[name]) for name in _METRICS if name in truth)
 
 
 @click.command()
@@ -98,7 +98,7 @@ def main(
     trials_by_setting: dict[str, list[Trial]] = defaultdict(list)
     for table, sites, epsilon in product(tables, site_counts, epsilons):
         settings = propose(table, rows, sites, epsilon, holdout)
-        generator = np.random.default_rng(len(cases))
+        generator = np.random.default_rng(len(cases))  # a different seed for each case
         population = join_columns(list(read_split(table, learner_of(settings).study.table)))
         lines = table.read_text().splitlines()
         trials: list[Trial] = []

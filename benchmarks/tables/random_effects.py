@@ -60,8 +60,8 @@ def main(studies: int, out: Path | None) -> None:
     """Print the coverage by design, τ and number of sites."""
     lines = []
     for design, tau in product(DESIGNS, _TAUS):
-        cells = {str(sites): round(measure_coverage(design, sites, tau, studies), 2) for sites in _SITES}
-        lines.append({"design": design, "τ": tau, **cells})
+        coverages = {str(sites): round(measure_coverage(design, sites, tau, studies), 2) for sites in _SITES}
+        lines.append({"design": design, "τ": tau, **coverages})
     publish(lines, out)
 
 

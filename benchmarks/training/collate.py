@@ -49,9 +49,13 @@ def measure(lengths: tuple[int, int], micro_batch: int | None) -> float:
     module = model()
     inputs, targets = private_rows(task, texts, "cpu", micro_batch)
     sum_rows = bind_rows(module, task.loss, clip_norm=1.0, micro_batch=micro_batch, inputs=inputs, targets=targets)
-    for _ in range(2):
-        start = time.process_time()
+
+    def compute_sum() -> None:
         sum_rows(sample=None, slots=random_slots(_TEXTS, _TEXTS, random.random), saves=NO_CHECKPOINTS)
+
+    compute_sum()
+    start = time.process_time()
+    compute_sum()
     return time.process_time() - start
 
 

@@ -63,7 +63,7 @@ class Waiting:
 
     def _record_call(self, call: str) -> int:
         self._calls.append(call)
-        return 0
+        return 0  # passed to WatchedStore's second hook, which ignores it
 
 
 @pytest.mark.lengthy
@@ -73,7 +73,7 @@ def test_a_poll_makes_a_fixed_number_of_requests(rounds: int) -> None:
     federation = waiting.federation
     instance = waiting.federation.parent
     assert waiting.requests(lambda: sweep(instance, "a firing")) == Requests(lists=8, reads=357)  # a new instance
-    assert waiting.requests(lambda: sweep(instance, "the next")) == Requests(lists=8, reads=206)
+    assert waiting.requests(lambda: sweep(instance, "the next")) == Requests(lists=8, reads=206)  # with its cache
     assert waiting.requests(lambda: federation.sweep_client(CLIENTS[0])) == Requests(lists=1, reads=2)
     waiting.answer(CLIENTS[50:])
     federation.sweep_parent()
@@ -90,16 +90,18 @@ def requests_of_a_round(clients: int) -> dict[str, int]:
 
     def record_call(call: str) -> int:
         calls.append(call)
-        return 0
+        return 0  # passed to WatchedStore's second hook, which ignores it
 
     federation = Federation(settings, watch=lambda store: WatchedStore(store, record_call, lambda _: None))
     federation.start()
     parent = federation.parent
+    round_start = str(keys.Model(settings.name, 1))
+    round_end = str(keys.Model(settings.name, 2))
     while True:
         event = federation.events.pop(0)
-        if event.key == str(keys.Model(settings.name, 2)):
+        if event.key == round_end:
             break
-        if event.key == str(keys.Model(settings.name, 1)):
+        if event.key == round_start:
             calls.clear()
         if event.bucket == "parent":
             handle(parent, event)

@@ -20,12 +20,13 @@ from tests.compatibility.script_studies import (
 
 
 def test_own_loop_resumes_and_verifies(tmp_path, monkeypatch):
+    """In the archived study, the first site has saved the model for round 2 of 2 as fetched.npz."""
     monkeypatch.chdir(tmp_path)
     with open_fixture("26c7432b/own-loop") as archive:
         archive.extractall()
     for path in Path().rglob("*"):
         path.chmod(0o700 if path.is_dir() else 0o600)
-    relocate_clients(HERE, Path.cwd().as_uri())
+    relocate_clients(old=HERE, new=Path.cwd().as_uri())
     stored = {path: path.read_bytes() for path in Path("parent").rglob("*.*")}
 
     run_command("start", "study/federation.toml", "--parent", parent_url())

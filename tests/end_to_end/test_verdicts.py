@@ -34,13 +34,19 @@ from tests.support.data.tables import NUMERIC, PRIVACY, schema, table_settings
 from tests.support.studies.extreme_studies import HEADER, ORDINARY, PRIVATE_SUM_MODELS, extra_rows, studies, write_rows
 from tests.support.studies.member_folders import MemberFolders, text
 
-# 60 ordinary patients, of whom two share a postcode with the person whom the parent targets.
-OTHERS = ["age,code,ward,name,dose,note,y"] + [
-    f"{20 + n},{'rare' if n < 2 else 'ab'[n % 2]},{'ab'[n % 2]},p{n},{n},calm,{n % 2}" for n in range(60)
-]
+
+def ordinary_patient(number):
+    """Return a patient's CSV line. The first two patients have the same rare code as the targeted person."""
+    ward = "a" if number % 2 == 0 else "b"
+    code = "rare" if number < 2 else ward
+    return f"{20 + number},{code},{ward},p{number},{number},calm,{number % 2}"
+
+
+# The lines of the table without the targeted person: 60 patients, aged 20 to 79.
+OTHERS = ["age,code,ward,name,dose,note,y", *map(ordinary_patient, range(60))]
 # The targeted person's row. Its age, name, encoding, number format and note are all unique.
 PERSON = '97,rare,a,Иван,"1,234",acute,1'.encode("cp1251")
-WIDE = NUMERIC | {"range": [0, 100]}
+NUMERIC_0_TO_100 = NUMERIC | {"range": [0, 100]}
 
 
 def category(*levels):
@@ -55,7 +61,7 @@ ATTACKS = {
     "only the person's class": {"target": "note", "columns": {"note": category("acute", "other")}},
     "levels that halve the rows": {"columns": {"code": category("a", "rare")}},
     "a level in another encoding": {"columns": {"name": category("Иван", "nobody")}},
-    "a decimal mark in one cell": {"columns": {"dose": WIDE}},
+    "a decimal mark in one cell": {"columns": {"dose": NUMERIC_0_TO_100}},
     "criteria that one person meets": {"include": {"age": {"at_least": 97.0}}},
 }
 SECTIONS = {
@@ -66,9 +72,9 @@ SECTIONS = {
 PRIVATE_MODELS = [name for name, entry in MODELS.items() if entry.has_privacy]
 
 
-def attack_table(model, attack, encoder):
+def attack_table(model, attack, make_encoder):
     """Return the model's table settings with the attack applied, or None if the model cannot have such settings."""
-    table = schema({"age": WIDE, "ward": category("a", "b")}, model=model)
+    table = schema({"age": NUMERIC_0_TO_100, "ward": category("a", "b")}, model=model)
     columns = table["columns"] | attack.get("columns", {})
     table |= attack
     table["columns"] = columns
@@ -79,11 +85,11 @@ def attack_table(model, attack, encoder):
     if model == "linear":
         if "target" in attack:
             return None
-        table |= {"task": "regression", "columns": table["columns"] | {"y": WIDE}}
+        table |= {"task": "regression", "columns": table["columns"] | {"y": NUMERIC_0_TO_100}}
     if model == "encoder":
         if "note" in table["columns"]:
             return None
-        table["encoder"] = encoder()
+        table["encoder"] = make_encoder()
     if MODELS[model].uses_sums:
         return table | {"method": 2}
     return None if "include" in attack else table
@@ -106,7 +112,7 @@ def observe(root, rows, table):
     sweep = grove.sweep
 
     def sweep_only_alder(client):
-        if client == "alder":
+        if client == "alder":  # `start` also sweeps birch, which is not a member here
             sweep(client)
 
     grove.sweep = sweep_only_alder
@@ -135,6 +141,8 @@ def declare(folder, study):
 
 @pytest.fixture(scope="module")
 def text_encoder(tmp_path_factory):
+    """A function that saves a tiny encoder for the column "note", and returns its settings."""
+
     def pin():
         pytest.importorskip("transformers")
         from fedbucket.learners.encoder.files import pin_encoder
@@ -173,9 +181,9 @@ def test_no_row_changes_the_verdict_on_any_settings(model, data, extra):
     except (SettingsError, PrivacyError):
         reject()
     with TemporaryDirectory() as folder:
-        paths = [write_rows(Path(folder, f"{n}.csv"), rows) for n, rows in enumerate([ORDINARY, [*ORDINARY, extra]])]
-        without, with_ = (judge_table(path, study.table).problems for path in paths)
-    assert bool(without) == bool(with_)
+        without_row = judge_table(write_rows(Path(folder, "without.csv"), ORDINARY), study.table)
+        with_row = judge_table(write_rows(Path(folder, "with.csv"), [*ORDINARY, extra]), study.table)
+    assert bool(without_row.problems) == bool(with_row.problems)
 
 
 def judge(folder, rows, table):
@@ -187,10 +195,11 @@ def test_range_cannot_distinguish_neighbouring_tables(tmp_path):
     """The verdict widens the range to a coarse grid, so it changes at the same point with and without the added row."""
     for end in np.arange(1.5, 100, 2):
         table = schema({"age": NUMERIC | {"range": [0, float(end)]}})
-        without, with_ = (judge(tmp_path, rows, table) for rows in (OTHERS, [*OTHERS, "97,a,a,q,1,calm,1"]))
+        without_row = judge(tmp_path, OTHERS, table)
+        with_row = judge(tmp_path, [*OTHERS, "97,a,a,q,1,calm,1"], table)
         # The end is rounded up to a power of ten: either to 10, which excludes every age, or to 100, which covers all.
         excludes_every_age = end < 10
-        assert bool(without.problems) == bool(with_.problems) == excludes_every_age, end
+        assert bool(without_row.problems) == bool(with_row.problems) == excludes_every_age, end
 
 
 def test_row_dependent_problem_is_only_a_warning(tmp_path):
@@ -201,7 +210,7 @@ def test_row_dependent_problem_is_only_a_warning(tmp_path):
 @pytest.mark.parametrize(
     "columns",
     [{"y": category("0", "sick")}, {"ward": category("north", "south")}, {"note": NUMERIC}, {"absent": NUMERIC}],
-    ids=["a class", "all levels", "words for numbers", "a missing column"],
+    ids=["a class", "all levels", "strings for numbers", "a missing column"],
 )
 def test_clearly_different_table_is_refused(tmp_path, columns):
     table = schema({"age": NUMERIC})
@@ -249,9 +258,9 @@ WITHOUT_OUTCOMES = [[*inputs, ""] for *inputs, _outcome in ORDINARY]
 def test_pytorch_update_is_zero_without_usable_rows(tmp_path, model, epochs):
     write_rows(tmp_path / "rows.csv", WITHOUT_OUTCOMES, HEADER)
     num_classes = 0 if model == "linear" else 2
-    table = schema({"age": WIDE}, num_classes, model=model)
+    table = schema({"age": NUMERIC_0_TO_100}, num_classes, model=model)
     if model == "linear":
-        table["columns"]["y"] = WIDE
+        table["columns"]["y"] = NUMERIC_0_TO_100
     study = table_settings(table=table, train={"learning_rate": 1.0, "local_epochs": epochs})
     site, assignment = open_site(tmp_path, study, BUILT_IN["table"])
     assert not any(tensor.any() for tensor in site.update(assignment).difference.values())
@@ -266,7 +275,7 @@ def test_pytorch_update_is_zero_without_usable_rows(tmp_path, model, epochs):
 def test_every_mechanism_handles_a_site_without_rows(tmp_path, privacy):
     write_rows(tmp_path / "rows.csv", WITHOUT_OUTCOMES, HEADER)
     train = {"learning_rate": 1.0}
-    study = table_settings(table=schema({"age": WIDE}, model="mlp"), privacy=PRIVACY | privacy, train=train)
+    study = table_settings(table=schema({"age": NUMERIC_0_TO_100}, model="mlp"), privacy=PRIVACY | privacy, train=train)
     site, assignment = open_site(tmp_path, study, BUILT_IN["table"])
     difference = site.update(assignment).difference
     released, _ = assignment.mechanism.release(difference, np.random.default_rng(0).standard_normal)

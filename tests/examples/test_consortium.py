@@ -18,6 +18,11 @@ def connect(variables):
     return session.client("s3", endpoint_url=variables["AWS_ENDPOINT_URL"])
 
 
+def read_finished(s3, study):
+    response = s3.get_object(Bucket="shared", Key=str(keys.Finished(study)))
+    return Finished.from_bytes(response["Body"].read(), study)
+
+
 @pytest.mark.lengthy
 @pytest.mark.skipif(not (shutil.which("minio") and shutil.which("mc")), reason="MinIO is not installed: `make tools`")
 def test_five_studies_run_with_the_generated_policies(tmp_path):
@@ -26,10 +31,8 @@ def test_five_studies_run_with_the_generated_policies(tmp_path):
         minio.mc("mb", "--with-versioning", "store/shared")
         parties = consortium.perform(tmp_path / "parties", "s3://shared", minio.environment(), minio.add_user)
         lyon = connect(parties.environments["lyon"])
-        first, second = (
-            Finished.from_bytes(lyon.get_object(Bucket="shared", Key=str(keys.Finished(name)))["Body"].read(), name)
-            for name in (consortium.FIRST, consortium.SECOND)
-        )
+        first = read_finished(lyon, consortium.FIRST)
+        second = read_finished(lyon, consortium.SECOND)
         with pytest.raises(ClientError, match="AccessDenied"):
             lyon.get_object(Bucket="shared", Key=str(keys.Decision(consortium.FIRST, "basel")))
     assert first.round == 8
@@ -48,4 +51,5 @@ def test_five_studies_run_with_the_generated_policies(tmp_path):
         predicted = [row["prediction"] for row in csv.DictReader(risks)]
     with (tmp_path / "parties/lyon/admissions.csv").open() as admissions:
         observed = [row["readmitted"] for row in csv.DictReader(admissions)]
-    assert sum(label == outcome for label, outcome in zip(predicted, observed, strict=True)) > 0.65 * len(observed)
+    num_correct = sum(label == outcome for label, outcome in zip(predicted, observed, strict=True))
+    assert num_correct > 0.65 * len(observed)

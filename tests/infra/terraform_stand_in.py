@@ -1,6 +1,7 @@
 """A stand-in for the `terraform` program, which test_generated_roots.py runs in generated root modules.
 
-Its outputs have the same form as those of the real modules, but name emulated buckets.
+Its outputs have the same form as those of the real modules, but name emulated buckets. A card is the JSON file
+that gives one party's cloud identity and bucket to another party.
 """
 
 import json

@@ -55,7 +55,7 @@ def test_log_gets_a_few_lines_and_the_last_round(rounds: int) -> None:
     assert stage.startswith("baselines")
 
 
-WARNS = (
+WARNING_SCRIPT = (
     "import logging; from fedbucket.local.progress import *; log_above_progress_line(); logging.warning('a withdrawal')"
 )
 
@@ -63,12 +63,12 @@ WARNS = (
 def test_warning_replaces_the_live_line() -> None:
     """The output starts with a carriage return and the control code that erases the line."""
     with terminal(80) as (out, reader):
-        subprocess.run([sys.executable, "-c", WARNS], stderr=out, check=True, timeout=PATIENCE)
+        subprocess.run([sys.executable, "-c", WARNING_SCRIPT], stderr=out, check=True, timeout=PATIENCE)
         assert os.read(reader, 10_000).decode() == "\r\x1b[Ka withdrawal\r\n"
 
 
 def test_logged_warning_has_no_control_codes() -> None:
-    done = subprocess.run([sys.executable, "-c", WARNS], capture_output=True, check=True, timeout=PATIENCE)
+    done = subprocess.run([sys.executable, "-c", WARNING_SCRIPT], capture_output=True, check=True, timeout=PATIENCE)
     assert done.stderr == b"a withdrawal\n"
 
 

@@ -7,8 +7,8 @@ from transformers import YolosConfig, YolosForObjectDetection
 
 def example():
     """Return an image with one to three boxes. A box is (centre x, centre y, width, height), relative to the image."""
-    boxes = int(torch.randint(1, 4, ()))
-    return image(3, 32, 32), {"class_labels": label(boxes), "boxes": 0.2 + 0.2 * torch.rand(boxes, 4)}
+    num_boxes = int(torch.randint(1, 4, ()))
+    return image(3, 32, 32), {"class_labels": label(num_boxes), "boxes": 0.2 + 0.2 * torch.rand(num_boxes, 4)}
 
 
 def model():

@@ -18,7 +18,8 @@ from tests.support.reports.recorded_runs import command_output
 from tests.support.settings import PRIVATE, federation_settings
 from tests.support.stores.watched import WatchedStore
 
-# In dollars. "write" and "read" are per 1,000 requests, and "egress" is per GB. "firing" is a timer call's seconds.
+# In dollars. "write" and "read" are per 1,000 requests, and "egress" is per GB.
+# "firing" is not a price: it is the duration of one timer call, in seconds.
 PRICES: dict[str, Any] = {
     "date": "today",
     "gcp": {
@@ -42,9 +43,12 @@ PRICES: dict[str, Any] = {
         "client": {"gib": 4, "month": 0.7},
     },
 }
+# A job's dollars per second at the shipped prices: 4 vCPUs, with 16 GiB in Google Cloud and 8 GiB in Azure.
+GCP_JOB_RATE = 4 * 0.000018 + 16 * 0.000002
+AZURE_JOB_RATE = 4 * 0.000024 + 8 * 0.000003
 # For each store method: the kind of request that is billed, and how many.
-KINDS = {"create": ("create", 1), "commit": ("create", 1), "list": ("list", 1), "folders": ("list", 2)}
-KINDS |= {"read": ("read", 1), "read_into": ("read", 1), "stat": ("read", 1)}
+BILLED_AS = {"create": ("create", 1), "commit": ("create", 1), "list": ("list", 1), "folders": ("list", 2)}
+BILLED_AS |= {"read": ("read", 1), "read_into": ("read", 1), "stat": ("read", 1)}
 
 
 @pytest.fixture
@@ -117,13 +121,13 @@ def test_a_round_takes_the_requests_that_are_billed(count: int) -> None:
         at_clients = Counter[str]()
 
         def watch(store: Store) -> Store:
-            def note(call: str) -> int:
-                kind, number = KINDS.get(call.split()[0], ("other", 0))
+            def count_call(call: str) -> int:
+                kind, number = BILLED_AS.get(call.split()[0], ("other", 0))
                 counter = at_parent if store is federation.parent_bucket else at_clients
                 counter[kind] += number
                 return 0  # passed to the second hook, which ignores it
 
-            return WatchedStore(store, note, lambda _: None)
+            return WatchedStore(store, count_call, lambda _: None)
 
         clients = [f"client-{number}" for number in range(count)]
         federation = Federation(federation_settings(clients, rounds=rounds, quorum=count), watch=watch)
@@ -150,7 +154,7 @@ def count_protected_round(clients, *, private, masked):
     at_parent = Counter()
     at_clients = Counter()
     for (_, call), times in WarmFederation(settings).start().count_round(2).items():
-        kind, _ = KINDS[call.split()[0]]
+        kind, _ = BILLED_AS[call.split()[0]]
         is_at_parent = any(folder in call for folder in ("/public/", "/updates/", "/rounds/"))
         counter = at_parent if is_at_parent else at_clients
         counter[kind] += times
@@ -185,7 +189,11 @@ def dollars(run: Path, *options: object) -> dict[tuple[str, str], float]:
     [(["cpu"], 9.29), (["gpu"], 25.96), (["cpu", "--job-every", 360], 0.77), (["cpu", "--clients", "azure"], 1.34)],
 )
 def test_an_idle_job_pays_for_every_scheduled_start(run: Path, options: list[object], expected: float) -> None:
-    """On Cloud Run: 1,488 starts of 60 s, with 4 vCPUs at 0.000018, 16 GiB at 0.000002 and a GPU at 0.0001867."""
+    """`expected` is in dollars for 31 days, at the shipped prices.
+
+    By default, a job starts every 30 minutes on Cloud Run, and pays for 60 s each time. A GPU adds $0.0001867 per
+    second. On Azure, a job starts every 120 minutes, and pays for 30 s.
+    """
     (run / "summary.json").write_text(json.dumps({"settings": {"client": [{"id": "alder"}, {"id": "birch"}]}}))
     bill = dollars(run, "--job", *options)
     assert bill["client", "job"] == pytest.approx(expected, abs=0.01)
@@ -194,10 +202,7 @@ def test_an_idle_job_pays_for_every_scheduled_start(run: Path, options: list[obj
 
 
 def test_training_in_a_job_is_billed_at_the_prices_of_jobs(run: Path) -> None:
-    # Dollars per second, for the job's vCPUs and its GiB of memory.
-    in_gcp = 4 * 0.000018 + 16 * 0.000002
-    in_azure = 4 * 0.000024 + 8 * 0.000003
-    assert dollars(run, "--job", "cpu")["clients", "train"] == pytest.approx(1000 * (in_gcp + in_azure))
+    assert dollars(run, "--job", "cpu")["clients", "train"] == pytest.approx(1000 * (GCP_JOB_RATE + AZURE_JOB_RATE))
 
 
 def test_a_job_without_a_price_is_refused_and_not_counted_as_free(run: Path, prices: Path) -> None:
@@ -208,9 +213,7 @@ def test_a_job_without_a_price_is_refused_and_not_counted_as_free(run: Path, pri
 
 def test_a_job_pays_while_it_waits_for_the_next_step(run: Path) -> None:
     """The parent aggregates for 100 s, and a poll may come 15 s later."""
-    in_gcp = 4 * 0.000018 + 16 * 0.000002
-    in_azure = 4 * 0.000024 + 8 * 0.000003
-    assert dollars(run, "--job", "cpu")["clients", "waiting"] == pytest.approx(115 * (in_gcp + in_azure))
+    assert dollars(run, "--job", "cpu")["clients", "waiting"] == pytest.approx(115 * (GCP_JOB_RATE + AZURE_JOB_RATE))
 
 
 def test_bucket_bill_states_that_compute_is_omitted(run):

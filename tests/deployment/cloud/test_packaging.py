@@ -30,7 +30,8 @@ from fedbucket.protocol.stores import exists
 from fedbucket.protocol.stores.file import FileStore
 from fedbucket.protocol.weights import layout
 from fedbucket.ui.cli import main
-from tests.support.deployment.packages import ROOT, RUNS, TASK, run_package, write_large_files
+from tests.support.deployment.packages import ROOT, TASK, run_package, write_large_files
+from tests.support.deployment.packages import RUNS as NEEDED_FILES
 
 ENTRY = {"gcp": "main", "azure": "function_app"}
 for_each_cloud = pytest.mark.parametrize("cloud", ENTRY)
@@ -68,8 +69,9 @@ def test_the_same_source_gives_the_same_bytes(cloud: str, tmp_path: Path) -> Non
 def test_a_zip_holds_its_side_and_nothing_of_the_other(cloud: str, tmp_path: Path) -> None:
     names = {}
     for path in package(cloud, tmp_path, [TASK]):
+        side = path.stem.removeprefix(f"{cloud}-")
         with ZipFile(path) as content:
-            names[path.stem.rpartition("-")[2]] = set(content.namelist())
+            names[side] = set(content.namelist())
     for files in names.values():
         assert {f"{ENTRY[cloud]}.py", "requirements.txt"} <= files
         assert {
@@ -153,8 +155,8 @@ def test_a_client_in_google_cloud_gets_what_its_task_imports(tmp_path: Path) -> 
 
 # The libraries that an Azure client's package bundles
 
-# Library files that packaging must drop. RUNS has the files that are needed at run time. The tests give each file 1 MB.
-NEVER_RUNS = (
+# Library files that packaging must drop. `write_large_files` gives each file 1 MB.
+UNNEEDED_FILES = (
     "torch/include/ATen/ATen.h",
     "torch/test/Dict_test",
     "torch/bin/protoc",
@@ -165,19 +167,21 @@ NEVER_RUNS = (
 
 
 def test_bundled_libraries_are_trimmed_and_size_reported(tmp_path: Path) -> None:
-    message = run_package(tmp_path, "--libraries", str(write_large_files(tmp_path / "libraries", *RUNS, *NEVER_RUNS)))
+    message = run_package(
+        tmp_path, "--libraries", str(write_large_files(tmp_path / "libraries", *NEEDED_FILES, *UNNEEDED_FILES))
+    )
     with ZipFile(tmp_path / "azure-client.zip") as content:
         bundled = {name for name in content.namelist() if name.startswith(".")}
         size = sum(file.file_size for file in content.infolist())
-    assert bundled == {f".python_packages/lib/site-packages/{name}" for name in RUNS}
-    assert 4 * 10**6 < size < 8 * 10**6, "the four libraries, and our own source"
+    assert bundled == {f".python_packages/lib/site-packages/{name}" for name in NEEDED_FILES}
+    assert 4 * 10**6 < size < 8 * 10**6, "expected the four needed files, and our own source"
     assert f"azure-client.zip has {size / 1e6:.0f} MB when it is unpacked." in message
     assert "room" not in message
 
 
 def test_oversized_azure_package_causes_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedbucket.deployment.cloud.packaging.MAX_UNPACKED_BYTES", 3 * 10**6)
-    message = run_package(tmp_path, "--libraries", str(write_large_files(tmp_path / "libraries", *RUNS)))
+    message = run_package(tmp_path, "--libraries", str(write_large_files(tmp_path / "libraries", *NEEDED_FILES)))
     assert "room for 3 MB" in message
     assert "--job" in message
     assert "CUDA" not in message
@@ -186,7 +190,7 @@ def test_oversized_azure_package_causes_a_warning(tmp_path: Path, monkeypatch: p
 
 
 def test_repackaging_without_libraries_causes_a_warning(tmp_path: Path) -> None:
-    run_package(tmp_path, "--libraries", str(write_large_files(tmp_path / "libraries", *RUNS)))
+    run_package(tmp_path, "--libraries", str(write_large_files(tmp_path / "libraries", *NEEDED_FILES)))
     output = run_package(tmp_path)
     assert "azure-client.zip held libraries, and holds none now: add them again with --libraries" in output
     output = run_package(tmp_path)
@@ -216,7 +220,7 @@ AZURE_RUNTIME = ("azure-functions-runtime", "azurefunctions-extensions-base")  #
 OTHER_PYTHONS = ("3.12", "3.13")  # the other Pythons that the clouds run
 
 
-def interpreter(version: str) -> Path:
+def find_interpreter(version: str) -> Path:
     """Find a Python of this version, or skip."""
     on_path = map(Path, os.environ.get("PATH", "").split(os.pathsep))
     for folder in [*on_path, *Path.home().glob(f".pyenv/versions/{version}*/bin")]:
@@ -226,7 +230,7 @@ def interpreter(version: str) -> Path:
     pytest.skip(f"no Python {version} on this machine")
 
 
-def environment(python: Path, folder: Path, requirements: Path, cloud: str, target: Path | None = None) -> Path:
+def create_environment(python: Path, folder: Path, requirements: Path, cloud: str, target: Path | None = None) -> Path:
     """Create an environment and return its interpreter. The requirements go into `target`, if that is given."""
     subprocess.run([python, "-m", "venv", folder], check=True)
     pip = [folder / "bin/python", "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
@@ -276,7 +280,7 @@ def start_federation(folder: Path) -> tuple[FileStore, FederationSettings]:
 @for_each_cloud
 def test_parent_package_runs_in_a_clean_environment(cloud: str, version: str, tmp_path: Path) -> None:
     folder = unpacked(cloud, "parent", tmp_path)
-    python = environment(interpreter(version), tmp_path / "venv", folder / "requirements.txt", cloud)
+    python = create_environment(find_interpreter(version), tmp_path / "venv", folder / "requirements.txt", cloud)
     parent, _ = start_federation(tmp_path / "bucket")
     withdrawal = Withdrawal(federation="trial", round=0, client="hospital-a")
     parent.create(str(keys.Answer("trial", "hospital-a", 0, withdrawn=True)), withdrawal.to_bytes())
@@ -292,7 +296,7 @@ def test_parent_package_runs_in_a_clean_environment(cloud: str, version: str, tm
 def test_client_package_trains_in_a_clean_environment(cloud: str, tmp_path: Path) -> None:
     requirements = ROOT / f"{cloud}_function/client/requirements.txt"
     libraries = tmp_path / "libraries" if cloud == "azure" else None  # only Azure's package bundles them
-    python = environment(Path(sys.executable), tmp_path / "venv", requirements, cloud, libraries)
+    python = create_environment(Path(sys.executable), tmp_path / "venv", requirements, cloud, libraries)
     folder = unpacked(cloud, "client", tmp_path, libraries)
     parent, settings = start_federation(tmp_path / "bucket")
     np.savez(tmp_path / "data.npz", train_inputs=np.ones((20, 64), np.float32), train_targets=np.arange(20) % 10)
@@ -328,11 +332,10 @@ def test_table_client_has_the_same_pins_without_torch(cloud: str, tmp_path: Path
         _, client_zip = package(cloud, tmp_path / kind, tasks, tables=kind == "tables")
         with ZipFile(client_zip) as content:
             assert [name for name in content.namelist() if name.startswith("requirements")] == ["requirements.txt"]
-            required[kind] = {
-                line.partition(" ;")[0] for line in content.read("requirements.txt").decode().splitlines()
-            }
+            lines = content.read("requirements.txt").decode().splitlines()
+        required[kind] = {line.partition(" ;")[0] for line in lines}  # without environment markers
     names = {kind: {pin.partition("==")[0] for pin in pins} for kind, pins in required.items()}
-    assert required["tables"] <= required["task"], "make requirements"
+    assert required["tables"] <= required["task"], "run `make requirements`"
     assert "torch" in names["task"] - names["tables"]
     # Even a table client needs dp-accounting, to compose any DP-SGD charges in its ledger.
     assert {"numpy", "scipy", "cryptography", "dp-accounting"} <= names["tables"]

@@ -48,15 +48,15 @@ def test_function_pins_match_the_constraints(function: str) -> None:
     ]
     listed = {canonicalize_name(pin.name): str(pin.specifier) for pin in used}
     assert listed
-    assert listed == {name: pins.get(name) for name in listed}, "make requirements"
+    assert listed == {name: pins.get(name) for name in listed}, "run `make requirements`"
 
 
 @for_each_function
 def test_direct_requirements_are_pinned_within_bounds(function: str) -> None:
     listed = read_requirements(ROOT / function)
-    for requirement in direct(function):
+    for requirement in direct_requirements(function):
         name = canonicalize_name(requirement.name)
-        assert name in listed, f"{requirement}: make requirements"
+        assert name in listed, f"{requirement}: run `make requirements`"
         assert requirement.specifier.contains(str(listed[name].specifier).removeprefix("==")), requirement
 
 
@@ -67,13 +67,14 @@ def test_function_lists_exactly_its_transitive_needs(function: str, version: str
         pytest.skip("needs the metadata of transformers: make transformers")
     listed = read_requirements(ROOT / function)
     installed = {name for name, pin in listed.items() if applies(pin, version)}
-    assert installed == transitive_names(direct(function), version), "make requirements"
+    assert installed == transitive_names(direct_requirements(function), version), "run `make requirements`"
 
 
 def test_the_pins_allow_the_python_of_debian_12():
+    """Debian 12 ships Python 3.11.2."""
     pins = read_requirements(ROOT / "constraints.txt")
     pinned = [package for package in distributions() if canonicalize_name(package.name) in pins]
-    needed = transitive_names(list(declared("dev")), "3.11")
+    needed = transitive_names(list(declared_requirements("dev")), "3.11")
     bounds = {
         canonicalize_name(package.name): SpecifierSet(package.metadata.get("Requires-Python", "")) for package in pinned
     }
@@ -86,18 +87,21 @@ def read_requirements(path: Path) -> dict[str, Requirement]:
     return {canonicalize_name(requirement.name): requirement for requirement in map(Requirement, texts)}
 
 
-def direct(function: str) -> list[Requirement]:
+def direct_requirements(function: str) -> list[Requirement]:
     """Return a function's direct requirements from pyproject.toml."""
-    return [*declared(""), *(requirement for extra in EXTRAS[function] for requirement in declared(extra))]
+    requirements = list(declared_requirements(""))
+    for extra in EXTRAS[function]:
+        requirements += declared_requirements(extra)
+    return requirements
 
 
-def declared(extra: str) -> Iterator[Requirement]:
+def declared_requirements(extra: str) -> Iterator[Requirement]:
     """Yield an extra's requirements, with nested extras expanded. "" stands for the base dependencies."""
     texts = PROJECT["optional-dependencies"][extra] if extra else PROJECT["dependencies"]
     for requirement in map(Requirement, texts):
         if requirement.name == "fedbucket":
             for other in sorted(requirement.extras):
-                yield from declared(other)
+                yield from declared_requirements(other)
         else:
             yield requirement
 

@@ -173,6 +173,7 @@ class Remembering(nn.Module):
 
 @pytest.mark.parametrize("method", ["load_into", "state_dict", "save"])
 def test_parents_weights_cannot_hide_a_fault_from_the_preflight(tmp_path, method):
+    """The parent sends zero weights, under which the model's dependence on the previous example is invisible."""
     model = Remembering()
     zeros = {name: torch.zeros_like(tensor) for name, tensor in model.state_dict().items()}
     federation = start(tmp_path, initial=zeros)

@@ -10,6 +10,7 @@ import pytest
 
 import fedbucket
 from fedbucket.learners.additive.effects import list_effects
+from fedbucket.learners.additive.nodes import KNOTS
 from fedbucket.learners.results.comparison import metric_order
 from fedbucket.learners.results.intervals import Estimate
 from fedbucket.learners.results.rounding import format_ratio
@@ -52,8 +53,9 @@ def test_a_curve_leaves_out_a_tail_that_noise_has_made(trained):
     model = fedbucket.open(trained()).model().predictor
     knots = model.knots.copy()
     mass = model.mass.copy()
-    knots[:33] = [*np.linspace(20, 90, 31), 400, 700]  # the knots of `age`, of which noise has misplaced the last two
-    mass[:33] = 20  # the estimated number of rows at each knot
+    # The first KNOTS entries belong to `age`. Imitate noise that has misplaced its last two knots.
+    knots[:KNOTS] = [*np.linspace(20, 90, KNOTS - 2), 400, 700]
+    mass[:KNOTS] = 20  # the estimated number of rows at each knot
     wide_ranges = model.ranges * [0, 9]  # from 0 to nine times the upper end, so that the range does not hide the tail
     noisy_model = replace(model, knots=knots, mass=mass, ranges=wide_ranges)
     (age,) = [effect for effect in list_effects(noisy_model) if effect.column == "age"]
@@ -89,7 +91,7 @@ def test_warnings_are_shown_and_names_stay_text(trained):
 @pytest.mark.lengthy
 def test_too_few_rows_leave_only_local_plots(tmp_path):
     run = fedbucket.run(
-        write_study(tmp_path / "study", "additive", "binary", 40), out=tmp_path / "run", baselines=False
+        write_study(tmp_path / "study", "additive", "binary", count=40), out=tmp_path / "run", baselines=False
     )
     bucket = (tmp_path / "run/buckets/parent").as_uri()
     status = cli("status", bucket).stdout

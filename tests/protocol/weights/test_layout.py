@@ -1,5 +1,7 @@
 """The reader and writer of weight files, compared with the `safetensors` package and tested on malformed input.
 
+Below, "the package" always means `safetensors`.
+
 A file has three parts: the header's length in 8 little-endian bytes, the JSON header, and the tensors' data.
 """
 
@@ -452,21 +454,24 @@ def test_no_laxer_than_the_package_on_changed_bytes(
     assert_no_laxer_than_the_package(data)
 
 
-TOKENS = [
+NEW_TOKENS = [
     "0", "-0", "1", "-1", "2", "3", "4", "12", "16", "1.0", "1e0", "01", "+1", "0x1", "NaN", "Infinity", "true", "null",
     str(2**63), str(2**64), str(2**62), "[]", "{}", "[0]", "[3]", '"F32"', '"I16"', '"F64"', '"BF16"', '"F8_E5M2"',
     '"a"', '"b"', '""', '"\\ud800"', '"\\ud83e\\uddb4"', '"\\u0061"', '"\\/"', '"\\x"', '"\t"', '"__metadata__"',
     '"dtype"', '"shape"', '"data_offsets"', ",", ":", "[", "]", "{", "}", " ", "\n", "\f", "\ufeff", "\0",
 ]  # fmt: skip
-# The JSON tokens of the valid header.
-PARTS = [part for part in re.split(r'("[^"]*"|[^\w"])', VALID[8 : 8 + HEADER_LENGTH].decode()) if part]
+# The JSON tokens of the valid header: quoted strings, punctuation, and the numbers between them.
+HEADER_TOKENS = [part for part in re.split(r'("[^"]*"|[^\w"])', VALID[8 : 8 + HEADER_LENGTH].decode()) if part]
 
 
 @settings(max_examples=1000)
-@given(st.dictionaries(st.integers(0, len(PARTS) - 1), st.sampled_from(TOKENS), min_size=1, max_size=3), st.booleans())
-@example(changes={PARTS.index("3"): "-0"}, insert=False)
+@given(
+    st.dictionaries(st.integers(0, len(HEADER_TOKENS) - 1), st.sampled_from(NEW_TOKENS), min_size=1, max_size=3),
+    st.booleans(),
+)
+@example(changes={HEADER_TOKENS.index("3"): "-0"}, insert=False)
 def test_no_laxer_than_the_package_on_changed_tokens(changes: dict[int, str], insert: bool) -> None:
-    parts = list(PARTS)
+    parts = list(HEADER_TOKENS)
     for index, token in changes.items():
         parts[index] = token + parts[index] if insert else token
     assert_no_laxer_than_the_package(file_of("".join(parts).encode(), VALID[8 + HEADER_LENGTH :]))

@@ -57,9 +57,13 @@ def test_private_test_table_is_marked_as_outside_the_guarantee(make_run, has_not
 
 
 def test_largest_losses_are_named_first() -> None:
-    alone = {client: 0.94 + 0.002 * index for index, client in enumerate(names(10))}
-    # The federated model, the local-only models, the pooled model and the majority class.
-    scores = compared({"accuracy": 0.931}, {"accuracy": alone}, {"accuracy": 0.95}, {"accuracy": 0.1})
+    local_only = {client: 0.94 + 0.002 * index for index, client in enumerate(names(10))}
+    scores = compared(
+        federated={"accuracy": 0.931},
+        alone={"accuracy": local_only},
+        pooled={"accuracy": 0.95},
+        constant={"accuracy": 0.1},
+    )
     text = page_with_changes(plain(), **scores).text
     assert "Ten sites do better with a local-only model (four of them significantly): client-10 (−2.7)," in text
 

@@ -20,14 +20,14 @@ pytestmark = pytest.mark.lengthy
 
 EXACT = {"mechanism": "none"}
 WITH_AGE = TABLE | {"method": 2, "columns": TABLE["columns"] | {"age": {"kind": "numeric", "range": [0, 100]}}}
-ALL_ROWS = {name: value for name, value in WITH_AGE.items() if name != "holdout"}
+WITHOUT_HOLDOUT = {name: value for name, value in WITH_AGE.items() if name != "holdout"}
 
 
 class SingleMember(MemberFolders):
     def __init__(self, root):
         super().__init__(root, clients=("alder",), budget=30.0)
-        self.client = self.file("alder")
-        self.rows = root / "alder/rows.csv"
+        self.client_toml = self.file("alder")
+        self.rows_csv = root / "alder/rows.csv"
 
     def sweep(self, client):
         if client == "alder":  # the base class also sweeps birch, which is not a member here
@@ -37,7 +37,7 @@ class SingleMember(MemberFolders):
         return exists(self.bucket, str(keys.Answer("grove.first", "alder", round_)))
 
     def offer(self, label, *options):
-        return run("offer", self.client, "--table", label, "--yes", *options)
+        return run("offer", self.client_toml, "--table", label, "--yes", *options)
 
 
 @pytest.fixture
@@ -76,7 +76,7 @@ def test_the_epsilon_and_its_warning_are_those_of_the_ledger(single_member, sect
     # In the second, one row can be in both the training sums and the evaluation sums.
     single_member.start(**sections)
     screen = text(single_member.approve("alder"))
-    reserved = read_json("privacy", "ledger", single_member.client)["epsilon_with_reservations"]
+    reserved = read_json("privacy", "ledger", single_member.client_toml)["epsilon_with_reservations"]
     printed_epsilon = float(re.search(r"ε = ([\d.]+) per row, δ = 1e-5", screen)[1])
     assert 10 < reserved <= printed_epsilon < reserved + 0.1
     assert f"ε = {printed_epsilon:g} is a weak guarantee" in screen
@@ -93,7 +93,7 @@ def test_screen_names_inputs_person_and_shared_identifier(single_member):
     for visit in range(400):
         sick = "yes" if visit % 2 else "no"
         lines.append(f"M{visit // 10},{visit},no,{sick}\n")
-    single_member.rows.write_text("".join(lines))
+    single_member.rows_csv.write_text("".join(lines))
     single_member.start(privacy=PRIVACY | {"unit": "person"}, table=TABLE | {"person": "visit"})
     approved = single_member.approve("alder", "--other-budget", 5)
     assert "Inputs: 'smoker'. Person column: 'visit'." in text(approved)
@@ -104,7 +104,7 @@ def test_screen_names_inputs_person_and_shared_identifier(single_member):
 @pytest.mark.parametrize(("offered", "codes"), [(500, set()), (100, {"outgrown-offer"})])
 def test_a_table_beyond_its_offer_is_a_warning_and_no_refusal(single_member, offered, codes):
     # The table has 400 rows.
-    single_member.offer("cohort", "--data", single_member.rows, "--examples", offered)
+    single_member.offer("cohort", "--data", single_member.rows_csv, "--examples", offered)
     single_member.start(terms={"table": "cohort"}, client=[{"id": "alder", "examples": offered}])
     assert list_notice_codes(single_member) == codes
     assert review(single_member)["refusals"] == []
@@ -115,13 +115,13 @@ def test_a_table_beyond_its_offer_is_a_warning_and_no_refusal(single_member, off
     [
         (COUNT, 1),
         (WITH_AGE, 1),
-        (ALL_ROWS | {"model": "statistics", "baseline": {"by": "sick"}}, 1),
-        (ALL_ROWS | {"model": "glm", "glm": {"family": "binomial", "version": 2}}, 6),
-        (ALL_ROWS | {"model": "logistic", "method": 1}, 1),
+        (WITHOUT_HOLDOUT | {"model": "statistics", "baseline": {"by": "sick"}}, 1),
+        (WITHOUT_HOLDOUT | {"model": "glm", "glm": {"family": "binomial", "version": 2}}, 6),
+        (WITHOUT_HOLDOUT | {"model": "logistic", "method": 1}, 1),
     ],
 )
 def test_private_study_of_an_empty_table_is_answered(single_member, table, rounds):
-    single_member.rows.write_text("smoker,sick,age\n")
+    single_member.rows_csv.write_text("smoker,sick,age\n")
     settings = single_member.start(table=table, rounds=rounds)
     approved = single_member.approve("alder")
     assert approved.exit_code == 0, approved.output
@@ -130,10 +130,10 @@ def test_private_study_of_an_empty_table_is_answered(single_member, table, round
 
 
 def test_a_review_says_how_many_rows_a_logarithm_leaves_out(single_member):
-    single_member.rows.write_text("smoker,sick,age\n" + "no,yes,40\nyes,no,50\nno,no,0\n" * 100)
+    single_member.rows_csv.write_text("smoker,sick,age\n" + "no,yes,40\nyes,no,50\nno,no,0\n" * 100)
     glm = {"family": "binomial", "version": 2, "inputs": ["log(age)", "smoker"]}
     columns = TABLE["columns"] | {"age": {"kind": "numeric"}}
-    single_member.start(table=ALL_ROWS | {"model": "glm", "glm": glm, "columns": columns}, rounds=25)
+    single_member.start(table=WITHOUT_HOLDOUT | {"model": "glm", "glm": glm, "columns": columns}, rounds=25)
     approved = single_member.approve("alder")
     assert approved.exit_code == 0
     assert "'log(age)' leaves out the rows with 0 or less" in text(approved)
@@ -157,7 +157,7 @@ def test_an_approval_binds_the_declarations_of_its_own_columns(
     single_member.start()
     single_member.approve("alder")
     single_member.step(answered_rounds)
-    append(single_member.client, declaration)
+    append(single_member.client_toml, declaration)
     single_member.step(2)
     if keeps_answering:
         assert single_member.has_answered(answered_rounds)
@@ -171,9 +171,9 @@ def test_an_approval_binds_the_declarations_of_its_own_columns(
 def test_changed_declaration_answers_if_confirmed_or_unbound(single_member, way):
     single_member.start()
     single_member.approve("alder")
-    append(single_member.client, '[file]\nmissing = ["-9"]')
+    append(single_member.client_toml, '[file]\nmissing = ["-9"]')
     if way == "confirmed":
-        run("approve", single_member.client, "first", "--confirm-table", "--yes")
+        run("approve", single_member.client_toml, "first", "--confirm-table", "--yes")
     else:
         # Imitate an approval by version 0.3.0, which did not record the [file] settings.
         single_member.member("alder").approvals.remove(str(keys.ApprovedDeclarations("grove.first", 1)))
@@ -183,21 +183,21 @@ def test_changed_declaration_answers_if_confirmed_or_unbound(single_member, way)
 
 @pytest.mark.parametrize("privacy", [PRIVACY, EXACT])
 def test_a_used_table_keeps_its_ledger_under_any_name(single_member, privacy):
-    births, copy, other = (single_member.rows.with_name(f"{name}.csv") for name in ("births", "copy", "other"))
+    births, copy, other = (single_member.rows_csv.with_name(f"{name}.csv") for name in ("births", "copy", "other"))
     births.write_text("smoker,sick\n" + "no,yes\nyes,no\n" * 100)
     other.write_text("smoker,sick\n" + "no,no\n" * 100)
     single_member.offer("births", "--data", births)
     single_member.start(terms={"table": "births"}, table=COUNT, rounds=1, privacy=privacy)
     single_member.approve("alder")
     single_member.step(2)
-    before = single_member.client.read_text()
+    before = single_member.client_toml.read_text()
     new_ledger_options = ("--new-ledger", "--budget", 4)
     assert "grove.first has used the table" in text(single_member.offer("births", *new_ledger_options))
     shutil.copy(births, copy)
     assert "grove.first has used the table" in text(single_member.offer("copy", "--data", copy, *new_ledger_options))
     births.unlink()
     assert "grove.first has used the table" in text(single_member.offer("moved", "--data", copy, *new_ledger_options))
-    assert single_member.client.read_text() == before
+    assert single_member.client_toml.read_text() == before
     assert single_member.offer("other", "--data", other, *new_ledger_options).exit_code == 0
 
 
@@ -217,9 +217,10 @@ def test_fallback_limit_applies_at_the_members_delta(three_members, limit, delta
 
 
 @pytest.mark.parametrize(
-    ("metrics", "named"), [({"share": "open"}, ["grove.first"]), ({"share": "noised", "noise_multiplier": 9.0}, [])]
+    ("metrics", "open_studies"),
+    [({"share": "open"}, ["grove.first"]), ({"share": "noised", "noise_multiplier": 9.0}, [])],
 )
-def test_total_names_studies_with_open_metrics(single_member, metrics, named):
+def test_total_names_studies_with_open_metrics(single_member, metrics, open_studies):
     table = {name: value for name, value in TABLE.items() if name != "holdout"} | {"model": "logistic"}
     single_member.start(
         table=table, rounds=1, metrics=metrics, client=[{"id": "alder", "examples": 400, "validation_examples": 400}]
@@ -227,12 +228,12 @@ def test_total_names_studies_with_open_metrics(single_member, metrics, named):
     single_member.approve("alder")
     single_member.step(2)
     assert single_member.has_answered()
-    assert read_json("privacy", "ledger", single_member.client)["studies_with_open_metrics"] == named
-    printed = text(run("privacy", "ledger", single_member.client))
-    if named:
+    assert read_json("privacy", "ledger", single_member.client_toml)["studies_with_open_metrics"] == open_studies
+    printed = text(run("privacy", "ledger", single_member.client_toml))
+    if open_studies:
         assert "shared without noise" in printed
     else:
         assert "shared without noise" not in printed
     state = single_member.member("alder").state
     state.remove(str(keys.Settings("grove.first")))  # outside a consortium, a client keeps no copy of the settings
-    assert list_open_metrics(state, Ledger(state, "data").chain()) == named
+    assert list_open_metrics(state, Ledger(state, "data").chain()) == open_studies

@@ -15,6 +15,7 @@ def no_noise(count: int) -> Any:
 
 
 def learning(folder: Path, settings: FederationSettings, client: str = "birch") -> LocalTraining:
+    """Return a client's training on the file own.npz. The training fails if it draws any noise."""
     site_settings = client_settings(client, settings).model_copy(update={"data": "own.npz"})
     return LocalTraining(site_settings, folder, no_noise, no_noise)
 

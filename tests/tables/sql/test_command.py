@@ -95,9 +95,10 @@ def test_misspelt_quoted_column_is_not_read_as_a_string(extract, database, query
 
 
 def test_sqlite_still_reads_quotes_in_names_texts_and_comments(extract, sqlite):
-    # The two columns are named a"b` and c". The query joins the first, the second, a string, and the second again.
+    # The two columns are named a"b` and c". SQL quotes a name in brackets, or in double quotes with each " doubled.
+    # The query concatenates the first column, the second, the string '"x"', and the second column again.
     sqlite.execute("""CREATE TABLE t ("a""b`", [c"]); INSERT INTO t VALUES ('one', 'two')""")
-    extract(sqlite.url, """SELECT "a""b`" || [c"] /* " */ || '"x"' || "c\"\"\" AS "x" FROM t -- "y""")
+    extract(sqlite.url, '''SELECT "a""b`" || [c"] /* " */ || '"x"' || "c""" AS "x" FROM t -- "y''')
     assert cells() == ['onetwo"x"two']
 
 
