@@ -72,13 +72,13 @@ class Task:
 
 def cost_rows(tasks: list[Task], cache: Path) -> list[dict[str, Any]]:
     """Return a row of median CPU times for each task and system. Flower is installed in the folder `cache`."""
-    ours(Task(clients=5, dropped=1, parameters=1000))  # a warm-up, for the imports
+    _measure_fedbucket(Task(clients=5, dropped=1, parameters=1000))  # a warm-up, for the imports
     rows = []
     for task in tasks:
         our_runs = []
         flower_runs = []
         for _ in range(_REPEATS if task.clients <= _FEW_CLIENTS else 1):
-            our_runs.append(ours(task))
+            our_runs.append(_measure_fedbucket(task))
             flower_runs.append(_measure_flower(task, cache))
         rows += [_row("fedbucket", task, our_runs), _row("flower", task, flower_runs)]
     return rows
@@ -100,7 +100,7 @@ def _measure_flower(task: Task, cache: Path) -> dict[str, float]:
     return figures
 
 
-def ours(task: Task) -> dict[str, float]:
+def _measure_fedbucket(task: Task) -> dict[str, float]:
     """Return the CPU times of a round with fedbucket, and check its model against the unmasked updates."""
     round_ = _Round(task)
     masking_seconds = [round_.upload(client) for client in round_.present]

@@ -131,14 +131,17 @@ def test_every_round_closes_and_is_void_without_a_quorum(quorum: int):
         accepted = answers.count("a")
         for age in (0, BEFORE_DEADLINE, DEADLINE, BEFORE_LONGEST_WAIT, LONGEST_WAIT, 10 * LONGEST_WAIT):
             cohort = close_round(answers, age, quorum)
-            assert cohort is not None or age < LONGEST_WAIT, "still open after twice the deadline"
-            assert cohort is not None or "-" in answers, "still open though everyone has answered"
-            if cohort is not None:
-                assert cohort.void == (accepted < quorum)
-                assert len(cohort.members) == (0 if cohort.void else accepted)
-                everyone = [*(member.client for member in cohort.members), *cohort.rejected]
-                everyone += [*cohort.withdrawn, *cohort.absent]
-                assert cohort.void or sorted(everyone) == sorted(CLIENTS)
+            if cohort is None:
+                assert age < LONGEST_WAIT, "still open after twice the deadline"
+                assert "-" in answers, "still open though everyone has answered"
+            elif accepted < quorum:
+                assert cohort.void
+                assert cohort.members == ()
+            else:
+                assert not cohort.void
+                members = [member.client for member in cohort.members]
+                assert len(members) == accepted
+                assert sorted([*members, *cohort.rejected, *cohort.withdrawn, *cohort.absent]) == sorted(CLIENTS)
 
 
 @pytest.mark.parametrize("quorum", [1, 2, 3])

@@ -52,7 +52,8 @@ def test_run_ends_below_the_tolerance():
     changes = relative_changes(6)
     smallest_round = int(np.argmin(changes))
     assert smallest_round > 0  # or else the first round would end it anyway
-    federation = Federation(federation_settings(rounds=6, stop={"tolerance": changes[smallest_round] * 1.00001})).run()
+    tolerance = changes[smallest_round] * 1.00001  # just above the change, even after it is rounded to six digits
+    federation = Federation(federation_settings(rounds=6, stop={"tolerance": tolerance})).run()
     assert ending_of(federation) == ("tolerance", smallest_round + 1)
     undisturbed = reference(federation_settings(rounds=6), [CLIENTS] * 6)
     assert federation.models[:-1] == undisturbed[: smallest_round + 1]
@@ -68,7 +69,7 @@ def test_run_continues_at_the_tolerance():
 
 def test_void_round_does_not_trigger_the_tolerance():
     federation = Federation(federation_settings(rounds=3, stop={"tolerance": 1e-6}))
-    federation.instead = {(client, 1): lambda: None for client in CLIENTS}
+    federation.instead = {(client, 1): lambda: None for client in CLIENTS}  # nobody answers round 1
     assert ending_of(federation.run()) == ("rounds", 3)
 
 
@@ -132,7 +133,7 @@ def test_shared_metrics_are_weighted_by_examples():
     }
     settings = federation_settings(rounds=2, metrics={"share": "open"})
     federation = Federation(settings, metrics=lambda client, round_: client_metrics[client])
-    federation.instead[("birch", 1)] = lambda: federation.upload("birch", 1, None)
+    federation.instead[("birch", 1)] = lambda: federation.upload("birch", 1, None)  # a withdrawal
     federation.run()
     weights_without_birch = [EXAMPLES["alder"], EXAMPLES["cedar"]]
     assert federation.summary(0).metrics == {
@@ -255,4 +256,4 @@ def test_a_summary_is_a_pure_function():
     other_event = cohort("alder", "cedar", b=0.1, a=0.3).model_copy(update={"frozen_by": "another event"})
     assert summary_of(settings, other_event, Change(moved=1, old=3)).to_bytes() == first.to_bytes()
     assert first.relative_change == 0.333333
-    assert first.num_examples == 107  # alder's 100 and cedar's 7
+    assert first.num_examples == EXAMPLES["alder"] + EXAMPLES["cedar"]

@@ -14,9 +14,14 @@ from tests.support.settings import CLIENTS, DEADLINE, federation_settings
 from tests.support.stores.buckets import contents
 
 
+def silence_clients(federation, rounds):
+    """Make all clients do nothing in these rounds."""
+    federation.instead = {(client, round_): lambda: None for client in CLIENTS for round_ in rounds}
+
+
 def test_a_void_round_passes_the_model_on_unchanged():
     federation = Federation(federation_settings(rounds=2))
-    federation.instead = {(client, 0): lambda: None for client in CLIENTS}
+    silence_clients(federation, rounds=[0])
     federation.run()
     before = layout.load(federation.models[0])
     after = layout.load(federation.models[1])
@@ -34,7 +39,7 @@ def test_a_void_round_passes_the_model_on_unchanged():
 
 def test_updates_below_the_quorum_are_not_averaged():
     federation = Federation(federation_settings(quorum=3, rounds=2))
-    federation.instead[("cedar", 0)] = lambda: federation.upload("cedar", 0, None)
+    federation.instead[("cedar", 0)] = lambda: federation.upload("cedar", 0, None)  # a withdrawal
     federation.run()
     assert federation.models == reference(federation.settings, [(), CLIENTS])
     assert federation.cohort(0).void
@@ -64,7 +69,7 @@ def test_three_void_rounds_in_a_row_finish_the_run():
 
 def test_successful_round_resets_the_void_count():
     federation = Federation(federation_settings(rounds=6))
-    federation.instead = {(client, round_): lambda: None for client in CLIENTS for round_ in (0, 1, 3, 4)}
+    silence_clients(federation, rounds=[0, 1, 3, 4])
     federation.run()
     assert federation.models == reference(federation.settings, [(), (), CLIENTS, (), (), CLIENTS])
     assert [federation.summary(round_).void_rounds for round_ in range(6)] == [1, 2, 0, 1, 2, 0]
@@ -89,7 +94,7 @@ def test_missing_previous_summary_is_an_error():
 
 def test_void_last_round_ends_the_run_normally():
     federation = Federation(federation_settings(rounds=2))
-    federation.instead = {(client, 1): lambda: None for client in CLIENTS}
+    silence_clients(federation, rounds=[1])
     federation.run()
     assert federation.models == reference(federation.settings, [CLIENTS, ()])
     assert federation.ending().reason == "rounds"

@@ -72,10 +72,17 @@ def store_release(federation: Federation, release: str, data: bytes, settings: F
     federation.states["birch"].create(release, data)
 
 
-def client_with_hook(federation: Federation, learn: Callable[[Learned], Learned]) -> Client:
-    """Return birch's client, with `learn` applied to the result of its training."""
+def client_with_hook(federation: Federation, hook: Callable[[Learned], Learned]) -> Client:
+    """Return birch's client, with `hook` applied to the result of its training."""
     client = federation.client("birch")
-    return replace(client, learn=lambda *arguments: learn(client.learn(*arguments)))
+    return replace(client, learn=lambda *arguments: hook(client.learn(*arguments)))
+
+
+def record_store_calls(federation: Federation) -> list[str]:
+    """Return a list that collects the federation's store calls from now on."""
+    recorder = Crash()  # without arguments, it never crashes
+    federation.watch = lambda store: CrashingStore(store, recorder)
+    return recorder.calls
 
 
 # Uploads.
@@ -254,12 +261,12 @@ def test_round_closed_during_training_gets_no_release(settings: FederationSettin
 def test_run_finished_during_training_gets_no_release(settings: FederationSettings):
     federation = open_first_round(settings)
 
-    def end_round(learned: Learned) -> Learned:
+    def finish_run(learned: Learned) -> Learned:
         federation.parent_bucket.create(str(keys.Finished("orchard")), b"{}")
         return learned
 
     before = set(answers(federation.states["birch"]))
-    client_rounds.handle(client_with_hook(federation, end_round), TICKET)
+    client_rounds.handle(client_with_hook(federation, finish_run), TICKET)
     assert not uploaded(federation)
     assert set(answers(federation.states["birch"])) - before == {str(keys.Attempt("orchard", 0, 0))}
 
@@ -412,14 +419,13 @@ def test_attempts_of_other_rounds_do_not_count():
 def test_idle_sweep_makes_few_requests():
     federation = open_first_round(federation_settings(rounds=1))
     federation.sweep_client("birch")
-    plan = Crash()
-    federation.watch = lambda store: CrashingStore(store, plan)
+    calls = record_store_calls(federation)
     federation.sweep_client("birch")
-    assert plan.calls == ["stat orchard/public/finished.json", "list orchard/public/models/", f"stat {UPDATE}"]
+    assert calls == ["stat orchard/public/finished.json", "list orchard/public/models/", f"stat {UPDATE}"]
     federation.run()
-    plan.calls.clear()
+    calls.clear()
     federation.sweep_client("birch")
-    assert plan.calls == ["stat orchard/public/finished.json"]
+    assert calls == ["stat orchard/public/finished.json"]
 
 
 def test_before_the_first_model_a_sweep_finds_nothing_to_do():
@@ -470,12 +476,11 @@ def test_redelivery_after_lost_state_is_safe_without_dp():
 def test_training_reads_each_ledger_entry_once():
     federation = Federation(federation_settings(rounds=4, privacy=PRIVATE)).start()
     federation.deliver_until(keys.Model("orchard", 3))
-    plan = Crash()
-    federation.watch = lambda store: CrashingStore(store, plan)
+    calls = record_store_calls(federation)
     federation.sweep_client("birch")
     # The opening entry, and a charge and a release for each of three rounds. This round's own entries are not read.
     entries = [f"read {keys.LedgerEntry('data', number)}" for number in range(7)]
-    assert [call for call in plan.calls if call.startswith("read ledger/")] == entries
+    assert [call for call in calls if call.startswith("read ledger/")] == entries
 
 
 def test_lost_ledger_blocks_releases():
@@ -509,8 +514,9 @@ def test_release_is_withheld_while_its_charge_is_missing():
     federation.watch = lambda store: store
     intact_state = federation.states["birch"]
     federation.states["birch"] = Bucket(federation.clock)
+    charge_key = "ledger/data/000001.json"  # entry 0 opens the ledger
     for key, data in contents(intact_state).items():
-        if key != "ledger/data/000001.json":
+        if key != charge_key:
             federation.states["birch"].create(key, data)
     with pytest.raises(LedgerError, match="is missing from the privacy ledger"):
         federation.deliver(TICKET)

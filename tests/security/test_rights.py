@@ -1,4 +1,4 @@
-"""The permissions in `docs/specification/architecture.md` suffice for honest parties, and allow nothing else."""
+"""The permissions in `docs/specification/architecture.md` suffice for honest parties, and keep clients apart."""
 
 from dataclasses import replace
 

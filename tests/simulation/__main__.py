@@ -14,7 +14,10 @@ from tests.simulation.schedule import Outcome, format_trace, run, shrink
 
 
 def main() -> int:
-    """Run the command. Return 0 if all laws hold and all mutants are detected."""
+    """Run the command. Return 0 if all invariants hold and all mutants (planted bugs) are detected.
+
+    `schedule.py` defines the terms schedule, departure and law.
+    """
     options = _parse_options()
     if options.seed is not None:
         return _replay(options)

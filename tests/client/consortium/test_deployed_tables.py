@@ -17,7 +17,7 @@ from tests.support.studies.deployed_member import has_decided, instance
 pytestmark = pytest.mark.lengthy
 
 
-network = deployed_member.network
+network = deployed_member.network  # a fixture
 
 
 @pytest.mark.parametrize("rows", [b"", b'1,"unclosed\n,,,,,\n'])
@@ -43,8 +43,8 @@ def test_each_instance_keeps_its_copy_until_the_study_ends(network):
     instance("events").sweep("timer")
     network.sweep_parent()
     instance("timer").sweep("timer")
-    assert len(list(Path().glob("*/*/*/births.csv"))) == 2
-    network.sweep_parent()
+    assert len(list(Path().glob("*/*/*/births.csv"))) == 2  # one copy per instance
+    network.sweep_parent()  # ends the study
     instance("timer").sweep("timer")
     assert not list(Path("timer").iterdir())
     instance("events").handle(ObjectCreated("inbox", "other", "event"))

@@ -21,6 +21,7 @@ class WarmConsortium(Consortium):
         super().__init__(["alder", "birch"], budget=100.0, watch=lambda store: CrashingStore(store, self.log))
 
     def member(self, name):
+        """Return the same member on every call, so that its caches survive."""
         return self._members.setdefault(name, super().member(name))
 
     def finish_study(self, name, **sections):
@@ -68,6 +69,7 @@ def test_a_backup_without_another_study_is_detected():
     consortium.deliver_until()
     assert consortium.charged_rounds(other)["alder"] == [0]
 
+    # Restore the backup, which lacks the other study's charge.
     for key in contents(state).keys() - backup.keys():
         state.remove(key)
     with pytest.raises(LedgerError, match="privacy restore"):

@@ -38,7 +38,7 @@ def test_permanent_error_ends_the_loop(error, monkeypatch):
 
 
 def test_a_missing_library_is_reported_with_its_extra(monkeypatch):
-    monkeypatch.setitem(sys.modules, "cryptography", None)
+    monkeypatch.setitem(sys.modules, "cryptography", None)  # makes its import fail
     monkeypatch.setattr(rounds, "aggregate", lambda *_: __import__("cryptography"))
     with pytest.raises(FedbucketError, match=r"fedbucket\[secure\]"):
         run_parent(Federation().start().parent, once=False, every=1, sleep=interrupt)

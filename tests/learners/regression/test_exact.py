@@ -31,7 +31,7 @@ def table_without_ranges(kind, **more):
 
 
 def fit(table, sites, rounds=10):
-    return fit_sites(table, sites, 0.0, np.random.default_rng(0), rounds)
+    return fit_sites(table, sites, noise_sd=0.0, random=np.random.default_rng(0), rounds=rounds)
 
 
 def coefficients(table, sites):
@@ -62,9 +62,11 @@ def test_a_glm_with_interactions_equals_statsmodels(family):
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_standard_errors_are_clustered_by_person(family):
-    sites = [replace(rows, persons=np.arange(len(rows)) // 5) for rows in simulate_sites(family)]
+    rows_per_person = 5
+    sites = [replace(rows, persons=np.arange(len(rows)) // rows_per_person) for rows in simulate_sites(family)]
     frame = pool(sites)
-    reference = fit_statsmodels(family, frame, cov_type="cluster", cov_kwds={"groups": np.arange(len(frame)) // 5})
+    persons = np.arange(len(frame)) // rows_per_person
+    reference = fit_statsmodels(family, frame, cov_type="cluster", cov_kwds={"groups": persons})
     table = table_without_ranges(family).model_copy(update={"person": "patient"})
     assert_equals_reference(coefficients(table, sites), reference)
 
@@ -110,6 +112,7 @@ def test_curves_match_kaplan_meier_and_greenwood():
         ({"weight": lambda values: 2 * values["age"] + 1}, 10, "Collinear terms.*: age, weight\\."),
         ({"weight": lambda values: np.full_like(values["age"], 70)}, 10, "Collinear terms.*: weight\\."),
         ({"y": lambda values: (values["age"] > 60).astype(np.int32)}, 10, "Separation.*age"),
+        # Levels are coded from 0, so the code 2 is stage 3.
         ({"y": lambda values: np.where(values["stage"] == 2, 0, values["y"])}, 10, "Separation.* stage: 3 grow"),
         ({"y": lambda values: np.zeros_like(values["y"])}, 10, "no events"),
         ({}, 2, "not converged after 2"),
@@ -158,8 +161,8 @@ def test_robust_errors_and_fit_statistics_equal_statsmodels(family):
 def test_robust_cox_errors_equal_single_row_clusters():
     sites = simulate_sites("survival")
     robust = estimate(fit(table_without_ranges("survival", robust=True), sites))
-    persons = [replace(rows, persons=np.arange(len(rows))) for rows in sites]
-    clustered = coefficients(table_without_ranges("survival").model_copy(update={"person": "id"}), persons)
+    one_row_per_person = [replace(rows, persons=np.arange(len(rows))) for rows in sites]
+    clustered = coefficients(table_without_ranges("survival").model_copy(update={"person": "id"}), one_row_per_person)
     robust_errors = [coefficient.standard_error for coefficient in robust.coefficients]
     clustered_errors = [coefficient["standard_error"] for coefficient in clustered]
     assert robust_errors == pytest.approx(clustered_errors)
@@ -202,7 +205,8 @@ def test_site_effects_equal_a_category_of_sites(family):
     table, placed = with_sites(family, sites)
     reference = fit_statsmodels(family, pool(sites), f"{TERMS} + C(site)")
     assert_equals_reference(coefficients(table, placed), reference)
-    predicted = replace(fit(table, placed), site="1").outputs(sites[1].values)[:, -1]
+    model = replace(fit(table, placed), site="1")
+    predicted = model.outputs(sites[1].values)[:, -1]  # the mean outcome, or the probability of the event
     np.testing.assert_allclose(predicted, reference.fittedvalues[300:500], rtol=1e-6)  # the rows of site 1
 
 
@@ -255,4 +259,6 @@ def test_log_term_leaves_out_non_positive_rows():
         for coefficient in estimate(model).coefficients
     ]
     assert_equals_reference(renamed, fit_statsmodels("binomial", frame, "creatinine + logged * C(sex)"))
-    assert (np.isnan(model.outputs(sites[0].values)[:, 1]) == (sites[0].values["age"] > 75)).all()
+    risks = model.outputs(sites[0].values)[:, 1]
+    has_zero_creatinine = sites[0].values["age"] > 75
+    np.testing.assert_array_equal(np.isnan(risks), has_zero_creatinine)

@@ -47,35 +47,34 @@ def test_a_proportion_has_wilsons_interval(hits, rows):
 def test_intervals_cover_a_small_count_and_its_noise(mean, noise_sd):
     random = np.random.default_rng(0)
     covers = defaultdict(list)
-    for events in random.binomial(200, mean / 200, 150):
-        counted, others = (
-            estimate_from_sd(random.normal(count, noise_sd), noise_sd) for count in (events, 200 - events)
-        )
-        ratio = estimate_event_ratio(counted, estimate_from_sd(57.0, 0.0), 200)  # 57 expected events in 200 rows
-        share = estimate_share(counted, others)
+    for events in random.binomial(200, mean / 200, size=150):
+        noisy_events = estimate_from_sd(random.normal(events, noise_sd), noise_sd)
+        noisy_non_events = estimate_from_sd(random.normal(200 - events, noise_sd), noise_sd)
+        ratio = estimate_event_ratio(noisy_events, estimate_from_sd(57.0, 0.0), 200)  # 57 expected events in 200 rows
+        share = estimate_share(noisy_events, noisy_non_events)
         covers["ratio"].append(ratio.low <= mean / 57 <= ratio.high)
         covers["share"].append(share.low <= mean / 200 <= share.high)
-    assert min(map(np.mean, covers.values())) >= 0.91
+    assert np.mean(covers["ratio"]) >= 0.91
+    assert np.mean(covers["share"]) >= 0.91
 
 
 @pytest.mark.parametrize("section", [{}, {"time": "t", "horizon": 1.0}])
-@pytest.mark.parametrize("failing", [4, 0])
-def test_summary_with_a_failing_site_matches_statsmodels(failing, section):
-    """`failing` is the number of events at the site where the model fails, instead of the 60 that it predicts."""
-    events = np.array([58, 60, 62, failing])
+@pytest.mark.parametrize("few_events", [4, 0])
+def test_summary_with_a_failing_site_matches_statsmodels(few_events, section):
+    """The model predicts 60 events at each site, but one site has only `few_events`."""
+    events = np.array([58, 60, 62, few_events])
     results = validate(make_table(is_class=True, **section), {f"site-{count}": site_with(count) for count in events})
-    ratio = results.sites[f"site-{failing}"].figures[RATIO]
+    ratio = results.sites[f"site-{few_events}"].figures[RATIO]
     pooled = results.summarise(RATIO)
-    assert (ratio.value, *ratio.ends) == pytest.approx(
-        np.array([failing, *find_poisson_limits(failing)]) / 60, abs=5e-3
-    )
+    low, high = find_poisson_limits(few_events)
+    assert ratio.value == pytest.approx(few_events / 60, abs=5e-3)
+    assert ratio.ends == pytest.approx((low / 60, high / 60), abs=5e-3)
     corrected = np.maximum(events, 0.5)  # a continuity correction, so that zero events have a logarithm
     variances = 1 / corrected  # of the logarithm of a Poisson count
-    expected = combine_effects(np.log(corrected / 60), variances, method_re="dl")
+    expected = combine_effects(np.log(corrected / 60), variances, method_re="dl")  # DerSimonian and Laird
     assert pooled.sites == 4
-    assert (np.log(pooled.mean.value), pooled.i_squared) == pytest.approx(
-        (expected.mean_effect_re, expected.i2), abs=0.01
-    )
+    assert np.log(pooled.mean.value) == pytest.approx(expected.mean_effect_re, abs=0.01)
+    assert pooled.i_squared == pytest.approx(expected.i2, abs=0.01)
 
 
 def test_private_summary_includes_a_site_without_events():

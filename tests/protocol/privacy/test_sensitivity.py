@@ -62,9 +62,10 @@ def test_a_replaced_unit_counts_twice():
     # One step: ηC/n, with η = 4, C = 1 and n = 200.
     assert one_step_sensitivity(4.0, 1.0, 200, "add-or-remove") == 0.02
     assert one_step_sensitivity(4.0, 1.0, 200, "replace-one") == 0.04
-    # E steps on a loss with Lipschitz constant L: EηL/n, with η = 0.1, L = 2, E = 5 and n = 100.
-    assert output_perturbation_sensitivity(0.1, 2.0, 1.0, 5, 100, "replace-one") == pytest.approx(2 * 5 * 0.1 * 2 / 100)
-    assert output_perturbation_sensitivity(0.1, 2.0, 1.0, 5, 100, "add-or-remove") == pytest.approx(0.01)
+    # E steps on a loss with Lipschitz constant L: EηL/n.
+    descent = {"learning_rate": 0.1, "lipschitz": 2.0, "smoothness": 1.0, "steps": 5, "declared_examples": 100}
+    assert output_perturbation_sensitivity(**descent, adjacency="add-or-remove") == pytest.approx(0.01)
+    assert output_perturbation_sensitivity(**descent, adjacency="replace-one") == pytest.approx(0.02)
 
 
 @pytest.mark.parametrize("adjacency", ADJACENCIES)
@@ -109,7 +110,9 @@ def test_convex_steps_stay_within_their_sensitivity(generator, adjacency):
 
 def test_a_learning_rate_beyond_the_convex_bound_is_refused():
     with pytest.raises(ValueError, match="learning_rate: expected at most 2/smoothness = 4"):
-        output_perturbation_sensitivity(4.1, 1.0, 0.5, 1, 100, "replace-one")
+        output_perturbation_sensitivity(
+            learning_rate=4.1, lipschitz=1.0, smoothness=0.5, steps=1, declared_examples=100, adjacency="replace-one"
+        )
 
 
 def test_bad_values_are_refused_by_their_names():

@@ -6,7 +6,7 @@ import copy
 import hashlib
 import tomllib
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import pytest
 from hypothesis import given
@@ -449,7 +449,7 @@ VARIATIONS = {
     "round.max_update_norm": 10.0,
     "round.sample": 2,
     "train.optimizer": "adam",
-    "train.learning_rate": 0.10000000000000002,
+    "train.learning_rate": 0.10000000000000002,  # the next float after 0.1
     "train.momentum": 0.9,
     "train.local_epochs": 2,
     "train.batch_size": 32,
@@ -518,22 +518,21 @@ def test_any_other_setting_gives_another_digest() -> None:
 
 def test_every_setting_is_tried() -> None:
     paths = [*VARIATIONS, *(path for path, _ in DP_VARIATIONS), "stop.patience", "train.tied"]
-    tried = {path.replace(".0.", ".").replace(".1.", ".") for path in paths}
+    tried = {path.replace("client.0.", "client.").replace("client.1.", "client.") for path in paths}
     # These settings are covered by test_secure_aggregation.py, tests/tables/rows/test_encoding.py and tests of studies.
     elsewhere = {"secure_aggregation", "client.key", "table", "study"}
     assert setting_paths(FederationSettings) - {"privacy", "strategy"} - elsewhere == tried
 
 
 def setting_paths(kind: Any) -> set[str]:
-    """Paths of all settings but those of the privacy mechanisms and of the strategies."""
+    """Return the path of each field within `sections`, and the name of every other top-level field."""
     sections = {"round", "train", "stop", "metrics", "client"}
     paths = set()
     for name, field in kind.model_fields.items():
         if kind is FederationSettings and name in sections:
-            if name != "client":
-                section = field.annotation
-            else:
-                section = field.annotation.__args__[0]  # the type of one entry of the roster
+            section = field.annotation
+            if name == "client":
+                section = get_args(section)[0]  # the type of one entry of the roster
             paths |= {f"{name}.{inner}" for inner in section.model_fields}
         else:
             paths.add(name)

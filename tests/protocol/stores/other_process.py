@@ -10,14 +10,14 @@ import sys
 from fedbucket.protocol.errors import AlreadyExists
 from fedbucket.protocol.stores import Store, open_store
 
-STREAMED = 2**20  # the size in bytes of a streamed object in a race, and of each write of `die`
+STREAMED_BYTES = 2**20  # the size in bytes of a streamed object in a race, and of each write of `die`
 
 
 def content(racer: str, index: int) -> bytes:
     """Return a racer's content for a key. Odd indices get large objects, which are streamed."""
     unit = f"{racer:>4}".encode()
     if index % 2 == 1:
-        return unit * (STREAMED // len(unit))
+        return unit * (STREAMED_BYTES // len(unit))
     return unit * 250
 
 
@@ -30,8 +30,8 @@ def race(store: Store, prefix: str, racer: str, count: int) -> list[int]:
         try:
             if index % 2 == 1:
                 with store.writer(key, len(data)) as out:
-                    out.write(data[: STREAMED // 2])
-                    out.write(data[STREAMED // 2 :])
+                    out.write(data[: STREAMED_BYTES // 2])
+                    out.write(data[STREAMED_BYTES // 2 :])
             else:
                 store.create(key, data)
             won.append(index)
@@ -53,10 +53,10 @@ def main(action: str, url: str, *rest: str) -> None:
         print(json.dumps(race(store, prefix, racer, int(count))))
     elif action == "die":
         key = rest[0]
-        half = int(rest[1])
-        with store.writer(key, 2 * half) as out:
-            for _ in range(half // STREAMED):
-                out.write(bytes(STREAMED))
+        half_size = int(rest[1])
+        with store.writer(key, 2 * half_size) as out:
+            for _ in range(half_size // STREAMED_BYTES):
+                out.write(bytes(STREAMED_BYTES))
             wait()
 
 

@@ -17,6 +17,7 @@ def make_misspecified(kind, count=5000, spread=0.8, **more):
 
     Args:
         kind: "survival", or the family of a GLM.
+        count: the number of rows.
         spread: the standard deviation of the marker's logarithm.
         more: further settings of the model's section.
     """
@@ -40,6 +41,7 @@ def make_misspecified(kind, count=5000, spread=0.8, **more):
     if kind == "binomial":
         values["y"] = (linear_predictor + random.logistic(size=count) > 0).astype(int)
     else:
+        # Only the Poisson family uses the counts. Skipping these draws would change the seeded Gaussian outcomes.
         rates = random.gamma(1, 5 * np.exp(linear_predictor))
         counts = random.poisson(rates).astype(float)
         if kind == "poisson":

@@ -46,9 +46,9 @@ class Emulating:
     def wait_for(self, text):
         self.wait_until(lambda output: text in output)
 
-    def stop(self, number=signal.SIGINT):
-        """Send signal `number`, assert that the command and its children exit cleanly, and return the exit status."""
-        self.process.send_signal(number)
+    def stop(self, signal_number=signal.SIGINT):
+        """Send a signal, assert that the command and its children exit cleanly, and return the exit status."""
+        self.process.send_signal(signal_number)
         status = self.process.wait(PATIENCE)
         deadline = time.monotonic() + 30
         while self.list_processes() and time.monotonic() < deadline:
@@ -58,6 +58,7 @@ class Emulating:
         return status
 
     def list_processes(self):
+        """Return the ids of this run's live processes."""
         processes = []
         for path in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):

@@ -47,8 +47,7 @@ class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
 
-    def do_GET(self):
-        proxy = self.server.front
+    def read_body(self):
         body = bytearray()
         length = int(self.headers.get("Content-Length") or 0)
         while len(body) < length:
@@ -56,9 +55,14 @@ class Handler(BaseHTTPRequestHandler):
             if not block:
                 raise ConnectionError
             body += block
-            time.sleep(proxy.pause)
+            time.sleep(self.server.proxy.pause)
+        return bytes(body)
+
+    def do_GET(self):
+        proxy = self.server.proxy
+        body = self.read_body()
         headers = {name.lower(): value for name, value in self.headers.items() if name.lower() != "expect"}
-        request = Request(self.command, self.path, headers, bytes(body))
+        request = Request(self.command, self.path, headers, body)
         proxy.requests.append((request.method, request.path))
         refusal = proxy.rule(request)
         if refusal:
@@ -115,14 +119,14 @@ def bucket_behind_proxy(cloud: str) -> Iterator[FilteringProxy]:
         open_with_sdk(url).make()
         environment = emulators.environment(cloud)
         (server.upstream,) = re.findall(r"http://([\d.]+:\d+)", " ".join(environment.values()))
-        server.front = FilteringProxy(url)
+        server.proxy = FilteringProxy(url)
         thread = Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})
         thread.start()
         try:
             with pytest.MonkeyPatch.context() as patch:
                 for name, value in environment.items():
                     patch.setenv(name, value.replace(server.upstream, f"127.0.0.1:{server.server_port}"))
-                yield server.front
+                yield server.proxy
         finally:
             server.shutdown()
             thread.join()

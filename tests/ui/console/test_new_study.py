@@ -49,7 +49,7 @@ def read_hidden(page):
     """Return the hidden fields of a page's last form or, on a preview page, of the form that proposes the study."""
     forms = page.text.split("<form")
     is_preview = "Propose it?" in page.text
-    form = forms[-2] if is_preview else forms[-1]
+    form = forms[-2] if is_preview else forms[-1]  # a preview ends with the form of its "Edit" button
     pairs = re.findall(r'<input type="hidden" name="([^"]+)" value="([^"]*)"', form)
     return MultiDict([(name, html.unescape(value)) for name, value in pairs])
 

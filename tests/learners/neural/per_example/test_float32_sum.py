@@ -42,12 +42,16 @@ def test_any_finite_gradient_is_clipped_to_the_bound(size: float, clip_norm: flo
 
 
 def test_bound_holds_when_all_later_terms_round_up() -> None:
+    roundoff = 2**-24  # half the spacing of float32 numbers just above 1
     gradients = torch.zeros(4096, 2, 1)
-    gradients[:, 0] = 1.01 * 2**-24  # just above half the spacing of float32 at 1
-    gradients[0, 0] = 5.0
-    gradients[1, 0] = 0.001
-    # Example 0 is clipped to 1 - SLACK. The lower limit shows that rounding really added to its effect.
-    assert 1 - float32_sum.SLACK + 8 * 2**-24 < movement(gradients, 0) <= 1
+    gradients[:, 0] = 1.01 * roundoff  # added to a sum just above 1, this rounds up to 2 * roundoff
+    gradients[0, 0] = 5.0  # is clipped to 1 - SLACK
+    gradients[1, 0] = 0.001  # lifts the sum above 1, if example 0 is present
+    moved = movement(gradients, slot=0)
+    assert moved <= 1
+    # Sixteen slots share a float32 sum, so 14 terms round up. Check that most of that error really occurred.
+    clipped_norm = 1 - float32_sum.SLACK
+    assert moved > clipped_norm + 8 * roundoff
 
 
 def test_norm_includes_tiny_coordinates() -> None:

@@ -45,7 +45,7 @@ def plan(file, members, **request):
 
 @pytest.mark.parametrize(("sites", "fallback_epsilon"), [(3, 6.0), (11, 16.1), (26, 29.7)])
 def test_new_shows_the_fallback_epsilon(new, sites, fallback_epsilon):
-    settings = read_folder(new(sites)).settings  # it checks that every client agrees
+    settings = read_folder(new(sites)).settings  # `read_folder` checks that every client agrees
     assert settings.round.quorum == sites
     assert epsilon_if_masks_fail(settings) == pytest.approx(fallback_epsilon, abs=0.1)
     shown = re.search(r"ε = (\S+) if it fails", text(new.result))[1]
@@ -111,13 +111,15 @@ def test_start_plans_the_same_study_as_from_a_draft_without_masks(new, sites, mo
     proposed = new(sites, *options)
     unmasked = new(sites, *options, "--no-secure-aggregation", name="unmasked")
     for members in (2, 3, 5, 11, 26):
-        for request in ({}, {"masked": False}, {"changes": {"round.quorum": 2}}):
+        # Secure aggregation needs at least three members, and a quorum of at least three.
+        requests_and_notices = [
+            ({}, ["masks-dropped"] if members == 2 else []),
+            ({"changes": {"round.quorum": 2}}, ["masks-dropped"]),
+            ({"masked": False}, []),  # the user turned it off, and needs no notice
+        ]
+        for request, expected in requests_and_notices:
             planned = plan(proposed, members, **request)
             assert planned.settings.sha256 == plan(unmasked, members, **request).settings.sha256
-            # A quorum of two is too small for secure aggregation, and so are two members. There is no notice if the
-            # request itself turns secure aggregation off.
-            is_dropped = "changes" in request or (members == 2 and not request)
-            expected = ["masks-dropped"] if is_dropped else []
             assert [notice.code for notice in planned.notices] == expected
 
 
