@@ -74,8 +74,9 @@ def _panel(
     parts += [text(f"{sizes['weights']:,} weights, {sizes['rounds']} rounds", class_="small dim", x=left, y=top + 20)]
     if budgets[-1] > _WEAK_EPSILON:
         parts += plot.band(log2(_WEAK_EPSILON), "weak privacy")
-    grid_step = 2 if y_min == 0 else 1  # the distance between horizontal grid lines, in tenths
-    parts += plot.levels([tenths / 10 for tenths in range(round(10 * y_min), 11, grid_step)])
+    grid_step_percent = 20 if y_min == 0 else 10
+    grid_percents = range(round(100 * y_min), 101, grid_step_percent)
+    parts += plot.levels([percent / 100 for percent in grid_percents])
     parts += plot.marks([(log2(budget), f"{budget:g}".removeprefix("0")) for budget in budgets])
     parts.append(text("ε", class_="dim strong", x=plot.left + plot.width + 8, y=plot.top + plot.height + 20))
     parts += _baselines(plot, [row for row in rows if row["epsilon"] is None])
@@ -87,9 +88,9 @@ def _panel(
 
 def _baselines(plot: Plot, rows: list[_Row]) -> list[Markup]:
     """Draw each non-private baseline as a horizontal line, with its label to the right of the plot."""
-    label_positions = spread_labels([plot.y(row["mean"]) for row in rows], gap=17)
+    label_ys = spread_labels([plot.y(row["mean"]) for row in rows], gap=17)
     parts = [plot.level(row["mean"], "third") for row in rows]
-    for row, y in zip(rows, label_positions, strict=True):
+    for row, y in zip(rows, label_ys, strict=True):
         label = f"{format_share(row['mean'])} {_BASELINE_LABELS[row['curve']]}"
         parts.append(text(label, class_="small dim", x=plot.left + plot.width + 6, y=round(y + 4, 1)))
     return parts

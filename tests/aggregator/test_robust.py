@@ -21,7 +21,8 @@ MODEL = {"w": np.zeros(4, np.float32), "steps": np.array(3)}
 
 
 def apply_rule(rule: Rule, model: Arrays = MODEL, workers: int = 1) -> Arrays:
-    return layout.load(next_file(store_and_open(file_of(model, {})), rule, workers)[0])
+    next_model, _ = next_file(store_and_open(file_of(model, {})), rule, workers)
+    return layout.load(next_model)
 
 
 def rows(*values: Sequence[float]) -> list[Arrays]:
@@ -85,7 +86,7 @@ def test_robust_rules_match_numpy_for_any_partition(
     model = {"w": np.ones(5_003, np.float32)}
     expected = reference_median(members).astype(np.float32)
     assert apply_rule(median_of(files_of(members)), model, workers)["w"].tobytes() == expected.tobytes()
-    trim = (count - 1) // 2
+    trim = (count - 1) // 2  # the most that can be trimmed from each end
     expected = reference_trimmed_mean(members, trim).astype(np.float32)
     assert apply_rule(trimmed_mean_of(files_of(members), trim), model, workers)["w"].tobytes() == expected.tobytes()
 
@@ -159,12 +160,12 @@ def updates_near(centre: float, count: int, seed: int, size: int = 50) -> list[A
 
 
 @pytest.mark.parametrize("seed", range(10))
-@pytest.mark.parametrize("model", [0.0, 1000.0])
-def test_krum_selects_the_lowest_exact_scores(seed: int, model: float):
-    members = updates_near(model, 11, seed)
+@pytest.mark.parametrize("centre", [0.0, 1000.0])
+def test_krum_selects_the_lowest_exact_scores(seed: int, centre: float):
+    members = updates_near(centre, 11, seed)
     scores = exact_scores(members, byzantine=3)
     expected = indices_of_lowest(scores, 5)
-    assert krum_selection(members, byzantine=3, select=5, model={"w": np.full(50, model, np.float32)}) == expected
+    assert krum_selection(members, byzantine=3, select=5, model={"w": np.full(50, centre, np.float32)}) == expected
 
 
 ATTACKS = {
@@ -230,9 +231,9 @@ def test_inner_products_are_exact_for_any_partition(
 
 def test_the_products_of_few_long_updates_are_exact():
     size = 2**18 + 1  # the sum of all squares exceeds 2⁵³, above which float64 cannot hold every integer
-    largest = 2**18 - 1
+    largest = 2**18 - 1  # just below multi-Krum's limit on a rounded difference
     files = files_of([{"w": np.full(size, largest, np.float32)}] * 3)
     products = krum_module._compute_gram_matrix(
-        store_and_open(file_of({"w": np.zeros(size, np.float32)}, {})), files, 1.0, 1
+        store_and_open(file_of({"w": np.zeros(size, np.float32)}, {})), files, scale=1.0, workers=1
     )
     assert (products == size * largest**2).all()

@@ -62,7 +62,8 @@ def test_output_is_bounded_and_printable(tmp_path, caplog):
     for name in names:
         upload(bucket, name)
     trigger(bucket, names)
-    assert 2 <= len(caplog.messages) <= 2 * MAX_NAMES
+    group_count = 2  # north's files, and the files in all unknown folders together
+    assert group_count <= len(caplog.messages) <= group_count * MAX_NAMES
     assert all(message.isprintable() for message in caplog.messages)
     assert len(run_successfully("status", bucket.url)) < 1500
     assert [group["count"] for group in read_json("status", bucket.url)["misnamed_uploads"]] == [100, 100]

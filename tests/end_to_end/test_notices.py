@@ -60,6 +60,7 @@ def grove(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def outputs(grove):
+    """The text of each output, by name, for a study that has all NOTICES."""
     settings = grove.start("next")
     client = grove.file("alder")
     summary, rounds = read_bucket(grove.bucket, "grove.first")
@@ -134,7 +135,7 @@ TASK = {
     },
 }
 # For each notice's code, the settings that cause the notice.
-TERMS = {
+SETTINGS_BY_CODE = {
     "per-site": {"table": COUNT | {"per_site": True}},
     "weak-epsilon": {"privacy": PRIVACY | {"epsilon": 11.0}},
     "weak-fallback": {"privacy": PRIVACY | {"epsilon": 9.5}, "secure_aggregation": {}},
@@ -143,10 +144,11 @@ TERMS = {
 }
 
 
-@pytest.mark.parametrize("code", TERMS)
+@pytest.mark.parametrize("code", SETTINGS_BY_CODE)
 def test_review_notices_appear_once_in_the_result(grove, code):
     summary, rounds = read_bucket(grove.bucket, "grove.first")
-    summary["settings"] |= TERMS[code]
+    summary["settings"] |= SETTINGS_BY_CODE[code]
+    # Add a third site, for the cases with secure aggregation.
     summary["settings"]["client"].append({"id": "cedar", "examples": 100})
     summary["settings"]["round"]["quorum"] = 3
     reviewed = {notice.code for notice in list_study_notices(read_settings(summary))}
@@ -172,6 +174,7 @@ def test_excessive_noise_is_flagged_at_every_stage(tmp_path):
 
 @pytest.mark.parametrize(("metric", "warnings"), [("mae", 1), ("r2", 0)])
 def test_early_stopping_on_an_error_metric_causes_a_warning(tmp_path, monkeypatch, metric, warnings):
+    """Early stopping keeps the model with the highest value of its metric."""
     monkeypatch.chdir(tmp_path)
     for site in "ab":
         (tmp_path / f"{site}.csv").write_text(

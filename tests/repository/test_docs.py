@@ -54,7 +54,7 @@ SETTINGS = (ROOT / "docs" / "reference" / "settings.md").read_text(encoding="utf
 NOT_RUN = re.compile(r"make (test|dev|lint|installation|clean)|\.ci/run|git clone |cd fedbucket$|(\S*/)?pip install ")
 # These take minutes, so only `make test-all` runs them.
 SLOW = ("make breast-cancer", "make loans", "make cnn", "python -m examples")
-PROGRAMS = ("README.md", "csv-to-predictions.md")  # the pages whose Python blocks are run too
+PYTHON_PAGES = ("README.md", "csv-to-predictions.md")  # the pages whose Python blocks are run too
 
 RECORDS: Mapping[str, type[Document]] = {
     kind.__name__: kind
@@ -118,7 +118,7 @@ def steps(path: Path) -> list[tuple[str, str]]:
     for language, content in blocks(path.read_text(encoding="utf-8"), "sh", "python"):
         if language == "sh":
             all_steps += [("sh", line) for line in content.splitlines() if line]
-        elif path.name in PROGRAMS:
+        elif path.name in PYTHON_PAGES:
             all_steps.append((language, content))
     return [(language, code) for language, code in all_steps if not NOT_RUN.match(code)]
 
@@ -129,6 +129,7 @@ def is_slow(step: tuple[str, str]) -> bool:
 
 
 WITH_STEPS = [path for path in DOCUMENTS if steps(path)]
+SLOW_COMMANDS = [code for path in WITH_STEPS for language, code in steps(path) if is_slow((language, code))]
 
 
 @pytest.fixture
@@ -177,9 +178,7 @@ def shorten_examples(copy: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "command", ["make demo", *(step[1] for path in WITH_STEPS for step in steps(path) if is_slow(step))]
-)
+@pytest.mark.parametrize("command", ["make demo", *SLOW_COMMANDS])
 def test_a_long_command_runs_in_full(command: str, copy: Path) -> None:
     assert run_step(("sh", command), copy) is None
 
@@ -453,10 +452,12 @@ def test_docs_list_exactly_the_log_fields(caplog: pytest.LogCaptureFixture, monk
     pages = "\n".join(path.read_text(encoding="utf-8") for path in DOCUMENTS)
     tables = map(table, re.findall(r"(?:^\|.*\n)+", pages, re.MULTILINE))
     # The table of log fields may be on any page. Take the table that lists the most written fields.
-    rows = max(tables, key=lambda rows: len(written & set(rows)))
-    assert {name for row in rows for name in re.findall(r"\w+", row)} == written
+    field_table = max(tables, key=lambda candidate: len(written & candidate.keys()))
+    documented = {name for first_cell in field_table for name in re.findall(r"\w+", first_cell)}
+    assert documented == written
     names = [step.name for step in (*parent_rounds.STEPS.values(), *client_rounds.STEPS.values())]
-    assert all(f"`{step}`" in rows["step"][0] for step in [*names, "sweep"])
+    step_description = field_table["step"][0]
+    assert all(f"`{step}`" in step_description for step in [*names, "sweep"])
 
 
 def _log_error(_: ObjectCreated) -> None:
@@ -470,20 +471,20 @@ def _log_error(_: ObjectCreated) -> None:
 # --- docs/reference/settings.md ---------------------------------------------------------------------------------------
 
 
-def sections(kind: type[Document], heading: str, inside: str = "") -> Iterator[tuple[str, type[Document]]]:
+def sections(kind: type[Document], heading: str, prefix: str = "") -> Iterator[tuple[str, type[Document]]]:
     """Yield (heading, settings class) for each TOML table of a settings file. A nested table has a dotted name."""
     yield heading, kind
-    if inside == "tables.":
+    if prefix == "tables.":
         return  # an entry of `[tables]` has the same subsections as the client's default data table
     for name, field in kind.model_fields.items():
         variants = documents(field.annotation)
         repeated = get_origin(field.annotation) is tuple
         for part in variants:
-            title = f"`[[{inside}{name}]]`" if repeated else f"`[{inside}{name}]`"
+            title = f"`[[{prefix}{name}]]`" if repeated else f"`[{prefix}{name}]`"
             if len(variants) > 1:
                 tag_name, tag = next(iter(part.model_fields.items()))  # the first field distinguishes the variants
                 title += f" with {tag_name} = " + " or ".join(f'"{word}"' for word in get_args(tag.annotation))
-            yield from sections(part, title, f"{inside}{name}.")
+            yield from sections(part, title, f"{prefix}{name}.")
 
 
 def documents(annotation: Any) -> list[type[Document]]:

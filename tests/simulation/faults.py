@@ -10,9 +10,9 @@ from tests.support.stores.watched import Killed, Unavailable, WatchedStore
 # `_inject` parses these descriptions: the first word selects the fault, and the number is the delay.
 BEFORE = ("fails before", "dies before", "waits 3 s before", "waits 15 s before", "waits 40 s before")
 AFTER = ("fails after", "dies after", "waits 3 s after", "waits 15 s after", "waits 40 s after")
-CREATED = ("succeeds, but the SDK's retry reports that the object already exists",)
+_FALSE_CONFLICT = ("succeeds, but the SDK's retry reports that the object already exists",)
 _READ_FAULTS = BEFORE + AFTER
-_WRITE_FAULTS = BEFORE + AFTER + CREATED
+_WRITE_FAULTS = BEFORE + AFTER + _FALSE_CONFLICT
 _WRITES = ("create", "commit")
 _WRITE_FACTOR = 3  # races occur at writes, so writes are disturbed this many times as often as reads
 _NO_FAULT = -1
@@ -97,7 +97,7 @@ class Faults:
         elif verb == "dies":
             self._record_crash(f"{name} {fault}")
             raise Killed(f"{name} {fault}")
-        else:  # the fault in CREATED
+        else:  # the fault in _FALSE_CONFLICT
             self._record_crash(f"{name} {fault}")
             raise AlreadyExists(name)
 

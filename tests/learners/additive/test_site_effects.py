@@ -14,7 +14,10 @@ LEVELS = {"hill": -2.5, "port": 0.0, "town": -1.0}  # each site's true intercept
 
 def unequal_sites(classes=2):
     """Age has no effect, but the sites with older patients have more events."""
-    return {site: draw(1500, seed, classes, level, level) for seed, (site, level) in enumerate(LEVELS.items())}
+    return {
+        site: draw(1500, seed, classes, level=level, mean_age=level)
+        for seed, (site, level) in enumerate(LEVELS.items())
+    }
 
 
 def list_miscalibrated(model, sites):
@@ -49,16 +52,16 @@ def test_a_site_that_misses_rounds_keeps_its_effect(noise_sd, pair_rounds):
             return ["port"]
         return []
 
-    model, _ = fit_sites(unequal_sites(), 2, noise_sd, pair_rounds, absent=absent)
+    model, _ = fit_sites(unequal_sites(), noise_sd=noise_sd, pair_rounds=pair_rounds, absent=absent)
     effects = model.predictor.site_effects
-    assert effects["port"] - effects["hill"] == pytest.approx(2.5, abs=0.6)
+    assert effects["port"] - effects["hill"] == pytest.approx(LEVELS["port"] - LEVELS["hill"], abs=0.6)
     assert list_miscalibrated(model, unequal_sites()) == []
 
 
 def test_absent_site_gets_the_average_and_a_warning():
     sites = unequal_sites()
     model, _ = fit_sites(sites, pair_rounds=17, absent=lambda *_: ["town"])
-    town = model.at_site("port").at_site("town")
+    town = model.at_site("port").at_site("town")  # port's effect must not carry over
     rows = sites["town"].values
     assert model.sites == ("hill", "port")
     assert np.array_equal(town.predictor.scores(rows), model.predictor.scores(rows))
@@ -92,9 +95,10 @@ def test_true_risks_are_not_called_miscalibrated(rate):
     table = table_of(INPUTS)
     rows = draw(200, 0)
     generator = np.random.default_rng(1)
+    true_probabilities = np.tile([1 - rate, rate], (200, 1))
     for _ in range(1000):
         rows.values["y"][:] = generator.random(200) < rate
-        assert find_miscalibration(table, [(np.tile([1 - rate, rate], (200, 1)), rows)]) is None
+        assert find_miscalibration(table, [(true_probabilities, rows)]) is None
 
 
 @pytest.mark.parametrize(("factor", "is_found"), [(0.55, True), (0.9, False)])

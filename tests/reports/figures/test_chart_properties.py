@@ -70,7 +70,8 @@ def test_an_axis_spans_its_values_and_has_distinct_labels(values):
     assert scale.low < scale.high
     assert all(-1e-6 <= scale.share(value) <= 1 + 1e-6 for value in values)
     labels = [f"{mark:.6g}" for mark in ticks(scale.low, scale.high, 6)]
-    assert 1 <= len(set(labels)) == len(labels) <= 6
+    assert 1 <= len(labels) <= 6
+    assert len(set(labels)) == len(labels)
 
 
 @few_examples
@@ -80,19 +81,19 @@ def test_a_metric_by_round(name, scored, others):
     federated, pooled, alone, gain, low, high = others
     values = {"federated": federated, "pooled": pooled, "alone": alone}
     result = MetricComparison(name, values, {"pooled": Gain(gain=gain, low=low, high=high)})
-    assert_drawn(curve_chart(result, scored, [0], "constant", 200).svg)
-    assert_drawn(curve_chart(MetricComparison(name, {}, {}), scored, [], "constant", 200).svg)
+    assert_drawn(curve_chart(result, scored, [0], "constant", height=200).svg)
+    assert_drawn(curve_chart(MetricComparison(name, {}, {}), scored, [], "constant", height=200).svg)
 
 
 @few_examples
 @given(METRICS, scores(), scores())
 def test_a_comparison_of_runs(name, first, second):
-    assert_drawn(runs_chart(name, {"first": first, "second": second}, 200).svg)
+    assert_drawn(runs_chart(name, {"first": first, "second": second}, height=200).svg)
 
 
 def assert_drawn_on_page_and_in_file(plot):
     """Assert that a plot can be drawn on a page and in a file."""
-    assert_drawn(draw_plot(plot, 200).svg)
+    assert_drawn(draw_plot(plot, height=200).svg)
     assert_drawn(draw_exhibit(Figure("figure", "A figure", (plot,))))
 
 
@@ -138,7 +139,7 @@ def test_a_time_line(times):
 
 def test_end_label_of_an_earlier_score_names_its_round():
     diverged = [(1, 0.5), (2, 0.7), (3, math.nan)]
-    assert "(round 2)</text>" in curve_chart(MetricComparison("auc", {}, {}), diverged, [], "constant", 200).svg
-    compared = runs_chart("auc", {"diverged": diverged, "short": diverged[:2]}, 200).svg
+    assert "(round 2)</text>" in curve_chart(MetricComparison("auc", {}, {}), diverged, [], "constant", height=200).svg
+    compared = runs_chart("auc", {"diverged": diverged, "short": diverged[:2]}, height=200).svg
     assert "diverged (round 2)</text>" in compared
     assert "short</text>" in compared

@@ -97,7 +97,7 @@ def test_many_clients_are_grouped_by_state_late_ones_first(
 ) -> None:
     clients = [f"client-{number:02d}" for number in range(40)]
     federation = Federation(federation_settings(clients)).start()
-    federation.upload(clients[5], 0, None)
+    federation.upload(clients[5], 0, None)  # a withdrawal
     federation.clock.advance(107)  # 7 s past the deadline
     view = Watch(federation.parent_bucket, "orchard", None).poll()
     monkeypatch.setattr(watch, "get_terminal_size", lambda: os.terminal_size((120, 24)))

@@ -38,5 +38,6 @@ def test_new_rejection_code_needs_two_files(tmp_path: Path) -> None:
         ),
     )
     assert copy.touched == {RECORDS, CHECKS}
+    # Cedar, with 7 examples, is the only client of the test federation that has fewer than 10.
     expected = ["rejected", "too-small", "7 examples, expected 10", {"cedar": "too-small"}, ["good"]]
     assert json.loads(copy.run(PROGRAM)) == expected

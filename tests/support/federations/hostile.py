@@ -138,7 +138,7 @@ def weight_files(draw: st.DrawFn, shapes: Mapping[str, tuple[int, ...]], metadat
         dtype = draw(st.sampled_from(("F32", *_SPECIAL_VALUES)))  # F32 is listed twice, to make it more likely
         struct_format, bit_patterns = _SPECIAL_VALUES[dtype]
         count = prod(shape)
-        finite_patterns = bit_patterns[-2:]  # these are also listed twice
+        finite_patterns = bit_patterns[-2:]  # listed twice below, to make them more likely
         values = draw(st.lists(st.sampled_from((*finite_patterns, *bit_patterns)), min_size=count, max_size=count))
         data = b"".join(struct.pack(struct_format, value) for value in values)
         header[name] = {"dtype": dtype, "shape": list(shape), "data_offsets": [len(body), len(body) + len(data)]}

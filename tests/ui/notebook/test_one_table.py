@@ -52,8 +52,9 @@ def test_european_file_with_missing_and_tiny_sites(frame):
     result = fedbucket.run("s", simulate=True).result
     assert "lack of a site: seven rows" in " ".join(repr(result).split())
     with pytest.warns(fedbucket.StudyWarning):
-        typed = fedbucket.new(frame, site="hospital", model="glm", target="died", privacy=False).run().result
-    assert list(result.estimates.frame().estimate) == pytest.approx(list(typed.estimates.frame().estimate), nan_ok=True)
+        from_frame = fedbucket.new(frame, site="hospital", model="glm", target="died", privacy=False).run().result
+    expected = list(from_frame.estimates.frame().estimate)
+    assert list(result.estimates.frame().estimate) == pytest.approx(expected, nan_ok=True)
 
 
 def test_random_sites_keep_persons_together(frame):
@@ -66,7 +67,10 @@ def test_random_sites_keep_persons_together(frame):
 
 def test_persons_at_several_sites_get_their_combined_epsilon(frame):
     frame["patient_id"] = frame.groupby("hospital").cumcount()  # all three hospitals number their patients from 0
-    expected = f"ε = {combine_epsilon(4, 1e-5, 3, is_masked=True):.3g}"[:-1]  # ignore how the last digit is rounded
+    default_epsilon = 4
+    site_count = 3
+    combined = combine_epsilon(default_epsilon, 1e-5, site_count, is_masked=True)
+    expected = f"ε = {combined:.3g}"[:-1]  # ignore how the last digit is rounded
     assert expected in new(frame, "--site-column", "hospital", "--target", "died")
     with pytest.warns(fedbucket.StudyWarning, match=f"up to 3 sites.*{expected}"):
         fedbucket.new(dict(list(frame.groupby("hospital"))), target="died")
@@ -97,6 +101,7 @@ def test_generated_site_ids_avoid_other_sites_names(frame):
     frame["hospital"] = ["A+", "A-", "Site 1"] * 300
     assert "'A+' and 'A-' count as different sites" in new(frame, "--site-column", "hospital", "--target", "died")
     names = {site: rows.hospital[0] for site, rows in read_sites().items()}
+    # "A+" and "A-" are numbered by position. "Site 1" has taken site-1, so "A+" gets 1 plus the number of sites.
     assert names == {"site-1": "Site 1", "site-2": "A-", "site-4": "A+"}
 
 

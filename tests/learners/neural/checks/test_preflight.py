@@ -149,7 +149,8 @@ def lazy_tokens(*_):
 
 
 NAN = torch.where(torch.arange(96)[:, None] < 10, X, torch.nan)  # all but the first 10 rows are NaN
-ROW_FAULTS = {
+# Faults that can depend on the data, in the same format as REFUSED.
+DATA_FAULTS = {
     "NaN": (linear_task(inputs=NAN), "dp-sgd", "count as 0"),
     "NaN, unit client": (linear_task(inputs=NAN), "client", "count as 0"),
     "index": (
@@ -161,10 +162,10 @@ ROW_FAULTS = {
 }
 
 
-@pytest.mark.parametrize("fault", ROW_FAULTS)
+@pytest.mark.parametrize("fault", DATA_FAULTS)
 def test_data_faults_fail_the_check_but_no_round(fault):
     """A round must not fail because of a row's values, since the coordinator would see the failure."""
-    task, privacy, message = ROW_FAULTS[fault]
+    task, privacy, message = DATA_FAULTS[fault]
     with pytest.raises(TaskError, match=message):
         trainer(task, study(privacy)).run_preflight(study(privacy))
     assert first_round(task, study(privacy)).difference
@@ -187,17 +188,17 @@ def test_logit_adjustment_beats_class_weights_under_clipping():
     generator = torch.Generator().manual_seed(0)
     labels = (torch.rand(2000, generator=generator) < 0.05).long()
     inputs = torch.randn(2000, 4, generator=generator) + 0.8 * labels[:, None]
+    log_prevalences = torch.tensor([0.95, 0.05]).log()
     losses = {
-        "adjusted": lambda logits, classes: functional.cross_entropy(
-            logits + torch.tensor([0.95, 0.05]).log(), classes
-        ),
+        "adjusted": lambda logits, classes: functional.cross_entropy(logits + log_prevalences, classes),
         "weighted": lambda logits, classes: (
             functional.cross_entropy(logits, classes, reduction="none") * WEIGHTS[classes]
         ).mean(),
     }
 
     def recalls(output, target):
-        return {str(label): (output.argmax(1) == label)[target == label].float().mean() for label in (0, 1)}
+        is_correct = output.argmax(1) == target
+        return {str(label): is_correct[target == label].float().mean() for label in (0, 1)}
 
     settings = study("dp-sgd", 2000, rounds=10)
     recall_by_loss = {

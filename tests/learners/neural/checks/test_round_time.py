@@ -40,13 +40,16 @@ def estimate(rows, settings):
 def test_a_small_sample_predicts_the_passes_of_a_round(privacy, train, passes):
     """A full-batch round ("example") makes two passes: one for the digest of the rows, and one for the gradient."""
     rows = SlowRows()
-    assert estimate(rows, study(privacy, ROWS, **train)).seconds == pytest.approx(passes * ROWS * 0.01, rel=0.12)
+    assert estimate(rows, study(privacy, ROWS, **train)).seconds == pytest.approx(
+        passes * ROWS * rows.seconds, rel=0.12
+    )
     assert rows.reads < ROWS / 10
 
 
 @pytest.mark.parametrize(
     ("rows", "rounds", "note"),
     [
+        # Resuming needs the same rows again. fedbucket can seed torch's generator, but not one that the task creates.
         (SlowRows(lambda: torch.rand(())), 3, None),
         (SlowRows(np.random.default_rng(0).random), 3, "restarts instead of resuming"),
         (SlowRows(seconds=0.1), 3, "reads all rows before it resumes"),

@@ -63,7 +63,7 @@ def run(model, x, y, settings, normals=zero_noise, uniforms=sample_all):
 
 def test_step_divides_by_the_expected_batch_size(generator):
     x, y = batch(generator)
-    total = clipped_gradient_sum(network(), functional.cross_entropy, x, y, 0.5).tensors
+    total = clipped_gradient_sum(network(), functional.cross_entropy, x, y, SETTINGS.clip_norm).tensors
     difference = run(network(), x, y, SETTINGS)
     for name, gradient in total.items():
         # -learning_rate · gradient / (sampling_probability · declared_examples)
@@ -103,23 +103,25 @@ def test_every_step_draws_its_own_sample_and_noise(generator):
 @pytest.mark.parametrize("rate", [0.5, 1.0])
 def test_row_bound_holds_for_adversarial_weights(monkeypatch, rate):
     """Both neighbouring data sets get the same random draws, because removing the last row shifts no other row."""
-    sums = []
 
-    def record_sum(total, noise_sd, normals):
-        sums[-1].extend(total)
-        return np.zeros_like(total)
+    def sum_before_noise(model, x, y, settings):
+        recorded = []
 
-    monkeypatch.setattr(private_steps, "release", record_sum)
+        def record_sum(total, noise_sd, normals):
+            recorded.extend(total)
+            return np.zeros_like(total)  # a zero gradient leaves the model unchanged for the next run
+
+        monkeypatch.setattr(private_steps, "release", record_sum)
+        run(model, x, y, settings, uniforms=np.random.default_rng(3).random)
+        return np.array(recorded)
+
     torch.manual_seed(2)
-    moves = []
     for layer in ("layer norm", "tied weights", "linear"):
-        model, x, y = hostile(Random(7), layer, 1e9)
+        model, x, y = hostile(Random(7), layer, scale=1e9)
         settings = replace(SETTINGS, clip_norm=1.0, sampling_probability=rate, declared_examples=len(x))
-        for rows in (len(x), len(x) - 1):
-            sums.append([])
-            run(model, x[:rows], y[:rows], settings, uniforms=np.random.default_rng(3).random)
-        moves.append(np.linalg.norm(np.subtract(sums[-2], sums[-1])))
-    assert max(moves) <= 1
+        with_last_row = sum_before_noise(model, x, y, settings)
+        without_last_row = sum_before_noise(model, x[:-1], y[:-1], settings)
+        assert np.linalg.norm(with_last_row - without_last_row) <= settings.clip_norm, layer
 
 
 def test_empty_step_has_the_accounted_noise(normals):
@@ -155,7 +157,7 @@ def test_optimizer_sees_only_the_noised_gradient(generator, settings, reference)
     start = torch.nn.utils.parameters_to_vector(model.parameters()).detach().clone()
     optimizer = reference(model.parameters())
     for _ in range(4):
-        total = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.5).tensors
+        total = clipped_gradient_sum(model, functional.cross_entropy, x, y, SETTINGS.clip_norm).tensors
         for name, parameter in model.named_parameters():
             parameter.grad = (total[name] / 10).float()  # 10 is the expected batch size
         optimizer.step()
@@ -228,12 +230,12 @@ def test_audited_epsilon_is_within_the_claim():
     y = torch.zeros(1)
     own_model = OwnModel()  # shared by all trials, so that the check for vectorisation runs only once
 
-    def weight_after(canary_present):
+    def weight_change(canary_present):
         model = nn.Linear(1, 1, bias=False)
         rows = slice(0, 1) if canary_present else slice(0, 0)
         difference = dp_sgd(
             model,
-            lambda output, target: -10 * output.sum(),
+            lambda output, target: -10 * output.sum(),  # the canary's gradient exceeds the clip norm
             x[rows],
             y[rows],
             settings,
@@ -243,7 +245,7 @@ def test_audited_epsilon_is_within_the_claim():
         )
         return float(difference["weight"][0, 0])
 
-    result = audit(weight_after, trials=1000, delta=1e-5)
+    result = audit(weight_change, trials=1000, delta=1e-5)
     assert 7 < result.epsilon <= 9.998
 
 
@@ -272,9 +274,9 @@ def test_more_examples_than_declared_are_refused(generator):
     x, y = batch(generator, 41)
     with pytest.raises(ValueError, match="inputs: expected at most the 40 declared examples"):
         run(network(), x, y, SETTINGS)
-    rates = {"learning_rate": 1.0, "clip_norm": 1.0}
+    options = {"learning_rate": 1.0, "clip_norm": 1.0}
     with pytest.raises(ValueError, match="inputs: expected at most the 40 declared examples"):
-        one_step(network(), functional.cross_entropy, x, y, declared_examples=40, slots=in_order(41), **rates)
+        one_step(network(), functional.cross_entropy, x, y, declared_examples=40, slots=in_order(41), **options)
 
 
 def test_batch_statistics_are_refused(generator):
@@ -299,7 +301,8 @@ def test_batch_statistics_are_refused(generator):
     ],
 )
 def test_a_bad_setting_is_refused_by_its_name(bad):
-    with pytest.raises(ValueError, match=next(iter(bad))):
+    (name,) = bad.keys()
+    with pytest.raises(ValueError, match=name):
         replace(SETTINGS, **bad)
 
 
