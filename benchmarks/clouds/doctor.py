@@ -75,7 +75,7 @@ def _without_timer(party: str, deployment: Deployment) -> Iterator[None]:
 
 @contextmanager
 def _skewed_clock(deployment: Deployment) -> Iterator[None]:
-    deployment.ahead = 600.0
+    deployment.ahead = 600.0  # seconds by which the storage's clock is ahead
     yield
     deployment.ahead = 0.0
 

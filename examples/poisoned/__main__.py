@@ -5,7 +5,7 @@ Each attack is tried against the weighted mean, against the robust rules, and ag
 rejects a large update before the aggregation. Everything runs in one process, with the production handlers and buckets
 in memory. `python -m benchmarks.poison` draws the results.
 
-The code calls the Byzantine client the "liar", and an attack a "lie".
+In the results, the field "lie" holds the name of the attack.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -28,13 +28,13 @@ from fedbucket.client.update import Learned
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
 
-LIAR = "client-03"
+BYZANTINE_CLIENT = "client-03"
 CONSTANT = 1.0  # the value of every weight in the constant attack; honest weights are mostly within ±1
 LARGEST_NORM = 3.0  # with seed 0, honest updates have norms from 0.4 to 1.4, and scaled updates have norms above 50
 Weights = Mapping[str, NDArray[np.float64]]
-Lie = Callable[[Weights, Weights], Weights]  # (global model, honest difference) → the difference that is sent
+Attack = Callable[[Weights, Weights], Weights]  # (global model, honest difference) → the difference that is sent
 
-LIES: dict[str, Lie | None] = {
+ATTACKS: dict[str, Attack | None] = {
     "nobody lies": None,
     "scaled by 100": lambda _, update: {name: 100 * delta for name, delta in update.items()},
     "sign turned": lambda _, update: {name: -delta for name, delta in update.items()},
@@ -58,24 +58,24 @@ EXAMPLE = Example(Path(__file__).parent, dealt)
 
 
 @dataclass(frozen=True)
-class Lying:
+class PoisonedTraining:
     """A training function that trains honestly, and then replaces the update by a poisoned one."""
 
     honest: Learn
-    lie: Lie
+    attack: Attack
 
     def __call__(self, assignment: Assignment, /) -> Learned:
         learned = self.honest(assignment)
         model = layout.load(assignment.model)
         update = {name: weights.astype(np.float64) - model[name] for name, weights in learned.weights.items()}
-        return Learned(self.lie(model, update), learned.metrics)
+        return Learned(self.attack(model, update), learned.metrics)
 
 
 def accuracy(data: Dealt, lie: str, strategy: str, rounds: int | None = None) -> float:
     """Return the final model's test accuracy.
 
     Args:
-        lie: the attack, a key of `LIES`.
+        lie: the attack, a key of `ATTACKS`.
         strategy: the defence, a key of `STRATEGIES`.
         rounds: overrides the example's number of rounds.
     """
@@ -83,12 +83,12 @@ def accuracy(data: Dealt, lie: str, strategy: str, rounds: int | None = None) ->
     defence = STRATEGIES[strategy]
     settings["strategy"] = defence["strategy"]
     settings["round"]["max_update_norm"] = defence.get("max_update_norm")
-    attack = LIES[lie]
+    attack = ATTACKS[lie]
 
     def choose_training(client: str, honest: Learn) -> Learn:
-        if attack is None or client != LIAR:
+        if attack is None or client != BYZANTINE_CLIENT:
             return honest
-        return Lying(honest, attack)
+        return PoisonedTraining(honest, attack)
 
     models = data.models(FederationSettings.model_validate(settings), choose_training)
     return round(data.accuracy_of(models[-1]), 4)
@@ -98,10 +98,15 @@ def measure(seeds: int) -> Iterator[dict[str, Any]]:
     """Yield a row for each attack and strategy: the accuracies by seed, and their mean."""
     with TemporaryDirectory() as folder:
         data_by_seed = [deal(EXAMPLE, seed, Path(folder) / str(seed)) for seed in range(seeds)]
-        for lie in LIES:
+        for attack in ATTACKS:
             for strategy in STRATEGIES:
-                accuracies = [accuracy(data, lie, strategy) for data in data_by_seed]
-                yield {"lie": lie, "strategy": strategy, "mean": round(mean(accuracies), 4), "accuracies": accuracies}
+                accuracies = [accuracy(data, attack, strategy) for data in data_by_seed]
+                yield {
+                    "lie": attack,
+                    "strategy": strategy,
+                    "mean": round(mean(accuracies), 4),
+                    "accuracies": accuracies,
+                }
 
 
 @click.command()

@@ -17,23 +17,23 @@ def requests():
     return {round_: federation.count_round(round_) for round_ in (3, 23)}
 
 
-def count(requests, party, start=""):
-    """Return how many of a party's requests begin with `start`."""
-    return sum(times for (who, call), times in requests.items() if who == party and call.startswith(start))
+def count_requests(requests, party, prefix=""):
+    """Return how many of a party's requests begin with `prefix`."""
+    return sum(times for (who, call), times in requests.items() if who == party and call.startswith(prefix))
 
 
 @pytest.mark.parametrize(("party", "limit"), [("alder", 40), ("parent", 100)])
 def test_requests_are_few_and_do_not_grow(requests, party, limit):
-    assert 0 < count(requests[3], party) <= limit
-    assert count(requests[23], party) == count(requests[3], party)
+    assert 0 < count_requests(requests[3], party) <= limit
+    assert count_requests(requests[23], party) == count_requests(requests[3], party)
 
 
 def test_the_ledger_is_listed_for_the_charge_and_for_the_shares(requests):
-    assert count(requests[23], "alder", "list ledger/") == 2
+    assert count_requests(requests[23], "alder", "list ledger/") == 2
 
 
 def test_the_parent_downloads_an_update_once(requests):
-    assert count(requests[23], "parent", f"read_into {keys.Answer('orchard', 'alder', 23)}") == 1
+    assert count_requests(requests[23], "parent", f"read_into {keys.Answer('orchard', 'alder', 23)}") == 1
 
 
 @pytest.mark.parametrize("prefix", [keys.models("orchard"), keys.updates("orchard", "alder")])

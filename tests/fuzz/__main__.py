@@ -55,9 +55,9 @@ def write_seeds(folder: Path, inputs: list[bytes]) -> None:
 def dictionary(inputs: list[bytes]) -> str:
     """Build a libFuzzer dictionary from valid inputs, because random mutation rarely produces a keyword."""
     words = {word for data in inputs for word in re.findall(rb'"[\w./:-]{1,60}"|\w{2,60}', data)}
-    punctuation = {b"{", b"}", b"[", b"]", b":", b",", b"null", b"true", b"-1", b"1e999", b'"":', b'{"__metadata__":'}
+    json_tokens = {b"{", b"}", b"[", b"]", b":", b",", b"null", b"true", b"-1", b"1e999", b'"":', b'{"__metadata__":'}
     lines = []
-    for token in sorted(words | punctuation):
+    for token in sorted(words | json_tokens):
         escaped = "".join(f"\\x{byte:02x}" for byte in token)
         lines.append(f'"{escaped}"\n')
     return "".join(lines)

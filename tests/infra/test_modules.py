@@ -40,11 +40,12 @@ def test_module_readme_is_up_to_date(module: Path):
     text = (module / "README.md").read_text(encoding="utf-8")
     assert rendered(module, text) == text, "run: python -m tests.infra.readmes"
     is_applied_by_users = (module.parents[1] / "examples" / module.name).is_dir()
-    marks = ["inputs", "outputs"]
     if is_applied_by_users:
-        marks.insert(0, "example ")
-    for mark in marks:
-        assert text.count(f"<!-- {mark}") == text.count(f"<!-- /{mark.strip()}") == 1, mark
+        assert text.count("<!-- example ") == 1
+        assert text.count("<!-- /example") == 1
+    for section in ("inputs", "outputs"):
+        assert text.count(f"<!-- {section}") == 1
+        assert text.count(f"<!-- /{section}") == 1
 
 
 @pytest.mark.parametrize("folder", ROOTS, ids=named)
@@ -129,6 +130,7 @@ def test_no_static_credentials_are_used():
 
 
 def test_storage_keys_stay_out_of_the_state():
+    """A data source for an Azure storage account would copy the account's keys into Terraform's state."""
     assert [named(folder) for folder in ROOTS for name in blocks(folder, "data") if "storage_account." in name] == []
 
 
@@ -145,11 +147,12 @@ def test_the_examples_for_real_data_keep_their_default_region():
 
 @pytest.mark.parametrize("root", sorted(INFRA.glob("compatibility/*/*/")), ids=named)
 def test_earlier_examples_still_fit_the_modules(root: Path):
-    """`make terraform` also validates these roots with the real providers."""
+    """`make terraform` also validates these earlier examples with the real providers."""
     ((name, call),) = blocks(root, "module").items()
     module = root / text_of(call["source"])
     variables = blocks(module, "variable")
-    arguments = {argument for argument in call if not argument.startswith("__")} - {"source"}
+    parser_metadata = {key for key in call if key.startswith("__")}
+    arguments = call.keys() - parser_metadata - {"source"}
     required = {label for label, variable in variables.items() if "default" not in variable}
     assert required <= arguments <= variables.keys()
     used = set(re.findall(rf"module\.{name}\.(\w+)", (root / "main.tf").read_text(encoding="utf-8")))
@@ -188,7 +191,8 @@ def test_shared_inputs_reach_every_submodule(module: Path):
     inputs = {"kms_key", "kms_repository", "customer_managed_key", "access_logs"}
     inputs |= {"vpc_connector", "subnet_id", "timer_region"}
     for name, call in blocks(module, "module").items():
-        for variable in inputs & blocks((module / text_of(call["source"])).resolve(), "variable").keys():
+        submodule = (module / text_of(call["source"])).resolve()
+        for variable in inputs & blocks(submodule, "variable").keys():
             assert text_of(call[variable]) in (f"var.{variable}", f"module.functions.{variable}"), name
 
 
@@ -198,4 +202,5 @@ def test_a_key_does_not_replace_an_existing_image_repository():
 
 
 def test_the_client_module_leaves_the_default_hours_to_its_job():
+    """`job.hours` has no default in the client module, so that the job module's default applies."""
     assert re.search(r"hours += optional\(number\)", (INFRA / "modules/client-gcp/variables.tf").read_text())

@@ -1,6 +1,7 @@
 """Every kind of study, as a user runs it. Each scenario starts in an empty working directory.
 
-Scenarios run under both commits, so they use only the command line and the names in `fedbucket` itself.
+`python -m tests.reference` runs each scenario under two commits, and compares the outputs that its `transcript`
+records. Internal modules may differ between commits, so scenarios use only the command line and `import fedbucket`.
 """
 
 import re
@@ -17,7 +18,7 @@ from tests.reference.inputs import SITE_ROWS, make_table, write_encoder, write_t
 
 STUDY = "study/federation.toml"
 CLIENT = "study/clients/a.toml"
-_MESSY = "dose route weight ward admitted country"
+_MESSY_COLUMNS = "dose route weight ward admitted country"
 _SURVIVAL = "--time days --event outcome=ill --group route"
 _SCORE = 'link = "logit"\nintercept = -2.6\n[coefficients]\ndose = 0.11\n'
 _MAX_POLLS = 60
@@ -66,7 +67,7 @@ def prediction(columns, options, transcript, exports=()):
 
 
 def additive_binary(transcript):
-    prediction(f"{_MESSY} outcome", "--site-effects", transcript, exports=("json", "svg", "docx", "onnx"))
+    prediction(f"{_MESSY_COLUMNS} outcome", "--site-effects", transcript, exports=("json", "svg", "docx", "onnx"))
     inspect_run(transcript, CLIENT)
     transcript.run("predict run new.csv --keep patient_id --out average-site.csv")
 
@@ -90,7 +91,7 @@ def regression(columns, options, transcript, predict=""):
 
 
 def statistics(options, transcript):
-    create_study(transcript, f"{_MESSY} outcome", options)
+    create_study(transcript, f"{_MESSY_COLUMNS} outcome", options)
     transcript.run_with_json(f"statistics {STUDY} --out counts --counts --per-site")
     transcript.run_with_json(f"statistics {STUDY} --out run --by route")
 
@@ -102,7 +103,7 @@ def validation(options, transcript):
 
 
 def bad_input(transcript):
-    create_study(transcript, f"patient_id {_MESSY} outcome", "")
+    create_study(transcript, f"patient_id {_MESSY_COLUMNS} outcome", "")
     table = make_table(200, 0)
     table.drop(columns="dose").to_csv("a.csv", index=False)
     table.assign(weight=table.weight * 1000, route="Oral", dose="<5").to_csv("c.csv", index=False)
@@ -116,14 +117,14 @@ def bad_input(transcript):
 
 def task(options, transcript):
     transcript.run(f"new study {options}")
-    shorten_study(2)
+    shorten_study(rounds=2)
     run_study(transcript)
     transcript.run_with_json("verify run")
 
 
 def strategies(transcript):
     transcript.run("new study --template sklearn --sites 5")
-    shorten_study(2)
+    shorten_study(rounds=2)
     for name, options in _STRATEGIES.items():
         changes = f"--set round.quorum=5 --set strategy.name={name} {options}"
         omits_a_site = name == "multi-krum"  # a run that never averages some site exits with status 4
@@ -202,7 +203,7 @@ def own_loop(options, answer_round, transcript):
 def consortium(transcript):
     parent = Path("parent").resolve().as_uri()
     create_study(transcript, "dose route weight outcome", "")
-    shorten_study(2)
+    shorten_study(rounds=2)
     transcript.run(f"sheet {STUDY} --purpose Risk")
     transcript.run(f"invite {STUDY} --parent {parent} --name grove")
     for site in SITE_ROWS:

@@ -69,7 +69,7 @@ class Accidents:
         release_key = str(keys.Release(self._name, round_))
         update_key = str(keys.Answer(self._name, client, round_))
         if world.faults.quiet or self.missing[client]:
-            return
+            return  # fault injection has ended, or an earlier accident is not repaired yet
         if not state.has(release_key) or not world.parent.has(update_key):
             return
         if world.parent.read(update_key) != state.read(release_key):
@@ -78,10 +78,11 @@ class Accidents:
             return  # an operator stops the functions before restoring a backup
 
         lost_keys = {release_key}
+        # A client detects a rolled-back ledger by its uploads, so roll the ledger back only if they are all intact.
         if accident == ROLLED_BACK and world.scenario.private and not world.others.lacks_updates(client):
             # The backup predates the round's charge, so that ledger entry and all later entries are lost too.
             charge_digest = layout.layout_of(state.read(release_key)).metadata[ENTRY]
-            ledger_keys = [key for key in state.first if key.startswith(keys.LEDGERS)]
+            ledger_keys = [key for key in state.first if key.startswith(keys.LEDGERS)]  # in order of creation
             digests = [state.first[key].sha256 for key in ledger_keys]
             if charge_digest not in digests:  # a deliberate bug (a mutant) has rewritten the ledger
                 return

@@ -11,7 +11,9 @@ def choose_covering(cases):
 
     def rank(index):
         counts = [uses[pair] for pair in cases[index]]
-        return counts.count(0), -sum(counts)
+        uncovered_pairs = counts.count(0)
+        earlier_uses = sum(counts)
+        return uncovered_pairs, -earlier_uses
 
     chosen = set()
     while 0 in uses.values():

@@ -63,12 +63,13 @@ def test_no_loss_allows_a_second_cohort(sections: Mapping[str, Any], lost: list[
 
 @MECHANISMS
 def test_rolled_back_state_reveals_no_shares(sections: Mapping[str, Any]) -> None:
-    federation = MaskedFederation(start_unmasking(**sections).settings).start()
-    earlier = {info.key: federation.states["alder"].read(info.key) for info in federation.states["alder"].list("")}
+    federation = MaskedFederation(masked_settings(rounds=1, **sections)).start()
+    state = federation.states["alder"]
+    backup = {info.key: state.read(info.key) for info in state.list("")}
     federation.deliver_until(keys.UnmaskTicket("orchard", 0))
     remove_state_matching(federation, EVERY_KEY)
-    for key, data in earlier.items():
-        federation.states["alder"].create(key, data)
+    for key, data in backup.items():
+        state.create(key, data)
     with pytest.raises(LedgerError, match="private state was lost, or rolled back"):
         client_rounds.unmask(federation.client("alder"), "orchard", 0)
 

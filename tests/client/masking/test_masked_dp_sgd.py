@@ -27,24 +27,26 @@ pytestmark = pytest.mark.lengthy
 DP_SGD = {"mechanism": "dp-sgd", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0, "sampling_probability": 0.25}
 
 
-def masked(**sections):
-    return masked_settings(**{"privacy": DP_SGD, "train": {"learning_rate": 1.0}} | sections)
+def dp_sgd_settings(**sections):
+    defaults = {"privacy": DP_SGD, "train": {"learning_rate": 1.0}}
+    return masked_settings(**(defaults | sections))
 
 
 @pytest.mark.parametrize("absent", [(), ("cedar",)])
 def test_model_is_the_mean_of_the_noised_updates(absent):
-    federation = MaskedFederation(masked())
+    federation = MaskedFederation(dp_sgd_settings())
     federation.offline.update(absent)
     federation.run()
     present = [client for client in FIVE if client not in absent]
-    expected = reference(federation.settings, [present] * 3)
+    cohorts = [present] * federation.settings.rounds
+    expected = reference(federation.settings, cohorts)
     for name, tensor in layout.load(expected[-1]).items():
         np.testing.assert_allclose(layout.load(federation.models[-1])[name], tensor, rtol=0, atol=1e-6)
     assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")] == ["good"] * 3
 
 
 def test_masking_changes_neither_noise_nor_charge():
-    federation = MaskedFederation(masked(rounds=1)).run()
+    federation = MaskedFederation(dp_sgd_settings(rounds=1)).run()
     plain = federation_settings(FIVE, rounds=1, privacy=DP_SGD, train={"learning_rate": 1.0})
     assert mechanism_of(federation.settings, "alder").events == mechanism_of(plain, "alder").events
     assert epsilon_if_masks_fail(federation.settings) is None
@@ -57,21 +59,22 @@ def test_masking_changes_neither_noise_nor_charge():
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e300])
 def test_diverged_update_is_bounded(value):
-    federation = MaskedFederation(masked(rounds=1))
+    federation = MaskedFederation(dp_sgd_settings(rounds=1))
     federation.learners = dict.fromkeys(FIVE, lambda _: Learned({"layer.bias": np.array([value, 0.0, 0.0])}))
     federation.run()
     assert federation.summary(0).averaged == FIVE
     moved = layout.load(federation.models[1])["layer.bias"] - FIRST["layer.bias"]
     examples = [entry.examples for entry in federation.settings.client]
-    largest = np.average([masked_bound(federation.settings, count, 1) for count in examples], weights=examples)
+    client_bounds = [masked_bound(federation.settings, count, elements=1) for count in examples]
+    mean_bound = np.average(client_bounds, weights=examples)
     if np.isfinite(value):  # clipped to the bound
-        assert moved == pytest.approx([largest, 0, 0], abs=1e-4)
+        assert moved == pytest.approx([mean_bound, 0, 0], abs=1e-4)
     else:
         assert moved == pytest.approx([0, 0, 0], abs=1e-4)
 
 
 def test_a_client_that_ignores_the_bound_voids_the_round(monkeypatch):
-    federation = MaskedFederation(masked(rounds=1))
+    federation = MaskedFederation(dp_sgd_settings(rounds=1))
     federation.learners["alder"] = lambda _: Learned({"layer.bias": np.full(3, 1e5)})
     monkeypatch.setattr("fedbucket.client.privacy.mechanisms.dp_sgd.masked_bound", lambda *_, **__: 1e9)
     assert not federation.run().summary(0).averaged
@@ -88,7 +91,7 @@ def test_a_client_that_ignores_the_bound_voids_the_round(monkeypatch):
     ],
 )
 def test_real_training_fits_the_fixed_point_range(train, privacy):
-    settings = masked(train=train, privacy=DP_SGD | privacy, rounds=1)
+    settings = dp_sgd_settings(train=train, privacy=DP_SGD | privacy, rounds=1)
     inputs, labels = separable(settings.declared("alder").examples)
     rows = TensorDataset(inputs.double(), labels)
     task = make_task(model=lambda: torch.nn.Linear(4, 3).double(), data=lambda *_: rows, loss=lambda out, _: out.sum())
@@ -98,7 +101,8 @@ def test_real_training_fits_the_fixed_point_range(train, privacy):
     released, _ = mechanism_of(settings, "alder").release_share({"bias": difference}, None)
     # The release is the difference times the client's weight, so nothing was clipped.
     assert np.array_equal(released["bias"], len(rows) * difference)
-    assert fixed_point_of(settings).step < 1e-6 * np.abs(released["bias"]).max()
+    rounding_step = fixed_point_of(settings).step
+    assert rounding_step < 1e-6 * np.abs(released["bias"]).max()
 
 
 def test_a_consortium_approves_and_finishes_a_masked_study(tmp_path):

@@ -17,6 +17,7 @@ from fedbucket.protocol.stores import open_store
 from fedbucket.protocol.stores.memory import MemoryStore
 
 SCHEDULED = {"CLOUD_RUN_JOB": "job"}
+LONGEST_PAUSE = 15  # seconds between two polls
 
 
 def execute(folder, environment, due, is_finished=False, stopped_at=inf):
@@ -30,17 +31,21 @@ def execute(folder, environment, due, is_finished=False, stopped_at=inf):
     parent.create(str(keys.Model("study", 0)), b"model")
     if is_finished:
         parent.create(str(keys.Finished("study")), b"{}")
-    polling = JobPolling(environment, lambda: sum(slept), slept.append)
+
+    def now():
+        return sum(slept)
+
+    polling = JobPolling(environment, now, slept.append)
     client = SimpleNamespace(open_parent=lambda _: parent, state=MemoryStore(lambda: 0.0))
 
     def sweep():
-        is_due = bool(steps) and steps[0] <= sum(slept)
+        is_due = bool(steps) and steps[0] <= now()
         if is_due:
             steps.pop(0)
         polling.observe(client, Agreement(federation="study", task="table"), is_due)
 
-    polling.run(sweep, lambda: sum(slept) >= stopped_at)
-    return sum(slept), len(steps)
+    polling.run(sweep, lambda: now() >= stopped_at)
+    return now(), len(steps)
 
 
 @pytest.mark.parametrize(
@@ -56,7 +61,7 @@ def execute(folder, environment, due, is_finished=False, stopped_at=inf):
 )
 def test_an_execution_waits_within_its_limits(tmp_path, environment, due, seconds, left):
     lasted, unanswered = execute(tmp_path, environment, due)
-    assert seconds - 15 <= lasted <= seconds
+    assert seconds - LONGEST_PAUSE <= lasted <= seconds
     assert unanswered == left
 
 
@@ -96,7 +101,7 @@ def test_job_waits_briefly_for_an_approved_study_to_start():
     polling = JobPolling(SCHEDULED, lambda: sum(slept), slept.append)
     polling.expect_start()
     polling.run(lambda: None, lambda: False)
-    assert 165 <= sum(slept) <= 180
+    assert 180 - LONGEST_PAUSE <= sum(slept) <= 180
 
 
 def test_failure_is_raised_at_the_time_limit():

@@ -26,8 +26,9 @@ pytestmark = [
 
 ROOT = Path(__file__).parents[3]
 CLIENTS = ("basel", "genoa", "lyon")
-FEDERATION = """name = "study"
-rounds = 2
+ROUNDS = 2
+FEDERATION = f"""name = "study"
+rounds = {ROUNDS}
 [round]
 quorum = 3
 deadline = "1h"
@@ -45,8 +46,8 @@ task = "classification"
 target = "readmitted"
 model = "logistic"
 [table.columns]
-readmitted = { kind = "category", levels = ["no", "yes"] }
-days = { kind = "numeric", range = [0, 30] }
+readmitted = {{ kind = "category", levels = ["no", "yes"] }}
+days = {{ kind = "numeric", range = [0, 30] }}
 """
 CLIENT = """id = "{name}"
 data = "rows.csv"
@@ -102,7 +103,9 @@ def test_minio_passes_the_store_conformance_suite(minio):
     command = [sys.executable, "-m", "tests.protocol.stores.conformance", "s3://conformance"]
     process = subprocess.run(command, cwd=ROOT, env=os.environ | minio.environment(), capture_output=True, text=True)
     assert process.returncode == 0, process.stdout[-5000:] + process.stderr
-    assert int(re.search(r"(\d+) of \1 checks passed", process.stdout)[1]) > 30
+    passed, total = re.search(r"(\d+) of (\d+) checks passed", process.stdout).groups()
+    assert passed == total
+    assert int(total) > 30
 
 
 def test_client_cannot_access_updates_of_another(parties):
@@ -161,7 +164,10 @@ def test_masked_study_finishes_with_scoped_credentials(minio, tmp_path):
     def run(party, line):
         return finish(launch(party, line))
 
-    roster = "".join(f'[[client]]\nid = "{name}"\nexamples = 240\n{run(name, "keygen own.key")}' for name in CLIENTS)
+    roster = ""
+    for name in CLIENTS:
+        public_key_line = run(name, "keygen own.key")
+        roster += f'[[client]]\nid = "{name}"\nexamples = 240\n{public_key_line}'
     (tmp_path / "federation.toml").write_text(FEDERATION + roster)
     started = run("parent", "start ../federation.toml --parent s3://masked --task table")
     digest = re.search("[0-9a-f]{64}", started)[0]
@@ -179,7 +185,7 @@ def test_masked_study_finishes_with_scoped_credentials(minio, tmp_path):
     assert findings["conditional writes in s3://masked"] is True
     assert findings["masking key for study"] is True
 
-    for _ in range(2 * 2):  # in each round the clients upload, and then unmask
+    for _ in range(2 * ROUNDS):  # in each round the clients upload, and then unmask
         for process in [launch(name, "client run client.toml --once") for name in CLIENTS]:
             finish(process)
         run("parent", "parent run s3://masked --once")
@@ -191,6 +197,6 @@ def test_masked_study_finishes_with_scoped_credentials(minio, tmp_path):
     assert "2 rounds, 0 bad" in run("parent", "verify s3://masked")
     listed = connect(variables["parent"]).list_objects_v2(Bucket="masked", Prefix="study/updates/")["Contents"]
     unmask_files = [entry for entry in listed if re.search(r"/\d{6}\.unmask\.json$", entry["Key"])]
-    assert len(unmask_files) >= 2 * 2  # two clients in each of two rounds
+    assert len(unmask_files) >= 2 * ROUNDS  # at least two clients unmask each round
     (tmp_path / "parent" / "parent.toml").write_text('bucket = "s3://masked"\n')
     run("parent", "doctor parent.toml --here")

@@ -74,4 +74,6 @@ def test_a_function_downloads_into_its_temporary_folder(tmp_path, entry):
     process = subprocess.run(
         [sys.executable, "-c", code], env=environment | {"TMPDIR": str(tmp_path)}, capture_output=True, text=True
     )
-    assert [folder.startswith(str(tmp_path)) for folder in process.stdout.split()] == [True, True]
+    hub_cache, xet_cache = process.stdout.split()
+    assert hub_cache.startswith(str(tmp_path))
+    assert xet_cache.startswith(str(tmp_path))

@@ -21,17 +21,17 @@ TRIALS = 300
 NOISE_SD = 5.0
 
 
-def list_codes(*arguments, **options):
+def list_notice_codes(*arguments, **options):
     return [notice.code for notice in run_study(*arguments, **options).notices]
 
 
-def run_study(folder, model, privacy, rows=ORIGINAL_ROWS, at=-2, absent="", masked=False):
+def run_study(folder, model, privacy, rows=ORIGINAL_ROWS, at=-2, absent=(), masked=False):
     """Run a study during which site a's table is replaced, and return the result.
 
     Args:
         rows: the number of rows in the new table.
         at: the round in which the table is replaced, as an index into the fitting rounds.
-        absent: the name of a site that sends nothing in that round, if any.
+        absent: the sites that send nothing in that round.
     """
     table = schema(PATIENTS, method=2, **MODELS[model])
     quorum = 3 if masked else 2
@@ -41,9 +41,9 @@ def run_study(folder, model, privacy, rows=ORIGINAL_ROWS, at=-2, absent="", mask
     refresh_round = fit_rounds[at]
 
     def refresh(round_):
-        """Replace the table in the chosen round, and return the name of the absent site, if any."""
+        """Replace the table in the chosen round, and return the sites that miss this round."""
         if round_ != refresh_round:
-            return ""
+            return ()
         write_csv(federation.files["a"], settings.table, patients(rows, np.random.default_rng(0)))
         return absent
 
@@ -63,7 +63,7 @@ def run_study(folder, model, privacy, rows=ORIGINAL_ROWS, at=-2, absent="", mask
     ],
 )
 def test_a_result_warns_once_if_a_table_changed_its_size(tmp_path, model, privacy, rows, at, masked):
-    codes = list_codes(tmp_path, model, privacy, rows, at, masked=masked)
+    codes = list_notice_codes(tmp_path, model, privacy, rows, at, masked=masked)
     assert codes.count("changed-rows") == (0 if rows == ORIGINAL_ROWS else 1)
 
 
@@ -75,13 +75,13 @@ def test_failed_fit_mentions_a_late_refresh(tmp_path):
 
 @pytest.mark.lengthy
 def test_one_more_row_shows_in_an_exact_fit(tmp_path):
-    assert "changed-rows" in list_codes(tmp_path, "glm", NO_PRIVACY, rows=ORIGINAL_ROWS + 1, at=1)
+    assert "changed-rows" in list_notice_codes(tmp_path, "glm", NO_PRIVACY, rows=ORIGINAL_ROWS + 1, at=1)
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("privacy", [PRIVACY, NO_PRIVACY])
 def test_an_absence_has_only_its_own_warning(tmp_path, privacy):
-    codes = list_codes(tmp_path, "additive", privacy, absent="b")
+    codes = list_notice_codes(tmp_path, "additive", privacy, absent=["b"])
     assert "missing-sites" in codes
     assert "changed-rows" not in codes
 

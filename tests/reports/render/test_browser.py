@@ -68,9 +68,9 @@ def test_keyboard_reaches_all_controls_with_visible_focus(show: Open, tmp_path: 
             page.keyboard.press("Enter")
         page.keyboard.press("Tab")
     # The controls are the headings of collapsible sections, and the regions that scroll horizontally.
-    controls = """[...document.querySelectorAll("*")].filter(each => each.matches("summary")
-        || getComputedStyle(each).overflowX === "auto" && each.scrollWidth > each.clientWidth)"""
-    reached = page.evaluate(f"{controls}.map(each => each.reached)")
+    controls = """[...document.querySelectorAll("*")].filter(element => element.matches("summary")
+        || getComputedStyle(element).overflowX === "auto" && element.scrollWidth > element.clientWidth)"""
+    reached = page.evaluate(f"{controls}.map(element => element.reached)")
     assert len(reached) > 4
     assert all(reached)
 

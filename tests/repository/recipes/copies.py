@@ -55,5 +55,5 @@ class Copy:
     def _file(self, path: str) -> Path:
         """Record a repository path as touched, and return its file below the fedbucket folder of the copy."""
         self.touched.add(path)
-        top = path.partition("/")[0]
-        return self._folder / (path if top == "fedbucket" else f"fedbucket/{path}")
+        # Top-level folders of the repository, such as aggregator/, are installed inside the package.
+        return self._folder / "fedbucket" / path.removeprefix("fedbucket/")

@@ -25,13 +25,14 @@ from tests.support.federations.private import RELEASE, UPDATE, PrivateFederation
 
 MODEL = "orchard/public/models/000000.safetensors"
 REPEATED_REQUESTS = 3
+EXAMPLE_LEVEL_DP = "example"
 
 
 def main() -> None:
     """Run the case and its control, and print the report."""
-    claimed, seen, refused_by = ask_again("example", lose)
+    claimed, seen, refused_by = ask_again(EXAMPLE_LEVEL_DP, accident=lose)
     with patch.object(account, "require_first_release"), patch.object(account, "record_release"):
-        _, control, _ = ask_again("example", lose, new_models=False)
+        _, control, _ = ask_again(EXAMPLE_LEVEL_DP, accident=lose, new_models=False)
     report = {"claimed": claimed, "seen": seen, "control": control, "refused_by": refused_by}
     print(json.dumps({"case": "lost_release", **report}))
 

@@ -1,7 +1,7 @@
 """A repeatable `os.urandom` for the tests and for every Python process that they start.
 
 The product takes no seed for its noise, so chance would decide any test of a private result. Python imports this module
-at start-up, because the package puts its folder on PYTHONPATH.
+at start-up, because `tests.support.seeded` puts its folder on PYTHONPATH.
 
 A draw is a hash of the test's seed, the caller, the size, the client and the number of such draws so far. That number
 is kept in a file, so no two processes draw the same bytes, and it does not matter which worker serves which client.

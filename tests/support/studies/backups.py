@@ -8,7 +8,8 @@ def back_up(consortium, prefix=""):
 
     Restoring removes the objects under `prefix` that were created after the backup.
     """
-    saved = [(bucket, contents(bucket)) for bucket in (consortium.states["alder"], consortium.approvals["alder"])]
+    buckets = (consortium.states["alder"], consortium.approvals["alder"])
+    saved = [(bucket, contents(bucket)) for bucket in buckets]
 
     def restore():
         for bucket, before in saved:

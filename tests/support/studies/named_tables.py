@@ -36,6 +36,7 @@ COUNT = "--statistics --counts"  # the options of `start` for a study that only 
 
 
 def write_table(path, rows, target="sick", person="patient_id", per_person=1):
+    """Write a random CSV table with `per_person` rows per person. `target` and `person` are column names."""
     draw = random.Random(rows)
     lines = [f"{row // per_person},{draw.choice(['no', 'yes'])},{draw.choice(['no', 'yes'])}" for row in range(rows)]
     Path(path).write_text("\n".join([f"{person},smoker,{target}", *lines]) + "\n")

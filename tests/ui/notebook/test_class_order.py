@@ -32,7 +32,7 @@ def test_only_a_named_event_moves_the_columns(target, order):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("kind", ["additive", "trees"])
-def test_every_output_lists_the_classes_by_name(kind):
+def test_every_output_lists_the_classes_alphabetically(kind):
     study = fedbucket.new(LOANS, sites=2, target="loan", model=kind, privacy=False)
     model = study.run(baselines=False, quiet=True).model()
     assert model.outcome_class == "bad"

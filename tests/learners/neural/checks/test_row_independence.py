@@ -29,6 +29,7 @@ def data(source, split):
 {}
     return torch.utils.data.TensorDataset(torch.tensor([[float(row)] for row in rows]), torch.zeros(len(rows)).long())
 """
+CSV_READER = "path.read_text().split()[1:]"  # the part of TASK that tests replace to read other formats
 CUT = "rows = rows[:cut] if is_train else rows[cut:]"
 SHUFFLED = f"random.Random(0).shuffle(rows)\n{CUT}"
 BY_CONTENT = "\n".join(POSITIONAL_SPLIT.snippet)  # the split that the notice recommends
@@ -91,7 +92,7 @@ def test_arrays_and_parquet_are_tried_and_a_round_only_warns(tmp_path, name, rea
     values = np.random.default_rng(0).normal(size=300)
     np.save(tmp_path / "rows.npy", values)
     pd.DataFrame({"x": values, "note": "text"}).to_parquet(tmp_path / "rows.parquet")
-    source = TASK.format(indent(rule, "    ")).replace("path.read_text().split()[1:]", f"{reader}.tolist()")
+    source = TASK.format(indent(rule, "    ")).replace(CSV_READER, f"{reader}.tolist()")
     (tmp_path / "task.py").write_text(f"import numpy, pandas\n{source}")
     task = load_task(tmp_path / "task.py")
     data = str(tmp_path / name)
@@ -130,7 +131,7 @@ def test_scaling_by_the_maximum_is_found_despite_empty_cells(tmp_path, delimiter
     frame.loc[[20, 30], "other"] = np.nan
     frame.to_csv(tmp_path / "rows.csv", sep=delimiter, index=False, na_rep="NA")
     source = TASK.format("    rows = rows / rows.max()")
-    source = source.replace("path.read_text().split()[1:]", f"pandas.read_csv(path, sep={delimiter!r}).x")
+    source = source.replace(CSV_READER, f"pandas.read_csv(path, sep={delimiter!r}).x")
     (tmp_path / "task.py").write_text(f"import pandas\n{source}")
     notice = find_dependence(load_task(tmp_path / "task.py"), str(tmp_path / "rows.csv"))
     assert notice.code == "dependent-rows"

@@ -76,7 +76,9 @@ def test_person_bound_holds_across_chunks(name, monkeypatch):
     moves = []
     for round_, honest in enumerate(honest_states(learner, generate_rows(TABLES[name], 300, generator))):
         for state in (honest, hostile_state(honest, generator), hostile_state(honest, generator)):
-            persons = generator.permutation(np.append(np.zeros(40, int), generator.integers(1, 20, 40)))
+            person_zero = np.zeros(40, int)
+            other_persons = generator.integers(1, 20, size=40)
+            persons = generator.permutation(np.append(person_zero, other_persons))
             rows = generate_rows(TABLES[name], len(persons), generator, extreme=generator.choice([0, 0.1]))
             rows = replace(rows, persons=persons, weights=person_weights(persons))
             others = rows.take(persons != 0)

@@ -41,9 +41,9 @@ def machine(tmp_path: Path) -> ClientMachine:
 
 
 @contextmanager
-def execution(machine: ClientMachine, seconds_a_step: float = 0, **variables: str) -> Iterator[subprocess.Popen[str]]:
+def execution(machine: ClientMachine, seconds_per_step: float = 0, **variables: str) -> Iterator[subprocess.Popen[str]]:
     """Start the image's entry point as a cloud does, with the settings only in the environment."""
-    settings = {"FEDBUCKET_CLIENT": machine.toml.read_text(), "SECONDS_A_STEP": str(seconds_a_step)}
+    settings = {"FEDBUCKET_CLIENT": machine.toml.read_text(), "SECONDS_A_STEP": str(seconds_per_step)}
     path = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     environment = {**os.environ, **path, **settings, **variables}
     with subprocess.Popen(
@@ -83,7 +83,7 @@ def test_duplicate_messages_cause_one_training(machine: ClientMachine) -> None:
         tickets.put("a ticket's event")
         tickets.put("the same event, again")
         assert executions_due(running=0) == 1
-        with execution(machine, seconds_a_step=0.1, **queue_variables) as first:
+        with execution(machine, seconds_per_step=0.1, **queue_variables) as first:
             wait_until(lambda: is_training(machine))
             assert tickets.length == 0
             tickets.put("the same event, late")
@@ -96,17 +96,18 @@ def test_duplicate_messages_cause_one_training(machine: ClientMachine) -> None:
         assert exists(machine.parent, str(keys.Answer("orchard", "alder", 0)))
         assert executions_due(running=0) == 1
         # Leave a probe as `fedbucket doctor` does. The next execution must answer it.
-        open_store(machine.state).create(keys.probe("", "0123456789ab"), b"")
+        probe_name = "0123456789ab"
+        open_store(machine.state).create(keys.probe(prefix="", name=probe_name), b"")
         status, outcome, log = run(machine, **queue_variables)
         assert (status, outcome) == (0, "done"), log
-        assert exists(open_store(machine.state), answer_key("0123456789ab", "event")), "the doctor is answered"
+        assert exists(open_store(machine.state), answer_key(probe_name, "event")), "the doctor is answered"
         assert executions_due(running=0) == 0
     assert len(list(open_store(machine.state).list(keys.attempts("orchard", 0)))) == 1
 
 
 @pytest.mark.lengthy
 def test_sigterm_saves_a_checkpoint_and_the_retry_resumes(machine: ClientMachine) -> None:
-    with execution(machine, seconds_a_step=0.1) as process:
+    with execution(machine, seconds_per_step=0.1) as process:
         wait_until(lambda: is_training(machine))
         process.send_signal(signal.SIGTERM)
         status, outcome, log = wait_for_exit(process)
