@@ -1,10 +1,10 @@
 """One round of Flower's SecAgg+: its own workflow and its own client functions, in one process.
 
-    python -m benchmarks.flower_masking CLIENTS DROPPED PARAMETERS
+    python -m benchmarks.secure.flower_masking CLIENTS DROPPED PARAMETERS
 
-`benchmarks.masking` runs this module in Flower's environment, and reads the JSON that it prints. The client time is the
-time in `secaggplus_mod` over all four stages of the protocol, averaged over three clients. The server time is the
-workflow's time minus the time of all clients.
+`benchmarks.secure.masking` runs this module in Flower's environment, and reads the JSON that it prints. The client time
+is the time in `secaggplus_mod` over all four stages of the protocol, averaged over three clients. The server time is
+the workflow's time minus the time of all clients, and minus the time to copy their messages.
 
 With up to twenty clients, the aggregated mean is checked. With more clients, only the three timed clients compute their
 masks, and the others reuse one fixed mask. That saves minutes, and leaves the server's work unchanged.
@@ -30,7 +30,7 @@ from flwr.server.workflow import SecAggPlusWorkflow
 from flwr.supercore.task_identity import TaskIdentity
 
 # A plain import would find the package's function of the same name, instead of the module.
-mod: Any = import_module("flwr.client.mod.secure_aggregation.secaggplus_mod")
+secaggplus: Any = import_module("flwr.client.mod.secure_aggregation.secaggplus_mod")
 TIMED_CLIENTS = 3  # the number of clients whose time is reported
 MAX_FULLY_MASKED = 20  # up to this many clients, all compute their masks
 EXAMPLES = 100
@@ -44,13 +44,13 @@ class Clients:
     Attributes:
         seconds: each client's CPU time.
         copying_seconds: the CPU time spent on copying messages. It counts as neither client nor server time.
-        uploaded: the size of a masked update, in bytes.
+        upload_bytes: the size of a masked update, in bytes.
     """
 
     def __init__(self, clients: int, dropped: int, parameters: int) -> None:
         self.seconds = [0.0] * clients
         self.copying_seconds = 0.0
-        self.uploaded = 0
+        self.upload_bytes = 0
         self.update = np.random.default_rng(0).uniform(-1, 1, parameters).astype(np.float32)
         self._dropped = dropped
         self._contexts = [Context(1, node, {}, RecordDict(), {}) for node in range(clients)]
@@ -63,7 +63,7 @@ class Clients:
         first_present = self._dropped if stage == Stage.COLLECT_MASKED_VECTORS else 0
         return [self._answer(message, stage) for message in messages if message.metadata.dst_node_id >= first_present]
 
-    def timed(self) -> list[float]:
+    def timed_client_seconds(self) -> list[float]:
         """Return the CPU seconds of each timed client."""
         return self.seconds[self._dropped : self._dropped + TIMED_CLIENTS]
 
@@ -75,20 +75,20 @@ class Clients:
         self.copying_seconds += time.process_time() - start
         start = time.process_time()
         with self._masks(computes_masks):
-            answer = mod.secaggplus_mod(message, self._contexts[node], self._train)
+            answer = secaggplus.secaggplus_mod(message, self._contexts[node], self._train)
         self.seconds[node] += time.process_time() - start
         if stage == Stage.COLLECT_MASKED_VECTORS:
-            self.uploaded = sum(map(len, answer.content.config_records[RECORD_KEY_CONFIGS][Key.MASKED_PARAMETERS]))
+            self.upload_bytes = sum(map(len, answer.content.config_records[RECORD_KEY_CONFIGS][Key.MASKED_PARAMETERS]))
         return answer
 
     @contextmanager
     def _masks(self, computes_masks: bool) -> Iterator[None]:
         """Within the context, replace Flower's mask generator by one fixed mask, unless `computes_masks` is true."""
-        original = mod.pseudo_rand_gen
+        original = secaggplus.pseudo_rand_gen
         if not computes_masks:
-            mod.pseudo_rand_gen = lambda *_: self._mask
+            secaggplus.pseudo_rand_gen = lambda *_: self._mask
         yield
-        mod.pseudo_rand_gen = original
+        secaggplus.pseudo_rand_gen = original
 
     def _train(self, message: Message, _: Context) -> Message:
         result = FitRes(Status(Code.OK, ""), ndarrays_to_parameters([self.update]), EXAMPLES, {})
@@ -134,9 +134,9 @@ def measure(clients: int, dropped: int, parameters: int) -> dict[str, float]:
         # All clients send the same update, so their mean must equal it.
         np.testing.assert_allclose(strategy.mean, grid.update, atol=1e-3)
     return {
-        "client_s": sum(grid.timed()) / TIMED_CLIENTS,
+        "client_s": sum(grid.timed_client_seconds()) / TIMED_CLIENTS,
         "server_s": seconds - sum(grid.seconds) - grid.copying_seconds,
-        "upload_bytes": grid.uploaded,
+        "upload_bytes": grid.upload_bytes,
     }
 
 

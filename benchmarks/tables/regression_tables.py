@@ -138,7 +138,7 @@ def _assign_sites(model: RealModel, frame: Any) -> Any:
     if not model.person:
         return random_sites
     person_numbers, _ = frame[model.person].factorize()
-    return random_sites[person_numbers]
+    return random_sites[person_numbers]  # all rows of person number k get the k-th random site
 
 
 def load_model(model: RealModel, folder: Path) -> tuple[Table, list[Columns]]:

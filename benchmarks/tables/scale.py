@@ -69,8 +69,8 @@ def measure_command(folder: Path, arguments: str) -> Cost:
     The processes are polled, because `getrusage` counts only children that were waited for. The command does not wait
     for the workers of its fork server.
     """
-    seconds = {}
-    peak = 0
+    seconds_by_pid = {}
+    peak_bytes = 0
     environment = os.environ | {"OMP_NUM_THREADS": "1"}
     with TemporaryFile("w+") as output:
         command = [sys.executable, "-m", "fedbucket", *arguments.split()]
@@ -79,14 +79,14 @@ def measure_command(folder: Path, arguments: str) -> Cost:
             with suppress(psutil.Error, OSError):
                 for member in (process, *process.children(recursive=True)):
                     times = member.cpu_times()
-                    seconds[member.pid] = times.user + times.system
-                    peak = max(peak, _read_peak(member))
+                    seconds_by_pid[member.pid] = times.user + times.system
+                    peak_bytes = max(peak_bytes, _read_peak(member))
             time.sleep(0.2)
         output.seek(0)
         click.echo(f"$ fedbucket {arguments}\n{output.read()}", err=True)
     if process.returncode:
         raise click.ClickException(f"fedbucket {arguments} failed")
-    return Cost(sum(seconds.values()), peak / 1e6)
+    return Cost(sum(seconds_by_pid.values()), peak_bytes / 1e6)
 
 
 def _read_peak(process: psutil.Process) -> int:

@@ -71,7 +71,9 @@ def measure(files: list[Path]) -> tuple[float, float, float]:
     )
     start = time.process_time()
     pooled_model.fit(inputs, rows.values[table.target])
-    return sum_seconds, read_seconds * len(learner.plan), time.process_time() - start
+    pooled_seconds = time.process_time() - start
+    rounds = len(learner.plan)
+    return sum_seconds, read_seconds * rounds, pooled_seconds
 
 
 def main() -> None:

@@ -18,6 +18,8 @@ from tests.support.checkout import ROOT
 
 pytestmark = pytest.mark.lengthy
 
+MAX_POLLS = 80  # per study
+
 
 @contextmanager
 def open_party(package, state):
@@ -71,7 +73,7 @@ class MixedConsortium:
             member(
                 self.root / site, "approve", "client.toml", "--study", name, "--yes", "--fingerprint", self.fingerprint
             )
-        for _ in range(80):
+        for _ in range(MAX_POLLS):
             self.parent(self.root, "parent", "run", self.url, "--once")
             for site, member in self.members.items():
                 member(self.root / site, "client", "run", "client.toml", "--once")
@@ -127,6 +129,7 @@ def test_private_masked_model_is_the_same_at_every_member(consortium):
         member(consortium.root / site, "predict", model, "../new.csv") for site, member in consortium.members.items()
     }
     assert len(predicted) == 1
+    # new.csv has four rows, in order of dose.
     _header, lowest_dose, _, _, highest_dose = predicted.pop().splitlines()
     assert lowest_dose.split(",")[0] == "well"
     assert highest_dose.split(",")[0] == "ill"
@@ -151,13 +154,17 @@ def test_both_versions_read_the_same_baseline_table(consortium):
     assert first["columns"] == second["columns"]
 
 
+def find_heartbeat_senders(bucket):
+    """Return the SENDER of each SENDER/_heartbeats/FILE: a site's id, or "public" for the parent."""
+    return {path.parent.parent.name for path in bucket.rglob("_heartbeats/*")}
+
+
 def test_release_tolerates_heartbeats_and_version_files(consortium):
     """The tests above cover running a study. This one covers the release's other commands that read the bucket."""
     consortium.run_study("beside", "pilot/federation.toml", "--statistics")
     is_current_parent = consortium.parent is not consortium.released
     bucket = consortium.root / "parent/grove"
-    # A heartbeat is stored under its site's id, or under "public" for the parent.
-    senders = {path.parts[-3] for path in bucket.rglob("_heartbeats/*")}
+    senders = find_heartbeat_senders(bucket)
     current_sites = {site for site, member in consortium.members.items() if member is not consortium.released}
     required_versions = [json.loads(path.read_text())["version"] for path in bucket.glob("public/beside/version.json")]
     if consortium.version == "0.2.0" and is_current_parent:  # 0.2.0 writes neither heartbeats nor version.json
@@ -175,7 +182,7 @@ def test_release_tolerates_heartbeats_and_version_files(consortium):
     for site in SITES:  # the release must also work in the folder of a site that has run the current version
         consortium.released(consortium.root / site, "studies", "client.toml")
         consortium.released(consortium.root / site, "client", "run", "client.toml", "--once")
-    assert {path.parts[-3] for path in bucket.rglob("_heartbeats/*")} == senders
+    assert find_heartbeat_senders(bucket) == senders
 
 
 def test_study_of_0_3_0_runs_or_needs_confirmation(consortium):
@@ -199,6 +206,7 @@ def assert_named_table_is_counted(consortium):
 
 
 def assert_confirmation_is_needed(consortium):
+    """Assert that a study with `table.noun`, a setting that 0.2.0 cannot read, starts only with `--yes`."""
     (current,) = {consortium.parent, *consortium.members.values()} - {consortium.released}
     consortium.run_study("before", "pilot/federation.toml", "--statistics")
     start = ("start", "--parent", consortium.url, "--from", "before", "--name", "newer", "--set", "table.noun=patient")

@@ -23,6 +23,7 @@ POISSON = "Poisson batches"
     ],
 )
 def test_paragraph_describes_the_steps_and_the_noise(tmp_path, mechanism, sites, facts):
+    """A new private study gets secure aggregation with ten sites, but not with two."""
     new_federation(tmp_path / "study", epsilon=4.0, mechanism=mechanism, sites=sites)
     text = " ".join(describe_training(read_federation(tmp_path / "study/federation.toml")))
     assert {fact for fact in (ONE_STEP, SERVER_OPTIMIZER, SHARED_NOISE, POISSON, FULL_NOISE) if fact in text} == facts

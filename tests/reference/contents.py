@@ -16,8 +16,10 @@ _DIGEST = re.compile(r"\b[0-9a-f]{64}\b|\b[0-9a-f]{4}(?:-[0-9a-f]{4}){7}\b")
 _MEASURED_FIELDS = (".preflight.round_seconds", ".preflight.total_seconds")
 # The scenarios' task files are the product's templates, so even a reworded comment would change these digests.
 _SOURCE_DIGEST_FIELDS = (".task_sha256", ".summary.task_sha256")
-# The time left in a progress line, the estimated duration of the rounds, or a path and line number of scenarios.py.
-_MEASURED_TEXT = re.compile(r"  \d+:\d\d left|about \S+\ss, and all rounds \S+\ss|(?<!\S)\S+/scenarios\.py:\d+")
+_TIME_LEFT = r"  \d+:\d\d left"
+_ESTIMATED_DURATION = r"about \S+\ss, and all rounds \S+\ss"
+_SCENARIO_LOCATION = r"(?<!\S)\S+/scenarios\.py:\d+"
+_VARYING_TEXT = re.compile(f"{_TIME_LEFT}|{_ESTIMATED_DURATION}|{_SCENARIO_LOCATION}")
 _FILE_VERSION = re.compile(r"\b\d+-\d{19}-\d{19}-")  # a folder store's inode and times
 
 
@@ -32,7 +34,7 @@ def list_files(folder):
 
 
 def read_contents(path):
-    """Return a file's data and text. A file of an unknown type is all data."""
+    """Return a file's data and text. A file that cannot be parsed has only data: its digest."""
     try:
         return _parse_file(path)
     except ValueError:
@@ -92,7 +94,7 @@ def _flatten(value, path):
 
 
 def _list_keys(content):
-    """Return an object's keys in their order, which matters for columns, but not for the fields of a run's summary."""
+    """Return an object's keys. Order can matter (as for columns), so only a run summary's fields are sorted."""
     is_summary = "planned_rounds" in content and "privacy" in content
     is_privacy_section = "statement" in content and "outside" in content
     if is_summary or is_privacy_section:
@@ -106,4 +108,4 @@ def _parse_markup(markup):
 
 def _parse_text(text):
     """Return the digests in a text as its data, and the text without the parts that vary between runs."""
-    return Contents("\n".join(_DIGEST.findall(text)), _MEASURED_TEXT.sub("", text))
+    return Contents("\n".join(_DIGEST.findall(text)), _VARYING_TEXT.sub("", text))

@@ -7,6 +7,9 @@ import shlex
 import sys
 from contextlib import contextmanager
 
+_STDOUT = 1
+_STDERR = 2
+
 
 def call_command(words):
     """Do what `python -m fedbucket` does, and return the exit status."""
@@ -44,7 +47,7 @@ class Transcript:
         stem = self._folder / f"{self._steps:03}-{words[0]}"
         output = stem.with_suffix(".json" if "--json" in words else ".txt")
         errors = stem.with_suffix(".log")
-        with _redirect(1, output), _redirect(2, errors):
+        with _redirect(_STDOUT, output), _redirect(_STDERR, errors):
             status = call_command(words)
         stem.with_suffix(".status").write_text(f"fedbucket {line}\nexit status {status}\n")
         if status and not may_fail:
@@ -62,5 +65,5 @@ class Transcript:
     @contextmanager
     def capture(self, name):
         """Save what calls of the Python API print."""
-        with _redirect(1, self._folder / f"{name}.txt"), _redirect(2, self._folder / f"{name}.log"):
+        with _redirect(_STDOUT, self._folder / f"{name}.txt"), _redirect(_STDERR, self._folder / f"{name}.log"):
             yield

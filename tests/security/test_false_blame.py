@@ -61,15 +61,15 @@ def upload_or_accuse_birch(federation: MaskedFederation) -> None:
         complain(federation, about="birch", round_=0)
 
 
-@pytest.mark.parametrize("then", ["absent", "silent"])
-def test_false_complaint_and_absence_void_two_rounds(then: str) -> None:
+@pytest.mark.parametrize("later_behaviour", ["absent", "silent"])
+def test_false_complaint_and_absence_void_two_rounds(later_behaviour: str) -> None:
     """Alder gets an honest client excluded. Alder is then absent, or "silent": it uploads but reveals no shares."""
     federation = MaskedFederation(masked_settings(rounds=4, secure_aggregation={"unmask_deadline": 100})).start()
 
     def alder(round_: int) -> None:
         if round_ == 0:
             upload_or_accuse_birch(federation)
-        elif then == "silent":
+        elif later_behaviour == "silent":
             client_rounds.train(federation.client("alder"), "orchard", round_)
 
     run_with_attacker(federation, alder, dropouts={("cedar", 0)})

@@ -16,11 +16,11 @@ from fedbucket.protocol.weights import layout
 from tests.support.studies.consortium import Consortium
 from tests.support.studies.member_folders import MemberFolders, run, text
 
-ARRAYS = "def initial_weights(): return {'w': [0.0]}\ndef train(weights, *_): return {'w': weights['w'] + 1}\n"
-TORCH = "def model(): pass\ndef data(source, split): pass\n"
-TRACE = "open(__file__ + '.ran', 'a').write('{}')\n"  # a line of task code that leaves a file behind if it runs
+NUMPY_TASK = "def initial_weights(): return {'w': [0.0]}\ndef train(weights, *_): return {'w': weights['w'] + 1}\n"
+TORCH_TASK = "def model(): pass\ndef data(source, split): pass\n"
+WRITE_MARKER = "open(__file__ + '.ran', 'a').write('{}')\n"  # a line of task code that leaves a file behind if it runs
 KINDS = pytest.mark.parametrize(
-    "code", [ARRAYS, pytest.param(TORCH, marks=pytest.mark.lengthy)], ids=["numpy", "torch"]
+    "code", [NUMPY_TASK, pytest.param(TORCH_TASK, marks=pytest.mark.lengthy)], ids=["numpy", "torch"]
 )
 
 
@@ -31,28 +31,28 @@ def load(path, approved):
 
 @KINDS
 def test_a_replaced_task_does_not_run(tmp_path, code):
-    (tmp_path / "task.py").write_text(code + TRACE.format("B"))
+    (tmp_path / "task.py").write_text(code + WRITE_MARKER.format("unapproved"))
     with pytest.raises(TaskError, match="so it was not run"):
-        load(tmp_path / "task.py", code + TRACE.format("A"))
+        load(tmp_path / "task.py", code + WRITE_MARKER.format("approved"))
     assert not (tmp_path / "task.py.ran").exists()
 
 
 @KINDS
 def test_cached_bytecode_of_other_code_does_not_run(tmp_path, code):
     path = tmp_path / "task.py"
-    path.write_text(code + TRACE.format("B"))
+    path.write_text(code + WRITE_MARKER.format("unapproved"))
     py_compile.compile(str(path), invalidation_mode=py_compile.PycInvalidationMode.UNCHECKED_HASH)
-    approved = code + "from pathlib import Path\nPath(__file__ + '.ran').write_text('A')\n"
+    approved = code + "from pathlib import Path\nPath(__file__ + '.ran').write_text('approved')\n"
     path.write_text(approved)
     load(path, approved)
-    assert (tmp_path / "task.py.ran").read_text() == "A"
+    assert (tmp_path / "task.py.ran").read_text() == "approved"
 
 
 @pytest.mark.parametrize("command", [("approve", "--show"), ("check",)], ids=["approve", "check"])
 @pytest.mark.parametrize(("place", "may_run"), [("stray.py", False), ("tasks/task.py", True)])
 def test_before_a_decision_only_an_installed_task_runs(tmp_path, command, place, may_run):
     members = MemberFolders(tmp_path)
-    code = ARRAYS + "from pathlib import Path\nPath(__file__ + '.ran').touch()\n"
+    code = NUMPY_TASK + "from pathlib import Path\nPath(__file__ + '.ran').touch()\n"
     (tmp_path / "alder/tasks").mkdir()
     (tmp_path / "alder" / place).write_text(code)
     model = layout.dump({"w": np.zeros(1)}, {"federation": "grove.first", "round": "0"})
@@ -72,11 +72,11 @@ def test_deleting_a_key_removes_its_temporary_copies(tmp_path, monkeypatch, kill
     link = os.link
     temporary_files = []
 
-    def note_copy(source, target):
+    def record_and_link(source, target):
         temporary_files.append((source, source.read_bytes()))
         link(source, target)
 
-    monkeypatch.setattr(os, "link", note_copy)
+    monkeypatch.setattr(os, "link", record_and_link)
     for study in ("grove.first", "grove.second"):
         create_masking_key(store, study, os.urandom)
     for source, secret in temporary_files:  # recreate the temporary files, as if the process had been killed

@@ -21,7 +21,8 @@ from tests.support.federations.masked import key_of, masked_settings
 
 FORMAT = Path(__file__).parents[3] / "docs" / "specification" / "format.md"
 THREE = ("alder", "birch", "cedar")
-# A commitment (a hash) is indexed by the secret, and then by 0 for the secret itself or by the number of a share.
+# A commitment (a hash) has the index (secret, place). Secret 0 is b. Place 0 is the secret itself, and place j is the
+# j-th client's share of it.
 B_ITSELF = (0, 0)
 BIRCHS_SHARE_OF_B = (0, 2)
 DIFFERENCE = {"weight": np.array([0.5, -0.25, 0.0, 1.0])}
@@ -35,7 +36,7 @@ def ones(count: int) -> bytes:
 def stream(kind: bytes, secret: int) -> str:
     """Return the first four words of a secret's mask, in hexadecimal."""
     words = np.zeros(4, np.uint64)
-    add_mask(words, kind, secret, 0, +1)
+    add_mask(words, kind, secret, first=0, sign=+1)
     return words.tobytes().hex()
 
 
@@ -48,7 +49,8 @@ def vectors() -> dict[str, str]:
     self_secret = int.from_bytes(ones(31))  # a secret has 31 bytes, or 62 hexadecimal digits
     pairs = {client: party.pair_secret(client) for client in THREE[1:]}
     file = masked_file(party, ones, DIFFERENCE, model, {})
-    share = split(self_secret, 3, 3, ones)[1].to_bytes(32)  # birch's share, the second of three
+    shares = split(self_secret, threshold=3, places=3, random_bytes=ones)
+    share = shares[THREE.index("birch")].to_bytes(32)
     return {
         "settings": settings.sha256,
         "model": sha256(model),
@@ -81,6 +83,6 @@ def test_upload_matches_the_vectors() -> None:
     assert file["commit"][B_ITSELF].tobytes().hex() == expected["hash of b"]
     assert file["commit"][BIRCHS_SHARE_OF_B].tobytes().hex() == expected["hash of that share"]
     birch = Party(settings, "birch", key_of("birch"), binding)
-    row = birch.open("alder", file["sealed"][THREE.index("birch")].tobytes(), expected["body"])
-    assert row is not None
-    assert row[:32].hex() == expected["share of b for birch"]
+    decrypted_shares = birch.open("alder", file["sealed"][THREE.index("birch")].tobytes(), expected["body"])
+    assert decrypted_shares is not None
+    assert decrypted_shares[:32].hex() == expected["share of b for birch"]

@@ -40,7 +40,7 @@ def test_the_systems_uniforms_are_uniform_below_one():
 @pytest.mark.parametrize("pattern", BYTES)
 def test_no_pattern_of_bits_gives_an_infinity(monkeypatch, pattern):
     monkeypatch.setattr(noise.os, "urandom", lambda size: BYTES[pattern] * (size // 8))
-    assert np.abs(system_normals(3)).max() < 12
+    assert np.abs(system_normals(3)).max() < 12  # the largest possible magnitude is 11.9
     assert 0 <= system_uniforms(1)[0] < 1
 
 
@@ -60,12 +60,13 @@ def test_every_lattice_point_in_the_tail_is_reachable(monkeypatch):
     A draw in the tail uses two random words. The first is fixed here at 5.8 standard deviations, and the second varies.
     """
     # The upper 53 bits of a word are an integer j, whose draw has a tail probability of about ½ − j·2⁻⁵³.
-    # Solve this for the probability Φ(−5.8), and shift j past the 11 unused bits.
-    coarse = np.int64(2**52 - 2**53 * ndtr(-5.8)) << 11
-    words = np.random.default_rng(0).integers(-(2**63), 2**63 - 1, 100_000)
-    batches = iter([np.full(len(words), coarse), words])  # the coarse draws, and then their refinements
+    tail_probability = ndtr(-5.8)
+    j = np.int64(2**52 - 2**53 * tail_probability)
+    first_word = j << 11  # the lower 11 bits are unused
+    second_words = np.random.default_rng(0).integers(-(2**63), 2**63 - 1, 100_000)
+    batches = iter([np.full(len(second_words), first_word), second_words])
     monkeypatch.setattr(noise, "_random_words", lambda count: next(batches))
-    draws = np.sort(system_normals(len(words)))
+    draws = np.sort(system_normals(len(second_words)))
     assert abs(draws[0]) == pytest.approx(5.8, abs=1e-3)
     assert draws[-1] - draws[0] > 2.0**-30
     assert np.diff(draws).max() < 2.0**-30

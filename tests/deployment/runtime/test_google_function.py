@@ -5,7 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-PUSH = json.loads((Path(__file__).parents[2] / "protocol/triggers/payloads/gcs_notification.json").read_bytes())["body"]
+NOTIFICATION = Path(__file__).parents[2] / "protocol/triggers/payloads/gcs_notification.json"
+PUSH = json.loads(NOTIFICATION.read_bytes())["body"]
 PUSH["message"]["attributes"] |= {"bucketId": "alder", "objectId": "orchard/inbox/000000.json"}
 
 PROGRAM = """
@@ -15,12 +16,15 @@ from fedbucket.protocol.errors import StoreUnavailable, TrainingPaused
 from fedbucket.protocol.triggers.dispatch import Side
 from fedbucket.gcp_function.client import main
 
-def fail(_):
-    raise failure
+def make_handlers_raise(failure):
+    def fail(_):
+        raise failure
 
-main.side = lambda: Side("alder", "gs://alder", fail, fail)
+    main.side = lambda: Side("alder", "gs://alder", fail, fail)
+
 answers = []
 for failure in (TrainingPaused("saved"), StoreUnavailable("no answer")):
+    make_handlers_raise(failure)
     for attempt in (1, 49, 50):
         push = {**json.loads(sys.argv[1]), "deliveryAttempt": attempt}
         with Flask("host").test_request_context(method="POST", json=push):
@@ -28,7 +32,7 @@ for failure in (TrainingPaused("saved"), StoreUnavailable("no answer")):
                 answers.append(main.on_object(request))
             except StoreUnavailable:
                 answers.append("raised")
-failure = TrainingPaused("saved")
+make_handlers_raise(TrainingPaused("saved"))
 print(json.dumps([*answers, main.on_timer(None)]))
 """
 
@@ -39,9 +43,9 @@ def test_paused_event_is_redelivered_but_not_dead_lettered():
     assert process.returncode == 0, process.stderr
     *log, answers = map(json.loads, process.stdout.splitlines())
     # From attempt 50 on, a pause is acknowledged with 200, because Pub/Sub would dead-letter the event at attempt 100.
-    to_pauses = [["paused", 503], ["paused", 503], ["paused", 200]]
-    to_failures = ["raised"] * 3
-    to_timer = ["paused"]
-    assert answers == to_pauses + to_failures + to_timer
+    pause_answers = [["paused", 503], ["paused", 503], ["paused", 200]]
+    failure_answers = ["raised"] * 3
+    timer_answers = ["paused"]
+    assert answers == pause_answers + failure_answers + timer_answers
     assert [line["outcome"] for line in log] == ["paused"] * 3 + ["failed"] * 3 + ["paused"]
     assert [line["attempt"] for line in log[:3]] == [1, 49, 50]

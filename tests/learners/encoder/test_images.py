@@ -11,8 +11,8 @@ from fedbucket.learners.encoder.images import decode_image, read_image_file
 from fedbucket.protocol.errors import UnreadableInput
 from fedbucket.tables.formats.sources import read_names, read_raw
 
-# Multiplying these 8-bit values by 257 = 65535 / 255 gives the same picture in 16 bits.
 GREY = np.arange(0, 240, 10, dtype=np.uint8).reshape(4, 6)
+GREY_16_BIT = GREY.astype(np.uint16) * (65535 // 255)
 
 
 def encode(image, form="PNG", **options):
@@ -27,8 +27,8 @@ def encode(image, form="PNG", **options):
         encode(Image.fromarray(GREY)),
         encode(Image.fromarray(GREY).convert("P")),
         encode(Image.fromarray(GREY).convert("RGBA")),
-        encode(Image.fromarray(GREY.astype(np.uint16) * 257)),
-        encode(Image.fromarray(GREY.astype(np.uint16) * 257), "TIFF"),
+        encode(Image.fromarray(GREY_16_BIT)),
+        encode(Image.fromarray(GREY_16_BIT), "TIFF"),
         encode(Image.fromarray(GREY).convert("CMYK"), "JPEG", quality=100),
     ],
     ids=["grey", "palette", "alpha", "16-bit", "16-bit TIFF", "CMYK"],
@@ -42,7 +42,8 @@ def test_exif_rotation_is_applied_and_transparency_is_white():
     exif[0x0112] = 6  # the Orientation tag: rotate by 90° clockwise for display
     rotated = encode(Image.fromarray(np.rot90(GREY)), "JPEG", quality=100, exif=exif)
     np.testing.assert_allclose(np.asarray(decode_image(rotated), float)[..., 0], GREY, atol=2)
-    transparent = np.dstack([GREY, np.where(GREY < 100, 0, 255).astype(np.uint8)])
+    alpha = np.where(GREY < 100, 0, 255).astype(np.uint8)
+    transparent = np.dstack([GREY, alpha])
     pixels = np.asarray(decode_image(encode(Image.fromarray(transparent))))[..., 0]
     np.testing.assert_array_equal(pixels, np.where(GREY < 100, 255, GREY))
 

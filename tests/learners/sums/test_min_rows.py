@@ -36,8 +36,15 @@ STUDIES = {
 def open_site(folder, persons_in_c, min_rows, privacy=None, **table):
     """Return a site with 30 persons in each of the wards a and b, and `persons_in_c` with 25 visits each in ward c."""
     wards_and_outcomes = [("a", 0), ("b", 0), ("a", 1), ("b", 1)] * 15
-    rows = [f"p{n},0.{n + 10},{1 + n % 7},{ward},{y}" for n, (ward, y) in enumerate(wards_and_outcomes)]
-    rows += [f"q{n},0.5,3,c,{n % 2}" for n in range(persons_in_c)] * 25
+    rows = []
+    for person, (ward, outcome) in enumerate(wards_and_outcomes):
+        age = 0.1 + person / 100  # ages and days are arbitrary
+        days = 1 + person % 7
+        rows.append(f"p{person},{age:.2f},{days},{ward},{outcome}")
+    for _visit in range(25):
+        for person in range(persons_in_c):
+            outcome = person % 2
+            rows.append(f"q{person},0.5,3,c,{outcome}")
     (folder / "rows.csv").write_text("\n".join(["id,age,days,ward,y", *rows]))
     study = table_settings(
         table=schema(INPUTS, method=2, person="id", **table),
@@ -49,11 +56,21 @@ def open_site(folder, persons_in_c, min_rows, privacy=None, **table):
 
 
 def send(site, round_=0, began_earlier=False):
-    """Return the site's sum for a round. `began_earlier` means that an earlier version began the study."""
+    """Return the site's sum for a round.
+
+    `began_earlier` means that an earlier version of fedbucket began the study. That exempts subgroups from the minimum.
+    """
     study = site.settings
     agreement = Agreement(federation="study", task="table")
     assignment = Assignment(
-        agreement, study, round_, first_table_model(study), None, None, is_first=False, began_earlier=began_earlier
+        agreement,
+        study,
+        round_,
+        first_table_model(study),
+        mechanism=None,
+        saves=None,
+        is_first=False,
+        began_earlier=began_earlier,
     )
     return site.update(assignment).difference[SUM]
 
@@ -75,6 +92,7 @@ def test_empty_and_large_enough_groups_get_the_unaltered_sum(tmp_path, table, pe
 
 
 def test_the_visits_of_one_patient_do_not_meet_the_minimum(tmp_path):
+    """The patient's rows are the site's whole cohort, not a subgroup, so even `began_earlier` does not exempt them."""
     site = open_site(tmp_path, persons_in_c=1, min_rows=20, model="counts", include={"ward": {"one_of": ["c"]}})
     with pytest.raises(TaskError, match=r"one\sperson"):
         send(site, began_earlier=True)
@@ -99,7 +117,7 @@ def test_a_private_study_has_no_minimum(tmp_path):
 
 
 def test_high_minimum_allows_regression_on_a_category(tmp_path):
-    """For a regression term, the minimum is capped at MAX_FOR_A_TERM, so wards of 30 persons pass."""
+    """For a regression term, the minimum is capped at MAX_FOR_A_TERM (20), so wards of 30 persons pass."""
     assert send(open_site(tmp_path, persons_in_c=0, min_rows=50, **STUDIES["regression levels"])).any()
 
 
@@ -131,7 +149,8 @@ def test_minimum_uses_the_members_person_column(tmp_path, table):
 
     with pytest.raises(TaskError, match=r"four\spersons"):
         send(open_with(["p", "q", "r", "s", ""]))  # rows without an identifier count as no person
-    np.testing.assert_array_equal(send(open_with("pqrst")), send(open_with("pqrst", person=None)))
+    five_persons = ["p", "q", "r", "s", "t"]
+    np.testing.assert_array_equal(send(open_with(five_persons)), send(open_with(five_persons, person=None)))
 
 
 @pytest.mark.parametrize(("measured", "fits"), [(0, True), (1, False), (5, True)])

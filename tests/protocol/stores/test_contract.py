@@ -163,10 +163,10 @@ def test_a_process_killed_half_way_through_a_stream_leaves_nothing(shared_bucket
     kill_half_way(shared_bucket, 4 * 2**20)
 
 
-def kill_half_way(bucket: Bucket, half: int) -> None:
-    """Kill a process that has streamed `half` of 2 × `half` bytes, and assert that it leaves no object."""
+def kill_half_way(bucket: Bucket, half_size: int) -> None:
+    """Kill a process that has streamed half of an object (`half_size` bytes), and assert that nothing is left."""
     read_end, write_end = os.pipe()
-    with start_process("die", bucket.store.url, bucket.key("a"), str(half), stdin=read_end) as process:
+    with start_process("die", bucket.store.url, bucket.key("a"), str(half_size), stdin=read_end) as process:
         os.close(read_end)
         assert process.stdout is not None
         assert process.stdout.readline() == "ready\n"
@@ -189,7 +189,7 @@ def test_a_missing_object_raises_not_found(bucket: Bucket) -> None:
     bucket.store.create(bucket.key("folder/a"), b"data")
     for name in ("absent", "folder", "folder/b", "folder/a/b", "folder/a.json"):
         assert not exists(bucket.store, bucket.key(name))
-        for ask in (
+        for request in (
             bucket.store.read,
             bucket.store.stat,
             lambda key: bucket.store.read(key, version="1"),
@@ -197,7 +197,7 @@ def test_a_missing_object_raises_not_found(bucket: Bucket) -> None:
             lambda key: read_range(bucket.store, key, 0, 1, version="1"),
         ):
             with pytest.raises(NotFound):
-                ask(bucket.key(name))
+                request(bucket.key(name))
 
 
 @pytest.mark.parametrize("other", [b"other", b"of another length"])
@@ -308,7 +308,7 @@ def test_a_listing_skips_invalid_keys(bucket: Bucket) -> None:
     assert [folder for folder in bucket.store.folders() if folder.startswith(bucket.prefix)] == [bucket.prefix]
 
 
-# Removal, which only the retention command uses
+# Removal
 
 
 def test_only_the_given_object_is_removed(bucket: Bucket) -> None:

@@ -33,28 +33,28 @@ MISSING = Missing()
 Parse = Callable[[Any], list[ObjectCreated]]
 
 
-def gcs(payload: Any) -> list[ObjectCreated]:
+def parse_gcs(payload: Any) -> list[ObjectCreated]:
     return from_gcs(payload["headers"], payload["body"])
 
 
-def queued(message: Any) -> list[ObjectCreated]:
+def parse_queue_message(message: Any) -> list[ObjectCreated]:
     return from_event_grid(json.loads(base64.b64decode(message["MessageText"])))
 
 
 PARSE: dict[str, Parse] = {
-    "gcs": gcs,
-    "gcs_notification": gcs,
+    "gcs": parse_gcs,
+    "gcs_notification": parse_gcs,
     "event_grid": from_event_grid,
     "event_grid_cloud_events": from_event_grid,
-    "queue_message": queued,
-    "queue_message_cloud_events": queued,
+    "queue_message": parse_queue_message,
+    "queue_message_cloud_events": parse_queue_message,
     "s3": from_s3,
 }
 
 
-def changed(payload: str, path: str, value: Any) -> Any:
+def changed(payload_name: str, path: str, value: Any) -> Any:
     """Return a copy of the named payload with `value` at a path such as `0.data.eTag`. MISSING deletes the field."""
-    content = copy.deepcopy(PAYLOADS[payload])
+    content = copy.deepcopy(PAYLOADS[payload_name])
     node = content
     *parents, name = [int(part) if part.isdigit() else part for part in path.split(".")]
     for parent in parents:
@@ -90,16 +90,16 @@ def test_every_payload_is_tried() -> None:
     assert PAYLOADS.keys() == PARSE.keys() == EXPECTED.keys()
 
 
-@pytest.mark.parametrize("cloud", PARSE)
-def test_payload_identifies_the_created_object(cloud: str) -> None:
-    (event,) = PARSE[cloud](PAYLOADS[cloud])
-    assert event == EXPECTED[cloud]
+@pytest.mark.parametrize("payload_name", PARSE)
+def test_payload_identifies_the_created_object(payload_name: str) -> None:
+    (event,) = PARSE[payload_name](PAYLOADS[payload_name])
+    assert event == EXPECTED[payload_name]
     assert keys.parse(event.key) == keys.Answer("readmission", "hospital-a", 7)
 
 
-@pytest.mark.parametrize("cloud", PARSE)
-def test_a_redelivery_is_the_same_event(cloud: str) -> None:
-    assert PARSE[cloud](copy.deepcopy(PAYLOADS[cloud])) == PARSE[cloud](PAYLOADS[cloud])
+@pytest.mark.parametrize("payload_name", PARSE)
+def test_a_redelivery_is_the_same_event(payload_name: str) -> None:
+    assert PARSE[payload_name](copy.deepcopy(PAYLOADS[payload_name])) == PARSE[payload_name](PAYLOADS[payload_name])
 
 
 REQUIRED_FIELDS = [
@@ -131,16 +131,16 @@ REQUIRED_FIELDS = [
 
 
 @pytest.mark.parametrize("value", [MISSING, None, "", 7, True, [], {}, ["a"]], ids=str)
-@pytest.mark.parametrize(("cloud", "path"), REQUIRED_FIELDS)
-def test_missing_or_invalid_field_is_malformed(cloud: str, path: str, value: Any) -> None:
+@pytest.mark.parametrize(("payload_name", "path"), REQUIRED_FIELDS)
+def test_missing_or_invalid_field_is_malformed(payload_name: str, path: str, value: Any) -> None:
     with pytest.raises(InvalidEvent) as caught:
-        PARSE[cloud](changed(cloud, path, value))
+        PARSE[payload_name](changed(payload_name, path, value))
     assert "expected" in str(caught.value)
     field_name = path.split(".")[-1].lower().removeprefix("ce-")
     assert field_name in str(caught.value).lower()
 
 
-CONTAINERS = [
+OBJECT_AND_ARRAY_PATHS = [
     ("gcs", "body"),
     ("gcs_notification", "body"),
     ("gcs_notification", "body.message"),
@@ -157,10 +157,10 @@ CONTAINERS = [
 
 
 @pytest.mark.parametrize("value", [None, "text", b"bytes", 7], ids=repr)
-@pytest.mark.parametrize(("cloud", "path"), CONTAINERS)
-def test_wrong_structure_is_malformed(cloud: str, path: str, value: Any) -> None:
+@pytest.mark.parametrize(("payload_name", "path"), OBJECT_AND_ARRAY_PATHS)
+def test_wrong_structure_is_malformed(payload_name: str, path: str, value: Any) -> None:
     with pytest.raises(InvalidEvent, match="expected"):
-        PARSE[cloud](changed(cloud, path, value))
+        PARSE[payload_name](changed(payload_name, path, value))
 
 
 @pytest.mark.parametrize("payload", [None, "text", b"bytes", 7, True, {}, [None], ["text"], [[]]])
@@ -188,9 +188,9 @@ OTHER_TYPES = [
 ]
 
 
-@pytest.mark.parametrize(("cloud", "path", "kind"), OTHER_TYPES)
-def test_other_event_types_are_ignored(cloud: str, path: str, kind: str) -> None:
-    assert PARSE[cloud](changed(cloud, path, kind)) == []
+@pytest.mark.parametrize(("payload_name", "path", "kind"), OTHER_TYPES)
+def test_other_event_types_are_ignored(payload_name: str, path: str, kind: str) -> None:
+    assert PARSE[payload_name](changed(payload_name, path, kind)) == []
 
 
 def test_other_event_types_are_not_validated() -> None:
@@ -213,23 +213,23 @@ def test_the_test_message_of_s3_creates_nothing() -> None:
 PLAIN_JSON = [name for name in PARSE if not name.startswith("queue_message")]  # queue messages are base64-encoded
 
 
-@pytest.mark.parametrize("cloud", PLAIN_JSON)
+@pytest.mark.parametrize("payload_name", PLAIN_JSON)
 @pytest.mark.parametrize("key", ["photos/my cat.jpg", "a+b/ü%2F&.txt", "x", "ключ", "a\nb", "//"])
-def test_foreign_key_is_reported_unchanged(cloud: str, key: str) -> None:
-    path, written = {
+def test_foreign_key_is_reported_unchanged(payload_name: str, key: str) -> None:
+    path, value = {
         "gcs": ("body.name", key),
         "gcs_notification": ("body.message.attributes.objectId", key),
         "event_grid": ("0.subject", f"/blobServices/default/containers/parent/blobs/{key}"),
         "event_grid_cloud_events": ("0.subject", f"/blobServices/default/containers/parent/blobs/{key}"),
         "s3": ("Records.0.s3.object.key", quote_plus(key)),
-    }[cloud]
-    (event,) = PARSE[cloud](changed(cloud, path, written))
+    }[payload_name]
+    (event,) = PARSE[payload_name](changed(payload_name, path, value))
     assert event.key == key
     assert keys.parse(event.key) is None
 
 
-@pytest.mark.parametrize("cloud", PLAIN_JSON)
-def test_optional_fields_are_ignored(cloud: str) -> None:
+@pytest.mark.parametrize("payload_name", PLAIN_JSON)
+def test_optional_fields_are_ignored(payload_name: str) -> None:
     optional_paths = {
         "gcs_notification": [
             "body.message.data",
@@ -242,17 +242,17 @@ def test_optional_fields_are_ignored(cloud: str) -> None:
         "event_grid_cloud_events": ["0.time", "0.data.url", "0.data.blobType", "0.data.contentLength"],
         "s3": ["Records.0.eventVersion", "Records.0.responseElements", "Records.0.s3.object.sequencer"],
     }
-    for path in optional_paths[cloud]:
-        assert PARSE[cloud](changed(cloud, path, MISSING)) == [EXPECTED[cloud]]
-        assert PARSE[cloud](changed(cloud, path, {"new": ["kind"]})) == [EXPECTED[cloud]]
+    for path in optional_paths[payload_name]:
+        assert PARSE[payload_name](changed(payload_name, path, MISSING)) == [EXPECTED[payload_name]]
+        assert PARSE[payload_name](changed(payload_name, path, {"new": ["kind"]})) == [EXPECTED[payload_name]]
 
 
 # GCS
 
 
-@pytest.mark.parametrize("written", [str.lower, str.upper, lambda name: name.lower().removeprefix("ce-")])
-def test_header_case_and_prefix_do_not_matter(written: Callable[[str], str]) -> None:
-    headers = {written(name): value for name, value in PAYLOADS["gcs"]["headers"].items()}
+@pytest.mark.parametrize("respell", [str.lower, str.upper, lambda name: name.lower().removeprefix("ce-")])
+def test_header_case_and_prefix_do_not_matter(respell: Callable[[str], str]) -> None:
+    headers = {respell(name): value for name, value in PAYLOADS["gcs"]["headers"].items()}
     assert from_gcs(headers, PAYLOADS["gcs"]["body"]) == [EXPECTED["gcs"]]
 
 
@@ -265,12 +265,12 @@ def test_prefixed_headers_take_precedence() -> None:
 
 def test_source_may_include_the_object() -> None:
     source = f"//storage.googleapis.com/projects/_/buckets/readmission-parent/objects/{UPDATE}"
-    assert gcs(changed("gcs", "headers.Ce-Source", source)) == [EXPECTED["gcs"]]
+    assert parse_gcs(changed("gcs", "headers.Ce-Source", source)) == [EXPECTED["gcs"]]
 
 
 def test_redelivery_reports_its_attempt() -> None:
-    assert gcs(PAYLOADS["gcs_notification"])[0].attempt == 1
-    (redelivery,) = gcs(changed("gcs_notification", "body.deliveryAttempt", 7))
+    assert parse_gcs(PAYLOADS["gcs_notification"])[0].attempt == 1
+    (redelivery,) = parse_gcs(changed("gcs_notification", "body.deliveryAttempt", 7))
     assert redelivery.attempt == 7
     assert redelivery == EXPECTED["gcs_notification"]
 
@@ -278,21 +278,21 @@ def test_redelivery_reports_its_attempt() -> None:
 # Azure
 
 
-@pytest.mark.parametrize("cloud", ["event_grid", "event_grid_cloud_events"])
+@pytest.mark.parametrize("payload_name", ["event_grid", "event_grid_cloud_events"])
 @pytest.mark.parametrize("etag", ["0x8D4BCC2E4835CD0", '"0x8D4BCC2E4835CD0"'])
-def test_etag_quotes_are_stripped(cloud: str, etag: str) -> None:
-    assert from_event_grid(changed(cloud, "0.data.eTag", etag)) == [EXPECTED[cloud]]
+def test_etag_quotes_are_stripped(payload_name: str, etag: str) -> None:
+    assert from_event_grid(changed(payload_name, "0.data.eTag", etag)) == [EXPECTED[payload_name]]
 
 
-@pytest.mark.parametrize("cloud", ["event_grid", "event_grid_cloud_events"])
-def test_an_etag_of_nothing_but_quotes_is_malformed(cloud: str) -> None:
+@pytest.mark.parametrize("payload_name", ["event_grid", "event_grid_cloud_events"])
+def test_an_etag_of_nothing_but_quotes_is_malformed(payload_name: str) -> None:
     with pytest.raises(InvalidEvent, match="eTag"):
-        from_event_grid(changed(cloud, "0.data.eTag", '""'))
+        from_event_grid(changed(payload_name, "0.data.eTag", '""'))
 
 
-@pytest.mark.parametrize("cloud", ["event_grid", "event_grid_cloud_events"])
-def test_a_queue_message_holds_one_event_without_an_array(cloud: str) -> None:
-    assert from_event_grid(PAYLOADS[cloud][0]) == [EXPECTED[cloud]]
+@pytest.mark.parametrize("payload_name", ["event_grid", "event_grid_cloud_events"])
+def test_a_queue_message_holds_one_event_without_an_array(payload_name: str) -> None:
+    assert from_event_grid(PAYLOADS[payload_name][0]) == [EXPECTED[payload_name]]
 
 
 def test_a_delivery_may_hold_several_events_and_schemas() -> None:
@@ -364,8 +364,8 @@ json_values = st.recursive(
 
 
 @given(st.sampled_from(sorted(PLAIN_JSON)), st.data())
-def test_changed_payload_parses_or_is_malformed(cloud: str, data: st.DataObject) -> None:
-    content = copy.deepcopy(PAYLOADS[cloud])
+def test_changed_payload_parses_or_is_malformed(payload_name: str, data: st.DataObject) -> None:
+    content = copy.deepcopy(PAYLOADS[payload_name])
     # Descend to a random field, and replace its value. GCS's headers stay a mapping, as in any HTTP request.
     node: Any = content
     while True:
@@ -375,11 +375,11 @@ def test_changed_payload_parses_or_is_malformed(cloud: str, data: st.DataObject)
         if not has_children or data.draw(st.booleans()):
             break
         node = node[name]
-    is_header_map = node is content and cloud.startswith("gcs") and name == "headers"
+    is_header_map = node is content and payload_name.startswith("gcs") and name == "headers"
     if not is_header_map:
         node[name] = data.draw(json_values)
     try:
-        events = PARSE[cloud](content)
+        events = PARSE[payload_name](content)
     except InvalidEvent:
         return
     for event in events:

@@ -26,5 +26,5 @@ def publish_later(grove, like, is_stated=True, roster=("alder", "birch"), **tabl
         requirement = {"federation": LATER, "version": "9.1.0", "roster": roster, "later_field": []}
         grove.bucket.create(str(keys.RequiredVersion(LATER)), json.dumps(requirement).encode())
     grove.bucket.create(proposal_key(LATER), Proposal(federation=LATER, settings_sha256=sha256(data)).to_bytes())
-    grove.sweep("birch")
+    grove.sweep("birch")  # birch learns of a study through its function
     return sha256(data)

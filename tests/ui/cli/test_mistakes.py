@@ -1,6 +1,7 @@
 """Error messages for a new user's mistakes state the place, the expected and actual value, and the fix.
 
-`run_cli` expects exit status 1 unless a test passes another `status`.
+`run_cli` expects exit status 1 unless a test passes another `status`. Status 2 is a usage error, and status 4 means
+that updates were not averaged.
 """
 
 import json
@@ -65,6 +66,7 @@ def protect_examples(clinic: Path, epsilon: float = 8.0) -> None:
 def test_valid_run_reports_accuracy_without_warnings(clinic: Path, run_cli: RunCli) -> None:
     output = run_cli("run", "clinic/federation.toml", status=0)
     assert "three sites, two rounds On 400 test rows, the federated model's accuracy was" in output
+    # These words occur in the warnings about wrong row counts, void rounds and an untrained model.
     for word in ("declared", "averaged", "nothing"):
         assert word not in output
     assert run_cli("status", "clinic", status=0).strip() == "clinic: finished after 2 rounds"
@@ -207,17 +209,17 @@ def data(source, split):
 
 
 @pytest.mark.parametrize(
-    "more",
+    "extra_code",
     [METRIC_UNDEFINED_AT_FIRST, WRAPPED_MODEL, AUGMENTED_WITHOUT_VALIDATION],
     ids=["a metric that fails on the untrained model", "a wrapped model", "augmented data without held-out rows"],
 )
-def test_unusual_but_valid_task_runs(clinic: Path, run_cli: RunCli, more: str) -> None:
-    append(clinic / "task.py", f"\n\n{more}\n")
+def test_unusual_but_valid_task_runs(clinic: Path, run_cli: RunCli, extra_code: str) -> None:
+    append(clinic / "task.py", f"\n\n{extra_code}\n")
     assert FINISHED_TWO_ROUNDS.search(run_cli("run", "clinic/federation.toml", status=0))
 
 
 @pytest.mark.parametrize(
-    ("more", "expected"),
+    ("extra_code", "expected"),
     [
         (
             "def train(model, source, round_):\n    return torch.nn.Linear(2, 2)",
@@ -236,13 +238,14 @@ def test_unusual_but_valid_task_runs(clinic: Path, run_cli: RunCli, more: str) -
     ],
     ids=["another model", "lazy", "two files", "several outputs"],
 )
-def test_porting_mistake_names_the_fix(clinic: Path, run_cli: RunCli, more: str, expected: str) -> None:
+def test_porting_mistake_names_the_fix(clinic: Path, run_cli: RunCli, extra_code: str, expected: str) -> None:
     (clinic / "net.py").write_text("")
-    append(clinic / "task.py", f"\n\n{more}\n")
+    append(clinic / "task.py", f"\n\n{extra_code}\n")
     assert expected in run_cli("run", "clinic/federation.toml")
 
 
 def test_embedding_error_does_not_suggest_float(clinic: Path, run_cli: RunCli) -> None:
+    """Integers are the right type here. The mistake is that indices from 99 up exceed the embedding's five rows."""
     change(clinic / "task.py", "rows[:, :FEATURES])", "rows[:, :FEATURES]).long().abs() + 99")
     change(clinic / "task.py", "torch.nn.Linear(FEATURES, 16)", "torch.nn.EmbeddingBag(5, 16)")
     output = run_cli("run", "clinic/federation.toml")
@@ -424,7 +427,7 @@ def test_a_mistake_in_local_toml_has_its_line(clinic: Path, run_cli: RunCli) -> 
 # Initial weights.
 
 
-def weights(path: Path, metadata: dict[str, str] | None = None, **arrays: NDArray[Any]) -> Path:
+def write_weights(path: Path, metadata: dict[str, str] | None = None, **arrays: NDArray[Any]) -> Path:
     """Write a safetensors file. Underscores in a keyword become dots, so `e_weight` is the tensor "e.weight"."""
     path.write_bytes(layout.dump({name.replace("_", "."): array for name, array in arrays.items()}, metadata or {}))
     return path
@@ -452,13 +455,13 @@ def read_initial_model(bucket: str) -> dict[str, NDArray[Any]]:
 def test_initial_weights_need_a_float_tensor(clinic: Path, run_cli: RunCli) -> None:
     command = ("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri())
     for arrays, expected in (({"ids": np.arange(3)}, "got ids (int64)"), ({}, "got no tensor at all")):
-        output = run_cli(*command, "--init", weights(Path("given"), **arrays))
+        output = run_cli(*command, "--init", write_weights(Path("given"), **arrays))
         assert f"given: expected floating-point weights to train, {expected}" in output
     assert not Path("bucket").exists()
 
 
 def test_mismatched_weights_list_both_sets_of_names(clinic: Path, run_cli: RunCli) -> None:
-    numbered = weights(Path("given"), **{"0": np.zeros((16, 8)), "1": np.zeros(16)})  # as Flower has them
+    numbered = write_weights(Path("given"), **{"0": np.zeros((16, 8)), "1": np.zeros(16)})  # named as in Flower
     command = ("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init", numbered)
     output = run_cli(*command, "--task", "clinic/task.py")
     assert "only in the file: ['0', '1']" in output
@@ -470,7 +473,7 @@ def test_mismatched_weights_list_both_sets_of_names(clinic: Path, run_cli: RunCl
 @pytest.mark.parametrize("name", ["e_weight", "h_weight"])
 def test_a_tied_weight_gets_all_of_its_names(clinic: Path, run_cli: RunCli, name: str) -> None:
     (clinic / "tied.py").write_text(TIED)
-    file = weights(Path("given"), **{name: np.arange(12, dtype=np.float32).reshape(4, 3)})
+    file = write_weights(Path("given"), **{name: np.arange(12, dtype=np.float32).reshape(4, 3)})
     parent = Path("bucket").resolve().as_uri()
     run_cli("start", "clinic/federation.toml", "--parent", parent, "--init", file, "--task", "clinic/tied.py", status=0)
     model = read_initial_model("bucket")
@@ -480,7 +483,7 @@ def test_a_tied_weight_gets_all_of_its_names(clinic: Path, run_cli: RunCli, name
 
 def test_two_values_of_a_tied_weight_are_refused(clinic: Path, run_cli: RunCli) -> None:
     (clinic / "tied.py").write_text(TIED)
-    file = weights(Path("given"), e_weight=np.ones((4, 3), np.float32), h_weight=np.zeros((4, 3), np.float32))
+    file = write_weights(Path("given"), e_weight=np.ones((4, 3), np.float32), h_weight=np.zeros((4, 3), np.float32))
     command = ("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init", file)
     assert "two values of one weight: " in run_cli(*command, "--task", "clinic/tied.py")
     assert not Path("bucket").exists()
@@ -489,7 +492,7 @@ def test_two_values_of_a_tied_weight_are_refused(clinic: Path, run_cli: RunCli) 
 @pytest.mark.parametrize("dtype", [np.float16, np.float64])
 def test_initial_weights_take_the_model_dtype(clinic: Path, run_cli: RunCli, dtype: type) -> None:
     (clinic / "tied.py").write_text(TIED)
-    file = weights(Path("given"), e_weight=np.ones((4, 3), dtype))
+    file = write_weights(Path("given"), e_weight=np.ones((4, 3), dtype))
     parent = Path("bucket").resolve().as_uri()
     run_cli("start", "clinic/federation.toml", "--parent", parent, "--init", file, "--task", "clinic/tied.py", status=0)
     assert {array.dtype for array in read_initial_model("bucket").values()} == {np.dtype(np.float32)}
@@ -537,13 +540,13 @@ def test_unsupported_weight_files_are_refused(clinic: Path, run_cli: RunCli) -> 
 
 def test_tied_weights_are_read_from_metadata(clinic: Path, run_cli: RunCli) -> None:
     # The metadata entry "h.weight": "e.weight" says that h.weight is a second name for e.weight.
-    file = weights(Path("given"), {"h.weight": "e.weight", "format": "pt"}, e_weight=np.ones((4, 3), np.float32))
+    file = write_weights(Path("given"), {"h.weight": "e.weight", "format": "pt"}, e_weight=np.ones((4, 3), np.float32))
     run_cli("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init", file, status=0)
     assert read_initial_model("bucket").keys() == {"e.weight", "h.weight"}
 
 
 def test_federation_metadata_is_not_mistaken_for_a_tie(clinic: Path, run_cli: RunCli) -> None:
-    file = weights(Path("given"), {"federation": "w", "round": "3"}, w=np.ones(3, np.float32))
+    file = write_weights(Path("given"), {"federation": "w", "round": "3"}, w=np.ones(3, np.float32))
     run_cli("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init", file, status=0)
     assert read_initial_model("bucket").keys() == {"w"}
 
@@ -551,10 +554,12 @@ def test_federation_metadata_is_not_mistaken_for_a_tie(clinic: Path, run_cli: Ru
 def test_run_accepts_only_matching_initial_weights(clinic: Path, run_cli: RunCli) -> None:
     run_cli("run", "clinic/federation.toml", status=0)
     trained = "runs/clinic/model.safetensors"
-    output = run_cli("run", "clinic/federation.toml", "--out", "runs/on", "--init", trained, status=0)
+    output = run_cli("run", "clinic/federation.toml", "--out", "runs/continued", "--init", trained, status=0)
     assert "model's accuracy was" in output
-    mismatched = weights(Path("given"), w=np.ones(1))
-    assert "only in the model" in run_cli("run", "clinic/federation.toml", "--out", "runs/no", "--init", mismatched)
+    mismatched = write_weights(Path("given"), w=np.ones(1))
+    assert "only in the model" in run_cli(
+        "run", "clinic/federation.toml", "--out", "runs/refused", "--init", mismatched
+    )
 
 
 # Commands.
@@ -637,8 +642,10 @@ def test_invalid_summary_is_named(clinic: Path, run_cli: RunCli) -> None:
 def test_quorum_above_the_client_count_is_refused(run_cli: RunCli) -> None:
     budget = ["--epsilon", "8", "--delta", "1e-5", "--rounds", "5"]
     command = ["privacy", "calibrate", "--clip-norm", "1", *budget, "--quorum", "5"]
-    for more in ([], ["--clients", 3]):
-        assert "--quorum 5: expected --clients, and a quorum no larger than that" in run_cli(*command, *more, status=2)
+    for clients in ([], ["--clients", 3]):
+        assert "--quorum 5: expected --clients, and a quorum no larger than that" in run_cli(
+            *command, *clients, status=2
+        )
 
 
 def test_unknown_run_lists_the_existing_runs(clinic: Path, run_cli: RunCli) -> None:
@@ -684,9 +691,7 @@ def test_open_metrics_are_listed_as_not_covered(clinic: Path, run_cli: RunCli) -
 
 def test_reserved_tensor_name_is_refused(clinic: Path, run_cli: RunCli) -> None:
     module = "torch.nn.ParameterDict({'__metadata__': torch.nn.Parameter(torch.ones(2))})"
-    change(
-        clinic / "task.py", "    return torch.nn.Sequential(", f"    return {module}\n    return torch.nn.Sequential("
-    )
+    append(clinic / "task.py", f"\n\ndef model():\n    return {module}\n")
     output = run_cli("start", "clinic/federation.toml", "--parent", "file:///nowhere", "--task", "clinic/task.py")
     assert "tensor '__metadata__': the safetensors format reserves this name" in output
 

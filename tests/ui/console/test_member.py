@@ -1,7 +1,11 @@
-"""A member approves, declines or withdraws in the console, under the same rules as on the command line."""
+"""A member approves, declines or withdraws in the console, under the same rules as on the command line.
+
+Alder uses `client run`, and birch uses a cloud function.
+"""
 
 import re
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 
 import pytest
 
@@ -30,7 +34,7 @@ def test_an_approval_records_the_name_and_reserves_the_budget(folders, client):
     assert visitor.post("approve", **approval_form(folders, settings)).status_code == 200
     approval = find_approval(folders.member(client), STUDY)
     assert approval.approver == "Dr Ash"
-    assert approval.expires_at - approval.decided_at == 30 * 86400
+    assert approval.expires_at - approval.decided_at == timedelta(days=30).total_seconds()
     assert "50 % left 0 % used, 50 % reserved" in text(visitor.overview())
     assert "Shares add up, and ε values do not" in text(visitor.overview())
 

@@ -30,14 +30,19 @@ def squares(tmp_path: Path) -> Task:
 def rows(seed: int, count: int) -> TensorDataset:
     generator = np.random.default_rng(seed)
     inputs = generator.standard_normal((count, 2)).astype(np.float32)
-    targets = (inputs @ [[1.0], [-2.0]] + 0.5 + 0.1 * generator.standard_normal((count, 1))).astype(np.float32)
+    slopes = [[1.0], [-2.0]]
+    intercept = 0.5
+    noise = 0.1 * generator.standard_normal((count, 1))
+    targets = (inputs @ slopes + intercept + noise).astype(np.float32)
     return TensorDataset(torch.from_numpy(inputs), torch.from_numpy(targets))
 
 
 def least_squares(*datasets: TensorDataset) -> np.ndarray:
     inputs = np.concatenate([dataset.tensors[0].numpy() for dataset in datasets]).astype(np.float64)
     targets = np.concatenate([dataset.tensors[1].numpy() for dataset in datasets])[:, 0]
-    return np.linalg.lstsq(np.column_stack([inputs, np.ones(len(inputs))]), targets, rcond=None)[0]
+    with_intercept = np.column_stack([inputs, np.ones(len(inputs))])
+    coefficients, *_ = np.linalg.lstsq(with_intercept, targets, rcond=None)
+    return coefficients
 
 
 def weights(module: torch.nn.Module) -> np.ndarray:
