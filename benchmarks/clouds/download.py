@@ -125,7 +125,7 @@ def _range_header(offset: int, buffer: memoryview) -> str:
     return f"bytes={offset}-{offset + len(buffer) - 1}"
 
 
-def in_turns(actions: dict[str, Callable[[], object]], repeats: int) -> dict[str, tuple[float, float]]:
+def time_in_turns(actions: dict[str, Callable[[], object]], repeats: int) -> dict[str, tuple[float, float]]:
     """Run the actions in turn, and return each one's median wall and CPU seconds. A first warm-up is not counted."""
     times: dict[str, list[tuple[float, float]]] = {name: [] for name in actions}
     for _ in range(repeats + 1):
@@ -141,7 +141,7 @@ def _medians(samples: Sequence[tuple[float, float]]) -> tuple[float, float]:
     return statistics.median(wall for wall, _ in samples), statistics.median(cpu for _, cpu in samples)
 
 
-def download_rows(address: str, size: int, repeats: int) -> list[dict[str, object]]:
+def measure_downloads(address: str, size: int, repeats: int) -> list[dict[str, object]]:
     """Return each reader's CPU time and throughput when it reads the whole object, one range after the other."""
     buffer = memoryview(bytearray(PART))
 
@@ -149,14 +149,14 @@ def download_rows(address: str, size: int, repeats: int) -> list[dict[str, objec
         for offset in range(0, size, PART):
             read(offset, buffer[: min(PART, size - offset)])
 
-    times = in_turns({name: partial(read_whole_object, read) for name, read in readers(address).items()}, repeats)
+    times = time_in_turns({name: partial(read_whole_object, read) for name, read in readers(address).items()}, repeats)
     return [
         {"name": name, "cpu_seconds_per_gb": round(cpu * GB / size, 3), "gb_per_second": round(size / GB / wall, 3)}
         for name, (wall, cpu) in times.items()
     ]
 
 
-def fold_rows(members: int, workers: int, repeats: int) -> list[dict[str, object]]:
+def measure_averaging(members: int, workers: int, repeats: int) -> list[dict[str, object]]:
     """Time FedAvg over `members` updates ("fetch and fold"), and the same reads without arithmetic ("fetch")."""
     store = open_store("gs://bucket")
     recorder: Any = RecordingStore(store)
@@ -181,7 +181,7 @@ def fold_rows(members: int, workers: int, repeats: int) -> list[dict[str, object
             list(pool.map(fetch_share, range(workers)))
 
     size = sum(length for _, _, length, _ in reads)
-    times = in_turns({"fetch": fetch, "fetch and fold": mean}, repeats)
+    times = time_in_turns({"fetch": fetch, "fetch and fold": mean}, repeats)
     fetch_seconds, _ = times["fetch"]
     return [
         {
@@ -209,8 +209,9 @@ def main(megabytes: int, members: int, repeats: int, out: Path | None) -> None:
         file.write_bytes(layout.encode_header({"weight": ("F32", values.shape)}, {}) + values.tobytes())
         with serving(file) as address:
             rows = {
-                "downloads": download_rows(address, file.stat().st_size, repeats),
-                "mean": fold_rows(members, workers=1, repeats=repeats) + fold_rows(members, workers=2, repeats=repeats),
+                "downloads": measure_downloads(address, file.stat().st_size, repeats),
+                "mean": measure_averaging(members, workers=1, repeats=repeats)
+                + measure_averaging(members, workers=2, repeats=repeats),
             }
     conditions = {
         "bytes": megabytes * 1_000_000,

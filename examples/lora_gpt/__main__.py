@@ -14,8 +14,8 @@ TOPICS = (
     ("screen", "battery", "motor", "hinge"),
 )
 FORMS = ("Help with my {}.", "I have a question about the {}.", "The {} is a problem again.", "What about my {}?")
-TRAINED = 96  # messages per client
-TESTED = 48  # messages in the test set
+MESSAGES_PER_CLIENT = 96
+TEST_MESSAGES = 48
 
 
 def write_messages(count: int, random: np.random.Generator) -> Data:
@@ -35,8 +35,8 @@ def write_messages(count: int, random: np.random.Generator) -> Data:
 def main(seed: int, epsilon: float | None, out: Path) -> None:
     """Train the adapter. Afterwards, `fedbucket export OUT --to peft` writes it for Hugging Face."""
     random = np.random.default_rng(seed)
-    clients = {client: write_messages(TRAINED, random) for client in ("north", "south")}
-    test = write_messages(TESTED, random)
+    clients = {client: write_messages(MESSAGES_PER_CLIENT, random) for client in ("north", "south")}
+    test = write_messages(TEST_MESSAGES, random)
     split = "two sites with synthetic messages"
     federate(Path(__file__).parent, out, "lora-gpt", seed, epsilon, clients, test, split, options=["--no-baselines"])
 

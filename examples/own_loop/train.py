@@ -45,7 +45,10 @@ def train(model: nn.Module, rows: Rows) -> None:
 
 
 def broadcast(model: nn.Module, has_round: bool = False) -> bool:
-    """Give all ranks the weights of rank 0, and return whether rank 0 has a round to train."""
+    """Give all ranks the weights of rank 0, and return whether rank 0 has a round to train.
+
+    Every rank must call this function. Rank 0 passes `has_round`, and the other ranks wait to receive it.
+    """
     flag = torch.tensor(int(has_round))
     if distributed.is_initialized():
         for tensor in (flag, *model.state_dict().values()):
@@ -61,7 +64,7 @@ def take_part(settings: Path, rank: int, ranks: int) -> None:
     model = build_model()
     parallel = nn.parallel.DistributedDataParallel(model) if ranks > 1 else model
     if rank > 0:
-        while broadcast(model):
+        while broadcast(model):  # receive each round's model from rank 0
             train(parallel, shard)
         return
     with fedbucket.connect(settings) as client:
@@ -71,7 +74,7 @@ def take_part(settings: Path, rank: int, ranks: int) -> None:
             train(parallel, shard)
             with suppress(fedbucket.RoundClosed):  # after a missed deadline, continue with the next round
                 round_.submit(model.state_dict())
-        broadcast(model, has_round=False)
+        broadcast(model, has_round=False)  # ends the loop of the other ranks
         model.load_state_dict(client.final_model().state_dict())
     inputs, labels = read_rows("test")
     accuracy = (model(inputs).argmax(1) == labels).float().mean()

@@ -15,11 +15,11 @@ from tests.support.settings import PRIVATE, client_settings, federation_settings
 from tests.support.stores.buckets import contents
 
 PLAIN = federation_settings()
-OPEN = federation_settings(metrics={"share": "open"})
+SHARED_METRICS = federation_settings(metrics={"share": "open"})
 NOISED = federation_settings(privacy=PRIVATE)
 LARGE_DELTA = federation_settings(privacy=PRIVATE | {"delta": 1e-2})  # ε = 8 at δ = 0.01 is ε = 12.87 at δ = 1e-5
-SAMPLED = {"mechanism": "dp-sgd", "epsilon": 8.0, "clip_norm": 1.0, "sampling_probability": 1.0}
-LARGE_DELTA_SGD = federation_settings(privacy=SAMPLED | {"delta": 1e-2})
+DP_SGD = {"mechanism": "dp-sgd", "epsilon": 8.0, "clip_norm": 1.0, "sampling_probability": 1.0}
+LARGE_DELTA_SGD = federation_settings(privacy=DP_SGD | {"delta": 1e-2})
 PER_EXAMPLE_BUDGET = Budget(unit="example", adjacency="replace-one", epsilon=9.0, delta=1e-5)
 
 
@@ -59,8 +59,8 @@ OBJECTIONS = {
         "examples of birch is 50, but the agreement allows at most 49",
     ),
     "shared metrics": (
-        OPEN,
-        agreeing_to(OPEN, share_metrics=False),
+        SHARED_METRICS,
+        agreeing_to(SHARED_METRICS, share_metrics=False),
         "metrics.share is 'open', but the agreement does not set share_metrics",
     ),
     "a roster without it": (
@@ -144,10 +144,10 @@ def test_bucket_is_not_opened_without_an_agreement():
 
 def test_all_objections_are_listed_at_once():
     site_settings = agreeing_to(
-        OPEN, share_metrics=False, max_rounds=1, max_examples=1, settings_sha256=None, mechanisms=()
+        SHARED_METRICS, share_metrics=False, max_rounds=1, max_examples=1, settings_sha256=None, mechanisms=()
     )
     with pytest.raises(ConsentRefused) as caught:
-        consent.check(site_settings, "orchard", OPEN)
+        consent.check(site_settings, "orchard", SHARED_METRICS)
     assert len(str(caught.value).splitlines()) == 6  # a heading and five objections
     assert str(caught.value).startswith("birch does not agree to orchard; nothing was sent:")
 
@@ -161,7 +161,7 @@ def test_epsilon_is_converted_to_the_budgets_delta(delta: float, epsilon: float)
 
 
 def test_dp_sgd_with_a_smaller_delta_is_accepted():
-    strict = federation_settings(privacy=SAMPLED | {"delta": 1e-8})
+    strict = federation_settings(privacy=DP_SGD | {"delta": 1e-8})
     consent.check(at_delta(agreeing_to(strict), 1e-5), "orchard", strict)
 
 
@@ -172,7 +172,7 @@ def test_settings_of_another_federation_are_refused():
         consent.check(site_settings, "orchard", other)
 
 
-@pytest.mark.parametrize("settings", [PLAIN, OPEN, NOISED])
+@pytest.mark.parametrize("settings", [PLAIN, SHARED_METRICS, NOISED])
 def test_settings_at_the_agreed_limits_are_accepted(settings: FederationSettings):
     limits = {"max_rounds": 3, "max_examples": 50}
     site_settings = agreeing_to(settings, **limits)

@@ -75,7 +75,7 @@ def test_timer_refills_a_recreated_inbox():
 
 
 def test_client_without_inbox_takes_part_by_timer():
-    class Gone(Federation):
+    class WithoutBirchInbox(Federation):
         def _open_inbox(self, url: str) -> Store:
             if url == "gs://birch":
                 raise StoreUnavailable("the bucket does not exist")
@@ -89,7 +89,7 @@ def test_client_without_inbox_takes_part_by_timer():
             with suppress(ExceptionGroup):
                 super().deliver(event)
 
-    federation = Gone(SETTINGS).run()
+    federation = WithoutBirchInbox(SETTINGS).run()
     assert contents(federation.inboxes["birch"]) == {}
     assert federation.models == UNDISTURBED
 
@@ -120,11 +120,11 @@ def test_lost_state_pauses_a_client_without_double_charge():
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("lost", [0, 1, 6], ids=lambda lost: f"without its newest {lost}")
-@pytest.mark.parametrize("cut", range(5, 50, 9))
-def test_restored_parent_bucket_gives_the_same_models(cut: int, lost: int):
-    """The bucket is backed up after `cut` events, and restored without its newest `lost` objects."""
+@pytest.mark.parametrize("delivered", range(5, 50, 9))
+def test_restored_parent_bucket_gives_the_same_models(delivered: int, lost: int):
+    """The bucket is backed up after `delivered` events, and restored without its newest `lost` objects."""
     federation = Federation(SETTINGS).start()
-    for _ in range(cut):
+    for _ in range(delivered):
         federation.deliver(federation.events.pop(0))
     created_keys = list(dict.fromkeys(key for key, _ in federation.parent_bucket.attempts))
     backup = contents(federation.parent_bucket)
@@ -205,6 +205,7 @@ def test_errors_before_the_start_name_the_setting(tmp_path: Path):
 
 def test_corrected_study_needs_a_new_name(tmp_path: Path):
     wrong = Federation(federation_settings(rounds=9, train={"learning_rate": 100.0})).start()
+    started_at = wrong.clock.now
     wrong.offline = set(CLIENTS)
     wrong.deliver_all()
     corrected = federation_settings(rounds=2, train={"learning_rate": 0.1})
@@ -215,8 +216,8 @@ def test_corrected_study_needs_a_new_name(tmp_path: Path):
     wrong.run()
     assert wrong.ending().reason == "void"
     assert wrong.ending().round == 3
-    # Each of the three void rounds lasts twice its deadline.
-    assert wrong.clock.now - 1_700_000_000.0 < 6 * DEADLINE + 100  # the time since the simulated clock started
+    # Each of the three void rounds lasts twice its deadline. The 100 seconds are a margin.
+    assert wrong.clock.now - started_at < 6 * DEADLINE + 100
 
 
 # Privacy.

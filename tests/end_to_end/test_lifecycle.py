@@ -2,6 +2,7 @@
 
 `settle` runs all parties until nothing more happens. `ending` returns a study's (reason, last model's number).
 `go_offline_at` starts a study with secure aggregation, in which cedar goes offline at the given step of round 1.
+`assert_clean` checks that no masking key or budget reservation is left. By default, a study waits 14 days for a client.
 """
 
 import logging
@@ -31,6 +32,10 @@ def assert_verifies(consortium, settings):
     assert {verdict.verdict for verdict in inspection.verify(consortium.bucket, settings.name)} <= {"good"}
 
 
+def read_weights(consortium, settings, model_number):
+    return layout.load(consortium.bucket.read(str(keys.Model(settings.name, model_number))))
+
+
 def exit_status(consortium, settings):
     return inspection.status(consortium.bucket, settings.name).outcome.exit_status
 
@@ -43,7 +48,7 @@ def test_an_approved_study_gives_the_mean_of_its_clients(sections):
     consortium.settle()
     assert consortium.ending(settings) == ("rounds", 3)
     expected = layout.load(reference(settings, [CLIENTS] * 3)[-1])
-    for name, array in layout.load(consortium.bucket.read(str(keys.Model(settings.name, 3)))).items():
+    for name, array in read_weights(consortium, settings, 3).items():
         np.testing.assert_allclose(array, expected[name], atol=1e-4)
     assert_verifies(consortium, settings)
     consortium.assert_clean()
@@ -51,15 +56,15 @@ def test_an_approved_study_gives_the_mean_of_its_clients(sections):
 
 def test_studies_stay_within_the_granted_prefixes():
     consortium = Consortium()
-    for study in ("first", "models"):
+    for study in ("first", "models"):  # "models" is also the name of a folder in the bucket
         consortium.approve(consortium.start(study, **MASKED))
     consortium.settle()
     granted = ("grove/public/", "grove/rounds/", *(f"grove/updates/{client}/" for client in CLIENTS))
     assert [key for key in contents(consortium.bucket) if not key.startswith(granted)] == []
     assert [key for key in contents(consortium.inboxes["alder"]) if not key.startswith("grove/inbox/")] == []
     assert foreign_keys(consortium.bucket) == foreign_keys(consortium.states["alder"]) == []
-    removable = list_removable_updates(consortium.bucket, "grove.first", 9)[0]
-    assert {keys.parse(info.key).federation for info in removable} == {"grove.first"}
+    removable_by_round = list_removable_updates(consortium.bucket, "grove.first", before=9)
+    assert {keys.parse(info.key).federation for info in removable_by_round[0]} == {"grove.first"}
 
 
 def test_training_waits_for_the_last_approval():
@@ -79,7 +84,7 @@ def test_decline_ends_a_masked_study_without_charge():
     consortium = Consortium([*CLIENTS, "doug", "elm"])
     settings = consortium.start(quorum=4, **MASKED)
     consortium.approve(settings, "alder", "birch", "doug", "elm")
-    consortium.approve(settings, "cedar", answer="data")
+    consortium.approve(settings, "cedar", answer="data")  # cedar declines, and gives its data as the reason
     consortium.settle()
     assert consortium.ending(settings) == ("declined", 0)
     assert read_opening(consortium.bucket, settings.name).declined == {"cedar": "data"}
@@ -146,7 +151,8 @@ def test_stop_with_an_absent_client_keeps_the_last_model(step):
     consortium.settle(after=DEADLINE)
     reason, last = consortium.ending(settings)
     assert reason == "stopped"
-    fitted, final = (layout.load(consortium.bucket.read(str(keys.Model(settings.name, at)))) for at in (1, last))
+    fitted = read_weights(consortium, settings, 1)
+    final = read_weights(consortium, settings, last)
     assert all(np.array_equal(final[name], fitted[name]) for name in fitted)
     assert consortium.charged_rounds(settings)["alder"] == [0, 1]
     assert_verifies(consortium, settings)
@@ -212,7 +218,9 @@ def test_expired_approval_frees_key_and_budget():
     settings = consortium.start(**MASKED)
     consortium.approve(settings, "alder", expires_at=int(consortium.clock()) + DAY)
     consortium.settle()
-    assert len(contents(consortium.masking_keys["alder"])) == len(consortium.ledger("alder").chain().reservations) == 1
+    assert len(contents(consortium.masking_keys["alder"])) == 1
+    assert len(consortium.ledger("alder").chain().reservations) == 1
+    # Empty the coordinator's bucket, to show that the approval expires without the coordinator's help.
     for key in contents(consortium.bucket):
         consortium.bucket.remove(key)
     consortium.settle(after=DAY)

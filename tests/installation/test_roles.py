@@ -59,7 +59,7 @@ def start_federation(installed: Installed, bucket: str, **variables: str) -> str
     assert '"name": "trial"' in installed.fedbucket("settings", "federation.toml", **variables)
     options = ("--parent", bucket, "--init", "weights.safetensors", "--verbose")
     output = installed.fedbucket("start", "federation.toml", *options, **variables)
-    assert "the noise in the average" in " ".join(output.split()), "a coordinator is told how loud the noise will be"
+    assert "the noise in the average" in " ".join(output.split()), "`start` must report the size of the noise"
     assert "0 rounds, 0 bad" in installed.fedbucket("verify", bucket, **variables)
     pruned = installed.fedbucket("prune", bucket, "--federation", "trial", "--before", "1", "--yes", **variables)
     assert "nothing to remove" in pruned
@@ -69,7 +69,8 @@ def start_federation(installed: Installed, bucket: str, **variables: str) -> str
 def test_wheel_contains_only_fedbucket(wheel: Path) -> None:
     with ZipFile(wheel) as content:
         names = content.namelist()
-    assert {name.partition("/")[0].partition("-")[0] for name in names} == {"fedbucket"}
+    top_folders = {name.partition("/")[0] for name in names}  # includes fedbucket-VERSION.dist-info
+    assert {folder.partition("-")[0] for folder in top_folders} == {"fedbucket"}
     assert {"fedbucket/protocol/keys/__init__.py", "fedbucket/reports/render/templates/report.html"} <= set(names)
     assert {name for name in names if "test" in name.lower()} == {"fedbucket/local/common_test_set.py"}
 
@@ -157,14 +158,14 @@ def test_client_opens_its_ledger_and_takes_part(local: Installed) -> None:
     parent = f"file://{local.folder}/clinic-parent"
     (folder / "federation.toml").write_text(SETTINGS)
     local.fedbucket("start", folder / "federation.toml", "--parent", parent, "--task", folder / "task.py")
-    pin = local.fedbucket("settings", folder / "federation.toml").splitlines()[-1]
+    settings_digest = local.fedbucket("settings", folder / "federation.toml").splitlines()[-1]
     settings = CLIENT.format(state=local.folder / "clinic-state").replace("hospital-a.csv", "../data/hospital-a.csv")
     agreement = f"""
         [[agreement]]
         federation = "trial"
         task = "../task.py"
         parent = "{parent}"
-        settings_sha256 = "{pin}"
+        settings_sha256 = "{settings_digest}"
         mechanisms = ["ornstein-uhlenbeck"]
         max_epsilon = 4.0
     """
@@ -174,7 +175,7 @@ def test_client_opens_its_ledger_and_takes_part(local: Installed) -> None:
     assert "update uploaded" in local.fedbucket("client", "run", client, "--once")
     assert "1 round of trial" in local.fedbucket("privacy", "ledger", client)
     calibrate = ("--epsilon", 8, "--delta", 1e-5, "--rounds", 30, "--clip-norm", 1)
-    assert "3.28759" in local.fedbucket("privacy", "calibrate", *calibrate)
+    assert "3.28759" in local.fedbucket("privacy", "calibrate", *calibrate)  # the noise multiplier
     assert "the claim stands" in local.fedbucket("privacy", "audit", folder / "federation.toml", "--trials", 200)
 
 

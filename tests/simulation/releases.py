@@ -3,6 +3,7 @@
 `laws.check` calls `check` for each client. The checks read the history that each bucket records (see `buckets.Bucket`).
 A *task* is one invocation of a serverless function. A *step* is the number of store calls so far, so
 `bucket.had(key, step - 1)` means that `key` was created strictly before that step. To *withdraw* is to skip one round.
+`bucket.first` maps each key to its first creation.
 """
 
 import json
@@ -28,7 +29,7 @@ def check(world: World, client: str) -> None:
     """Raise Violation if an invariant does not hold for `client`."""
     for round_ in range(world.settings.rounds):
         _one_release_per_round(world, client, round_)
-    _training_was_due(world, client)
+    _training_was_justified(world, client)
     if world.scenario.private:
         _ledger_is_correct(world, client)
         _ledger_was_listed_afresh(world, client)
@@ -98,7 +99,7 @@ def _uploads(world: World, client: str, round_: int) -> list[Creation]:
     return [upload for upload in world.parent.attempts if upload.key in answer_keys and upload.event_id]
 
 
-def _training_was_due(world: World, client: str) -> None:
+def _training_was_justified(world: World, client: str) -> None:
     """A client trains only for the newest, unanswered round, and a sweep does not repeat a running attempt."""
     name = world.settings.name
     parent = world.parent
@@ -114,11 +115,11 @@ def _training_was_due(world: World, client: str) -> None:
                 raise Violation(
                     "a client does not train for an answered round", f"{task.name} trained for round {round_}"
                 )
-        if task.event_id.startswith("timer:") and _is_under_way(world, learning):
+        if task.event_id.startswith("timer:") and _repeats_running_attempt(world, learning):
             raise Violation("a sweep does not repeat a running attempt", f"{task.name} trained for round {round_}")
 
 
-def _is_under_way(world: World, learning: Learning) -> bool:
+def _repeats_running_attempt(world: World, learning: Learning) -> bool:
     """Return whether an earlier attempt was still within its time limit when this training started."""
     start_step = learning.task.began
     state = world.states[learning.client]
@@ -150,8 +151,8 @@ def _ledger_is_correct(world: World, client: str) -> None:
         raise Violation("no budget is exceeded", f"{client} spent ε = {spent} of {budget.epsilon}, {budget.unit}")
     entries = {creation.sha256: creation for key, creation in state.first.items() if key.startswith(keys.LEDGERS)}
     for digest, charge in chain.charges.items():
-        if charge.federation != "meadow":  # `Others` adds the charges of "meadow" without any training
-            _charge_was_due(world, client, charge.round, entries[digest])
+        if charge.federation != "meadow":  # a second study, whose charges `others.Others` adds without any training
+            _charge_was_justified(world, client, charge.round, entries[digest])
     _releases_match_ledger(world, client, chain, entries, paid_rounds)
 
 
@@ -165,11 +166,11 @@ def _releases_match_ledger(
                 earlier_charges = [
                     charge for digest, charge in chain.charges.items() if entries[digest].step < creation.step
                 ]
-                _withdrawal_was_due(world, client, creation, earlier_charges, is_paid=round_ in paid_rounds)
+                _withdrawal_was_justified(world, client, creation, earlier_charges, is_paid=round_ in paid_rounds)
             case keys.Release(_, round_, withdrawn=False):
                 _release_is_paid(world, round_, creation, chain, entries)
     for round_ in range(world.settings.rounds):
-        _release_is_noted(world, client, round_, entries)
+        _release_is_recorded(world, client, round_, entries)
 
 
 def _epsilon(charges: list[Charge], delta: float) -> float:
@@ -180,7 +181,7 @@ def _multipliers(charges: list[Charge]) -> list[float]:
     return [event.noise_multiplier for charge in charges for event in events_of([charge])]
 
 
-def _charge_was_due(world: World, client: str, round_: int, entry: Creation) -> None:
+def _charge_was_justified(world: World, client: str, round_: int, entry: Creation) -> None:
     """A charge follows training, in a round that was still open when the training ended."""
     training_end_steps = [learning.ended for learning in world.learned if learning.task.name == entry.by]
     if not training_end_steps:
@@ -189,7 +190,7 @@ def _charge_was_due(world: World, client: str, round_: int, entry: Creation) -> 
         raise Violation("no privacy is spent on a round that has closed", f"{entry.by} charged round {round_}")
 
 
-def _withdrawal_was_due(
+def _withdrawal_was_justified(
     world: World, client: str, release: Creation, earlier_charges: list[Charge], is_paid: bool
 ) -> None:
     """A client withdraws only if a dispute excludes it, or if its remaining budget cannot pay for the round."""
@@ -235,7 +236,7 @@ def _release_is_paid(world: World, round_: int, release: Creation, chain: Chain,
         raise Violation("an update states the correct ε", f"{release.key}: not one of {epsilons}")
 
 
-def _release_is_noted(world: World, client: str, round_: int, entries: dict[str, Creation]) -> None:
+def _release_is_recorded(world: World, client: str, round_: int, entries: dict[str, Creation]) -> None:
     """The ledger records a release's digest before the release is uploaded."""
     step_by_digest = {}
     for entry in entries.values():

@@ -270,13 +270,15 @@ class World:
         """Fire a timer, and schedule its next firing."""
         period = self.scenario.period
         firing = self._count_occurrence(f"firing of {actor}")
-        fault = ""
+        fault = None
         if not self.faults.quiet:
-            fault = self.choices.departure(f"timer {firing} of {actor}", self.scenario.delivery, _TIMER_FAULTS) or ""
+            fault = self.choices.departure(f"timer {firing} of {actor}", self.scenario.delivery, _TIMER_FAULTS)
         self._set_timer(actor, 0.3 * period if fault == "next firing early" else period)
+        if fault == "skipped":
+            return
         trigger = Trigger(actor, None, f"timer:{firing}")
         delay = period if fault == "late" else 0.0
-        sweep_count = {"twice": 2, "skipped": 0}.get(fault, 1)
+        sweep_count = 2 if fault == "twice" else 1
         for _ in range(sweep_count):
             self.begin(
                 f"sweep of {actor}",

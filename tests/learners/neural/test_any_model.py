@@ -21,8 +21,9 @@ from fedbucket.protocol.errors import TaskError
 from tests.support.neural.tasks import assignment, final_metrics, make_task, separable, study, trainer
 from tests.support.settings import client_settings
 
-X, Y = separable()
+X, Y = separable()  # 96 rows of 4 inputs, and their binary labels
 TABLE = TensorDataset(X, Y)
+MORE_THAN_ONE_BATCH = 1025  # an evaluation batch has at most 1024 rows
 
 
 class Net(nn.Module):
@@ -75,8 +76,9 @@ def task_with(forward=nn.Module.__call__, layer=lambda: nn.Linear(4, 2), rows=TA
     return make_task(model=lambda: Net(forward, layer()), data=lambda *_: rows, **functions)
 
 
+# Each example is a bag of 17 to 25 copies of its row. A size of 16 or less would never count as a rare shape.
 BAGS = [(x.expand(17 + index % 9, 4), y) for index, (x, y) in enumerate(TABLE)]
-WORDS = TensorDataset(Y[:, None], Y)
+WORDS = TensorDataset(Y[:, None], Y)  # each text is one token, which equals its label
 TASKS = {
     "packed GRU": task_with(run_packed, lambda: nn.GRU(4, 2, batch_first=True)),
     "branch": task_with(lambda layer, x: layer(x if x.max() < 9 else x / 2)),
@@ -107,7 +109,7 @@ def assert_equals_plain_loop(task):
         module.zero_grad()
         task.loss(module(inputs), targets).backward()
         gradient = torch.cat([tensor.grad.to_dense().flatten() for tensor in weights]).double()
-        expected += gradient / gradient.norm().clamp(min=1)
+        expected += gradient / gradient.norm().clamp(min=1)  # clipped to norm 1
     step = trainer(task, settings)(assignment(settings, model)).difference
     # With a learning rate of 1, the step is minus the clipped sum divided by the 96 declared examples.
     np.testing.assert_allclose(-96 * np.concatenate([tensor.ravel() for tensor in step.values()]), expected, atol=1e-4)
@@ -127,7 +129,7 @@ def test_the_model_learns(name, privacy):
     assert final_metrics(TASKS[name], settings)["accuracy"] > 0.8
 
 
-@pytest.mark.parametrize("rows", [1, 96, 1025])
+@pytest.mark.parametrize("rows", [1, 96, MORE_THAN_ONE_BATCH])
 def test_lists_of_targets_are_scored_like_a_tensor(rows):
     task = TASKS["lists of targets"]
     dataset = TensorDataset(*separable(rows))
@@ -141,7 +143,7 @@ def test_lists_of_targets_are_scored_like_a_tensor(rows):
 
 
 def test_model_loss_is_row_weighted_and_has_no_interval():
-    inputs, labels = separable(1025)
+    inputs, labels = separable(MORE_THAN_ONE_BATCH)
     task = task_with(lambda _, x: {"loss": x.square().mean()}, metrics=lambda output, _: output)
     scores = score(task, task.model(0), TensorDataset(inputs, labels))
     assert scores.metrics["loss"] == pytest.approx(inputs.square().mean().item())

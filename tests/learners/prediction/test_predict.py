@@ -21,6 +21,8 @@ from fedbucket.tables.formats.reading import read_text_blocks_to_score
 from fedbucket.tables.rows.encoding import read_rows
 from tests.support.learners.table_studies import AWKWARD, EVERY_MODEL, cli, outputs, rows, run_predict, write_table
 
+DENSE_MODELS = [(model, target) for model, target in EVERY_MODEL if model != "additive"]
+
 
 def test_every_row_is_scored_in_order_across_blocks(trained, tmp_path, monkeypatch):
     monkeypatch.setattr("fedbucket.tables.formats.reading._SCORING_ROWS", 70)
@@ -34,7 +36,7 @@ def test_every_row_is_scored_in_order_across_blocks(trained, tmp_path, monkeypat
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize(("model", "target"), EVERY_MODEL[3:])  # all but the additive models
+@pytest.mark.parametrize(("model", "target"), DENSE_MODELS)
 def test_dense_models_agree_with_their_torch_module(trained, tmp_path, model, target):
     run = trained(model, target)
     *_, label = next(rows(1, target))  # any valid outcome
@@ -44,8 +46,13 @@ def test_dense_models_agree_with_their_torch_module(trained, tmp_path, model, ta
     table = read_federation(run.parents[1] / "study/federation.toml").table
     module = fedbucket.open(run).model()
     raw = module(torch.from_numpy(read_rows(path, table).inputs)).detach()
-    # A regression's output is mapped from [-1, 1] to the target's range [-50, 200].
-    expected = raw.softmax(1) if table.classes else -50 + (raw + 1) * 125
+    if table.classes:
+        expected = raw.softmax(1)
+    else:
+        # A regression's output is mapped from [-1, 1] to the target's range.
+        low = -50
+        high = 200
+        expected = low + (raw + 1) / 2 * (high - low)
     np.testing.assert_allclose(outputs(run_predict(run, path)), expected, rtol=1e-5, atol=1e-5)
     assert run_predict(run / "model.safetensors", path) == run_predict(run, path)
 

@@ -1,4 +1,7 @@
-"""A pickled estimator and a saved draft are meant to be shared, so they hold no exact figure and no key."""
+"""A pickled estimator and a saved draft are meant to be shared, so they hold no exact figure and no key.
+
+An *exact figure* is a number that was computed from the rows without differential privacy.
+"""
 
 import pickle
 import pickletools
@@ -12,7 +15,7 @@ import fedbucket
 pytestmark = [pytest.mark.lengthy, pytest.mark.filterwarnings("ignore::UserWarning")]
 
 ROWS = 1237
-WITHOUT_SITE = 13
+ROWS_WITHOUT_SITE = 13
 AGE = "Age\n(years)"  # as a spreadsheet wraps a heading
 
 
@@ -20,7 +23,7 @@ AGE = "Age\n(years)"  # as a spreadsheet wraps a heading
 def rows():
     random = np.random.default_rng(0)
     age = random.normal(60, 12, ROWS).round()
-    sites = [None] * WITHOUT_SITE + random.choice(["north", "south"], ROWS - WITHOUT_SITE).tolist()
+    sites = [None] * ROWS_WITHOUT_SITE + random.choice(["north", "south"], ROWS - ROWS_WITHOUT_SITE).tolist()
     return pd.DataFrame({AGE: age, "ill": (random.normal(age, 10) > 65).astype(int), "site": sites})
 
 
@@ -38,7 +41,7 @@ def test_private_pickle_holds_no_exact_figure(rows):
     assert len(exact) > 5
     assert stored & exact == set()
     assert stored & {"exact_rows", "exact_curves"} == set()
-    for words in ("exact figures", f"site: {WITHOUT_SITE}"):
+    for words in ("exact figures", f"site: {ROWS_WITHOUT_SITE}"):
         assert words in repr(fitted.result_)
         assert words.encode() not in pickle.dumps(fitted)
     assert [notice.code for notice in loaded.result_.notices] == [notice.code for notice in fitted.result_.notices]

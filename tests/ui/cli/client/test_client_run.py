@@ -1,4 +1,4 @@
-"""`fedbucket client run` in real processes: a self-hosted client.
+"""`fedbucket client run` and `client evaluate`: a self-hosted client.
 
 `Participation` is the command's polling loop. With `alone=True`, it assumes that the client has no other process.
 """
@@ -46,6 +46,7 @@ from tests.support.servers.emulators import running
 from tests.support.settings import client_settings, federation_settings
 from tests.support.stores.buckets import contents
 
+PAUSED = 75  # the exit status when training has paused
 # The exit status after a signal is 128 plus the signal's number.
 INTERRUPTED = 130
 TERMINATED = 143
@@ -223,7 +224,7 @@ def test_once_exit_status_reflects_the_last_answer():
     federation.deliver_until(keys.Ticket("orchard", 2))
     assert federation.tickets("birch")[-1].last == "rejected: not-safetensors"
     assert Participation(federation.client("birch"), alone=True).once() == 4
-    assert Participation(replace(federation.client("alder"), learn=paused), alone=True).once() == 75
+    assert Participation(replace(federation.client("alder"), learn=paused), alone=True).once() == PAUSED
     assert Participation(replace(federation.client("alder"), learn=broken), alone=True).once() == 1
 
 
@@ -346,9 +347,8 @@ def test_a_sigterm_is_not_lost_in_a_write_to_the_log(tmp_path: Path, monkeypatch
     monkeypatch.setattr(client_run, "_participate", log_a_line)
     before = signal.getsignal(signal.SIGTERM)
     try:
-        assert (
-            CliRunner().invoke(client_run.command, [str(ClientMachine(tmp_path, PLAIN).toml)]).exit_code == TERMINATED
-        )
+        result = CliRunner().invoke(client_run.command, [str(ClientMachine(tmp_path, PLAIN).toml)])
+        assert result.exit_code == TERMINATED
     finally:
         signal.signal(signal.SIGTERM, before)
 
@@ -365,7 +365,7 @@ def test_interrupted_executions_give_the_same_model(tmp_path: Path):
             wait_for_log(process, "training" if execution == 0 else "resumes from checkpoint")
             process.send_signal(signal.SIGTERM)
             _, log = process.communicate(timeout=PATIENCE)
-        assert process.returncode == 75, log  # training is paused
+        assert process.returncode == PAUSED, log
         assert "a task's own train() will restart" in log
         assert len(list(open_store(machine.state).list(keys.checkpoints("orchard", 0)))) == execution + 1
     status, log = machine.run("--once")

@@ -66,7 +66,7 @@ def test_start_lists_what_becomes_public_and_asks_on_a_terminal(run_fedbucket, m
     result = CliRunner().invoke(main, words, input=answer)
     for fact in ("'car', 'house', 'school'", "'patient_id'", "'comment'"):
         assert fact in result.output
-    assert "persons: a 1" in result.output  # site a declares between 100 and 200 persons
+    assert "persons: a 1" in result.output  # only the first digit of site a's count, which is 100 to 199
     has_succeeded = result.exit_code == 0
     assert has_succeeded == published
     assert Path("bucket/loans/public/federation.json").exists() == published
@@ -122,7 +122,7 @@ def test_every_output_of_a_masked_study_has_both_epsilons(run_fedbucket):
         outputs[kind] = Path(kind, file).read_text()
     outputs["page"] = Path("one/report.html").read_text()
     fallback_epsilon = epsilon_if_masks_fail(read_federation(SETTINGS))
-    # The outputs round differently, and some round up to one decimal.
+    # The tolerance allows for rounding to two decimals, and for rounding up to one decimal.
     for name, text in outputs.items():
         numbers = map(float, re.findall(r"\d+\.\d+", text))
         assert any(-0.006 < number - fallback_epsilon < 0.1 for number in numbers), name
@@ -142,8 +142,9 @@ def test_every_output_discloses_learned_ranges(run_cli):  # noqa: F811
 @pytest.mark.parametrize("epsilon", [0.5, 1.0, 4.0])
 def test_rare_level_passes_with_probability_below_delta(run_fedbucket, epsilon):
     study = plan_statistics_study(read_federation(SETTINGS), epsilon)
-    rare_count = 20
-    chance_per_column = norm.sf((study.threshold - rare_count) / study.error)  # that noise lifts it above the threshold
+    rare_count = 20  # `MIN_PERSONS`: the name of a level with fewer persons must stay hidden
+    noise_needed_to_pass = study.threshold - rare_count
+    chance_per_column = norm.sf(noise_needed_to_pass / study.error)
     assert len(study.table.columns) * chance_per_column <= 1.0001e-5  # δ, with a margin for rounding
 
 

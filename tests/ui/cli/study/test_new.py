@@ -57,7 +57,7 @@ def test_card_cannot_inject_settings(tmp_path: Path) -> None:
     assert new(tmp_path, tmp_path).exit_code == 0
     (entry,) = read_federation(tmp_path / "readmission" / "federation.toml").client
     assert entry.inbox == hostile
-    assert entry.examples == 100
+    assert entry.examples == 100  # the default, and not the injected 1
 
 
 def test_folder_without_cards_is_refused(tmp_path: Path) -> None:

@@ -49,11 +49,11 @@ def write(name="north.csv", separator=",", **formatters):
     return name
 
 
-def comma(cell):
+def with_decimal_comma(cell):
     return cell.replace(".", ",")
 
 
-def american(cell):
+def as_us_date(cell):
     """Rewrite YYYY-MM-DD as MM/DD/YYYY."""
     year, month, day = cell.split("-")
     return f"{month}/{day}/{year}"
@@ -81,7 +81,14 @@ def append(path, text):
 def test_new_declares_each_file_and_names_clients_by_their_folders():
     files = (
         write("north/data.csv"),
-        write("south/data.csv", "\t", glucose=comma, weight=comma, seen=american, sex=str.upper),
+        write(
+            "south/data.csv",
+            "\t",
+            glucose=with_decimal_comma,
+            weight=with_decimal_comma,
+            seen=as_us_date,
+            sex=str.upper,
+        ),
     )
     cli("new", "study", "--from", *files)
     assert read_client(CLIENT).file is None
@@ -118,7 +125,7 @@ def test_check_fails_until_fix_has_declared_the_file(declarations):
     cli("new", "study", "--from", write())
     append(CLIENT, declarations)
     before = CLIENT.read_text()
-    write(glucose=comma, weight=comma, seen=american)
+    write(glucose=with_decimal_comma, weight=with_decimal_comma, seen=as_us_date)
     assert 'decimal = ","' in cli("check", CLIENT, status=1).output
     assert CLIENT.read_text() == before
     cli("check", CLIENT, "--fix")
@@ -168,7 +175,7 @@ def test_a_local_run_stops_on_unfit_data_before_it_spends():
 def test_a_declared_file_trains_and_scores_as_a_clean_one(model):
     cli("new", "study", "--model", model, "--from", write())
     Path("north.csv").rename("clean.csv")
-    write(glucose=comma, weight=comma, sex=SEX_CODES.get, outcome=lambda cell: cell[0])
+    write(glucose=with_decimal_comma, weight=with_decimal_comma, sex=SEX_CODES.get, outcome=lambda cell: cell[0])
     append(CLIENT, '[file]\ndecimal = ","\n[file.columns]\nsex.levels = { 6 = "female", 4 = "male" }\n')
     append(CLIENT, 'outcome.levels = { a = "alive", d = "dead" }\n')
     cli("run", "study/federation.toml", "--simulate", "--no-baselines", "--rounds", 2, "--out", "run")
