@@ -33,7 +33,7 @@ _ROUNDS_PER_STUDY = 20
 _ENTRIES_PER_ROUND = 3
 _EVENT = GaussianRelease(1000.0)  # so much noise that thousands of rounds fit into the budget
 _BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=8.0, delta=1e-5)
-_WARM_UP = 2  # rounds
+_WARM_UP_ROUNDS = 2
 
 
 def record_round(state: Store, entries: Entries, number: int) -> None:
@@ -105,7 +105,7 @@ def measure_ledger(size: int) -> dict[str, float]:
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(lengths: tuple[int, ...], sizes: tuple[int, ...], out: Path | None) -> None:
     logging.disable(logging.WARNING)
-    measure_run(_WARM_UP)  # so that the time of the imports is not measured
+    measure_run(_WARM_UP_ROUNDS)  # so that the time of the imports is not measured
     runs = [measure_run(rounds) for rounds in lengths]
     ledgers = [measure_ledger(size) for size in sizes]
     publish({"runs": runs, "ledgers": ledgers}, out)

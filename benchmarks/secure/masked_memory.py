@@ -100,7 +100,7 @@ def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, abs
     return parties
 
 
-def answer(bucket: FileStore, parties: dict[str, Party], absent: int) -> None:
+def upload_shares(bucket: FileStore, parties: dict[str, Party], absent: int) -> None:
     """Upload the unmasking shares of all clients that are not absent."""
     for client, party in list(parties.items())[absent:]:
         key = str(keys.UnmaskRequest(_NAME, client, 0))
@@ -108,7 +108,7 @@ def answer(bucket: FileStore, parties: dict[str, Party], absent: int) -> None:
         bucket.create(str(keys.UnmaskAnswer(_NAME, client, 0)), shares.to_bytes())
 
 
-def work(root: Path) -> dict[str, float]:
+def measure_aggregate(root: Path) -> dict[str, float]:
     """Run the parent's `aggregate`, and return its seconds and this process's peak memory."""
     bucket = Bucket(root)
     start = time.perf_counter()
@@ -123,7 +123,7 @@ def measure(clients: int, absent: int, megabytes: int, folder: Path | None = Non
         parties = prepare(bucket, settings_of(clients, absent), megabytes, absent)
         time.sleep(1)  # until the round's deadline
         request_usage = _aggregate_in_subprocess(bucket.root)
-        answer(bucket, parties, absent)
+        upload_shares(bucket, parties, absent)
         return {"ask": request_usage, "unmask": _aggregate_in_subprocess(bucket.root)}
 
 
@@ -161,7 +161,7 @@ def _key(client: str) -> X25519PrivateKey:
 def main(clients: int, absent: int, megabytes: int, folder: Path | None, out: Path | None, root: Path | None) -> None:
     """Print the coordinator's time and peak memory in both steps of unmasking, as JSON."""
     if root is not None:
-        print(json.dumps(work(root)))
+        print(json.dumps(measure_aggregate(root)))
         return
     options = {"clients": clients, "absent": absent, "megabytes": megabytes}
     publish(options | measure(clients, absent, megabytes, folder), out)

@@ -53,7 +53,7 @@ def measure_power(table: Table, sites: list[Columns], noise_sd: float, studies: 
     pooled = {effect.term: effect for effect in terms if not effect.term.startswith(("(intercept)", "site: "))}
     random = np.random.default_rng(0)
     detected = []
-    widths = []
+    width_ratios = []
     for _ in range(studies):
         model = fit_sites(table, sites, noise_sd, random)
         private = {effect.term: effect for effect in estimate(model).coefficients}
@@ -62,8 +62,8 @@ def measure_power(table: Table, sites: list[Columns], noise_sd: float, studies: 
                 detected.append(find_sign(private[term]) == find_sign(exact))
             error = private[term].standard_error
             if error and exact.standard_error:
-                widths.append(error / exact.standard_error)
-    return detected, widths
+                width_ratios.append(error / exact.standard_error)
+    return detected, width_ratios
 
 
 def forecast_width(table: Table, sites: list[Columns], noise_sd: float) -> float:
@@ -83,20 +83,22 @@ def forecast_width(table: Table, sites: list[Columns], noise_sd: float) -> float
 def main(studies: int, epsilon: float, out: Path | None) -> None:
     """Print the share of effects that stay significant, and the ratio of measured to forecast interval width."""
     detected_by_kind: dict[str, list[bool]] = defaultdict(list)  # the kinds are "glm" and "survival"
-    ratios: dict[str, float | None] = {}
+    measured_over_forecast: dict[str, float | None] = {}
     for name, model in (DEVELOPMENT | HELD_OUT).items():
         with tempfile.TemporaryDirectory() as folder:
             table, sites = load_model(model, Path(folder))
         if not _MIN_ROWS <= sum(map(len, sites)) <= _MAX_ROWS:
             continue
         noise_sd = total_noise(epsilon, masked=False, clients=len(sites))
-        detected, widths = measure_power(table, sites, noise_sd, studies)
+        detected, width_ratios = measure_power(table, sites, noise_sd, studies)
         detected_by_kind[table.model] += detected
-        ratios[name] = None
-        if widths:
-            ratios[name] = round(float(np.median(widths)) / forecast_width(table, sites, noise_sd), 2)
+        measured_over_forecast[name] = None
+        if width_ratios:
+            measured_over_forecast[name] = round(
+                float(np.median(width_ratios)) / forecast_width(table, sites, noise_sd), 2
+            )
     shares = {kind: round(float(np.mean(detected)), 2) for kind, detected in detected_by_kind.items()}
-    publish({"kept": shares, "width over forecast": ratios}, out)
+    publish({"kept": shares, "width over forecast": measured_over_forecast}, out)
 
 
 if __name__ == "__main__":

@@ -26,18 +26,18 @@ from benchmarks.real_tasks import TRAININGS, accuracy_of, begin
 
 
 class Evaluator(TrainingProcessCallback):  # type: ignore[misc]
-    """Evaluates each global model, and records each round's end time in `ends`."""
+    """Evaluates each global model, and records each round's end time in `end_times`."""
 
     def __init__(self, name: str, module: torch.nn.Module) -> None:
         self._name = name
         self._module = module
-        self.ends: list[float] = []
+        self.end_times: list[float] = []
         self.accuracy = 0.0
 
     def after_central_iteration(self, aggregate_metrics: Any, model: Any, *, central_iteration: int) -> Any:
         """Evaluate the model, and tell pfl not to stop."""
         self.accuracy = accuracy_of(self._name, self._module.state_dict())
-        self.ends.append(time.perf_counter())
+        self.end_times.append(time.perf_counter())
         return False, Metrics()
 
 
@@ -70,7 +70,7 @@ def main() -> None:
         callbacks=[evaluator],
         send_metrics_to_platform=False,
     )
-    print(json.dumps({"round_s": statistics.median(np.diff(evaluator.ends)), "accuracy": evaluator.accuracy}))
+    print(json.dumps({"round_s": statistics.median(np.diff(evaluator.end_times)), "accuracy": evaluator.accuracy}))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """Run checkov in a separate environment, because its many pinned dependencies conflict with ours."""
 
 import json
+import re
 import subprocess
 import venv
 from pathlib import Path
@@ -31,9 +32,10 @@ def test_checkov_passes_and_every_skip_is_justified(checkov: Path):
     assert report["summary"]["parsing_errors"] == 0
     assert report["summary"]["resource_count"] > 100
     skipped = {check["check_id"] for check in report["results"]["skipped_checks"]}
-    skip_comments = [
-        line for path in INFRA.rglob("*.tf") for line in path.read_text().splitlines() if "checkov:skip=" in line
-    ]
-    reasons = dict(line.partition("checkov:skip=")[2].split(": ", 1) for line in skip_comments)
+    reasons = {}
+    for path in INFRA.rglob("*.tf"):
+        for skip_comment in re.findall(r"checkov:skip=(.*)", path.read_text()):
+            check_id, reason = skip_comment.split(": ", 1)
+            reasons[check_id] = reason
     assert skipped == reasons.keys()
     assert all(len(reason) > 20 for reason in reasons.values())

@@ -20,7 +20,7 @@ class Installed:
     folder: Path
 
     def fedbucket(self, *arguments: object, fails: bool = False, **variables: str) -> str:
-        """Run the installed command, and return its stdout and stderr."""
+        """Run the installed command, and return its stdout and stderr. `fails` is whether it must fail."""
         return self._run([self.environment / "bin/fedbucket", *arguments], fails, variables)
 
     def python(self, *arguments: object, fails: bool = False, **variables: str) -> str:
@@ -52,7 +52,8 @@ class Installed:
             check=False,
         )
         output = process.stdout + process.stderr
-        assert (process.returncode != 0) == fails, f"{command}: {process.returncode}\n{output}"
+        has_failed = process.returncode != 0
+        assert has_failed == fails, f"{command}: {process.returncode}\n{output}"
         assert "Traceback" not in output, output
         return output
 

@@ -51,8 +51,14 @@ def test_kills_at_every_step_do_not_change_the_model(
     folder, expected = undisturbed
     parent = folder / "killed" / "buckets" / "parent" / "clinic"
     # Kill the run as soon as a file that matches the next pattern appears. Each new process resumes the run.
-    patterns = ("updates/*/000000.safetensors", "rounds/000001/cohort.json", "public/requests/*/000001.json")
-    for pattern in (*patterns, "updates/*/000002.unmask.json", "rounds/000003/outcome.json"):
+    patterns = (
+        "updates/*/000000.safetensors",
+        "rounds/000001/cohort.json",
+        "public/requests/*/000001.json",
+        "updates/*/000002.unmask.json",
+        "rounds/000003/outcome.json",
+    )
+    for pattern in patterns:
         with subprocess.Popen(command("killed"), cwd=folder, stderr=subprocess.DEVNULL) as process:
             deadline = time.monotonic() + PATIENCE
             while not any(parent.glob(pattern)) and process.poll() is None and time.monotonic() < deadline:

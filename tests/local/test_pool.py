@@ -19,7 +19,7 @@ from tests.support.patience import PATIENCE
 from tests.support.ui.command_line import new_federation
 
 # Appended to a task, so that each worker records its environment variable and a random number when it loads the task.
-NOTES = """
+RECORD_ENVIRONMENT = """
 import os, numpy
 Path("notes", str(os.getpid())).write_text(os.environ["RUN_NAME"] + " " + str(numpy.random.random()))
 """
@@ -41,7 +41,7 @@ def test_workers_get_the_runs_environment_and_fresh_seeds(tmp_path: Path) -> Non
     notes = tmp_path / "notes"
     notes.mkdir()
     with (settings.parent / "task.py").open("a") as task:
-        task.write(NOTES)
+        task.write(RECORD_ENVIRONMENT)
     subprocess.run([sys.executable, "-c", TWO_RUNS], cwd=tmp_path, check=True, timeout=PATIENCE)
     records = [note.read_text().split() for note in notes.iterdir()]
     assert {run_name for run_name, _ in records} == {"first", "second"}
@@ -85,7 +85,7 @@ def test_stopping_a_run_ends_only_its_workers(tmp_path: Path, reason: type[BaseE
 
 
 # Appended to a task, so that each worker that trains creates a file named after its process id.
-TRAINS = """
+RECORD_TRAINING = """
 def train(model, source, round_):
     import os, time
     Path({notes!r}, str(os.getpid())).touch()
@@ -103,7 +103,7 @@ def test_no_more_workers_train_than_fit_into_memory(
     notes = tmp_path / "notes"
     notes.mkdir()
     with (settings.parent / "task.py").open("a") as task:
-        task.write(TRAINS.format(notes=str(notes)))
+        task.write(RECORD_TRAINING.format(notes=str(notes)))
     run_federation(settings, tmp_path / "run", changes={"rounds": 1})
     assert len(list(notes.iterdir())) == 1
     assert "1 of 3 worker processes" in caplog.text
@@ -137,45 +137,45 @@ ONE_WAITS_AND_ONE_DIES = f"""
 def train(model, source, round_):
     import os, time
     next(model.parameters()).data += 0.1
-    for mark, fate in (("waits", lambda: time.sleep({2 * PATIENCE})), ("dies", lambda: os._exit(1))):
+    for role, action in (("waits", lambda: time.sleep({2 * PATIENCE})), ("dies", lambda: os._exit(1))):
         try:
-            os.mkdir(mark)
+            os.mkdir(role)
         except FileExistsError:
             continue
-        fate()
+        action()
 """
 UNGUARDED = """
 import fedbucket
 from fedbucket.local import executor, pool
 executor.cores = lambda: 2
-{more}
+{setup}
 open("executions", "a").write("x")
 fedbucket.run("clinic", changes={{"rounds": 1}}, baselines=False, quiet=True, out="run")
 """
 
 
-def run_unguarded_script(folder: Path, task: str = "", more: str = "") -> str:
+def run_unguarded_script(folder: Path, task: str = "", setup: str = "") -> str:
     """Run a script without a main guard to a successful end, and return its standard error.
 
     Args:
         task: code to append to the task.
-        more: code that the script executes before it starts the run.
+        setup: code that the script executes before it starts the run.
     """
     with (new_federation(folder).parent / "task.py").open("a") as file:
         file.write(task)
-    (folder / "script.py").write_text(UNGUARDED.format(more=more))
+    (folder / "script.py").write_text(UNGUARDED.format(setup=setup))
     done = subprocess.run([sys.executable, "script.py"], cwd=folder, capture_output=True, text=True, timeout=PATIENCE)
     assert done.returncode == 0, done.stderr
     return done.stderr
 
 
 @pytest.mark.parametrize(
-    "more",
+    "setup",
     ["", pytest.param("pool._can_create_socket = lambda: False", marks=pytest.mark.lengthy)],
     ids=["usual", "spawn"],
 )
-def test_a_script_without_a_main_guard_runs_once(tmp_path: Path, more: str) -> None:
-    run_unguarded_script(tmp_path, more=more)
+def test_a_script_without_a_main_guard_runs_once(tmp_path: Path, setup: str) -> None:
+    run_unguarded_script(tmp_path, setup=setup)
     assert (tmp_path / "executions").read_text() == "x"
     assert (tmp_path / "run/model.safetensors").exists()
 

@@ -44,13 +44,13 @@ class Tally:
 @contextmanager
 def quiet_and_memoized() -> Iterator[None]:
     """Disable logging and memoize pure functions within the context."""
-    disabled = logging.root.manager.disable
+    previous_level = logging.root.manager.disable
     logging.disable(logging.CRITICAL)
     try:
         with remembered():
             yield
     finally:
-        logging.disable(disabled)
+        logging.disable(previous_level)
 
 
 def run_all(seeds: Sequence[int], workers: int | None = None) -> Tally:

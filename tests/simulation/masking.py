@@ -108,13 +108,13 @@ class Masking:
         self.plaintexts[sha256(other).hexdigest()] = self.plaintexts[sha256(data).hexdigest()]
         return other
 
-    def mean(self, members: list[str], model: Arrays) -> Arrays | None:
+    def mean(self, update_digests: list[str], model: Arrays) -> Arrays | None:
         """Compute the next model from the plaintexts. Return None if the sum is too large for honest clients.
 
         Args:
-            members: the SHA-256 of each member's masked file.
+            update_digests: the SHA-256 of each masked file to average.
         """
-        updates = [self.plaintexts[member] for member in members]
+        updates = [self.plaintexts[digest] for digest in update_digests]
         entries = [self._settings.entry(update.client) for update in updates]
         examples = [entry.examples for entry in entries if entry]
         step = fixed_point_of(self._settings).step
@@ -155,14 +155,14 @@ class Seal:
     It does not encrypt, but like HPKE it rejects a wrong key or context.
     """
 
-    def encrypt(self, row: bytes, key: X25519PublicKey, info: bytes) -> bytes:
-        """Prefix `row` with a digest that binds it to the recipient and the context."""
-        proof = sha256(key.public_bytes_raw() + info + row).digest()
-        return proof.ljust(SEAL_BYTES, b"\0") + row
+    def encrypt(self, plaintext: bytes, key: X25519PublicKey, info: bytes) -> bytes:
+        """Prefix `plaintext` with a digest that binds it to the recipient and the context."""
+        proof = sha256(key.public_bytes_raw() + info + plaintext).digest()
+        return proof.ljust(SEAL_BYTES, b"\0") + plaintext
 
     def decrypt(self, sealed: bytes, key: X25519PrivateKey, info: bytes) -> bytes:
-        """Return the sealed row. Raise InvalidTag if it was sealed for another key or context."""
-        row = sealed[SEAL_BYTES:]
-        if self.encrypt(row, key.public_key(), info) != sealed:
+        """Return the sealed plaintext. Raise InvalidTag if it was sealed for another key or context."""
+        plaintext = sealed[SEAL_BYTES:]
+        if self.encrypt(plaintext, key.public_key(), info) != sealed:
             raise InvalidTag
-        return row
+        return plaintext

@@ -7,7 +7,7 @@ import json
 import math
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from hashlib import sha256
@@ -34,7 +34,7 @@ from tests.support.federations.private import DELTA, gaussian_epsilon, oracle_ep
 from tests.support.settings import PRIVATE, client_settings, federation_settings
 from tests.support.stores.buckets import Bucket, Clock, contents
 from tests.support.stores.turns import Turns, interruptions
-from tests.support.stores.watched import Crash, CrashingStore, WatchedStore
+from tests.support.stores.watched import WatchedStore
 
 PARENT = Bucket(Clock())  # a parent bucket without any upload from this client
 NONCE = bytes(range(32))
@@ -75,7 +75,7 @@ def bucket_of(objects: Mapping[str, bytes]) -> Bucket:
     return bucket
 
 
-def entry(number: int, dataset: str = "data") -> str:
+def entry_key(number: int, dataset: str = "data") -> str:
     return str(keys.LedgerEntry(dataset, number))
 
 
@@ -86,7 +86,7 @@ def test_genesis_records_the_unit_of_privacy():
     state = Bucket(Clock())
     Ledger(state, "admissions").open("client", "replace-one", NONCE)
     assert contents(state).keys() == {"ledger/admissions/000000.json"}
-    assert json.loads(state.read(entry(0, "admissions"))) == {
+    assert json.loads(state.read(entry_key(0, "admissions"))) == {
         "kind": "genesis",
         "dataset": "admissions",
         "unit": "client",
@@ -167,10 +167,10 @@ def test_charge_links_to_the_previous_entry():
     ledger = open_ledger(state)
     first = ledger.charge(LARGE_BUDGET, spending(0))
     second = ledger.charge(LARGE_BUDGET, spending(1, GaussianRelease(4.0), SAMPLED))
-    assert contents(state).keys() == {entry(0), entry(1), entry(2)}
-    assert (first, second) == tuple(sha256(state.read(entry(number))).hexdigest() for number in (1, 2))
-    assert json.loads(state.read(entry(1)))["previous"] == sha256(state.read(entry(0))).hexdigest()
-    assert json.loads(state.read(entry(2))) == {
+    assert contents(state).keys() == {entry_key(0), entry_key(1), entry_key(2)}
+    assert (first, second) == tuple(sha256(state.read(entry_key(number))).hexdigest() for number in (1, 2))
+    assert json.loads(state.read(entry_key(1)))["previous"] == sha256(state.read(entry_key(0))).hexdigest()
+    assert json.loads(state.read(entry_key(2))) == {
         "kind": "charge",
         "previous": first,
         "federation": "orchard",
@@ -194,7 +194,7 @@ def test_ledger_sees_outside_changes():
     assert len(ledger.chain().charges) == 0
     Ledger(ledger.state, "data").charge(LARGE_BUDGET, spending(1))
     assert len(ledger.chain().charges) == 1
-    ledger.state.remove(entry(0))
+    ledger.state.remove(entry_key(0))
     with pytest.raises(LedgerError, match="is missing entries"):
         ledger.chain()
 
@@ -326,6 +326,7 @@ NOISED = federation_settings(rounds=4, privacy=PRIVATE | {"unit": "example"})
 
 
 def account_of(state: Store) -> RoundAccount:
+    """Return the client's account for round 3, the fourth round."""
     mechanism = mechanism_of(NOISED, "birch")
     assert mechanism is not None
     return RoundAccount(client_settings("birch", NOISED), state, NOISED, 3, mechanism)
@@ -333,6 +334,7 @@ def account_of(state: Store) -> RoundAccount:
 
 @pytest.fixture(scope="module")
 def released() -> Mapping[str, bytes]:
+    """The objects in the client's state after the three releases."""
     state = Bucket(Clock())
     open_ledger(state)
     for round_ in range(3):
@@ -342,7 +344,7 @@ def released() -> Mapping[str, bytes]:
         state.create(str(release), data)
         if round_ < 2:
             account.record_release(release, data)
-    assert contents(state).keys() >= {entry(number) for number in range(ENTRIES)}
+    assert contents(state).keys() >= {entry_key(number) for number in range(ENTRIES)}
     return contents(state)
 
 
@@ -359,14 +361,14 @@ def test_any_changed_byte_is_detected(released: Mapping[str, bytes]):
     state = bucket_of(released)
     account = account_of(state)
     for number in range(ENTRIES):
-        data = released[entry(number)]
+        data = released[entry_key(number)]
         for place in range(len(data)):
             changed = bytearray(data)
             changed[place] ^= 1
-            state.replace(entry(number), bytes(changed))
+            state.replace(entry_key(number), bytes(changed))
             with pytest.raises(LedgerError):
                 account.check(PARENT)
-        state.replace(entry(number), data)
+        state.replace(entry_key(number), data)
     account.check(PARENT)
 
 
@@ -389,35 +391,35 @@ def forge_field(data: bytes) -> bytes:
 
 def without(number: int) -> Callable[[dict[str, bytes]], None]:
     def tamper(objects: dict[str, bytes]) -> None:
-        del objects[entry(number)]
+        del objects[entry_key(number)]
 
     return tamper
 
 
 def exchanged(one: int, other: int) -> Callable[[dict[str, bytes]], None]:
     def tamper(objects: dict[str, bytes]) -> None:
-        objects[entry(one)], objects[entry(other)] = objects[entry(other)], objects[entry(one)]
+        objects[entry_key(one)], objects[entry_key(other)] = objects[entry_key(other)], objects[entry_key(one)]
 
     return tamper
 
 
 def edit_entry(number: int, change: Callable[[bytes], bytes]) -> Callable[[dict[str, bytes]], None]:
     def tamper(objects: dict[str, bytes]) -> None:
-        objects[entry(number)] = change(objects[entry(number)])
+        objects[entry_key(number)] = change(objects[entry_key(number)])
 
     return tamper
 
 
 def shift_last_entry(objects: dict[str, bytes]) -> None:
-    objects[entry(LAST - 1)] = objects.pop(entry(LAST))
+    objects[entry_key(LAST - 1)] = objects.pop(entry_key(LAST))
 
 
 def renumber_last_entry(objects: dict[str, bytes]) -> None:
-    objects[entry(LAST + 2)] = objects.pop(entry(LAST))
+    objects[entry_key(LAST + 2)] = objects.pop(entry_key(LAST))
 
 
 def duplicate_last_entry(objects: dict[str, bytes]) -> None:
-    objects[entry(LAST + 1)] = objects[entry(LAST)]
+    objects[entry_key(LAST + 1)] = objects[entry_key(LAST)]
 
 
 def substitute_ledger(objects: dict[str, bytes]) -> None:
@@ -435,12 +437,12 @@ def add_stray_object(objects: dict[str, bytes]) -> None:
 
 def keep_only_genesis(objects: dict[str, bytes]) -> None:
     for number in range(1, ENTRIES):
-        del objects[entry(number)]
+        del objects[entry_key(number)]
 
 
 def remove_all_entries(objects: dict[str, bytes]) -> None:
     for number in range(ENTRIES):
-        del objects[entry(number)]
+        del objects[entry_key(number)]
 
 
 TAMPERINGS: dict[str, Callable[[dict[str, bytes]], None]] = {
@@ -474,22 +476,22 @@ def test_tampering_is_detected(released: Mapping[str, bytes], what: str):
 
 def test_release_with_a_lost_entry_requires_a_restore(released: Mapping[str, bytes]):
     objects = dict(released)
-    lost = sha256(objects.pop(entry(LAST))).hexdigest()
+    lost = sha256(objects.pop(entry_key(LAST))).hexdigest()
     state = bucket_of(objects)
     with pytest.raises(
         LedgerError, match=rf"orchard/releases/000002.safetensors .*{lost}.* missing from the privacy ledger; restore"
     ):
         check_releases(state)
-    state.create(entry(LAST), released[entry(LAST)])
+    state.create(entry_key(LAST), released[entry_key(LAST)])
     check_releases(state)
 
 
 def test_lost_charge_without_a_release_is_repeated(released: Mapping[str, bytes]):
-    lost = {entry(LAST), str(keys.Release("orchard", 2))}
+    lost = {entry_key(LAST), str(keys.Release("orchard", 2))}
     state = bucket_of({key: data for key, data in released.items() if key not in lost})
     account = replace(account_of(state), round=2)
     account.check(PARENT)
-    assert account.charge(MODEL) == sha256(released[entry(LAST)]).hexdigest()
+    assert account.charge(MODEL) == sha256(released[entry_key(LAST)]).hexdigest()
 
 
 def test_newest_release_of_every_federation_is_checked(released: Mapping[str, bytes]):
@@ -505,22 +507,34 @@ def test_newest_release_of_every_federation_is_checked(released: Mapping[str, by
 # Concurrent charges.
 
 
-def test_concurrent_release_is_not_mistaken_for_a_loss(
-    released: Mapping[str, bytes],
-):
-    call_log = Crash()
-    check_releases(CrashingStore(bucket_of(released), call_log))
-    for at in range(len(call_log.calls)):
+def with_hook(store: Store, hook: Callable[[str], None]) -> Store:
+    """Wrap `store` so that `hook("METHOD KEY")` runs before each call."""
+
+    def before(call: str) -> int:
+        hook(call)
+        return 0  # `WatchedStore` passes this value to `after`, which ignores it
+
+    return WatchedStore(store, before, after=lambda _: None)
+
+
+def with_concurrent_release(state: Store, before_call: int) -> Store:
+    """Wrap `state` so that round 3 is charged and released just before the call with this index."""
+    call_indices = count()
+
+    def release_once(call: str) -> None:
+        if next(call_indices) == before_call:
+            digest = account_of(state).charge(MODEL)
+            state.create(str(keys.Release("orchard", 3)), layout.dump({}, {ENTRY: digest}))
+
+    return with_hook(state, release_once)
+
+
+def test_concurrent_release_is_not_mistaken_for_a_loss(released: Mapping[str, bytes]):
+    calls: list[str] = []
+    check_releases(with_hook(bucket_of(released), calls.append))
+    for index in range(len(calls)):
         state = bucket_of(released)
-        calls = count()
-
-        def before(call: str, at: int = at, state: Bucket = state, calls: Iterator[int] = calls) -> int:
-            if next(calls) == at:
-                digest = account_of(state).charge(MODEL)
-                state.create(str(keys.Release("orchard", 3)), layout.dump({}, {ENTRY: digest}))
-            return 0
-
-        check_releases(WatchedStore(state, before, lambda number: None))
+        check_releases(with_concurrent_release(state, before_call=index))
         assert str(keys.Release("orchard", 3)) in contents(state), "the concurrent release did not happen"
 
 
@@ -528,10 +542,10 @@ def test_interleaved_charges_never_overdraw():
     """Try every schedule in which one charge interrupts the other at a store call."""
     budgets = {1: budget_for(charges=1), 2: budget_for(charges=2)}
 
-    def two_charges(paid: int, turns: Turns, store: Store) -> list[Callable[[], object]]:
-        """Return two functions that each charge one round, to a budget that covers `paid` charges."""
+    def two_charges(affordable: int, turns: Turns, store: Store) -> list[Callable[[], object]]:
+        """Return two functions that each charge one round, to a budget that covers `affordable` charges."""
         ledger = Ledger(turns.watch(store), "data")
-        return [lambda round_=round_: ledger.charge(budgets[paid], spending(round_)) for round_ in range(2)]
+        return [lambda round_=round_: ledger.charge(budgets[affordable], spending(round_)) for round_ in range(2)]
 
     # Run the charges one after the other, to count a charge's store calls.
     serial_run = Turns()
@@ -539,30 +553,30 @@ def test_interleaved_charges_never_overdraw():
     open_ledger(store)
     for charge in two_charges(2, serial_run, store):
         serial_run.run([charge], lambda waiting: waiting[0])
-    schedules = list(interruptions([serial_run.calls[0]] * 2))
+    calls_of_one_charge = serial_run.calls[0]
+    schedules = list(interruptions([calls_of_one_charge, calls_of_one_charge]))
     assert len(schedules) > 10
-    for paid in (1, 2):
+    for affordable in (1, 2):
         for schedule in schedules:
             turns = Turns()
             store = Bucket(Clock())
             open_ledger(store)
-            turns.run(two_charges(paid, turns, store), schedule)
+            turns.run(two_charges(affordable, turns, store), schedule)
             failed = [error for error in turns.errors if error is not None]
-            assert [type(error) for error in failed] == [BudgetExceeded] * (2 - paid), turns.steps
+            assert [type(error) for error in failed] == [BudgetExceeded] * (2 - affordable), turns.steps
             _, charges, _ = Ledger(store, "data").read()
-            assert len(charges) == paid
-            assert len({charge.round for charge in charges}) == paid
+            assert len(charges) == affordable
+            assert len({charge.round for charge in charges}) == affordable
 
 
 def overtaken(store: Bucket, act: Callable[[], object]) -> Store:
     """Wrap `store` so that `act` runs just before entry 1 is created."""
 
-    def before(call: str) -> int:
-        if call == f"create {entry(1)}" and entry(1) not in contents(store):
+    def overtake(call: str) -> None:
+        if call == f"create {entry_key(1)}" and entry_key(1) not in contents(store):
             act()
-        return 0
 
-    return WatchedStore(store, before, lambda number: None)
+    return with_hook(store, overtake)
 
 
 def test_overtaken_charge_rechecks_the_budget():
@@ -579,9 +593,11 @@ def test_overtaken_duplicate_charge_is_paid_once():
     store = Bucket(Clock())
     open_ledger(store)
     hashes = []
-    late = Ledger(
-        overtaken(store, lambda: hashes.append(Ledger(store, "data").charge(LARGE_BUDGET, spending(0)))), "data"
-    )
+
+    def charge_same_round() -> None:
+        hashes.append(Ledger(store, "data").charge(LARGE_BUDGET, spending(0)))
+
+    late = Ledger(overtaken(store, charge_same_round), "data")
     assert [late.charge(LARGE_BUDGET, spending(0))] == hashes
     assert len(charges_in(late)) == 1
 

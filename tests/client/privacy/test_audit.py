@@ -24,9 +24,9 @@ def claimed_epsilon(multiplier, releases=1):
     return epsilon([GaussianRelease(multiplier)] * releases, DELTA)
 
 
-def released(u, process, normals):
-    """Return TRIALS releases of the value `u` by an Ornstein-Uhlenbeck `process`, without undoing its contraction."""
-    return process.contraction * release(np.full(TRIALS, u), process.debiased_sd, normals)
+def released(update, process, normals):
+    """Return TRIALS releases of `update` by an Ornstein-Uhlenbeck `process`, without undoing its contraction."""
+    return process.contraction * release(np.full(TRIALS, update), process.debiased_sd, normals)
 
 
 @pytest.mark.parametrize("multiplier", [0.5, 1.0, 2.0, 4.0])
@@ -54,10 +54,10 @@ def test_claim_from_the_stationary_noise_is_caught(normals):
 def test_the_same_noise_on_two_updates_is_caught(generator):
     process = calibrate(4.0, sensitivity=2 * CLIP)
 
-    def difference_of_two(u):
+    def difference_of_two(update):
         seeds = generator.integers(2**63, size=2)
         first = release(np.zeros(20_000), process.debiased_sd, np.random.default_rng(seeds).standard_normal)
-        second = release(np.full(20_000, u), process.debiased_sd, np.random.default_rng(seeds).standard_normal)
+        second = release(np.full(20_000, update), process.debiased_sd, np.random.default_rng(seeds).standard_normal)
         return second - first
 
     report = audited_epsilon(difference_of_two(CLIP), difference_of_two(-CLIP), DELTA)

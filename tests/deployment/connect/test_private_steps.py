@@ -30,7 +30,7 @@ def test_step_is_the_clipped_sum_over_the_declared_examples(tmp_path, call):
     exact = -2 * targets * inputs.astype(float)  # each example's gradient of the squared error, at zero weights
     clipped = exact / np.maximum(1, np.linalg.norm(exact, axis=1, keepdims=True))
     step = compute_step(start(tmp_path), call, (inputs, targets))
-    np.testing.assert_allclose(step, -clipped.sum(axis=0) / 300, atol=1e-3)
+    np.testing.assert_allclose(step, -clipped.sum(axis=0) / EXAMPLES["north"], atol=1e-3)
 
 
 @pytest.mark.parametrize("call", CALLS)
@@ -43,7 +43,7 @@ def test_one_example_moves_the_step_by_at_most_the_clip_norm(tmp_path, call, wei
     for value in (5.0, 1e12, 3e38, np.inf, np.nan):
         neighbour = tuple(np.insert(column, 7, value, axis=0) for column in rows)
         moved = compute_step(federation, call, neighbour, weights) - without
-        assert 300 * np.linalg.norm(moved) <= 1 + 1e-5
+        assert EXAMPLES["north"] * np.linalg.norm(moved) <= 1 + 1e-5
 
 
 @pytest.mark.parametrize("call", CALLS)
@@ -64,7 +64,7 @@ def use_dp_sgd(text):
 
 
 @pytest.mark.parametrize("edit", [pytest.param(lambda text: text, id="unchanged"), use_dp_sgd])
-def test_finished_weights_are_refused_before_any_charge(tmp_path, monkeypatch, edit):
+def test_trained_weights_are_refused_before_any_charge(tmp_path, monkeypatch, edit):
     federation = start(tmp_path, edit=edit)
     run_successfully("client", "fetch", federation.file(), "--out", tmp_path / "global.npz")
     refusal = run("client", "submit", federation.file(), tmp_path / "global.npz")
@@ -122,9 +122,10 @@ def scale_gradients(factor):
 
 
 CALL_NUMBERS = itertools.count(1)
-LATE_FACTORS = itertools.chain([1] * 8, itertools.repeat(2))
-# Each gives a result of the wrong form, or a gradient that depends on more than the weights, its example and its seed.
-# A batch is (inputs, targets).
+LATE_FACTORS = itertools.chain([1] * 8, itertools.repeat(2))  # the factor changes only after eight calls
+
+# Each function returns a result of the wrong form, or a gradient that depends on more than the weights, its example and
+# its seed. A batch is (inputs, targets).
 FAULTY_FUNCTIONS = {
     "batch statistics": scale_gradients(lambda weights, batch: batch[0].mean()),
     "batch statistics that zero weights hide": scale_gradients(lambda w, batch: 1 + (batch[0] * w["weight"]).mean()),
@@ -146,7 +147,7 @@ def test_faulty_gradient_function_is_refused(tmp_path, fault):
     assert federation.count_charges() == 0
 
 
-def test_each_example_has_one_secret_slot_in_nested_batches(tmp_path):
+def test_each_example_appears_once_in_shuffled_nested_batches(tmp_path):
     initial = {"net/0/w": np.zeros(2, np.float32), "batch_stats/mean": np.full(2, 3, np.float32)}
     template = {"net": [{"w": None}], "batch_stats": {"mean": None}}
     federation = start(tmp_path, initial=initial)
@@ -212,6 +213,7 @@ def test_consortium_reviews_and_finishes_a_sampled_study(tmp_path):
     changes = ["--set=round.quorum=4", *(f"--set=client.{client}.examples=400" for client in clients)]
     run_successfully("start", draft, "--parent", members.bucket.url, "--purpose", "Try it", "--yes", *changes)
     settings = read_settings(members.bucket, "grove.loop")
+    # Four sites now share the noise, instead of the draft's three. Each adds less, so its unmasked update reveals more.
     assert settings.privacy.epsilon_if_masks_fail > read_federation(draft).privacy.epsilon_if_masks_fail
     assert required_version(settings) == "0.5.0"
     assert "prepares one example from others" in str(privacy_statement(settings))

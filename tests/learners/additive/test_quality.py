@@ -83,7 +83,7 @@ def test_mean_risk_matches_the_observed_rate(intercept, generator):
 def test_a_target_that_is_mostly_zero_keeps_its_scale(generator):
     inputs = generator.uniform(20, 90, (2000, 2))
     targets = np.maximum(0, 300 * (inputs[:, 0] - 62) + generator.normal(0, 1000, 2000))
-    table, train, test = split_numeric_table(inputs, targets, 0)
+    table, train, test = split_numeric_table(inputs, targets, classes=0)
     assert r2_score(test.values["y"], predict_private(table, train, test)[:, 0]) > 0.88
 
 
@@ -105,7 +105,7 @@ def test_multiclass_fit_is_close_to_logistic_regression(generator):
 
 
 def test_a_small_real_table_gives_a_useful_private_model():
-    table, train, test = split_numeric_table(*load_breast_cancer(return_X_y=True), 2)
+    table, train, test = split_numeric_table(*load_breast_cancer(return_X_y=True), classes=2)
     assert roc_auc_score(test.values["y"], predict_private(table, train, test, clients=3)[:, 1]) > 0.96
 
 
@@ -166,7 +166,9 @@ def test_unconverged_fit_warns(epsilon, generator):
 
 
 def test_model_no_better_than_a_constant_warns(generator):
-    table, train, held_out = split_numeric_table(generator.normal(size=(6000, 3)), generator.random(6000) < 0.4, 2)
+    table, train, held_out = split_numeric_table(
+        generator.normal(size=(6000, 3)), generator.random(6000) < 0.4, classes=2
+    )
     _, state = fit(table, train, held_out=held_out)
     assert "constant" in list_warnings(table, state)[0]
 
@@ -174,7 +176,7 @@ def test_model_no_better_than_a_constant_warns(generator):
 def test_zero_inflated_range_is_found_under_heavy_noise(generator):
     inputs = generator.normal(size=(800, 8))
     inputs[:, 0] = np.where(generator.random(800) < 0.45, 0.0, generator.gamma(2, 0.7, 800))
-    table, train, _ = split_numeric_table(inputs, generator.random(800) < 0.5, 2)
+    table, train, _ = split_numeric_table(inputs, generator.random(800) < 0.5, classes=2)
     upper_ends = []
     for seed in range(30):
         model, _ = fit(table, train, epsilon=1.5, rounds=1, seed=seed)

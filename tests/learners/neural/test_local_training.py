@@ -152,7 +152,12 @@ def test_validation_rows_are_not_read_without_sharing(tmp_path: Path):
 def test_with_an_empty_validation_split_nothing_is_shared(tmp_path: Path):
     write_data(tmp_path / "own.npz")
     settings = federation_settings(metrics={"share": "open"})
-    code = "read = data\ndef data(source, split): return read(source, split) if split == 'train' else []"
+    code = """
+        original_data = data
+
+        def data(source, split):
+            return original_data(source, split) if split == "train" else []
+        """
     first = initial_model(task(tmp_path, code), settings)
     assert learning(tmp_path, settings)(assigned(settings, first)).metrics == {}
 
@@ -245,7 +250,7 @@ def test_dependent_rows_are_refused_on_every_attempt(tmp_path: Path):
 
 @pytest.mark.parametrize(("cache_bytes", "rows"), [(1000, 12), (100, 7)], ids=["small enough", "too large"])
 def test_only_small_datasets_are_cached_between_rounds(tmp_path: Path, cache_bytes: int, rows: int):
-    """Twelve examples take 192 bytes. Once cached, they are not read again."""
+    """Twelve examples take 192 bytes. If they fit into the cache, the later file of seven examples is not read."""
     settings = federation_settings()
     first = initial_model(task(tmp_path), settings)
     client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
@@ -303,7 +308,7 @@ def test_overflow_gives_a_zero_update_under_client_level_dp(tmp_path: Path):
         learning(tmp_path, settings)(assignment)
     mechanism = mechanism_of(settings, "birch")
     update = learning(tmp_path, settings)(replace(assignment, mechanism=mechanism))
-    released, _ = mechanism.release(update.difference, np.zeros)
+    released, _ = mechanism.release(update.difference, np.zeros)  # with zeros as the noise
     assert not any(array.any() for array in released.values())
 
 
@@ -456,12 +461,12 @@ EXAMPLE_LEVEL = federation_settings(
 )
 
 
-def train_private_round(folder: Path, *more: str, secret: float = 0.0, device: str = "cpu") -> Learned:
+def train_private_round(folder: Path, *task_code: str, secret: float = 0.0, device: str = "cpu") -> Learned:
     """Return the update of one step with example-level DP. Every secret uniform draw has the value `secret`."""
-    write_task(folder, *more)
+    write_task(folder, *task_code)
     client = client_settings("birch", EXAMPLE_LEVEL).model_copy(update={"data": "own.npz", "device": device})
     training = LocalTraining(client, folder, no_noise, lambda count: np.full(count, secret))
-    first = initial_model(task(folder, *more), EXAMPLE_LEVEL)
+    first = initial_model(task(folder, *task_code), EXAMPLE_LEVEL)
     mechanism = mechanism_of(EXAMPLE_LEVEL, "birch")
     return training(Assignment(client.agreement[0], EXAMPLE_LEVEL, 0, first, mechanism, NO_CHECKPOINTS))
 
@@ -486,13 +491,13 @@ def data(source, split):
 """
 
 
-@pytest.mark.parametrize("more", [DROPOUT, AUGMENTED], ids=["dropout", "augmentation"])
-def test_per_row_randomness_comes_from_a_secret(tmp_path: Path, more: str):
+@pytest.mark.parametrize("task_code", [DROPOUT, AUGMENTED], ids=["dropout", "augmentation"])
+def test_per_row_randomness_comes_from_a_secret(tmp_path: Path, task_code: str):
     """With a known seed, draws would depend on a row's position, and removing a row would change all later draws."""
     write_data(tmp_path / "own.npz", examples=20)
-    first = train_private_round(tmp_path, more, secret=0.25)
-    assert updates_equal(train_private_round(tmp_path, more, secret=0.25), first)
-    assert not updates_equal(train_private_round(tmp_path, more, secret=0.75), first)
+    first = train_private_round(tmp_path, task_code, secret=0.25)
+    assert updates_equal(train_private_round(tmp_path, task_code, secret=0.25), first)
+    assert not updates_equal(train_private_round(tmp_path, task_code, secret=0.75), first)
 
 
 def test_validation_state_does_not_leak_into_training(tmp_path: Path):

@@ -35,7 +35,9 @@ def test_the_graph_applies_a_declaration_as_predict_does(tmp_path, model):
     settings.write_text(settings.read_text().replace("[table]\n", "[table]\nversion = 2\n"))
     fedbucket.run(study, out=run, simulate=True, baselines=False, quiet=True)
     client.write_text((study / "clients/a.toml").read_text() + DECLARED)
-    table = write_table(tmp_path / "new.csv", zip(range(5), AGES, DOSES, WARDS, DAYS, [""] * 5, strict=True))
+    ids = range(5)
+    unknown_outcomes = [""] * 5
+    table = write_table(tmp_path / "new.csv", zip(ids, AGES, DOSES, WARDS, DAYS, unknown_outcomes, strict=True))
 
     export = cli("export", run, "--to", "onnx", "--client", client)
     session = onnxruntime.InferenceSession(export.stdout.strip())
@@ -46,9 +48,15 @@ def test_the_graph_applies_a_declaration_as_predict_does(tmp_path, model):
     for description in (export.stderr, session.get_modelmeta().custom_metadata_map["inputs"]):
         assert "value × 0.5 + 1" in description
         assert "%m/%d/%Y or %Y-%m-%d" in description
+
+    # Without --client, the graph expects the date format of the study's schema.
     assert "%d.%m.%Y or %Y-%m-%d" in cli("export", run, "--to", "onnx").stderr
+
+    # Values in an undeclared unit are refused, with the advice to declare a factor.
     ages_in_months = write_table(tmp_path / "months.csv", [[row, 600 + row, 1, "north", "", ""] for row in range(30)])
     assert "`factor`" in cli("predict", run, ages_in_months, status=1).stderr
+
+    # A site may declare Excel's day numbers as its date format, but the graph cannot parse them.
     client.write_text(client.read_text().replace("%m/%d/%Y", "excel"))
     assert "cannot parse the dates" in cli("export", run, "--to", "onnx", "--client", client, status=1).stderr
 
@@ -79,4 +87,4 @@ def test_the_graph_applies_the_declaration_of_the_studys_table(tmp_path, monkeyp
     probabilities = onnxruntime.InferenceSession("model.onnx").run(None, {"smoker": np.array(["ja", "no"], object)})[-1]
     predicted = outputs(run_predict("client.toml", "births.csv", "--study", "births", "--client", "client.toml"))
     np.testing.assert_allclose(probabilities, predicted[:2], rtol=0, atol=1e-7)
-    assert "is not applied" in network.run(export)
+    assert "is not applied" in network.run(export)  # without --client

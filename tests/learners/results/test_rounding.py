@@ -26,7 +26,7 @@ def plain(text):
         ((-0.003, -0.05, 0.04), "0.00 (-0.05 to 0.04)"),
     ],
 )
-def test_a_ratio_has_two_decimals_unless_they_would_hide_it(numbers, expected):
+def test_a_ratios_decimals_depend_on_its_size_and_interval(numbers, expected):
     assert plain(rounding.format_ratio(estimate_from_bounds(*numbers))) == expected
 
 
@@ -38,7 +38,7 @@ def test_a_ratio_has_two_decimals_unless_they_would_hide_it(numbers, expected):
         ((0.004312, 0.00391, 0.004714), "0.00431 (0.00391 to 0.00471)"),
     ],
 )
-def test_an_estimate_has_two_digits_of_its_intervals_width(numbers, expected):
+def test_an_estimate_is_rounded_to_two_significant_digits_of_the_interval_width(numbers, expected):
     assert plain(rounding.format_estimate(estimate_from_bounds(*numbers))) == expected
 
 
@@ -60,7 +60,7 @@ def test_rounding_error_is_within_half_the_interval(value, relative_margin, form
         (estimate_from_sd(1053.7, 2.3), "1,054 ± 5"),
         (estimate_from_sd(11143.2, 49), "11,100 ± 100"),
         (estimate_from_sd(1.2, 2.3).within(0), "0 to 6"),
-        (estimate_from_sd(-9, 2.3).within(0), "0 to 3"),
+        (estimate_from_sd(-9, 2.3).within(0), "0 to 3"),  # clipping at 0 leaves a width of one standard error
         (estimate_from_sd(11143, 0), "11,143"),
         (estimate_from_sd(0, 0), "0"),
         (estimate_from_sd(1, 0), "1†"),

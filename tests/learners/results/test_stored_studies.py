@@ -26,7 +26,7 @@ from tests.compatibility.table_studies import CONSORTIUMS, COUNTING, STUDIES
 from tests.support.studies.member_folders import run
 
 DEFAULT_COMMIT = "92789b4a"
-ALL = [(commit, name) for commit, names in STUDIES.items() for name in names if name not in CONSORTIUMS]
+STORED_STUDIES = [(commit, name) for commit, names in STUDIES.items() for name in names if name not in CONSORTIUMS]
 ANSWERS = {
     "additive": r"predicts outcome = well with an AUC of 0\.\d\d \(95 % CI 0\.\d\d to 0\.\d\d\) on about \d+ held-out",
     "glm-exact": r"For outcome = well, 2 of 2 odds ratios have a 95 % CI that excludes 1, not adjusted for site",
@@ -56,7 +56,7 @@ def unpack(tmp_path, monkeypatch):
     return unpack
 
 
-@pytest.mark.parametrize(("commit", "name"), ALL)
+@pytest.mark.parametrize(("commit", "name"), STORED_STUDIES)
 def test_page_leads_with_the_answer_and_folds_the_protocol(commit, name, unpack):
     study = read_recorded_run(unpack(name, commit))
     page = render_recorded(study)
@@ -173,8 +173,9 @@ def test_outdated_holdout_rule_reports_its_true_epsilon(unpack):
 
 def test_a_running_fit_is_reported_as_unfinished(unpack):
     folder = RunFolder(Path(unpack("glm-exact")))
-    # Return the bucket to its state after three rounds.
-    for path in [*sorted(Path("run").rglob("public/models/*"))[4:], *Path("run").rglob("public/finished*")]:
+    # Return the bucket to its state after three rounds, when it held the models 0 to 3.
+    later_models = sorted(Path("run").rglob("public/models/*"))[4:]
+    for path in [*later_models, *Path("run").rglob("public/finished*")]:
         path.unlink()
     exported = run("export", folder.parent.url, "--to", "csv", "--out", "exported")
     assert "Not finished" in exported.output

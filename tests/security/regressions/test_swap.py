@@ -51,6 +51,8 @@ def test_case_runs_as_a_script() -> None:
     process = subprocess.run(
         [sys.executable, "-m", swap.__name__], cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE, check=True
     )
+    # Each number counts the ways of replacing an update that succeed: as promised ("claimed"), as observed ("seen"),
+    # and in a deliberately weak store that compares only modification times and sizes ("control").
     assert json.loads(process.stdout) == {
         "case": "swap",
         "claimed": 0,
@@ -74,7 +76,8 @@ def file_of(client: str, order: list[str] | None = None) -> bytes:
 
 def not_finite(original: bytes) -> bytes:
     """Replace the last tensor, of 12 float32 values, by NaN."""
-    return original[: -4 * 12] + np.full(12, np.nan, "<f4").tobytes()
+    nans = np.full(12, np.nan, "<f4").tobytes()
+    return original[: -len(nans)] + nans
 
 
 def mislabelled(original: bytes) -> bytes:

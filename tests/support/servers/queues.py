@@ -35,14 +35,14 @@ class Queue:
     def put(self, text: str) -> None:
         """Add a message."""
         body = f"<QueueMessage><MessageText>{base64.b64encode(text.encode()).decode()}</MessageText></QueueMessage>"
-        self.ask("POST", "/messages", body)
+        self.send_request("POST", "/messages", body)
 
     @property
     def length(self) -> int:
         """The number of messages, including hidden ones, as the azure-queue scaler counts them."""
-        return int(self.ask("GET", "?comp=metadata").headers["x-ms-approximate-messages-count"])
+        return int(self.send_request("GET", "?comp=metadata").headers["x-ms-approximate-messages-count"])
 
-    def ask(self, method: str, path: str, body: str = "") -> Any:
+    def send_request(self, method: str, path: str, body: str = "") -> Any:
         """Send a signed request, and return the response."""
         connection_string = self.environment["AZURE_STORAGE_CONNECTION_STRING"]
         credential = BlobServiceClient.from_connection_string(connection_string).credential
@@ -70,5 +70,5 @@ def queue(log: Path) -> Iterator[Queue]:
         new_queue = Queue(
             f"http://127.0.0.1:{port}/{account}/objects", {"AZURE_STORAGE_CONNECTION_STRING": connection_string}
         )
-        new_queue.ask("PUT", "")  # creates the queue
+        new_queue.send_request("PUT", "")  # creates the queue
         yield new_queue

@@ -55,7 +55,7 @@ class Reader(ExitStack):
         self.folder = folder
         self.environment = environment
         self.cloud = cloud
-        self.sourced = ":"  # the latest `. FILE` command, which is repeated in each new shell; ":" does nothing
+        self.source_command = ":"  # the latest `. FILE` command, which is repeated in each new shell; ":" does nothing
         self.output = ""
 
     def follow(self, is_short):
@@ -86,12 +86,12 @@ class Reader(ExitStack):
     def type(self, command, *shown):
         """Run a command of the tutorial, and check that its output has the lines in `shown`."""
         if command.startswith(". "):
-            self.sourced = command
+            self.source_command = command
         elif command.startswith("fedbucket emulate") and "--until-finished" not in command:
             self.emulator = self.enter_context(Emulating(shlex.split(command), self.folder, self.environment))
             self.watch(shown)
         else:
-            script = ["bash", "-ec", f"exec 2>&1; {self.sourced}; {command}"]
+            script = ["bash", "-ec", f"exec 2>&1; {self.source_command}; {command}"]
             process = subprocess.run(
                 script, cwd=self.folder, env=self.environment, capture_output=True, text=True, timeout=PATIENCE
             )

@@ -29,9 +29,9 @@ def test_an_evenly_spread_count_is_an_input(tmp_path, name, low, high, is_doubte
 @pytest.mark.parametrize(
     ("name", "values"),
     [
-        ("case_number", [row // 3 * 5 for row in range(120)]),
+        ("case_number", [row // 3 * 5 for row in range(120)]),  # three rows per case
         ("badge_number", [row * 7 for row in range(120)]),
-        ("cell_number", [4_155_550_000 + row * 13 for row in range(120)]),
+        ("cell_number", [4_155_550_000 + row * 13 for row in range(120)]),  # telephone numbers, not cell counts
     ],
 )
 def test_an_identifier_called_number_is_left_out(tmp_path, name, values):

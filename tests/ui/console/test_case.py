@@ -26,11 +26,12 @@ def folders(tmp_path_factory):
     40 % of the smokers and 5 % of the others are sick, which is 8.5 % of all rows. Every sickness starts on day 1.
     """
     folders = MemberFolders(tmp_path_factory.mktemp("cases"), clients=("birch",))
+    header = "smoker,sick,days,grade,cost"
     rows = ["yes,yes,1,c,9"] * 80  # sick smokers
     rows += ["yes,no,9,b,9"] * 120  # healthy smokers
     rows += ["no,yes,1,c,4"] * 90  # sick non-smokers
     rows += ["no,no,9,a,4"] * 1710  # healthy non-smokers
-    (folders.root / "birch/rows.csv").write_text("\n".join(["smoker,sick,days,grade,cost", *rows]))
+    (folders.root / "birch/rows.csv").write_text("\n".join([header, *rows]))
     return folders
 
 
@@ -119,6 +120,7 @@ def test_case_outside_the_criteria_gets_a_warning(folders):
     table = GLM | {"task": "regression", "target": "days", "glm": {"version": 2, "family": "gaussian"}}
     table |= {"columns": columns | {"cost": {"kind": "numeric"}}, "include": {"cost": {"at_least": 2.0}}}
     page, _ = score(folders, "ranges", table, input1="")  # the first input is the cost, so this case has a cost of 1
+    # The form shows an input's range as "The model knows … to …", but for a GLM only if the schema declares one.
     assert "The model knows" not in page
     assert "This case does not meet" in page
     assert "1 of 1" not in page  # the warning for a file counts its rows, which would be odd for one case
