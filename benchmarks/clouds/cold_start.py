@@ -21,9 +21,9 @@ import click
 
 from fedbucket.deployment.cloud.packaging import package
 
-ENTRY = {"gcp": "main", "azure": "function_app"}
+ENTRY_MODULES = {"gcp": "main", "azure": "function_app"}
 TASK = Path(__file__).parents[2] / "examples/digits/task.py"
-STORES = {"gcp": "fedbucket.protocol.stores.gcs", "azure": "fedbucket.protocol.stores.azure"}
+STORE_MODULES = {"gcp": "fedbucket.protocol.stores.gcs", "azure": "fedbucket.protocol.stores.azure"}
 _PACKAGE_VARIANTS = ("parent", "client", "client --tables")
 MEASURE = """
 import json, sys, time
@@ -52,7 +52,7 @@ def main(repeats: int) -> None:
     """Measure all entry points."""
     rows = []
     with TemporaryDirectory() as folder:
-        for cloud in ENTRY:
+        for cloud in ENTRY_MODULES:
             for variant in _PACKAGE_VARIANTS:
                 rows += _measure_package(cloud, variant, folder, repeats)
     conditions = {
@@ -77,9 +77,9 @@ def _measure_package(cloud: str, variant: str, folder: str, repeats: int) -> lis
 
     role = variant.removesuffix(" --tables")
     steps = {
-        "entry point": ENTRY[cloud],
+        "entry point": ENTRY_MODULES[cloud],
         "first event": f"fedbucket.deployment.runtime.{role}_side",
-        "its bucket's SDK": STORES[cloud],
+        "its bucket's SDK": STORE_MODULES[cloud],
     }
     if is_for_tables:
         steps |= {

@@ -84,7 +84,7 @@ def true_survival(linear: Floats, time: float | Floats) -> Floats:
 
 def simulate_rows(kind: str, count: int, random: np.random.Generator) -> tuple[Columns, Floats]:
     """Return simulated rows, and each row's true linear predictor."""
-    age, pressure, _, weight = random.standard_normal((len(NUMBERS), count))
+    age, pressure, _, weight = random.standard_normal((len(NUMBERS), count))  # creatinine is drawn below
     # Pressure has a correlation of 0.5 with age. The factor 0.87 ≈ √(1 − 0.5²) keeps its variance near 1.
     pressure = 0.5 * age + 0.87 * pressure
     # Creatinine is skewed: a Gamma(4) draw, standardised by its mean of 4 and its standard deviation of 2.

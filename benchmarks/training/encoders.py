@@ -32,9 +32,9 @@ from fedbucket.protocol.settings.tables.encoder import ENCODER_FILES
 from fedbucket.tables.rows.columns import Columns, Split
 
 SITES = 5
-TESTED = 1000  # the number of test rows
+TEST_ROWS = 1000
 RUNS = 5
-ROWS = 5000  # the number of images, and of texts, that `--embed` embeds
+EMBEDDED_ROWS = 5000  # the number of images, and of texts, that `--embed` embeds
 # With secure aggregation, each site adds 1 / (SITES − 1) of the needed variance, so that enough remains if one
 # colluding site reveals its noise. This is the factor by which the total's standard deviation exceeds the needed one.
 SHARED_NOISE = math.sqrt(SITES / (SITES - 1))
@@ -71,8 +71,8 @@ def fit_and_measure(
     table = embedding_table(width=embeddings.shape[1], classes=int(labels.max()) + 1)
     rows = Columns({"x": embeddings, "y": labels}, weights=np.ones(len(labels)))
     rows = rows.take(generator.permutation(len(labels)))
-    test = rows.take(slice(TESTED))
-    training = rows.take(slice(TESTED, TESTED + trained))
+    test = rows.take(slice(TEST_ROWS))
+    training = rows.take(slice(TEST_ROWS, TEST_ROWS + trained))
     if noise_sd is None:
         head = fit_baseline(table, training)
     else:
@@ -94,9 +94,9 @@ def embed_data(folder: Path) -> list[Path]:
     corpora = opinions().values()
     rated_texts = []
     for corpus in corpora:
-        indices = generator.permutation(len(corpus))[: ROWS // len(corpora)]
+        indices = generator.permutation(len(corpus))[: EMBEDDED_ROWS // len(corpora)]
         rated_texts += [corpus[index] for index in indices]
-    images, labels = read_fashion("train", ROWS)
+    images, labels = read_fashion("train", EMBEDDED_ROWS)
     with TemporaryDirectory() as scratch:
         paths = [str(path) for path in write_images(Path(scratch), images, labels)]
         np.savez(folder / "fashion.npz", rows=_embed("image", paths, SIDE), labels=labels)

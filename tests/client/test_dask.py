@@ -28,7 +28,7 @@ from tests.support.data.tables import NUMERIC, schema, table_settings
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 
 SETTINGS = table_settings(table=schema({"age": NUMERIC, "months": NUMERIC}, holdout="secret", method=2))
-FIT = SETTINGS.total_rounds - 3  # the last fitting round, which two evaluation rounds follow
+LAST_FIT_ROUND = SETTINGS.total_rounds - 3  # rounds count from 0, and two evaluation rounds follow
 LOOPBACK = ["--host", "127.0.0.1", "--no-dashboard", "--dashboard-address", "127.0.0.1:0"]
 
 
@@ -44,7 +44,7 @@ class Processes(ExitStack):
         file = self._folder / "scheduler.json"
         deadline = time.monotonic() + 300
         self.scheduler = self._start("scheduler", "--port", "0", "--scheduler-file", file)
-        while not (file.exists() and file.read_text().endswith("}")):
+        while not (file.exists() and file.read_text().endswith("}")):  # until the JSON is complete
             assert self.scheduler.poll() is None
             assert time.monotonic() < deadline
             time.sleep(0.1)
@@ -74,8 +74,10 @@ def source(root, tmp_path):
 
 
 def sum_with(source, **settings):
-    """Split the table into blocks, and return the bytes of its sum in round FIT."""
-    return sum_round(TableSums(client_with(source, **settings), source.parent, None), SETTINGS, FIT).tobytes()
+    """Split the table into blocks, and return the bytes of its sum in round LAST_FIT_ROUND."""
+    return sum_round(
+        TableSums(client_with(source, **settings), source.parent, None), SETTINGS, LAST_FIT_ROUND
+    ).tobytes()
 
 
 def kill_in_next_task(monkeypatch, marker, process=None):
@@ -107,32 +109,32 @@ def test_sums_are_identical_and_never_partial(source, root, tmp_path, monkeypatc
             with pytest.raises(ClusterError, match="has no TLS"):
                 next(observer.map(abs, [1]))
         observer.close()
-        learn = TableSums(site_settings, tmp_path, None)
-        assert sum_round(learn, SETTINGS, FIT).tobytes() == expected
+        table_sums = TableSums(site_settings, tmp_path, None)
+        assert sum_round(table_sums, SETTINGS, LAST_FIT_ROUND).tobytes() == expected
 
         # A killed worker does not change the sum.
         with monkeypatch.context() as patch:
             kill_in_next_task(patch, tmp_path / "worker-killed")
-            assert sum_round(learn, SETTINGS, FIT).tobytes() == expected
+            assert sum_round(table_sums, SETTINGS, LAST_FIT_ROUND).tobytes() == expected
         assert int((tmp_path / "worker-killed").read_text()) in [worker.pid for worker in workers]
 
         # A damaged block fails one attempt, and the next attempt succeeds.
-        block = max(root.rglob("*.block"))
+        block = max(root.rglob("*.block"))  # an arbitrary block
         block.write_bytes(bytes(block.stat().st_size))
         with pytest.raises(BlockLost):
-            sum_round(learn, SETTINGS, FIT)
-        assert sum_round(learn, SETTINGS, FIT).tobytes() == expected
+            sum_round(table_sums, SETTINGS, LAST_FIT_ROUND)
+        assert sum_round(table_sums, SETTINGS, LAST_FIT_ROUND).tobytes() == expected
 
         # Workers whose software differs from the client's are refused.
         for name, other in [("__version__", "0.0.1"), ("describe_software", lambda: "another processor")]:
             with monkeypatch.context() as patch:
                 patch.setattr(dask_cluster, name, other)
                 with pytest.raises(ClusterError, match="the same versions"):
-                    sum_round(learn, SETTINGS, FIT)
+                    sum_round(table_sums, SETTINGS, LAST_FIT_ROUND)
 
         kill_in_next_task(monkeypatch, tmp_path / "scheduler-killed", processes.scheduler.pid)
         with pytest.raises(ClusterError, match="Nothing was sent"):
-            sum_round(learn, SETTINGS, FIT)
+            sum_round(table_sums, SETTINGS, LAST_FIT_ROUND)
 
 
 @pytest.mark.lengthy

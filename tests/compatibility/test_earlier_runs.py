@@ -50,12 +50,14 @@ def test_unfinished_run_resumes(earlier: Path) -> None:
     """Rewind the private state and the parent's bucket to before round 2. The ledger must continue its chain."""
     (earlier / PARENT / "public/finished.json").unlink()
     for round_ in (2, 3):
-        (earlier / PARENT / f"public/models/00000{round_ + 1}.safetensors").unlink()
-        shutil.rmtree(earlier / PARENT / f"rounds/00000{round_}")
+        resulting_model = round_ + 1
+        ledger_entry = round_ + 1  # entry 0 opens the ledger, and each round adds one charge
+        (earlier / PARENT / f"public/models/{resulting_model:06}.safetensors").unlink()
+        shutil.rmtree(earlier / PARENT / f"rounds/{round_:06}")
         for file in [
-            *earlier.glob(f"{PARENT}/updates/*/00000{round_}.*"),
-            *earlier.glob(f"run/private/*/old/*/00000{round_}*"),
-            *earlier.glob(f"run/private/*/ledger/data/00000{round_ + 1}.json"),
+            *earlier.glob(f"{PARENT}/updates/*/{round_:06}.*"),
+            *earlier.glob(f"run/private/*/old/*/{round_:06}*"),
+            *earlier.glob(f"run/private/*/ledger/data/{ledger_entry:06}.json"),
         ]:
             if file.is_dir():
                 shutil.rmtree(file)
@@ -72,5 +74,5 @@ def test_unfinished_run_resumes(earlier: Path) -> None:
     for client in ("hospital-a", "hospital-b", "hospital-c"):
         chain = Ledger(FileStore(earlier / "run/private" / client), "data").chain()
         assert [charge.round for charge in chain.charges.values()] == [0, 1, 2, 3]
-        # Only the two resumed rounds have a ledger entry for their release.
+        # Version 0.1.0 did not record releases in the ledger, so only the two resumed rounds have such an entry.
         assert list(chain.released) == list(chain.charges)[2:]

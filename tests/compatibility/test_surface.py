@@ -65,6 +65,7 @@ def test_an_existing_command_or_module_requires_nothing_new(earlier, current, pa
 
 
 def test_python_api_keeps_parameters_and_attributes(earlier):
+    # An entry is a dotted name, which may be followed by a space and one of its parameters or attributes.
     names = {entry.split()[0] for entry in earlier["python"]}
     assert set(earlier["python"]) - set(python_api(names)) == set()
 

@@ -44,19 +44,20 @@ def fit(folder, name, *options):
 
 @pytest.fixture(scope="module")
 def output(folder):
+    """Fit the default model into default/out, and return what the command printed."""
     return fit(folder, "default", "--target", "died")
 
 
 def test_predict_and_onnx_apply_the_site_effect(folder, output):
     model = folder / "default/out"
     rows = pd.read_csv(folder / "hill.csv")
-    for client in ([], ["--client", folder / "default/clients/hill.toml"]):
-        scored = run("predict", model, folder / "hill.csv", *client)
-        exported = run("export", model, "--to", "onnx", "--out", folder / "model.onnx", *client)
+    for client_option in ([], ["--client", folder / "default/clients/hill.toml"]):
+        scored = run("predict", model, folder / "hill.csv", *client_option)
+        exported = run("export", model, "--to", "onnx", "--out", folder / "model.onnx", *client_option)
         risks = pd.read_csv(io.StringIO(scored.stdout)).probability_yes.to_numpy()
         observed_rate = (rows.died == "yes").mean()
         is_calibrated = 0.6 < risks.mean() / observed_rate < 1.6
-        if client:
+        if client_option:
             assert is_calibrated
             assert "average site" not in scored.stderr
             assert "average site" not in exported.stderr

@@ -34,10 +34,10 @@ def assert_equals_pooled_extracts(folder):
 
     coefficients = json.loads((folder / "odds-ratios/summary.json").read_text())["regression"]["coefficients"]
     pooled["y"] = (pooled["admitted"] == "yes").astype(int)
-    pooled["site"] = pd.Categorical(pooled["site"], pooled["site"].value_counts().index)  # the largest is the reference
-    model = smf.glm("y ~ age + hba1c + heart_failure + metformin + sex + site", pooled, family=sm.families.Binomial())
-    for term in coefficients:
-        term["term"] = term["term"].replace(": ", "[T.")  # statsmodels' name for a level, without the closing bracket
+    sites_largest_first = pooled["site"].value_counts().index
+    pooled["site"] = pd.Categorical(pooled["site"], sites_largest_first)  # the first level is the reference
+    formula = "y ~ age + hba1c + C(heart_failure) + C(metformin) + C(sex) + C(site)"
+    model = smf.glm(formula, pooled, family=sm.families.Binomial())
     assert_equals_reference(coefficients, model.fit(tol=1e-13))
     metformin = next(term for term in coefficients if term["term"].startswith("metformin"))
     assert metformin["ratio_low"] < databases.METFORMIN_ODDS_RATIO < metformin["ratio_high"]
@@ -56,9 +56,12 @@ def test_postgresql_gives_the_pooled_results_and_cohort(tmp_path):
     assert_equals_pooled_extracts(tmp_path)
 
     engine = create_engine(urls["lyon"], poolclass=NullPool)
-    persons, conditions = (pd.read_sql_table(name, engine) for name in ("person", "condition_occurrence"))
+    persons = pd.read_sql_table("person", engine)
+    conditions = pd.read_sql_table("condition_occurrence", engine)
+    # The example's cohort is the adults who had type 2 diabetes at the start of 2023.
+    adults = persons.query("year_of_birth <= 2005")
     diabetic = conditions.query(
         f"condition_concept_id == {databases.TYPE_2_DIABETES} and condition_start_date < '2023'"
     )
-    eligible = set(persons.query("year_of_birth <= 2005")["person_id"]) & set(diabetic["person_id"])
+    eligible = set(adults["person_id"]) & set(diabetic["person_id"])
     assert set(pd.read_parquet(tmp_path / "lyon.parquet")["person_id"]) == eligible

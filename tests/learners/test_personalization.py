@@ -33,7 +33,7 @@ def test_each_person_is_validated_once_with_all_rows(tmp_path):
     (tmp_path / "rows.csv").write_text("\n".join(["id,x,ward,y", *lines]))
     table = make_table({"kind": "numeric"}, version=2, person="id")
     rows, persons = read_training_rows(tmp_path / "rows.csv", table)
-    folds = split_folds(persons, 5)
+    folds = split_folds(persons, count=5)
     person = rows.values["x"]  # x holds the person's number
     assert 100 < len(rows) < 200  # the other rows are held out
     assert sorted(np.concatenate([held for _, held in folds])) == list(range(len(rows)))
@@ -44,7 +44,7 @@ def test_each_person_is_validated_once_with_all_rows(tmp_path):
 
 def test_many_rows_of_few_persons_are_refused():
     with pytest.raises(TooFewRows, match="got 9"):
-        split_folds(np.arange(900) % 9, 3)
+        split_folds(np.arange(900) % 9, count=3)
 
 
 @pytest.mark.parametrize(
@@ -67,16 +67,19 @@ def personalize(model, rows, weight, **options):
     Return the task, the module, the personalisation and the global model's weights.
     """
     task = task_of({"model": model, "data": lambda *_: rows}, "")
-    module = task.model(1)
+    module = task.model(seed=1)
     *_, last_layer = module.modules()
     last_layer.weight.data = torch.tensor(weight)
     last_layer.bias.data = torch.zeros(len(weight))
     global_model = layout.dump(arrays_of(module.state_dict()), {})
-    module = task.model(2)  # other random weights, which the global model must replace
-    return task, module, personalize_module(task, module, global_model, rows, **options), layout.load(global_model)
+    module = task.model(seed=2)  # other random weights, which the global model must replace
+    result = personalize_module(task, module, global_model, rows, **options)
+    return task, module, result, layout.load(global_model)
 
 
 class Bag(nn.Linear):
+    """A linear layer on the mean of an example's tiles, whose number may vary."""
+
     def forward(self, tiles):
         return super().forward(tiles.mean(dim=1))
 
@@ -84,6 +87,8 @@ class Bag(nn.Linear):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_a_model_that_is_wrong_for_the_client_is_corrected(is_nested):
+    # The class depends on the first input, but the global model uses only the second.
+    # A nested example is a dictionary that holds one or two copies of the inputs.
     bags = [({"tiles": x.repeat(1 + index % 2, 1)}, y) for index, (x, y) in enumerate(zip(X, Y, strict=True))]
     rows = bags if is_nested else TensorDataset(X, Y)
     layer_class = Bag if is_nested else nn.Linear

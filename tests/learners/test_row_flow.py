@@ -47,7 +47,7 @@ def unusable_lines(**counts):
 
 @pytest.mark.parametrize("model", MODELS)
 def test_without_noise_every_row_is_counted_once(tmp_path, model):
-    learner = learner_of(model, 0.0, person="id")
+    learner = learner_of(model, noise_sd=0.0, person="id")
     # The last two lines are a row without a person, and one more excluded row that also has empty cells.
     split = read_with_extra_lines(
         tmp_path, learner, [*unusable_lines(excluded=40, without_outcome=63, incomplete=7), ",50,1,1", "x,10,,"]
@@ -65,7 +65,7 @@ def test_without_noise_every_row_is_counted_once(tmp_path, model):
 @pytest.mark.lengthy
 def test_noised_counts_have_the_stated_error(tmp_path):
     # The total noise of four sites at ε = 4 and δ = 1e-5, each of which adds the variance 1/μ².
-    learner = learner_of("glm", noise_sd=2 / gaussian_mu(4, 1e-5))
+    learner = learner_of("glm", noise_sd=np.sqrt(4) / gaussian_mu(4, 1e-5))
     split = read_with_extra_lines(tmp_path, learner, unusable_lines(excluded=40, without_outcome=63, incomplete=30))
     z_scores = []
     for seed in range(80):
@@ -84,7 +84,10 @@ def test_row_or_person_moves_each_sum_by_at_most_one(tmp_path, model, per_person
     # Each privacy unit is the list of lines that one row or one person adds to the table.
     units = [[line] for line in LINES.values()]
     if per_person:
-        units += [[*LINES.values()] * 3, [LINES["excluded"], LINES["incomplete"]] * 4, [",50,1,1"] * 5]
+        every_fate = list(LINES.values()) * 3
+        excluded_or_incomplete = [LINES["excluded"], LINES["incomplete"]] * 4
+        without_id = [",50,1,1"] * 5
+        units += [every_fate, excluded_or_incomplete, without_id]
     without = read_with_extra_lines(tmp_path, learner, [], per_person)
     neighbours = [
         read_with_extra_lines(tmp_path, learner, [line.format("new") for line in unit], per_person) for unit in units
@@ -101,16 +104,18 @@ def test_row_or_person_moves_each_sum_by_at_most_one(tmp_path, model, per_person
 def test_a_person_is_left_out_only_if_all_their_rows_are(tmp_path):
     # Person a has a usable row, and b is under age in both rows. "c" and "C" are one person, who lacks an outcome.
     lines = ["a,10,1,1", "a,50,1,1", "b,10,1,1", "b,11,1,1", "c,10,1,1", "C,50,1,", ",50,1,1"]
-    left_out = read_with_extra_lines(tmp_path, learner_of("glm", 2.0, person="id"), lines, per_person=True).left_out
+    left_out = read_with_extra_lines(
+        tmp_path, learner_of("glm", noise_sd=2.0, person="id"), lines, per_person=True
+    ).left_out
     assert left_out._asdict() == {"malformed": 0, "excluded": 1, "without_person": 0, "without_outcome": 1}
 
 
 def test_counts_exclude_a_lost_site(tmp_path):
-    learner = learner_of("additive", 2.0)
+    learner = learner_of("additive", noise_sd=2.0)
     split = read_with_extra_lines(tmp_path, learner, unusable_lines(excluded=40))
     state = learner.initial_state()
     for round_ in range(len(learner.plan)):
         sites = 2 if round_ < 6 else 1  # one of two identical sites leaves during the fit
-        # The total's noise has the standard deviation 1, and it covers the share `sites / 2` of the declared rows.
-        state = learner.advance(round_, state, Total(sites * learner.row_sum(round_, state, split), 1.0, sites / 2))
+        total = Total(sites * learner.row_sum(round_, state, split), noise_sd=1.0, coverage=sites / 2)
+        state = learner.advance(round_, state, total)
     assert read_flow(state)["excluded"].value == pytest.approx(40)

@@ -50,6 +50,13 @@ def score_answers(scoring_task: Task, answers: torch.Tensor, targets: torch.Tens
     return score(scoring_task, torch.nn.Identity(), TensorDataset(outputs, targets))
 
 
+def accuracy_gain(scoring_task: Task, answers: torch.Tensor, baseline_answers: torch.Tensor, targets: torch.Tensor):
+    """Return the gain in accuracy of `answers` over `baseline_answers`, with its interval."""
+    scores = score_answers(scoring_task, answers, targets)
+    baseline_scores = score_answers(scoring_task, baseline_answers, targets)
+    return gains(scores, baseline_scores)["accuracy"]
+
+
 @pytest.mark.lengthy
 @pytest.mark.parametrize("rows", [20, 200])
 def test_equal_models_rarely_differ_significantly(classifier_task: Task, rows: int):
@@ -59,13 +66,11 @@ def test_equal_models_rarely_differ_significantly(classifier_task: Task, rows: i
     for _ in range(trials):
         targets = torch.randint(3, (rows,), generator=generator)
         both_correct = torch.rand(rows, generator=generator) < 0.7  # models of one task have correlated errors
-        one, other = (
-            torch.where(both_correct | (torch.rand(rows, generator=generator) < 0.4), targets, wrong_answers(targets))
-            for _ in range(2)
-        )
-        gain = gains(score_answers(classifier_task, one, targets), score_answers(classifier_task, other, targets))[
-            "accuracy"
-        ]
+        one_correct = both_correct | (torch.rand(rows, generator=generator) < 0.4)
+        other_correct = both_correct | (torch.rand(rows, generator=generator) < 0.4)
+        one = torch.where(one_correct, targets, wrong_answers(targets))
+        other = torch.where(other_correct, targets, wrong_answers(targets))
+        gain = accuracy_gain(classifier_task, one, other, targets)
         assert gain.low is not None
         assert gain.high is not None
         if not gain.low <= 0 <= gain.high:
@@ -77,9 +82,7 @@ def test_shared_errors_do_not_widen_the_interval(classifier_task: Task):
     targets = torch.arange(300) % 3
     worse = torch.where(torch.arange(300) < 100, wrong_answers(targets), targets)
     better = torch.where(torch.arange(300) < 80, wrong_answers(targets), targets)
-    gain = gains(score_answers(classifier_task, better, targets), score_answers(classifier_task, worse, targets))[
-        "accuracy"
-    ]
+    gain = accuracy_gain(classifier_task, better, worse, targets)
     assert gain.gain == pytest.approx(20 / 300)
     assert gain.low is not None
     assert 0.02 < gain.low < 0.05  # without pairing, each accuracy alone would have a margin of 5 percentage points
@@ -87,9 +90,7 @@ def test_shared_errors_do_not_widen_the_interval(classifier_task: Task):
 
 def test_agreement_on_few_rows_leaves_a_wide_interval(classifier_task: Task):
     targets = torch.arange(10) % 3
-    gain = gains(score_answers(classifier_task, targets, targets), score_answers(classifier_task, targets, targets))[
-        "accuracy"
-    ]
+    gain = accuracy_gain(classifier_task, targets, targets, targets)
     assert gain.high is not None
     assert gain.high > 0.1
 
@@ -105,9 +106,7 @@ def test_a_difference_that_no_group_changes_has_no_interval(other):
 
 def test_single_row_gives_no_interval(classifier_task: Task):
     targets = torch.tensor([1])
-    gain = gains(
-        score_answers(classifier_task, targets, targets), score_answers(classifier_task, targets + 1, targets)
-    )["accuracy"]
+    gain = accuracy_gain(classifier_task, targets, wrong_answers(targets), targets)
     assert gain.gain == 1.0
     assert gain.low is None
     assert gain.high is None

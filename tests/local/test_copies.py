@@ -26,7 +26,7 @@ from fedbucket.ui.cli import main
 main()
 """
 # A train() that uses torch's thread pool, which does not survive a fork.
-THREADS = """
+MULTITHREADED_TRAIN = """
 def train(model, source, round_):
     torch.set_num_threads(2)
     torch.ones(2**20).sin()
@@ -113,14 +113,14 @@ def test_interrupt_ends_all_forks(clinic: Path, tmp_path: Path) -> None:
         stderr = process.communicate(timeout=PATIENCE)[1]
     assert process.returncode == 130, stderr
     assert "Traceback" not in stderr
-    with pytest.raises(ProcessLookupError):
+    with pytest.raises(ProcessLookupError):  # no process of the group is left
         os.killpg(process.pid, signal.SIGKILL)
 
 
 @pytest.mark.lengthy
 def test_no_fork_outlives_a_killed_process(clinic: Path, tmp_path: Path) -> None:
     # The main process has started a new session, so the session id is its process id.
-    kill_main_process = f"import os, time; os.kill(os.getsid(0), 9); time.sleep({2 * PATIENCE})"
+    kill_main_process = f"import os, signal, time; os.kill(os.getsid(0), signal.SIGKILL); time.sleep({2 * PATIENCE})"
     inject_into_forks(clinic, tmp_path / "kills", kill_main_process)
     with start_simulation(clinic) as process:
         process.communicate(timeout=PATIENCE)  # returns when the last fork has closed its standard error
@@ -130,7 +130,7 @@ def test_no_fork_outlives_a_killed_process(clinic: Path, tmp_path: Path) -> None
 @pytest.mark.lengthy
 def test_multithreaded_task_hangs_no_fork(clinic: Path) -> None:
     with (clinic / "task.py").open("a") as task:
-        task.write(THREADS)
+        task.write(MULTITHREADED_TRAIN)
     with start_simulation(clinic) as process:
         try:
             stderr = process.communicate(timeout=PATIENCE)[1]

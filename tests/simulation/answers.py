@@ -15,7 +15,7 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import trained, update_file
 
-# `files` reads the first and last words of these descriptions.
+# The wording matters: `files` chooses what to upload, and when, from how each description starts and ends.
 KINDS = (
     "withdraws",
     "uploads with another tool",

@@ -58,7 +58,7 @@ def undisturbed(folder: Path, rounds_: int) -> Setup:
     run.path.mkdir()
     with lock_run(run), Pool(federation, run) as pool:
         first_model = pool.call("first_model")
-        LocalFederation(federation, run, pool, Queue(None), Progress(None, 0)).run(first_model)
+        LocalFederation(federation, run, pool, Queue(chaos=None), Progress(out=None, rounds=0)).run(first_model)
     return Setup(federation, first_model, models_in(run.parent, rounds_))
 
 
@@ -67,6 +67,7 @@ def disturbed(setup: Setup, folder: Path, parent: Cloud, seed: int, scale: float
 
     Args:
         folder: a new folder for the run's files.
+        parent: the cloud that hosts the parent.
         scale: multiplies the disturbances' durations and the pauses between them.
 
     Returns:

@@ -39,19 +39,21 @@ def train(labels=Y, **settings):
 def test_accumulation_takes_the_steps_of_whole_batches(settings, labels):
     accumulated, outputs = train(labels, micro_batch=7, **settings)
     assert max(map(len, outputs)) == 7
-    torch.testing.assert_close(accumulated.weight, train(labels, **settings)[0].weight)
+    whole_batches, _ = train(labels, **settings)
+    torch.testing.assert_close(accumulated.weight, whole_batches.weight)
 
 
 @pytest.mark.parametrize("settings", [{}, {"micro_batch": 32}])
 def test_bfloat16_keeps_float32_weights(settings):
     module, outputs = train(precision="bfloat16", **settings)
     assert {output.dtype for output in outputs} == {torch.bfloat16}
-    torch.testing.assert_close(module.weight, train()[0].weight, atol=0.02, rtol=0)
+    full_precision, _ = train()
+    torch.testing.assert_close(module.weight, full_precision.weight, atol=0.02, rtol=0)
 
 
 def test_client_micro_batch_applies_only_with_accumulation():
-    assert limit_micro_batch(study("none").train, 8).micro_batch is None
-    assert limit_micro_batch(study("none", micro_batch=32).train, 8).micro_batch == 8
+    assert limit_micro_batch(study("none").train, own_limit=8).micro_batch is None
+    assert limit_micro_batch(study("none", micro_batch=32).train, own_limit=8).micro_batch == 8
 
 
 def test_the_defaults_stay_out_of_the_settings_digest():

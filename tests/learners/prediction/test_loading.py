@@ -29,7 +29,8 @@ CONVERSIONS = {
 
 @pytest.mark.parametrize("conversion", CONVERSIONS)
 def test_a_frame_gives_the_same_as_its_csv_file(trained, tmp_path, conversion):
-    path = write_table(tmp_path / "new.csv", [*rows(40, seed=3), [40, "", "", "", "", ""]])
+    row_with_only_an_id = [40, "", "", "", "", ""]
+    path = write_table(tmp_path / "new.csv", [*rows(40, seed=3), row_with_only_an_id])
     frame = CONVERSIONS[conversion](pd.read_csv(path))
     scored = run_predict(trained(), path)
     model = fedbucket.load(shutil.copy(trained() / "model.safetensors", tmp_path))
@@ -60,7 +61,7 @@ def test_a_frame_is_checked_like_a_file(trained, tmp_path):
 def test_collapsed_range_only_warns(trained, tmp_path):
     model = fedbucket.open(trained()).model()
     ranges = model.predictor.ranges.copy()
-    ranges[0] = 0, 2e-12  # the learned range of `age`
+    ranges[0] = 0, 2e-12  # shrink the learned range of `age` almost to a point
     model = replace(model, predictor=replace(model.predictor, ranges=ranges))
     with pytest.warns(UserWarning, match="'age': 30 of 30 values outside"):
         assert len(model.predict(pd.read_csv(write_table(tmp_path / "new.csv", rows(30))))) == 30

@@ -61,7 +61,8 @@ def fit(*options):
 
 def format_ratio(reference, term, step=1.0):
     """Format the odds ratio of a statsmodels fit, with its interval, for an increase of `term` by `step`."""
-    value, low, high = np.exp(step * np.array([reference.params[term], *reference.conf_int().loc[term]]))
+    coefficient_and_limits = np.array([reference.params[term], *reference.conf_int().loc[term]])
+    value, low, high = np.exp(step * coefficient_and_limits)
     return f"{value:.2f} ({low:.2f} to {high:.2f})"
 
 
@@ -83,15 +84,16 @@ def test_scaled_ratios_match_statsmodels_main_input_first(rows):
     reference = smf.logit(formula, rows.assign(is_ill=(rows.ill == "yes").astype(int))).fit(disp=0)
     ward = "C(ward, Treatment('north'))[T.{}]"
     assert [(row.label, row.cells[:1]) for row in result.exhibits[0].rows] == [
-        ("Age, per 10 years", (format_ratio(reference, "age", 10),)),
-        ("dose, per doubling", (format_ratio(reference, "np.log(dose)", np.log(2)),)),
+        ("Age, per 10 years", (format_ratio(reference, "age", step=10),)),
+        ("dose, per doubling", (format_ratio(reference, "np.log(dose)", step=np.log(2)),)),
         ("ward", ()),
         ("north", ("1 (reference)",)),
         ("east", (format_ratio(reference, ward.format("east")),)),
         ("south", (format_ratio(reference, ward.format("south")),)),
     ]
     assert result.answer.before.startswith("Per 10 years of age, the odds of ill = yes")
-    assert result.answer.key == f"{format_ratio(reference, 'age', 10).split()[0]} times as high"
+    age_ratio, _interval = format_ratio(reference, "age", step=10).split(maxsplit=1)
+    assert result.answer.key == f"{age_ratio} times as high"
     assert result.context[0] == f"900 patients; {sum(rows.ill == 'yes')} had ill = yes."
 
 
@@ -171,6 +173,7 @@ def test_relabelling_a_table_does_not_count_again(rows):
     ],
 )
 def test_noun_matches_the_counted_unit(noun, person, unit, expected):
+    """With a person column, the noun is replaced if it would misname what is counted: rows or persons."""
     table = schema(PATIENTS, noun=noun, person=person)
     assert Names(table_settings(table=table, privacy=PRIVACY | {"unit": unit})).nouns == expected
 

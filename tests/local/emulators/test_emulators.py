@@ -50,7 +50,7 @@ def test_emulator_ends_with_its_killed_parent(cloud: str) -> None:
     command = [sys.executable, "-c", START.format(cloud=cloud)]
     with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
-        address = process.stdout.readline().strip().rstrip(";")
+        address = process.stdout.readline().strip().rstrip(";")  # Azure's connection string ends with ";"
         assert is_answering(address)
         process.kill()
     deadline = time.monotonic() + PATIENCE
@@ -62,7 +62,7 @@ def test_emulator_ends_with_its_killed_parent(cloud: str) -> None:
 @pytest.mark.lengthy
 @pytest.mark.parametrize("strict", [False, True])
 def test_missing_azurite_skips_or_fails_in_strict_mode(strict: bool) -> None:
-    environment = {**os.environ, "PATH": "", "FEDBUCKET_NO_SKIPS": "1"}
+    environment = {**os.environ, "PATH": "", "FEDBUCKET_NO_SKIPS": "1"}  # an empty PATH hides Node, which runs Azurite
     if not strict:
         del environment["FEDBUCKET_NO_SKIPS"]
     options = ("-q", "-p", "no:cacheprovider", "tests/protocol/stores/test_contract.py", "-k", "read_back and azure")
@@ -88,7 +88,7 @@ def test_gcs_enforces_generations_under_a_race() -> None:
         with ThreadPoolExecutor(50) as pool:
             codes = list(pool.map(lambda _: request(url, "POST", upload.format("a", 0), b"x"), range(50)))
         assert sorted(codes) == [200] + [412] * 49
-        assert request(url, "GET", "/storage/v1/b/bucket/o/a?generation=1") == 404
+        assert request(url, "GET", "/storage/v1/b/bucket/o/a?generation=1") == 404  # the object has another generation
 
 
 @pytest.mark.parametrize("listener", ["absent", "failing"])

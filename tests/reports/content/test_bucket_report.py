@@ -67,6 +67,7 @@ def test_unreadable_update_does_not_prevent_the_report() -> None:
 
 def test_unverified_device_of_an_earlier_round_is_reported() -> None:
     bucket = Federation(federation_settings(privacy=PRIVATE | {"unit": "example"})).run().parent_bucket
+    # The stored formats call an unverified device "unshown".
     update = update_file(FIRST, "alder", 0, privacy='{"unshown_device": "cuda"}')
     bucket.replace(str(keys.Answer("orchard", "alder", 0)), update)
     summary, _ = read_bucket(bucket, "orchard")
@@ -81,7 +82,7 @@ def test_byte_counts_survive_pruning() -> None:
     updates = [sizes[f"orchard/updates/{client}/000000.safetensors"] for client in CLIENTS]
     model = sizes["orchard/public/models/000000.safetensors"]
     assert before[0] == {"model_down": 3 * model, "updates_up": sum(updates)}
-    for round_, removable in list_removable_updates(bucket, "orchard", 2).items():
+    for round_, removable in list_removable_updates(bucket, "orchard", before=2).items():
         prune(bucket, "orchard", round_, removable)
     assert [line["bytes"] for line in read_bucket(bucket, "orchard")[1]] == before
 

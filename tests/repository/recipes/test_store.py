@@ -25,6 +25,8 @@ def open_url(url, bucket, prefix, identity):
     return open_bucket(bucket)
 '''
 
+# Runs one round on ram:// buckets. It prints the client's downloaded data, whether the round produced a model, and the
+# error for an unknown URL scheme.
 PROGRAM = """
 import dataclasses, os, pathlib, sys
 from fedbucket.deployment.runtime import parent_side as parents
@@ -46,19 +48,19 @@ parent = parents.deployed(validate(ParentSettings, {"bucket": "ram://parent"}, "
 agreement = {
     "federation": "orchard", "task": "task.py", "parent": "ram://parent", "settings_sha256": settings.sha256,
 }
-own = {"id": "alder", "data": "ram://data/rows.csv", "state": "ram://state", "inbox": "ram://alder"}
+site = {"id": "alder", "data": "ram://data/rows.csv", "state": "ram://state", "inbox": "ram://alder"}
 client = clients.deployed(
-    validate(ClientSettings, own | {"agreement": [agreement]}, "client.toml"), pathlib.Path(), pathlib.Path(), "client"
+    validate(ClientSettings, site | {"agreement": [agreement]}, "client.toml"), pathlib.Path(), pathlib.Path(), "client"
 )
 client = dataclasses.replace(client, learn=Learner("alder"))
 open_store("ram://data").create("rows.csv", b"rows")
-print(pathlib.Path(data_source(pathlib.Path(), own["data"], pathlib.Path("copies").resolve())).read_text())
+print(pathlib.Path(data_source(pathlib.Path(), site["data"], pathlib.Path("copies").resolve())).read_text())
 
 parent_rounds.start(parent.store, settings, file_of(FIRST, {"federation": "orchard", "round": "0"}))
-parent_rounds.handle(parent, ObjectCreated("parent", str(keys.Model("orchard", 0)), "1"))
-client_rounds.handle(client, ObjectCreated("alder", str(keys.Ticket("orchard", 0)), "2"))
-parent_rounds.handle(parent, ObjectCreated("parent", str(keys.Answer("orchard", "alder", 0)), "3"))
-parent_rounds.handle(parent, ObjectCreated("parent", str(keys.Receipt("orchard", 0, "alder")), "4"))
+parent_rounds.handle(parent, ObjectCreated("parent", str(keys.Model("orchard", 0)), id="1"))
+client_rounds.handle(client, ObjectCreated("alder", str(keys.Ticket("orchard", 0)), id="2"))
+parent_rounds.handle(parent, ObjectCreated("parent", str(keys.Answer("orchard", "alder", 0)), id="3"))
+parent_rounds.handle(parent, ObjectCreated("parent", str(keys.Receipt("orchard", 0, "alder")), id="4"))
 print(exists(parent.store, str(keys.Model("orchard", 1))))
 try:
     validate(ParentSettings, {"bucket": "rom://parent"}, "parent.toml")
@@ -71,13 +73,9 @@ except SettingsError as error:
 def test_new_store_needs_two_files(tmp_path: Path) -> None:
     copy = Copy(tmp_path)
     copy.add(MODULE, STORE)
-    copy.edit(
-        TABLE,
-        (
-            '    Scheme("memory",',
-            '    Scheme("ram", "[^/]+", "ram://bucket", "ram", extra="ram"),\n    Scheme("memory",',
-        ),
-    )
+    existing_row = '    Scheme("memory",'
+    new_row = '    Scheme("ram", bucket="[^/]+", example="ram://bucket", module="ram", extra="ram"),\n'
+    copy.edit(TABLE, (existing_row, new_row + existing_row))
     assert copy.touched == {MODULE, TABLE}
     (tmp_path / "copies").mkdir()
     rows, averaged, *refusal = copy.run(PROGRAM).splitlines()

@@ -1,4 +1,9 @@
-"""Slots bound the influence of one row, and the controls without slots exceed that bound."""
+"""Giving each row a fixed position in its batch (a "slot") bounds the influence of one row.
+
+Without slots, removing a row shifts the later rows, which can change their rounding errors. `compare_neighbours`
+removes one row, and reports the largest change in the result with slots ("seen") and without them ("control"). The
+bound is 1. The control must exceed the threshold BROKEN, which shows that the test can detect a violation.
+"""
 
 from tests.security.regressions.count import right_answers
 from tests.security.regressions.neighbours import BROKEN, compare_neighbours

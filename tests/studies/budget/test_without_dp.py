@@ -1,4 +1,7 @@
-"""A study without differential privacy warns of its disclosures, and is afterwards named beside every total of ε."""
+"""A study without differential privacy warns of its disclosures, and is afterwards named beside every total of ε.
+
+A client remembers each such study with a record (`keys.WithoutDp`) in its private state.
+"""
 
 import shutil
 
@@ -38,7 +41,10 @@ def test_exact_model_studies_warn_of_reconstruction(model, privacy, expects_warn
 
 
 def run_one_of_two_exact_studies():
-    # Two studies without DP: "exact" runs, and "unstarted" never starts, because only alder approves it.
+    """Propose two studies without DP: "exact" runs, and "unstarted" never starts, because only alder approves it.
+
+    Return the consortium, and a function that restores a backup from before both studies.
+    """
     consortium = Consortium()
     roll_back = back_up(consortium)
     consortium.approve(consortium.start("exact", privacy=NO_PRIVACY))

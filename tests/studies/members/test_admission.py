@@ -30,6 +30,7 @@ def test_denial_is_an_error_only_after_the_first_study(caplog):
 
 
 # Finding new studies takes two kinds of request: listing by a partial name, and asking for an object that is missing.
+# The doctor tries both: it lists a prefix that ends in "/study.", and looks up a made-up study, "probe-absent".
 @pytest.mark.parametrize(("refused", "named"), [("/study.", "partial name"), ("probe-absent", "missing object")])
 def test_doctor_finds_a_refused_discovery_request(refused, named):
     def refuse(call):

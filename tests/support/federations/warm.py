@@ -32,6 +32,7 @@ class WarmFederation(MaskedFederation):
         return self._clients[name]
 
     def cold_client(self, name):
+        """Return a new instance of a client, with empty caches."""
         return super().client(name)
 
     def deliver(self, event):
@@ -40,7 +41,8 @@ class WarmFederation(MaskedFederation):
 
     def advance_to(self, key):
         """Deliver events until the event for `key` is next in the queue."""
-        self.events.insert(0, self.deliver_until(key))
+        undelivered_event = self.deliver_until(key)
+        self.events.insert(0, undelivered_event)
 
     def count_round(self, round_):
         """Run up to the end of a round, and return its requests."""

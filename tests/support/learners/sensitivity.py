@@ -32,8 +32,8 @@ def largest_moves(learner, probes, seed=0):
             position = generator.integers(_PROBE_ROWS + 1)
             extra = generate_rows(table, 1, generator, extreme=0.25)
             extended = join_columns([rows.take(slice(position)), extra, rows.take(slice(position, None))])
-            sum_before = learner.row_sum(round_, state, Split(rows, rows))
-            sum_after = learner.row_sum(round_, state, Split(extended, extended))
+            sum_before = learner.row_sum(round_, state, Split(training=rows, held_out=rows))
+            sum_after = learner.row_sum(round_, state, Split(training=extended, held_out=extended))
             round_moves.append(np.linalg.norm(sum_after - sum_before))
         moves.append(np.max(round_moves))  # unlike max(), np.max() never hides a NaN
     return np.array(moves)

@@ -94,6 +94,7 @@ def check_create_stat_and_list_agree_on_the_version(bucket: Bucket) -> None:
 
 
 def facts(info: ObjectInfo) -> tuple[str, int, str, float]:
+    """Return the fields on which `stat` and `list` must agree."""
     # A listing of a versioned S3 bucket reports the ETag without the version id that follows the colon.
     return info.key, info.size, info.version.partition(":")[0], info.created
 
@@ -164,6 +165,7 @@ def check_only_the_given_object_is_removed(bucket: Bucket) -> None:
     assert_absent(bucket, "a/c/d")
 
 
+# The operations that take a key, each as a function of the store and the key.
 METHODS: dict[str, Callable[[PrunableStore, str], object]] = {
     "create": lambda store, key: store.create(key, b"x"),
     "writer": lambda store, key: stream(store, key, b"x"),

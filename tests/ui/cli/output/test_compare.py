@@ -11,7 +11,7 @@ from tests.support.settings import PRIVATE
 
 
 @pytest.fixture(autouse=True)
-def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _work_in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
@@ -27,7 +27,8 @@ def test_only_differing_settings_are_listed() -> None:
 def test_gain_is_reported_only_on_the_same_test_rows() -> None:
     write_run("one", correct=80)
     write_run("same-rows", correct=90)
-    write_run("other-rows", correct=90, answer=31)  # another size of the majority class, and so another test set
+    # `answer` is the number of test rows in the majority class. A different number implies a different test set.
+    write_run("other-rows", correct=90, answer=31)
     runs = json.loads(command_output("compare", "one", "same-rows", "other-rows", "--json"))["runs"]
     gain = runs["same-rows"]["gains_over_the_first"]["accuracy"]
     assert gain["gain"] == pytest.approx(0.1)
@@ -60,7 +61,10 @@ def test_epsilon_is_shown_with_unit_and_delta() -> None:
     lines = command_output("compare", "plain", "private", "tighter").splitlines()
     _header, plain_row, private_row, *_ = lines
     assert "no guarantee" in plain_row
-    assert private_row.split("  ")[-3:] == ["3.25 spent", "one example, add-or-remove", "1e-6"]
+    *_, epsilon, unit, delta = private_row.split("  ")
+    assert epsilon == "3.25 spent"
+    assert unit == "one example, add-or-remove"
+    assert delta == "1e-6"
     differing_privacy_settings = [line.split()[0] for line in lines if " privacy." in line]
     assert differing_privacy_settings[-2:] == ["privacy.time", "privacy.unit"]
     assert any("privacy.delta" in line for line in lines)
@@ -68,6 +72,7 @@ def test_epsilon_is_shown_with_unit_and_delta() -> None:
 
 @pytest.mark.parametrize(("spent", "shown"), [(3.254, "3.26 spent"), (4.00000001, " 4 spent")])
 def test_spent_epsilon_is_rounded_up(spent: float, shown: str) -> None:
+    """ε is rounded up to three digits, but a tiny excess from calibrating the noise is ignored."""
     write_run("plain")
     write_run("private", spent=spent, privacy=PRIVATE)
     assert shown in command_output("compare", "plain", "private")
