@@ -38,7 +38,9 @@ _SMALLEST_PREDICTION = 0.01  # as a share of the mean target; the deviance needs
 
 def simulate(settings: FederationSettings, splits: dict[str, Split], seed: int) -> list[AdditiveModel]:
     """Return the study's model for each site."""
-    model = AdditiveModel.from_state(learner_of(settings).study.table, run_rounds(settings, splits, seed))
+    table = learner_of(settings).study.table
+    final_state = run_rounds(settings, splits, seed)
+    model = AdditiveModel.from_state(table, final_state)
     return [model.at_site(site) for site in splits]
 
 

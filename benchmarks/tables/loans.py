@@ -1,6 +1,6 @@
 """How much each of four lenders gains from federated training.
 
-    python -m benchmarks.loans --seeds 20 --json examples/lenders/gains.json
+    python -m benchmarks.tables.loans --seeds 20 --json examples/lenders/gains.json
 
 Measures AUC and accuracy for each lender of examples/lenders, on two test sets: the held-out loans of all lenders, and
 the lender's own held-out loans.

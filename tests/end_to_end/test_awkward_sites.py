@@ -65,13 +65,13 @@ def insured():
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize(("named", "eligible"), [("", 400), ("--target insurer", 200)])
-def test_a_count_needs_an_outcome_only_if_one_was_named(cli, named, eligible, caplog):
-    cli(f"new study --include age>=18 --no-privacy {named} {write(a=insured())}")
+@pytest.mark.parametrize(("target_option", "eligible"), [("", 400), ("--target insurer", 200)])
+def test_a_count_needs_an_outcome_only_if_one_was_named(cli, target_option, eligible, caplog):
+    cli(f"new study --include age>=18 --no-privacy {target_option} {write(a=insured())}")
     report = json.loads(cli(f"statistics {FEDERATION_FILE} --counts --per-site --json"))
     assert report["eligible"]["overall"]["value"] == eligible
     warnings = report["row_flow"]["site_warnings"]
-    if named:
+    if target_option:
         (warning,) = warnings
         assert "(insurer)" in warning
     else:
@@ -136,14 +136,18 @@ def test_risks_in_percent_are_refused_at_that_site(cli):
     assert "WARNING" not in cli("check study/clients/c.toml")
 
 
-@pytest.mark.parametrize(("outside", "is_refused"), [(0, False), (1, False), (19, False), (20, True)])
-@pytest.mark.parametrize("more", [{}, {"include": {"age": {"at_least": 89.0}}}])
-def test_one_invalid_risk_cannot_decide_the_verdict(tmp_path, outside, is_refused, more):
+@pytest.mark.parametrize(("invalid_risks", "is_refused"), [(0, False), (1, False), (19, False), (20, True)])
+@pytest.mark.parametrize("criteria", [{}, {"include": {"age": {"at_least": 89.0}}}])
+def test_one_invalid_risk_cannot_decide_the_verdict(tmp_path, invalid_risks, is_refused, criteria):
+    """A table is refused once 20 of its risks lie outside 0 to 1.
+
+    The count covers all rows, so narrow inclusion criteria cannot aim the check at one person.
+    """
     frame = patients().rename(columns={"died": "y"})
-    frame.loc[frame.index < outside, "risk"] = 5.0
+    frame.loc[frame.index < invalid_risks, "risk"] = 5.0
     frame.to_csv(tmp_path / "a.csv", index=False)
     columns = {"age": NUMERIC, "risk": NUMERIC | {"range": [0, 100]}}
-    table = table_of(columns, method=2, model="validation", validation={"column": "risk"}, **more)
+    table = table_of(columns, method=2, model="validation", validation={"column": "risk"}, **criteria)
     assert bool(judge_table(tmp_path / "a.csv", table).problems) == is_refused
 
 
@@ -194,7 +198,8 @@ def test_private_validation_counts_unscorable_rows(cli):
 
 
 @pytest.mark.lengthy
-def test_validation_marks_narrow_intervals_and_draws_ratio_0(cli):
+def test_validation_marks_narrow_intervals_and_shows_a_site_without_events(cli):
+    # Each patient has four rows. The intervals treat these as independent, and so are too narrow.
     visits = patients().assign(patient_id=np.arange(400) // 4)
     files = write(a=visits, b=visits.assign(died=0))
     cli(f"new study --validate-column risk --target died --no-privacy {files}")
@@ -227,7 +232,8 @@ def test_the_noised_total_of_a_count_has_its_margin(cli):
     cli(f"run {FEDERATION_FILE} --no-baselines")
     match = re.search(r"age adds up to ([\d,]+)\s±\s([\d,]+)", Path("runs/study/report.html").read_text())
     total, margin = (int(number.replace(",", "")) for number in match.groups())
-    assert abs(total - frame.age.sum()) < 3 * margin < frame.age.sum() / 10
+    assert abs(total - frame.age.sum()) < 3 * margin
+    assert 3 * margin < frame.age.sum() / 10
 
 
 @pytest.mark.lengthy

@@ -240,17 +240,18 @@ def test_oversized_azure_package_needs_a_job(parties, tmp_path, monkeypatch):
     printed = join(parties, "genoa", f"{options} --auto-approve", status=1, folder="large")
     assert "room for 10 MB" in printed
     assert "--job" in printed
-    assert not list((parties.root / "large/cloud").rglob("*.*")), "nothing can be applied by hand"
+    assert not list((parties.root / "large/cloud").rglob("*.*")), "a refused join must leave no files to apply"
     join(parties, "genoa", f"{options} {AZURE_JOB}", folder="large")
     assert "torch" not in read_packaged_requirements(parties, "large", "azure")
-    assert "transformers" in (parties.root / "large/cloud/requirements.txt").read_text(), "for the job's image"
+    assert "transformers" in (parties.root / "large/cloud/requirements.txt").read_text(), "the job's image needs it"
 
 
 def test_a_region_can_be_corrected_until_storage_exists(parties):
     parties.run("typo", f"invite --name renal {GCP}")
     parties.run("typo", "invite --name renal --region europe-west4 --project other-project")
     assert [variables(parties, "typo")[name] for name in ("region", "project_id")] == ["europe-west4", "other-project"]
-    # An apply that failed halfway has no outputs, but its state shows whether it has created ("managed") a bucket.
+    # An apply that failed halfway has no outputs, but its state shows whether it has created a bucket.
+    # The mode "data" marks a bucket that Terraform only reads, and "managed" one that it has created.
     for mode, region, status in (("data", "us-east1", 0), ("managed", "us-east2", 1)):
         state = {"resources": [{"mode": mode, "type": "google_storage_bucket"}]}
         (parties.root / "typo/cloud/terraform.tfstate").write_text(json.dumps(state))
@@ -398,6 +399,24 @@ def test_azure_gets_the_libraries_that_the_script_installs():
     assert " ".join(AZURE_PIP_OPTIONS) in script
 
 
+_ACCOUNT = "/subscriptions/0/resourceGroups/data/providers/Microsoft.Storage/storageAccounts/data"
+_IS_MEMBER = 'strcontains(output.settings, file("client.toml")) && strcontains(output.settings, "masking_keys = ")'
+PLANS = {  # for each party: the data that the mocks lack, and the condition that the plan must meet
+    "parent": ("", 'keys(output.cards) == ["genoa", "lyon"] && output.cards.lyon.access == null'),
+    "azure-parent": ("", "length(azurerm_role_assignment.operators) == 1"),
+    "lyon": (
+        'override_data {\ntarget = data.google_storage_bucket.data[0]\nvalues = { location = "EUROPE-WEST1" }\n}',
+        _IS_MEMBER,
+    ),
+    "genoa": (
+        "override_data {\ntarget = data.azurerm_resources.named_data[0]\nvalues = { resources = [{ "
+        f'id = "{_ACCOUNT}", name = "data", type = "x", resource_group_name = "data", location = "swedencentral", '
+        "tags = {} }] }\n}",
+        f'{_IS_MEMBER} && strcontains(output.settings, "[[identity]]")',
+    ),
+}
+
+
 @pytest.mark.lengthy
 @pytest.mark.skipif(TERRAFORM is None, reason="needs terraform")
 @pytest.mark.parametrize("party", ["parent", "azure-parent", "lyon", "genoa"])
@@ -416,24 +435,6 @@ def test_terraform_plans_a_generated_root_with_mock_providers(parties, party, tm
         process = subprocess.run([TERRAFORM, *step, "-no-color"], cwd=root, capture_output=True, text=True, check=False)
         assert process.returncode == 0, process.stdout + process.stderr
     assert "1 passed, 0 failed" in process.stdout
-
-
-_ACCOUNT = "/subscriptions/0/resourceGroups/data/providers/Microsoft.Storage/storageAccounts/data"
-_IS_MEMBER = 'strcontains(output.settings, file("client.toml")) && strcontains(output.settings, "masking_keys = ")'
-PLANS = {  # for each party: the data that the mocks lack, and the condition that the plan must meet
-    "parent": ("", 'keys(output.cards) == ["genoa", "lyon"] && output.cards.lyon.access == null'),
-    "azure-parent": ("", "length(azurerm_role_assignment.operators) == 1"),
-    "lyon": (
-        'override_data {\ntarget = data.google_storage_bucket.data[0]\nvalues = { location = "EUROPE-WEST1" }\n}',
-        _IS_MEMBER,
-    ),
-    "genoa": (
-        "override_data {\ntarget = data.azurerm_resources.named_data[0]\nvalues = { resources = [{ "
-        f'id = "{_ACCOUNT}", name = "data", type = "x", resource_group_name = "data", location = "swedencentral", '
-        "tags = {} }] }\n}",
-        f'{_IS_MEMBER} && strcontains(output.settings, "[[identity]]")',
-    ),
-}
 
 
 def test_a_region_that_may_have_cloud_scheduler_is_not_refused(caplog):

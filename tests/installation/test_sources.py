@@ -12,6 +12,7 @@ from tests.support.checkout import ROOT, copy_checkout
 
 pytestmark = pytest.mark.slow
 
+NO_EXTRAS = ""
 TOP_LEVEL = ("aggregator", "gcp_function", "azure_function")  # installed below fedbucket/
 
 
@@ -67,12 +68,12 @@ def function_zips(installed):
 def test_the_wheel_holds_every_file_of_the_packages(install):
     expected = set(files_below(ROOT / "fedbucket"))
     expected |= {f"{name}/{file}" for name in TOP_LEVEL for file in files_below(ROOT / name)}
-    assert {file for file in expected if not file.endswith(".md")} - set(package_of(install(""))) == set()
+    assert {file for file in expected if not file.endswith(".md")} - set(package_of(install(NO_EXTRAS))) == set()
 
 
 @pytest.mark.parametrize("source", SOURCES)
 def test_every_source_installs_the_same_files(source, install, tmp_path):
-    from_wheel = install("")
+    from_wheel = install(NO_EXTRAS)
     installed = install_into(tmp_path, SOURCES[source](tmp_path), libraries_of=from_wheel)
     assert read_metadata(installed) == read_metadata(from_wheel)
     assert package_of(installed) == package_of(from_wheel)
@@ -83,8 +84,8 @@ def test_every_source_installs_the_same_files(source, install, tmp_path):
 @pytest.mark.parametrize("side", ["parent", "client"])
 def test_function_zip_is_self_contained(cloud, side, install, tmp_path):
     """The libraries come from the test environment. `python -S` hides that environment's editable fedbucket."""
-    function_zips(install(""))
-    with ZipFile(install("").folder / f"zips/{cloud}-{side}.zip") as content:
+    function_zips(install(NO_EXTRAS))
+    with ZipFile(install(NO_EXTRAS).folder / f"zips/{cloud}-{side}.zip") as content:
         content.extractall(tmp_path)
     libraries = [path for path in sys.path if path.endswith("site-packages")]
     if side == "parent":
@@ -102,6 +103,6 @@ def test_function_zip_is_self_contained(cloud, side, install, tmp_path):
 
 
 def test_error_names_the_emulators_extra(install):
-    base = install("")
+    base = install(NO_EXTRAS)
     base.fedbucket("new", "emulated")
     assert "fedbucket[emulators]" in base.fedbucket("run", "emulated/federation.toml", "--emulators", fails=True)

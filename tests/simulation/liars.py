@@ -90,17 +90,20 @@ class Liars:
         self._name = world.settings.name
 
     def draw_bad_answer(self, client: str, round_: int) -> None:
-        """Let a client that is asked for its shares answer with another tool."""
+        """Decide at random whether a client answers the request for its shares with one of `_ANSWER_FAULTS`."""
         world = self._world
         name = f"{client}, asked for its shares in round {round_},"
         kind = world.choices.departure(name, world.scenario.behaviour, _ANSWER_FAULTS)
         if kind is not None:
-            world.others.by_hand.add((client, round_))
+            world.others.by_hand.add((client, round_))  # this answer does not come from the client's own functions
             delay = _LATE if kind == _LATE_ANSWER else 0.0
             world.act(f"{name} {kind}", delay, partial(self._upload_shares, client, round_, kind))
 
     def draw_forged_request(self, client: str, round_: int) -> None:
-        """Let the parent ask a client for the shares of two cohorts. Both answers together could expose an update."""
+        """Decide at random whether the parent asks a client for the shares of two cohorts.
+
+        Both answers together could expose an update.
+        """
         world = self._world
         name = f"the parent shows {client} in round {round_}"
         kind = world.choices.departure(name, world.scenario.asking, _FORGERIES)

@@ -67,6 +67,7 @@ def test_review_states_how_files_are_deleted(tmp_path, client, named):
     members.start()
     member = open_member(members.file(client))
     review = review_study(member, refresh_study(member, "grove.first"), None)
+    # Without its [table] section, the study trains a task's own model, which saves checkpoints.
     with_checkpoints = review.settings.model_copy(update={"table": None})
     assert named in list_sections(replace(review, settings=with_checkpoints))["Retention"][-1]
 

@@ -86,6 +86,7 @@ def test_the_other_clouds_pass_the_probe(cloud):
     [("rows.csv", True), ("folder", True), ("missing.csv", False), ("empty.csv", False), ("ward 7", None)],
 )
 def test_doctor_reads_data_relative_to_the_settings(data, sound, tmp_path):
+    """A value that does not look like a path, such as "ward 7", stays unchecked."""
     (tmp_path / "folder").mkdir()
     for name, text in {"rows.csv": "secret\n", "folder/a.png": "x", "empty.csv": ""}.items():
         (tmp_path / name).write_text(text)

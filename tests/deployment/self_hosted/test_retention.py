@@ -87,7 +87,7 @@ def test_record_has_the_digest_of_the_actual_bytes() -> None:
 def test_unreadable_update_is_kept() -> None:
     federation = Federation()
     locked = str(keys.Answer("orchard", "cedar", 0))
-    federation.instead[("cedar", 0)] = lambda: federation.parent_bucket.create(locked, b"for nobody")
+    federation.instead[("cedar", 0)] = lambda: federation.parent_bucket.create(locked, b"unreadable")
     federation.parent_bucket.closed = {locked}
     store = federation.start().parent_bucket
     for _ in range(9):  # the parent fails on the unreadable update, and continues after the deadline
@@ -182,16 +182,16 @@ def test_interrupted_prune_verifies_and_resumes(removals: int) -> None:
     with pytest.raises(KeyboardInterrupt):
         prune_all(InterruptedStore(bucket, removals), before_round=2)
     assert "bad" not in verdicts(bucket)
-    first = {round_: read_pruned(bucket, "orchard", round_) for round_ in (0, 1)}
+    earlier_records = {round_: read_pruned(bucket, "orchard", round_) for round_ in (0, 1)}
     prune_all(bucket, before_round=2)
     assert verdicts(bucket) == ["pruned", "pruned", "good"]
-    for round_, record in first.items():
+    for round_, record in earlier_records.items():
         if record is not None:  # written before the interruption
             assert read_pruned(bucket, "orchard", round_) == record
     assert list_removable_updates(bucket, "orchard", 2) == {}
 
 
-def test_an_update_that_comes_after_the_record_stays() -> None:
+def test_update_that_arrives_after_pruning_is_kept() -> None:
     federation = Federation()
     federation.instead = {("cedar", 0): lambda: None}  # cedar does not answer round 0
     bucket = federation.run().parent_bucket

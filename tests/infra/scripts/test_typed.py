@@ -15,11 +15,11 @@ from tests.infra.scripts.typed import ROOT, SCRIPTS, Command, commands
 
 pytestmark = pytest.mark.slow
 
-AZURE = ROOT / ".cache" / "azure-cli" / "bin"
+TOOLS = ROOT / ".cache" / "azure-cli" / "bin"  # where `make typed` installs az and shellcheck
 # Prose may mention a command without its arguments. These are the only errors that such a command may cause.
 MISSING_ARGUMENT = re.compile(r"required|must be specified|expected one argument", re.IGNORECASE)
 
-PLACEHOLDER = "'x' is not a valid value"  # "x" replaces each shell expansion
+PLACEHOLDER_ERROR = "'x' is not a valid value"  # ignored, because "x" only stands in for a shell expansion
 
 
 def calls_of(tool: str) -> list[Command]:
@@ -31,7 +31,7 @@ def calls_of(tool: str) -> list[Command]:
 def list_invalid(calls: list[Command], errors: list[str]) -> list[str]:
     problems = []
     for call, error in zip(calls, errors, strict=True):
-        if not error or PLACEHOLDER in error:
+        if not error or PLACEHOLDER_ERROR in error:
             continue
         if call.is_complete or not MISSING_ARGUMENT.search(error):
             problems.append(f"{call.where}: {shlex.join(call.words)}: {error}")
@@ -52,11 +52,11 @@ def test_gcloud_commands_are_valid(tmp_path: Path) -> None:
     assert list_invalid([calls[number] for number in distinct.values()], errors) == []
 
 
-@pytest.mark.skipif(not (AZURE / "az").exists(), reason="the Azure CLI is not installed: make typed")
+@pytest.mark.skipif(not (TOOLS / "az").exists(), reason="the Azure CLI is not installed: make typed")
 def test_az_commands_are_valid(tmp_path: Path) -> None:
     calls = calls_of("az")
     environment = os.environ | {"AZURE_CONFIG_DIR": str(tmp_path), "AZURE_CORE_COLLECT_TELEMETRY": "no"}
-    command = [AZURE / "python", Path(__file__).with_name("azure_cli.py")]
+    command = [TOOLS / "python", Path(__file__).with_name("azure_cli.py")]
     words = json.dumps([call.words[1:] for call in calls])
     process = subprocess.run(command, input=words, env=environment, capture_output=True, text=True, check=True)
     assert list_invalid(calls, json.loads(process.stdout)) == []
@@ -82,10 +82,10 @@ def test_terraform_commands_are_valid() -> None:
         assert options <= accepted, call
 
 
-@pytest.mark.skipif(not (AZURE / "shellcheck").exists(), reason="shellcheck is not installed: make typed")
+@pytest.mark.skipif(not (TOOLS / "shellcheck").exists(), reason="shellcheck is not installed: make typed")
 def test_shellcheck_finds_nothing_in_the_scripts() -> None:
     process = subprocess.run(
-        [AZURE / "shellcheck", "-x", "--severity=warning", *SCRIPTS],
+        [TOOLS / "shellcheck", "-x", "--severity=warning", *SCRIPTS],
         cwd=ROOT,
         capture_output=True,
         text=True,

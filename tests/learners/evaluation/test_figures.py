@@ -33,7 +33,9 @@ def predictions(kind, rows, generator):
     if kind == "three classes":
         risks = softmax(2 * generator.normal(size=(rows, 3)), axis=1)
         # Draw each row's class from its predicted probabilities, by inverse transform sampling.
-        return risks, (generator.random((rows, 1)) > risks.cumsum(axis=1)).sum(axis=1)
+        uniforms = generator.random((rows, 1))
+        outcomes = (uniforms > risks.cumsum(axis=1)).sum(axis=1)
+        return risks, outcomes
     if kind == "numbers":
         predicted = generator.gamma(2, 0.5, rows) - 1
         return predicted[:, None], predicted + 0.5 * generator.standard_t(6, rows)
@@ -109,7 +111,7 @@ def test_intervals_cover_and_are_given_for_large_tables(kind):
         assert large[name]["given"] == 1, name  # the share of the figures that were not withheld
 
 
-def test_bins_that_miss_the_rows_give_no_confident_figure(generator):
+def test_metrics_are_withheld_if_all_rows_share_the_last_bin(generator):
     _, outcomes = predictions("few values", 400, generator)
     edges = expit(np.array([-7.8, -7.5, -7.2]))
     # The edges are so low that all rows fall into the last of the four bins.

@@ -26,7 +26,7 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.training_rows import read_training_rows
 
 pytestmark = pytest.mark.lengthy
-# The target's classes, one letter each.
+# The target's classes, one letter each. A regression has none.
 REGRESSION = ""
 LEVELS = [REGRESSION, "ny", "abcdef"]
 
@@ -138,9 +138,10 @@ def test_trees_get_no_credit_for_recognising_persons():
     federated = fit(REGRESSION).stack.federated
     _, folds_by_person = personalize_additive(federated, fit_own_models(table, rows, persons))
     _, folds_by_row = personalize_additive(federated, fit_own_models(table, rows, np.arange(600)))
-    # weights[2] is the trees' weight. If a person's identical rows are in several folds, memorising them pays off.
-    assert folds_by_person.weights[2] < 0.3
-    assert folds_by_row.weights[2] > 0.8
+    trees = 2  # the position of the trees among the stack's weights
+    # If a person's identical rows are in several folds, memorising them pays off.
+    assert folds_by_person.weights[trees] < 0.3
+    assert folds_by_row.weights[trees] > 0.8
 
 
 def test_a_sites_own_person_column_serves_if_the_study_has_none(tmp_path):

@@ -57,6 +57,7 @@ def smallest_readable_sum(clients: int, quorum: int, colluding: int, t: int) -> 
     votes_needed = t - colluding
     possible_absentees = [set(absent) for size in range(clients - quorum + 1) for absent in combinations(honest, size)]
     fewest = len(honest)
+    # `views` has one entry per honest client: the set of clients that the parent showed to it as absent.
     for views in combinations_with_replacement(possible_absentees, len(honest)):
         absence_votes = [sum(client in absent for absent in views) for client in honest]
         # A client stays in the sum if too few answers count it as absent.
@@ -72,9 +73,8 @@ def test_every_readable_sum_has_the_promised_noise(clients: int) -> None:
         secure = SecureAggregation(colluding=colluding)
         if not list(secure.contradictions(clients, quorum)):
             t = secure.best_threshold(clients, quorum)
-            assert min_honest_clients(clients, quorum, colluding, t) <= smallest_readable_sum(
-                clients, quorum, colluding, t
-            )
+            promised = min_honest_clients(clients, quorum, colluding, t)
+            assert promised <= smallest_readable_sum(clients, quorum, colluding, t)
 
 
 def test_noise_share_and_lattice_step() -> None:

@@ -32,8 +32,9 @@ def one_round(**privacy: object) -> FederationSettings:
 def run_audit(settings: FederationSettings) -> Audited:
     generator = np.random.default_rng(1)
     with uneven_rounding():
-        # 100 trials, at a confidence of 95 %.
-        return audit_round(settings, "alder", 100, 0.95, generator.standard_normal, generator.random)
+        return audit_round(
+            settings, "alder", trials=100, confidence=0.95, normals=generator.standard_normal, uniforms=generator.random
+        )
 
 
 @pytest.fixture(autouse=True)

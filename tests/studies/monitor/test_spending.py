@@ -9,7 +9,7 @@ from tests.support.studies.member_folders import MemberFolders, run
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("approvers", "expected"), [(("alder", "birch"), [("grove.first",)]), ((), [])])
-def test_stopped_exact_study_is_listed_if_it_had_started(tmp_path, approvers, expected):
+def test_stopped_study_without_dp_is_listed_if_it_had_started(tmp_path, approvers, expected):
     grove = MemberFolders(tmp_path)
     grove.start(privacy={"mechanism": "none"})
     for member in approvers:

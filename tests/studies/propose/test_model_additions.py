@@ -42,7 +42,10 @@ def test_the_review_says_what_site_effects_show(privacy, words):
     ],
 )
 def test_when_new_site_effects_count_as_weaker(privacy, earlier, is_weaker):
-    """Adding site effects weakens protection. A model with DP has them by default, so it may follow a mere count."""
+    """A derived study that adds site effects has weaker protection than the earlier study.
+
+    A model with DP is exempt if the earlier study only counted rows, because such models have site effects by default.
+    """
     weakenings = list_weakenings(study(privacy, **earlier), study(privacy, site_effects=True))
     assert bool(weakenings) == is_weaker
 

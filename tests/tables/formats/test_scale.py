@@ -121,7 +121,7 @@ def test_check_reads_a_file_once_if_it_is_written_as_declared(tmp_path, progress
 
 
 @pytest.mark.parametrize("limit", ["MAX_TEXT", "MAX_ROW"])
-def test_no_other_declaration_is_tried_beyond_a_limit(tmp_path, progress, monkeypatch, limit):
+def test_oversized_file_is_not_retried_in_another_format(tmp_path, progress, monkeypatch, limit):
     monkeypatch.setattr(f"fedbucket.tables.formats.delimited.{limit}", 100)
     path = write_rows(tmp_path / "a.csv", ["1" * 9000])
     with pytest.raises(TaskError, match="at most 100 characters"):
@@ -156,7 +156,7 @@ def test_too_many_values_are_refused_before_most_are_parsed(tmp_path, progress, 
     parsed = []
     blocks = read_blocks(write_rows(tmp_path / name, ["1"] * 20_001), make_table(), ["x", "y"])
     with pytest.raises(TaskError, match="at most 40,000 values"):
-        parsed.extend(len(block["x"]) for block in blocks)
+        parsed.extend(len(block["x"]) for block in blocks)  # keeps the sizes of the blocks before the error
     # With two columns, the limit is 20,000 rows. After an eighth of that, the reader counts all rows of the file,
     # and so refuses it without parsing the rest.
     assert 0 < sum(parsed) <= 2500
@@ -197,7 +197,7 @@ def test_version_1_holds_out_by_the_shortest_form_of_each_number(tmp_path, monke
         value = draw.uniform(-1, 1) * 10 ** draw.randint(-6, 18)
         decimals = draw.randint(0, 18)
         cells.append(f"{value:.{decimals}f}")
-    forms = [repr(float(cell)).removesuffix(".0") if cell else "" for cell in cells]
+    shortest_forms = [repr(float(cell)).removesuffix(".0") if cell else "" for cell in cells]
     rows = read_rows(write_rows(tmp_path / "a.csv", cells), make_table(version=1))
     # Version 1 holds out a row if the CRC-32 of its cells, joined by NUL, is divisible by 5.
-    assert rows.held_out.tolist() == [crc32(f"{form}\0no".encode()) % 5 == 0 for form in forms]
+    assert rows.held_out.tolist() == [crc32(f"{form}\0no".encode()) % 5 == 0 for form in shortest_forms]

@@ -68,6 +68,7 @@ def list_copies():
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 1), (signal.SIGTERM, 143), (signal.SIGHUP, 129)])
 def test_a_signal_deletes_every_copy(number, status):
+    """Ctrl-C exits with status 1, and the other signals with 128 plus their number."""
     with holding() as process:
         assert [path.parent.stat().st_mode & 0o777 for path in list_copies()] == [0o700] * 3
         process.send_signal(number)

@@ -57,7 +57,8 @@ class Stateful(nn.Module):
             self.misbehave(self)
         # Every factor of `tensors` and `others` is 1 until `misbehave` changes it.
         tensors = self.buffer * self.frozen * self.base[7] * self.expanded[1]
-        others = self.attribute * (-1) ** len(self.seen) * self.nested["inner"][0].sign * float(self.array[0])
+        list_sign = (-1) ** len(self.seen)
+        others = self.attribute * list_sign * self.nested["inner"][0].sign * float(self.array[0])
         mean_draw = sum(self.draw()) / 5
         return (mean_draw * tensors * others * getattr(self, "new", 1) * self.weight**2).sum()
 
@@ -97,18 +98,18 @@ def output_as_loss(output, _):
     return output
 
 
-def add_up(model, slots, rows=ROWS, saves=NO_CHECKPOINTS, own=None, seed=0):
+def sum_gradients(model, slots, rows=ROWS, checkpoints=NO_CHECKPOINTS, own_model=None, seed=0):
     torch.manual_seed(seed)
-    gradients = LazyClippedGradients(model, output_as_loss, 1.0, own)
-    return gradients(LazyRows(len(rows), rows.__getitem__, 16), slots, saves).tensors["weight"]
+    gradients = LazyClippedGradients(model, output_as_loss, 1.0, own_model)
+    return gradients(LazyRows(len(rows), rows.__getitem__, 16), slots, checkpoints).tensors["weight"]
 
 
 def sum_neighbours(make, rows=ROWS):
     """Return the sums with and without row 0, and of that row alone."""
     slots = np.arange(len(rows))
-    whole = add_up(make(), slots, rows)
-    without = add_up(make(), np.where(slots != 0, slots, PADDING_SLOT), rows)
-    alone = add_up(make(), np.where(slots == 0, slots, PADDING_SLOT), rows)
+    whole = sum_gradients(make(), slots, rows)
+    without = sum_gradients(make(), np.where(slots != 0, slots, PADDING_SLOT), rows)
+    alone = sum_gradients(make(), np.where(slots == 0, slots, PADDING_SLOT), rows)
     return whole, without, alone
 
 
@@ -143,7 +144,7 @@ def test_every_example_gets_fresh_random_numbers():
     draws = []
     model = Stateful(lambda model: draws.extend(model.draw()))
     for seed in (1, 2):
-        add_up(model, np.arange(4), ROWS[:1] * 4, seed=seed)
+        sum_gradients(model, np.arange(4), ROWS[:1] * 4, seed=seed)
     assert len(set(draws)) == 2 * 4 * 5  # seeds × examples × generators
 
 
@@ -156,7 +157,7 @@ def test_a_frozen_base_is_loaded_again_only_after_a_write(case, expected):
         loads.append(1)
         return {"base": torch.ones(20_000)}
 
-    add_up(model, np.arange(4), ROWS[:1] * 4, own=OwnModel(load_base=load_base))
+    sum_gradients(model, np.arange(4), ROWS[:1] * 4, own_model=OwnModel(load_base=load_base))
     assert len(loads) == expected
     assert (model.base == 1).all()
 
@@ -177,12 +178,14 @@ class PausesOnce:
 
 def test_a_sum_resumes_to_the_same_bytes():
     model = Stateful(MISBEHAVES["raises"])
-    saves = PausesOnce()
+    checkpoints = PausesOnce()
     with pytest.raises(TrainingPaused):
-        add_up(model, np.arange(40), saves=saves)
-    assert saves.saved.place["slots"] == 16
+        sum_gradients(model, np.arange(40), checkpoints=checkpoints)
+    assert checkpoints.saved.place["slots"] == 16
     # The checkpoint must override the different slots and seed of the resumed call.
-    assert add_up(model, np.arange(40)[::-1], saves=saves, seed=9) == add_up(model, np.arange(40))
+    assert sum_gradients(model, np.arange(40)[::-1], checkpoints=checkpoints, seed=9) == sum_gradients(
+        model, np.arange(40)
+    )
 
 
 class Widths(nn.Module):
@@ -197,12 +200,14 @@ class Widths(nn.Module):
         self.widths.add(x.shape[1])
         if x.shape[1] == 2 or self.weight < 0:
             x = x.sum().item()
-        return ((-1) ** len(self.widths) * x * self.weight).sum()
+        sign = (-1) ** len(self.widths)
+        return (sign * x * self.weight).sum()
 
 
 @pytest.mark.parametrize("width", [2, 3])
-def test_nothing_passes_from_one_path_to_the_other(width):
-    rows = [(torch.ones(1, size), torch.zeros(1)) for size in (width, *[1, 2] * 20)]
+def test_model_state_does_not_leak_between_the_paths(width):
+    widths = [width] + [1, 2] * 20  # width 1 takes the vectorised path, and width 2 the general path
+    rows = [(torch.ones(1, size), torch.zeros(1)) for size in widths]
     whole, without, _ = sum_neighbours(Widths, rows)
     # If the model remembers no earlier width, each of the 41 rows has the clipped gradient -1.
     assert (whole.item(), without.item()) == pytest.approx((-41, -40))
@@ -227,10 +232,10 @@ class Aliased(nn.Linear):
 
     def __init__(self):
         super().__init__(37, 2)
-        self.hidden = [self.weight]
+        self.aliases = [self.weight]
 
     def forward(self, x):
-        return x @ self.hidden[0].T + self.bias
+        return x @ self.aliases[0].T + self.bias
 
 
 class DrawsFromNumpy(nn.Linear):
@@ -255,7 +260,7 @@ def test_fixed_length_is_vectorised_only_if_correct(model, expected):
 
 @pytest.mark.parametrize(("pool", "expected"), [(lambda x: x.mean(1), False), (lambda x: x[:, -1], True)])
 def test_a_series_of_typical_length_is_vectorised_and_a_bag_is_not(pool, expected):
-    """A model that ignores the order of its input vectors takes a bag, whose size is assumed to vary by example."""
+    """The input is a *bag* if the model ignores the order of its vectors. Bags are assumed to vary in size."""
     general = GeneralPath(nn.Linear(3, 2), lambda output, target: functional.cross_entropy(pool(output), target))
     row = torch.zeros(1, 64, 3), torch.zeros(1).long()
     assert PathChooser(general, OwnModel(), is_typical_length).is_vectorised(row) == expected

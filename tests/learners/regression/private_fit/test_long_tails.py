@@ -1,4 +1,7 @@
-"""With version 3 of a private regression, intervals contain the pooled estimate even if the outcome has a long tail."""
+"""With version 3 of a private regression, intervals contain the pooled estimate even if the outcome has a long tail.
+
+The version is the setting `table.glm.version`, which selects the fitting method.
+"""
 
 import numpy as np
 import pytest
@@ -112,7 +115,7 @@ def test_both_versions_fit_a_binary_outcome_alike():
         ("binomial", "ornstein-uhlenbeck", [], 2),
     ],
 )
-def test_a_new_study_takes_version_3_where_it_differs(family, mechanism, set_by_user, version):
+def test_version_3_is_the_default_only_for_numeric_outcomes_with_dp(family, mechanism, set_by_user, version):
     section = {"family": family, "version": 2}
     complete_study({"table": {"model": "glm", "glm": section}, "privacy": {"mechanism": mechanism}}, {}, set_by_user)
     assert section["version"] == version
