@@ -30,8 +30,8 @@ SECOND = "cardio.stricter"
 COUNTS = "cardio.eligible"
 VALIDATION = "cardio.readmission-validation"
 BIRTHS = "cardio.births"
-_ROWS = 600  # per table of admissions
-_BIRTHS_PER_HOSPITAL = 150  # rows per table of births
+_ADMISSIONS_PER_HOSPITAL = 600
+_BIRTHS_PER_HOSPITAL = 150
 _SECOND_STUDY_ROUNDS = 30
 _STEP_TIMEOUT = 600  # seconds for one step, on a busy machine
 
@@ -59,7 +59,7 @@ class Parties:
         self.environments: dict[str, Mapping[str, str]] = {"parent": administrator}
         self.edited: set[Path] = set()
         self._services: dict[str, subprocess.Popen[bytes]] = {}
-        self._settings: dict[Path, bytes] = {}
+        self._settings_after_last_command: dict[Path, bytes] = {}
 
     def run(self, party: str, line: str) -> str:
         """Run a command to its end, and return its output."""
@@ -69,7 +69,7 @@ class Parties:
         )
         if process.returncode:
             raise click.ClickException(f"exit status {process.returncode}:\n{process.stdout}{process.stderr}")
-        self._settings = self._read_settings()
+        self._settings_after_last_command = self._read_settings()
         return process.stdout
 
     def serve(self, party: str, line: str) -> None:
@@ -113,7 +113,9 @@ class Parties:
         command_name = line.split()[0]
         counts = self.commands.setdefault(self.phase, Counter())
         counts[command_name] += 1
-        self.edited |= {path for path, text in self._read_settings().items() if self._settings.get(path) != text}
+        for path, text in self._read_settings().items():
+            if text != self._settings_after_last_command.get(path):
+                self.edited.add(path)
         variables = {"XDG_STATE_HOME": str(self.root / party / ".state"), **self.environments.get(party, {})}
         return [sys.executable, "-m", "fedbucket", *shlex.split(line)], os.environ | variables
 
@@ -124,10 +126,10 @@ class Parties:
 def write_admissions(path: Path, seed: int) -> None:
     """Write synthetic admissions, in which age and length of stay raise the risk of readmission."""
     generator = np.random.default_rng(seed)
-    ages = generator.integers(30, 95, _ROWS)
-    days = generator.integers(1, 21, _ROWS)
+    ages = generator.integers(30, 95, _ADMISSIONS_PER_HOSPITAL)
+    days = generator.integers(1, 21, _ADMISSIONS_PER_HOSPITAL)
     log_odds = (ages - 62) / 10 + (days - 10) / 4
-    readmitted = generator.logistic(size=_ROWS) < log_odds  # true with probability sigmoid(log_odds)
+    readmitted = generator.logistic(size=_ADMISSIONS_PER_HOSPITAL) < log_odds  # true with probability sigmoid(log_odds)
     labels = np.where(readmitted, "yes", "no")
     rows = (f"{age},{stay},{label}\n" for age, stay, label in zip(ages, days, labels, strict=True))
     path.parent.mkdir(parents=True)

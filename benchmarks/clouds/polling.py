@@ -52,9 +52,8 @@ class _Consortium:
         for member in _MEMBERS:
             self.run(member, f"join ../parent/net.invitation.json --id {member} --data rows.csv --budget 10")
         cards = " ".join(f"../{member}/{member}.card.json" for member in _MEMBERS)
-        self.fingerprint = re.findall(r"fingerprint: (\S+)", self.run("parent", f"admit {cards} {self.parent_option}"))[
-            0
-        ]
+        output = self.run("parent", f"admit {cards} {self.parent_option}")
+        self.fingerprint = re.findall(r"fingerprint: (\S+)", output)[0]
 
     def run(self, party: str, line: str) -> str:
         with chdir(self.root / party):
@@ -83,7 +82,7 @@ class _Machines:
 
     Attributes:
         ended: the simulated time at which the last program ended.
-        statuses: the exit status of each program that has ended without an exception.
+        statuses: the exit status of each program that has returned or raised `SystemExit`.
     """
 
     def __init__(self) -> None:
@@ -138,17 +137,17 @@ def time_study(root: Path, options: str, idle: float, seed: int) -> float:
 
     Args:
         options: further options of the polling commands.
-        idle: the time at which the study is proposed. Each party starts polling at a random earlier time.
+        idle: the seconds until the study is proposed. Each party starts polling at a random earlier time.
     """
     consortium = _Consortium(root)
     machines = _Machines()
     generator = random.Random(seed)
-    writer = FileStore.writer
+    original_writer = FileStore.writer
     latest_start = min(idle, 60)
 
     def write_in_turn(store: FileStore, key: str, size: int) -> Any:
         machines.sleep(0)  # let parties with an earlier clock run first, so that they do not see this write too soon
-        return writer(store, key, size)
+        return original_writer(store, key, size)
 
     def run_command(line: str) -> object:
         return fedbucket.main(shlex.split(line), standalone_mode=False)
@@ -170,7 +169,7 @@ def time_study(root: Path, options: str, idle: float, seed: int) -> float:
     ):
         machines.run([*loops, (idle, propose_and_approve)])
     num_programs = len(loops) + 1  # with `propose_and_approve`
-    has_crashed = len(machines.statuses) != num_programs  # a program that raises an exception leaves no status
+    has_crashed = len(machines.statuses) != num_programs  # a program that crashes leaves no status
     if has_crashed or any(machines.statuses):
         raise click.ClickException(f"a party failed: exit statuses {machines.statuses}")
     return machines.ended - idle

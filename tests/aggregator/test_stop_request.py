@@ -45,9 +45,9 @@ def assert_stopped_and_verified(federation):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("sections", [{}, {"strategy": {"name": "fedadam", "learning_rate": 0.1}}])
 def test_stop_keeps_the_weights_and_charges_nothing(sections):
-    for delivered in range(20):
+    for events_before_stop in range(20):
         federation = private_federation(**sections)
-        for _ in range(delivered):
+        for _ in range(events_before_stop):
             federation.deliver(federation.events.pop(0))
         charges = count_charges(federation)
         models = federation.models
@@ -113,7 +113,7 @@ def test_verify_refuses_a_discarded_round_without_a_stop_request():
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("masked", "frozen"), [(False, False), (True, False), (True, True)])
 def test_stopped_table_study_keeps_its_fitted_model(tmp_path, masked, frozen):
-    """The stop arrives in round 5. `frozen` says whether that round's cohort has already been frozen."""
+    """The stop arrives in round 5. `frozen` says whether that round's cohort (the updates to average) is final."""
     if masked:
         sections = {"secure_aggregation": {"unmask_deadline": 10**6}}
     else:
@@ -146,7 +146,7 @@ def test_stopped_table_study_keeps_its_fitted_model(tmp_path, masked, frozen):
         assert not [key for key in contents(federation.parent_bucket) if key.endswith("000005.unmask.json")]
     discarded_round = 6 if frozen else 5
     assert federation.ending().round == discarded_round + 1
-    final = read_bucket_model(federation.parent_bucket, "study", None)
+    final = read_bucket_model(federation.parent_bucket, "study")
     before = read_bucket_model(federation.parent_bucket, "study", discarded_round)
     assert final.is_fitted
     rows = pytest.importorskip("pandas").read_csv(federation.files["a"])

@@ -1,4 +1,4 @@
-"""The benchmark of `extract` runs both tools. Nothing is timed."""
+"""The benchmark of `extract` runs both tools. No test asserts on speed."""
 
 import pytest
 
@@ -10,4 +10,7 @@ from tests.support.servers.databases import postgres
 def test_both_tools_are_measured_on_the_same_table():
     measured = compare_tools(postgres(), rows=100, repeats=1)
     assert list(measured) == ["fedbucket extract", "pandas"]
-    assert all(min(usage) > 0 for usage in measured.values())
+    for usage in measured.values():
+        assert usage.seconds > 0
+        assert usage.cpu_seconds > 0
+        assert usage.megabytes > 0

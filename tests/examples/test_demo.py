@@ -12,8 +12,9 @@ def test_each_site_is_scored_on_test_images_in_its_own_class_mix():
     assert round(np.mean([len(site) for site in sites.values()])) == 67
     for site in sites.values():
         held_out = demo.match_class_mix(test, site)
-        shares = [np.bincount(part.targets, minlength=10) / len(part) for part in (site, held_out)]
-        assert np.abs(shares[0] - shares[1]).max() < 0.02
+        site_shares = np.bincount(site.targets, minlength=10) / len(site)
+        held_out_shares = np.bincount(held_out.targets, minlength=10) / len(held_out)
+        assert np.abs(site_shares - held_out_shares).max() < 0.02
         assert len(np.unique(held_out.inputs, axis=0)) == len(held_out)
 
 

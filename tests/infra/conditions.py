@@ -14,6 +14,8 @@ READ = f"{BLOBS}/read"
 ADD = f"{BLOBS}/add/action"
 WRITE = f"{BLOBS}/write"
 
+_PYTHON_TOKENS = {"AND": "and", "&&": "and", "OR": "or", "||": "or", "NOT": "not", "!": "not", "(": "(", ")": ")"}
+
 _ABAC = re.compile(
     r"SubOperationMatches\{'(?P<sub>[^']*)'\}"
     r"|ActionMatches\{'(?P<action>[^']*)'\}"
@@ -21,7 +23,6 @@ _ABAC = re.compile(
     r"|(?P<word>AND|OR|NOT|!|\(|\))"
 )
 _ABAC_OPERATORS = {"StringEquals": operator.eq, "StringStartsWith": str.startswith, "StringLike": fnmatch.fnmatchcase}
-_PYTHON = {"AND": "and", "OR": "or", "NOT": "not", "!": "not", "(": "(", ")": ")"}
 
 
 def abac_allows(condition: str, action: str, container: str, key: str, listing: bool = False) -> bool:
@@ -49,7 +50,6 @@ def abac_allows(condition: str, action: str, container: str, key: str, listing: 
 _CEL = re.compile(
     r'resource\.name\.(?P<method>startsWith|endsWith)\("(?P<value>[^"]*)"\)|(?P<word>&&|\|\||\(|\))',
 )
-_PYTHON |= {"&&": "and", "||": "or"}
 
 
 def iam_allows(condition: str, bucket: str, key: str) -> bool:
@@ -69,8 +69,12 @@ def _evaluate(grammar: re.Pattern[str], condition: str, evaluate_term: Callable[
     parts = []
     end = 0
     for match in grammar.finditer(condition):
-        assert not condition[end : match.start()].strip(), f"not understood: {condition[end : match.start()]!r}"
-        parts.append(_PYTHON[match["word"]] if match["word"] else str(evaluate_term(match)))
+        skipped = condition[end : match.start()]
+        assert not skipped.strip(), f"not understood: {skipped!r}"
+        if match["word"]:
+            parts.append(_PYTHON_TOKENS[match["word"]])
+        else:
+            parts.append(str(evaluate_term(match)))
         end = match.end()
     assert not condition[end:].strip(), f"not understood: {condition[end:]!r}"
     return bool(eval(" ".join(parts), {"__builtins__": {}}))

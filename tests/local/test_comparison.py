@@ -20,10 +20,10 @@ FAST_BASELINES = '\n[baseline_train]\noptimizer = "adam"\nlearning_rate = 1.0\n'
 ROSTER = ["hospital-a", "hospital-b", "hospital-c"]
 
 
-def start_sites(folder: Path, more: str = "") -> LocalSites:
-    """Return the sites of a new study that has only its initial model. The code `more` is appended to its task."""
+def start_sites(folder: Path, task_code: str = "") -> LocalSites:
+    """Return the sites of a new study that has only its initial model. `task_code` is appended to its task."""
     new_federation(folder / "clinic")
-    for name, text in {"task.py": more, "local.toml": FAST_BASELINES}.items():
+    for name, text in {"task.py": task_code, "local.toml": FAST_BASELINES}.items():
         path = folder / "clinic" / name
         path.write_text(path.read_text() + text)
     federation = read_folder(folder / "clinic" / "federation.toml")
@@ -90,7 +90,8 @@ def test_rows_on_which_a_metric_fails_are_logged_and_skipped(tmp_path: Path, cap
     failing_metric = (
         "\ndef metrics(output, target):\n    assert len(target) > 100, 'too few'\n    return {'auc': 0.5}\n"
     )
-    assert list(start_sites(tmp_path, failing_metric).last_model(0)) == [""]  # only the common test set has scores
+    scores = start_sites(tmp_path, failing_metric).last_model(0)
+    assert list(scores) == [""]  # the empty name stands for the common test set
     assert "not measured on the rows of hospital-c" in caplog.text
     assert "too few" in caplog.text
 

@@ -21,7 +21,7 @@ from tests.soak.run import disturbed, undisturbed
 
 
 @click.command()
-@click.option("--minutes", default=10.0, show_default=True, help="No run starts later, but there is at least one.")
+@click.option("--minutes", default=10.0, show_default=True, help="How long to keep starting runs. 0 gives one run.")
 @click.option("--seed", type=int, help="The first run's seed. Random by default.")
 @click.option("--rounds", default=10, show_default=True)
 def main(minutes: float, seed: int | None, rounds: int) -> None:

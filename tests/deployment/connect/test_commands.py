@@ -182,13 +182,14 @@ def test_consortium_runs_an_external_study(tmp_path):
     assert list(members.member("alder").masking_keys.list("")) == []
     assert "2 rounds, 0 bad" in run_successfully("verify", members.bucket.url)
 
+    # A derived study starts from the initial weights again. A member that withdraws from it can no longer submit.
     run_successfully("start", "--parent", members.bucket.url, "--from", "loop", "--name", "again", "--yes")
     for client in clients:
         members.approve(client)
         assert poll(fedbucket.connect(members.file(client))) is None
     members.step()
     round_ = poll(fedbucket.connect(members.file("alder")))
-    assert round_.weights["scale"] == 1
+    assert round_.weights["scale"] == INITIAL["scale"]
     run_successfully("withdraw", members.file("alder"), "--study", "again", "--yes")
     with pytest.raises(ConsentRefused, match="has left"):
         round_.submit(shift_weights(INITIAL, 1))

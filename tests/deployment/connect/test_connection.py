@@ -25,7 +25,7 @@ from fedbucket.protocol.errors import (
 from fedbucket.protocol.weights import layout
 from tests.support.federations.connected import EXAMPLES, INITIAL, Federation, poll, run_successfully, shift_weights
 
-NOISED = ("--epsilon", 8, "--no-secure-aggregation")
+DP_ONLY = ("--epsilon", 8, "--no-secure-aggregation")
 WIDE = {"w": np.zeros(20_000, np.float32)}
 
 
@@ -45,18 +45,24 @@ def test_without_noise_the_model_is_numpys_weighted_mean(tmp_path, generator, is
     assert "2 rounds, 0 bad" in run_successfully("verify", federation.bucket.url)
 
 
-@pytest.mark.parametrize(("options", "variance"), [(NOISED, 3), (("--epsilon", 8), 3 / 2)])
+def gaussian_delta(mu, epsilon):
+    """Return the δ of a Gaussian mechanism whose sensitivity is `mu` standard deviations (Balle and Wang, 2018)."""
+    return norm.cdf(mu / 2 - epsilon / mu) - math.exp(epsilon) * norm.cdf(-mu / 2 - epsilon / mu)
+
+
+@pytest.mark.parametrize(("options", "variance"), [(DP_ONLY, 3), (("--epsilon", 8), 3 / 2)])
 def test_noise_matches_the_analytic_gaussian_mechanism(tmp_path, options, variance):
     """`variance` is the variance of the three sites' summed noise, in units of the variance that protects one site.
 
     Without secure aggregation, each site adds one unit. With it, any two sites together add one unit.
     """
-    # The Gaussian DP parameter that gives ε = 8 at δ = 1e-5.
-    mu = brentq(lambda mu: norm.cdf(mu / 2 - 8 / mu) - math.exp(8) * norm.cdf(-mu / 2 - 8 / mu) - 1e-5, 0.1, 10)
-    sd = 2 * math.sqrt(2) / mu  # replacing a site moves its update by two clip norms, in each of two rounds
+    mu = brentq(lambda mu: gaussian_delta(mu, epsilon=8) - 1e-5, 0.1, 10)  # solve for δ = 1e-5
+    sensitivity = 2  # replacing a site moves its update by up to two clip norms
+    num_rounds = 2
+    sd = sensitivity * math.sqrt(num_rounds) / mu
     federation = Federation(tmp_path, *options, initial=WIDE)
     federation.finish_round(lambda _, weights: weights)
-    assert federation.model(1)["w"].std() == pytest.approx(sd * math.sqrt(variance) / 3, rel=0.03)
+    assert federation.model(1)["w"].std() == pytest.approx(sd * math.sqrt(variance) / len(EXAMPLES), rel=0.03)
 
 
 @pytest.mark.parametrize("start", [np.float32(0), np.float16(1), np.float64(-5)], ids=repr)
@@ -64,7 +70,7 @@ def test_noise_matches_the_analytic_gaussian_mechanism(tmp_path, options, varian
 def test_private_submit_clips_and_charges_any_values(tmp_path, monkeypatch, start, value, length):
     """`length` is the norm of the uploaded change: the clip norm 1, or 0 because a non-finite update is zeroed."""
     monkeypatch.setattr("fedbucket.deployment.runtime.client_side.system_normals", np.zeros)
-    federation = Federation(tmp_path, *NOISED, initial={"w": np.full(4, start)})
+    federation = Federation(tmp_path, *DP_ONLY, initial={"w": np.full(4, start)})
     assert poll(federation.connect()).submit({"w": np.array([value, 9, 9, 9])})
     assert np.linalg.norm(layout.load(federation.upload())["w"] - start) == pytest.approx(length, abs=2e-3)
     assert federation.count_charges() == 1
@@ -108,7 +114,7 @@ def test_counters_and_extra_state_are_not_uploaded(tmp_path):
 
 
 def test_a_second_submission_makes_no_second_release_or_charge(tmp_path, caplog):
-    federation = Federation(tmp_path, *NOISED)
+    federation = Federation(tmp_path, *DP_ONLY)
     first = poll(federation.connect())
     restarted = poll(federation.connect())
     first.submit(shift_weights(INITIAL, 1))
@@ -120,7 +126,7 @@ def test_a_second_submission_makes_no_second_release_or_charge(tmp_path, caplog)
 
 
 def test_a_restart_uploads_the_stored_release_instead_of_training(tmp_path):
-    federation = Federation(tmp_path, *NOISED)
+    federation = Federation(tmp_path, *DP_ONLY)
     poll(federation.connect()).submit(shift_weights(INITIAL, 1))
     uploaded = federation.upload()
     federation.bucket.remove(*federation.uploads())  # as if the script had died before its upload
@@ -130,7 +136,7 @@ def test_a_restart_uploads_the_stored_release_instead_of_training(tmp_path):
 
 
 def test_a_round_that_has_closed_refuses_weights_without_a_charge(tmp_path):
-    federation = Federation(tmp_path, *NOISED)
+    federation = Federation(tmp_path, *DP_ONLY)
     round_ = poll(federation.connect())
     run_successfully("stop", federation.bucket.url, "--yes")
     with pytest.raises(fedbucket.RoundClosed):
@@ -141,7 +147,7 @@ def test_a_round_that_has_closed_refuses_weights_without_a_charge(tmp_path):
 
 
 def test_a_model_that_the_parent_has_replaced_is_refused(tmp_path):
-    federation = Federation(tmp_path, *NOISED)
+    federation = Federation(tmp_path, *DP_ONLY)
     key = str(keys.Model("loop", 0))
     round_ = poll(federation.connect())
     federation.bucket.remove(key)
@@ -154,7 +160,7 @@ def test_a_model_that_the_parent_has_replaced_is_refused(tmp_path):
 
 
 def test_lowered_budget_skips_the_round(tmp_path, caplog):
-    federation = Federation(tmp_path, *NOISED)
+    federation = Federation(tmp_path, *DP_ONLY)
     connection = federation.connect()
     federation.file().write_text(federation.file().read_text().replace("\nepsilon = 8.0", "\nepsilon = 1.0"))
     assert poll(connection) is None
@@ -163,7 +169,7 @@ def test_lowered_budget_skips_the_round(tmp_path, caplog):
 
 
 def test_client_run_never_trains_an_external_study(tmp_path):
-    federation = Federation(tmp_path, *NOISED)
+    federation = Federation(tmp_path, *DP_ONLY)
     run_successfully("client", "run", federation.file(), "--once")
     assert rounds.train(replace(Participant(federation.file()).client, learn=pytest.fail), "loop", 0) is None
     assert federation.uploads() == []
@@ -204,5 +210,7 @@ def test_a_script_that_leaves_its_loop_still_helps_to_unmask(tmp_path):
         scripts = [pool.submit(submit_once, client) for client in EXAMPLES]
         while wait(scripts, timeout=0.1).not_done:
             federation.sweep()
+    for script in scripts:
+        script.result()  # raise the thread's exception, if any
     federation.sweep()
     assert federation.model(1)["scale"] == INITIAL["scale"] + 2

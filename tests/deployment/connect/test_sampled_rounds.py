@@ -58,7 +58,7 @@ def test_masked_total_has_the_calibrated_noise(tmp_path):
     expected = federation.settings.privacy.noise_multiplier * excess_noise / (0.25 * total_examples)
     assert federation.model(1)["weight"].std() == pytest.approx(expected, rel=0.03)
     # The bound on the total must allow for a sample that happens to contain every example.
-    assert max_update_sum_norm(federation.settings, list(EXAMPLES.values()), 1) > total_examples / 0.25
+    assert max_update_sum_norm(federation.settings, list(EXAMPLES.values()), elements=1) > total_examples / 0.25
 
 
 def test_ledger_records_both_epsilons(tmp_path):
@@ -129,16 +129,19 @@ def propose(folder, sites, examples, *options):
     return read_federation(folder / "loop/federation.toml")
 
 
-@pytest.mark.parametrize(("sites", "share", "expected"), [(3, 0.1, 7.3), (10, 1, 15), (10, 0.2, 22), (20, 0.1, 92)])
-def test_epsilon_if_masks_fail(tmp_path, sites, share, expected):
-    settings = propose(tmp_path, sites, 5000, "--sampling-probability", share)
+@pytest.mark.parametrize(
+    ("sites", "probability", "expected"), [(3, 0.1, 7.3), (10, 1, 15), (10, 0.2, 22), (20, 0.1, 92)]
+)
+def test_epsilon_if_masks_fail(tmp_path, sites, probability, expected):
+    settings = propose(tmp_path, sites, 5000, "--sampling-probability", probability)
     assert epsilon_if_masks_fail(settings) == pytest.approx(expected, rel=0.03)
 
 
-@pytest.mark.parametrize(("sites", "examples", "share"), [(3, 3000, 1), (2, 5000, 0.1), (3, 4000, 0.1), (20, 500, 0.3)])
-def test_proposed_share(tmp_path, sites, examples, share):
-    """`share` is the sampling probability that `new` chooses by default."""
-    assert propose(tmp_path, sites, examples).privacy.round_sampling_rate == share
+@pytest.mark.parametrize(
+    ("sites", "examples", "probability"), [(3, 3000, 1), (2, 5000, 0.1), (3, 4000, 0.1), (20, 500, 0.3)]
+)
+def test_default_sampling_probability(tmp_path, sites, examples, probability):
+    assert propose(tmp_path, sites, examples).privacy.round_sampling_rate == probability
 
 
 @pytest.mark.parametrize(("old", "new"), [("rounds = 2", "rounds = 4"), ("epsilon = 4.0", "epsilon = 8.0")])

@@ -26,7 +26,7 @@ from tests.deployment.runtime.invocation import PAUSED
 from tests.support.neural.task_file import task, write_data, write_task
 from tests.support.settings import client_settings, federation_settings
 
-LIMIT = 5
+TIME_LIMIT = 5
 SECONDS_PER_STEP = 0.1
 STEPS = 80
 STEPS_PER_EPOCH = 4
@@ -36,7 +36,7 @@ SETTINGS = federation_settings(
     quorum=1,
     train={"learning_rate": 0.1, "local_epochs": STEPS // STEPS_PER_EPOCH, "batch_size": 3, "momentum": 0.9},
 )
-SLOW = """
+SLOW_LOSS = """
     import os, time
 
     def loss(output, target):
@@ -57,19 +57,19 @@ def invocation(toml: Path) -> Iterator[subprocess.Popen[bytes]]:
 
 @pytest.mark.slow
 def test_training_across_invocations_gives_the_same_update(tmp_path: Path):
-    write_task(tmp_path, SLOW)
+    write_task(tmp_path, SLOW_LOSS)
     write_data(tmp_path / "own.npz")
     parent, inbox, state = (open_store((tmp_path / name).as_uri()) for name in ("parent", "inbox", "state"))
     client = client_settings("alder", SETTINGS).model_copy(update={"data": "own.npz"})
     toml = tmp_path / "client.toml"
     toml.write_text(
-        f'id = "alder"\ndata = "own.npz"\nstate = "{state.url}"\ninbox = "{inbox.url}"\ntime_limit = {LIMIT}\n'
+        f'id = "alder"\ndata = "own.npz"\nstate = "{state.url}"\ninbox = "{inbox.url}"\ntime_limit = {TIME_LIMIT}\n'
         f'[[agreement]]\nfederation = "orchard"\ntask = "task.py"\nparent = "{parent.url}"\n'
         f'settings_sha256 = "{SETTINGS.sha256}"\n'
     )
-    model = initial_model(task(tmp_path, SLOW), SETTINGS)
+    model = initial_model(task(tmp_path, SLOW_LOSS), SETTINGS)
     parent_rounds.start(parent, SETTINGS, model)
-    parent_rounds.publish(Parent(parent, lambda _: inbox, time_limit=LIMIT), "orchard", 0)
+    parent_rounds.publish(Parent(parent, lambda _: inbox, time_limit=TIME_LIMIT), "orchard", 0)
     update = str(keys.Answer("orchard", "alder", 0))
 
     with invocation(toml) as process:  # killed without warning, as when its machine is lost
@@ -87,9 +87,15 @@ def test_training_across_invocations_gives_the_same_update(tmp_path: Path):
     assert statuses[-1] == 0
     assert PAUSED in statuses
 
+    # Uninterrupted training must give the same file.
     learn = LocalTraining(client, tmp_path, no_noise, no_noise)
-    learned = learn(Assignment(client.agreement[0], SETTINGS, 0, model, None, NO_CHECKPOINTS))
-    assert parent.read(update) == update_file("alder", no_noise, None, "orchard", 0, model, learned)
+    learned = learn(
+        Assignment(client.agreement[0], SETTINGS, round=0, model=model, mechanism=None, saves=NO_CHECKPOINTS)
+    )
+    expected = update_file(
+        "alder", no_noise, account=None, federation="orchard", round_=0, model=model, learned=learned
+    )
+    assert parent.read(update) == expected
 
 
 def no_noise(count: int) -> object:

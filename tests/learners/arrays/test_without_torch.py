@@ -60,7 +60,8 @@ from fedbucket.aggregator import rounds
 from fedbucket.protocol.settings import read_federation
 from fedbucket.protocol.stores import open_store
 
-parent, clients = Path("parent").resolve().as_uri(), sorted(Path("risk/clients").glob("*.toml"))
+parent = Path("parent").resolve().as_uri()
+clients = sorted(Path("risk/clients").glob("*.toml"))
 cli("start", "risk/federation.toml", "--parent", parent, "--task", "risk/task.py")
 pin = read_federation(Path("risk/federation.toml")).sha256
 for file in clients:
@@ -69,13 +70,15 @@ for file in clients:
     file.write_text(f'state = "{state}"\\n' + file.read_text().replace("[[agreement]]", agreement))
     cli("privacy", "open", str(file))
     cli("client", "run", str(file), "--once")
-rounds.sweep(rounds.Parent(open_store(parent), open_store, 540), "00000000")
+rounds.sweep(rounds.Parent(open_store(parent), open_store, time_limit=540), "00000000")
 assert "local-only" in cli("client", "evaluate", str(clients[0]))
-print(json.dumps(json.loads(cli("client", "evaluate", str(clients[0]), "--json"))))
+evaluation = json.loads(cli("client", "evaluate", str(clients[0]), "--json"))
+print(json.dumps(evaluation))
 """
 
 
 def run_without_torch(folder, script):
+    """Run the script in a new process, and return the JSON value on the last line of its output."""
     (folder / "sitecustomize.py").write_text(NO_TORCH)
     options = {"cwd": folder, "env": os.environ | {"PYTHONPATH": str(folder)}, "timeout": PATIENCE}
     process = subprocess.run([sys.executable, "-c", PRELUDE + script], capture_output=True, text=True, **options)
@@ -132,18 +135,19 @@ def test_secure_aggregation_matches_the_plain_average(tmp_path, private):
 def test_functions_can_stand_in_for_the_task_file(tmp_path):
     settings = write_template(tmp_path / "risk", rounds=2)
     (tmp_path / "risk/local.toml").unlink()
-    tasks = {"initial_weights": lambda: {"w": np.zeros(1)}, "train": lambda weights, *_: {"w": weights["w"] + 1}}
-    assert fedbucket.run(settings, tasks, out=tmp_path / "run").model()["w"] == pytest.approx([2])
+    functions = {"initial_weights": lambda: {"w": np.zeros(1)}, "train": lambda weights, *_: {"w": weights["w"] + 1}}
+    assert fedbucket.run(settings, functions, out=tmp_path / "run").model()["w"] == pytest.approx([2])
 
 
 @pytest.mark.parametrize("cloud", ["gcp", "azure"])
 def test_a_package_requires_torch_only_for_a_pytorch_task(tmp_path, cloud):
-    arrays = write_template(tmp_path / "risk", rounds=1).with_name("task.py")
-    (tmp_path / "net.py").write_text("def model(): ...\ndef data(source, split): ...")
-    for tasks, expected in ([arrays], False), ([arrays, tmp_path / "net.py"], True):
+    sklearn_task = write_template(tmp_path / "risk", rounds=1).with_name("task.py")
+    torch_task = tmp_path / "net.py"
+    torch_task.write_text("def model(): ...\ndef data(source, split): ...")
+    for tasks, needs_torch in [([sklearn_task], False), ([sklearn_task, torch_task], True)]:
         _, client_zip = package(cloud, tmp_path / "dist", tasks)
         with ZipFile(client_zip) as client:
-            assert ("torch==" in client.read("requirements.txt").decode()) is expected
+            assert ("torch==" in client.read("requirements.txt").decode()) is needs_torch
 
 
 def test_members_without_torch_approve_and_run_a_study(tmp_path, monkeypatch):

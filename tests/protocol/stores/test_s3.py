@@ -59,7 +59,7 @@ def test_replacement_with_the_same_etag_is_detected(versioned: Bucket) -> None:
 
 
 @pytest.mark.parametrize(
-    "promise",
+    "check",
     [
         contract.check_an_object_is_read_back,
         contract.check_create_stat_and_list_agree_on_the_version,
@@ -68,7 +68,7 @@ def test_replacement_with_the_same_etag_is_detected(versioned: Bucket) -> None:
         contract.check_ranges_are_read_from_first_middle_and_last_byte,
         contract.check_only_the_given_object_is_removed,
     ],
-    ids=lambda promise: promise.__name__,
+    ids=lambda check: check.__name__,
 )
-def test_versioned_bucket_satisfies_the_contract(versioned: Bucket, promise: Callable[[Bucket], None]) -> None:
-    promise(versioned)
+def test_versioned_bucket_satisfies_the_contract(versioned: Bucket, check: Callable[[Bucket], None]) -> None:
+    check(versioned)

@@ -174,7 +174,7 @@ def test_studies_counts_how_many_more_the_budget_allows(tmp_path, budget, furthe
 def test_after_a_survival_study_a_member_evaluates_and_predicts(tmp_path):
     grove = MemberFolders(tmp_path)
     for client in ("alder", "birch"):
-        rows = []
+        rows = []  # arbitrary patients, except that non-smokers stay healthy for 6 days longer
         for n in range(400):
             smoker = "yes" if n % 2 else "no"
             sick = "yes" if n % 7 else "no"
@@ -188,7 +188,7 @@ def test_after_a_survival_study_a_member_evaluates_and_predicts(tmp_path):
     grove.start(table=table, privacy=NO_PRIVACY, rounds=6)
     grove.approve("alder")
     grove.approve("birch")
-    grove.step(13)
+    grove.step(13)  # enough sweeps to finish the study
     for client in ("alder", "birch"):
         evaluation = read_json("client", "evaluate", grove.file(client))
         assert evaluation["federated"]["rows"] == 400

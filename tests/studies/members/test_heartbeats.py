@@ -71,11 +71,11 @@ def test_running_client_waits_until_a_heartbeat_is_due():
     assert len(heartbeats(consortium.bucket, FIRST)) == 1
 
 
-@pytest.mark.parametrize("error", [-400 * DAY, 400 * DAY])
-def test_wrong_member_clock_changes_neither_rate_nor_age(error):
+@pytest.mark.parametrize("clock_offset", [-400 * DAY, 400 * DAY])
+def test_wrong_member_clock_changes_neither_rate_nor_age(clock_offset):
     consortium = Consortium([FIRST])
     for _ in range(3):
-        relay.send_heartbeats(replace(consortium.member(FIRST), clock=lambda: consortium.clock() + error))
+        relay.send_heartbeats(replace(consortium.member(FIRST), clock=lambda: consortium.clock() + clock_offset))
         consortium.clock.advance(600)
     # Only the first call has sent a heartbeat, which is now 3 × 600 seconds old.
     assert read_presence(consortium.bucket, NAME, FIRST, consortium.clock()) == Presence(1800, fedbucket.__version__)
@@ -164,7 +164,7 @@ def test_at_the_end_of_the_wait_the_approvals_decide():
     consortium = Consortium()
     settings = consortium.start()
     approve_then_stop(consortium, settings, FIRST)
-    # Two days of the wait have passed already. Advance to one second before its end.
+    # A study waits up to `study.wait` seconds for its members. Two days have passed. Advance to the last second.
     consortium.settle(after=settings.study.wait - 2 * DAY - 1)
     assert opening(consortium, settings) is None
     consortium.settle(after=1)

@@ -2,9 +2,17 @@
 
 from fedbucket.protocol.task_files import read_task_files
 
+_TASK = """\
+import json
+import lib.layers
+SIZE = 2
+def initial_weights(): return lib.layers.build()
+def train():
+    from nets import SCALE
+    return SCALE
+"""
 PROJECT = {
-    "task.py": "import json\nimport lib.layers\nSIZE = 2\ndef initial_weights(): return lib.layers.build()\n"
-    "def train():\n    from nets import SCALE\n    return SCALE\n",
+    "task.py": _TASK,
     "nets.py": "SCALE = 1\n",
     "lib/__init__.py": "",
     "lib/layers.py": "from . import sizes\ndef build(): return sizes.width()\n",

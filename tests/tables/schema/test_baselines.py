@@ -6,9 +6,9 @@ from fedbucket.tables.schema.levels import find_baseline
 
 
 @pytest.mark.parametrize(
-    "pair", ["standard/non-standard", "wild type/non-wild type", "non-smoker/smoker", "control/placebo"]
+    ("baseline", "other"),
+    [("standard", "non-standard"), ("wild type", "non-wild type"), ("non-smoker", "smoker"), ("control", "placebo")],
 )
-def test_baseline_is_found_in_either_order(pair):
-    baseline, other = pair.split("/")
+def test_baseline_is_found_in_either_order(baseline, other):
     assert find_baseline([baseline, other]) == baseline
     assert find_baseline([other, baseline]) == baseline

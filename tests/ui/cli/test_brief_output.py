@@ -20,6 +20,7 @@ def _folder(tmp_path, monkeypatch):
 
 
 def write_sites(sites, columns=3):
+    """Write a CSV file per site, with `columns` constant and `columns` random inputs. Return the file names."""
     random = np.random.default_rng(0)
     header = [*(f"constant_{number}" for number in range(columns)), *(f"lab_{number}" for number in range(columns))]
     for site in sites:
@@ -44,6 +45,7 @@ def ending_of(output):
 
 
 def without_notices(output):
+    """Remove each note and warning, with its indented continuation lines."""
     return re.sub(r"(?m)^(note|warning): .*\n(  .*\n)*", "", output)
 
 
@@ -116,19 +118,17 @@ def test_a_warning_prints_once_in_both_commands(options, warning):
     assert start("--task", "table").count(warning) == 1
 
 
-@pytest.mark.parametrize("line", [None, "method = 2", 'holdout = "secret"'])
-def test_omitted_setting_warns_of_a_superseded_method(line):
+@pytest.mark.parametrize("omitted_lines", [[], ['holdout = "secret"'], ["method = 2", 'holdout = "secret"']])
+def test_omitted_setting_warns_of_a_superseded_method(omitted_lines):
     run("new", "study", "--from", *write_sites("ab"))
     file = Path("study/federation.toml")
-    if line is not None:
+    for line in omitted_lines:
         file.write_text(file.read_text().replace(f"\n{line}\n", "\n"))
-    if line == "method = 2":
-        file.write_text(file.read_text().replace('holdout = "secret"', ""))
     output = " ".join(start("--task", "table").split())
     _, _, warnings = output.partition("superseded method")
-    if line:
+    for line in omitted_lines:
         assert line in warnings
-    else:
+    if not omitted_lines:
         assert not warnings
 
 

@@ -42,12 +42,22 @@ class TwoHeads(nn.Linear):
         return {"class": output[:, :2], "value": output[:, 2]}
 
 
+def two_heads_loss(output, target):
+    labels, values = target
+    class_loss = functional.cross_entropy(output["class"], labels)
+    value_loss = (output["value"] - values).square().mean()
+    return class_loss + value_loss / 9  # give the regression head a small weight
+
+
 class Bag(nn.Linear):
     """Classifies the mean of a variable number of tiles (vectors), as in multiple-instance learning."""
 
     def forward(self, tiles, mask=None):
-        mask = torch.ones(tiles.shape[:2]) if mask is None else mask
-        return super().forward((tiles * mask[..., None]).sum(1) / mask.sum(1, keepdim=True).clamp(min=1))
+        if mask is None:
+            mask = torch.ones(tiles.shape[:2])
+        tile_sums = (tiles * mask[..., None]).sum(1)
+        tile_counts = mask.sum(1, keepdim=True).clamp(min=1)
+        return super().forward(tile_sums / tile_counts)
 
 
 def bags(*_):
@@ -67,6 +77,15 @@ def stack_slices(examples):
     return torch.cat([tiles for tiles, _ in examples]), torch.cat([y.expand(len(tiles)) for tiles, y in examples])
 
 
+def pretrained():
+    """Return a model whose first layer is a frozen batch norm with non-default statistics."""
+    with torch.random.fork_rng([]):
+        torch.manual_seed(0)
+        norm = nn.BatchNorm1d(4)
+        norm.running_var.fill_(2.0)
+    return nn.Sequential(norm.requires_grad_(requires_grad=False), nn.Linear(4, 2))
+
+
 def rows(make):
     """Return a task's data() function, whose examples are `make(inputs, label)`."""
     return lambda *_: [make(x, int(y)) for x, y in zip(X, Y, strict=True)]
@@ -79,9 +98,7 @@ TASKS = {
     "two outputs": {
         "model": lambda: TwoHeads(4, 3),
         "data": rows(lambda x, y: (x, (y, x[1]))),
-        "loss": lambda output, target: (
-            functional.cross_entropy(output["class"], target[0]) + (output["value"] - target[1]).square().mean() / 9
-        ),
+        "loss": two_heads_loss,
         "metrics": lambda output, target: {"accuracy": (output["class"].argmax(1) == target[0]).float().mean()},
     },
     "different lengths": {"model": lambda: Bag(4, 2), "data": bags},
@@ -145,7 +162,9 @@ def test_collated_examples_of_one_shape_share_passes():
     task = make_task(model=lambda: module, data=lambda *_: bags()[::3] * 3, collate=pad_bags)
     settings = study("example")
     trainer(task, settings)(assignment(settings, initial_model(task, settings)))
-    assert len(passes) <= 96 / 16 + 5  # 16 examples per forward pass, plus the trials on synthetic rows
+    training_passes = 96 / 16  # 16 examples per forward pass
+    trial_passes = 5  # before it trains, the trainer tests the model on synthetic rows
+    assert len(passes) <= training_passes + trial_passes
 
 
 def test_repeated_rows_of_an_example_count_once():
@@ -198,10 +217,11 @@ def test_private_training_holds_few_lazy_rows():
         return batch, torch.tensor([label])
 
     task = make_task(model=lambda: nn.Linear(2**16, 2), data=lambda *_: Files(), collate=collate_one)
-    settings = study("example", 400)
+    settings = study("example", examples=400)
     trainer(task, settings)(assignment(settings, initial_model(task, settings)))
     assert len(alive_counts) >= 400
-    assert max(alive_counts) < 140  # 64 rows fill the limit of 16 MiB, and each counts twice: as a row and as a batch
+    # The trainer loads up to 16 MiB at a time, which is 64 rows. Each is in `alive` twice: as a row and as a batch.
+    assert max(alive_counts) < 140
 
 
 def test_evaluation_skips_ignored_labels_and_limits_memory():
@@ -225,15 +245,6 @@ def test_custom_metrics_get_padded_outputs_and_labels():
     output, target = predictions(make_task(model=nn.Identity, data=lambda *_: None), nn.Identity(), data, "cpu")
     assert output.sum(dim=2).tolist() == [[2, 0, 0], [2, 2, 2]]
     assert target.tolist() == [[1, -100, -100], [1, 1, 1]]
-
-
-def pretrained():
-    """Return a model whose first layer is a frozen batch norm with non-default statistics."""
-    with torch.random.fork_rng([]):
-        torch.manual_seed(0)
-        norm = nn.BatchNorm1d(4)
-        norm.running_var.fill_(2.0)
-    return nn.Sequential(norm.requires_grad_(requires_grad=False), nn.Linear(4, 2))
 
 
 @pytest.mark.parametrize("privacy", ["dp-sgd", "example", "client"])

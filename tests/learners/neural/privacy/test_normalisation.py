@@ -71,7 +71,9 @@ def test_batch_normalisation_trains_without_an_edit(layer, choice, expected, pri
     task = task_with(layer)
     settings = study(privacy, rounds=6, learning_rate=0.5, batch_norm=choice)
     assert treatments(initial_model(task, settings)) == expected
-    assert (train_rounds(task, settings).eval()(X).argmax(1) == Y).float().mean() > 0.8
+    module = train_rounds(task, settings).eval()
+    accuracy = (module(X).argmax(1) == Y).float().mean()
+    assert accuracy > 0.8
 
 
 def test_initial_weights_decide_the_treatment_for_every_site():
@@ -177,7 +179,14 @@ def test_spectral_vectors_are_recomputed_on_loading(norm):
         module.load_state_dict(load(initial_model(task, study("example"))))
 
 
+def lost_buffer_warning(buffer_name):
+    """Return the part of the warning that lists the buffers whose changes are lost, if it lists only this buffer."""
+    return f"privacy: {buffer_name}."
+
+
 class Centred(nn.Module):
+    """Training changes the buffer `centre`, but not the buffer `constant`."""
+
     def __init__(self):
         super().__init__()
         self.centre = nn.Buffer(torch.zeros(8))
@@ -194,9 +203,9 @@ class Centred(nn.Module):
 def test_the_preflight_names_the_buffers_whose_changes_are_lost(privacy):
     notes = str(trainer(task_with(Centred), study(privacy)).run_preflight(study(privacy)))
     if privacy == "none":
-        assert "privacy: 1.centre." not in notes
+        assert lost_buffer_warning("1.centre") not in notes
     else:
-        assert "privacy: 1.centre." in notes
+        assert lost_buffer_warning("1.centre") in notes
 
 
 @pytest.mark.parametrize(
@@ -219,7 +228,9 @@ def test_the_preflight_warns_of_inputs_that_stay_unscaled(position, privacy, cho
 
     task = make_task(model=model, data=lambda *_: TensorDataset(X, Y))
     settings = study(privacy, batch_norm=choice)
-    assert ("normalisation of the inputs" in str(trainer(task, settings).run_preflight(settings))) == warns
+    notes = str(trainer(task, settings).run_preflight(settings))
+    has_warning = "normalisation of the inputs" in notes
+    assert has_warning == warns
 
 
 COUNTING_MODEL = """
@@ -250,11 +261,11 @@ def test_lost_buffer_warns_in_check_summary_and_report(tmp_path, monkeypatch, un
     checked = CliRunner().invoke(main, ["check", "study/clients/hospital-a.toml"]).output
     assert any(line.startswith("warning: ") and "calls" in line for line in checked.splitlines()), checked
     run = fedbucket.run("study", changes={"rounds": 1}, simulate=True, baselines=False, quiet=True)
-    assert "privacy: calls." in run.summary["model_warnings"][0]
-    assert "privacy: calls." in (tmp_path / run.place / "report.html").read_text()
+    assert lost_buffer_warning("calls") in run.summary["model_warnings"][0]
+    assert lost_buffer_warning("calls") in (tmp_path / run.place / "report.html").read_text()
 
 
-MODEL = """
+NORMALISED_MODEL = """
 
 def model():
     trained = torch.nn.BatchNorm1d(8)
@@ -269,7 +280,7 @@ def test_run_reports_the_conversion_and_loading_needs_it(tmp_path, monkeypatch, 
     monkeypatch.chdir(tmp_path)
     CliRunner().invoke(main, ["new", "study", "--epsilon", "4"])
     task = tmp_path / "study/task.py"
-    task.write_text(task.read_text() + MODEL)
+    task.write_text(task.read_text() + NORMALISED_MODEL)
     run = fedbucket.run("study", changes={"rounds": 2}, simulate=True, baselines=False, quiet=True)
     assert run.summary["batch_norm"] == {"group": 1, "stored": 1}
     assert "GroupNorm in" in caplog.text
