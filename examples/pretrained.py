@@ -19,6 +19,7 @@ DATA = Path("/usr/share/datasets/fashion-mnist")
 SIDE = 28
 CLASSES = ("t-shirt", "trouser", "pullover", "dress", "coat", "sandal", "shirt", "sneaker", "bag", "ankle boot")
 SITES = ("north", "south", "east", "west", "centre")
+_CONCENTRATION = 0.3  # of the Dirichlet distribution: the smaller it is, the more the sites' mixes of classes differ
 
 
 def read_fashion(split: str, count: int, folder: Path = DATA) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
@@ -53,7 +54,8 @@ def main(out: Path, data: Path, count: int) -> None:
         raise click.ClickException(f"{out} exists already: remove it, or name another folder with --out")
     images, labels = read_fashion("train", count, data)
     generator = np.random.default_rng(0)
-    shares = generator.dirichlet([0.3] * len(SITES), len(CLASSES))  # [class, site]: the site's share of the class
+    # shares[label, site] is the site's share of that class.
+    shares = generator.dirichlet([_CONCENTRATION] * len(SITES), len(CLASSES))
     owners = np.array([generator.choice(len(SITES), p=shares[label]) for label in labels])
     for number, site in enumerate(SITES):
         write_images(out / site, images[owners == number], labels[owners == number])

@@ -57,23 +57,23 @@ class Recurrent(nn.Module):
         return logits
 
 
-def small() -> nn.Module:
+def mnist_network() -> nn.Module:
     """Return the network of Opacus's own MNIST example: 26 thousand weights."""
     first = [nn.Conv2d(1, 16, 8, 2, padding=3), nn.ReLU(), nn.MaxPool2d(2, 1)]
     second = [nn.Conv2d(16, 32, 4, 2), nn.ReLU(), nn.MaxPool2d(2, 1)]
     return nn.Sequential(*first, *second, nn.Flatten(), nn.Linear(512, 32), nn.ReLU(), nn.Linear(32, 10))
 
 
-def large() -> nn.Module:
+def resnet_18() -> nn.Module:
     """Return ResNet-18 with group norm, and with the downsampling first layers that are usual for large images."""
     return resnet(nn.Conv2d(3, 64, 7, 2, padding=3, bias=False), nn.MaxPool2d(3, 2, 1))
 
 
 NETWORKS: dict[str, tuple[Callable[[], nn.Module], Callable[[], Tensor], int]] = {
-    "mnist-26k": (small, lambda: torch.randn(EXAMPLES, 1, 28, 28), 10),
+    "mnist-26k": (mnist_network, lambda: torch.randn(EXAMPLES, 1, 28, 28), 10),
     "lstm-570k": (Recurrent, lambda: torch.randint(2000, (EXAMPLES, 64)), 4),
     "transformer-1m": (Transformer, lambda: torch.randint(4096, (EXAMPLES, 64)), 4),
-    "resnet-11m": (large, lambda: torch.randn(EXAMPLES, 3, 32, 32), 10),
+    "resnet-11m": (resnet_18, lambda: torch.randn(EXAMPLES, 3, 32, 32), 10),
 }
 """For each network: a function that builds it, a function that draws its inputs, and its number of classes."""
 

@@ -2,8 +2,8 @@
 
 In secure aggregation, each client (the dealer) sends secret shares to the others. If a recipient's complaint about a
 share voids a round, the two clients are in a dispute, written (dealer, complainant). The parent cannot tell who lied,
-so it excludes a cover: a set of clients with a party to every dispute. It prefers to exclude suspects, the clients
-whose silence voided a round in which their opponent was excluded.
+so it excludes a cover: a set of clients that contains at least one side of every dispute. It prefers to exclude
+suspects, the clients whose silence voided a round in which their opponent was excluded.
 """
 
 from collections.abc import Iterator
@@ -125,13 +125,15 @@ class Game:
         refusals: set[Dispute] = {(liar, client) for liar, move in plan.items() for client in move.cheated}
         refusals |= {(dealer, liar) for liar, move in plan.items() for dealer in move.accused}
         refused_by = {dealer: [client for client in responders if (dealer, client) in refusals] for dealer in members}
-        shares = {dealer: len(responders) - len(clients) for dealer, clients in refused_by.items()}
-        missing_shares = {dealer: self.quorum - count for dealer, count in shares.items()}
+        usable_shares = {dealer: len(responders) - len(clients) for dealer, clients in refused_by.items()}
+        missing_shares = {dealer: self.quorum - count for dealer, count in usable_shares.items()}
         if max(missing_shares.values()) <= 0:
             return None
 
         disputes = disputes_of(missing_shares, refused_by)
-        return add_faults(before, len(self.liars), disputes, silent=() if disputes else silent)
+        if disputes:
+            return add_faults(before, len(self.liars), disputes)
+        return add_faults(before, len(self.liars), silent=silent)
 
     def _canonical_form(self, outcome: Outcome) -> object:
         """Return the disputes and suspects, with honest clients numbered in order of appearance."""

@@ -1,6 +1,7 @@
 """Aggregation is correct to the bit, including at awkward sizes and dtypes.
 
 The result does not depend on the order of arrival, threads, stripes, the store, or the tensors' names and order.
+A stripe is a range of the weights that is aggregated at one time.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -80,6 +81,7 @@ def encode_file(
     return header + b"".join(layout.encode(dtypes[name], values[name]).tobytes() for name in order)
 
 
+seeds = st.integers(0, 2**32 - 1)
 shapes = st.one_of(
     st.just(()),
     st.tuples(st.sampled_from([0, 1, 2, 7, 200])),
@@ -98,9 +100,6 @@ def cases(draw: st.DrawFn) -> Case:
     return Case(tensor_shapes, dtypes, weights, draw(seeds))
 
 
-seeds = st.integers(0, 2**32 - 1)
-
-
 def rules(case: Case, model: WeightFile, files: list[WeightFile]) -> dict[str, Rule]:
     """Return each aggregation rule for these updates, by name."""
     weighted = mean_of(list(zip(files, case.weights, strict=True)))
@@ -113,7 +112,7 @@ def rules(case: Case, model: WeightFile, files: list[WeightFile]) -> dict[str, R
     }
 
 
-def expected(case: Case) -> dict[str, Callable[[str], NDArray[np.float64]]]:
+def numpy_references(case: Case) -> dict[str, Callable[[str], NDArray[np.float64]]]:
     """Return a NumPy reference for each rule, which maps a tensor's name to its float64 result."""
     model, *updates = case.values
 
@@ -204,7 +203,7 @@ def test_rules_match_numpy_for_any_partition(case: Case, seed: int):
         assert apply_rules(case, FileStore(Path(folder)), random) == outputs
     model_dtypes = case.dtypes[0]
     order = layout.file_order({name: (model_dtypes[name], shape) for name, shape in case.shapes.items()})
-    for rule, reference in expected(case).items():
+    for rule, reference in numpy_references(case).items():
         model_data, _ = outputs[rule]
         parts = [layout.encode(model_dtypes[name], reference(name)).tobytes() for name in order]
         assert model_data == b"".join(parts), rule
@@ -216,7 +215,7 @@ def test_ten_thousand_small_tensors_match_numpy():
     shapes = {f"t{generator.integers(10**9)}.{number}": (number % 3,) for number in range(10_000)}
     case = Case(shapes, [dict.fromkeys(shapes, "F32")] * 4, weights=[3, 1, 2], seed=1)
     outputs = apply_rules(case, MemoryStore(lambda: 0.0), Random(0), random_blocks=False)
-    references = expected(case)
+    references = numpy_references(case)
     for rule in ("mean", "median", "trimmed mean"):
         parts = [layout.encode("F32", references[rule](name)).tobytes() for name in sorted(shapes)]
         model_data, _ = outputs[rule]

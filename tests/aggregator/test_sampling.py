@@ -18,7 +18,7 @@ SIX = ("alder", "birch", "cedar", "dogwood", "elm", "fir")
 ROUNDS = 5
 
 
-def sampling(sample: int = 3, quorum: int = 3) -> FederationSettings:
+def sampling_settings(sample: int = 3, quorum: int = 3) -> FederationSettings:
     """Return settings that sample from six clients, of which the first four have an inbox."""
     round_section = {"quorum": quorum, "deadline": DEADLINE, "sample": sample}
     return federation_settings(SIX, ROUNDS, quorum, inboxes=SIX[:4], round=round_section)
@@ -36,7 +36,7 @@ def expected_sample(federation: Federation, round_: int) -> list[str]:
 
 
 def test_sample_follows_from_public_objects():
-    federation = Federation(sampling())
+    federation = Federation(sampling_settings())
     began = federation.clock()
     federation.run()
     asked = [expected_sample(federation, round_) for round_ in range(ROUNDS)]
@@ -52,7 +52,7 @@ def test_sample_follows_from_public_objects():
 
 def test_first_model_cannot_influence_the_sample():
     """Later rounds seed their sample with the model's metadata "before", the digest of the previous model."""
-    federation = Federation(sampling()).start()
+    federation = Federation(sampling_settings()).start()
     asked = expected_sample(federation, 0)
     weights = layout.load(federation.models[0])
     for forged_digest in "abcd":
@@ -61,22 +61,22 @@ def test_first_model_cannot_influence_the_sample():
 
 
 def test_sample_does_not_depend_on_event_delivery():
-    undisturbed = Federation(sampling()).run()
-    disturbed = Federation(sampling()).run(order=Random(3), duplicates=True, sweeps=Random(4))
+    undisturbed = Federation(sampling_settings()).run()
+    disturbed = Federation(sampling_settings()).run(order=Random(3), duplicates=True, sweeps=Random(4))
     assert undisturbed.models == disturbed.models
 
 
 def test_answer_from_an_unsampled_client_is_ignored():
-    federation = Federation(sampling()).start()
+    federation = Federation(sampling_settings()).start()
     unsampled = next(client for client in SIX if client not in expected_sample(federation, 0))
     federation.upload(unsampled, 0, b"an update")
     federation.run()
     assert federation.receipt(unsampled, 0) is None
-    assert federation.models == Federation(sampling()).run().models
+    assert federation.models == Federation(sampling_settings()).run().models
 
 
 def test_status_lists_only_sampled_clients():
-    federation = Federation(sampling()).start()
+    federation = Federation(sampling_settings()).start()
     federation.clock.advance(DEADLINE + 1)
     answers = status(federation.parent_bucket, "orchard").answers
     assert [(answer.client, answer.state) for answer in answers] == [
@@ -85,7 +85,7 @@ def test_status_lists_only_sampled_clients():
 
 
 def test_unsampled_client_is_not_reported_missing():
-    federation = Federation(sampling(sample=1, quorum=1)).run()
+    federation = Federation(sampling_settings(sample=1, quorum=1)).run()
     asked = {client for round_ in range(ROUNDS) for client in expected_sample(federation, round_)}
     run_outcome = outcome(federation.parent_bucket, federation.settings, ROUNDS, "rounds")
     assert set(run_outcome.clients) == asked
@@ -94,7 +94,7 @@ def test_unsampled_client_is_not_reported_missing():
 
 
 def test_verify_detects_an_unsampled_client_in_a_cohort():
-    federation = Federation(sampling()).run()
+    federation = Federation(sampling_settings()).run()
     cohort = federation.cohort(1)
     unsampled = next(client for client in SIX if client not in expected_sample(federation, 1))
     forged = cohort.model_copy(update={"absent": (unsampled,)})

@@ -125,10 +125,13 @@ def list_features():
 
     None as the first item removes [table].
     """
-    choices = FederationSettings.model_json_schema()["$defs"]["Table"]["properties"]
+    table_fields = FederationSettings.model_json_schema()["$defs"]["Table"]["properties"]
     sections = {"glm": {"family": "binomial"}, "survival": {"time": "days"}, "validation": {"column": "days"}}
-    tables = [{name: value} for name, choice in choices.items() for value in choice.get("enum", ())]
-    tables += [{"model": model, model: section} for model, section in sections.items()]
+    tables = []
+    for name, field in table_fields.items():
+        tables += [{name: value} for value in field.get("enum", ())]
+    for model, section in sections.items():
+        tables.append({"model": model, model: section})  # such a model has a section of its own name
     tables += [{"person": "id"}, {"per_site": True}, {"task": "regression", "target": "days"}, None]
     dp_sgd = {"mechanism": "dp-sgd", "epsilon": 4.0, "delta": 1e-5, "clip_norm": 1.0, "sampling_probability": 0.1}
     privacies = [{"mechanism": "none"}, dp_sgd, *(PRIVACY | {"unit": unit} for unit in ("client", "person"))]
@@ -145,7 +148,9 @@ def list_features():
         {"rounds": 5},
     ]
     custom_loop = (None, {"trainer": "external"})
-    return [custom_loop, *((table, {}) for table in tables), *(({}, other) for other in others)]
+    table_features = [(table, {}) for table in tables]
+    other_features = [({}, other) for other in others]
+    return [custom_loop, *table_features, *other_features]
 
 
 def list_combinations():

@@ -27,6 +27,7 @@ from tests.support.data.tables import NUMERIC, schema, table_settings
 from tests.support.studies.member_folders import TABLE, MemberFolders, read_json, run, text
 
 BOTH_TOTALS = 6.0  # the ε of two composed totals of ε = 4 at δ = 1e-5: in Gaussian DP, μ grows by a factor of √2
+POLLS_TO_FINISH = 7  # enough for all rounds of a study from `MemberFolders.start`
 BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=9, delta=1e-5)
 
 
@@ -121,16 +122,16 @@ def test_a_late_outcome_costs_no_more_than_one_total(tmp_path, person):
     age = next(age for age in range(99) if len(split_of(tmp_path, [f"p{age},{age},1"], study).held_out))
     waiting, known = (split_of(tmp_path, [f"p{age},{age},{y}"], study) for y in ("", "1"))
     state = learner.initial_state()
-    cost = 0.0
+    cost = 0.0  # the row's privacy cost, as a fraction of one total
     for round_, planned in enumerate(learner.plan):
         split = known if planned.held_out else waiting
-        with_ = learner.row_sum(round_, state, split)
-        without = learner.row_sum(round_, state, empty)
-        squared_change = np.sum((with_ - without) ** 2)
+        with_row = learner.row_sum(round_, state, split)
+        without_row = learner.row_sum(round_, state, empty)
+        squared_change = np.sum((with_row - without_row) ** 2)
         # A left-out row has the squared weight 0.1, which leaves 0.9 for a held-out row.
         assert squared_change <= (0.9 if planned.held_out else 0.1)
         cost += planned.share * squared_change
-    assert 0.3 < cost <= 1
+    assert 0.3 < cost <= 1  # the lower bound shows that the row does affect the sums
 
 
 def test_the_parent_undoes_the_weights(tmp_path):
@@ -155,7 +156,8 @@ def test_malformed_lines_move_no_private_sum(tmp_path, table):
     learner = kind_of(study).learner
     splits = [split_of(tmp_path, ["p,1,0", *["stray"] * lines], study, declared=skipping) for lines in (0, 40)]
     for round_ in range(len(learner.plan)):
-        np.testing.assert_array_equal(*(learner.row_sum(round_, learner.initial_state(), split) for split in splits))
+        clean_sum, malformed_sum = (learner.row_sum(round_, learner.initial_state(), split) for split in splits)
+        np.testing.assert_array_equal(clean_sum, malformed_sum)
 
 
 @pytest.mark.parametrize(
@@ -189,7 +191,7 @@ def start_and_approve(grove, **table):
 def test_a_member_is_shown_and_charged_the_true_cost(tmp_path, holdout, spent):
     grove = MemberFolders(tmp_path, budget=9)
     _, review = start_and_approve(grove, holdout=holdout)
-    grove.step(7)
+    grove.step(POLLS_TO_FINISH)
     ledger = read_json("privacy", "ledger", grove.file("alder"))
     if holdout == "secret":
         assert "outdated hold-out rule" not in review
@@ -213,10 +215,10 @@ def test_shortfall_counts_both_totals(tmp_path, caplog):
 @pytest.mark.lengthy
 def test_earlier_approval_keeps_its_charge_and_shows_bound(tmp_path, monkeypatch):
     grove = MemberFolders(tmp_path, budget=4.5)
-    with monkeypatch.context() as earlier:
+    with monkeypatch.context() as earlier:  # approve as an earlier version did, which charged only one total
         earlier.setattr(budgets, "can_cost_both_totals", lambda _: False)
         study, _ = start_and_approve(grove, holdout="divided")
-    grove.step(7)
+    grove.step(POLLS_TO_FINISH)
     ledger = read_json("privacy", "ledger", grove.file("alder"))
     assert len(ledger["charges"]) == study.total_rounds
     assert (ledger["epsilon_spent"], ledger["epsilon_true_bound"]) == pytest.approx((4, BOTH_TOTALS), abs=0.02)
@@ -226,21 +228,22 @@ def test_earlier_approval_keeps_its_charge_and_shows_bound(tmp_path, monkeypatch
 
 @pytest.mark.lengthy
 def test_evaluate_and_check_use_the_training_split(tmp_path):
+    """`client evaluate` and `check` report as many held-out rows as the study itself used."""
     grove = MemberFolders(tmp_path, budget=1e7)
     privacy = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "epsilon": 1e6, "delta": 1e-5, "clip_norm": 1.0}
     study = grove.start(privacy=privacy, table=TABLE | {"method": 2})
     grove.approve("alder")
     grove.approve("birch")
-    grove.step(7)
+    grove.step(POLLS_TO_FINISH)
     client = grove.file("alder")
     last = study.total_rounds - 1
     key = derive_holdout_key(study, grove.member("alder").client.settings)
     held_out = read_split(tmp_path / "alder/rows.csv", study.table, holdout_key=key).held_out
     state = layout.load(grove.bucket.read(str(keys.Model(study.name, last))))
     uploaded = layout.load(grove.bucket.read(str(keys.Answer(study.name, "alder", last))))["sum"]
-    np.testing.assert_allclose(
-        uploaded, kind_of(study).learner.row_sum(last, state, Split(held_out, held_out)), atol=0.1
-    )
+    # The last round is the evaluation, which sums over the held-out rows. At this ε, its noise is negligible.
+    exact_sum = kind_of(study).learner.row_sum(last, state, Split(training=held_out, held_out=held_out))
+    np.testing.assert_allclose(uploaded, exact_sum, atol=0.1)
     assert read_json("client", "evaluate", client)["federated"]["rows"] == len(held_out)
     assert read_json("check", client)["held_out"] == len(held_out)
 

@@ -1,4 +1,4 @@
-"""The example notebooks run in an empty folder. Two rounds are enough to show that."""
+"""The example notebooks run in an empty folder."""
 
 import json
 import os

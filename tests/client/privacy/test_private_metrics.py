@@ -38,7 +38,7 @@ from tests.support.stores.watched import Crash, CrashingStore, Killed, suppress_
 
 every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 
-DECLARED = 40  # validation examples
+DECLARED = 40  # the number of validation examples that each client declares
 CORRECT = 31  # correctly classified validation examples
 METRIC_Z = 20.0  # the metric's noise multiplier
 ROSTER = [
@@ -87,7 +87,8 @@ def test_noised_metric_has_the_charged_noise():
     assert metrics == {"accuracy": pytest.approx((CORRECT + METRIC_Z) / DECLARED, rel=1e-9)}
     mechanism = mechanism_of(with_metrics(), "alder")
     normals = np.random.default_rng(3).standard_normal
-    noise = np.array([mechanism.release_accuracy(CORRECT, normals) for _ in range(4000)]) * DECLARED - CORRECT
+    accuracies = np.array([mechanism.release_accuracy(CORRECT, normals) for _ in range(4000)])
+    noise = accuracies * DECLARED - CORRECT
     # The sum of squares (χ² with 4000 degrees of freedom) and the mean are each within five standard deviations.
     assert abs(np.sum(noise**2) / METRIC_Z**2 - 4000) < 5 * math.sqrt(2 * 4000)
     assert abs(noise.mean()) < 5 * METRIC_Z / math.sqrt(4000)
@@ -145,18 +146,22 @@ def test_one_row_changes_the_count_by_at_most_one(tmp_path: Path):
             super().__init__()
             self.layer = torch.nn.Linear(2, 2)
         def forward(self, x):
-            return x + self.layer(x).sum() * 0 - x.mean(dim=0)  # the layer only gives the model parameters
+            zero = self.layer(x).sum() * 0  # the layer is here only so that the model has parameters
+            return x - x.mean(dim=0) + zero
 
     def model():
         return Centred()
     """
     loaded = task(tmp_path, centred)
-    rows = torch.tensor([[0.0, 1.0]] * 9 + [[0.0, -999.0]])
-    counts = [
-        count_correct(loaded, loaded.model(0), TensorDataset(rows[:n], torch.zeros(n).long()), "cpu", in_order(n))
-        for n in (9, 10)
-    ]
-    assert abs(counts[1] - counts[0]) <= 1
+
+    def correct_among(rows: list[list[float]]) -> int:
+        classes = torch.zeros(len(rows)).long()
+        examples = TensorDataset(torch.tensor(rows), classes)
+        return count_correct(loaded, loaded.model(0), examples, "cpu", in_order(len(rows)))
+
+    ordinary = [[0.0, 1.0]] * 9
+    outlier = [0.0, -999.0]  # in a shared batch, it would shift the mean and move all other rows to class 1
+    assert abs(correct_among([*ordinary, outlier]) - correct_among(ordinary)) <= 1
 
 
 RECURRENT = """
@@ -219,7 +224,7 @@ NO_CLASSES = "def model(): return torch.nn.Sequential(torch.nn.Linear(2, 1), tor
 
 
 @pytest.mark.parametrize(
-    ("more", "shapes"),
+    ("task_code", "shapes"),
     [
         (ONE_OUTPUT, r"\(1, 1\) and \(1, 1\)"),
         (TWO_ANSWERS, r"\(1, 3, 2\) and \(1, 2\)"),
@@ -227,8 +232,8 @@ NO_CLASSES = "def model(): return torch.nn.Sequential(torch.nn.Linear(2, 1), tor
     ],
     ids=["a column of targets", "two answers per example", "one number per example"],
 )
-def test_unsupported_outputs_are_refused_before_a_charge(tmp_path: Path, more: str, shapes: str):
-    federation = federation_with_task(tmp_path, with_metrics(), more)
+def test_unsupported_outputs_are_refused_before_a_charge(tmp_path: Path, task_code: str, shapes: str):
+    federation = federation_with_task(tmp_path, with_metrics(), task_code)
     with pytest.raises(UnsupportedModel, match=rf"task\.py: .* one class: expected .*, got {shapes}"):
         federation.train()
     assert federation.charges() == []

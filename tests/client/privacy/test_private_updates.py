@@ -49,7 +49,7 @@ every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 # norm C = 1. For the unit "example", it is ηC/n, with the learning rate η = 0.1 and alder's n = 100 examples.
 
 Z = 3.2876  # the noise multiplier z for 30 rounds at ε = 8 and δ = 1e-5
-A = 0.7788  # the Ornstein-Uhlenbeck contraction e^(−θt), for the default θ = 1 and t = 0.25
+CONTRACTION = 0.7788  # the Ornstein-Uhlenbeck contraction e^(−θt), for the default θ = 1 and t = 0.25
 SIDE = 200
 WIDE: Arrays = {"weight": np.zeros((SIDE, SIDE), np.float32), "steps": np.array(12, np.int64)}
 DIMENSION = SIDE * SIDE
@@ -62,9 +62,10 @@ def optimal_scale(unit: str) -> float:
     return 1 / (1 + DIMENSION * (Z * SENSITIVITIES[unit]) ** 2 / (2 * BOUNDS[unit] ** 2))
 
 
+# For each value of the setting `debias`: the factor that multiplies the update and its noise, given the unit.
 SCALES: dict[str, Callable[[str], float]] = {
     "exact": lambda unit: 1.0,
-    "none": lambda unit: A,
+    "none": lambda unit: CONTRACTION,
     "optimal": optimal_scale,
 }
 
@@ -91,27 +92,29 @@ def update_with_norm(norm_: float) -> NDArray[np.float64]:
 @pytest.mark.parametrize("debias", SCALES)
 @pytest.mark.parametrize("unit", BOUNDS)
 def test_noise_is_gaussian_with_the_charged_scale(unit: str, debias: str):
-    u = update_with_norm(0.9 * BOUNDS[unit])
-    federation = wide_federation(unit, {"weight": u}, debias=debias)
+    update = update_with_norm(0.9 * BOUNDS[unit])
+    federation = wide_federation(unit, {"weight": update}, debias=debias)
     federation.train()
-    noise = (uploaded_weights(federation)["weight"].astype(np.float64) - SCALES[debias](unit) * u).ravel()
+    noise = (uploaded_weights(federation)["weight"].astype(np.float64) - SCALES[debias](unit) * update).ravel()
     sd = SCALES[debias](unit) * Z * SENSITIVITIES[unit]
     # Each tolerance is five standard deviations of its statistic.
     assert abs(np.sum(noise**2) / sd**2 - DIMENSION) < 5 * math.sqrt(2 * DIMENSION)
     assert abs(noise.mean()) < 5 * sd / math.sqrt(DIMENSION)
     assert kstest(noise / sd, norm.cdf).pvalue > 1e-3
-    assert abs(noise @ u.ravel()) < 5 * sd * np.linalg.norm(u), "the noise is correlated with the update"
+    assert abs(noise @ update.ravel()) < 5 * sd * np.linalg.norm(update), "the noise is correlated with the update"
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("debias", SCALES)
 @pytest.mark.parametrize("unit", BOUNDS)
 def test_noiseless_update_is_clipped_and_scaled(unit: str, debias: str):
-    u = update_with_norm(40.0)
-    federation = wide_federation(unit, {"weight": u}, debias=debias)
-    federation.change = lambda client: replace(client, normals=np.zeros, learn=lambda *_: Learned({"weight": u}))
+    update = update_with_norm(40.0)
+    federation = wide_federation(unit, {"weight": update}, debias=debias)
+    federation.change = lambda client: replace(client, normals=np.zeros, learn=lambda *_: Learned({"weight": update}))
     federation.train()
-    clipped = u / 40.0 if unit == "client" else u  # the unit "example" clips gradients during training instead
+    clipped = (
+        update / 40.0 if unit == "client" else update
+    )  # the unit "example" clips gradients during training instead
     released = uploaded_weights(federation)["weight"]
     assert released == pytest.approx(SCALES[debias](unit) * clipped, rel=1e-3, abs=1e-6)
     assert np.linalg.norm(released) == pytest.approx(SCALES[debias](unit) * np.linalg.norm(clipped), rel=2e-4)
@@ -179,10 +182,10 @@ def test_non_finite_update_is_zeroed_and_only_logged(
     caplog: pytest.LogCaptureFixture,
 ):
     caplog.set_level(logging.WARNING, "fedbucket.client.privacy")
-    u = update_with_norm(1.0)
-    u[3, 4] = math.nan
-    federation = wide_federation("client", {"weight": u})
-    federation.change = lambda client: replace(client, normals=np.zeros, learn=lambda *_: Learned({"weight": u}))
+    update = update_with_norm(1.0)
+    update[3, 4] = math.nan
+    federation = wide_federation("client", {"weight": update})
+    federation.change = lambda client: replace(client, normals=np.zeros, learn=lambda *_: Learned({"weight": update}))
     federation.train()
     assert not uploaded_weights(federation)["weight"].any()
     assert "the update is not finite and is replaced by 0" in caplog.text
@@ -390,21 +393,19 @@ def test_dp_sgd_statement_is_correct():
     federation = PrivateFederation(agreed_settings("dp-sgd")).run()
     for round_ in range(2):
         statement = federation.statement("birch", round_)
-        assert statement.keys() == STATEMENT_FIELDS - {"theta", "time", "sigma", "contraction"} | {
-            "sampling_probability",
-            "steps",
-        }
+        common_fields = STATEMENT_FIELDS - {"theta", "time", "sigma", "contraction"}
+        assert statement.keys() == common_fields | {"sampling_probability", "steps"}
         assert statement["mechanism"] == "dp-sgd"
         assert statement["unit"] == "example"
         assert statement["adjacency"] == "add-or-remove"
         assert statement["sensitivity"] == 1.0
         assert statement["clip_norm"] == 1.0
         assert statement["delta"] == DELTA
-        steps = (statement["sampling_probability"], statement["noise_multiplier"], statement["steps"])
+        event = (statement["sampling_probability"], statement["noise_multiplier"], statement["steps"])
         assert statement["sampling_probability"] == 0.5
         assert statement["steps"] == 2
-        assert statement["epsilon_round"] == pytest.approx(oracle_epsilon([], [steps]), rel=1e-6)
-        assert statement["epsilon_federation"] == pytest.approx(oracle_epsilon([], [steps] * (round_ + 1)), rel=1e-3)
+        assert statement["epsilon_round"] == pytest.approx(oracle_epsilon([], [event]), rel=1e-6)
+        assert statement["epsilon_federation"] == pytest.approx(oracle_epsilon([], [event] * (round_ + 1)), rel=1e-3)
     assert 0.97 * EPSILON < statement["epsilon_federation"] <= EPSILON
 
 

@@ -5,6 +5,7 @@ tests/benchmarks/test_doctor.py covers the doctor's findings in real functions w
 """
 
 import json
+import posixpath
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -34,11 +35,12 @@ from tests.support.settings import CLIENTS, PRIVATE, federation_settings
 from tests.support.stores.watched import Crash, CrashingStore
 
 PROBE = "0123456789ab"
-OTHER_PROBE = "ca9876543210"
+OTHER_PROBE = "ba9876543210"
 # A value for every field of a key pattern, so that FOLDERS has one folder for each kind of stored object.
 FIELDS = {"federation": "orchard", "client": "alder", "dataset": "data", "round": 0, "number": 0, "withdrawn": ""}
 FIELDS |= {"consortium": "grove", "study": "first", "name": "orchard", "table": "births", "settings_sha256": "5e" * 32}
-FOLDERS = sorted({kind.pattern.format(**FIELDS).rpartition("/")[0] + "/" for kind in get_args(keys.Key)} | {""})
+EXAMPLE_KEYS = [kind.pattern.format(**FIELDS) for kind in get_args(keys.Key)]
+FOLDERS = sorted({f"{posixpath.dirname(key)}/" for key in EXAMPLE_KEYS} | {""})  # "" is the bucket's top level
 
 
 @pytest.mark.parametrize("name", [PROBE, f"{PROBE}-event", f"{PROBE}-timer-right"])
@@ -118,13 +120,13 @@ def test_probe_that_times_out_is_not_retried() -> None:
 
 def test_checks_stop_after_a_minute_and_report_the_rest() -> None:
     federation = Federation().start()
-    seconds = count(step=40.0)
+    seconds = count(step=40.0)  # each reading of the clock advances it by 40 s
     responder = make_responder(federation.parent, lambda: next(seconds), {})
-    first, second = (list(responder.examine(name)) for name in (PROBE, PROBE[::-1]))
+    first, second = (list(responder.examine(name)) for name in (PROBE, OTHER_PROBE))
     for findings in (first, second):
         assert findings[-1].sound is None
         assert findings[-1].came == "not checked: 2 of 4 buckets, because the time limit of 60 s was reached"
-    # A second probe checks other buckets.
+    # The order of the buckets depends on the probe's name, so the second probe reaches a different bucket.
     assert {finding.check for finding in first} != {finding.check for finding in second}
 
 

@@ -68,6 +68,7 @@ PRIVATE = {  # a value, and a line in which a tool may print it
 
 
 def read_steps(report):
+    """Return (step, outcome) for each row of the report's table of steps."""
     return re.findall(r"(?m)^\| (.+) \| \d+ \| (\w+) \|$", report)
 
 
@@ -116,7 +117,7 @@ def test_secrets_and_identifiers_are_replaced_in_every_section(script, tmp_path)
     trial = Trial(tmp_path, script)
     trial.run(FAILS="fedbucket verify", SAYS=text, LOGGED=text, FINDS=text)
     assert [value for value in [*PRIVATE, str(tmp_path)] if value in trial.report] == []
-    assert trial.report.count("\n    # AADSTS7000229\n") >= 4
+    assert trial.report.count("\n    # AADSTS7000229\n") >= 4  # in the error, the logs and both runs of the doctor
 
 
 @pytest.mark.parametrize(("script", "call"), [("try-it.sh", "logging read"), ("try-it-azure.sh", "az rest")])
@@ -134,7 +135,7 @@ def test_a_fault_that_doctor_finds_is_shown_after_a_success(tmp_path):
 
 def test_an_interrupted_trial_reports_without_waiting_for_doctor(tmp_path):
     trial = Trial(tmp_path)
-    assert trial.run(SIGNAL="TERM").returncode == 130
+    assert trial.run(SIGNAL="TERM").returncode == 130  # the script's exit code for an interruption
     assert read_steps(trial.report)[-1] == ("verify the models", "interrupted")
     assert "timer trigger" not in trial.report
 

@@ -31,8 +31,9 @@ class Trial:
             for name in _REPLACED_PROGRAMS:
                 (tools / name).symlink_to(Path(__file__).with_name("stand-in.sh"))
         (tools / "calls").write_text("")
-        answers = {"PARENT": "gs://parent", "DATA": "gs://data/a.csv", "BILLING": "True", "FAILS": "", "PLAY": ""}
-        environment = os.environ | answers | {"FEDBUCKET": str(tools / "fedbucket"), "STAND_INS": str(tools)} | settings
+        defaults = {"PARENT": "gs://parent", "DATA": "gs://data/a.csv", "BILLING": "True", "FAILS": "", "PLAY": ""}
+        paths = {"FEDBUCKET": str(tools / "fedbucket"), "STAND_INS": str(tools)}
+        environment = os.environ | defaults | paths | settings
         environment["PATH"] = f"{tools}:{os.environ['PATH']}"
         command = [str(self.folder / "deploy" / self.script), self.account, *arguments]
         return subprocess.run(
@@ -47,7 +48,7 @@ class Trial:
 
     @property
     def calls(self) -> list[str]:
-        """The last run's calls, in order, with `WORK` for the trial's folder."""
+        """The last run's calls, in order, with the path `self.work` replaced by "WORK"."""
         return (self.folder / "tools" / "calls").read_text().replace(str(self.work), "WORK").splitlines()
 
     @property

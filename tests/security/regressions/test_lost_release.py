@@ -1,4 +1,7 @@
-"""While the ledger is intact, a round is released only once, whatever else private state loses."""
+"""While the ledger is intact, a round is released only once, whatever else private state loses.
+
+A release is a round's noised update. The client stores it, because drawing its noise again would cost more privacy.
+"""
 
 import json
 from collections.abc import Callable
@@ -29,6 +32,11 @@ every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 
 
 def test_the_case_is_refused_and_its_control_is_not(capsys: pytest.CaptureFixture[str]) -> None:
+    """The parent requests one round four times, and the client loses its stored release each time.
+
+    One release is charged ("claimed") and one is uploaded ("seen"). The control disables the ledger's check, and so
+    uploads four different releases.
+    """
     lost_release.main()
     report = json.loads(capsys.readouterr().out)
     assert report == {"case": "lost_release", "claimed": 1, "seen": 1, "control": 4, "refused_by": "LedgerError"}

@@ -81,7 +81,7 @@ def assert_rows(source, rows, tmp_path):
 
 def write_dialect(path, rows, draw):
     """Write `rows` in a dialect that the random generator `draw` chooses."""
-    marks = draw.choice([",.", ".,", " ,", "'."])  # the thousands separator, then the decimal mark
+    thousands, decimal = draw.choice([(",", "."), (".", ","), (" ", ","), ("'", ".")])
     minus = draw.choice("-−")
     currency = draw.choice(["", " €", " USD"])
     form = draw.choice(["%Y-%m-%d 23:30:00+05:00", "%d.%m.%Y", "%m/%d/%Y %I:%M %p", "%d/%m/%y", "%d%b%Y", "%B %d, %Y"])
@@ -92,7 +92,7 @@ def write_dialect(path, rows, draw):
     def number(value):
         if value is None:
             return "NA"
-        return f"{value:,}".translate(str.maketrans(",.-", marks + minus))
+        return f"{value:,}".translate(str.maketrans({",": thousands, ".": decimal, "-": minus}))
 
     cells = [
         [
@@ -124,7 +124,7 @@ def write_dialect(path, rows, draw):
 
 @pytest.mark.parametrize("seed", range(40))
 def test_a_table_in_any_text_dialect_gives_the_same_rows_and_split(tmp_path, seed, monkeypatch):
-    monkeypatch.setattr(delimited, "_CHUNK_CHARACTERS", 1500)
+    monkeypatch.setattr(delimited, "_CHUNK_CHARACTERS", 1500)  # so that the file is read in several chunks
     rows = draw_rows(seed)
     write_dialect(tmp_path / "site.csv", rows, random.Random(seed))
     detection = detect(declared(tmp_path / "site.csv"), TABLE)
@@ -134,7 +134,8 @@ def test_a_table_in_any_text_dialect_gives_the_same_rows_and_split(tmp_path, see
 
 def draw_cell(draw):
     """Return a random cell, joined from pieces that a parser of numbers or dates might misread."""
-    pieces = [*"0123456789" * 2, *'.,.,-+e_ %<"\t', "nan", "inf", "0x", "−", "\0", "2024-02-29", "T1", "yes", "0" * 600]
+    characters = "0123456789" * 2 + '.,.,-+e_ %<"\t'  # repeated characters are drawn more often
+    pieces = [*characters, "nan", "inf", "0x", "−", "\0", "2024-02-29", "T1", "yes", "0" * 600]
     return "".join(draw.choices(pieces, k=draw.choice([0, 1, 1, 2, 2, 3, 5])))
 
 

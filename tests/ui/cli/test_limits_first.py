@@ -112,7 +112,7 @@ def test_chosen_inputs_may_come_from_a_wide_frame(monkeypatch):
     frame = pd.DataFrame(np.random.default_rng(0).integers(2, size=(200, 40))).add_prefix("gene")
     study = fedbucket.new(frame, sites=2, target="gene0", inputs=["gene1"])
     assert list(study.settings.table.inputs) == ["gene1"]
-    assert site_split.read_names.call_count == 1
+    assert site_split.read_names.call_count == 1  # the header is not read again for each column
 
 
 def test_estimator_refuses_too_many_inputs_early(monkeypatch):

@@ -64,7 +64,7 @@ def test_cross_validation_passes_the_sites_through_a_pipeline(frame, is_routed):
 def test_the_estimator_decides_the_task_whatever_the_values_suggest(frame):
     grades = (frame.age // 10).clip(4, 7)
     assert FederatedRegressor(privacy=False, n_sites=2).fit(frame[INPUTS], grades).score(frame[INPUTS], grades) > 0.8
-    many = FederatedClassifier(privacy=False, n_sites=2).fit(frame[INPUTS], np.arange(900) % 12)
+    many = FederatedClassifier(privacy=False, n_sites=2).fit(frame[INPUTS], np.arange(len(frame)) % 12)
     assert len(many.model_.classes) == 12
 
 
@@ -111,5 +111,5 @@ def test_predict_accepts_sites_and_warns_in_sklearn_terms(frame):
 def test_too_few_rows_cause_only_a_warning(frame):
     with pytest.warns(fedbucket.StudyWarning, match="too few rows for this noise"):
         model = FederatedClassifier(epsilon=0.1, n_sites=2).fit(frame[INPUTS][:60], frame.died[:60])
-    with_huge_ages = frame[INPUTS] * [1e30, 1]
-    assert model.predict(with_huge_ages).shape == (900,)
+    with_huge_ages = frame[INPUTS].assign(age=frame.age * 1e30)
+    assert model.predict(with_huge_ages).shape == (len(frame),)

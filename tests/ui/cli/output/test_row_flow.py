@@ -67,7 +67,7 @@ def test_exact_regression_accounts_for_every_row(invoke, caplog):
     printed = " ".join(invoke("run", "s/federation.toml", "--verbose").split())
     assert "young: This site has no usable row" in caplog.text
     assert "missing or not valid (ill) 63" in printed
-    assert "are left out (73 rows)" in printed
+    assert "are left out (73 rows)" in printed  # 63 without an outcome and 10 without a dose
     flow = json.loads(Path("runs/s/summary.json").read_text(encoding="utf-8"))["row_flow"]
     assert {status: count["value"] for status, count in flow["counts"].items() if count["value"]} == {
         "excluded": 90,
@@ -128,6 +128,7 @@ def test_member_without_usable_rows_can_approve(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("privacy", [(), ("--no-privacy",)])
 def test_survival_fit_tolerates_an_empty_site(invoke, privacy):
+    # The dose serves as the follow-up time, so the ten rows without a dose are incomplete.
     invoke(*NEW_FROM_FILES, *ADULTS, "--time", "dose", "--event", "ill=yes", *privacy)
     counts = json.loads(invoke("run", "s/federation.toml", "--json"))["row_flow"]["counts"]
     assert counts["incomplete"]["value"] == pytest.approx(10, abs=6 * counts["incomplete"]["error"])

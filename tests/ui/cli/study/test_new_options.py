@@ -11,11 +11,14 @@ from tests.support.studies.member_folders import run, text
 def propose(tmp_path):
     random = np.random.default_rng(0)
     for site in "ab":
-        rows = (
-            f"p{site}{n // 2},{random.uniform(20, 90):.1f},{random.choice(['F', 'M'])},{random.uniform(1, 9):.2f},"
-            f"{random.integers(2)}"
-            for n in range(200)
-        )
+        rows = []
+        for number in range(200):
+            patient = f"p{site}{number // 2}"  # two rows per patient
+            age = random.uniform(20, 90)
+            sex = random.choice(["F", "M"])
+            follow_up = random.uniform(1, 9)
+            died = random.integers(2)
+            rows.append(f"{patient},{age:.1f},{sex},{follow_up:.2f},{died}")
         (tmp_path / f"{site}.csv").write_text("\n".join(["Patient ID,Age,Sex,Follow Up,Died", *rows]))
 
     def propose(*options):
