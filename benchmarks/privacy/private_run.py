@@ -30,7 +30,7 @@ _ROWS = 2000  # per client
 _GUARANTEE = 'unit = "example"\nadjacency = "add-or-remove"\nepsilon = 4.0\ndelta = 1e-5\n'
 
 
-def seconds(task: str, steps: int, folder: Path, *, private: bool, baselines: bool) -> float:
+def time_run(task: str, steps: int, folder: Path, *, private: bool, baselines: bool) -> float:
     """Return how long `fedbucket run` takes with the model of a task."""
     batch_size = None if private else _ROWS // steps  # DP-SGD draws its batches by `sampling_probability` instead
     training = replace(TRAININGS[task], clients=5, rows=_ROWS, rounds=10, batch=batch_size)
@@ -63,9 +63,9 @@ def main(repeats: int, out: Path | None) -> None:
         private_runs = []
         for _ in range(repeats):
             with TemporaryDirectory() as folder:
-                plain_runs.append(seconds(task, steps, Path(folder), private=False, baselines=baselines))
+                plain_runs.append(time_run(task, steps, Path(folder), private=False, baselines=baselines))
             with TemporaryDirectory() as folder:
-                private_runs.append(seconds(task, steps, Path(folder), private=True, baselines=baselines))
+                private_runs.append(time_run(task, steps, Path(folder), private=True, baselines=baselines))
         plain_seconds = statistics.median(plain_runs)
         private_seconds = statistics.median(private_runs)
         times = {

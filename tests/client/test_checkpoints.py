@@ -74,8 +74,8 @@ STATEFUL_TASK = """
     def data(source, split):
         return Jittered(plain_data(source, split))
 """
-EXAMPLE = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "adjacency": "add-or-remove", "epsilon": 8.0}
-EXAMPLE |= {"delta": 1e-5, "clip_norm": 1.0}
+EXAMPLE_DP = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "adjacency": "add-or-remove", "epsilon": 8.0}
+EXAMPLE_DP |= {"delta": 1e-5, "clip_norm": 1.0}
 DP_SGD = {"mechanism": "dp-sgd", "epsilon": 8.0, "delta": 1e-5, "clip_norm": 1.0, "sampling_probability": 0.25}
 TICKET = ObjectCreated("birch", str(keys.Ticket("orchard", 0)), "an event")
 
@@ -118,7 +118,7 @@ class Case:
 
     def learn(self, checkpointer: Checkpoints) -> Learned:
         """Train as a new process would, with nothing but the checkpoints of earlier processes."""
-        torch.manual_seed(np.random.default_rng().integers(1000))
+        torch.manual_seed(np.random.default_rng().integers(1000))  # a new process has an arbitrary random state
         site_settings = client_settings(self.client, self.settings).model_copy(
             update={"data": "own.npz", "micro_batch": 16}
         )
@@ -172,8 +172,8 @@ def case_of(folder: Path, name: str) -> tuple[Case, int]:
         "momentum": {"train": minibatches | {"momentum": 0.9}},
         "adam": {"train": minibatches | {"optimizer": "adam", "proximal_mu": 0.5}},
         "whole batches": {"train": {"learning_rate": 0.1, "local_epochs": 4}},
-        "one step": {"privacy": EXAMPLE},
-        "convex": {"privacy": EXAMPLE, "train": {"learning_rate": 0.1, "local_epochs": 4}},
+        "one step": {"privacy": EXAMPLE_DP},
+        "convex": {"privacy": EXAMPLE_DP, "train": {"learning_rate": 0.1, "local_epochs": 4}},
         "dp-sgd": {"privacy": DP_SGD, "train": {"learning_rate": 0.1, "momentum": 0.9}},
         "dp-sgd with adam": {"privacy": DP_SGD, "train": {"learning_rate": 0.1, "optimizer": "adam"}},
     }
@@ -251,7 +251,7 @@ def test_resumed_sum_keeps_its_slots(tmp_path: Path):
 def sampled_case(folder):
     case, _ = case_of(folder, "one step")
     sampling = {"sampling_probability": 0.5}
-    case.settings = federation_settings(privacy=EXAMPLE | sampling)
+    case.settings = federation_settings(privacy=EXAMPLE_DP | sampling)
     case.uniforms = np.random.default_rng(9).random
     return case
 
@@ -309,8 +309,10 @@ def test_resuming_does_not_reload_used_examples(tmp_path: Path):
     # STATEFUL_TASK records each example that it loads in the list `loaded`. All cached tasks must share one such list.
     loaded, *other_lists = [cached.module.loaded for cached in training._tasks.values()]
     assert all(other is loaded for other in other_lists)
-    # One example is loaded to check its format. Of 3 epochs of 22 examples, the first 7 batches had covered 22 + 18.
-    assert len(loaded) == 1 + 3 * 22 - (22 + 18)
+    used_in_total = 3 * 22  # three epochs of 22 examples
+    used_before_pause = 22 + 3 * 6  # one epoch, and three batches of 6
+    loaded_for_format_check = 1
+    assert len(loaded) == used_in_total - used_before_pause + loaded_for_format_check
 
 
 def test_batch_order_matches_torch():
@@ -349,14 +351,14 @@ def test_resumed_dp_sgd_uses_fresh_noise_once_per_step(tmp_path: Path):
             raise Killed
         return clock.now
 
+    # Training saves a checkpoint after the third step, and is killed after the fourth, which is its last.
     with pytest.raises(Killed):
-        case.learn(
-            case.checkpointer(Pace(crashing_clock, save_every=3))
-        )  # saved after the third step, died after the fourth
-    assert len(drawn) == 2 * steps  # each step draws noise for the weight and for the bias
+        case.learn(case.checkpointer(Pace(crashing_clock, save_every=3)))
+    draws_per_step = 2  # for the weight and for the bias
+    assert len(drawn) == draws_per_step * steps
     assert len(case.checkpoints()) == 1
     resumed = case.learn(case.checkpointer(Pace(StepClock()))).difference
-    draws_per_step = len(drawn) // (steps + 1)  # the fourth step ran twice
+    assert len(drawn) == draws_per_step * (steps + 1)  # the fourth step ran twice
     used_noise = drawn[: 3 * draws_per_step] + drawn[4 * draws_per_step :]  # without the lost fourth step
     replayed: Iterator[np.ndarray] = iter(used_noise)
     uninterrupted = replace(with_empty_state(case), normals=lambda _: next(replayed))
@@ -464,13 +466,14 @@ def test_model_is_not_hashed_without_a_checkpoint():
 
 
 @pytest.mark.parametrize(
-    ("paced", "saved", "stopped"), [(pace_of_function, [25, 50, 75], 75), (pace_of_machine, [25, 50, 75, 100], None)]
+    ("make_pace", "saved", "stopped"),
+    [(pace_of_function, [25, 50, 75], 75), (pace_of_machine, [25, 50, 75, 100], None)],
 )
-def test_save_and_pause_times(paced: Callable[..., Pace], saved: list[int], stopped: int | None):
+def test_save_and_pause_times(make_pace: Callable[..., Pace], saved: list[int], stopped: int | None):
     """With a time limit of 100 s, training saves every 25 s. Only a serverless function pauses, at 75 s."""
     clock = Clock(0.0)
     state = MemoryStore(lambda: 0.0)
-    checkpointer = make_checkpointer(state, paced(clock, 100))
+    checkpointer = make_checkpointer(state, make_pace(clock, 100))
     for _ in range(110):
         clock.advance(1)
         try:
@@ -480,8 +483,12 @@ def test_save_and_pause_times(paced: Callable[..., Pace], saved: list[int], stop
             break
     else:
         assert stopped is None
-    places = [json.loads(layout.layout_of(state.read(info.key)).metadata["place"]) for info in state.list("")]
-    assert [place["second"] for place in places] == saved
+    save_times = []
+    for info in state.list(""):
+        metadata = layout.layout_of(state.read(info.key)).metadata
+        progress = json.loads(metadata["place"])  # the second argument of `Checkpoint`
+        save_times.append(progress["second"])
+    assert save_times == saved
 
 
 def test_failed_checkpoint_does_not_end_training(tmp_path: Path, caplog: pytest.LogCaptureFixture):
@@ -499,7 +506,7 @@ def test_failed_checkpoint_does_not_end_training(tmp_path: Path, caplog: pytest.
 )
 def test_checkpoint_numbers_are_limited(pace: dict[str, float], expected: str | None):
     state = MemoryStore(lambda: 0.0)
-    state.create(str(keys.Checkpoint("orchard", 0, 9999)), b"")
+    state.create(str(keys.Checkpoint("orchard", 0, 9999)), b"")  # the highest possible number
     checkpointer = make_checkpointer(state, Pace(StepClock(), **pace))
     if expected:  # training cannot pause without a checkpoint
         expectation = pytest.raises(StoreError, match=expected)
@@ -543,6 +550,7 @@ class SteppedTraining:
 
 
 def start_stepped_training(seconds: float) -> tuple[Federation, SteppedTraining]:
+    """Open round 0 without letting any client train, and give birch a training that takes `seconds` per step."""
     federation = Federation(federation_settings()).start()
     federation.offline = set(federation.settings.roster)
     federation.deliver_all()

@@ -58,12 +58,12 @@ def test_copy_is_readable_only_by_its_owner(bucket: Bucket, tmp_path: Path):
 @pytest.mark.parametrize("name", ["rows/a", "rows"])
 def test_copy_is_replaced_only_when_the_object_changes(bucket: Bucket, tmp_path: Path, name: str):
     bucket.create("rows/a", b"first")
-    plan = Crash()
+    plan = Crash()  # only records the calls
     watched = CrashingStore(bucket, plan)
     first = fetch(watched, name, tmp_path)
-    reads = sum(call.startswith("read_into") for call in plan.calls)
+    assert sum(call.startswith("read_into") for call in plan.calls) == 1
     assert fetch(watched, name, tmp_path) == first
-    assert sum(call.startswith("read_into") for call in plan.calls) == reads == 1
+    assert sum(call.startswith("read_into") for call in plan.calls) == 1  # no second download
     bucket.replace("rows/a", b"second")
     second = fetch(watched, name, tmp_path)
     assert list(files(tmp_path).values()) == [b"second"]

@@ -49,6 +49,12 @@ EPSILON = 4.0
 GUARANTEE = {"epsilon": EPSILON, "delta": 1e-5}
 ORNSTEIN_UHLENBECK = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "clip_norm": 1.0} | GUARANTEE
 DP_SGD = {"mechanism": "dp-sgd", "sampling_probability": 0.2, "clip_norm": 1.0} | GUARANTEE
+# The commands whose JSON output `record_run` stores with each run.
+READERS = {
+    "status": ("status", "run", "--json"),
+    "verify": ("verify", "run", "--json"),
+    "ledger": ("privacy", "ledger", "study/clients/hospital-a.toml", "--run", "run", "--json"),
+}
 # Runs in every Python process of an interrupted run, and kills them all just before a round is closed.
 # A file store creates an object by linking it into place, so the hook watches the targets of `os.link`.
 KILL_SWITCH = """
@@ -270,14 +276,6 @@ def write_package(old, archive):
         for path in sorted((old.site_packages / "fedbucket").rglob("*")):
             if path.is_file() and path.suffix not in (".pyc", ".tf"):
                 content.writestr(ZipInfo(path.relative_to(old.site_packages).as_posix()), path.read_bytes())
-
-
-# The commands whose JSON output `record_run` stores with each run.
-READERS = {
-    "status": ("status", "run", "--json"),
-    "verify": ("verify", "run", "--json"),
-    "ledger": ("privacy", "ledger", "study/clients/hospital-a.toml", "--run", "run", "--json"),
-}
 
 
 def make_fixtures(commit, folder):

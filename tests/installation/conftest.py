@@ -36,7 +36,8 @@ def install(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Callable[[
         folder = tmp_path_factory.mktemp(extras or "base")
         if not extras:
             return install_into(folder, str(wheel))
-        smaller = make(extras.rpartition(",")[0])
+        earlier_extras, _, _last_extra = extras.rpartition(",")
+        smaller = make(earlier_extras)
         return install_into(folder, f"fedbucket[{extras}] @ {wheel.as_uri()}", libraries_of=smaller)
 
     return make

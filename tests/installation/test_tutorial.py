@@ -48,7 +48,7 @@ def test_the_tutorial_prints_what_it_shows(installed, cloud, tmp_path, tmp_path_
     with Reader(tmp_path, inherited | overrides, cloud) as reader:
         reader.follow(is_short=cloud == "azure")
     accuracies = re.findall(r"test accuracy: (\d\.\d\d)", reader.output)
-    assert len(accuracies) == 3
+    assert len(accuracies) == 3  # each site prints the accuracy of the same final model
     assert len(set(accuracies)) == 1
     if cloud == "gcp":
         assert float(accuracies[0]) > 0.84

@@ -22,4 +22,6 @@ def test_row_product_is_independent_of_other_rows():
 def test_bins_are_those_of_a_binary_search(count):
     cuts = np.sort(np.random.default_rng(0).integers(100, size=count)).astype(float)
     values = np.append(np.arange(-1, 101, 0.5), np.nan)
-    np.testing.assert_array_equal(_count_cuts(cuts, values), np.searchsorted(np.append(cuts, np.inf), values, "right"))
+    # NumPy sorts NaN after infinity, so a last cut at infinity gives missing values their own bin.
+    expected = np.searchsorted(np.append(cuts, np.inf), values, "right")
+    np.testing.assert_array_equal(_count_cuts(cuts, values), expected)

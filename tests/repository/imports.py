@@ -88,7 +88,7 @@ def imports() -> list[Import]:
 def _imports_of(path: Path) -> Iterator[Import]:
     name = path.relative_to(ROOT).as_posix()
     tree = ast.parse(path.read_bytes())
-    pending = deque([(tree, False, False)])
+    pending = deque([(tree, False, False)])  # (node, is inside a function, is inside `if TYPE_CHECKING`)
     while pending:
         node, lazy, typing = pending.popleft()
         for module in _imported_modules(node):
@@ -105,7 +105,7 @@ def _imported_modules(node: ast.AST) -> list[str]:
         assert not node.level, "imports are absolute"
         if _is_package(node.module):
             return [f"{node.module}.{alias.name}" for alias in node.names]
-        return [node.module] * len(node.names)
+        return [node.module] * len(node.names)  # one entry per imported name
     is_dynamic_import = isinstance(node, ast.Call) and ast.unparse(node.func) in _IMPORT_FUNCTIONS
     if is_dynamic_import and node.args and isinstance(node.args[0], ast.Constant):
         return [str(node.args[0].value)]

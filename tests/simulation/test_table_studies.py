@@ -19,7 +19,7 @@ pytestmark = pytest.mark.lengthy
 LONG_ROUND = {"quorum": 3, "deadline": 10**6}  # so that no crash makes a client miss a round
 
 
-def study(folder, faults, masked=False, **sections):
+def make_crashing_study(folder, faults, masked=False, **sections):
     if masked:
         masks = {"secure_aggregation": {"unmask_deadline": 10**6}}
     else:
@@ -51,7 +51,7 @@ def assert_one_charged_release_per_round(federation):
 @pytest.mark.sampled
 def test_random_crashes_cause_no_second_release(tmp_path, seed, masked):
     faults = Flaky(seed, 0.004)  # the probability of a fault before, and again after, each store call
-    federation = study(tmp_path, faults, masked).run(Random(seed), duplicates=True, sweeps=Random(seed))
+    federation = make_crashing_study(tmp_path, faults, masked).run(Random(seed), duplicates=True, sweeps=Random(seed))
     assert faults.crashed
     assert_one_charged_release_per_round(federation)
 
@@ -69,13 +69,15 @@ def test_random_crashes_cause_no_second_release(tmp_path, seed, masked):
 @pytest.mark.sampled
 def test_function_killed_before_a_write_is_resumed(tmp_path, round_, call):
     faults = Crash(call(round_), "before", Killed)
-    federation = study(tmp_path, faults).run()
+    federation = make_crashing_study(tmp_path, faults).run()
     assert faults.crashed
     assert_one_charged_release_per_round(federation)
 
 
 def test_crashes_do_not_change_a_model_without_dp(tmp_path):
-    undisturbed = study(tmp_path, Crash(), privacy=NO_PRIVACY).run(Random(1))  # `Crash()` injects no fault
-    crashed = study(tmp_path, Flaky(1, 0.004), privacy=NO_PRIVACY).run(Random(1))
+    undisturbed = make_crashing_study(tmp_path, Crash(), privacy=NO_PRIVACY).run(
+        Random(1)
+    )  # `Crash()` injects no fault
+    crashed = make_crashing_study(tmp_path, Flaky(1, 0.004), privacy=NO_PRIVACY).run(Random(1))
     for name, tensor in undisturbed.state().items():
         np.testing.assert_array_equal(crashed.state()[name], tensor)

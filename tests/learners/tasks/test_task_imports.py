@@ -97,5 +97,5 @@ def test_task_files_do_not_shadow_libraries_for_other_code(tmp_path, monkeypatch
     assert hasattr(importlib.import_module("colorsys"), "rgb_to_hsv")
 
 
-def test_single_file_imports_subfolders_outside_a_study(tmp_path):
+def test_single_file_may_import_subfolders_if_no_digest_is_required(tmp_path):
     assert load_array_task(write_task(tmp_path, BY_PATH) / "task.py").module.train() == "reviewed"

@@ -61,6 +61,18 @@ def compare(session: requests.Session, url: str, case: dict[str, Any], variables
     return None
 
 
+def send_truncated_upload(url: str, path: str) -> None:
+    """Send one chunk of an upload, and disconnect without the final, empty chunk."""
+    with socket.create_connection((urlsplit(url).hostname, urlsplit(url).port)) as sender:
+        sender.sendall(f"POST {path} HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n".encode())
+        sender.shutdown(socket.SHUT_WR)
+        sender.recv(1)  # wait until the server closes the connection
+
+
+def list_names(session: requests.Session, listing_url: str) -> list[str]:
+    return [resource["name"] for resource in session.get(listing_url).json()["items"]]
+
+
 def test_unusual_requests_lose_no_data() -> None:
     """The expected answers come from Cloud Storage's documentation."""
     url = environment("gcs")["STORAGE_EMULATOR_HOST"]
@@ -78,11 +90,7 @@ def test_unusual_requests_lose_no_data() -> None:
         assert session.get(f"{objects}/new?alt=media").content == b"abcdef"
 
         # An upload that is cut off creates no object.
-        with socket.create_connection((urlsplit(url).hostname, urlsplit(url).port)) as sender:
-            path = f"/upload/storage/v1/b/{bucket}/o?uploadType=media&name=cut"
-            sender.sendall(f"POST {path} HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n".encode())
-            sender.shutdown(socket.SHUT_WR)
-            sender.recv(1)  # wait until the server closes the connection
+        send_truncated_upload(url, f"/upload/storage/v1/b/{bucket}/o?uploadType=media&name=cut")
         assert send("GET", f"{objects}/cut") == 404
 
         # A failed precondition changes nothing. Generation 0 means "must not exist", and no object has generation 1.
@@ -106,12 +114,11 @@ def test_unusual_requests_lose_no_data() -> None:
         for name in ("", "..", "a%0Ab", "a" * 1025):
             assert send("POST", f"{upload}?uploadType=media&name={name}", data=b"of no name") == 400
         assert send("GET", f"{objects}?maxResults=x") == 400
-        assert [resource["name"] for resource in session.get(f"{objects}?maxResults=0").json()["items"]] == [
-            "new",
-            "old",
-        ]
-        for offset, name in (("startOffset", "old"), ("endOffset", "new")):
-            assert [resource["name"] for resource in session.get(f"{objects}?{offset}=old").json()["items"]] == [name]
+        assert list_names(session, f"{objects}?maxResults=0") == ["new", "old"]
+        assert list_names(session, f"{objects}?startOffset=old") == ["old"]
+        assert list_names(session, f"{objects}?endOffset=old") == ["new"]
+
+        # HEAD, a change of metadata, and a successful composition.
         head = session.head(f"{objects}/old")
         assert head.status_code == 200
         assert int(head.headers["Content-Length"]) > 0

@@ -45,6 +45,7 @@ EPSILON_WITH_A_VALUE = r"ε\W{0,3}\d"
 FULLY_STATED_EPSILON = (
     r"ε = [\d.]+ \(unit: one (?:example|client)(?:, [a-z-]+)?; δ = 1e-5\)"
     r"|ε = [\d.]+ and δ = 1e-5 for adding or removing one example"
+    # An ε in parentheses directly after a full statement shares that statement's unit and δ.
     r"|(?<=at one site \() ?ε = [\d.]+ if secure aggregation failed"
 )
 every_run = pytest.mark.parametrize("run", RUNS.values(), ids=RUNS)
@@ -280,7 +281,7 @@ def test_the_meaning_of_the_guarantee_fits_its_unit() -> None:
     text = page_with_changes(private(), privacy=privacy).text
     assert "ε = 4 and δ = 1e-5 for replacing all data of one site" in text
     assert "Changing the whole data set of one site changes the chance of whatever is seen" in text
-    assert "by a factor of at most 55, plus 1 in 100 000" in text
+    assert "by a factor of at most 55, plus 1 in 100 000" in text  # exp(ε) and δ
     assert "one example" not in text
 
 
@@ -413,8 +414,8 @@ def test_held_out_scores_are_shown_without_a_test_set() -> None:
     assert "On their own held-out rows" in report.text
 
 
-@pytest.mark.parametrize(("rows", "is_first"), [(45, True), (44, False)])
-def test_site_rows_lead_if_as_many_as_the_test_set(rows, is_first) -> None:
+@pytest.mark.parametrize(("rows", "uses_site_rows"), [(45, True), (44, False)])
+def test_answer_uses_site_rows_unless_the_test_set_is_larger(rows, uses_site_rows) -> None:
     """Ten sites with 45 rows each have more rows than the test set's 449. With 44 rows each, they have fewer."""
     summary, _ = plain()
     by_client = {}
@@ -425,10 +426,10 @@ def test_site_rows_lead_if_as_many_as_the_test_set(rows, is_first) -> None:
         by_client[client] = {"rows": rows, "own": True, "metrics": metrics, "gains": gains}
     report = page_with_changes(plain(), by_client=by_client)
     answer = read_answer(report)
-    assert answer.startswith("On their own held-out rows, 3 of 10 sites did better") == is_first
+    assert answer.startswith("On their own held-out rows, 3 of 10 sites did better") == uses_site_rows
     # The local-only mean is (3 × 70 % + 7 × 90 %) / 10 = 84 %.
-    assert ("was 80.0 %, against 84.0 % for local-only" in " ".join(answer.split())) == is_first
-    assert ("better at 3 of the sites, and significantly worse at 7" in report.text) == is_first
+    assert ("was 80.0 %, against 84.0 % for local-only" in " ".join(answer.split())) == uses_site_rows
+    assert ("better at 3 of the sites, and significantly worse at 7" in report.text) == uses_site_rows
     assert "On 449 test rows" in report.text
 
 

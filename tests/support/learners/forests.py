@@ -17,7 +17,10 @@ def tree_table(classes=2, inputs=INPUTS, **more):
 
 
 def generate(count, classes=2, seed=0):
-    """Return rows whose target depends on interactions of the inputs, and on whether `b` is missing."""
+    """Return rows whose target depends on interactions of the inputs, and on whether `b` is missing.
+
+    With `classes=0`, the target is numeric.
+    """
     random = np.random.default_rng(seed)
     a = random.normal(size=count)
     b = random.lognormal(10, 1, count).round()

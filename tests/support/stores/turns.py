@@ -11,7 +11,7 @@ from tests.support.stores.watched import WatchedStore
 Chooser = Callable[[list[int]], int]
 """Given the indices of the paused functions, returns the index of the one that continues."""
 
-# Names of store calls. "begin", "write" and "commit" are the stages of a streamed upload.
+# Methods of a store. "begin", "write" and "commit" are the stages of a streamed upload.
 _ORDER_INDEPENDENT = {"read_into", "begin", "write"}
 _VISIBLE_WRITES = {"create", "commit"}
 _TO_THE_END = 1000  # calls; more than any handler makes here
@@ -28,7 +28,7 @@ class Turns:
     Attributes:
         errors: each function's error, or None if the function returned.
         steps: which function was chosen, step by step.
-        calls: the names of the calls before which each function stopped.
+        calls: the calls before which each function paused, as "METHOD KEY".
     """
 
     errors: list[BaseException | None] = field(default_factory=list)
@@ -110,7 +110,7 @@ def interruptions(calls: Sequence[Sequence[str]]) -> Iterator[Chooser]:
     its visible writes, or to its end. Stopping it anywhere else is equivalent to one of these cases.
 
     Args:
-        calls: the names of the calls that each function makes when it runs by itself.
+        calls: the calls that each function makes when it runs by itself, as "METHOD KEY".
     """
     for leader, other in ((0, 1), (1, 0)):
         interruption_lengths = {len(calls[other])}

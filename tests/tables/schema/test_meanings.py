@@ -79,9 +79,9 @@ def test_a_duration_cannot_be_labelled_with_another_unit(draft):
 
 
 def test_declared_levels_keep_their_order_without_rare_ones(draft):
-    order = ["unused", "low", "secret", "medium", "high"]
+    order = ["unused", "low", "rare", "medium", "high"]
     trial = draft(
-        dose=pd.Categorical(np.repeat(["high", "secret", "low", "medium"], [300, 3, 97, 200]), order, ordered=True),
+        dose=pd.Categorical(np.repeat(["high", "rare", "low", "medium"], [300, 3, 97, 200]), order, ordered=True),
         ward=pd.Categorical(np.arange(ROWS) % 4),
         seen=pd.Timestamp("2020-01-01", tz="Europe/Paris") + pd.to_timedelta(DAYS, unit="D"),
     )
@@ -155,7 +155,7 @@ def test_the_reference_is_natural_or_common(draft, sizes, reference):
 
 
 def test_numbers_that_look_like_dates_get_a_hint(draft):
-    # Excel's day number 44,000 is in 2020, and the Unix time 1.7e9 is in 2023.
+    # Excel's day number 44,000 is in 2020, and the Unix time 1.7e9 is in 2023. A day has 86,400 seconds.
     doubts = draft(seen=44_000 + DAYS % 90, sent=1.7e9 + 86_399 * DAYS).proposal.doubtful
     assert "serial dates" in doubts["seen"]
     assert "seconds since 1970" in doubts["sent"]
@@ -166,7 +166,7 @@ def test_one_doubt_about_a_column_does_not_hide_another(tmp_path):
     files = []
     for site in ("east", "north", "west"):
         if site == "north":
-            wards = np.where(DAYS % 3, "a", "b")
+            wards = np.where(DAYS % 3 == 0, "b", "a")
         else:  # twenty wards that no other site has, with only two rows each
             wards = [f"{site}{row % 20}" for row in range(40)]
         files.append(tmp_path / f"{site}.csv")

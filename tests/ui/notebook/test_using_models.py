@@ -43,6 +43,7 @@ def test_cross_validation_scores_each_row_at_its_site(has_scorer):
 
 def test_a_scorer_needs_the_sites_and_the_classes_stay_sorted(classifier):
     assert classifier.model_.outcome_class == "bad"
+    # The modelled event is "bad", but the columns are sorted as in scikit-learn, so column 1 is "good".
     expected = roc_auc_score(LOANS == "good", classifier.predict_proba(X, SITES)[:, 1])
     assert expected > 0.9
     assert fedbucket.SiteScorer("roc_auc")(classifier, X, LOANS, sites=SITES) == expected
@@ -52,7 +53,8 @@ def test_a_scorer_needs_the_sites_and_the_classes_stay_sorted(classifier):
 
 def test_effects_are_frames_without_impossible_levels(classifier):
     tables = classifier.result_.tables
-    assert tables["importance"].frame().column[0] == X.columns[classifier.feature_importances_.argmax()] == "rate"
+    assert tables["importance"].frame().column[0] == "rate"
+    assert X.columns[classifier.feature_importances_.argmax()] == "rate"
     effects = tables["effects"].frame().set_index("column")
     slope, _intercept = np.polyfit(effects.value["rate"], effects.effect["rate"], deg=1)
     assert slope == pytest.approx(1, abs=0.25)  # in LOANS, each unit of the rate adds 1 to the log odds
@@ -74,9 +76,9 @@ def test_later_dates_are_scored_with_a_warning(classifier):
     with pytest.warns(UserWarning, match="1500 of 1500 values later"):
         assert np.isfinite(classifier.predict_proba(later)).all()
     with pytest.raises(TaskError, match="'rate'"):
-        classifier.predict(later.assign(rate=1000 * X.rate))
+        classifier.predict(later.assign(rate=1000 * X.rate))  # unlike dates, numbers far out of range are refused
 
 
-def test_weights_name_the_nearest_option():
+def test_sample_weight_error_suggests_exposure():
     with pytest.raises(TypeError, match="exposure"):
         fedbucket.FederatedRegressor().fit(X, VALUES, sites=SITES, sample_weight=X.rate)

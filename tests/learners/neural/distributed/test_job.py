@@ -44,6 +44,7 @@ def rows():
 """
 # Each of the following snippets is appended to TASK, to override parts of it.
 LAZY = "def rows(): return list(zip(X, Y))\n"
+# Each example is a person with one to three rows.
 PERSONS = """
 def rows(): return [(X[i : i + 1 + i % 3], Y[i : i + 1 + i % 3]) for i in range(290)]
 def collate(persons): return tuple(map(torch.cat, zip(*persons)))
@@ -61,12 +62,13 @@ def model(): return Branching(4, 3)
 SPECTRAL = "def model(): return nn.utils.parametrizations.spectral_norm(nn.Linear(4, 3))\n"
 # Each rank pairs the labels with different inputs.
 OTHER_ROWS = "def rows(): return TensorDataset(X.roll(int(os.environ['RANK']), 0), Y)\n"
-# In its first launch, rank 1 kills itself in the middle of the gradient sum.
+# In its first launch, rank 1 kills itself in the middle of the gradient sum. About 300 rows are loaded beforehand, for
+# the data's digest, so load 380 is about 80 rows into the rank's half of the sum.
 DYING = """
 loads = []
 class Rows(list):
     def __getitem__(self, index):
-        loads.append(index)  # about 300 rows are loaded for the data's digest, and then at most 64 per span
+        loads.append(index)
         if len(loads) > 380 and (os.environ["RANK"], os.environ["TORCHELASTIC_RESTART_COUNT"]) == ("1", "0"):
             os.kill(os.getpid(), 9)
         return super().__getitem__(index)
@@ -123,6 +125,8 @@ def start_federation(members, name):
 
 
 class OneMember(MemberFolders):
+    """A consortium in which only the site alder polls."""
+
     def sweep(self, client):
         if client == "alder":
             super().sweep(client)
@@ -135,7 +139,7 @@ def job(tmp_path_factory):
     agreements = "".join(start_federation(members, name) for name in FEDERATIONS)
     environment = os.environ | {
         "FEDBUCKET_CLIENT": "micro_batch = 16\n" + members.file("alder").read_text() + agreements,
-        "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",
+        "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",  # with the file store below, torchrun opens no port
         "GLOO_SOCKET_IFNAME": "no-such-interface",  # must be replaced by loopback
         "TMPDIR": str(members.root),
     }
@@ -168,9 +172,10 @@ def select(job, **fields):
 def test_two_ranks_give_the_sum_of_one_process(job, study):
     sums = select(job, kind="sum", study=study)
     assert max(record["error"] for record in sums) < 1e-13
-    # Only rank 0 records the study's name, so this is its mean share of the slots.
-    own_share = sum(record["share"] for record in select(job, kind="span", study=study)) / len(sums)
-    assert 0.4 < own_share < 0.6
+    # Rank 0 does about half of the work. A span is a part of a sum that one rank computes.
+    spans_of_rank_0 = select(job, kind="span", study=study)  # the records of rank 1 name no study
+    mean_share_per_sum = sum(span["share"] for span in spans_of_rank_0) / len(sums)
+    assert 0.4 < mean_share_per_sum < 0.6
 
 
 def test_examples_that_fail_are_counted_over_all_ranks(job):
