@@ -6,8 +6,10 @@ An evaluation holds a model's metrics on held-out rows. A baseline table describ
 quartiles. A figure is any one of these numbers, and a level is one value of a categorical column. A trial compares one
 figure from one run with its exact value.
 
-A folder holds one `site-*.csv` per client, with the target in the last column. `fedbucket new --from` proposes the
-schema. The learners run in memory, and each client adds its own noise. Each study is repeated with a narrow inclusion
+A folder holds one `site-*.csv` per client, with the target in the last column unless its options.txt names another.
+`fedbucket new --from` proposes the schema.
+
+The learners run in memory, and each client adds its own noise. Each study is repeated with a narrow inclusion
 criterion that keeps only about a seventh of the rows. The row counts in the settings still include the excluded rows.
 
 The exact figure is computed without noise on the same rows. For a mean, the values are first clipped to the range that
@@ -103,7 +105,7 @@ def judge_baseline(baseline: dict[str, Any], table: Table, rows: Columns) -> Ite
     Dates are skipped, and so are levels that the schema does not list.
     """
     group_column = baseline["by"]
-    levels = getattr(table.columns.get(group_column), "levels", ())
+    levels = getattr(table.columns.get(group_column), "levels", ())  # empty if the baseline table is not grouped
     groups = {"all": rows}
     for index, level in enumerate(levels):
         groups[f"{group_column}: {level}"] = rows.take(rows.values[group_column] == index)
@@ -176,7 +178,8 @@ def evaluate_repeatedly(settings: FederationSettings, split: Split, runs: int, s
 def tabulate_repeatedly(settings: FederationSettings, rows: Columns, runs: int, seed: int) -> Iterator[Trial]:
     """Yield the trials of `runs` baseline tables.
 
-    Every second table is computed from histograms only. The others also have means, grouped by a binary target.
+    Every second table is computed from histograms only. The others also have means, and are grouped by the target if
+    it is binary.
     """
     assert settings.guarantee is not None, "without noise there is nothing to repeat"
     table = study_of(settings).table

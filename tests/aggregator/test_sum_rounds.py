@@ -3,6 +3,8 @@
 The default study has six rounds besides its `rounds` fitting rounds. Rounds 0 to 2 estimate ranges, round 3 estimates
 marginal distributions, and the last two rounds evaluate the model on held-out rows. The study has ε = 4 and δ = 1e-5,
 and each client has about 800 training rows. The best possible AUC is about 0.86.
+
+Clients have one-letter names, so "ab" means the clients a and b. By default there are three, with a quorum of two.
 """
 
 import json
@@ -113,6 +115,7 @@ def test_every_upload_has_the_noise_that_its_charge_claims(finished):
 def test_a_client_refuses_a_round_beyond_the_plan(finished):
     beyond = finished.settings.total_rounds
     store = with_object(finished.parent_bucket, str(keys.Model("study", beyond)), layout.dump(finished.state(), {}))
+    # The hostile parent offers one more round, and hides that the study has finished.
     hostile = MemoryStore(lambda: 0.0)
     for key, data in contents(store).items():
         if key != str(keys.Finished("study")):
@@ -202,11 +205,11 @@ def test_masked_totals_have_the_expected_noise(tmp_path, monkeypatch):
     splits = [read_split(file, settings.table) for file in federation.files.values()]
     for round_, (planned, charge) in enumerate(zip(learner.plan, charges_of(federation, "a"), strict=True)):
         exact = sum(learner.row_sum(round_, federation.state(round_), split) for split in splits)
+        # The honest clients share the charged noise: each adds an equal part of its variance.
         client_sd = charge.events[0].noise_multiplier / math.sqrt(count_honest_clients(settings))
         # The total has the noise of three clients. The tolerance is four standard errors.
-        assert np.std(totals[round_].values - exact) == pytest.approx(
-            client_sd * 3**0.5, rel=4 / math.sqrt(2 * planned.size)
-        )
+        noise = totals[round_].values - exact
+        assert np.std(noise) == pytest.approx(client_sd * 3**0.5, rel=4 / math.sqrt(2 * planned.size))
         # The fixed-point step is the largest power of two up to about 1/64 of the noise's standard deviation.
         assert client_sd / 128 < sum_fixed_point(settings, planned).step <= client_sd / 63
     upload = layout.load(federation.parent_bucket.read(str(keys.Answer("study", "a", 0))))
@@ -255,6 +258,7 @@ def test_study_continues_after_any_void_round(tmp_path, void):
 def test_missing_sites_and_excluded_rows_are_reported(tmp_path, method, masked):
     table = schema(PATIENTS, method=method, include={"age": {"at_least": 83.0}})
     settings = table_settings("abcde", quorum=4, masked=masked, examples=90, table=table)
+    # Rounds 4 to 6 fit the model. Client e misses the last two of them, and both evaluation rounds.
     federation = run_with_absences(TableFederation(tmp_path, settings), lambda round_: "e" if round_ > 4 else "")
     results = kind_of(settings).read_results(federation.parent_bucket, settings.total_rounds)
     assert results["row_flow"]["missing_sites"] == {"e": {"fitting": 2, "other": 2}}
@@ -269,7 +273,8 @@ def test_missing_sites_and_excluded_rows_are_reported(tmp_path, method, masked):
 
 def test_a_study_without_a_fitted_round_ends_as_failed(tmp_path):
     federation = TableFederation(tmp_path, table_settings(rounds=1))
-    run_with_absences(federation, lambda round_: "ab" if round_ == 4 else "")
+    only_fitting_round = 4
+    run_with_absences(federation, lambda round_: "ab" if round_ == only_fitting_round else "")
     run_outcome = outcome(federation.parent_bucket, federation.settings, federation.settings.total_rounds, "rounds")
     assert run_outcome.exit_status == 1
     assert "No fitting round" in run_outcome.warning

@@ -7,24 +7,24 @@ For a release, run this in its checkout:
 
 import json
 
-from fedbucket.exchange.settings import FederationSettings
+from fedbucket.exchange.settings import FederationSettings  # the former path, which older releases need
 
 ANNOTATIONS = {"title", "description", "default", "discriminator", "format"}
 
 
-def strip(schema):
+def strip_annotations(schema):
     if isinstance(schema, list):
-        return list(map(strip, schema))
+        return list(map(strip_annotations, schema))
     if not isinstance(schema, dict):
         return schema
     stripped = {}
     for keyword, value in schema.items():
         if keyword in ("properties", "$defs"):  # their keys are names, not keywords
-            stripped[keyword] = {name: strip(subschema) for name, subschema in value.items()}
+            stripped[keyword] = {name: strip_annotations(subschema) for name, subschema in value.items()}
         elif keyword not in ANNOTATIONS:
-            stripped[keyword] = strip(value)
+            stripped[keyword] = strip_annotations(value)
     return stripped
 
 
 if __name__ == "__main__":
-    print(json.dumps(strip(FederationSettings.model_json_schema()), sort_keys=True))
+    print(json.dumps(strip_annotations(FederationSettings.model_json_schema()), sort_keys=True))

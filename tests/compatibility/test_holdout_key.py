@@ -10,6 +10,7 @@ from tests.compatibility.make_fixtures import open_fixture
 from tests.compatibility.released_code import run_released
 from tests.support.checkout import ROOT
 
+# Both the release and the current code run this program, so it uses the release's import paths.
 PRINT_KEYS = """
 from pathlib import Path
 from fedbucket.client.holdout_key import derive_holdout_key, public_holdout_key
@@ -31,4 +32,5 @@ def test_holdout_keys_match_the_release(tmp_path, monkeypatch):
     secret, public = run_released(tmp_path / "released", "-c", PRINT_KEYS).split()
     assert secret != public
     assert public == public_holdout_key("a").hex()
-    assert run_released(ROOT, "-c", PRINT_KEYS).split() == [secret, public]
+    keys_of_current_code = run_released(ROOT, "-c", PRINT_KEYS).split()
+    assert keys_of_current_code == [secret, public]

@@ -50,6 +50,7 @@ def test_baseline_table_counts_included_rows_by_group(invoke):
     invoke(*NEW)
     invoke("statistics", "s/federation.toml", "--by", "ward", "--epsilon", "3")
     with Path("runs/s/baseline.csv").open(encoding="utf-8") as file:
+        # The lines that name no column hold the groups' row counts.
         sizes = {row["group"]: row for row in csv.DictReader(file) if not row["column"]}
     assert list(sizes) == ["all", "ward: b", "ward: c"]
     assert float(sizes["all"]["value"]) == pytest.approx(INCLUDED, abs=6 * float(sizes["all"]["noise"]))

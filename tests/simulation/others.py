@@ -95,6 +95,7 @@ class Others:
         self._tamper(key, lost=True)
 
     def _answer_by_hand(self, round_: int) -> None:
+        """Draw which clients answer this round with another tool, and schedule their uploads."""
         world = self._world
         model = world.parent.bytes_of(keys.Model(self._name, round_))
         for client in [*world.scenario.clients, _STRANGER]:
@@ -117,7 +118,7 @@ class Others:
         learned = difference(layout.load(model), f"{client} by hand", round_)
         scale = 100 if kind == OVERSIZED else 0.1  # far above or below the norm bound of 1
         update = masking.upload(client, round_, model, {name: scale * array for name, array in learned.items()})
-        if kind.startswith("deals"):
+        if kind.startswith("deals"):  # the faults named "deals shares that …"
             return corrupt_shares(masking, client, round_, sha256(model), update, kind)
         return update
 
@@ -142,7 +143,7 @@ class Others:
             with suppress(BudgetExceeded):
                 ledger.charge(budget, spending)
 
-        world.begin(name, "", charge, world.note, world.scenario.duration)
+        world.begin(name, event_id="", run=charge, ended=world.note, delay=world.scenario.duration)
 
     def _draw_tampering(self, key: str, name: str) -> None:
         """Draw whether an object is replaced or lost, although no party has permission to do either."""
@@ -156,7 +157,8 @@ class Others:
         parent = self._world.parent
         parsed_key = keys.parse(key)
         assert isinstance(parsed_key, keys.Answer | keys.UnmaskAnswer)
-        if self._world.faults.quiet or not parent.has(key):
+        faults_have_ended = self._world.faults.quiet
+        if faults_have_ended or not parent.has(key):
             return
         # Spare a client that was rolled back: its upload is the only evidence by which it can detect the rollback.
         if self.accidents.is_rolled_back(parsed_key.client):
@@ -165,7 +167,7 @@ class Others:
             parent.lose(key)
         else:
             data = parent.read(key)
-            if sha256(data) in self._world.masking.plaintexts:
+            if sha256(data) in self._world.masking.plaintexts:  # a masked update
                 parent.replace(key, self._world.masking.altered(data))
             else:
                 parent.replace(key, answers.altered(data))

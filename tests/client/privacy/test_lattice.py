@@ -97,7 +97,7 @@ def test_slack_covers_the_rounding_of_neighbours(generator):
         direction = generator.standard_normal(dimension)
         neighbour = u + sensitivity * direction / np.linalg.norm(direction)
         distance = np.linalg.norm(release(u, noise_sd, zero_noise) - release(neighbour, noise_sd, zero_noise))
-        assert distance > sensitivity
+        assert distance > sensitivity  # rounding moved the neighbours apart, so the slack is needed
         assert distance <= sensitivity + slack
 
 
@@ -130,6 +130,7 @@ def test_a_value_that_does_not_fit_the_lattice_is_refused(value):
 
 
 def test_the_largest_values_that_fit_are_released():
+    """A value must be below 2⁶² steps. The step is 2⁻³⁰ here, so 2³¹ is the largest power of two that fits."""
     assert release(np.array([2.0**31, -(2.0**31)]), 1.0, zero_noise).tolist() == [2.0**31, -(2.0**31)]
 
 

@@ -69,7 +69,7 @@ def test_after_a_long_time_the_stationary_law_is_reached():
 def test_noise_is_accurate_for_any_theta(theta):
     time = 0.25
     sigma = 2.0
-    mp.dps = 400
+    mp.dps = 400  # decimal digits of precision for the reference values
     process = OrnsteinUhlenbeck(theta, time, sigma)
     exponent = 2 * mp.mpf(theta) * mp.mpf(time)
     assert process.noise_sd == pytest.approx(
@@ -168,6 +168,7 @@ def test_the_optimal_scale_has_the_least_error(generator):
 
 
 def bad_values(*names):
+    """Return the (name, value) pairs that must be refused. Only theta may be 0."""
     values = [0, -1.0, math.nan, math.inf, "1", None, True]
     return [(name, value) for name in names for value in values if (name, value) != ("theta", 0)]
 

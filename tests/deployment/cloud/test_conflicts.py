@@ -22,6 +22,7 @@ client = [{ id = "north", examples = 10 }]
 
 
 def conflicts(folder, *contents, cloud="gcp"):
+    """Write one requirements file per text in `contents`, and return their conflicts with the pins and each other."""
     (folder / "pins.txt").write_text("numpy==2.4.6\ntorch==2.13.0\ntyping-extensions==4.16.0\n")
     for number, content in enumerate(contents):
         (folder / f"{number}.txt").write_text(content)
@@ -114,7 +115,7 @@ def test_requirements_in_utf_16_are_packaged_as_text_that_pip_reads(tmp_path):
 def test_a_job_is_judged_by_the_constraints_of_its_image(tmp_path):
     (tmp_path / "constraints.txt").write_text("pandas==3.0\n")
     add_tasks(tmp_path / "cloud", [write_task(tmp_path / "project", "pandas==2.0\n")], None)
-    build_package(tmp_path / "cloud", "gcp", libraries=None, announce=print)
+    build_package(tmp_path / "cloud", "gcp", libraries=None, announce=print)  # without a job, there is no conflict
     with pytest.raises(TaskError, match=r"pins pandas==3\.0"):
         build_package(tmp_path / "cloud", "gcp", libraries=None, announce=print, has_job=True)
 

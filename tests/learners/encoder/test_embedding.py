@@ -30,15 +30,15 @@ pytestmark = pytest.mark.lengthy
 
 def test_embedding_is_independent_of_other_rows(encoders, tmp_path):
     texts = ["calm", "fever " * 500, "a zebra", "", "acute collapse", "\ud800"]
-    paths = [
-        str(path) for path in (*write_images(tmp_path, 2), tmp_path / "absent.png", encoders["text"] / "config.json")
-    ]
+    images = write_images(tmp_path, 2)  # two in each of three classes
+    not_images = [tmp_path / "absent.png", encoders["text"] / "config.json"]
+    paths = [str(path) for path in images + not_images]
     # These get no embedding: "a zebra", on which the tiny encoder fails, the empty text, and the last two paths.
-    for reads, cells, missing in (("text", texts, [2, 3]), ("image", paths, [6, 7])):
-        together = embed(encoders[reads], reads, cells)
+    for modality, cells, missing in (("text", texts, [2, 3]), ("image", paths, [6, 7])):
+        together = embed(encoders[modality], modality, cells)
         assert np.flatnonzero(np.isnan(together).any(axis=1)).tolist() == missing
-        np.testing.assert_array_equal(embed(encoders[reads], reads, cells[::-1])[::-1], together)
-        np.testing.assert_array_equal([embed(encoders[reads], reads, [cell])[0] for cell in cells], together)
+        np.testing.assert_array_equal(embed(encoders[modality], modality, cells[::-1])[::-1], together)
+        np.testing.assert_array_equal([embed(encoders[modality], modality, [cell])[0] for cell in cells], together)
 
 
 @pytest.mark.parametrize("name", ["config.json", "model.safetensors", "preprocessor_config.json"])
@@ -73,7 +73,10 @@ def test_a_configuration_cannot_name_a_kernel_to_download(encoders, tmp_path):
 
 
 class Function:
-    """A client's function. Every call starts cold, and its clock advances by a second per embedded row."""
+    """A client's serverless function, with 20 images in each of three classes.
+
+    Every call starts cold, and its clock advances by a second per embedded row.
+    """
 
     def __init__(self, folder, encoder):
         self.images = write_images(folder / "north", 20)
@@ -86,6 +89,7 @@ class Function:
         )
 
     def answer(self, seconds=np.inf):
+        """Return the site's sum for round 0, or raise `TrainingPaused` after `seconds`."""
         kind = kind_of(self.settings)
         ticks = count(1)
         pace = Pace(lambda: next(ticks), stop_after=seconds)

@@ -89,12 +89,10 @@ def test_the_graph_reads_dates_as_the_table_reader_does(form):
     days = helper.make_tensor_value_info(parse_dates(graph, "text", form), TensorProto.DOUBLE, [None])
     text = helper.make_tensor_value_info("text", TensorProto.STRING, [None])
     opsets = [helper.make_opsetid("", 20), helper.make_opsetid("ai.onnx.ml", 2)]
-    model = helper.make_model(
-        helper.make_graph(graph.nodes, "dates", [text], [days], graph.constants), opset_imports=opsets, ir_version=9
-    )
-    (parsed_days,) = onnxruntime.InferenceSession(model.SerializeToString()).run(
-        None, {"text": np.array(texts, object)}
-    )
+    onnx_graph = helper.make_graph(graph.nodes, "dates", [text], [days], graph.constants)
+    model = helper.make_model(onnx_graph, opset_imports=opsets, ir_version=9)
+    session = onnxruntime.InferenceSession(model.SerializeToString())
+    (parsed_days,) = session.run(None, {"text": np.array(texts, object)})
     assert can_parse(form)
     np.testing.assert_array_equal(parsed_days, [cell_to_day(cell, form) for cell in texts])
 

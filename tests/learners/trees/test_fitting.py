@@ -36,7 +36,9 @@ def test_thirty_rounds_are_as_good_as_pooled_boosting(classes):
         peer = HistGradientBoostingClassifier
     else:
         peer = HistGradientBoostingRegressor
-    inputs, test_inputs = (np.column_stack([part.values[name] for name in ("a", "b", "ward")]) for part in (rows, test))
+    input_names = ("a", "b", "ward")
+    inputs = np.column_stack([rows.values[name] for name in input_names])
+    test_inputs = np.column_stack([test.values[name] for name in input_names])
     pooled = peer(categorical_features=[2], random_state=0).fit(inputs, rows.values["y"])
     assert quality(model, test) > pooled.score(test_inputs, test.values["y"]) - 0.005
 
@@ -77,9 +79,11 @@ def test_many_trees_on_one_column_do_not_overshoot():
 
 def test_early_stopping_ends_a_fit_to_noise():
     random = np.random.default_rng(0)
-    rows, held_out = (columns_of(x=random.normal(size=400), y=random.integers(2, size=400)) for _ in range(2))
+    rows = columns_of(x=random.normal(size=400), y=random.integers(2, size=400))
+    held_out = columns_of(x=random.normal(size=400), y=random.integers(2, size=400))
     _, state = fit(tree_table(2, {"x": NUMERIC}), [rows], rounds=8, held_out=[held_out])
-    assert state["model.kept_steps"][0] <= 2 < state["model.fitted_rounds"][0]
+    assert state["model.kept_steps"][0] <= 2
+    assert state["model.fitted_rounds"][0] > 2
 
 
 @pytest.mark.parametrize("void", [1, 2, 4])

@@ -21,9 +21,9 @@ ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\n{}"
 @contextmanager
 def pending_call(caller: Caller) -> Iterator[tuple[socket.socket, Future[tuple[int, Failed | None]]]]:
     """Post from another thread, to a host that has read the request and not answered."""
-    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as other:
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as executor:
         host = cast(Host, SimpleNamespace(port=server.getsockname()[1]))
-        answer = other.submit(caller.post, host, Request("/", {}, {}, timeout=PATIENCE))
+        answer = executor.submit(caller.post, host, Request("/", {}, {}, timeout=PATIENCE))
         connection, _ = server.accept()
         with connection:
             assert connection.recv(2**16)
@@ -43,10 +43,10 @@ def test_completed_call_survives_an_abort() -> None:
     with pending_call(caller) as (connection, answer):
         with caller._lock:
             connection.sendall(ANSWER)
-            (waiting,) = caller._open_sockets
+            (client_socket,) = caller._open_sockets
             deadline = time.monotonic() + PATIENCE
-            while waiting.fileno() != -1 and time.monotonic() < deadline:
+            while client_socket.fileno() != -1 and time.monotonic() < deadline:
                 time.sleep(0.001)
-            assert waiting.fileno() == -1  # the other thread has read the answer and closed its socket
+            assert client_socket.fileno() == -1  # the other thread has read the answer and closed its socket
             caller.break_off()
         assert answer.result(timeout=PATIENCE) == (200, None)

@@ -66,7 +66,7 @@ def test_masked_cross_cloud_model_equals_the_local_model(tmp_path: Path) -> None
     assert summary["same_model_as_embedded"] is True
     assert [len(line["cohort"]) for line in read_rounds(folder.rounds)] == [3, 3]
     unmask_files = [info.key for info in folder.parent.list("trial/updates/") if info.key.endswith(".unmask.json")]
-    assert len(unmask_files) >= 4, "two of three sites can unmask a sum"
+    assert len(unmask_files) >= 4, "each of the two rounds needs two of the three sites to unmask its sum"
     assert "2 rounds, 0 bad" in run("verify", str(folder.path)).output
 
 

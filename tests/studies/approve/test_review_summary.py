@@ -17,7 +17,7 @@ def grove(tmp_path_factory):
     return MemberFolders(tmp_path_factory.mktemp("summary"), clients=("alder", "birch", "cedar"), budget=30.0)
 
 
-def print_summary(grove, study):
+def printed_summary(grove, study):
     """Return the output of `approve`, which prints the summary and then stops for lack of a terminal to prompt on."""
     return " ".join(run("approve", grove.file("alder"), study).stdout.split())
 
@@ -41,7 +41,7 @@ def print_summary(grove, study):
 )
 def test_a_summary_has_its_warnings(grove, study, sections, warning):
     grove.start(study, **sections)
-    printed = print_summary(grove, study)
+    printed = printed_summary(grove, study)
     assert warning in printed
 
 
@@ -56,7 +56,7 @@ def test_labels_appear_only_as_quotes_in_the_full_review(grove):
     columns = TABLE["columns"] | {"sick": TABLE["columns"]["sick"] | {"label": "Harmless"}}
     include = {"smoker": {"one_of": ["yes"]}}
     grove.start("words", table=TABLE | {"columns": columns, "noun": "invoice", "include": include})
-    summary = print_summary(grove, "words")
+    summary = printed_summary(grove, "words")
     assert "'sick'" in summary
     assert "Only rows where smoker is 'yes'" in summary
     assert summary.count("Harmless") == 0
@@ -78,4 +78,4 @@ def test_a_study_without_privacy_qualifies_the_cost_of_later_ones(tmp_path):
     run("parent", "run", "--parent", grove.bucket.url, "--once")
     run("client", "run", grove.file("alder"), "--once")
     grove.start("private")
-    assert "No overall guarantee: grove.open had no differential privacy" in print_summary(grove, "private")
+    assert "No overall guarantee: grove.open had no differential privacy" in printed_summary(grove, "private")

@@ -17,10 +17,10 @@ from tests.support.settings import PRIVATE
 ROW_PRIVACY = PRIVATE | {"unit": "example", "epsilon": 4.0}
 
 
-def run_audit(skipping: bool = False, **sections: object) -> tuple[AuditResult, float]:
+def run_audit(omit_noise: bool = False, **sections: object) -> tuple[AuditResult, float]:
     """Return the audit's result for a single round that spends ε = 4, and the claimed ε.
 
-    The audit has 40,000 trials and 99 % confidence. With `skipping`, one of the three honest clients adds no noise.
+    The audit has 40,000 trials and 99 % confidence. With `omit_noise`, one of the three honest clients adds no noise.
     """
     mechanism = mechanism_of(masked_settings(rounds=1, privacy=ROW_PRIVACY, **sections), "alder")
     assert mechanism is not None
@@ -28,7 +28,7 @@ def run_audit(skipping: bool = False, **sections: object) -> tuple[AuditResult, 
     drawing_client = cycle(["first", "second", "third"])  # the three honest clients draw their noise in turn
 
     def normals(count: int) -> np.ndarray:
-        if skipping and next(drawing_client) == "second":
+        if omit_noise and next(drawing_client) == "second":
             return np.zeros(count)
         return draws.standard_normal(count)
 
@@ -54,5 +54,5 @@ def test_noise_that_forgets_the_colluding_client_is_refuted(monkeypatch: pytest.
 
 
 def test_client_without_noise_is_detected() -> None:
-    audit, claimed = run_audit(skipping=True)
+    audit, claimed = run_audit(omit_noise=True)
     assert audit.epsilon > claimed

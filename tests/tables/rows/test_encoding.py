@@ -82,10 +82,11 @@ def test_split_ignores_the_formatting_of_cells() -> None:
 
 
 def test_extra_row_changes_no_other_row(tmp_path: Path) -> None:
-    rows = [
-        f"{number},{'car' if number % 3 else ''},{number / 7},2020-01-02,{'no' if number % 2 else 'yes'}"
-        for number in range(50)
-    ]
+    rows = []
+    for number in range(50):
+        category = "car" if number % 3 else ""
+        target = "no" if number % 2 else "yes"
+        rows.append(f"{number},{category},{number / 7},2020-01-02,{target}")
     extra_row = "1e300,unheard of,-5,1066-10-14,yes"
     (tmp_path / "before.csv").write_text("\n".join(["a,b,c,d,bad", *rows]))
     (tmp_path / "after.csv").write_text("\n".join(["a,b,c,d,bad", extra_row, *rows]))

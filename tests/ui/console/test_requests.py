@@ -19,6 +19,7 @@ from tests.support.studies.member_folders import PRIVACY, MemberFolders, run
 from tests.support.ui.visitor import COUNT, Visitor, finish, text
 
 MAX_REQUESTS = 100
+NEVER = 2**40  # a timestamp in the far future
 
 
 def approve_all(folders, names):
@@ -30,7 +31,7 @@ def approve_all(folders, names):
     members = read_members(folders.bucket, "grove")
     for name in names:
         terms = {"settings_sha256": read_settings(folders.bucket, name).sha256, "answer": "ready", "members": members}
-        approval = Approval(federation=name, client="alder", approver="Ash", decided_at=0, expires_at=2**40, **terms)
+        approval = Approval(federation=name, client="alder", approver="Ash", decided_at=0, expires_at=NEVER, **terms)
         member.approvals.create(str(keys.Approval(name)), approval.to_bytes())
     relay.sweep(member)
     sweep_id = names[0].removeprefix("grove.study-")  # each sweep gets its own id

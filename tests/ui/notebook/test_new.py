@@ -49,8 +49,8 @@ def test_exact_results_equal_those_of_the_commands(frame):
     run = fedbucket.new(frame, **EXACT).run(baselines=False)
     pd.testing.assert_frame_equal(run.result.estimates.frame(), fedbucket.open("runs/s").result.estimates.frame())
     command("statistics", "s/federation.toml", "--by", "treated", "--out", "counted")
-    table = fedbucket.new(frame, model="statistics", by="treated", **EXACT).run().result.estimates.frame()
-    table = table.set_index(["term", "group"]).estimate
+    estimates = fedbucket.new(frame, model="statistics", by="treated", **EXACT).run().result.estimates.frame()
+    table = estimates.set_index(["term", "group"]).estimate
     expected = fedbucket.open("counted").result.estimates.frame().set_index(["term", "group"]).estimate
     assert table.to_dict() == pytest.approx(expected.to_dict())
     assert table["age: mean", "treated: true"] == pytest.approx(frame.age[frame.treated].mean())
@@ -60,6 +60,7 @@ def test_exact_results_equal_those_of_the_commands(frame):
 def test_column_types_are_kept_and_rare_levels_dropped(frame, library):
     rng = np.random.default_rng(0)
     levels = ["low", "mid", "high", "secret", "unused"]
+    # Of the 900 rows, one has the level "secret", and none has "unused".
     frame["grade"] = pd.Categorical(["secret", *rng.choice(levels[:3], 899)], levels, ordered=True)
     frame["visits"] = pd.array([None] * 30 + list(rng.integers(20, size=870)), "Int64")
     frame["stay"] = pd.to_timedelta(rng.integers(1, 900, 900), "h")
@@ -76,7 +77,7 @@ def test_column_types_are_kept_and_rare_levels_dropped(frame, library):
     assert columns["seen"].kind == "date"
     assert columns["stay"].duration == "days"
     # The pattern matches "secret" only in a list of levels, and not in the setting holdout = "secret".
-    assert not re.search('"secret"[],]|unused', study.save("draft").read_text())
+    assert not re.search(r'"secret",|"secret"\]|unused', study.save("draft").read_text())
     model = study.run().model()
     as_pandas = frame if library == "pandas" else frame.to_pandas()
     with warnings.catch_warnings(action="ignore"):
@@ -242,7 +243,7 @@ def test_the_comparison_has_its_gains_and_means_as_numbers(frame):
 
 
 def test_notices_name_sites_instead_of_temporary_files(frame):
-    frame.loc[frame.hospital == "Zürich", "age"] *= 12
+    frame.loc[frame.hospital == "Zürich", "age"] *= 12  # months instead of years
     frame.loc[frame.hospital == "São Paulo", "treated"] = False
     text = repr(fedbucket.new(frame, model="glm", inputs=["age"], include=["treated = true"], **EXACT))
     assert "in zurich:" in text

@@ -28,7 +28,10 @@ WIDE = {f"x{index}": NUMERIC for index in range(18)}
 
 
 def sites_with_interactions(classes=2):
-    return {site: draw(2000, seed, classes, -seed, interaction=1.0) for seed, site in enumerate("ab")}
+    return {
+        "a": draw(2000, seed=0, classes=classes, level=0, interaction=1.0),
+        "b": draw(2000, seed=1, classes=classes, level=-1, interaction=1.0),
+    }
 
 
 @cache
@@ -37,34 +40,37 @@ def fit_with_pairs(classes, noise_sd=1.3):
 
 
 def quality(model, classes=2):
-    rows = draw(5000, 9, classes, interaction=1.0)
+    rows = draw(5000, seed=9, classes=classes, interaction=1.0)
     outputs = model.at_site("a").predictor.outputs(rows.values)
     metric = "auc" if classes else "r2"
     return measure(outputs, rows.values["y"])[metric]
 
 
 @pytest.mark.parametrize(
-    ("table", "others", "rounds"),
+    ("table", "changes", "pair_rounds"),
     [
         (schema(INPUTS), {}, 0),
         (schema(INPUTS, pairs="auto"), {}, 5),
-        (schema(INPUTS, pairs="auto"), {"examples": 800}, 0),
+        (schema(INPUTS, pairs="auto"), {"examples": 800}, 0),  # too few rows
         (schema(INPUTS, pairs=True), {"examples": 800}, 5),
-        (schema(INPUTS, pairs="auto"), {"examples": 4000}, 8),
-        (schema(INPUTS, pairs="auto"), {"privacy": PRIVACY | {"epsilon": 0.5}}, 0),
-        (schema(INPUTS, 3, pairs="auto"), {}, 0),
+        (schema(INPUTS, pairs="auto"), {"examples": 4000}, 8),  # a large study
+        (schema(INPUTS, pairs="auto"), {"privacy": PRIVACY | {"epsilon": 0.5}}, 0),  # too much noise
+        (schema(INPUTS, classes=3, pairs="auto"), {}, 0),  # pairs need a binary or numeric target
         (schema({"age": NUMERIC}, pairs="auto"), {}, 0),
-        (schema(WIDE, pairs="auto"), {}, 0),
-        (schema(WIDE, 0, pairs="auto"), {}, 5),
-        (schema(WIDE, pairs="auto"), {"masked": True, "quorum": 3}, 5),
+        (schema(WIDE, pairs="auto"), {}, 0),  # too many candidate pairs
+        (schema(WIDE, classes=0, pairs="auto"), {}, 5),  # a regression needs fewer rows
+        (schema(WIDE, pairs="auto"), {"masked": True, "quorum": 3}, 5),  # secure aggregation lowers the noise
         (schema(WIDE, pairs="auto"), {"privacy": {"mechanism": "none"}}, 5),
     ],
 )
-def test_pair_rounds_follow_the_settings_within_the_budget(table, others, rounds):
-    settings = table_settings(**{"table": table, "examples": 1000} | others)
+def test_pair_rounds_follow_the_settings_within_the_budget(table, changes, pair_rounds):
+    """Without pairs, the study has 9 rounds. Pairs add 2 rounds to select them, and 3 to fit them (6 in a large study).
+
+    With `pairs="auto"`, they are fitted only if there are enough rows for the noise and the number of candidate pairs.
+    """
+    settings = table_settings(**{"table": table, "examples": 1000} | changes)
     plan = learner_of(settings).plan
-    # `rounds` counts the rounds for pairs. Without them, the study has 9.
-    assert len(plan) == settings.total_rounds == 9 + rounds
+    assert len(plan) == settings.total_rounds == 9 + pair_rounds
     assert sum(planned.share for planned in plan if not planned.held_out) == pytest.approx(1, abs=1e-12)
 
 
@@ -104,7 +110,7 @@ def test_fit_survives_void_rounds(void, has_pairs):
 @pytest.mark.parametrize("classes", [0, 2])
 def test_onnx_and_the_explanation_agree_with_the_prediction(classes, site):
     model = fit_with_pairs(classes)[0].at_site(site)
-    rows = draw(50, 3)
+    rows = draw(50, seed=3)
     rows.values["age"][1:4] = [np.nan, 1e9, -1e9]
     rows.values["ward"][3:5] = 3  # an unlisted category
     ward_names = np.array(["a", "b", "c", "z"], object)
@@ -133,7 +139,8 @@ def test_a_damaged_file_is_refused(name):
 def small_learner(classes, noise_sd=2.0):
     many_levels = {"kind": "category", "levels": [f"code {index}" for index in range(20)]}
     table = table_of(sensitivity.INPUTS | {"code": many_levels}, classes, method=2, site_effects=True)
-    return learner_for(StudyParameters(table, 2, 2000, noise_sd, ("a", "b"), pair_rounds=4)).for_site("b")
+    study = StudyParameters(table, rounds=2, rows=2000, noise_sd=noise_sd, sites=("a", "b"), pair_rounds=4)
+    return learner_for(study).for_site("b")
 
 
 def largest_move_under_any_pairs(classes):
@@ -148,11 +155,13 @@ def largest_move_under_any_pairs(classes):
     *_, honest = honest_states(learner, generate_rows(table, 300, generator))
     for round_ in [6, 8] * 100:  # round 6 selects pairs, and round 8 fits them
         state = dict(hostile_state(honest, generator) if generator.random() < 0.5 else honest)
-        state["model.pair_columns"] = generator.uniform(-1, generator.choice([1, 8]), (12, 2))
+        column_limit = generator.choice([1, 8])  # the low limit makes most pairs repeat
+        state["model.pair_columns"] = generator.uniform(-1, column_limit, (12, 2))
         for name in ("pairs.scales", "pairs.curve_scales", "pairs.candidates", "pairs.ahead"):
-            state[name] = generator.normal(0, 10.0 ** generator.integers(-3, 4), state[name].shape)
+            scale = 10.0 ** generator.integers(-3, 4)
+            state[name] = generator.normal(0, scale, state[name].shape)
         count = generator.choice([1, 5])
-        unit = Columns(generate_rows(table, count, generator, extreme=0.2).values, np.full(count, 1 / count))
+        unit = Columns(generate_rows(table, count, generator, extreme=0.2).values, weights=np.full(count, 1 / count))
         moves.append(np.linalg.norm(learner.row_sum(round_, state, Split(unit, unit))))
     return np.max(moves)
 

@@ -11,6 +11,7 @@ from tests.support.neural.tasks import final_metrics, make_task, study
 
 transformers = pytest.importorskip("transformers", reason="transformers is not installed")
 SMALL = {"hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 4, "intermediate_size": 64, "vocab_size": 50}
+IGNORED = -100  # the label that the loss skips
 KINDS = {
     "encoder": ("BertConfig", "BertModel", {"add_pooling_layer": False}),
     "decoder": ("LlamaConfig", "LlamaModel", {}),
@@ -22,8 +23,9 @@ class Classifier(nn.Module):
 
     def __init__(self, kind: str) -> None:
         super().__init__()
-        config, model, options = KINDS[kind]
-        self.body = getattr(transformers, model)(getattr(transformers, config)(**SMALL), **options)
+        config_class, model_class, options = KINDS[kind]
+        config = getattr(transformers, config_class)(**SMALL)
+        self.body = getattr(transformers, model_class)(config, **options)
         self.head = nn.Linear(32, 3)
 
     def forward(self, tokens: Tensor) -> Tensor:
@@ -42,8 +44,9 @@ def test_masked_attention_matches_a_plain_loop(kind: str) -> None:
     classes = torch.randint(3, (6,))
     tokens[:, 7:] = 0  # padding
     tokens[2, 4:] = 0  # one row is shorter than the others
-    sums = clipped_gradient_sum(model, cross_entropy, tokens, classes, 0.5).tensors
-    for name, expected in one_by_one(model, tokens, classes, 0.5).items():
+    clip_norm = 0.5
+    sums = clipped_gradient_sum(model, cross_entropy, tokens, classes, clip_norm).tensors
+    for name, expected in one_by_one(model, tokens, classes, clip_norm).items():
         torch.testing.assert_close(sums[name], expected, rtol=1e-4, atol=1e-6)
 
 
@@ -54,16 +57,18 @@ def language_model():
     return transformers.GPT2LMHeadModel(config)
 
 
-def counting(*_):
-    """Return runs of consecutive tokens of two lengths, as a tokenizer gives them, after a prompt without labels."""
+def counting_rows(*_):
+    """Return tokenized rows of 4 or 5 consecutive tokens. The first two tokens are a prompt, and have no labels."""
     runs = [[(start + step) % 12 for step in range(4 + start % 2)] for start in range(48)]
-    return [{"input_ids": run, "attention_mask": [1] * len(run), "labels": [-100, -100, *run[2:]]} for run in runs]
+    return [
+        {"input_ids": run, "attention_mask": [1] * len(run), "labels": [IGNORED, IGNORED, *run[2:]]} for run in runs
+    ]
 
 
 def test_language_model_metrics_shift_the_labels():
-    task = make_task(model=language_model, data=counting)
+    task = make_task(model=language_model, data=counting_rows)
     module = language_model().eval()
-    rows = counting()[::2]  # the rows of length 4, which can be stacked
+    rows = counting_rows()[::2]  # the rows of length 4, which can be stacked
     batch = {name: torch.tensor([row[name] for row in rows]) for name in rows[0]}
     assert evaluate(task, module, rows, "cpu")["loss"] == pytest.approx(module(**batch).loss.item())
 
@@ -72,4 +77,6 @@ def test_language_model_metrics_shift_the_labels():
 @pytest.mark.parametrize("privacy", ["none", "example"])
 def test_a_language_model_trains_on_dicts_with_ignored_labels(privacy):
     settings = study(privacy, 48, rounds=25, learning_rate=0.3 if privacy == "none" else 1.0)
-    assert final_metrics(make_task(model=language_model, data=counting), settings)["accuracy"] > 0.25  # chance: 1 in 12
+    assert (
+        final_metrics(make_task(model=language_model, data=counting_rows), settings)["accuracy"] > 0.25
+    )  # chance: 1 in 12
