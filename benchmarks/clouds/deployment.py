@@ -33,10 +33,16 @@ from fedbucket.protocol.stores import open_store, put
 NAME = "readmission"
 CLIENT = "hospital-a"
 # The key suffixes with which `infra/modules/contract` lets a client create objects.
-ANSWERS = (".safetensors", ".withdrawn.json", ".unmask.json")
+_ANSWER_SUFFIXES = (".safetensors", ".withdrawn.json", ".unmask.json")
 _AUDIENCE = "https://storage.googleapis.com"
 _TIMER_SECONDS = 0.5  # seconds between two firings
 _CLIENT_PRINCIPAL = "principal:system-assigned"  # the client's identity in the parent's cloud
+
+# A healthy deployment has TICKETS and UPDATES. DELETES and READS_ALL are excessive permissions, injected as faults.
+TICKETS = Grant("parent", "create", "inbox", f"{NAME}/inbox/", (".json",))
+UPDATES = Grant(_CLIENT_PRINCIPAL, "create", "parent", f"{NAME}/updates/{CLIENT}/", _ANSWER_SUFFIXES)
+DELETES = Grant(_CLIENT_PRINCIPAL, "delete", "parent", f"{NAME}/updates/{CLIENT}/")
+READS_ALL = viewer(_CLIENT_PRINCIPAL, "parent", f"{NAME}/")
 
 
 class Deployment:
@@ -186,13 +192,6 @@ def _grants() -> Iterator[Grant]:
     for folder in (f"{NAME}/public/", f"{NAME}/updates/{CLIENT}/"):
         yield from viewer(_CLIENT_PRINCIPAL, "parent", folder)
     yield UPDATES
-
-
-# A healthy deployment has TICKETS and UPDATES. DELETES and READS_ALL are excessive permissions, injected as faults.
-TICKETS = Grant("parent", "create", "inbox", f"{NAME}/inbox/", (".json",))
-UPDATES = Grant(_CLIENT_PRINCIPAL, "create", "parent", f"{NAME}/updates/{CLIENT}/", ANSWERS)
-DELETES = Grant(_CLIENT_PRINCIPAL, "delete", "parent", f"{NAME}/updates/{CLIENT}/")
-READS_ALL = viewer(_CLIENT_PRINCIPAL, "parent", f"{NAME}/")
 
 
 def _federation_settings() -> FederationSettings:

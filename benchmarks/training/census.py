@@ -50,7 +50,7 @@ _REPEATS = 3
 _TOLERANCE = 1e-3  # the limit on a sum's relative error
 
 
-def sum_plainly(task: Task, model: nn.Module, examples: Any) -> Tensor:
+def sum_with_plain_loop(task: Task, model: nn.Module, examples: Any) -> Tensor:
     """Return the plain loop's sum of the examples' gradients, each clipped to an L2 norm of 1."""
     weights = [weight for weight in model.parameters() if weight.requires_grad]
     collate = getattr(task.module, "collate", default_collate)
@@ -64,21 +64,21 @@ def sum_plainly(task: Task, model: nn.Module, examples: Any) -> Tensor:
     return total
 
 
-def sum_privately(sums: RowSums) -> Tensor:
+def sum_with_fedbucket(sums: RowSums) -> Tensor:
     """Return fedbucket's clipped sum over all rows, as a vector."""
     # `slots` lists the rows in the order in which they are summed: here all rows, without padding.
     total = sums(sample=None, slots=np.arange(_ROWS), saves=NO_CHECKPOINTS)
     return torch.cat([tensor.reshape(-1) for tensor in total.tensors.values()])
 
 
-def sum_generally(sums: RowSums) -> Tensor:
+def sum_on_general_path(sums: RowSums) -> Tensor:
     """Return fedbucket's clipped sum, with every example forced onto the general path."""
     with patch.object(PathChooser, "is_vectorised", lambda *_: False):
-        return sum_privately(sums)
+        return sum_with_fedbucket(sums)
 
 
 @contextmanager
-def without_draws(model: nn.Module) -> Iterator[None]:
+def without_randomness(model: nn.Module) -> Iterator[None]:
     """Turn dropout off, and replace the random draws of the autoencoder and the diffusion model by constants."""
     # Evaluation mode turns dropout off. A model with gradient checkpointing stays in training mode, because
     # checkpointing is active only there. That adds no randomness: the only such model here has no dropout.
@@ -108,22 +108,22 @@ def compare(name: str) -> dict[str, Any]:
         inputs, targets = private_rows(task, examples, "cpu", micro_batch=None)
         return bind_rows(model, task.loss, clip_norm=1.0, micro_batch=None, inputs=inputs, targets=targets)
 
-    sum_privately(bind())  # a warm-up, which loads torch's kernels
+    sum_with_fedbucket(bind())  # a warm-up, which loads torch's kernels
     default = bind()
     general = bind()
     loop_times = []
     default_times = []
     general_times = []
     for _ in range(_REPEATS):
-        loop_times.append(measure_seconds(lambda: sum_plainly(task, model, examples)))
-        default_times.append(measure_seconds(lambda: sum_privately(default)))
-        general_times.append(measure_seconds(lambda: sum_generally(general)))
+        loop_times.append(measure_seconds(lambda: sum_with_plain_loop(task, model, examples)))
+        default_times.append(measure_seconds(lambda: sum_with_fedbucket(default)))
+        general_times.append(measure_seconds(lambda: sum_on_general_path(general)))
     loop_seconds = min(loop_times)
     # The first repeat of the default sum includes the trial runs by which fedbucket chooses a path.
     first_default_seconds = default_times[0]
-    with without_draws(model):
-        expected = sum_plainly(task, model, examples)
-        totals = [sum_privately(bind()), sum_generally(bind())]
+    with without_randomness(model):
+        expected = sum_with_plain_loop(task, model, examples)
+        totals = [sum_with_fedbucket(bind()), sum_on_general_path(bind())]
     error = max((total - expected).norm() / expected.norm() for total in totals)
 
     rows_on_general_path = default.lazy.singles

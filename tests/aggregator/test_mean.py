@@ -1,4 +1,7 @@
-"""The weighted mean matches NumPy and torch in float64 to the bit, for any stripe and block size."""
+"""The weighted mean matches NumPy and torch in float64 to the bit, for any stripe and block size.
+
+The model is averaged in consecutive ranges of elements, called stripes. A stripe is accumulated in blocks.
+"""
 
 import hashlib
 import tracemalloc
@@ -18,12 +21,11 @@ from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.aggregator.strategies import mean as mean_module
 from fedbucket.aggregator.strategies import stripes as stripes_module
 from fedbucket.aggregator.strategies.mean import mean_of
-from fedbucket.aggregator.strategies.stripes import Change, model_header, write_data
-from fedbucket.protocol.stores.memory import MemoryStore
-from fedbucket.protocol.weights.file import WeightFile, open_weights
+from fedbucket.aggregator.strategies.stripes import Change, write_data
 from tests.support.federations import arithmetic
 from tests.support.federations.arithmetic import Arrays, file_of, model_file, update_file
 from tests.support.federations.federation import Federation
+from tests.support.federations.weights import next_file, store_and_open
 from tests.support.settings import federation_settings
 
 SHAPES: dict[str, tuple[int, ...]] = {
@@ -37,21 +39,12 @@ SHAPES: dict[str, tuple[int, ...]] = {
 }
 
 
-def open_bytes(data: bytes) -> WeightFile:
-    store = MemoryStore(lambda: 0.0)
-    store.create("file", data)
-    return open_weights(store, "file")
-
-
 def average(model: bytes, updates: Sequence[tuple[bytes, int]], workers: int = 1) -> tuple[bytes, Change]:
     """Return the next model's file and its change. `updates` holds each update's file and number of examples."""
-    global_model = open_bytes(model)
-    parts = [model_header(global_model, {"round": "1"})]
     rule = None
     if updates:
-        rule = mean_of([(open_bytes(data), count) for data, count in updates])
-    change = write_data(global_model, rule, parts.append, workers)
-    return b"".join(parts), change
+        rule = mean_of([(store_and_open(data), count) for data, count in updates])
+    return next_file(store_and_open(model), rule, workers)
 
 
 def random_arrays(seed: int, dtypes: Mapping[str, Any], shapes: Mapping[str, tuple[int, ...]]) -> Arrays:
@@ -72,7 +65,8 @@ EXPECTED = arithmetic.mean(WEIGHTED_UPDATES, MODEL)
 
 
 def test_mean_is_computed_in_float64_and_rounded_once():
-    tensors = safetensors.numpy.load(average(file_of(MODEL, {}), FILES)[0])
+    next_model, _ = average(file_of(MODEL, {}), FILES)
+    tensors = safetensors.numpy.load(next_model)
     assert tensors.keys() == EXPECTED.keys()
     for name, array in EXPECTED.items():
         assert tensors[name].dtype == array.dtype
@@ -85,12 +79,13 @@ def test_mean_is_computed_in_float64_and_rounded_once():
 @pytest.mark.parametrize("stripe", [1000, 2**15 + 1, 2**20])
 @pytest.mark.parametrize("block", [999, 2**15])
 def test_mean_ignores_block_sizes_and_threads(monkeypatch: pytest.MonkeyPatch, workers: int, stripe: int, block: int):
+    _, default_change = average(file_of(MODEL, {}), FILES)
     monkeypatch.setattr(mean_module, "STRIPE_ELEMENTS", stripe)
     monkeypatch.setattr(mean_module, "BLOCK", block)
     monkeypatch.setattr(stripes_module, "BLOCK", block)
     data, change = average(file_of(MODEL, {}), FILES, workers)
     assert data == file_of(EXPECTED, {"round": "1"})
-    assert change.relative == average(file_of(MODEL, {}), FILES)[1].relative
+    assert change.relative == default_change.relative
 
 
 def test_stripes_of_one_element_give_the_same_bytes(monkeypatch: pytest.MonkeyPatch):
@@ -100,10 +95,10 @@ def test_stripes_of_one_element_give_the_same_bytes(monkeypatch: pytest.MonkeyPa
     for arrays, count in WEIGHTED_UPDATES:
         small_update = {name: arrays[name] for name in small_model if name in arrays}
         files.append((file_of(small_update, {}), count))
+    expected = {name: EXPECTED[name] for name in small_model}
     for workers in (1, 3):
-        assert average(file_of(small_model, {}), files, workers)[0] == file_of(
-            {name: EXPECTED[name] for name in small_model}, {"round": "1"}
-        )
+        next_model, _ = average(file_of(small_model, {}), files, workers)
+        assert next_model == file_of(expected, {"round": "1"})
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -145,7 +140,8 @@ def test_model_keeps_its_dtype_for_any_update_dtype(model_dtype: torch.dtype):
             total += tensors[name].double() * count
         mean = (total / sum(count for _, count in members)).numpy()
         # NumPy has no bfloat16, so that dtype is rounded to float32 here, and to bfloat16 by torch below.
-        rounded = mean.astype({torch.float64: "f8", torch.float16: "f2"}.get(model_dtype, "f4"))
+        numpy_dtype = {torch.float64: np.float64, torch.float16: np.float16}.get(model_dtype, np.float32)
+        rounded = mean.astype(numpy_dtype)
         assert next_model[name].dtype == model_dtype
         assert torch.equal(next_model[name], torch.from_numpy(rounded).to(model_dtype))
     assert torch.equal(next_model["steps"], model["steps"])
@@ -198,7 +194,8 @@ def test_the_change_is_the_distance_between_the_two_models():
 
 def test_zero_model_has_no_relative_change():
     zeros: dict[str, NDArray[Any]] = {name: np.zeros_like(array) for name, array in MODEL.items()}
-    assert average(file_of(zeros, {}), FILES)[1].relative is None
+    _, change = average(file_of(zeros, {}), FILES)
+    assert change.relative is None
 
 
 @pytest.mark.parametrize("change", [Change(1e154, 1e-160), Change(1.0, 5e-324), Change(np.inf, 1), Change(1, np.inf)])
@@ -216,11 +213,11 @@ _STRIPE_BYTES = 8 * _STRIPE  # 128 KiB in float64
 def peak_of_mean(clients: int, workers: int) -> int:
     """Return the peak memory, in bytes, of averaging this many updates."""
     arrays = {"w": np.zeros(_ELEMENTS, np.float32)}
-    model = open_bytes(file_of(arrays, {}))
-    members = [(open_bytes(file_of(arrays, {})), 1)] * clients
+    model = store_and_open(file_of(arrays, {}))
+    members = [(store_and_open(file_of(arrays, {})), 1)] * clients
     tracemalloc.start()
     write_data(model, mean_of(members), hashlib.sha256().update, workers)
-    peak = tracemalloc.get_traced_memory()[1]
+    _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     return peak
 
@@ -243,7 +240,7 @@ def test_validation_uses_bounded_memory(monkeypatch: pytest.MonkeyPatch):
     key = federation.upload("birch", 0, update_file(arrays, "birch", 0))
     tracemalloc.start()
     parent_rounds.record(federation.parent, key)
-    peak = tracemalloc.get_traced_memory()[1]
+    _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert federation.receipt("birch", 0).outcome == "accepted"
     assert peak < 8 * _STRIPE_BYTES + 2**19  # eight float64 blocks, plus 512 KiB for the rest of the handler

@@ -44,14 +44,14 @@ def test_new_files_are_private_under_any_umask(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", [0o755, 0o775, 0o750, 0o701])
-@pytest.mark.parametrize("used", [True, False])
-def test_readable_folder_is_restricted_with_one_warning(tmp_path, caplog, mode, used):
+@pytest.mark.parametrize("has_state", [True, False])
+def test_readable_folder_is_restricted_with_one_warning(tmp_path, caplog, mode, has_state):
     folder = tmp_path / "state"
     folder.mkdir()
-    if used:
+    if has_state:
         FileStore(folder).create(KEY, b"weights without noise")
     folder.chmod(mode)
-    expected_keys = [KEY] if used else []
+    expected_keys = [KEY] if has_state else []
     for _ in range(2):
         assert [info.key for info in open_state(folder.as_uri()).list("")] == expected_keys
     assert modes(folder)["state"] == "700"
@@ -94,7 +94,7 @@ def test_a_symbolic_link_is_refused_by_name(tmp_path: Path, link: str) -> None:
     elsewhere.create(KEY, b"somebody else's")
     (tmp_path / "state" / link).parent.mkdir(parents=True)
     (tmp_path / "state" / link).symlink_to(tmp_path / "elsewhere" / link)
-    for act in (
+    for operation in (
         lambda: state.read(KEY),
         lambda: state.stat(KEY),
         lambda: state.create(KEY, b"ours"),
@@ -104,7 +104,7 @@ def test_a_symbolic_link_is_refused_by_name(tmp_path: Path, link: str) -> None:
         lambda: list(state.folders()),
     ):
         with pytest.raises(StoreError, match=f"{link}: a symbolic link, which private state does not follow"):
-            act()
+            operation()
     assert elsewhere.read(KEY) == b"somebody else's"
 
 

@@ -40,7 +40,12 @@ def run_losing_jobs(folder, monkeypatch, lost_jobs):
         return future
 
     retry = Queue.retry
-    monkeypatch.setattr(Queue, "retry", lambda self, delivery, now: retry(self, delivery, now - 60))  # no back-off
+
+    def retry_at_once(self, delivery, now):
+        """Backdate the failure by a minute, so that its back-off has already passed."""
+        return retry(self, delivery, now - 60)
+
+    monkeypatch.setattr(Queue, "retry", retry_at_once)
     monkeypatch.setattr(Simulator, "submit", submit_or_lose)
     fedbucket.run(
         folder / "study", out=folder / "run", changes={"rounds": 3}, simulate=True, baselines=False, quiet=True

@@ -1,4 +1,7 @@
-"""Find the differences between two recordings, in data and in text."""
+"""Find the differences between two recordings of the reference scenarios' outputs.
+
+Each file is divided into data, which must not change, and text, whose changes are only shown.
+"""
 
 from dataclasses import dataclass
 from difflib import unified_diff

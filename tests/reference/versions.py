@@ -1,4 +1,4 @@
-"""Record a commit or the working tree in a process that imports only that version."""
+"""Record the scenarios' outputs for a commit or the working tree, in a process that imports only that version."""
 
 import fcntl
 import os
@@ -71,7 +71,7 @@ def _record(source, recordings, names):
 
 
 def _digest_conditions():
-    """Return a digest of what else decides a recording: the scenarios, Python and the libraries."""
+    """Return a digest of a recording's inputs other than the commit: the scenarios, Python and the libraries."""
     libraries = {(library.name, library.version) for library in distributions() if library.name != "fedbucket"}
     digest = sha256(f"{sys.version} {sorted(libraries)}".encode())
     for name in _RECORDING_CODE:

@@ -21,8 +21,9 @@ def spoil(federation: MaskedFederation, client: str, round_: int) -> None:
     key = str(uploaded)
     upload = federation.parent_bucket.read(key)
     tensors = dict(layout.load(upload))
-    words = tensors["masked"]
-    tensors["masked"] = np.random.default_rng(round_).integers(0, 2**32, words.shape, np.uint64).astype(words.dtype)
+    masked_update = tensors["masked"]
+    random_values = np.random.default_rng(round_).integers(0, 2**32, masked_update.shape, np.uint64)
+    tensors["masked"] = random_values.astype(masked_update.dtype)
     federation.parent_bucket.remove(key)
     federation.parent_bucket.create(key, layout.dump(tensors, layout.layout_of(upload).metadata))
 

@@ -39,7 +39,7 @@ class Step(NamedTuple):
     dies: bool
 
 
-Act = Callable[[Federation], object]  # one of the racing functions
+RacingFunction = Callable[[Federation], object]
 Path = list[Step]
 State = tuple[Any, ...]
 
@@ -55,7 +55,7 @@ class Race:
 
     name: str
     prepare: Callable[[], Federation]
-    functions: Sequence[Act]
+    functions: Sequence[RacingFunction]
     check: Callable[[Federation], None]
 
 
@@ -187,7 +187,7 @@ class Run:
     """
 
     federation: Federation
-    functions: Sequence[Act]
+    functions: Sequence[RacingFunction]
     taken: Path = field(default_factory=list)
     errors: list[BaseException | None] = field(default_factory=list)
     responses: list[list[Any]] = field(default_factory=list)
@@ -314,7 +314,8 @@ class _SteppedStore:
                 yield out
                 self._run.suspend_before(_Call(self._inner, key, creates=True))
         finally:
-            self._run.note(("commit", key, sys.exc_info()[0]))  # the type of the error, or None on success
+            error_type, _, _ = sys.exc_info()  # None on success
+            self._run.note(("commit", key, error_type))
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
         return iter(self._step(lambda: tuple(self._inner.list(prefix)), "list", prefix))
@@ -418,12 +419,12 @@ def races() -> list[Race]:
     return all_races
 
 
-def _deliver_receipt(client: str, round_: int) -> Act:
+def _deliver_receipt(client: str, round_: int) -> RacingFunction:
     key = str(keys.Receipt("orchard", round_, client))
     return lambda federation: federation.deliver(ObjectCreated("parent", key, f"parent:{key}"))
 
 
-def _deliver_ticket(round_: int) -> Act:
+def _deliver_ticket(round_: int) -> RacingFunction:
     key = str(keys.Ticket("orchard", round_))
     return lambda federation: federation.deliver(ObjectCreated("alder", key, f"alder:{key}"))
 

@@ -7,6 +7,9 @@ reconstructed secrets, or the reason why the round is void.
 `duties` calls the `owes_*` functions after a *task*, which is one invocation of a serverless function. `laws` calls
 `check` at the end of a *schedule*, which is one simulated run. A *step* is the number of store calls so far, so
 `bucket.had(key, step - 1)` means that `key` was created strictly before that step.
+
+One injected fault is *another tool*: a program that uploads in a client's name, in place of the client's own functions.
+Such uploads are marked `by_hand`, and they may be invalid.
 """
 
 from __future__ import annotations
@@ -95,11 +98,11 @@ def averaged(world: World, cohort: Cohort) -> tuple[StoredUpdate, ...]:
     """Return the updates that a round averaged. There are none if unmasking failed or the sum exceeded its bound."""
     if not world.scenario.masked:
         return cohort.members
-    members = [member.sha256 for member in cohort.members]
+    update_digests = [member.sha256 for member in cohort.members]
     if outcome(world, cohort.round).void:
         return ()
     model_file = world.parent.bytes_of(keys.Model(world.settings.name, cohort.round))
-    if world.masking.mean(members, layout.load(model_file)) is None:
+    if world.masking.mean(update_digests, layout.load(model_file)) is None:
         return ()
     return cohort.members
 
@@ -116,10 +119,11 @@ def check(world: World, cohorts: list[Cohort]) -> None:
     """Raise Violation if a client revealed a forbidden share, or an outcome contradicts the answers."""
     for client in world.scenario.clients:
         for round_ in range(len(cohorts)):
-            _one_cohort_per_round(world, client, round_)
-        _nothing_is_masked_before_it_is_paid_for(world, client)
+            _check_one_cohort_per_round(world, client, round_)
+            _check_recorded_before_revealing(world, client, round_)
+        _check_charged_before_masking(world, client)
     for cohort in cohorts:
-        _outcome_is_legal(world, cohort, outcome(world, cohort.round))
+        _check_outcome(world, cohort, outcome(world, cohort.round))
 
 
 def _attempted_answers(world: World, client: str, round_: int) -> list[tuple[Creation, UnmaskAnswer]]:
@@ -130,9 +134,8 @@ def _attempted_answers(world: World, client: str, round_: int) -> list[tuple[Cre
     return [(upload, UnmaskAnswer.from_bytes(upload.data, key)) for upload in uploads]
 
 
-def _one_cohort_per_round(world: World, client: str, round_: int) -> None:
-    """A client durably records one cohort per round, and reveals only the shares for that cohort."""
-    state = world.states[client]
+def _check_one_cohort_per_round(world: World, client: str, round_: int) -> None:
+    """A client reveals shares for only one cohort per round, and never for both kinds of one client's masks."""
     answers = _attempted_answers(world, client, round_)
     self_mask_owners = set()
     pair_mask_owners = set()
@@ -150,7 +153,12 @@ def _one_cohort_per_round(world: World, client: str, round_: int) -> None:
         )
     if len({answer.cohort_sha256 for _, answer in answers}) > 1:
         raise Violation("one cohort per client and round", f"{client} answered two cohorts in round {round_}")
-    for upload, answer in answers:
+
+
+def _check_recorded_before_revealing(world: World, client: str, round_: int) -> None:
+    """Before it reveals shares, a client records the cohort both in a note and in its ledger."""
+    state = world.states[client]
+    for upload, answer in _attempted_answers(world, client, round_):
         note_key = str(keys.Unmasked(world.settings.name, round_))
         ledger_keys = [
             creation.key
@@ -165,12 +173,12 @@ def _one_cohort_per_round(world: World, client: str, round_: int) -> None:
             raise Violation(law, f"{upload.by} had not written an entry for round {round_}")
 
 
-def _nothing_is_masked_before_it_is_paid_for(world: World, client: str) -> None:
+def _check_charged_before_masking(world: World, client: str) -> None:
     if not world.scenario.private:
         return
     charge_steps = {
-        charge.round: entry.step
-        for entry, charge in entries(world, client, Charge)
+        charge.round: creation.step
+        for creation, charge in entries(world, client, Charge)
         if charge.federation == world.settings.name
     }
     for update in world.masking.plaintexts.values():
@@ -182,9 +190,10 @@ def _nothing_is_masked_before_it_is_paid_for(world: World, client: str) -> None:
             )
 
 
-def _outcome_is_legal(world: World, cohort: Cohort, decision: Outcome) -> None:
+def _check_outcome(world: World, cohort: Cohort, decision: Outcome) -> None:
     """Compare an outcome with the answers, the injected faults and the store's clock."""
-    if world.others.liars.lies & set(decision.answers.values()):
+    invalid_answers_used = world.others.liars.lies & set(decision.answers.values())
+    if invalid_answers_used:
         raise Violation("invalid shares are not used", f"round {cohort.round}: {decision.answers}")
     if not decision.void and len(decision.answers) < threshold(world):
         raise Violation("unmasking needs as many answers as the threshold", f"round {cohort.round}: {decision.answers}")
@@ -208,10 +217,10 @@ def _outcome_is_legal(world: World, cohort: Cohort, decision: Outcome) -> None:
         raise Violation("no honest client is blamed", f"round {cohort.round}: {sorted(blamed)}, {disputes}")
     if not blamed and not disputes:
         asked = set(world.scenario.clients) - list_excluded_clients(previous, colluding=0)
-        _abandonment_was_justified(world, cohort.round, asked)
+        _check_abandonment(world, cohort.round, asked)
 
 
-def _abandonment_was_justified(world: World, round_: int, asked: set[str]) -> None:
+def _check_abandonment(world: World, round_: int, asked: set[str]) -> None:
     """Check that the parent had a reason to abandon unmasking.
 
     Either the deadline has passed, or invalid answers have made the threshold unreachable. In a round that opened
@@ -231,7 +240,8 @@ def _abandonment_was_justified(world: World, round_: int, asked: set[str]) -> No
     # A client may refuse to reveal shares if another tool has answered for it, so it does not count as available.
     regular_clients = [client for client in asked if (client, round_) not in world.others.by_hand]
     online = [client for client in regular_clients if world.is_available(client, opened)]
-    if world.quiet_at is not None and opened >= world.quiet_at and len(online) >= threshold(world):
+    opened_after_faults = world.quiet_at is not None and opened >= world.quiet_at
+    if opened_after_faults and len(online) >= threshold(world):
         raise Violation(
             "unmasking succeeds if enough clients are available",
             f"round {round_} is void, though {sorted(online)} were available",

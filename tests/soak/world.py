@@ -155,13 +155,16 @@ def world(placement: OwnDisk, folder: Path, seed: int) -> Iterator[World]:
             for variable, value in emulator.environment.items():
                 monkeypatch.setenv(variable, value)
         _create_buckets_and_data(placement)
-        lines = {name: running.enter_context(serving(Line(_url(emulator), seed))) for name, emulator in storage.items()}
-        # The functions get the proxies' URLs in place of the emulators' URLs.
-        environment = {
-            variable: value.replace(_url(emulator), lines[name].url)
-            for name, emulator in storage.items()
-            for variable, value in emulator.environment.items()
-        }
+
+        proxies = {}
+        environment = {}
+        for name, emulator in storage.items():
+            direct_url = _url(emulator)
+            proxies[name] = running.enter_context(serving(Line(direct_url, seed)))
+            # The functions get the proxy's URL in place of the emulator's URL.
+            for variable, value in emulator.environment.items():
+                environment[variable] = value.replace(direct_url, proxies[name].url)
+
         functions = Functions(placement, environment, folder / "functions", logs, router, TIMER)
         running.enter_context(functions.running(placement.settings()))
         hosts = {
@@ -170,7 +173,7 @@ def world(placement: OwnDisk, folder: Path, seed: int) -> Iterator[World]:
             for number, process in enumerate(processes)
         }
         disk = placement.disk.parent
-        yield World(hosts, storage, lines, disk if disk.is_mount() else None, lost)
+        yield World(hosts, storage, proxies, disk if disk.is_mount() else None, lost)
 
 
 @contextmanager

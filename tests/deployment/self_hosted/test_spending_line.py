@@ -29,14 +29,15 @@ class Site:
         self.caplog = caplog
         self.federation = PrivateFederation(agreed_settings("example", rounds=8, **sections)).opened()
         self.federation.set_budget(100.0)
-        self.federation.offline = {"alder"}
+        self.federation.offline = {"alder"}  # alder gets no events, and answers only when `upload` polls
         self.state = self.federation.states["alder"]
         self.requests = []
         self.metrics = {}
         client = self.federation.client("alder")
+        recording_store = CrashingStore(self.state, Crash(at=None, calls=self.requests))  # no crash is planned
         self.client = replace(
             client,
-            state=CrashingStore(self.state, Crash(calls=self.requests)),
+            state=recording_store,
             learn=lambda assignment: replace(client.learn(assignment), metrics=self.metrics),
         )
         self.budget = client.settings.budget
@@ -121,7 +122,7 @@ def test_caveats_that_arise_between_uploads_are_logged(site):
     assert "the metrics that meadow, valley.open shared" in line
 
 
-def test_true_bound_counts_both_totals_only_without_a_note(site):
+def test_true_bound_adds_evaluation_to_training_unless_their_rows_are_disjoint(site):
     """Without a `DisjointSets` note, a study may have used a row for both training and evaluation, so both count."""
     site.upload()
     for name in ("noted", "outdated"):

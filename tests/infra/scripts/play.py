@@ -15,10 +15,11 @@ from fedbucket.protocol.settings import ParentSettings
 ROUNDS = 3
 
 
-def main(settings: Path) -> None:
-    client_file = settings.parent / "made-up" / "client.toml"  # beside the task, as in the package
-    state = (settings.parent / "state").as_uri()
-    client_file.write_text(f'state = "{state}"\n{settings.read_text()}')
+def main(settings_file: Path) -> None:
+    task_folder = settings_file.parent / "made-up"
+    client_file = task_folder / "client.toml"  # beside the task, as in a function's deployment package
+    state = (settings_file.parent / "state").as_uri()
+    client_file.write_text(f'state = "{state}"\n{settings_file.read_text()}')
     parent = deployed(ParentSettings(bucket=os.environ["PARENT"]))
     for _ in range(ROUNDS):
         sweep(parent, "a timer")

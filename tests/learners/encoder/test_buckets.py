@@ -58,7 +58,7 @@ def downloads(monkeypatch):
     return names
 
 
-class Function:
+class CloudFunction:
     """A client's cloud function with 60 images in a bucket.
 
     Every call starts with an empty local cache, and the simulated clock advances by one second per image.
@@ -69,7 +69,7 @@ class Function:
         self.bucket = bucket
         self.prefix = f"our skin {next(_PREFIXES)}/"
         self.paths = []
-        for path in write_images(folder / "north", 20):
+        for path in write_images(folder / "north", 20):  # 20 for each of three classes
             self.paths.append(f"{path.parent.name}/Läsion ({path.stem}).png")
             bucket.create(self.prefix + self.paths[-1], path.read_bytes())
         run("new", folder / "skin", "--images", "--encoder", encoder, "--from", folder / "north")
@@ -91,6 +91,7 @@ class Function:
         return kind_of(self.settings).open_site(access)
 
     def answer(self, seconds=np.inf, is_deployed=True):
+        """Return the sums of round 0, or raise TrainingPaused if they take longer than `seconds`."""
         ticks = count(1)
         pace = Pace(lambda: next(ticks), stop_after=seconds)
         checkpoints = Checkpoints(
@@ -100,16 +101,24 @@ class Function:
         assignment = Assignment(self.client.agreement[0], self.settings, 0, model, None, checkpoints)
         return self.open_site(is_deployed).update(assignment).difference[SUM]
 
+    def answer_from_full_copy(self):
+        """Return the reference result: the sums of a local run, which first downloads all images."""
+        return self.answer(is_deployed=False)
+
 
 @pytest.fixture
 def function(tmp_path, encoders, bucket):
-    return Function(tmp_path, encoders["image"], bucket)
+    return CloudFunction(tmp_path, encoders["image"], bucket)
 
 
 @pytest.mark.parametrize("kind", ["secret", "divided", "persons"])
 def test_cold_instances_resume_and_download_each_image_once(function, downloads, kind):
     if kind == "persons":
-        rows = [f"./{path},{path.partition('/')[0]},P{row // 2}" for row, path in enumerate(function.paths)]
+        rows = []
+        for number, path in enumerate(function.paths):
+            label = Path(path).parent.name
+            patient = f"P{number // 2}"  # two images per patient
+            rows.append(f"./{path},{label},{patient}")
         manifest = "\n".join(["image,class,patient", *rows, "gone.png,red,P0"])
         function.bucket.create(f"{function.prefix}manifest.csv", manifest.encode())
     changes = {"divided": {"holdout": "divided"}, "persons": {"person": "patient"}}
@@ -123,7 +132,7 @@ def test_cold_instances_resume_and_download_each_image_once(function, downloads,
     assert sorted(downloads) == sorted(function.prefix + path for path in function.paths)
     # No image's content remains in a local cache.
     assert not any(path.stat().st_size for path in function.folder.glob("tmp*/**/*.png"))
-    np.testing.assert_array_equal(function.answer(is_deployed=False), resumed)
+    np.testing.assert_array_equal(function.answer_from_full_copy(), resumed)
 
 
 def test_changed_images_are_reloaded_and_erased_ones_dropped(function, downloads):
@@ -144,7 +153,7 @@ def test_changed_images_are_reloaded_and_erased_ones_dropped(function, downloads
     np.testing.assert_array_equal(function.answer(), after)
     assert sorted(downloads) == sorted(name for name, data in added.items() if data)
     assert not np.array_equal(after, before)
-    np.testing.assert_array_equal(function.answer(is_deployed=False), after)
+    np.testing.assert_array_equal(function.answer_from_full_copy(), after)
     for info in function.bucket.list(function.prefix):
         function.bucket.remove(info.key)
     assert not function.answer().any()
@@ -154,18 +163,21 @@ def test_statistics_on_the_classes_download_no_image(function, downloads):
     function.change_table(model="statistics")
     total = function.answer()
     assert downloads == []
-    np.testing.assert_array_equal(function.answer(is_deployed=False), total)
+    np.testing.assert_array_equal(function.answer_from_full_copy(), total)
 
 
-def test_the_hold_out_is_that_of_a_full_copy(function):
-    held_out = [len(function.open_site(is_deployed).split.held_out) for is_deployed in (True, False)]
-    assert 0 < held_out[0] == held_out[1] < 30
+def test_as_many_images_are_held_out_as_in_a_full_copy(function):
+    held_out = function.open_site().split.held_out
+    held_out_of_full_copy = function.open_site(is_deployed=False).split.held_out
+    assert len(held_out) == len(held_out_of_full_copy)
+    assert 0 < len(held_out) < len(function.paths) / 2
 
 
 @pytest.mark.parametrize("error", [VersionMismatch, StoreUnavailable, AccessDenied])
 def test_failed_download_loses_no_work(function, downloads, monkeypatch, error):
-    expected = function.answer(is_deployed=False)
+    expected = function.answer_from_full_copy()
     read_into = CloudStore.read_into
+    # Discard the saved work, so that the next call has to download every image.
     for info in function.state.list(keys.working_files("skin")):
         function.state.remove(info.key)
     downloads.clear()

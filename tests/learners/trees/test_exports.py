@@ -34,7 +34,8 @@ def fit_export_case(classes, is_bounded, count):
     cuts = padded_cuts[padded_cuts < 1e30][:100]  # unused entries hold the largest float32
     edge_cases = [*cuts, *np.nextafter(cuts, -np.inf), np.nan, 1e30, -1e30]
     a[: len(edge_cases)] = edge_cases
-    frame = pd.DataFrame({"a": a, "b": rows["b"], "ward": np.array([*"pqrst", "other"])[rows["ward"]]})
+    ward_names = np.array(["p", "q", "r", "s", "t", "other"])
+    frame = pd.DataFrame({"a": a, "b": rows["b"], "ward": ward_names[rows["ward"]]})
     return model, frame, model.predictor.outputs({**rows, "a": a})
 
 
@@ -54,11 +55,13 @@ def test_xgboost_predictions_match_and_shap_values_add_up(case):
     model, frame, expected = fit_export_case(*case)
     booster = xgboost.Booster(model_file=bytearray(model.to_xgboost()))
     levels = json.loads(booster.attr("levels"))["ward"]
-    ward = pd.Categorical(frame["ward"].where(frame["ward"].isin(levels)), levels)
+    known_wards = frame["ward"].where(frame["ward"].isin(levels))  # an unknown level becomes a missing value
+    ward = pd.Categorical(known_wards, levels)
     matrix = xgboost.DMatrix(frame.assign(ward=ward), enable_categorical=True)
     predicted = booster.predict(matrix).reshape(len(frame), -1)
     # With two classes, XGBoost returns only the last class's probability.
-    np.testing.assert_allclose(predicted, expected[:, -predicted.shape[1] :], rtol=1e-5, atol=1e-6)
+    column_count = predicted.shape[1]
+    np.testing.assert_allclose(predicted, expected[:, -column_count:], rtol=1e-5, atol=1e-6)
     contributions = booster.predict(matrix, pred_contribs=True).sum(axis=-1)
     np.testing.assert_allclose(contributions, booster.predict(matrix, output_margin=True), rtol=1e-4, atol=1e-4)
 

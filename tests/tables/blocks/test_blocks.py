@@ -76,7 +76,9 @@ def test_blocks_have_the_rows_sets_weights_and_counts_of_the_table(source, holdo
 
 
 def test_compressed_file_follows_its_declaration(tmp_path):
-    text = visits().eval("age = age + 0.5").rename(columns={"age": "Alter"}).to_csv(sep=";", decimal=",", index=False)
+    frame = visits()
+    frame["age"] += 0.5  # so that the ages are written with a decimal comma
+    text = frame.rename(columns={"age": "Alter"}).to_csv(sep=";", decimal=",", index=False)
     # The appended row "1;2" has too few cells.
     (tmp_path / "site.csv.gz").write_bytes(gzip.compress(f"{text}1;2\n".encode()))
     declared = FileFormat.model_validate(
@@ -131,9 +133,12 @@ def test_only_abandoned_folders_are_deleted(root):
     (kept.path / "rows").touch()
     kept.release()
     script = (
-        "import os, pathlib, sys; from fedbucket.tables.blocks.scratch import Lease\n"
-        "lease = Lease(pathlib.Path(sys.argv[1]), 'killed'); lease.keep(); (lease.path / 'rows').touch()\n"
-        "os.kill(os.getpid(), 9)"
+        "import os, pathlib, signal, sys\n"
+        "from fedbucket.tables.blocks.scratch import Lease\n"
+        "lease = Lease(pathlib.Path(sys.argv[1]), 'killed')\n"
+        "lease.keep()\n"
+        "(lease.path / 'rows').touch()\n"
+        "os.kill(os.getpid(), signal.SIGKILL)"
     )
     assert subprocess.run([sys.executable, "-c", script, root], check=False).returncode == -signal.SIGKILL
     assert (root / "killed" / "rows").exists()
@@ -162,7 +167,7 @@ def test_full_disk_is_reported_and_cleaned_up(source, root, monkeypatch):
 
 
 @pytest.mark.parametrize("youngest", [0, 500])  # no row has an age of 500
-def test_row_and_space_limits_ignore_the_criteria(source, monkeypatch, youngest):
+def test_row_and_space_limits_ignore_the_inclusion_criteria(source, monkeypatch, youngest):
     table = table_of(INPUTS, include={"age": {"at_least": youngest}})
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=100_000))
     with pytest.raises(ScratchError, match="disk space"):

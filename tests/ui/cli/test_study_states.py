@@ -90,6 +90,7 @@ def test_every_reading_command_answers_in_every_state(grove, place, study, tmp_p
     exported = run("export", *arguments, "--to", "json", "--out", tmp_path / "export")
     nothing_to_export = state == "waiting" or (is_relayed and state == "running")
     assert exported.exit_code == (1 if nothing_to_export else 0), exported.output
+    # `verify` needs the parent bucket, which a relayed member's commands cannot read.
     assert run("verify", *arguments).exit_code == (1 if is_relayed else 0)
     if place != grove.bucket.url:
         assert run("check", *arguments).exit_code == run("approve", place, study, "--show").exit_code == 0
@@ -139,7 +140,7 @@ def test_a_member_sees_its_decisions_and_reservations(grove):
     ledger = read_json("privacy", "ledger", grove.file("birch"))
     assert ledger["reserved_rounds"] == listed["budget"]["reserved_rounds"] == {"grove.running": 4}  # 1 of 5 is spent
     assert ledger["epsilon_spent"] < ledger["epsilon_with_reservations"]
-    # The final model is evaluated for each of the two studies that fitted one.
+    # The final model, "model 5", is evaluated for each of the two studies that fitted one.
     assert text(run("client", "evaluate", grove.file("birch"))).count(", model 5:") == 2
 
 

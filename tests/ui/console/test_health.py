@@ -17,12 +17,12 @@ pytestmark = pytest.mark.lengthy
 
 
 @pytest.fixture
-def rows(folders):
+def table_path(folders):
     """The original path of alder's table, which is renamed to moved.csv after a study of counts has started."""
     folders.start(table=COUNT, rounds=1)
     folders.approve("alder")
     folders.approve("birch")
-    folders.entries.pop(0)  # so that `step` does not poll for alder
+    folders.entries.pop(0)  # remove alder from the members for which `step` polls
     folders.step(2)
     path = folders.root / "alder/rows.csv"
     path.rename(path.with_name("moved.csv"))
@@ -39,17 +39,17 @@ def ask_to_retry(visitor):
     )
 
 
-def test_missing_table_is_shown_locally_and_soon_retried(folders, alder, coordinator, rows, monkeypatch, caplog):
+def test_missing_table_is_shown_locally_and_soon_retried(folders, alder, coordinator, table_path, monkeypatch, caplog):
     pages = {}
     pauses = []
 
-    def between_polls(number, seconds):
+    def between_polls(poll_index, seconds):
         pauses.append(seconds)
-        if number == 3:
+        if poll_index == 3:
             pages.update(overview=text(alder.overview()), study=text(alder.get()))
             pages["coordinator"] = text(coordinator.overview()) + text(coordinator.get())
-            rows.with_name("moved.csv").rename(rows)
-        if has_answered(folders) or number == 10:
+            table_path.with_name("moved.csv").rename(table_path)
+        if has_answered(folders) or poll_index == 10:
             pages["afterwards"] = text(alder.overview())
             raise StopPolling
 
@@ -69,20 +69,20 @@ def test_missing_table_is_shown_locally_and_soon_retried(folders, alder, coordin
     assert "fedbucket is not running at our site" in text(alder.overview())
 
 
-def test_a_table_that_is_still_being_written_is_not_read(folders, rows, monkeypatch):
-    lines = rows.with_name("moved.csv").read_text().splitlines()
+def test_a_table_that_is_still_being_written_is_not_read(folders, table_path, monkeypatch):
+    lines = table_path.with_name("moved.csv").read_text().splitlines()
 
-    def between_polls(number, _):
-        if number == 5:
+    def between_polls(poll_index, _):
+        if poll_index == 5:
             raise StopPolling
-        rows.write_text("\n".join(lines[: 50 * (number + 1)]))
+        table_path.write_text("\n".join(lines[: 50 * (poll_index + 1)]))
 
     run_client(folders, monkeypatch, between_polls)
     assert not has_answered(folders)
 
 
-def test_try_now_retries_at_once(folders, alder, rows, monkeypatch):
-    rows.with_name("moved.csv").rename(rows)
+def test_try_now_retries_at_once(folders, alder, table_path, monkeypatch):
+    table_path.with_name("moved.csv").rename(table_path)
     assert ask_to_retry(alder).status_code == 409  # no client process is running yet
     answered = []
 
@@ -92,13 +92,13 @@ def test_try_now_retries_at_once(folders, alder, rows, monkeypatch):
     with monkeypatch.context() as broken:
         broken.setattr("fedbucket.learners.sums.table_sums.TableSums.__call__", fail)
 
-        def between_polls(number, _):
+        def between_polls(poll_index, _):
             answered.append(has_answered(folders))
             broken.undo()  # only the first attempt fails
-            if number == 2:
+            if poll_index == 2:
                 assert "Try now" in text(alder.overview())
                 assert ask_to_retry(alder).status_code == 303
-            if number == 3:
+            if poll_index == 3:
                 raise StopPolling
 
         run_client(folders, monkeypatch, between_polls)

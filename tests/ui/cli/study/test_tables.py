@@ -49,9 +49,8 @@ def test_new_federation_runs_without_edits(run_cli: RunCli) -> None:
 def test_a_column_that_one_file_lacks_is_named(run_cli: RunCli) -> None:
     Path("a.csv").write_text("age,drugs,outcome\n" + "50,1,good\n61,2,bad\n" * 20)
     Path("b.csv").write_text("age,outcome\n" + "50,good\n61,bad\n" * 20)
-    assert "'drugs': it is not in all files" in run_cli(
-        "new", "loans", "--model", "logistic", "--from", "a.csv", "b.csv"
-    )
+    output = run_cli("new", "loans", "--model", "logistic", "--from", "a.csv", "b.csv")
+    assert "'drugs': it is not in all files" in output
 
 
 def unmasked_count_error(sites: int) -> float:
@@ -86,7 +85,8 @@ def test_pure_noise_yields_no_range(run_cli: RunCli) -> None:
     changed_ranges = 0
     no_rows = read_split(Path("north.csv"), study.table).training.take(slice(0))
     for _ in range(60):
-        after = apply_private_ranges(study, run_in_memory(study.learner, Split(no_rows, no_rows), draw.standard_normal))
+        pure_noise = run_in_memory(study.learner, Split(no_rows, no_rows), draw.standard_normal)
+        after = apply_private_ranges(study, pure_noise)
         if after.columns["months"] != study.table.columns["months"]:
             changed_ranges += 1
     assert changed_ranges <= 1
@@ -108,7 +108,7 @@ def test_statistics_resolve_narrow_and_binary_columns(run_cli: RunCli, model: st
         assert 6 < columns["ph"]["range"][0] < columns["ph"]["range"][1] < 9
 
 
-def test_released_commands_work_on_the_additive_model(run_cli: RunCli, caplog) -> None:
+def test_statistics_run_and_start_work_on_the_additive_model(run_cli: RunCli, caplog) -> None:
     run_cli("new", "loans", "--from", write("north", 300), write("south", 200, seed=1))
     path = Path("loans/federation.toml")
     table = read_federation(path).table
@@ -165,6 +165,7 @@ def test_statistics_preserve_comments_and_agreed_values(run_cli: RunCli) -> None
         .replace("[table.columns]", "  [ table.columns ]  # ours")
         .replace("[[client]]", "# who\n[[client]]", 1)
     )
+    # Add an agreed value and a comment to the line that defines "months".
     text = re.sub(r"(months = \{.*) \}", r"\1, missing = 1.0 }  # in {months}", text)
     path.write_text(text)
     run_cli("statistics", path)
@@ -277,8 +278,8 @@ def test_client_without_budget_is_left_out_of_the_counts(run_cli: RunCli) -> Non
     assert report["clients"] == ["a", "b"]
     assert report["not_counted"] == ["c"]
     counts = report["columns"]["outcome"]["counts"]
-    # The counts cover only a and b. Scaling them up to include c's rows would make them about six times as large.
-    assert counts["good"] + counts["bad"] == pytest.approx(160, abs=100)
+    # The counts are noisy, but they come from the 200 rows of a and b, and are not scaled up to all 1,200 rows.
+    assert 60 <= counts["good"] + counts["bad"] <= 260
     assert abs(counts["other"]) < 6 * report["error"], "no row has another outcome, so this count is pure noise"
 
 
@@ -403,9 +404,8 @@ def test_check_detects_dependence_between_rows(run_cli: RunCli) -> None:
 def test_private_study_refuses_learned_ranges(run_cli: RunCli) -> None:
     run_cli("new", "loans", "--model", "logistic", "--from", write("north", 300), write("south", 200, seed=1))
     arguments = ("start", "loans/federation.toml", "--parent", f"file://{Path.cwd()}/parent", "--task", "table")
-    assert "table.learned: the ranges or levels of months, purpose, since come from data" in run_cli(
-        *arguments, status=1
-    )
+    output = run_cli(*arguments, status=1)
+    assert "table.learned: the ranges or levels of months, purpose, since come from data" in output
     assert not Path("parent").exists()
     path = Path("loans/federation.toml")
     path.write_text(re.sub(r"^learned = .*$", "learned = []", path.read_text(), flags=re.MULTILINE))
