@@ -250,7 +250,7 @@ def main(names: tuple[str, ...], studies: int, epsilon: float, masked: bool, out
         measured[name] = measure_coverage(table, sites, noise_sd, studies)
     slopes = {name: coverage.select(intercepts=False) for name, coverage in measured.items()}
     by_model = {name: {"rows": coverage.rows} | summarise([coverage]) for name, coverage in slopes.items()}
-    parts = {
+    subsets = {
         "all": list(slopes.values()),
         "held-out": [coverage for name, coverage in slopes.items() if name in HELD_OUT],
         f"above {_LARGE_TABLE_ROWS} rows": [
@@ -258,7 +258,7 @@ def main(names: tuple[str, ...], studies: int, epsilon: float, masked: bool, out
         ],
         "intercepts and site effects": [coverage.select(intercepts=True) for coverage in measured.values()],
     }
-    publish(by_model | {name: summarise(coverages) for name, coverages in parts.items() if coverages}, out)
+    publish(by_model | {name: summarise(coverages) for name, coverages in subsets.items() if coverages}, out)
 
 
 if __name__ == "__main__":

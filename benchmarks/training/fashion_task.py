@@ -12,7 +12,8 @@ PIXEL_SD = 0.3
 
 def model() -> nn.Module:
     convolutions = [nn.Conv2d(1, 16, 4, 2), nn.Tanh(), nn.Conv2d(16, 16, 2, 2), nn.Tanh(), nn.Flatten()]
-    return nn.Sequential(*convolutions, nn.Linear(144, 24), nn.Tanh(), nn.Linear(24, 10))
+    features = 16 * 3 * 3  # the convolutions leave 16 channels of 3 × 3 pixels
+    return nn.Sequential(*convolutions, nn.Linear(features, 24), nn.Tanh(), nn.Linear(24, 10))
 
 
 def data(source: str, split: str) -> TensorDataset | None:

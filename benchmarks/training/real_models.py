@@ -65,7 +65,7 @@ def data(source, split):
 """
 
 
-def fedbucket(name: str, folder: Path, options: Sequence[str] = ()) -> dict[str, Any]:
+def _run_fedbucket(name: str, folder: Path, options: Sequence[str] = ()) -> dict[str, Any]:
     """Run the federation with `fedbucket run` and these options, and return its time, memory, accuracy and sizes."""
     training = TRAININGS[name]
     write_federation(name, training, folder / name)
@@ -106,7 +106,7 @@ def write_federation(name: str, training: Training, folder: Path) -> None:
     (folder / "local.toml").write_text(f'test = "{training.clients}.pt"\n')
 
 
-def plain(name: str, processes: int) -> dict[str, Any]:
+def _run_plain_loop(name: str, processes: int) -> dict[str, Any]:
     """Run a task's FedAvg rounds in a plain loop on `processes` processes. Return the round time and the accuracy."""
     training = TRAININGS[name]
     weights = begin(name)  # also limits torch to one thread
@@ -202,7 +202,10 @@ def _become_subreaper() -> None:
 
 
 def measure(name: str, system: str, cache_folder: Path) -> dict[str, Any]:
-    """Run a task once with `system`, in a new process, and return its time, memory and accuracy."""
+    """Run a task once with `system`, in a new process, and return its time, memory and accuracy.
+
+    For the plain loop, `system` is the number of processes, as in `_LOOP_WORKERS`.
+    """
     if system in _PEERS:
         python = _PEERS[system](cache_folder)
         script = [f"benchmarks.training.{system}_simulation"]
@@ -227,7 +230,7 @@ def _try_to_install(system: str, cache_folder: Path) -> bool:
     return True
 
 
-def row(name: str, system: str, runs: list[dict[str, Any]]) -> dict[str, Any]:
+def _median_row(name: str, system: str, runs: list[dict[str, Any]]) -> dict[str, Any]:
     """Return the medians of all runs."""
     medians = {}
     for key, first_value in runs[0].items():
@@ -239,10 +242,10 @@ def row(name: str, system: str, runs: list[dict[str, Any]]) -> dict[str, Any]:
 def _run_worker(name: str, worker: str) -> dict[str, Any]:
     """Run a task with the fedbucket system that `worker` names, or with the plain loop if it is a process count."""
     if worker.isdecimal():
-        return plain(name, int(worker))
+        return _run_plain_loop(name, int(worker))
     options = ["--simulate"] if worker.endswith("simulate") else []
     with TemporaryDirectory() as scratch:
-        return fedbucket(name, Path(scratch), options)
+        return _run_fedbucket(name, Path(scratch), options)
 
 
 def _compare_systems(name: str, systems: list[str], repeats: int, cache_folder: Path) -> list[dict[str, Any]]:
@@ -260,8 +263,8 @@ def _compare_systems(name: str, systems: list[str], repeats: int, cache_folder: 
         for worker in workers:
             runs[worker].append(measure(name, worker, cache_folder))
 
-    rows = [row(name, worker, runs[worker]) for worker in workers if worker not in _LOOP_WORKERS]
-    loops = [row(name, "limit", runs[worker]) for worker in workers if worker in _LOOP_WORKERS]
+    rows = [_median_row(name, worker, runs[worker]) for worker in workers if worker not in _LOOP_WORKERS]
+    loops = [_median_row(name, "limit", runs[worker]) for worker in workers if worker in _LOOP_WORKERS]
     if loops:
         rows.append(min(loops, key=lambda loop: loop["total_s"]))
     return rows

@@ -20,7 +20,8 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
     """Return each client's training examples, and the test set."""
     random = np.random.default_rng(seed)
     digits = load_digits()
-    images = ((digits.images[:, None] - MEAN_INK) / INK_SPREAD).astype(np.float32)
+    grey_values = digits.images[:, None]  # shape (images, 1 channel, 8, 8)
+    images = ((grey_values - MEAN_INK) / INK_SPREAD).astype(np.float32)
     train, test = hold_out(Data(images, digits.target), TEST_SHARE, random)
     parts = by_class(train.targets, CLIENTS, random, classes_each=5)
     return {f"client-{number:02d}": train.part(part) for number, part in enumerate(parts, start=1)}, test

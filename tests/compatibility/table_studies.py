@@ -112,7 +112,7 @@ def write_draft(name):
     options, _ = MODELS.get(name, MODELS["additive"])
     if name == "pairs":  # drop the column `days`: a third input would triple the number of pairs to screen
         for site in SITES:
-            replace_in(Path(f"{site}.csv"), r",\w+(,\w+)$", r"\1")
+            replace_in(Path(f"{site}.csv"), r",(?P<days>\w+),(?P<outcome>\w+)$", r",\g<outcome>")
     elif name == "encoder":
         add_notes()
     elif name == "statistics-exact":
@@ -231,8 +231,8 @@ def read_results(name):
         model = "a/models/grove.study/model.safetensors"
     else:
         model = "run"
-    risks = ("--horizon", 60, "--client", "study/clients/a.toml") if name.startswith("survival") else ()
-    rows = csv.DictReader(io.StringIO(fedbucket("predict", model, "new.csv", *risks)))
+    risk_options = ("--horizon", 60, "--client", "study/clients/a.toml") if name.startswith("survival") else ()
+    rows = csv.DictReader(io.StringIO(fedbucket("predict", model, "new.csv", *risk_options)))
     results = {"predictions": [{column: number_or_text(cell) for column, cell in row.items()} for row in rows]}
     if name.startswith(("glm", "survival")):
         estimates = load("run/model.safetensors").estimates.model_dump(mode="json")

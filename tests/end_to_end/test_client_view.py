@@ -1,7 +1,4 @@
-"""A client with only its own permissions sees rejections, outcomes, failures and an insufficient budget.
-
-An exit status is 0 for success, 1 for failure, and 4 if a site's updates did not enter the model.
-"""
+"""A client with only its own permissions sees rejections, outcomes, failures and an insufficient budget."""
 
 import json
 from dataclasses import replace
@@ -26,6 +23,11 @@ from tests.support.settings import PRIVATE, federation_settings
 from tests.support.stores.permitted import parent_bucket_of_client
 from tests.support.stores.watched import Crash, CrashingStore, Killed
 
+# Exit statuses.
+SUCCESS = 0
+FAILURE = 1
+NOT_AVERAGED = 4  # a site's updates did not enter the model
+
 
 def new_federation(**options):
     return Federation(federation_settings(**{"inboxes": False, "rounds": 2} | options)).start()
@@ -41,7 +43,7 @@ def poll_once(federation, name, **changes):
     return Participation(client, alone=False).once()
 
 
-def reject(federation, client, rounds):
+def upload_invalid_updates(federation, client, rounds):
     for round_ in rounds:
         federation.upload(client, round_, b"not a weight file")
     return federation
@@ -60,7 +62,7 @@ def test_a_client_sees_the_round_and_only_its_own_answer():
 def test_report_distinguishes_hidden_from_missing_rounds():
     summary, rounds = read_bucket(view_of(new_federation().run(), "alder"), "orchard")
     assert summary["rounds"] == 2
-    assert summary["exit_status"] == 0
+    assert summary["exit_status"] == SUCCESS
     assert rounds == []
     html = page.render(summary, rounds)
     assert "all 2 rounds" in html
@@ -78,25 +80,25 @@ def test_open_works_with_client_permissions(monkeypatch):
 
 
 def test_only_the_rejected_client_sees_the_rejection_code(caplog):
-    federation = reject(new_federation(), "alder", [0, 1]).run()
+    federation = upload_invalid_updates(new_federation(), "alder", [0, 1]).run()
     notice = json.loads(federation.parent_bucket.read(str(keys.Rejection("orchard", "alder", 1))))
     assert notice == {"federation": "orchard", "round": 1, "client": "alder", "code": "not-safetensors"}
     caplog.clear()
-    assert poll_once(federation, "birch") == 0
+    assert poll_once(federation, "birch") == SUCCESS
     assert "alder" not in caplog.text
-    assert poll_once(federation, "alder") == 4
+    assert poll_once(federation, "alder") == NOT_AVERAGED
     assert "round 1 ended for alder: rejected: not-safetensors" in caplog.text
-    assert status_of(view_of(federation, "alder"), "orchard", None).outcome.exit_status == 4
+    assert status_of(view_of(federation, "alder"), "orchard", None).outcome.exit_status == NOT_AVERAGED
 
 
 def test_single_rejection_does_not_fail_the_client(caplog):
-    federation = reject(new_federation(), "alder", [0]).run()
-    assert poll_once(federation, "alder") == 0
+    federation = upload_invalid_updates(new_federation(), "alder", [0]).run()
+    assert poll_once(federation, "alder") == SUCCESS
     assert "round 0 ended for alder: rejected" in caplog.text
 
 
 def test_a_crash_cannot_lose_a_rejection_notice():
-    federation = reject(new_federation(), "alder", [0])
+    federation = upload_invalid_updates(new_federation(), "alder", [0])
     key = str(keys.Rejection("orchard", "alder", 0))
     plan = Crash(f"create {key}", "before", Killed)
     federation.watch = lambda store: CrashingStore(store, plan)
@@ -108,18 +110,20 @@ def test_a_crash_cannot_lose_a_rejection_notice():
 def test_study_of_void_rounds_fails_for_the_client(rounds):
     federation = new_federation(rounds=rounds)
     federation.offline |= set(federation.settings.roster) - {"alder"}
-    assert poll_once(federation.run(), "alder") == 1
+    assert poll_once(federation.run(), "alder") == FAILURE
 
 
 def test_parent_reports_failure_until_the_next_study():
     federation = new_federation()
     bucket = federation.parent_bucket
-    request_stop(bucket, federation.settings)
+    request_stop(bucket, federation.settings)  # before any update is averaged
     federation.run()
-    assert report_outcomes(bucket, []) == report_outcomes(bucket, list_finished(bucket)) == 4
+    assert report_outcomes(bucket, finished_before=[]) == NOT_AVERAGED
+    # A restarted parent finds the study already finished, and reports it again.
+    assert report_outcomes(bucket, finished_before=list_finished(bucket)) == NOT_AVERAGED
     later = federation.settings.model_copy(update={"name": "meadow"})
     start(bucket, later, model_file(later, 0, FIRST))
-    assert report_outcomes(bucket, list_finished(bucket)) == 0
+    assert report_outcomes(bucket, finished_before=list_finished(bucket)) == SUCCESS
 
 
 def test_failure_is_reported_at_every_poll_until_fixed(caplog):
@@ -127,20 +131,20 @@ def test_failure_is_reported_at_every_poll_until_fixed(caplog):
         raise TaskError("more rows than declared")
 
     federation = new_federation()
-    assert [poll_once(federation, "alder", learn=fail) for _ in range(3)] == [1, 1, 1]
+    assert [poll_once(federation, "alder", learn=fail) for _ in range(3)] == [FAILURE] * 3
     assert caplog.text.count("more rows than declared") == 3
-    assert poll_once(federation, "alder") == 0
+    assert poll_once(federation, "alder") == SUCCESS
     assert list(federation.parent_bucket.list(keys.updates("orchard", "alder")))
 
 
-@pytest.mark.parametrize("share", [1.0, 0.7])
-def test_insufficient_budget_warns_once(caplog, share):
+@pytest.mark.parametrize("budget_share", [1.0, 0.7])
+def test_insufficient_budget_warns_once(caplog, budget_share):
     federation = new_federation(rounds=5, privacy=PRIVATE)
     original_client = federation.client
 
     def client(name):
         original = original_client(name)
-        budget = original.settings.budget.model_copy(update={"epsilon": PRIVATE["epsilon"] * share})
+        budget = original.settings.budget.model_copy(update={"epsilon": PRIVATE["epsilon"] * budget_share})
         if name == "alder":
             return replace(original, settings=original.settings.model_copy(update={"budget": budget}))
         return original
@@ -149,7 +153,7 @@ def test_insufficient_budget_warns_once(caplog, share):
     federation.run()
     paid_rounds = sum("alder" in federation.summary(round_).averaged for round_ in range(5))
     warnings = [message for message in caplog.messages if "covers only" in message]
-    if share < 1:
+    if budget_share < 1:
         assert paid_rounds < 5
         (warning,) = warnings
         assert f"covers only {paid_rounds} of the 5" in warning

@@ -56,6 +56,7 @@ def test_masked_fit_matches_statsmodels_at_extreme_scales(cli):
     results = json.loads(cli(*RUN, "--json"))["regression"]
     assert list(Path("runs/study").rglob("*unmask*")), "the run was masked"
 
+    # Fit the reference on columns of ordinary size, and convert the coefficients to the same units.
     rescaled = frame.assign(age=frame["age"] / 1e9, creatinine=frame["creatinine"] * 1e6)
     rescaled["stage"] = pd.Categorical(frame["stage"], ["2", "1", "3"])
     for coefficient in results["coefficients"]:
@@ -123,8 +124,9 @@ def test_site_effects_remove_the_confounding_by_site(cli, privacy):
     assert "each site's size" in new(cli, frame, "--model", "glm", "--target", "y", *privacy)
     results = json.loads(cli(*RUN, "--json"))["regression"]
     ratios = {row["term"]: row["ratio"] for row in results["coefficients"]}
-    assert 1 / 1.7 < ratios["treated: 1"] < 1.7, "unadjusted, it is 2.7"
-    assert 6 / 1.7 < ratios["site: site1"] < 6 * 1.7
+    tolerance = 1.7  # a factor, which allows for the privacy noise
+    assert 1 / tolerance < ratios["treated: 1"] < tolerance, "unadjusted, it is 2.7"
+    assert 6 / tolerance < ratios["site: site1"] < 6 * tolerance
     assert not any("not adjusted" in note for note in results["notes"])
     assert ", adjusted for site." in Path("runs/study/report.html").read_text()
     cli("predict", "study", "site1.csv", "--client", "study/clients/site1.toml", "--out", "risks.csv")
@@ -146,7 +148,7 @@ def test_fit_with_inclusion_criterion_and_log_input(cli):
     assert any("Sites are not adjusted for" in note for note in results["notes"])
     Path("new.csv").write_text("weight,sex\n80,f\n0,f\n")
     cli("predict", "study", "new.csv", "--out", "risks.csv")
-    assert pd.read_csv("risks.csv")["prediction"].isna().tolist() == [False, True]
+    assert pd.read_csv("risks.csv")["prediction"].isna().tolist() == [False, True]  # log(0) is undefined
 
 
 @pytest.mark.parametrize(
@@ -225,7 +227,9 @@ def test_private_survival_gives_ratios_curves_and_risks(cli):
     assert stage["ratio_low"] < stage["ratio"]
     assert stage["ratio"] == pytest.approx(np.exp(0.9), rel=0.6)  # the simulated hazard ratio
     assert {point["group"] for point in results["curves"]} == {"1", "2", "3"}
-    assert "stage: 1" in Path("runs/study/report.html").read_text(encoding="utf-8").partition("survival without")[2]
+    report = Path("runs/study/report.html").read_text(encoding="utf-8")
+    _, _, after_curve_title = report.partition("survival without")
+    assert "stage: 1" in after_curve_title
     assert "include the privacy noise" in " ".join(results["notes"])
     cli("predict", "study", "site0.csv", "--horizon", 3, "--out", "risks.csv")
     assert 0.2 < pd.read_csv("risks.csv")["risk"].mean() < 0.35
@@ -233,17 +237,17 @@ def test_private_survival_gives_ratios_curves_and_risks(cli):
 
 
 @pytest.mark.parametrize(
-    ("column", "value", "in_new", "in_check"),
+    ("column", "value", "new_error", "run_error"),
     [("years", -1.5, "from 0 on in 'years', got '-1.5'", "negative"), ("y", 9, "'0', '1', '9'", "unknown event codes")],
 )
-def test_negative_times_and_unknown_event_codes_are_refused(cli, column, value, in_new, in_check):
+def test_negative_times_and_unknown_event_codes_are_refused(cli, column, value, new_error, run_error):
     frame = pool(simulate_sites("survival"))
     spoiled = frame.copy()
     spoiled.loc[7, column] = value
-    assert in_new in new(cli, spoiled, *SURVIVAL, status=1)
+    assert new_error in new(cli, spoiled, *SURVIVAL, status=1)
     new(cli, frame, *SURVIVAL)
     write_sites(Path(), spoiled)
-    assert in_check in cli(*RUN, status=1)
+    assert run_error in cli(*RUN, status=1)
 
 
 @pytest.mark.parametrize(
@@ -267,7 +271,7 @@ def test_new_names_the_option_to_correct_and_writes_nothing(cli, options, status
     assert not Path("study/federation.toml").exists()
 
 
-def rare_events(rate):
+def table_with_event_rate(rate):
     random = np.random.default_rng(0)
     inputs = {name: random.integers(2, size=3500) for name in ("urban", "smoker", "site")}
     has_event = np.arange(3500) < 3500 * rate
@@ -275,7 +279,7 @@ def rare_events(rate):
 
 
 def test_forecast_uses_the_event_rate_without_storing_it(cli):
-    printed = " ".join(new(cli, rare_events(0.012), *DEFAULT_GLM).split())
+    printed = " ".join(new(cli, table_with_event_rate(0.012), *DEFAULT_GLM).split())
     assert "likely to be withheld" in printed
     assert "if 1.2 % have the outcome" in printed
     draft = Path("study/federation.toml").read_text(encoding="utf-8")
@@ -288,12 +292,15 @@ def test_forecast_uses_the_event_rate_without_storing_it(cli):
 
 @pytest.mark.parametrize(("options", "expected"), [((), "times as wide"), (("--event-rate", 0.01), "be withheld")])
 def test_a_stated_event_rate_replaces_that_of_the_files(cli, options, expected):
-    assert expected in " ".join(new(cli, rare_events(0.3), *DEFAULT_GLM, *options).split())
+    assert expected in " ".join(new(cli, table_with_event_rate(0.3), *DEFAULT_GLM, *options).split())
 
 
 @pytest.mark.parametrize("options", [(), ("--input", "age", "--input", "language")])
-def test_an_input_without_a_term_removes_no_row(cli, options):
-    frame = rare_events(0.3).assign(language=[f"rare{row % 6}" if row < 60 else "english" for row in range(3500)])
+def test_input_with_one_level_is_ignored_and_excludes_no_row(cli, options):
+    """Six languages have ten rows each, too few to be listed in the settings. Only English remains as a level."""
+    frame = table_with_event_rate(0.3)
+    rare_languages = [f"rare{number}" for number in range(6)] * 10
+    frame["language"] = rare_languages + ["english"] * (len(frame) - len(rare_languages))
     assert "has only one listed level" in " ".join(new(cli, frame, *DEFAULT_GLM, "--no-privacy", *options).split())
     assert "language" in read_federation(Path("study/federation.toml")).table.ignore
     assert json.loads(cli("check", "study/clients/site0.toml", "--json"))["usable_rows"] == (frame["site"] == 0).sum()

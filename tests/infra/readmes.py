@@ -21,14 +21,14 @@ def rendered(module: Path, text: str) -> str:
     text = re.sub(
         r"(<!-- example (\S+) module\.(\S+) -->\n).*?(<!-- /example -->)", insert_example, text, flags=re.DOTALL
     )
-    for mark, rows in (("inputs", _format_inputs(module)), ("outputs", _format_outputs(module))):
-        text = re.sub(
-            rf"(<!-- {mark} -->\n).*?(<!-- /{mark} -->)",
-            lambda match, rows=rows: f"{match[1]}{rows}\n{match[2]}",
-            text,
-            flags=re.DOTALL,
-        )
-    return text
+    text = _replace_between_markers(text, "inputs", _format_inputs(module))
+    return _replace_between_markers(text, "outputs", _format_outputs(module))
+
+
+def _replace_between_markers(text: str, marker: str, content: str) -> str:
+    opening = f"<!-- {marker} -->\n"
+    closing = f"<!-- /{marker} -->"
+    return re.sub(f"{opening}.*?{closing}", lambda _: f"{opening}{content}\n{closing}", text, flags=re.DOTALL)
 
 
 def _format_inputs(module: Path) -> str:

@@ -25,7 +25,7 @@ def register(folder, functions="on_object on_timer", refusal=""):
     environment = {"PATH": f"{folder}:{os.defpath}", "APP_ID": "/sites/app", "FUNCTIONS": functions, "REFUSAL": refusal}
     command = ["sh", INFRA / "modules/functions-azure/register.sh"]
     process = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
-    return process, len((folder / "syncs").read_text())
+    return process, (folder / "syncs").read_text().count("\n")
 
 
 def test_sync_repeats_until_both_functions_are_listed(tmp_path):

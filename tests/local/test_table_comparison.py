@@ -29,8 +29,10 @@ def run_crossed(folder, sizes, *options):
     files = [folder / f"{name}.csv" for name in ("test", *site_names)]
     for file, size in zip(files, (50, *sizes), strict=True):
         x = random.uniform(-1, 1, (size, 2))
-        np.savetxt(file, np.column_stack([x, 500 + 100 * x.prod(axis=1)]), "%.3f", ",", header="u,v,y", comments="")
+        y = 500 + 100 * x.prod(axis=1)
+        np.savetxt(file, np.column_stack([x, y]), fmt="%.3f", delimiter=",", header="u,v,y", comments="")
     cli("new", folder / "study", *options, "--from", *files[1:])
+    # A PyTorch baseline trains until its loss stops falling, so a tiny learning rate keeps the run short.
     (folder / "study/local.toml").write_text('test = "../test.csv"\nbaseline_train = { learning_rate = 1e-6 }')
     cli("run", folder / "study/federation.toml", "--out", folder / "run", "--simulate", "--rounds", 2)
     return RunFolder(folder / "run"), json.loads((folder / "run/summary.json").read_text())
@@ -41,7 +43,7 @@ def crossed(tmp_path_factory):
     return run_crossed(tmp_path_factory.mktemp("crossed"), (401, 302))
 
 
-def test_gains_over_boosting_leave_older_fields_unchanged(crossed):
+def test_gains_over_local_model_and_boosting_are_separate(crossed):
     run, summary = crossed
     for row in summary["by_client"].values():
         r2 = {model: metrics["r2"] for model, metrics in row["metrics"].items()}

@@ -52,6 +52,7 @@ from tests.support.stores.permitted import inbox_of_parent
 
 both_units = pytest.mark.parametrize("mechanism", ["client", "example"])
 GENEROUS_BUDGET = 10 * EPSILON  # a budget that could afford more than was agreed
+LONG_WAIT = 10_000  # seconds, after which an earlier training attempt no longer blocks a new one
 OTHER_MODEL: Arrays = {name: array + array.dtype.type(1) for name, array in FIRST.items()}
 
 
@@ -145,10 +146,10 @@ def test_reopened_round_gets_the_same_release(mechanism: str, restored: bool):
         for key, data in backup.items():
             federation.parent_bucket.create(key, data)
     else:
-        for key in (str(keys.Model("orchard", 1)), UPDATE, UPDATE.replace("000000", "000001")):
+        for key in (str(keys.Model("orchard", 1)), UPDATE, str(keys.Answer("orchard", "alder", 1))):
             federation.parent_bucket.remove(key)
         publish(federation, 0, OTHER_MODEL)
-    federation.clock.advance(10_000)
+    federation.clock.advance(LONG_WAIT)
     federation.sweep_client("alder")
     assert federation.parent_bucket.read(UPDATE) == answer
     assert federation.charges() == [("orchard", 0), ("orchard", 1)]
@@ -167,7 +168,7 @@ def test_repeatedly_aborted_training_releases_nothing(mechanism: str):
 
     federation.change = lambda client: replace(client, learn=close_round_and_learn)
     for _ in range(5):
-        federation.clock.advance(10_000)
+        federation.clock.advance(LONG_WAIT)
         federation.sweep_client("alder")
         federation.parent_bucket.remove(next_model_key)
     assert federation.learners["alder"].calls == [0] * 5
@@ -315,7 +316,7 @@ def test_swapped_model_costs_at_most_one_release():
         )
     assert federation.charges() == []
     assert federation.uploads() == {}
-    federation.clock.advance(10_000)
+    federation.clock.advance(LONG_WAIT)
     federation.sweep_client("alder")
     assert federation.charges() == [("orchard", 0)]
 
@@ -347,7 +348,7 @@ def test_non_finite_model_is_refused_without_a_charge(mechanism: str, epochs: in
     publish(federation, 0, constant_model(federation, weight))
     with pytest.raises(FedbucketError, match=r"not finite, in \['weight', 'bias'\]"):
         federation.train()
-    federation.clock.advance(10_000)
+    federation.clock.advance(LONG_WAIT)
     with pytest.raises(ExceptionGroup):
         federation.sweep_client("alder")
     assert federation.charges() == []

@@ -27,7 +27,7 @@ from tests.support.stores.buckets import contents
 from tests.support.stores.watched import WatchedStore
 
 HONEST = list(FIVE[1:])
-ANSWER = keys.UnmaskAnswer("orchard", "alder", 0)
+UNMASK_ANSWER = keys.UnmaskAnswer("orchard", "alder", 0)
 
 
 def after_uploads() -> MaskedFederation:
@@ -129,7 +129,7 @@ def test_invalid_answer_is_ignored(change: Any) -> None:
     federation.sweep_parent()
     for client in FIVE:
         client_rounds.unmask(federation.client(client), "orchard", 0)
-    replace_upload(federation, ANSWER, change(federation.parent_bucket.read(str(ANSWER))))
+    replace_upload(federation, UNMASK_ANSWER, change(federation.parent_bucket.read(str(UNMASK_ANSWER))))
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     outcome = str(keys.Outcome("orchard", 0))
     assert sorted(Outcome.from_bytes(federation.parent_bucket.read(outcome), outcome).answers) == HONEST
@@ -143,9 +143,9 @@ def test_harmless_complaint_excludes_nobody() -> None:
     federation.events.clear()
     for client in FIVE:
         client_rounds.unmask(federation.client(client), "orchard", 0)
-    complaint = json.loads(federation.parent_bucket.read(str(ANSWER)))
+    complaint = json.loads(federation.parent_bucket.read(str(UNMASK_ANSWER)))
     complaint["shares"]["birch"] = None  # alder claims that birch sent it an invalid share
-    replace_upload(federation, ANSWER, json.dumps(complaint).encode())
+    replace_upload(federation, UNMASK_ANSWER, json.dumps(complaint).encode())
     federation.offline.add("alder")
     federation.run()
     assert [federation.summary(round_).averaged for round_ in range(2)] == [FIVE, tuple(HONEST)]

@@ -39,7 +39,7 @@ class Scenario:
         tampering: how often an object is replaced, lost or planted.
         accidents: how often private state is pruned, loses a release, or is rolled back.
         spending: how often another federation charges a client's ledger during training.
-        asking: how often the parent asks a client for the masks of two cohorts.
+        asking: how often the parent asks a client for the shares of two cohorts, which could expose an update.
     """
 
     settings: FederationSettings
@@ -80,14 +80,14 @@ def draw(choices: Choices) -> Scenario:
     clients = NAMES[:client_count]
     private = choices.setting("private", (False, True))
     rounds = choices.setting("rounds", (2, 3, 5))
-    quorum = choices.setting("quorum", ("all", "one", "all but one"))
+    quorum_rule = choices.setting("quorum", ("all", "one", "all but one"))
     sample_size = choices.setting("clients sampled per round", ("all", "all", "as many as the quorum"))
     sampled = sample_size != "all"
     inboxes = tuple(client for client in clients if choices.setting(f"inbox of {client}", (True, True, False)))
     buckets = ["the parent bucket", *(f"inbox of {client}" for client in clients)]
     buckets += [f"state of {client}" for client in clients]
     return Scenario(
-        settings=_settings(clients, rounds, quorum, inboxes, private, masked, sampled),
+        settings=_settings(clients, rounds, quorum_rule, inboxes, private, masked, sampled),
         private=private,
         quiet_after=choices.setting("seconds until fault injection ends", (0.0, 100.0, 300.0, 700.0)),
         period=choices.setting("seconds between timers", (40.0, 20.0, 75.0)),
@@ -129,13 +129,13 @@ def budget_of(scenario: Scenario, client: str) -> Budget | None:
 def _settings(
     clients: tuple[str, ...],
     rounds: int,
-    quorum: str,
+    quorum_rule: str,
     inboxes: tuple[str, ...],
     private: bool,
     masked: bool,
     sampled: bool,
 ) -> FederationSettings:
-    quorum_size = {"all": len(clients), "one": 1, "all but one": len(clients) - 1}[quorum]
+    quorum_size = {"all": len(clients), "one": 1, "all but one": len(clients) - 1}[quorum_rule]
     if masked:
         # With a smaller quorum, the parent could read a sum that has the noise of only one client.
         quorum_size = max(quorum_size, len(clients) - 1)

@@ -122,7 +122,8 @@ def test_metrics_stop_the_study_and_name_its_best_model(tmp_path):
     for _ in accuracies:
         federation.answer_round(submit)
     assert federation.connect().final_model().number == 3
-    assert federation.connect().best_model().weights["scale"] == 2  # model 1, whose accuracy was 0.9
+    # Model 1 has the best accuracy. Each round adds 1 to the weights, so they identify the model.
+    assert federation.connect().best_model().weights["scale"] == INITIAL["scale"] + 1
 
 
 @pytest.mark.parametrize(("options", "sent"), [(["--share-metrics"], '{"auc": 0.75}'), ([], None)])
@@ -151,5 +152,6 @@ def test_metrics_need_the_sites_consent(tmp_path):
 
 @pytest.mark.parametrize(("options", "expected"), [([], "--quorum 5 tolerates"), (["--quorum", 5], "5 of 6 sites")])
 def test_new_explains_the_quorum(tmp_path, options, expected):
-    output = create(tmp_path, "--secure-aggregation", "--client=a=1", "--client=b=1", "--client=c=1", *options)
+    extra_sites = ["--client=a=1", "--client=b=1", "--client=c=1"]  # in addition to the three that `create` declares
+    output = create(tmp_path, "--secure-aggregation", *extra_sites, *options)
     assert expected in output

@@ -42,7 +42,8 @@ def test_example_learns(tmp_path, monkeypatch, script, library, least_accuracy):
     monkeypatch.setenv("JAX_PLATFORMS", "cpu")
     command = [sys.executable, ROOT / "examples/own_loop" / f"{script}.py"]
     subprocess.run([*command, "new"], cwd=tmp_path, check=True)
-    next(tmp_path.glob("*/federation.toml")).parent.rename(tmp_path / "loop")
+    study_folder = next(tmp_path.glob("*/federation.toml")).parent
+    study_folder.rename(tmp_path / "loop")  # where `Federation` expects it
     assert (tmp_path / "loop/initial.safetensors").stat().st_size < 20_000
     federation = Federation(tmp_path, edit=keep_one_site)
     with ThreadPoolExecutor() as pool:
@@ -53,4 +54,5 @@ def test_example_learns(tmp_path, monkeypatch, script, library, least_accuracy):
             federation.sweep()
             time.sleep(0.2)
     assert site.result().returncode == 0, site.result().stderr
-    assert float(site.result().stdout.split()[-1]) > least_accuracy
+    accuracy = float(site.result().stdout.split()[-1])  # the output ends with, for example, "test accuracy: 0.80"
+    assert accuracy > least_accuracy

@@ -30,14 +30,15 @@ def abandon_upload(bucket: Bucket, name: str) -> None:
     """Leave uncommitted blocks behind, as a crashed writer would."""
     store = bucket.store
     assert isinstance(store, AzureStore)
-    store._upload(bucket.key(name), 2, "mark").send(b"x")  # announces 2 bytes, and sends 1
+    upload = store._upload(bucket.key(name), size=2, write_token="mark")
+    upload.send(b"x")
 
 
 def test_racing_block_uploads_do_not_mix(bucket: Bucket) -> None:
     contract.check_one_of_two_large_streams_is_stored_intact(bucket)
 
 
-def test_of_many_streams_in_blocks_one_wins(bucket: Bucket) -> None:
+def test_one_of_many_racing_block_uploads_wins(bucket: Bucket) -> None:
     for attempt in range(3):
         key = bucket.key(f"race-{attempt}")
         data = [racer.to_bytes() * 300_000 for racer in range(10)]

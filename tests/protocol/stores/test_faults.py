@@ -60,7 +60,7 @@ class ProxiedStore:
             if self.proxy.plan:  # the fault is unused, so it lay beyond the last request
                 self.proxy.plan.clear()
                 return position
-        raise AssertionError("no end of requests")
+        raise AssertionError("expected fewer than 100 requests")
 
 
 @pytest.fixture(params=CLOUDS)
@@ -173,6 +173,7 @@ def test_removal_survives_a_fault(proxied: ProxiedStore, fault: Fault) -> None:
 @pytest.mark.lengthy
 @pytest.mark.parametrize("fault", [503, REFUSED, LOST])
 def test_retry_never_claims_another_writers_object(proxied: ProxiedStore, fault: Fault) -> None:
+    """This holds even if the other writer stored the same bytes."""
     proxied.store.create("a", b"theirs")
     for act in (lambda: proxied.store.create("a", b"theirs"), lambda: stream(proxied.store, "a", proxied.data)):
         for position in range(3):

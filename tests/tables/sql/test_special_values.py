@@ -50,7 +50,7 @@ def test_an_interval_that_may_have_years_gets_a_warning(extract, any_database):
 
 
 @both_drivers
-def test_a_date_beyond_the_calendar_is_refused_by_its_column(extract, any_database):
+def test_error_names_the_column_of_an_out_of_range_date(extract, any_database):
     for value in ("DATE '20240-03-04'", "TIMESTAMP '0044-03-15 BC'", "TIMESTAMPTZ '20240-03-04'"):
         assert "column 'born'" in extract(any_database.url, f"SELECT 1 AS id, {value} AS born", status=1).output
 
@@ -63,7 +63,7 @@ def test_both_drivers_of_postgresql_give_the_same_unusual_values(extract, any_da
     assert first_row() == list(expected.values())
 
 
-def test_a_text_that_is_not_unicode_is_refused_by_its_column(extract, sqlite):
+def test_error_names_the_column_of_invalid_unicode(extract, sqlite):
     assert "column 'town'" in extract(sqlite.url, "SELECT CAST(x'5afc' AS TEXT) AS town", status=1).output
 
 
@@ -87,8 +87,8 @@ def test_an_expression_of_bits_is_the_same_number(extract, mariadb, expression, 
     assert cells() == [str(value)]
 
 
-def test_bits_that_could_be_digits_are_refused_by_their_column(extract, mariadb):
-    """MariaDB sends stored bits in binary, but computed bits as digits. So the byte b"1" could mean 49 or 1."""
+def test_error_names_the_column_of_ambiguous_bits(extract, mariadb):
+    """MariaDB sends stored bits in binary, but computed bits as digits. So b"1" is 1, or its ASCII code 49."""
     mariadb.execute("CREATE TABLE t (b BIT(8)); INSERT INTO t VALUES (1)")
     assert "column 'x'" in extract(mariadb.url, "SELECT MAX(b) AS x FROM t", status=1).output
     extract(mariadb.url, "SELECT CAST(MAX(b) AS UNSIGNED) AS x FROM t")

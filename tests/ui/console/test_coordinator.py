@@ -28,7 +28,8 @@ def test_coordinator_follows_and_stops_a_study(folders, coordinator):
     folders.sweep("alder")
     assert "Waiting for the update of birch" in text(coordinator.get())
     assert "live.js" in coordinator.get().text  # the script that refreshes the page of a running study
-    assert [coordinator.post("stop").status_code for _ in range(2)] == [200, 409]
+    assert coordinator.post("stop").status_code == 200
+    assert coordinator.post("stop").status_code == 409  # already stopped
     assert read_json("status", "--parent", folders.bucket.url)["finished"] == "stopped"
     assert "live.js" not in coordinator.get().text
 
@@ -39,9 +40,12 @@ def test_derived_study_matches_its_preview_and_the_command(folders, coordinator)
     assert "falls from 4 to 2" in text(page)
     assert list_studies(folders.bucket, "grove") == ["grove.first"]
     form = FORM | {"digest": shown_digest(page), "settings": "round.deadline=2h"}
-    assert coordinator.post("propose", **form | {"privacy.epsilon": "3"}).status_code == 409
+    edited_after_preview = form | {"privacy.epsilon": "3"}
+    assert coordinator.post("propose", **edited_after_preview).status_code == 409
     assert coordinator.post("propose", **form).status_code == 200
     assert read_settings(folders.bucket, "grove.second").sha256 == form["digest"]
+
+    # Proposing identical settings again, with the command or the form, succeeds and changes no file.
     before = list_files(folders.root / "parent/grove/public/second")
     assert before
     changes = ["--set", "privacy.epsilon=2", "--set", "round.deadline=2h"]
@@ -74,16 +78,16 @@ def test_a_wrong_change_returns_the_form_with_the_problem(folders, coordinator, 
 def test_a_field_and_a_setting_that_differ_are_refused(folders, coordinator):
     folders.start()
     form = FORM | {"rounds": "3", "purpose": "Why"}
-    for setting, values in {
-        "privacy.epsilon = 3": "2 and as 3",
-        "privacy={epsilon=3}": "2 and as 3",
-        "rounds=5": "3 and as 5",
-        "study.purpose=How": "Why and as How",
-        "name=third": "second and as third",
+    for setting, (in_field, in_setting) in {
+        "privacy.epsilon = 3": ("2", "3"),
+        "privacy={epsilon=3}": ("2", "3"),
+        "rounds=5": ("3", "5"),
+        "study.purpose=How": ("Why", "How"),
+        "name=third": ("second", "third"),
     }.items():
         page = coordinator.post("derive", **form, settings=setting)
         assert page.status_code == 422
-        assert f"given twice, as {values}" in text(page)
+        assert f"given twice, as {in_field} and as {in_setting}" in text(page)
     assert coordinator.post("derive", **form, settings="privacy.epsilon=2.0").status_code == 200
 
 

@@ -53,6 +53,7 @@ class Magnifier(nn.Module):
     def __init__(self):
         super().__init__()
         self.head = nn.Linear(1, 2)
+        # Class 0 wins by its bias, unless a rounding error of about 1e-7 raises the logit of class 1 to about 100.
         self.head.weight.data = torch.tensor([[0.0], [1e9]])
         self.head.bias.data = torch.tensor([20.0, 0.0])
 
@@ -108,6 +109,7 @@ def test_only_models_with_the_faulty_operation_slow_down():
     model = nn.Linear(1, 1)
     assert not kernel_probe.needs_single_rows(model, {"linear", "relu"}, CPU)
     assert kernel_probe.needs_single_rows(model, {"sin_"}, CPU)
+    # TorchScript hides its calls, so such a model may use any operation.
     assert kernel_probe.needs_single_rows(nn.Sequential(torch.jit.ScriptModule()), set(), CPU)
 
 
@@ -155,5 +157,5 @@ def test_gradients_are_row_independent_on_this_build(scale, monkeypatch):
     for rows in (slots, even_rows_only):
         torch.manual_seed(1)
         clipped_gradient_sum(model, lambda output, _: output.sum(), x, torch.zeros(ROWS), 1.0, slots=rows)
-    with_all, with_even = torch.cat(deltas).chunk(2)
+    with_all, with_even = torch.cat(deltas).chunk(2)  # each of the two runs recorded one half
     assert torch.equal(with_all[::2], with_even[::2])
