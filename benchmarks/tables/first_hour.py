@@ -38,6 +38,7 @@ def measure(tables: list[Path], folder: Path) -> dict[str, Any]:
     _header, *predictions = (folder / "risks.csv").read_text(encoding="utf-8").splitlines()
     return {
         "commands": commands,
+        # The user only types the commands, and neither edits a file nor writes code.
         "edited_files": 0,
         "lines_of_code": 0,
         "seconds": round(seconds, 1),

@@ -68,7 +68,7 @@ def time_twice(call: Callable[[], object]) -> dict[str, float]:
 
 def measure(checkout: Path, case: str, folder: Path, target: str) -> dict[str, float]:
     """Time a case in a new process that imports fedbucket from `checkout`."""
-    python = [sys.executable, "-P", "-W", "ignore"]
+    python = [sys.executable, "-P", "-W", "ignore"]  # -P keeps this script's folder out of `sys.path`
     command = [*python, __file__, str(folder), "--target", target, "--worker", case]
     output = subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(checkout)})
     seconds: dict[str, float] = json.loads(output)

@@ -15,13 +15,14 @@ from sklearn.datasets import load_digits
 import fedbucket
 
 SITES = ("north", "south", "west")
-ROWS = 500
+ROWS_PER_SITE = 500
 
 
 def read_rows(part: int) -> tuple[Any, Any]:
     """Return the images and labels of site number `part`, or of the test set if `part` is `len(SITES)`."""
     pixels, labels = load_digits(return_X_y=True)
-    rows = np.random.default_rng(0).permutation(len(labels))[part * ROWS : (part + 1) * ROWS]
+    shuffled = np.random.default_rng(0).permutation(len(labels))
+    rows = shuffled[part * ROWS_PER_SITE : (part + 1) * ROWS_PER_SITE]
     images = (pixels[rows] - 5) / 6  # standardise with public constants: the site's own statistics are private
     return images.astype(np.float32), labels[rows]
 
@@ -62,6 +63,6 @@ if __name__ == "__main__":
     if len(sys.argv) != 2:
         sys.exit(__doc__)
     if sys.argv[1] == "new":
-        fedbucket.new_from_model("digits", initialise(), dict.fromkeys(SITES, ROWS), epsilon=4)
+        fedbucket.new_from_model("digits", initialise(), dict.fromkeys(SITES, ROWS_PER_SITE), epsilon=4)
     else:
         take_part(sys.argv[1])

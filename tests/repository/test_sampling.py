@@ -10,7 +10,8 @@ from tests.support.sampling import choose_covering
 @pytest.mark.parametrize("sizes", [(5,), (2, 4), (6, 3, 2)])
 def test_every_value_occurs_in_as_few_cases_as_possible(sizes):
     # `sizes` has each parameter's number of values. A case is a set of (parameter, value) pairs.
-    cases = [set(enumerate(values)) for values in product(*map(range, sizes))]
+    values_per_parameter = [range(size) for size in sizes]
+    cases = [set(enumerate(combination)) for combination in product(*values_per_parameter)]
     chosen = [cases[index] for index in choose_covering(cases)]
     assert set().union(*chosen) == set().union(*cases)
     assert len(chosen) == max(sizes)

@@ -6,6 +6,7 @@ including during `approve`, `withdraw` and the deletion of a key. An approval ma
 
 from collections import Counter
 from contextlib import suppress
+from functools import partial
 from random import Random
 
 import numpy as np
@@ -40,6 +41,7 @@ from tests.support.studies.consortium import DAY, Consortium
 pytestmark = pytest.mark.lengthy
 MASKED = {"secure_aggregation": {"colluding": 1}}
 SEEDS = range(10)
+DISRUPTIONS = ("stop", "expiry", "withdrawal", "none", "stop")  # the seeds take these in turn
 # The budget pays for one study at ε = 4, and for some rounds of the other.
 BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=5.6, delta=1e-5)
 ROWS = columns_of(ward=np.arange(40) % 2, y=np.arange(40) // 20)
@@ -53,9 +55,10 @@ class World:
         self.random = Random(seed)
         self.faults = Flaky(seed, 0.003)  # the probability of a fault before, and again after, each store call
         self.event_counts = Counter()
-        self.consortium = consortium = Consortium(budget=BUDGET)
+        consortium = Consortium(budget=BUDGET)
+        self.consortium = consortium
         for client, learn in consortium.learners.items():
-            consortium.learners[client] = lambda assignment, learn=learn: learn_weights_or_sum(assignment, learn)
+            consortium.learners[client] = partial(learn_weights_or_sum, learn=learn)
         table = consortium.settings(
             "table", rounds=1, privacy=PRIVACY, table=TABLE, terms={"task_sha256": None}, **MASKED
         )
@@ -171,18 +174,18 @@ def check_keys(world):
                 assert not has_key, "a key outlives its study"
 
 
-def approve_studies(world, accident):
+def approve_studies(world, disruption):
     """Approve both studies. Once the first study's cost is reserved, a budget pays for only part of the second."""
     first, second = world.studies
     for settings in world.studies:
-        if settings is second and accident == "none":
+        if settings is second and disruption == "none":
             world.run(world.random.randrange(20))
-        if settings is first and accident == "stop":
+        if settings is first and disruption == "stop":
             clients = ["alder"]  # the study cannot start, so alder's reservation is unspent when it is stopped
         else:
             clients = world.random.sample(CLIENTS, len(CLIENTS))  # all clients, in random order
         for client in clients:
-            expires_early = client == "cedar" and accident == "expiry"
+            expires_early = client == "cedar" and disruption == "expiry"
             world.approve(client, settings, DAY if expires_early else 60 * DAY)
 
 
@@ -192,19 +195,20 @@ def simulate(seed):
     consortium = world.consortium
     random = world.random
     first, _ = world.studies
-    accident = ("stop", "expiry", "withdrawal", "none", "stop")[seed % 5]
-    approve_studies(world, accident)
+    disruption = DISRUPTIONS[seed % len(DISRUPTIONS)]
+    approve_studies(world, disruption)
     world.run(random.randrange(10, 50))
-    if accident == "stop":  # frees alder's reservation, which must not extend its partial approval
+    if disruption == "stop":
+        # This frees the budget that alder reserved for the first study. Its approval of the second must stay partial.
         request_stop(consortium.bucket, first)
-    elif accident == "expiry":
+    elif disruption == "expiry":
         consortium.clock.advance(DAY)
-    elif accident == "withdrawal":
+    elif disruption == "withdrawal":
         for settings in world.studies:
             world.withdraw("cedar", settings)
     check_keys(world)
     world.run(40)
-    for _ in range(3):
+    for _ in range(3):  # let deadlines pass, so that a study that waits for a missing member can end
         world.note_ended_approvals()
         consortium.settle(after=first.round.deadline)
     check_charges(world)
@@ -233,7 +237,7 @@ def test_two_studies_on_a_tight_budget_survive_crashes():
     event_counts = simulate_all_seeds()
     # The seeds must cover four reasons for which a study ends, and two special situations.
     assert {event for event, count in event_counts.items() if count > 0} >= {
-        "rounds",
+        "rounds",  # the study completed its rounds
         "declined",
         "stopped",
         "abandoned",
@@ -242,21 +246,21 @@ def test_two_studies_on_a_tight_budget_survive_crashes():
     }
 
 
-STUDIES = "fedbucket.client.consortium"
+CONSORTIUM = "fedbucket.client.consortium"
 # For each deliberate bug: a pattern for the message of the assertion that must fail, then the edits that cause the bug.
 MUTANTS = {
     "a study continues beyond a partial approval": (
         "beyond the approval",
-        Edit(f"{STUDIES}.relay:_sign_decision", "rounds=approval.rounds if", "rounds=None if"),
+        Edit(f"{CONSORTIUM}.relay:_sign_decision", "rounds=approval.rounds if", "rounds=None if"),
         Edit(
-            f"{STUDIES}.terms:_count_approved_rounds",
+            f"{CONSORTIUM}.terms:_count_approved_rounds",
             "min(limit for limit in limits if limit is not None)",
             "rounds_with_quorum",
         ),
     ),
     "rounds are charged after the approval has expired": (
         "beyond the approval|outlives",
-        Edit(f"{STUDIES}.approvals:departure_reason", 'return "expired"', "pass"),
+        Edit(f"{CONSORTIUM}.approvals:departure_reason", 'return "expired"', "pass"),
     ),
     "reservations are overlooked and the budget is not enforced": (
         "beyond the budget",
@@ -266,7 +270,7 @@ MUTANTS = {
     ),
     "a masking key is kept after a withdrawal": (
         "outlives",
-        Edit(f"{STUDIES}.relay:clean_up", "member.masking_keys.remove(info.key)", "pass"),
+        Edit(f"{CONSORTIUM}.relay:clean_up", "member.masking_keys.remove(info.key)", "pass"),
     ),
 }
 

@@ -71,7 +71,7 @@ def test_federation_spends_exactly_the_agreed_epsilon(privacy: dict[str, Any], s
 
 def test_calibration_matches_the_worked_example():
     """The example has ε = 8, δ = 1e-5, 30 rounds, clip norm 1 and sensitivity 2, and the default θ = 1 and t = 0.25."""
-    _, statement = make_mechanism(PRIVATE, rounds=30).release({"w": np.zeros(4)}, np.zeros)
+    _, statement = make_mechanism(PRIVATE, rounds=30).release({"w": np.zeros(4)}, normals=np.zeros)
     assert statement["noise_multiplier"] == pytest.approx(3.2876, abs=1e-4)
     assert statement["sigma"] == pytest.approx(11.545, abs=1e-3)
     assert statement["contraction"] == pytest.approx(0.7788, abs=1e-4)
@@ -111,7 +111,8 @@ def test_dp_sgd_without_sampling_is_gaussian():
     mechanism = make_mechanism(DP_SGD | {"sampling_probability": 1.0}, rounds=5, train={"local_epochs": 4})
     assert isinstance(mechanism, DpSgdMechanism)
     assert mechanism.event.steps == 4
-    assert EPSILON * (1 - 1e-6) < gaussian_epsilon([mechanism.event.noise_multiplier] * 20) <= EPSILON
+    total_steps = 5 * 4
+    assert EPSILON * (1 - 1e-6) < gaussian_epsilon([mechanism.event.noise_multiplier] * total_steps) <= EPSILON
 
 
 @pytest.mark.parametrize(("rate", "epochs", "steps"), [(0.4, 1, 2), (0.3, 1, 3), (1.0, 1, 1), (0.1, 5, 50)])
@@ -143,10 +144,10 @@ def test_budget_equal_to_epsilon_pays_for_every_round(privacy: dict[str, Any], s
     site_settings = site_settings.model_copy(
         update={"budget": site_settings.budget.model_copy(update={"epsilon": EPSILON})}
     )
-    Ledger(state, "data").open(agreed.privacy.unit, agreed.privacy.adjacency, bytes(32))
-    for round_ in range(3):
+    Ledger(state, "data").open(agreed.privacy.unit, agreed.privacy.adjacency, nonce=bytes(32))
+    for round_ in range(agreed.rounds):
         account = RoundAccount(site_settings, state, agreed, round_, mechanism)
-        account.check(Bucket(Clock()))
+        account.check(parent=Bucket(Clock()))
         model_digest = f"{round_:064x}"
         account.charge(model_digest)
     assert 0.97 * EPSILON < account.spent()["epsilon_federation"] <= EPSILON
@@ -193,7 +194,7 @@ def test_sensitivity_matches_its_formula(privacy: dict[str, Any], train: dict[st
     mechanism = make_mechanism(privacy, train=train)
     assert isinstance(mechanism, OrnsteinUhlenbeckMechanism)
     assert mechanism.sensitivity == pytest.approx(sensitivity, rel=1e-12)
-    _, statement = mechanism.release({"w": np.zeros(1000)}, np.zeros)
+    _, statement = mechanism.release({"w": np.zeros(1000)}, normals=np.zeros)
     assert sensitivity < statement["sensitivity"] < sensitivity * (1 + 1e-6)  # padded for rounding
 
 
@@ -249,8 +250,9 @@ def test_convexity_requires_the_default_loss():
 
 
 Rows = tuple[torch.Tensor, torch.Tensor]
-DECLARED = 6  # examples
-RATE = 2.0  # the largest learning rate that is allowed
+DECLARED = 6  # the number of examples that the site declares
+MAX_GRADIENT_NORM = 2.0  # of one row, as derived in test_the_bound_of_one_step_is_reached
+LEARNING_RATE = 2.0  # the largest learning rate that is allowed
 STEPS = 12
 
 
@@ -264,7 +266,9 @@ def linear_model(seed: int = 0, bias: bool = True, scale: float = 1.0) -> nn.Lin
 
 
 def flat_update(rows: Rows, model: nn.Linear | None = None, steps: int = STEPS) -> np.ndarray[Any, Any]:
-    difference = full_batch_steps(model or linear_model(), *rows, learning_rate=RATE, steps=steps, declared=DECLARED)
+    difference = full_batch_steps(
+        model or linear_model(), *rows, learning_rate=LEARNING_RATE, steps=steps, declared=DECLARED
+    )
     return np.concatenate([tensor.ravel() for tensor in difference.values()])
 
 
@@ -289,7 +293,7 @@ def test_neighbours_end_no_further_apart_than_the_sensitivity(generator: np.rand
     bounds = {
         adjacency: make_mechanism(
             PER_EXAMPLE | {"adjacency": adjacency},
-            train={"learning_rate": RATE, "local_epochs": STEPS},
+            train={"learning_rate": LEARNING_RATE, "local_epochs": STEPS},
             client=[{"id": "birch", "examples": DECLARED}],
         ).sensitivity
         for adjacency in ("add-or-remove", "replace-one")
@@ -315,7 +319,9 @@ def test_the_bound_of_one_step_is_reached():
     with torch.no_grad():
         model.weight[0, 0] = 100.0
     rows = torch.tensor([[1.0, 0.0, 0.0, 0.0]]), torch.tensor([1])
-    assert np.linalg.norm(flat_update(rows, model, steps=1)) == pytest.approx(RATE * 2.0 / DECLARED, rel=1e-12)
+    assert np.linalg.norm(flat_update(rows, model, steps=1)) == pytest.approx(
+        LEARNING_RATE * MAX_GRADIENT_NORM / DECLARED, rel=1e-12
+    )
 
 
 def test_sensitivity_holds_with_large_weights():
@@ -325,11 +331,11 @@ def test_sensitivity_holds_with_large_weights():
     model = nn.Linear(64, 10)
     with torch.no_grad():
         model.weight *= 1000.0
-    options = {"learning_rate": RATE, "steps": STEPS, "declared": 10**5}
+    options = {"learning_rate": LEARNING_RATE, "steps": STEPS, "declared": 10**5}
     update = full_batch_steps(model, inputs, classes, **options)
     neighbour = full_batch_steps(model, inputs[1:], classes[1:], **options)
     distance = math.sqrt(sum(float(np.sum((update[name] - neighbour[name]) ** 2)) for name in update))
-    sensitivity = STEPS * RATE * 2.0 / 10**5  # 2.0 bounds the norm of a row's gradient
+    sensitivity = STEPS * LEARNING_RATE * MAX_GRADIENT_NORM / options["declared"]
     assert 0.5 < distance / sensitivity <= 1 + 1e-9
 
 
@@ -337,7 +343,9 @@ def test_a_frozen_bias_is_not_released_and_so_gets_no_noise(generator: np.random
     model = linear_model()
     model.bias.requires_grad = False
     rows = some_rows(generator)
-    assert full_batch_steps(model, *rows, learning_rate=RATE, steps=STEPS, declared=DECLARED).keys() == {"weight"}
+    assert full_batch_steps(model, *rows, learning_rate=LEARNING_RATE, steps=STEPS, declared=DECLARED).keys() == {
+        "weight"
+    }
 
 
 @pytest.mark.parametrize("row", [[1.0, 0.0], [0.7, 0.7]], ids=["finite", "beyond float64"])
@@ -347,15 +355,16 @@ def test_overflowing_weights_are_refused_for_any_rows(row: list[float]):
         model.weight[0] = 1.7e308
     rows = (torch.tensor([row], dtype=torch.float64), torch.zeros(1, dtype=torch.long))
     with pytest.raises(InvalidTensorFile, match=r"weights have the norm inf: .* float64 rounding"):
-        full_batch_steps(model, *rows, learning_rate=RATE, steps=STEPS, declared=DECLARED)
+        full_batch_steps(model, *rows, learning_rate=LEARNING_RATE, steps=STEPS, declared=DECLARED)
 
 
 @pytest.mark.parametrize(("declared", "width"), [(6, 1), (1000, 1), (1000, 256), (50, 2048)])
 def test_weights_are_refused_before_rounding_breaks_dp(declared: int, width: int, generator: np.random.Generator):
     """The weights double repeatedly. Training must refuse them before rounding error exceeds the sensitivity.
 
-    With one input, the risk is that float64 holds only integers near 2⁵². With many inputs, the weights are made
-    orthogonal to the first `width - 1` rows, so that the outputs for those rows are pure rounding error.
+    With one input, the risk is in the update: from 2⁵² on, float64 rounds a weight to an integer, so one row's small
+    effect can change it by 1. With many inputs, the weights are made orthogonal to the first `width - 1` rows, so that
+    the outputs for those rows are pure rounding error.
     """
     classes = torch.ones(declared, dtype=torch.long)
     if width == 1:
@@ -367,22 +376,28 @@ def test_weights_are_refused_before_rounding_breaks_dp(declared: int, width: int
         direction = torch.tensor(generator.standard_normal(width))
         direction -= basis @ (basis.T @ direction)
         weights = torch.stack([direction, -direction])
-    bound = 2 * 1.0 * 2.0 / declared * (1 + 2**-10)  # steps · η · 2/n, as in test_sensitivity_matches_its_formula
+    steps = 2
+    learning_rate = 1.0
+    options = {"learning_rate": learning_rate, "steps": steps, "declared": declared}
+    rounding_allowance = 2**-10
+    bound = steps * learning_rate * MAX_GRADIENT_NORM / declared * (1 + rounding_allowance)
+    last_exponent = 52
     distances = []
     refused = []
-    for exponent in range(53):
+    for exponent in range(last_exponent + 1):
+        scale = 1.5 * 2.0**exponent  # midway between two powers of two, where floats are evenly spaced
         model = nn.Linear(width, 2, bias=False, dtype=torch.float64)
         with torch.no_grad():
-            model.weight.copy_(1.5 * 2.0**exponent * weights)
+            model.weight.copy_(scale * weights)
         try:
-            update = full_batch_steps(model, inputs, classes, learning_rate=1.0, steps=2, declared=declared)
-            neighbour = full_batch_steps(model, inputs[1:], classes[1:], learning_rate=1.0, steps=2, declared=declared)
+            update = full_batch_steps(model, inputs, classes, **options)
+            neighbour = full_batch_steps(model, inputs[1:], classes[1:], **options)
             distances.append(np.linalg.norm(update["weight"] - neighbour["weight"]))
         except InvalidTensorFile:
             refused.append(exponent)
     assert max(distances) <= bound
     first_refused = refused[0]
-    assert refused == list(range(first_refused, 53))
+    assert refused == list(range(first_refused, last_exponent + 1))
     assert 15 < first_refused < 45
 
 
@@ -408,8 +423,8 @@ def test_steps_match_plain_gradient_descent(generator: np.random.Generator):
     for _ in range(STEPS):
         scores = x @ weight.T + bias
         residuals = np.exp(scores) / np.exp(scores).sum(axis=1, keepdims=True) - y
-        weight = weight - RATE / DECLARED * residuals.T @ x
-        bias = bias - RATE / DECLARED * residuals.sum(axis=0)
+        weight = weight - LEARNING_RATE / DECLARED * residuals.T @ x
+        bias = bias - LEARNING_RATE / DECLARED * residuals.sum(axis=0)
     assert flat_update((inputs, classes)) == pytest.approx(
         np.concatenate([weight.ravel(), bias]) - initial_weights, abs=1e-5
     )
@@ -432,10 +447,13 @@ def test_ignored_targets_do_not_amplify_one_row():
     one_label[0] = 1
 
     def train(classes):
-        difference = full_batch_steps(linear_model(), inputs, classes, learning_rate=RATE, steps=STEPS, declared=1000)
+        difference = full_batch_steps(
+            linear_model(), inputs, classes, learning_rate=LEARNING_RATE, steps=STEPS, declared=1000
+        )
         return np.concatenate([tensor.ravel() for tensor in difference.values()])
 
-    assert 0 < np.linalg.norm(train(unlabelled) - train(one_label)) <= STEPS * RATE * 2 / 1000
+    sensitivity = STEPS * LEARNING_RATE * MAX_GRADIENT_NORM / len(inputs)
+    assert 0 < np.linalg.norm(train(unlabelled) - train(one_label)) <= sensitivity
 
 
 @pytest.mark.parametrize(
@@ -456,27 +474,17 @@ def test_targets_whose_gradients_have_no_bound_are_refused(inputs: torch.Tensor,
 
 # Settings that contradict each other.
 
+NEEDS_FULL_BATCH = 'train: unit "example" of this mechanism takes full-batch steps'
+
 
 @pytest.mark.parametrize(
     ("privacy", "sections", "problem"),
     [
-        (PER_EXAMPLE, {"train": {"batch_size": 8}}, 'train: unit "example" of this mechanism takes full-batch steps'),
-        (PER_EXAMPLE, {"train": {"momentum": 0.5}}, 'train: unit "example" of this mechanism takes full-batch steps'),
-        (
-            PER_EXAMPLE,
-            {"train": {"gradient_clip": 1.0}},
-            'train: unit "example" of this mechanism takes full-batch steps',
-        ),
-        (
-            PER_EXAMPLE,
-            {"train": {"proximal_mu": 0.1}},
-            'train: unit "example" of this mechanism takes full-batch steps',
-        ),
-        (
-            PER_EXAMPLE,
-            {"train": {"optimizer": "adam"}},
-            'train: unit "example" of this mechanism takes full-batch steps',
-        ),
+        (PER_EXAMPLE, {"train": {"batch_size": 8}}, NEEDS_FULL_BATCH),
+        (PER_EXAMPLE, {"train": {"momentum": 0.5}}, NEEDS_FULL_BATCH),
+        (PER_EXAMPLE, {"train": {"gradient_clip": 1.0}}, NEEDS_FULL_BATCH),
+        (PER_EXAMPLE, {"train": {"proximal_mu": 0.1}}, NEEDS_FULL_BATCH),
+        (PER_EXAMPLE, {"train": {"optimizer": "adam"}}, NEEDS_FULL_BATCH),
         (DP_SGD, {"train": {"batch_size": 8}}, "privacy.sampling_probability sets the batch"),
         (DP_SGD, {"train": {"gradient_clip": 1.0}}, "privacy.clip_norm clips"),
         (PRIVATE | {"adjacency": "add-or-remove"}, {}, 'privacy.adjacency: unit "client" .* expected "replace-one"'),
@@ -541,11 +549,12 @@ def test_excessive_metric_noise_is_refused():
 
 
 @pytest.mark.parametrize("debias", ["exact", "optimal"])
-def test_noise_estimate_uses_the_sample_size(debias: str):
+def test_noise_estimate_counts_only_the_clients_sampled_per_round(debias: str):
     privacy = PRIVATE | {"debias": debias}
-    four = federation_settings(tuple("abcd"), quorum=1, privacy=privacy, round={"sample": 1})
-    one = estimate_noise_level(federation_settings(("a",), quorum=1, privacy=privacy), 1000)
-    sampled = estimate_noise_level(four, 1000)
-    assert one is not None
+    one_of_four_clients = federation_settings(tuple("abcd"), quorum=1, privacy=privacy, round={"sample": 1})
+    single_client = federation_settings(("a",), quorum=1, privacy=privacy)
+    expected = estimate_noise_level(single_client, dimension=1000)
+    sampled = estimate_noise_level(one_of_four_clients, dimension=1000)
+    assert expected is not None
     assert sampled is not None
-    assert sampled.noise == pytest.approx(one.noise)
+    assert sampled.noise == pytest.approx(expected.noise)

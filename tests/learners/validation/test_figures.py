@@ -28,14 +28,14 @@ from tests.support.data.tables import columns_of, table_settings
 
 NO_PRIVACY = None  # the ε of an exact study
 TABLES = {
-    "classes": lambda **more: make_table(is_class=True, **more),
-    "values": lambda **more: make_table(is_class=False, **more),
-    "survival": lambda **more: make_table(is_class=True, time="t", horizon=1.0, **more),
+    "classes": lambda **options: make_table(is_class=True, **options),
+    "values": lambda **options: make_table(is_class=False, **options),
+    "survival": lambda **options: make_table(is_class=True, time="t", horizon=1.0, **options),
 }
 
 
-def generate(outcome, rows, seed):
-    """Return skewed rows whose predictions are miscalibrated, more so for a higher seed."""
+def make_rows(outcome, rows, seed):
+    """Return skewed rows whose predictions are miscalibrated. The seed also shifts their distribution."""
     random = np.random.default_rng(seed)
     x = random.gamma(2, size=rows) - 2 + seed / 3
     g = random.integers(2, size=rows)
@@ -52,7 +52,7 @@ def generate(outcome, rows, seed):
 
 
 def sites_of(outcome, *sizes):
-    return {f"site-{seed}": generate(outcome, rows, seed) for seed, rows in enumerate(sizes)}
+    return {f"site-{seed}": make_rows(outcome, rows, seed) for seed, rows in enumerate(sizes)}
 
 
 @pytest.mark.parametrize("outcome", TABLES)
@@ -78,10 +78,10 @@ def test_r2_of_a_site_stays_precise_beside_a_site_with_larger_values():
     assert results["site-0"].figures["r2"].width < 0.25
 
 
-def test_summary_of_r2_ends_at_one():
+def test_pooled_r2_interval_is_capped_at_one():
     results = run_study(TABLES["values"](), sites_of("values", 100, 100), NO_PRIVACY, np.random.default_rng(0))
     overall = results.pop(ALL)
-    summary = ValidationResults(overall, results, {}, "rows", ()).summarise("r2")
+    summary = ValidationResults(overall, results, groups={}, unit="rows", notes=()).summarise("r2")
     assert summary.mean.high == 1
 
 
@@ -96,19 +96,22 @@ def test_auc_is_exact_for_tightly_clustered_predictions(squeeze):
 
 
 def test_rmse_interval_matches_the_bootstrap():
-    rows = generate("values", 2000, 0)
+    rows = make_rows("values", 2000, 0)
     random = np.random.default_rng(0)
     low, high = run_study(TABLES["values"](), {"a": rows}, NO_PRIVACY, random)[ALL].figures["rmse"].ends
     squared_errors = np.square(rows.values["y"] - rows.values["p"])
-    resampled = np.sqrt(random.choice(squared_errors, (500, 2000)).mean(axis=1))
-    assert high - low == pytest.approx(2 * 1.96 * resampled.std(), rel=0.25)
+    resamples = random.choice(squared_errors, size=(500, len(rows)))
+    bootstrap_rmses = np.sqrt(resamples.mean(axis=1))
+    assert high - low == pytest.approx(2 * 1.96 * bootstrap_rmses.std(), rel=0.25)
 
 
 def test_site_concordance_is_harrells_c():
     sites = sites_of("survival", 200, 80)
     results = run_study(TABLES["survival"](), sites, NO_PRIVACY, np.random.default_rng(0))
     for name, rows in sites.items():
-        y, p, t = (rows.values[column] for column in "ypt")
+        y = rows.values["y"]
+        p = rows.values["p"]
+        t = rows.values["t"]
         # A pair is comparable if its first row has an event before the second row's time, or at its censoring time.
         # It counts 1 if the first row has the higher prediction, and 1/2 for a tie.
         ends_earlier = t[:, None] < t
@@ -133,12 +136,15 @@ def test_a_site_with_one_class_gets_a_reason_instead_of_an_auc():
 def test_intervals_cover_the_noise_and_the_sampling(outcome):
     trials = defaultdict(list)
     table = TABLES[outcome]()
-    private = judge_study(table, sites_of(outcome, 3000, 150, 800), epsilon=4.0, runs=40)
-    for kind, covers in (*private, *judge_sampling(table, generate(outcome, 20000, 1), 500, 100)):
+    noise_trials = judge_study(table, sites_of(outcome, 3000, 150, 800), epsilon=4.0, runs=40)
+    population = make_rows(outcome, rows=20000, seed=1)
+    sampling_trials = judge_sampling(table, population, size=500, runs=100)
+    # `covers` is whether an interval contains the true value, or None if the figure was withheld.
+    for kind, covers in (*noise_trials, *sampling_trials):
         trials[kind].append(covers)
-    for kind, outcomes in trials.items():
-        reported = [covers for covers in outcomes if covers is not None]
-        assert len(reported) > 0.3 * len(outcomes), kind
+    for kind, verdicts in trials.items():
+        reported = [covers for covers in verdicts if covers is not None]
+        assert len(reported) > 0.3 * len(verdicts), kind
         assert np.mean(reported) >= 0.9, kind
 
 
@@ -151,17 +157,18 @@ def test_the_random_effects_summary_is_dersimonian_and_lairds():
         (expected.mean_effect_re, expected.tau2, expected.i2)
     )
     assert pool([estimate_from_sd(0.7, 0.1)], "logit") is None
-    assert cover_random_effects(4, 0.4, 500) > 0.92  # the coverage for 4 sites and τ = 0.4, in 500 simulations
+    coverage = cover_random_effects(sites=4, spread=0.4, runs=500)
+    assert coverage > 0.92
 
 
-@pytest.mark.parametrize("epsilon", [None, 4.0])
+@pytest.mark.parametrize("epsilon", [NO_PRIVACY, 4.0])
 def test_an_outcome_that_is_mostly_zero_needs_a_range(epsilon, generator):
     claims = generator.gamma(4, 250, 5000)
     claims[generator.random(5000) >= 0.04] = 0
     sites = {"insurer": columns_of(y=claims, p=claims / 2, t=np.zeros_like(claims), g=np.zeros(5000, int))}
     table = TABLES["values"]()
     figures = run_study(table, sites, epsilon, generator)[ALL].figures
-    assert all("`range`" in figure for figure in figures.values())
+    assert all("`range`" in reason for reason in figures.values())
 
     bounded = table.columns["y"].model_copy(update={"range": (0.0, 4000.0)})
     table = table.model_copy(update={"columns": table.columns | {"y": bounded}})
@@ -181,7 +188,7 @@ def test_private_rmse_is_withheld_for_a_long_tail(sigma, is_withheld, generator)
     costs = generator.lognormal(5, sigma, 10_000)
     predictions = np.full(len(costs), costs.mean())
     sites = {"insurer": columns_of(y=costs, p=predictions, t=np.zeros_like(costs), g=np.zeros(len(costs), int))}
-    figures = run_study(TABLES["values"](), sites, 2.0, generator)[ALL].figures
+    figures = run_study(TABLES["values"](), sites, epsilon=2.0, generator=generator)[ALL].figures
     assert isinstance(figures["rmse"], str) == is_withheld
     assert figures["mae"].low < np.abs(costs - predictions).mean() < figures["mae"].high
 
@@ -190,7 +197,7 @@ def test_a_withheld_rmse_gets_a_notice(generator):
     table = TABLES["values"]()
     overall = run_study(table, sites_of("values", 500), NO_PRIVACY, generator)[ALL]
     overall = overall._replace(figures={**overall.figures, "rmse": "the reason"})
-    summary = ValidationResults(overall, {}, {}, "rows", ()).to_fields()
+    summary = ValidationResults(overall, sites={}, groups={}, unit="rows", notes=()).to_fields()
     settings = table_settings(rounds=1, table=table.model_dump(mode="json", exclude_unset=True))
     (notice,) = present_validation(settings, summary).notices
     assert "root mean squared error is withheld overall: the reason" in str(notice)
@@ -203,14 +210,16 @@ def test_range_over_sites_has_a_caveat_if_the_intervals_overlap(bias, has_caveat
     sites["site-1"].values["p"] += bias
     results = run_study(table, sites, NO_PRIVACY, generator)
     overall = results.pop(ALL)
-    summary = ValidationResults(overall, results, {}, "rows", ()).to_fields()
+    summary = ValidationResults(overall, results, groups={}, unit="rows", notes=()).to_fields()
     settings = table_settings(rounds=1, table=table.model_dump(mode="json", exclude_unset=True))
     _, mean_error_range = present_validation(settings, summary).context
     assert ("intervals overlap" in mean_error_range) == has_caveat
 
 
 def test_private_rmse_interval_starts_no_lower_than_that_of_the_mae(generator):
-    figures = run_study(TABLES["values"](), sites_of("values", 1000, 1000), 2.0, generator)[ALL].figures
+    figures = run_study(TABLES["values"](), sites_of("values", 1000, 1000), epsilon=2.0, generator=generator)[
+        ALL
+    ].figures
     assert figures["rmse"].low == figures["mae"].low
     assert figures["rmse"].low > 0
 
@@ -221,6 +230,6 @@ def test_private_intervals_allow_for_clipped_outliers(generator):
     outcomes[:40] += 16
     mean_square = np.mean((outcomes - predictions) ** 2)
     rows = columns_of(y=outcomes, p=predictions, t=np.zeros_like(outcomes), g=np.zeros(len(outcomes), int))
-    figures = run_study(TABLES["values"](), {"bank": rows}, 2.0, generator)[ALL].figures
+    figures = run_study(TABLES["values"](), {"bank": rows}, epsilon=2.0, generator=generator)[ALL].figures
     assert figures["r2"].low < 1 - mean_square / outcomes.var() < figures["r2"].high
     assert figures["rmse"].low < np.sqrt(mean_square) < figures["rmse"].high

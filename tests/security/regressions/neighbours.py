@@ -5,6 +5,7 @@ repeats the measurement without that protection.
 """
 
 from collections.abc import Callable
+from functools import partial
 from itertools import cycle, islice
 from random import Random
 from typing import Any
@@ -29,11 +30,22 @@ Released = Callable[[nn.Module, Tensor, Tensor, Slots], Any]
 """Maps a model, inputs, targets and slots to the released number or array, before noise is added."""
 
 
+def _measure_movement(
+    released: Released, model: nn.Module, x: Tensor, y: Tensor, slots: Slots, neighbour_slots: Slots
+) -> float:
+    """Return the distance between the releases with and without the first row."""
+    with_all_rows = released(model, x, y, slots)
+    without_first_row = released(model, x[1:], y[1:], neighbour_slots)
+    return float(np.linalg.norm(with_all_rows - without_first_row))
+
+
 def compare_neighbours(name: str, released: Released) -> dict[str, Any]:
     """Report how much removing one row changes a release. The claimed bound is 1.
 
     Without slots, every later row moves up by one position, which can change its rounding. The weights that expose
     this depend on the processor, so the function searches for them.
+
+    In the report, "seen" is the largest change with slots, and "control" is the largest change without them.
     """
     random = Random(3)
     seen = 0.0
@@ -42,13 +54,7 @@ def compare_neighbours(name: str, released: Released) -> dict[str, Any]:
     for trial, layer in enumerate(islice(cycle(LAYERS), MAX_TRIALS)):
         model, x, y = hostile(random, layer, AMPLIFICATION)
         rows = len(x)
-
-        def movement(
-            slots: Slots, neighbour_slots: Slots, model: nn.Module = model, x: Tensor = x, y: Tensor = y
-        ) -> float:
-            with_all_rows = released(model, x, y, slots)
-            without_first_row = released(model, x[1:], y[1:], neighbour_slots)
-            return float(np.linalg.norm(with_all_rows - without_first_row))
+        movement = partial(_measure_movement, released, model, x, y)
 
         with uneven_rounding(trial >= NATIVE_TRIALS):
             # `in_order` fills the positions without gaps, so removing row 0 moves every other row.

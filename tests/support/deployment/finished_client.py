@@ -8,7 +8,7 @@ from fedbucket.protocol.settings import read_federation
 
 
 def deploy(run, folder):
-    """Copy a run's parent bucket and client a's data and private state into `folder`, and return a's client.toml."""
+    """Copy the parent bucket and the data and state of the client "a" into `folder`, and return its client.toml."""
     study = run.parents[1] / "study"  # `run` is ROOT/runs/study, and its settings are in ROOT/study
     shutil.copytree(run / "buckets/parent", folder / "parent")
     shutil.copytree(run / "private/a", folder / "state")
@@ -24,6 +24,7 @@ def deploy(run, folder):
 
 
 def without_torch(*arguments):
+    """Run the `fedbucket` command in a subprocess that cannot import torch."""
     # With None in `sys.modules`, every import of torch fails.
     code = "import sys; sys.modules['torch'] = None; from fedbucket.ui.cli import main; main()"
     return subprocess.run([sys.executable, "-c", code, *arguments], capture_output=True, text=True, check=False)
