@@ -35,13 +35,13 @@ class Measured(NamedTuple):
 
     Attributes:
         ratio: the predicted total divided by the observed total.
-        deviance: the share of the test rows' deviance that the model explains, averaged over the sites.
+        explained_deviance: the share of the test rows' deviance that the model explains, averaged over the sites.
         interval: the released interval of `ratio`, or None if it was withheld.
         is_warned: whether the model carries a warning about clipped values or excess noise. `predict` prints both.
     """
 
     ratio: float
-    deviance: float
+    explained_deviance: float
     interval: tuple[float, float] | None
     is_warned: bool
 
@@ -58,14 +58,14 @@ def measure_run(settings: FederationSettings, sites: dict[str, Columns], tests: 
     model = AdditiveModel.from_state(table, state)
     predicted = sum(model.at_site(site).outputs(rows.values).sum() for site, rows in sites.items())
     observed = sum(rows.values[table.target].sum() for rows in sites.values())
-    deviances = [
+    explained_by_site = [
         explain_deviance(model.at_site(site).outputs(rows.values), rows.values[table.target])
         for site, rows in zip(sites, tests, strict=True)
     ]
     released = read_evaluation(table, state).metrics.get(RATIO)
     is_warned = any(notice.code in ("clipped-values", "excess-noise") for notice in list_notices(table, state))
     interval = released.ends if released else None
-    return Measured(float(predicted / observed), float(np.mean(deviances)), interval, is_warned)
+    return Measured(float(predicted / observed), float(np.mean(explained_by_site)), interval, is_warned)
 
 
 def measure_table(folder: Path, epsilon: float, repeats: int) -> dict[str, Any]:
@@ -79,7 +79,7 @@ def measure_table(folder: Path, epsilon: float, repeats: int) -> dict[str, Any]:
     return {
         "ratio": round(float(np.mean(ratios)), 2),
         "range": [round(min(ratios), 2), round(max(ratios), 2)],
-        "explained_deviance": round(float(np.mean([run.deviance for run in runs])), 3),
+        "explained_deviance": round(float(np.mean([run.explained_deviance for run in runs])), 3),
         "released": len(released),
         "upper_bounds": sum(low == 0 for _, low, _ in released),  # intervals that only bound the ratio from above
         "covered": sum(low <= ratio <= high for ratio, low, high in released),

@@ -37,6 +37,12 @@ IDENTITIES = [
     {"trust": "azure-to-gcp", "bucket": "gs://parent", "provider": "//iam.googleapis.com/p", "resource": "api://t/x"},
 ]
 
+
+def consortium_of(study: str) -> str:
+    consortium, _ = study.split(".")
+    return consortium
+
+
 # Object keys of every kind: for granted and other federations, for this and other clients, and near misses.
 KEYS = [
     str(key)
@@ -86,7 +92,7 @@ KEYS += [
     str(key)
     for study in (*STUDIES, "cardio-2.first")
     for key in (
-        keys.Members(study.partition(".")[0], 1),
+        keys.Members(consortium_of(study), 1),
         keys.Proposal(*study.split(".")),
         keys.RequiredVersion(study),
         keys.InitialModel(study),
@@ -99,10 +105,10 @@ KEYS += [
         keys.Uncharged(study),
         keys.Fetched(study, 7),
         keys.MaskingKey(study),
-        keys.SigningKey(study.partition(".")[0]),
-        keys.Installed(study.partition(".")[0], 0),
-        *(keys.Offer(study.partition(".")[0], client, "births", 0) for client in (CLIENT, "hospital-ab")),
-        keys.KeptOffer(study.partition(".")[0], "births", 0),
+        keys.SigningKey(consortium_of(study)),
+        keys.Installed(consortium_of(study), 0),
+        *(keys.Offer(consortium_of(study), client, "births", 0) for client in (CLIENT, "hospital-ab")),
+        keys.KeptOffer(consortium_of(study), "births", 0),
         keys.TableApproval(study, 1),
         keys.ApprovedDeclarations(study, 1),
         keys.ReleasedDeclarations(study),
@@ -173,7 +179,7 @@ def gcs_allows_create(contract, kind: str, key: str, bucket: str = BUCKET) -> bo
 
 def test_sample_keys_cover_every_kind():
     kinds = {type(keys.parse(key)) for key in KEYS}
-    assert set(get_args(keys.Key)) < kinds
+    assert set(get_args(keys.Key)) < kinds  # `kinds` also has NoneType, for the keys that do not parse
     assert not any(keys.parse(key) for key in STRAYS)
 
 
@@ -210,12 +216,13 @@ def test_gcs_create_permissions_match_the_keys(contract):
         for key in KEYS:
             assert gcs_allows_create(contract, kind, key) == belongs(key), (kind, key)
         assert not any(gcs_allows_create(contract, kind, key, bucket="another-bucket") for key in KEYS)
-    assert not gcs_allows_create(contract, "updates", STRAYS[0])
+    wrong_suffix = f"readmission/updates/{CLIENT}/model.pkl"
+    assert not gcs_allows_create(contract, "updates", wrong_suffix)
 
 
 def test_member_may_create_only_its_own_heartbeats(contract):
-    for party in (CLIENT, "hospital-ab", None):
-        key = keys.heartbeat(keys.heartbeats(CONSORTIUM, party), 20_000, 3)
+    for party in (CLIENT, "hospital-ab", None):  # None stands for the parent
+        key = keys.heartbeat(keys.heartbeats(CONSORTIUM, party), day=20_000, number=3)
         google = gcs_allows_create(contract, "updates", key)
         azure = abac_allows(contract["abac_conditions"]["updates"], ADD, CONTAINER, key)
         is_own = party == CLIENT
@@ -227,7 +234,7 @@ def test_approver_may_create_only_ledger_entries(contract):
     conditions = contract["ledger_conditions"]
     for key in KEYS:
         is_entry = isinstance(keys.parse(key), keys.LedgerEntry | keys.SharedNoise)  # a reservation writes both
-        # Google's conditions match only prefixes and suffixes, so they cannot exclude these notes.
+        # Google's conditions match only prefixes and suffixes, so they cannot exclude the notes beside a ledger.
         is_note = isinstance(keys.parse(key), keys.WithoutDp | keys.DisjointSets)
         assert iam_allows(conditions["gcs"], BUCKET, key) == (is_entry or is_note), key
         for action in (ADD, WRITE):
@@ -288,8 +295,9 @@ def test_azure_list_permissions_are_minimal(contract):
 
 @pytest.mark.parametrize("kind", ["federations", "consortiums"])
 def test_longest_condition_fits_the_azure_limit(tmp_path, kind):
-    names = [f"{number}{'f' * 62}" for number in range(5)]
-    variables = {kind: names, "client": "c" * 63, "container": "parent"}
+    longest_name = 63  # characters
+    names = [str(number).ljust(longest_name, "f") for number in range(5)]
+    variables = {kind: names, "client": "c" * longest_name, "container": "parent"}
     condition = apply(INFRA / "modules" / "contract", tmp_path, variables)["abac_conditions"]["updates"]
     assert len(condition.encode()) < 8 * 1024
 
@@ -335,7 +343,7 @@ def test_log_patterns_match_only_failures(contract, caplog):
     assert set(contract["log_patterns"]) == {"rejected", "late", "left_out", "budget", "refused"}
     for name, pattern in contract["log_patterns"].items():
         assert any(re.search(pattern, line) for line in lines), f"{name}: nothing that was logged has {pattern!r}"
-        assert not any(re.search(pattern, line) for line in healthy_log), f"{name}: a sound run has {pattern!r}"
+        assert not any(re.search(pattern, line) for line in healthy_log), f"{name}: a healthy run has {pattern!r}"
 
 
 def test_study_alerts_match_logged_events(contract, caplog):

@@ -146,7 +146,8 @@ def test_changed_task_code_is_refused(when):
         consortium = Consortium()
         settings = consortium.start(**MASKED)
         consortium.approve(settings)
-    consortium.tasks["alder"] = {"8" * 64: "task.py"}
+    changed_digest = "8" * 64
+    consortium.tasks["alder"] = {changed_digest: "task.py"}
     assert_refused(consortium, settings, "not installed or has changed")
     assert consortium.learners["alder"].calls == []
 
@@ -204,6 +205,7 @@ def test_a_closed_study_is_not_reopened():
     consortium.offline.add("cedar")
     consortium.settle()
     consortium.settle(after=settings.study.wait)
+    # The study has ended without cedar. The parent now pretends that it continues with round 1.
     consortium.bucket.remove(str(keys.Finished(settings.name)))
     replace_object(consortium.bucket, keys.Model(settings.name, 1), model_file(settings, 1, FIRST))
     assert relay.prepare_study(consortium.member("alder"), settings.name) is None
@@ -216,8 +218,10 @@ def test_an_invalid_decision_counts_as_a_refusal(data):
     settings = consortium.start(**MASKED)
     consortium.approve(settings, "alder")
     consortium.settle()
-    copied = consortium.bucket.read(str(keys.Decision(settings.name, "alder"))).replace(b"alder", b"birch")
-    consortium.bucket.create(str(keys.Decision(settings.name, "birch")), data or copied)
+    if data is None:
+        alders_decision = consortium.bucket.read(str(keys.Decision(settings.name, "alder")))
+        data = alders_decision.replace(b"alder", b"birch")
+    consortium.bucket.create(str(keys.Decision(settings.name, "birch")), data)
     consortium.settle()
     assert read_opening(consortium.bucket, settings.name).declined == {"birch": "invalid"}
 

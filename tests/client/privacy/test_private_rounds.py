@@ -54,8 +54,9 @@ from tests.support.stores.watched import (
 
 every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 
-# Crashes at every store call. The ledger already holds a charge of another federation, "meadow":
-# one Gaussian release with a noise multiplier of 50.
+# Crashes at every store call. The ledger already holds a charge of another federation, "meadow", for one Gaussian
+# release.
+MEADOW_NOISE_MULTIPLIER = 50.0  # as charged by `with_history`
 
 
 @dataclass(frozen=True)
@@ -121,7 +122,7 @@ def test_crashed_client_releases_and_pays_once(mechanism: str, prepare: Callable
             _, charges, hashes = Ledger(federation.states["alder"], "data").read()
             _, metadata = federation.update()
             assert metadata[ENTRY] == hashes[2]  # after the opening entry and meadow's charge
-            assert events_of(charges) == [GaussianRelease(50.0), round_event]
+            assert events_of(charges) == [GaussianRelease(MEADOW_NOISE_MULTIPLIER), round_event]
             assert federation.statement()["epsilon_federation"] == federation.statement()["epsilon_round"]
             federation.assert_sound()
         except AssertionError as failure:
@@ -167,15 +168,15 @@ def test_ledger_totals_the_agreed_epsilon():
 def test_ledger_composes_different_mechanisms():
     """One round of DP-SGD follows another federation's Gaussian release. dp-accounting gives their joint ε."""
     scene = by_ticket("dp-sgd")
-    z = mechanism_of(scene.federation.settings, "alder").event.noise_multiplier
+    noise_multiplier = mechanism_of(scene.federation.settings, "alder").event.noise_multiplier
     sampling_probability = 0.5
     steps = 2
-    truth = oracle_epsilon([50.0], [(sampling_probability, z, steps)])
-    scene.federation.set_budget(truth * 0.999)
+    joint_epsilon = oracle_epsilon([MEADOW_NOISE_MULTIPLIER], [(sampling_probability, noise_multiplier, steps)])
+    scene.federation.set_budget(joint_epsilon * 0.999)
     scene.act()
     assert scene.federation.uploads().keys() == {UPDATE_WITHDRAWN}
     scene = by_ticket("dp-sgd")
-    scene.federation.set_budget(truth * 1.001)
+    scene.federation.set_budget(joint_epsilon * 1.001)
     scene.act()
     assert scene.federation.uploads().keys() == {UPDATE}
 
@@ -216,7 +217,7 @@ def test_order_of_charging_storing_and_uploading(mechanism: str):
 
 
 def test_round_reads_each_ledger_entry_once():
-    """Downloading one entry takes as long as verifying a thousand."""
+    """Reads dominate the time to check a ledger: downloading one entry takes as long as verifying a thousand."""
     log = Crash()
     federation = PrivateFederation(agreed_settings("example")).opened()
     ledger = Ledger(federation.states["alder"], "data")
@@ -271,7 +272,7 @@ class CorruptingStore(WatchedStore):
     """Private state that returns different bytes from those that were written."""
 
     def __init__(self, inner: Store) -> None:
-        super().__init__(inner, lambda call: 0, lambda number: None)
+        super().__init__(inner, before=lambda call: 0, after=lambda number: None)
 
     def read(self, key: str, *arguments: Any, **options: Any) -> bytes:
         data = super().read(key, *arguments, **options)
@@ -288,7 +289,8 @@ def test_upload_is_read_back_from_private_state(epsilon: float):
     federation.set_budget(epsilon)
     client = federation.client("alder")
     client_rounds.train(replace(client, state=CorruptingStore(client.state)), "orchard", 0)
-    if epsilon > EPSILON:
+    can_pay = epsilon > EPSILON
+    if can_pay:
         weights, _ = federation.update()
         assert weights.keys() == {"read"}
     else:
@@ -322,17 +324,18 @@ def test_retry_reuses_the_charge_with_fresh_noise():
 @every_mechanism
 @pytest.mark.parametrize("moment", [f"create {LEDGER}000001.json", f"create {RELEASE}", f"create {UPDATE}"])
 def test_overtaken_attempt_uploads_the_winners_release(mechanism: str, moment: str):
+    """Just before the first attempt makes the store call `moment`, a second attempt runs from start to finish."""
     federation = PrivateFederation(agreed_settings(mechanism)).opened()
     overtaken = []
 
-    def before(call: str) -> int:
+    def run_second_attempt(call: str) -> int:
         if call == moment and not overtaken:
             overtaken.append(call)
             federation.watch = lambda store: store
             federation.train()
-        return 0
+        return 0  # WatchedStore passes this to the `after` hook, which ignores it
 
-    federation.watch = lambda store: WatchedStore(store, before, lambda number: None)
+    federation.watch = lambda store: WatchedStore(store, before=run_second_attempt, after=lambda number: None)
     federation.train()
     assert overtaken
     assert federation.charges() == [("orchard", 0)]
@@ -383,8 +386,8 @@ def test_client_that_cannot_pay_withdraws(caplog: pytest.LogCaptureFixture):
     assert [federation.summary(round_).averaged for round_ in range(2)] == [("birch",)] * 2
     assert federation.tickets("alder")[1].last == "withdrawn"
     assert {name for name, _ in federation.drawn} == {"birch"}
-    z = mechanism_of(federation.settings, "alder").event.noise_multiplier
-    cost = gaussian_epsilon([z])
+    noise_multiplier = mechanism_of(federation.settings, "alder").event.noise_multiplier
+    cost = gaussian_epsilon([noise_multiplier])
     assert (
         f"BudgetExceeded: alder skips round 0 of orchard: round 0 of orchard would take the privacy ledger to "
         f"ε = {cost:.4g}, but the budget is 2 (unit: one example, add-or-remove; δ = 1e-05)"
@@ -393,9 +396,9 @@ def test_client_that_cannot_pay_withdraws(caplog: pytest.LogCaptureFixture):
 
 def test_client_takes_part_until_its_budget_is_spent():
     settings = agreed_settings("example", rounds=3, quorum=1)
-    z = mechanism_of(settings, "alder").event.noise_multiplier
+    noise_multiplier = mechanism_of(settings, "alder").event.noise_multiplier
     federation = PrivateFederation(settings)
-    federation.set_budget(gaussian_epsilon([z, z]) * 1.0001)
+    federation.set_budget(gaussian_epsilon([noise_multiplier, noise_multiplier]) * 1.0001)
     federation.run(duplicates=True)
     assert federation.charges() == [("orchard", 0), ("orchard", 1)]
     assert [federation.summary(round_).withdrawn for round_ in range(3)] == [(), (), ("alder",)]

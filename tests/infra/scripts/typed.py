@@ -14,6 +14,9 @@ MODULES = sorted(ROOT.glob("infra/modules/*/*.tf"))
 
 # "retry" is the scripts' function that retries a command.
 _TOKENS_BEFORE_COMMAND = {"do", "then", "else", "!", "{", "retry", "||", "&&", "|", ";", "(", "&"}
+_SHELL_VARIABLE = re.compile(r"\$\{[^}]*\}|\$[\w@?]+")
+_TERRAFORM_COMMAND_STRING = re.compile(r'command = "((?:[^"\\]|\\.)*)"')  # the string may contain escaped quotes
+# A command that a script suggests to its user, as in "Type: az login".
 _COMMAND_IN_MESSAGE = re.compile(rf"(?:Type: |by: |logs=\")((?:{'|'.join(TOOLS)}) [^\"\n]*)")
 # A `$(...)` that may contain plain parentheses, but no further `$(...)`.
 _INNERMOST_SUBSTITUTION = re.compile(r"\$\(((?:[^()]|(?<!\$)\([^()]*\))*)\)")
@@ -49,7 +52,7 @@ def commands() -> Iterator[Command]:
         for suggestion in _COMMAND_IN_MESSAGE.findall(text):
             yield from _find_commands(suggestion, path)
     for path in MODULES:
-        for literal in re.findall(r'command = "((?:[^"\\]|\\.)*)"', path.read_text(encoding="utf-8")):
+        for literal in _TERRAFORM_COMMAND_STRING.findall(path.read_text(encoding="utf-8")):
             yield from _find_commands(literal.replace('\\"', '"'), path)
 
 
@@ -60,7 +63,7 @@ def _find_commands(text: str, path: Path, *, is_complete: bool = True) -> Iterat
     while inner := _INNERMOST_SUBSTITUTION.search(text):
         yield from _find_commands(inner[1], path, is_complete=is_complete)
         text = text[: inner.start()] + "x" + text[inner.end() :]
-    text = re.sub(r"\$\{[^}]*\}|\$[\w@?]+", "x", text)
+    text = _SHELL_VARIABLE.sub("x", text)
     for line in text.splitlines():
         for words in _find_calls(line):
             yield Command(words, path.relative_to(ROOT).as_posix(), is_complete)

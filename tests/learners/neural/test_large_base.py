@@ -34,9 +34,9 @@ TENSORS = {
 }
 
 
-@pytest.mark.parametrize("piece", [1, 5, 50, 2**18])
-def test_digest_is_independent_of_the_piece_size(monkeypatch, piece):
-    monkeypatch.setattr(tensor_digests, "_PIECE_ELEMENTS", piece)
+@pytest.mark.parametrize("piece_elements", [1, 5, 50, 2**18])
+def test_digest_is_independent_of_the_piece_size(monkeypatch, piece_elements):
+    monkeypatch.setattr(tensor_digests, "_PIECE_ELEMENTS", piece_elements)
     arrays = arrays_of(TENSORS)
     assert digest_of(TENSORS) == hashlib.sha256(layout.dump(arrays, {})).hexdigest()
     for name, tensor in TENSORS.items():
@@ -101,13 +101,13 @@ def test_an_unsupported_frozen_weight_is_refused_by_name(base, reason):
 @pytest.mark.lengthy
 def test_run_holds_at_most_two_copies_of_a_large_base(tmp_path):
     alive = weakref.WeakSet()
-    counts = []
+    alive_counts = []
 
     def model():
-        # This base takes 18 MiB. A base counts as large above 16 MiB.
+        # This base takes 18 MiB. A base alive_counts as large above 16 MiB.
         module = FrozenBaseModel(torch.ones(9 * 2**20, dtype=torch.bfloat16))
         alive.add(module)
-        counts.append(len(alive))
+        alive_counts.append(len(alive))
         return module
 
     new_federation(tmp_path / "study")
@@ -119,4 +119,4 @@ def test_run_holds_at_most_two_copies_of_a_large_base(tmp_path):
         )
     finally:
         gc.enable()
-    assert max(counts) == 2
+    assert max(alive_counts) == 2

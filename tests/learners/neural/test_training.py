@@ -64,7 +64,7 @@ def gradient(w: Vector) -> Vector:
 
 def trained_weights(squares: Task, **settings: Any) -> Vector:
     module = initial_module()
-    fit(squares, module, DATA, TrainSettings(learning_rate=RATE, **settings), 1, STEPS, "cpu")
+    fit(squares, module, DATA, TrainSettings(learning_rate=RATE, **settings), seed=1, epochs=STEPS, device="cpu")
     return weights(module)
 
 
@@ -99,7 +99,9 @@ def test_adam_matches_its_formula(squares: Task):
         nonlocal first_moment, second_moment
         first_moment = 0.9 * first_moment + 0.1 * gradient(w)
         second_moment = 0.999 * second_moment + 0.001 * gradient(w) ** 2
-        return RATE * (first_moment / (1 - 0.9**number)) / (np.sqrt(second_moment / (1 - 0.999**number)) + 1e-8)
+        unbiased_first = first_moment / (1 - 0.9**number)
+        unbiased_second = second_moment / (1 - 0.999**number)
+        return RATE * unbiased_first / (np.sqrt(unbiased_second) + 1e-8)
 
     assert trained_weights(squares, optimizer="adam") == pytest.approx(by_hand(step), abs=1e-6)
 
@@ -126,15 +128,17 @@ def test_long_gradients_are_clipped(squares: Task):
 
 
 def test_epoch_losses_exclude_the_proximal_term(squares: Task):
-    settings = TrainSettings(learning_rate=1e-30, proximal_mu=2.0, batch_size=3)
-    losses = fit(squares, initial_module(), DATA, settings, 1, 2, "cpu")
+    settings = TrainSettings(learning_rate=1e-30, proximal_mu=2.0, batch_size=3)  # the weights do not move
+    losses = fit(squares, initial_module(), DATA, settings, seed=1, epochs=2, device="cpu")
     residuals = INPUTS @ START[:2] + START[2] - TARGETS[:, 0]
     assert losses == [pytest.approx(np.mean(residuals**2), rel=1e-5)] * 2
 
 
 def test_each_epoch_takes_each_example_once(squares: Task):
     squares.module.seen.clear()
-    fit(squares, initial_module(), DATA, TrainSettings(learning_rate=RATE, batch_size=3), 1, 4, "cpu")
+    fit(
+        squares, initial_module(), DATA, TrainSettings(learning_rate=RATE, batch_size=3), seed=1, epochs=4, device="cpu"
+    )
     batches = squares.module.seen
     assert [len(batch) for batch in batches] == [3, 3, 2] * 4
     epochs = np.concatenate(batches).reshape(4, len(DATA)).tolist()
@@ -144,7 +148,7 @@ def test_each_epoch_takes_each_example_once(squares: Task):
 
 def test_without_a_batch_size_a_step_takes_all_examples(squares: Task):
     squares.module.seen.clear()
-    fit(squares, initial_module(), DATA, TrainSettings(learning_rate=RATE), 1, 3, "cpu")
+    fit(squares, initial_module(), DATA, TrainSettings(learning_rate=RATE), seed=1, epochs=3, device="cpu")
     assert [len(batch) for batch in squares.module.seen] == [8] * 3
 
 
@@ -152,7 +156,7 @@ def test_training_is_a_function_of_its_seed(squares: Task):
     def result(seed: int) -> Vector:
         torch.manual_seed(np.random.default_rng().integers(1000))  # the global generator's state must not matter
         module = initial_module()
-        fit(squares, module, DATA, TrainSettings(learning_rate=RATE, batch_size=3), seed, 2, "cpu")
+        fit(squares, module, DATA, TrainSettings(learning_rate=RATE, batch_size=3), seed=seed, epochs=2, device="cpu")
         return weights(module)
 
     assert np.array_equal(result(1), result(1))
@@ -165,7 +169,7 @@ def test_dropout_is_seeded_and_off_in_evaluation(squares: Task):
 
     def result(seed: int) -> Vector:
         net = module()
-        fit(squares, net, DATA, TrainSettings(learning_rate=RATE), seed, STEPS, "cpu")
+        fit(squares, net, DATA, TrainSettings(learning_rate=RATE), seed=seed, epochs=STEPS, device="cpu")
         assert net.training
         return weights(net[1])
 
@@ -175,13 +179,13 @@ def test_dropout_is_seeded_and_off_in_evaluation(squares: Task):
     plain = evaluate(squares, initial_module(), DATA, "cpu")
     net = module()
     assert evaluate(squares, net, DATA, "cpu") == plain
-    fit(squares, net, DATA, TrainSettings(learning_rate=RATE), 1, STEPS, "cpu")
+    fit(squares, net, DATA, TrainSettings(learning_rate=RATE), seed=1, epochs=STEPS, device="cpu")
     assert np.array_equal(weights(net[1]), result(1))  # dropout is on again after the evaluation
 
 
 def test_buffers_change_only_in_training(squares: Task):
     net = Sequential(BatchNorm1d(2), initial_module())
-    fit(squares, net, DATA, TrainSettings(learning_rate=RATE), 1, 2, "cpu")
+    fit(squares, net, DATA, TrainSettings(learning_rate=RATE), seed=1, epochs=2, device="cpu")
     mean = INPUTS.mean(axis=0)
     var = INPUTS.var(axis=0, ddof=1)
     # After two steps with torch's momentum of 0.1, the initial statistics have the weight 0.9² = 0.81.
@@ -207,7 +211,7 @@ def test_metrics_cover_all_examples_at_once(squares: Task):
 def test_frozen_weights_stay(squares: Task):
     module = initial_module()
     module.bias.requires_grad_(requires_grad=False)
-    fit(squares, module, DATA, TrainSettings(learning_rate=RATE, proximal_mu=0.1), 1, 3, "cpu")
+    fit(squares, module, DATA, TrainSettings(learning_rate=RATE, proximal_mu=0.1), seed=1, epochs=3, device="cpu")
     assert weights(module)[2] == pytest.approx(START[2], abs=1e-7)
     assert weights(module)[0] != pytest.approx(START[0], abs=1e-3)
 
@@ -221,10 +225,10 @@ def test_seeds_depend_on_every_part_and_fit_torch():
 
 def test_whole_torch_generator_state_is_secret():
     """NumPy's Mersenne Twister, given the same 624 words of state, is the reference."""
-    secret = np.random.default_rng(5).random(625)
-    seed_secretly(lambda count: secret[-count:])
+    secret = np.random.default_rng(5).random(624)
+    seed_secretly(lambda count: secret[:count])  # it asks for one value for the GPU's seed, and then for all 624
     reference = np.random.MT19937()
-    key = (secret[-624:] * 2.0**32).astype(np.uint32)
+    key = (secret * 2.0**32).astype(np.uint32)
     # At position 624, the generator regenerates its words before the first draw, as it does after seeding.
     reference.state = {"bit_generator": "MT19937", "state": {"key": key, "pos": 624}}
     expected = reference.random_raw(700) % 2**31  # for an int32, torch keeps the low 31 bits of a word

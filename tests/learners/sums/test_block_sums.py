@@ -62,6 +62,7 @@ WRITTEN = {
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory):
+    """Write the tables of the sites a and b, and return the path of b's table."""
     folder = tmp_path_factory.mktemp("sites")
     write_parts(folder / "a", visits(1))
     return write_parts(folder / "b", visits())
@@ -83,7 +84,7 @@ def study(source):
 
 
 @pytest.fixture(autouse=True)
-def root(monkeypatch, tmp_path):
+def block_folder(monkeypatch, tmp_path):
     """Make even small tables use blocks, and return the folder of the block files."""
     return use_tiny_blocks(monkeypatch, tmp_path)
 
@@ -99,15 +100,19 @@ def read_digits(learner, round_, total):
     """Decode the fixed-point digits at the start of an exact sum (see `wide_sums`), after checking their range."""
     inner = innermost(learner)
     if type(inner) is ExactLearner:
-        digits = inner.plan[round_].size
+        digit_count = inner.plan[round_].size
     elif type(inner) is ExactStatisticsLearner:
-        digits = 3 * 3 * DIGITS  # 3 moments of `age`, for 3 sets of rows: all rows, and the two groups
+        digit_count = 3 * 3 * DIGITS  # 3 moments of `age`, for 3 sets of rows: all rows, and the two groups
     else:
         return total
     # With per-site results, an exact upload has two sums: one for the overall result, and one for the site's own.
     sums = np.split(total, 2 if learner.study.table.per_site else 1)
-    assert max(np.abs(part[:digits]).max() for part in sums) < 2**15  # a digit has 30 bits, and is scaled by 2⁻¹⁵
-    return np.concatenate([np.append(narrow(part[:digits]), part[digits:]) for part in sums])
+    decoded = []
+    for part in sums:
+        digits, plain_values = np.split(part, [digit_count])
+        assert np.abs(digits).max() < 2**15  # a digit has 30 bits, and is scaled by 2⁻¹⁵
+        decoded.append(np.append(narrow(digits), plain_values))
+    return np.concatenate(decoded)
 
 
 @pytest.mark.parametrize("name", [*PROPOSED, *WRITTEN])
@@ -123,10 +128,12 @@ def test_the_sum_over_blocks_is_the_sum_in_memory(study, source, name):
     for round_, planned in enumerate(learner.plan):
         if name == "trees" and round_ > 8 and not planned.held_out:
             continue  # to save time: later boosting rounds repeat the same computation
-        sums = [sum_round(table_sums, settings, round_, state) for table_sums in (on_blocks, in_memory)]
-        actual, expected = (read_digits(learner, round_, total) for total in sums)
+        block_sum = sum_round(on_blocks, settings, round_, state)
+        memory_sum = sum_round(in_memory, settings, round_, state)
+        actual = read_digits(learner, round_, block_sum)
+        expected = read_digits(learner, round_, memory_sum)
         np.testing.assert_allclose(actual, expected, rtol=1e-11, atol=1e-9, err_msg=f"round {round_}")
-        state = learner.advance(round_, state, Total(sums[1], learner.study.noise_at(planned.share)))
+        state = learner.advance(round_, state, Total(memory_sum, learner.study.noise_at(planned.share)))
 
 
 def test_comparison_covers_every_learner_that_adds_up(study):
@@ -188,11 +195,11 @@ def test_a_cell_is_refused_by_its_size_in_all_blocks(study, source):
 
 
 @pytest.mark.parametrize("name", ["additive by person", "exact additive"])
-def test_block_site_scores_all_held_out_rows_and_cleans_up(study, source, root, name):
+def test_block_site_scores_all_held_out_rows_and_cleans_up(study, source, block_folder, name):
     on_blocks, in_memory = open_on_blocks_and_in_memory(study(name), client_with(source))
     model = on_blocks.fit_baseline()
     assert on_blocks.sampled_share < in_memory.sampled_share == 1
     assert on_blocks.score(model).metrics == pytest.approx(in_memory.score(model).metrics)
     assert on_blocks.score_constant().metrics == pytest.approx(in_memory.score_constant().metrics)
     del on_blocks
-    assert list(root.rglob("*.block")) == []
+    assert list(block_folder.rglob("*.block")) == []

@@ -41,9 +41,12 @@ def test_secure_aggregation_gives_identical_verified_trees(tmp_path):
 def write_sites(folder, count):
     for site in range(count):
         rows = generate(400, seed=site).values
-        cells = zip(rows["a"].round(3), rows["b"], rows["ward"], rows["y"], strict=True)
-        lines = [f"{a},{'' if np.isnan(b) else b},w{ward},{'ill' if y else 'well'}" for a, b, ward, y in cells]
-        (folder / f"site-{site}.csv").write_text("\n".join(["a,b,ward,outcome", *lines]))
+        lines = ["a,b,ward,outcome"]
+        for a, b, ward, is_ill in zip(rows["a"].round(3), rows["b"], rows["ward"], rows["y"], strict=True):
+            b_cell = "" if np.isnan(b) else b
+            outcome = "ill" if is_ill else "well"
+            lines.append(f"{a},{b_cell},w{ward},{outcome}")
+        (folder / f"site-{site}.csv").write_text("\n".join(lines))
     return sorted(folder.glob("site-*.csv"))
 
 
@@ -59,7 +62,7 @@ def test_new_requires_no_privacy_and_masks_from_three_sites(tmp_path):
         settings = read_federation(folder / "federation.toml")
         assert settings.total_rounds == 30
         assert (settings.secure_aggregation is not None) == is_masked
-    assert {key.stat().st_mode & 0o777 for key in folder.glob("clients/*.key")} == {0o600}
+    assert {key.stat().st_mode & 0o777 for key in tmp_path.glob("of-3/clients/*.key")} == {0o600}
 
 
 @pytest.mark.lengthy
@@ -87,7 +90,7 @@ def test_member_is_warned_and_can_evaluate_the_trees(tmp_path):
     consortium.start(table=TABLE | {"model": "trees", "method": 2}, rounds=2, privacy=NO_PRIVACY)
     assert WARNING in text(consortium.approve("alder"))
     consortium.approve("birch")
-    consortium.step(9)
+    consortium.step(times=9)  # enough polls to finish the study
     assert run("verify", "--parent", consortium.bucket.url).exit_code == 0
     scores = read_json("client", "evaluate", consortium.file("alder"))
     assert min(scores[model]["metrics"]["auc"] for model in ("federated", "alone")) > 0.7

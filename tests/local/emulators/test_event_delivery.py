@@ -1,7 +1,7 @@
 """A new object in an emulated bucket triggers a function at least once, whatever fails in between.
 
-A *host* is the process that runs a function, and the `Router` delivers the bucket's events to it. A delivery attempt
-has the status 0 if it got no response. The clouds' waiting times are multiplied by `emulation.SCALE`.
+A *host* is the process that runs a function, and the `Router` delivers the bucket's events to it. The clouds'
+waiting times are multiplied by `emulation.SCALE`.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from tests.support.stores.behind import open_with_sdk
 
 ROOT = Path(__file__).parents[3]
 EVENTS = ROOT / "tests/protocol/triggers/payloads"
+NO_RESPONSE = 0  # the status of a delivery attempt that got no answer
 
 # The functions of both clouds record each event in calls.jsonl, and in done.jsonl if they succeed. The object's key
 # controls their behaviour: "fails-2" fails twice, "hangs" hangs the first time, and "naps" takes 20 ms.
@@ -109,7 +110,7 @@ class Cloud:
     def __init__(self, name: str) -> None:
         self.name = name
 
-    def created(self, payload: Any) -> None:
+    def on_created(self, payload: Any) -> None:
         """Forward the emulator's notification of a new object to the router."""
         if self.router is None:
             return
@@ -135,7 +136,7 @@ class Cloud:
             return PubSub(self.bucket, self.host, **settings)
         return StorageQueue(self.bucket, self.host, "objects", **settings)
 
-    def deliver(self, router: Router, **settings: Any) -> None:
+    def subscribe(self, router: Router, **settings: Any) -> None:
         """Subscribe the host to the bucket's events."""
         self.router = router
         router.subscribe(self.subscription(**settings))
@@ -166,7 +167,7 @@ def gcs_cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cloud,
     base = tmp_path_factory.mktemp("gcs")
     folder = write_folder(base / "function", main_py=GCP)
     with (
-        emulation.gcs(cloud.created) as environment,
+        emulation.gcs(cloud.on_created) as environment,
         emulation.gcp_function(folder, "on_object", {}, base / "on_object.log") as cloud.host,
     ):
         yield cloud, dict(environment)
@@ -180,7 +181,7 @@ def azure_cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Clou
     base = tmp_path_factory.mktemp("azure")
     folder = write_folder(base / "function", function_app_py=AZURE, host_json=json.dumps(HOST_JSON))
     with (
-        emulation.azure(cloud.created) as environment,
+        emulation.azure(cloud.on_created) as environment,
         emulation.azure_function(folder, {"QUEUE": "objects"}, base / "azure.log") as cloud.host,
     ):
         yield cloud, dict(environment)
@@ -220,7 +221,7 @@ def event_of(cloud: Cloud, line: dict[str, Any]) -> ObjectCreated:
 
 def test_new_object_triggers_the_function(cloud: Cloud) -> None:
     with Router() as router:
-        cloud.deliver(router)
+        cloud.subscribe(router)
         version = cloud.create("updates/a.bin", b"12345")
         until(lambda: cloud.lines("done.jsonl", "updates/a.bin"))
         until(lambda: router.idle)
@@ -237,7 +238,7 @@ def test_new_object_triggers_the_function(cloud: Cloud) -> None:
 
 def test_an_object_may_have_any_name(cloud: Cloud) -> None:
     with Router() as router:
-        cloud.deliver(router)
+        cloud.subscribe(router)
         name = "a cat/ü%2F&?#+.txt"
         open_with_sdk(cloud.url).replace(name, b"data")
         until(lambda: cloud.lines("done.jsonl", name))
@@ -246,7 +247,7 @@ def test_an_object_may_have_any_name(cloud: Cloud) -> None:
 
 def test_object_in_another_bucket_triggers_nothing(cloud: Cloud) -> None:
     with Router() as router:
-        cloud.deliver(router)
+        cloud.subscribe(router)
         open_with_sdk(f"{cloud.url}-2").make()
         open_store(f"{cloud.url}-2").create("elsewhere", b"data")
         cloud.create("after-it")
@@ -256,7 +257,7 @@ def test_object_in_another_bucket_triggers_nothing(cloud: Cloud) -> None:
 
 def test_an_overwritten_object_is_an_event_of_its_own(cloud: Cloud) -> None:
     with Router() as router:
-        cloud.deliver(router)
+        cloud.subscribe(router)
         versions = set()
         for data in (b"one", b"two"):
             open_with_sdk(cloud.url).replace("overwritten", data)
@@ -273,7 +274,7 @@ def resource_of(line: dict[str, Any]) -> dict[str, Any]:
 
 def test_gcs_event_has_the_recorded_fields(only_gcs: Cloud) -> None:
     with Router() as router:
-        only_gcs.deliver(router)
+        only_gcs.subscribe(router)
         only_gcs.create("resource")
         until(lambda: only_gcs.lines("done.jsonl", "resource"))
     (line,) = only_gcs.lines("done.jsonl", "resource")
@@ -286,7 +287,7 @@ def test_gcs_event_has_the_recorded_fields(only_gcs: Cloud) -> None:
 
 def test_azure_event_has_the_fields_of_event_grid(only_azure: Cloud) -> None:
     with Router() as router:
-        only_azure.deliver(router)
+        only_azure.subscribe(router)
         only_azure.create("told")
         until(lambda: only_azure.lines("done.jsonl", "told"))
     (line,) = only_azure.lines("done.jsonl", "told")
@@ -299,7 +300,7 @@ def test_azure_event_has_the_fields_of_event_grid(only_azure: Cloud) -> None:
 def test_large_object_triggers_once_when_complete(cloud: Cloud) -> None:
     size = 65 * 2**20 if cloud.name == "azure" else 9 * 2**20  # above the sizes at which the SDKs would split it
     with Router() as router:
-        cloud.deliver(router)
+        cloud.subscribe(router)
         with open_store(cloud.url).writer("large", size) as out:
             for start in range(0, size, 2**20):
                 out.write(bytes(min(2**20, size - start)))
@@ -353,10 +354,11 @@ def post(host: Host, path: str, body: Any, headers: dict[str, str]) -> int:
 def test_a_function_that_raises_is_called_again_until_it_returns(cloud: Cloud) -> None:
     attempts: list[DeliveryAttempt] = []
     with Router(tell=attempts.append) as router:
-        cloud.deliver(router)
+        cloud.subscribe(router)
         cloud.create("fails-2")
         until(lambda: any(attempt.outcome == "done" for attempt in attempts))
-    answered = [attempt for attempt in attempts if attempt.status]  # on a busy machine a call may end without an answer
+    # On a busy machine, a call may end without an answer.
+    answered = [attempt for attempt in attempts if attempt.status != NO_RESPONSE]
     assert [(attempt.status, attempt.outcome) for attempt in answered] == [
         (500, "again"),
         (500, "again"),
@@ -368,6 +370,7 @@ def test_a_function_that_raises_is_called_again_until_it_returns(cloud: Cloud) -
 
 def test_pubsub_backs_off_and_stops_after_100_deliveries(only_gcs: Cloud) -> None:
     subscription = only_gcs.subscription()
+    # wait(attempt, age, failure) returns the seconds until the next attempt, or None to give up.
     waits = [subscription.wait(attempt, 0.0, "raised") for attempt in range(1, 101)]
     assert [wait / emulation.SCALE for wait in waits[:7] if wait] == [10, 20, 40, 80, 160, 270, 270]
     assert waits[-2:] == [270 * emulation.SCALE, None]
@@ -390,7 +393,7 @@ def test_a_queue_is_governed_by_host_json(only_azure: Cloud, tmp_path: Path) -> 
 def test_persistent_failure_becomes_a_dead_letter(cloud: Cloud, tmp_path: Path) -> None:
     with Router(dead_letters=tmp_path / "dead.jsonl") as router:
         settings = {"tries": 5} if cloud.name == "gcs" else {}
-        cloud.deliver(router, **settings)
+        cloud.subscribe(router, **settings)
         cloud.create("fails-99")
         until(lambda: router.dead_letters)
         until(lambda: router.idle)
@@ -410,13 +413,13 @@ def test_persistent_failure_becomes_a_dead_letter(cloud: Cloud, tmp_path: Path) 
 def test_a_killed_host_gets_its_events_when_it_is_back(cloud: Cloud) -> None:
     attempts: list[DeliveryAttempt] = []
     with Router(tell=attempts.append) as router:
-        cloud.deliver(router)
+        cloud.subscribe(router)
         cloud.host.kill()
         cloud.create("while-away")
         until(lambda: len(attempts) >= 2)
         cloud.host.start()
         until(lambda: cloud.lines("done.jsonl", "while-away"))
-    assert {attempt.status for attempt in attempts[:2]} == {0}
+    assert {attempt.status for attempt in attempts[:2]} == {NO_RESPONSE}
     if cloud.name == "azure":  # a host that is down dequeues nothing, so those attempts do not count
         assert cloud.lines("done.jsonl", "while-away")[0]["dequeue_count"] == 1
 
@@ -424,7 +427,7 @@ def test_a_killed_host_gets_its_events_when_it_is_back(cloud: Cloud) -> None:
 def test_a_host_killed_while_it_works_gets_the_event_again(cloud: Cloud) -> None:
     with Router() as router:
         settings = {"lease": 0.1} if cloud.name == "azure" else {}
-        cloud.deliver(router, **settings)
+        cloud.subscribe(router, **settings)
         cloud.create("hangs")
         until(lambda: cloud.lines("calls.jsonl", "hangs"))
         assert not router.idle
@@ -435,7 +438,7 @@ def test_a_host_killed_while_it_works_gets_the_event_again(cloud: Cloud) -> None
 
 def test_a_router_stops_though_a_function_never_returns(cloud: Cloud) -> None:
     with Router() as router:
-        cloud.deliver(router)
+        cloud.subscribe(router)
         cloud.create("a/hangs")
         until(lambda: cloud.lines("calls.jsonl", "a/hangs"))
     cloud.host.restart()
@@ -449,14 +452,14 @@ def test_chaos_doubles_and_reorders_and_loses_nothing(cloud: Cloud) -> None:
     attempts: list[DeliveryAttempt] = []
     names = [f"chaos/{number:02}" for number in range(30)]
     with Router(Chaos(seed=1, fail=0, max_delay=0.2), tell=attempts.append) as router:
-        cloud.deliver(router)
+        cloud.subscribe(router)
         for name in names:
             cloud.create(name)
         until(lambda: {line["key"] for line in cloud.lines("done.jsonl")} >= set(names))
         until(lambda: router.idle)
     deliveries = [line for line in cloud.lines("calls.jsonl") if line["key"] in names]
     # Each attempt that was answered is a delivery; one without an answer may have reached the function, or not.
-    answered = [attempt for attempt in attempts if attempt.status]
+    answered = [attempt for attempt in attempts if attempt.status != NO_RESPONSE]
     assert len(names) < len(answered) <= len(deliveries) <= len(attempts)
     assert [line["key"] for line in deliveries] != sorted(line["key"] for line in deliveries)
     assert len({event_of(cloud, line).id for line in deliveries}) == len(names)
@@ -465,12 +468,12 @@ def test_chaos_doubles_and_reorders_and_loses_nothing(cloud: Cloud) -> None:
 def test_chaos_retries_finished_work_and_drops_nothing(cloud: Cloud) -> None:
     attempts: list[DeliveryAttempt] = []
     with Router(Chaos(seed=1, duplicate=0, fail=1), tell=attempts.append) as router:
-        cloud.deliver(router)
+        cloud.subscribe(router)
         for number in range(8):
             cloud.create(f"undone/{number}")
         until(lambda: sum(attempt.outcome == "done" for attempt in attempts) == 8)
     assert any(attempt.status == 200 and attempt.outcome == "again" for attempt in attempts)
-    assert any(attempt.status == 0 for attempt in attempts)
+    assert any(attempt.status == NO_RESPONSE for attempt in attempts)
     assert router.dead_letters == []
 
 
@@ -479,7 +482,7 @@ def test_azure_concurrency_follows_host_json(only_azure: Cloud) -> None:
     recorded = json.loads((EVENTS / "event_grid.json").read_text().replace("readmissionparent", emulation.ACCOUNT))[0]
     container = only_azure.bucket.rpartition("/")[2]
     with Router(tell=attempts.append) as router:
-        only_azure.deliver(router)
+        only_azure.subscribe(router)
         for number in range(12):
             subject = f"/blobServices/default/containers/{container}/blobs/{number}/naps"
             router.blob({**recorded, "subject": subject})
@@ -526,11 +529,11 @@ def test_a_host_that_cannot_start_says_why(kind: str, tmp_path: Path) -> None:
         "gcp": emulation.gcp_function(tmp_path, "on_object", {}, tmp_path / "log"),
         "azure": emulation.azure_function(tmp_path, {}, tmp_path / "log"),
     }[kind]
-    with pytest.raises(RuntimeError, match="out of order"):
-        context.__enter__()
+    with pytest.raises(RuntimeError, match="out of order"), context:
+        pass
 
 
-START = """
+START_HOST = """
 import sys
 from pathlib import Path
 import emulation
@@ -548,7 +551,7 @@ with context as host:
 @pytest.mark.parametrize("kind", ["gcp", "azure"])
 def test_host_ends_with_its_killed_parent(kind: str, tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "function", main_py=GCP, function_app_py=AZURE, host_json=json.dumps(HOST_JSON))
-    command = [sys.executable, "-c", START, str(folder), kind]
+    command = [sys.executable, "-c", START_HOST, str(folder), kind]
     with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         port = int(process.stdout.readline())

@@ -45,7 +45,7 @@ VALUES = {
 }
 
 
-def weights(dtypes: Mapping[str, str], order: list[str] | None = None) -> bytes:
+def file_bytes(dtypes: Mapping[str, str], order: list[str] | None = None) -> bytes:
     """Return a safetensors file of VALUES with these dtypes, and with the tensors' data stored in any given `order`."""
     entries = {}
     parts = []
@@ -71,7 +71,7 @@ def open_bytes(data: bytes) -> tuple[RecordingStore, WeightFile]:
     return store, file
 
 
-def expected(pieces: list[Piece]) -> np.ndarray[Any, Any]:
+def values_of(pieces: list[Piece]) -> np.ndarray[Any, Any]:
     return np.concatenate([VALUES[piece.name].ravel()[piece.start : piece.start + piece.count] for piece in pieces])
 
 
@@ -100,16 +100,16 @@ MIXED = dict(zip(VALUES, ["F64", "BF16", "F32", "F16", "F32"], strict=True))
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("dtypes", [dict.fromkeys(VALUES, dtype) for dtype in ("F64", "F32", "F16", "BF16")] + [MIXED])
 def test_files_of_any_order_and_dtype_are_read_in_step(dtypes: dict[str, str], order: list[str], elements: int) -> None:
-    _, model = open_bytes(weights(dict.fromkeys(VALUES, "F32")))
-    _, file = open_bytes(weights(dtypes, order))
+    _, model = open_bytes(file_bytes(dict.fromkeys(VALUES, "F32")))
+    _, file = open_bytes(file_bytes(dtypes, order))
     for stripe in stripes(model.layout.floating, elements):
         values = read_all(file, stripe)
         assert values.dtype == np.float64
-        assert np.array_equal(values, expected(stripe))
+        assert np.array_equal(values, values_of(stripe))
 
 
 def test_empty_stripe_reads_an_empty_array() -> None:
-    _, file = open_bytes(weights(dict.fromkeys(VALUES, "F32")))
+    _, file = open_bytes(file_bytes(dict.fromkeys(VALUES, "F32")))
     assert read_all(file, []).shape == (0,)
 
 
@@ -119,14 +119,14 @@ def test_stripes_skip_integer_tensors() -> None:
 
 
 def test_adjacent_tensors_share_one_request() -> None:
-    store, file = open_bytes(weights(dict.fromkeys(VALUES, "F32")))
+    store, file = open_bytes(file_bytes(dict.fromkeys(VALUES, "F32")))
     (stripe,) = stripes(file.layout.floating, 1000)
     read_all(file, stripe)
     assert store.ranges == [(file.layout.data_begin, 4 * 53)]  # VALUES has 53 elements
 
 
 def test_change_of_dtype_starts_a_new_request() -> None:
-    store, file = open_bytes(weights({**dict.fromkeys(VALUES, "F32"), "scale": "F16"}))
+    store, file = open_bytes(file_bytes({**dict.fromkeys(VALUES, "F32"), "scale": "F16"}))
     (stripe,) = stripes(file.layout.floating, 1000)
     read_all(file, stripe)
     # The 40 float32 values of layer 1, the float16 scale, and the 12 float32 values of layer 2.
@@ -134,7 +134,7 @@ def test_change_of_dtype_starts_a_new_request() -> None:
 
 
 def test_no_request_is_larger_than_its_stripe() -> None:
-    store, file = open_bytes(weights(MIXED))
+    store, file = open_bytes(file_bytes(MIXED))
     for stripe in stripes(file.layout.floating, 6):
         read_all(file, stripe)
     assert max(size for _, size in store.ranges) <= 6 * 8  # six elements of the widest dtype
@@ -142,7 +142,7 @@ def test_no_request_is_larger_than_its_stripe() -> None:
 
 
 def test_head_and_raw_bytes_in_order_are_the_file() -> None:
-    data = weights(MIXED)
+    data = file_bytes(MIXED)
     _, file = open_bytes(data)
     parts = [raw for stripe in stripes(file.layout.floating, 9) for _, raw in file.read_raw(stripe)]
     assert file.read_head() + b"".join(parts) == data
@@ -160,7 +160,7 @@ def test_opening_reads_the_header_and_nothing_else() -> None:
 
 def test_the_digest_is_that_of_the_whole_file() -> None:
     large_file = layout.dump({"w": np.arange(9 * 2**17, dtype="f8")}, {})  # 9 MiB; `digest` reads 8 MiB at a time
-    for data in (layout.dump({}, {}), weights(MIXED), large_file):
+    for data in (layout.dump({}, {}), file_bytes(MIXED), large_file):
         _, file = open_bytes(data)
         assert digest(file) == hashlib.sha256(data).hexdigest()
 
@@ -178,7 +178,7 @@ def test_invalid_file_is_refused() -> None:
 
 
 def test_a_file_cut_off_anywhere_is_refused() -> None:
-    data = weights(MIXED)
+    data = file_bytes(MIXED)
     for length in range(0, len(data), 5):
         store = RecordingStore()
         store.create("w", data[:length])
@@ -188,7 +188,7 @@ def test_a_file_cut_off_anywhere_is_refused() -> None:
 
 def test_a_header_above_the_limit_is_refused() -> None:
     store = RecordingStore()
-    store.create("w", weights(MIXED))
+    store.create("w", file_bytes(MIXED))
     with pytest.raises(InvalidTensorFile):
         open_weights(store, "w", max_header_bytes=20)
 
@@ -202,9 +202,9 @@ READS: dict[str, Callable[[WeightFile], object]] = {
 
 
 @pytest.mark.parametrize("read", READS)
-@pytest.mark.parametrize("replacement", [weights(MIXED), weights(dict.fromkeys(VALUES, "F64"))])
+@pytest.mark.parametrize("replacement", [file_bytes(MIXED), file_bytes(dict.fromkeys(VALUES, "F64"))])
 def test_a_file_replaced_after_it_was_opened_is_not_read(read: str, replacement: bytes) -> None:
-    store, file = open_bytes(weights(MIXED))
+    store, file = open_bytes(file_bytes(MIXED))
     store.replace("w", replacement)
     with pytest.raises(VersionMismatch):
         READS[read](file)
@@ -212,9 +212,9 @@ def test_a_file_replaced_after_it_was_opened_is_not_read(read: str, replacement:
 
 def test_a_file_can_be_opened_at_a_version_that_it_still_has() -> None:
     store = RecordingStore()
-    version = store.create("w", weights(MIXED))
+    version = store.create("w", file_bytes(MIXED))
     assert open_weights(store, "w", version).version == version
-    store.replace("w", weights(MIXED))
+    store.replace("w", file_bytes(MIXED))
     with pytest.raises(VersionMismatch):
         open_weights(store, "w", version)
 
@@ -223,10 +223,10 @@ def test_a_file_replaced_while_it_is_opened_is_never_a_mixture() -> None:
     class Replacing(RecordingStore):
         def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
             super().read_into(key, offset, buffer, version)
-            self.replace(key, weights(dict.fromkeys(VALUES, "F64")))
+            self.replace(key, file_bytes(dict.fromkeys(VALUES, "F64")))
 
     store = Replacing()
-    store.create("w", weights(MIXED))
+    store.create("w", file_bytes(MIXED))
     with pytest.raises(StoreError):
         open_weights(store, "w")
 
@@ -236,7 +236,7 @@ def test_files_with_the_same_tensors_share_a_layout() -> None:
     as_float32 = {name: value.astype(np.float32) for name, value in VALUES.items()}
     store.create("first", layout.dump(as_float32, {"client": "a"}))
     store.create("second", layout.dump({name: -value for name, value in as_float32.items()}, {"client": "hospital-b"}))
-    store.create("other", weights(dict.fromkeys(VALUES, "F32"), list(reversed(VALUES))))
+    store.create("other", file_bytes(dict.fromkeys(VALUES, "F32"), list(reversed(VALUES))))
     cache: layout.TensorCache = {}
     first, second, other = (open_weights(store, key, alike=cache) for key in ("first", "second", "other"))
     assert first.layout.data_begin != second.layout.data_begin
@@ -244,8 +244,8 @@ def test_files_with_the_same_tensors_share_a_layout() -> None:
     assert second.layout.metadata == {"client": "hospital-b"}
     assert other.layout.tensors is not first.layout.tensors
     pieces = [Piece("layer2.weight", 3, 5)]
-    assert np.array_equal(read_all(second, pieces), -expected(pieces))
-    assert np.array_equal(read_all(other, pieces), expected(pieces))
+    assert np.array_equal(read_all(second, pieces), -values_of(pieces))
+    assert np.array_equal(read_all(other, pieces), values_of(pieces))
 
 
 def test_cached_layout_does_not_skip_the_size_check() -> None:

@@ -84,14 +84,14 @@ def test_partial_approval_leaves_other_reservations_intact():
 def test_a_study_of_another_unit_is_paid_by_a_ledger_of_its_own():
     consortium = Consortium()
     consortium.budget = Budget(unit="example", adjacency="add-or-remove", epsilon=1.0, delta=1e-5)
-    other = Budget(unit="client", adjacency="replace-one", epsilon=9.0, delta=1e-5)
+    per_client_budget = Budget(unit="client", adjacency="replace-one", epsilon=9.0, delta=1e-5)
     settings = consortium.start()
     with pytest.raises(ConsentRefused, match="no budget for that unit"):
         consortium.approve(settings, "alder")
     dataset = dataset_for(consortium.member("alder").client.settings, settings.guarantee)
     for client in settings.roster:
-        consortium.ledger(client, dataset).open(other.unit, other.adjacency, bytes(32))
-    consortium.approve(settings, other_budget=other)
+        consortium.ledger(client, dataset).open(per_client_budget.unit, per_client_budget.adjacency, bytes(32))
+    consortium.approve(settings, other_budget=per_client_budget)
     consortium.settle()
     assert len(consortium.ledger("alder", dataset).charges(settings.sha256)) == 3
     assert spent(consortium) == 0

@@ -166,7 +166,8 @@ class Federation:
             parent_rounds.handle(self.parent, event)
         elif event.bucket not in self.offline:
             ticket = keys.parse(event.key)
-            self._answer(event.bucket, getattr(ticket, "round", None), client_rounds.handle, event)
+            client = event.bucket  # an inbox is named after its client
+            self._answer(client, getattr(ticket, "round", None), client_rounds.handle, event)
 
     def sweep(self) -> None:
         """Fire the timers of the parent and of every client."""
@@ -184,7 +185,8 @@ class Federation:
     def sweep_client(self, client: str) -> None:
         """Fire a client's timer."""
         if client not in self.offline:
-            self._answer(client, newest_model(self.parent_bucket, self.settings.name), client_rounds.sweep)
+            current_round = newest_model(self.parent_bucket, self.settings.name)
+            self._answer(client, current_round, client_rounds.sweep)
 
     def restore(self, objects: Mapping[str, bytes]) -> None:
         """Restore the parent bucket from a backup. Versions and times are new, and pending events are lost."""
@@ -268,7 +270,8 @@ class Federation:
                 match keys.parse(key):
                     case keys.Release(federation, round_, withdrawn):
                         update = str(keys.Answer(federation, client, round_, withdrawn))
-                        assert not exists(self.parent_bucket, update) or self.parent_bucket.read(update) == data
+                        if exists(self.parent_bucket, update):
+                            assert self.parent_bucket.read(update) == data
 
         if not isinstance(self.settings.privacy, NoPrivacy):
             for client, state in self.states.items():
@@ -311,6 +314,7 @@ class Federation:
             self.events.append(event)
 
     def _answer(self, client: str, round_: int | None, handler: Callable[..., None], *arguments: ObjectCreated) -> None:
+        """Run a client's handler, or the replacement that `instead` has for this round."""
         replacement = self.instead.get((client, round_))
         if replacement is not None:
             replacement()

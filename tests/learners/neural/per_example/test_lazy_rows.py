@@ -1,7 +1,8 @@
 """The per-example bound for rows that are loaded on demand, nested, and of different shapes.
 
-`block` is the number of slots that are computed at a time. A *pass* is one vectorised computation on rows of the same
-shape. With `shares_passes`, rows of different blocks may be in one pass, each at the position that it has in its block.
+A *slot* is a row's position in the sum, and `block` is the number of slots that are computed at a time. A *pass* is one
+vectorised computation on rows of the same shape. With `shares_passes`, rows of different blocks may be in one pass,
+each at the position that it has in its block.
 """
 
 import numpy as np
@@ -75,12 +76,14 @@ def test_row_bound_holds_for_any_weights(block, scale):
         for parameter in model.parameters():
             parameter.mul_(scale)
         model.norm.running_var.copy_(torch.tensor([1e-30, 1.0, 1e30, 0.0, 1.0]))
-    rows[0] = ({"tokens": torch.full((1, 30), 8), "extra": torch.full((1, 2), 1e9)}, torch.tensor([1]))  # a new shape
+    # Two outliers: a row with a shape of its own, and a row with an unknown token and infinite inputs.
+    rows[0] = ({"tokens": torch.full((1, 30), 8), "extra": torch.full((1, 2), 1e9)}, torch.tensor([1]))
     rows[1] = ({"tokens": torch.tensor([[99]]), "extra": torch.full((1, 2), torch.inf)}, torch.tensor([0]))
     slots = random_slots(len(rows), 16, np.random.default_rng(1).random)
     whole = flat_sum(model, rows, slots, block)
     for row in range(4):
-        assert (whole - flat_sum(model, rows, np.where(slots == row, PADDING_SLOT, slots), block)).norm() <= CLIP
+        without_row = flat_sum(model, rows, np.where(slots == row, PADDING_SLOT, slots), block)
+        assert (whole - without_row).norm() <= CLIP
 
 
 def test_lazy_rows_of_one_shape_give_the_sum_of_stacked_ones():
@@ -107,8 +110,11 @@ class Slices(nn.Module):
         self.head = nn.Linear(4, 2)
 
     def forward(self, images):
-        steps = self.lstm(self.conv(images - images.mean(0) / 2).flatten(2).mT)[0]
-        return self.head(self.attention(steps, steps, steps)[0].mean(1))
+        mixed = images - images.mean(0) / 2
+        features = self.conv(mixed).flatten(2).mT  # [slice, pixel, channel]
+        steps, _ = self.lstm(features)
+        attended, _ = self.attention(steps, steps, steps)
+        return self.head(attended.mean(1))
 
 
 def patients(sizes):
@@ -131,8 +137,8 @@ def test_rows_of_one_example_are_clipped_together(block, shares_passes):
         gradients = torch.autograd.grad(functional.cross_entropy(model(inputs), targets), list(model.parameters()))
         flat = torch.cat([gradient.flatten() for gradient in gradients]).double()
         expected += flat * min(1, CLIP / flat.norm())
-    slots = random_slots(len(batches) + 1, 48, np.random.default_rng(0).random)
     with_empty_patient = batches + patients([0])
+    slots = random_slots(len(with_empty_patient), 48, np.random.default_rng(0).random)
     total = flat_sum(model, grouped(with_empty_patient), slots, block, shares_passes)
     torch.testing.assert_close(total, expected, atol=1e-4, rtol=1e-3)
 
@@ -164,31 +170,38 @@ def test_example_adds_only_its_own_clipped_gradient(sizes, scale, outlier, seed)
 
 
 def test_shared_passes_keep_positions_and_use_float64(monkeypatch):
+    block = 16
     # Each row is filled with its own index, so that it can be recognised in a pass.
     rows = [(torch.full((1, 1 + index % 8, 2), float(index)), torch.tensor([0])) for index in range(100)]
     slots = random_slots(100, 128, np.random.default_rng(0).random)
-    (work,) = LazyRows(100, rows.__getitem__, 16, shares_passes=True).plan_work(slots, lambda _: True)
-    _, passes, _ = work
+    (work,) = LazyRows(100, rows.__getitem__, block, shares_passes=True).plan_work(slots, is_vectorised=lambda _: True)
     placements = []
-    for shared_pass in passes:
-        for position, row in enumerate(shared_pass.slots):
-            if row != PADDING_SLOT:
-                placements.append((int(shared_pass.inputs[row, 0, 0]), position))
-    assert sorted(placements) == sorted((row, slot % 16) for slot, row in enumerate(slots) if row != PADDING_SLOT)
-    assert len(passes) < 30  # without sharing, each of the 8 blocks would need a pass for each of up to 8 shapes
+    for shared_pass in work.passes:
+        for position, input_index in enumerate(shared_pass.slots):
+            if input_index != PADDING_SLOT:
+                row = int(shared_pass.inputs[input_index, 0, 0])
+                placements.append((row, position))
+    placements_in_blocks = [(row, slot % block) for slot, row in enumerate(slots) if row != PADDING_SLOT]
+    assert sorted(placements) == sorted(placements_in_blocks)
+    assert len(work.passes) < 30  # without sharing, each of the 8 blocks needs a pass for each of up to 8 shapes
+
     monkeypatch.setattr(
         float32_sum,
         "is_supported",
         lambda *_: pytest.fail("the float32 sum's error bound does not cover shared passes"),
     )
     text_slots = slots.clip(max=39)  # texts() has only 40 rows
-    assert flat_sum(Text(), texts(), text_slots, 16, shares_passes=True).any()
+    assert flat_sum(Text(), texts(), text_slots, block, shares_passes=True).any()
 
 
 def test_rows_on_the_general_path_do_not_cut_shared_passes_short():
+    def is_short(row):
+        inputs, _ = row
+        return inputs["tokens"].shape[1] < 3
+
     rows = LazyRows(96, texts(96).__getitem__, 16, shares_passes=True)
-    # The predicate selects the rows to vectorise. The other rows take the general path, one at a time.
-    mixed = rows.plan_work(np.arange(96), lambda row: row[0]["tokens"].shape[1] < 3)
+    # Rows that are not vectorised take the general path, one at a time.
+    mixed = rows.plan_work(np.arange(96), is_vectorised=is_short)
     # `done` is the number of slots that are finished after a portion of work.
     assert [work.done for work in mixed] == [96]
-    assert [work.done for work in rows.plan_work(np.arange(48), lambda _: False)] == [16, 32, 48]
+    assert [work.done for work in rows.plan_work(np.arange(48), is_vectorised=lambda _: False)] == [16, 32, 48]

@@ -66,7 +66,8 @@ def prepare(frame, target="died", **fields):
     for site, rows in frame.groupby("site"):
         rows.drop(columns="site").to_csv(f"{site}.csv", index=False)
     files = [Path(f"{site}.csv") for site in frame.site.unique()]
-    request = StudyRequest(analysis=RegressionRequest(**fields), scope=Scope(None if "time" in fields else target))
+    is_survival = "time" in fields
+    request = StudyRequest(analysis=RegressionRequest(**fields), scope=Scope(None if is_survival else target))
     return prepare_study(FromFiles(Path("study"), files), request)
 
 
@@ -100,7 +101,7 @@ def read_notices(source, code):
     return " ".join(str(notice) for notice in source.notices if notice.code == code)
 
 
-def start(prepared, **changes):
+def plan_study(prepared, **changes):
     """Return the plan for running a drafted study in the consortium MEMBERS, with `changes` to its settings."""
     draft = tomllib.loads(prepared.trial.files["federation.toml"].decode())
     return plan_first_study(draft, "the draft", MEMBERS, StudyRequest("next", "Why?", changes))
@@ -129,7 +130,7 @@ def test_the_default_adjusts_for_site_and_older_members_can_run_it(fields):
             # Two categories of 100 levels each leave no room for site effects within the limit of 200 terms.
             simulate().assign(
                 x=lambda rows: [f"x{k % 100}" for k in rows.index],
-                z=lambda rows: [f"z{k // 7 % 100}" for k in rows.index],
+                z=lambda rows: [f"z{k // 7 % 100}" for k in rows.index],  # runs of 7, so that z does not copy x
             ),
             {"inputs": ["x", "z"], "private": False},
             "200 terms",
@@ -145,27 +146,27 @@ def test_infeasible_site_effects_are_dropped_with_a_notice(frame, fields, reason
 def test_pilot_draft_gets_site_effects_if_affordable():
     pilot = prepare(simulate().assign(site="a"), **GLM)
     assert pilot.settings.table.glm.site_effects == ()
-    assert start(pilot).settings.table.glm.site_effects == ("genoa", "basel", "lyon")
+    assert plan_study(pilot).settings.table.glm.site_effects == ("genoa", "basel", "lyon")
     # Version 4 of an exact fit withholds the terms that it cannot separate, instead of failing.
-    assert start(pilot, privacy={"mechanism": "none"}).settings.table.glm.version == 4
-    low_budget = start(pilot, **{"privacy.epsilon": 0.1})
+    assert plan_study(pilot, privacy={"mechanism": "none"}).settings.table.glm.version == 4
+    low_budget = plan_study(pilot, **{"privacy.epsilon": 0.1})
     assert low_budget.settings.table.glm.site_effects == ()
     assert read_notices(low_budget, "site-confounding")
 
 
 @pytest.mark.parametrize("choice", [True, False])
 def test_explicit_choice_of_site_effects_survives_a_low_budget(choice):
-    plan = start(prepare(simulate(100), **GLM, site_effects=choice), **{"privacy.epsilon": 0.1})
+    plan = plan_study(prepare(simulate(100), **GLM, site_effects=choice), **{"privacy.epsilon": 0.1})
     assert bool(plan.settings.table.glm.site_effects) == choice
 
 
 def test_a_private_survival_study_can_be_repeated_without_noise():
     private = prepare(simulate(100), **SURVIVAL, site_effects=True)
-    assert start(private, privacy={"mechanism": "none"}).settings.table.survival.site_effects == ()
+    assert plan_study(private, privacy={"mechanism": "none"}).settings.table.survival.site_effects == ()
 
 
-def fit_reference(family, frame, more=""):
-    """Return statsmodels' treatment coefficient and its standard error. `more` is appended to a GLM's formula."""
+def fit_reference(family, frame, extra_terms=""):
+    """Return statsmodels' treatment coefficient and its standard error. `extra_terms` extends a GLM's formula."""
     if family == "cox":
         reference = smf.phreg(
             "days ~ treated + age", frame, frame.died.values, strata=frame.site.values, ties="efron"
@@ -173,7 +174,7 @@ def fit_reference(family, frame, more=""):
         return reference.params[0], reference.bse[0]
     families = {"binomial": ("died", sm.families.Binomial()), "gaussian": ("days", sm.families.Gaussian())}
     target, distribution = families[family]
-    reference = smf.glm(f"{target} ~ treated + age{more}", frame, family=distribution).fit(tol=1e-12)
+    reference = smf.glm(f"{target} ~ treated + age{extra_terms}", frame, family=distribution).fit(tol=1e-12)
     return reference.params["treated"], reference.bse["treated"]
 
 
@@ -213,14 +214,15 @@ def test_per_site_estimates_and_their_summary_equal_statsmodels(family):
     by_site = read_data(result, "by-site")
     summary = read_data(result, "random-effects").iloc[0]
     np.testing.assert_allclose(by_site[["estimate", "standard_error"]][:3], expected, rtol=1e-5)
-    pooled = combine_effects(expected[:, 0], expected[:, 1] ** 2, method_re="dl")
+    site_estimates, standard_errors = expected.T
+    pooled = combine_effects(site_estimates, standard_errors**2, method_re="dl")  # DerSimonian-Laird
     assert (summary.estimate, summary.i_squared) == pytest.approx((pooled.mean_effect_re, pooled.i2), rel=1e-4)
     # The expected interval is the wider of statsmodels' two random-effects intervals: plain and Hartung-Knapp.
     _, plain_interval, _, hartung_knapp_interval = pooled.conf_int(use_t=True)
     wider_interval = max(plain_interval, hartung_knapp_interval, key=np.ptp)
     assert (summary.low, summary.high) == pytest.approx(wider_interval, rel=1e-4)
     (forest,) = (table for table in result.list_tables() if table.name == "by-site")
-    site_d_row = forest.rows[4]
+    site_d_row = forest.rows[4]  # after the heading and the sites a, b and c
     assert site_d_row.cells[0] == "not fitted: constant or collinear"
     assert "whole fit" in read_notices(prepared, "per-site")
 
@@ -298,8 +300,9 @@ def test_survival_result_has_ratio_medians_and_horizon():
     assert "stratified by site" in result.answer.after
     assert result.context[0].startswith("At 1000 days, unadjusted")
     assert {365, 730} < set(grid)
-    # The events per interval of the time grid, in the group with fewer events.
-    assert 10 <= frame.groupby("treated").died.sum().min() / len(grid) <= 22
+    fewest_group_events = frame.groupby("treated").died.sum().min()
+    events_per_interval = fewest_group_events / len(grid)
+    assert 10 <= events_per_interval <= 22
     assert not read_notices(prepared, "event-times")
     treated = frame.query("treated == 1")
     median = read_data(result, "median-survival").loc["1"]
@@ -322,7 +325,8 @@ def test_censored_rows_without_a_time_only_warn():
     checked = json.loads(run("check", "study/clients/a.toml", "--federation", "study/federation.toml", "--json").stdout)
     assert checked["fits"]
     details = [notice["detail"] for notice in checked["notices"] if notice["code"] == "biased-exclusion"]
-    assert ["'days'" in detail for detail in details] == [True, True]
+    assert len(details) == 2  # one notice that many rows are left out, and one that this depends on the outcome
+    assert all("'days'" in detail for detail in details)
 
 
 @pytest.mark.parametrize(

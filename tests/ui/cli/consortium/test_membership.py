@@ -73,16 +73,16 @@ def test_joining_again_changes_nothing_and_never_the_budget(parties):
     assert parties.files() == before
 
 
-@pytest.mark.parametrize("how", ["copied", "grown", "deleted"])
-def test_the_same_data_get_no_second_budget_without_the_flag(parties, how):
+@pytest.mark.parametrize("original_data", ["copied", "grown", "deleted"])
+def test_the_same_data_get_no_second_budget_without_the_flag(parties, original_data):
     parties.join("lyon")
     (parties.root / "new").mkdir()
     shutil.copy(parties.root / "lyon/rows.csv", parties.root / "new")
     options = ""
-    if how == "grown":
+    if original_data == "grown":
         write_table(parties.root / "lyon/rows.csv", seed=1, rows=300)
         options = "--data ../lyon/rows.csv"
-    elif how == "deleted":
+    elif original_data == "deleted":
         shutil.rmtree(parties.root / "lyon")
     before = parties.files()
     assert "already have a privacy ledger" in parties.join("lyon", options, status=1, folder="new")
