@@ -42,12 +42,14 @@ def main(url: str, options: Sequence[str] = ()) -> int:
     os.environ["FEDBUCKET_CONFORMANCE"] = scratch_url
     findings = Findings()
     quiet = ("-q", "--no-header", "-p", "no:cacheprovider", "-p", "no:xdist", "--tb=short", "-W", "default")
-    pytest.main([str(CONTRACT), *quiet, *options], plugins=[findings])
+    exit_status = pytest.main([str(CONTRACT), *quiet, *options], plugins=[findings])
 
     for sentence, passed in findings.passed.items():
         print("passed" if passed else "BROKEN", sentence)
     print(f"{sum(findings.passed.values())} of {len(findings.passed)} checks passed by {url}")
-    conforms = bool(findings.passed) and all(findings.passed.values())
+    if exit_status == pytest.ExitCode.INTERRUPTED:
+        print("the checks were interrupted, so some did not run")
+    conforms = exit_status == pytest.ExitCode.OK and bool(findings.passed) and all(findings.passed.values())
     if conforms:
         print(describe_read_cost(scratch_url))
 
