@@ -2,20 +2,25 @@
 
 A *released* path or name is one that an earlier version of fedbucket had, so users' code may import it. `aliases.toml`
 says where each one is today. Code in this repository always uses the current paths.
+
+A renamed argument or field is declared where it is defined, with `renamed_arguments` or `renamed_fields`.
 """
 
 import sys
 import tomllib
-from collections.abc import Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial, wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
+from operator import attrgetter
 from pkgutil import get_data, resolve_name
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar, cast
 
 _PREFIX = "fedbucket."
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+_Class = TypeVar("_Class", bound=type[Any])
 
 
 def _read_aliases() -> dict[str, dict[str, str]]:
@@ -35,6 +40,43 @@ RENAMED: Mapping[str, str] = _ALIASES["names"]
 _FORMER_PARENTS = {path.rpartition(".")[0] for path in MOVED}  # the packages out of which something has moved
 _MODULES_WITH_RENAMES = {name.partition(":")[0] for name in RENAMED}
 _MODULES_WITH_ALIASES = _FORMER_PARENTS | _MODULES_WITH_RENAMES
+
+
+def renamed_arguments(**current_names: str) -> Callable[[_Function], _Function]:
+    """Let a function still accept the keywords that it had in an earlier release.
+
+    Example:
+        @renamed_arguments(most="max_rows")
+        def read(path, max_rows): ...
+
+        read(path, most=5)  # the same as read(path, max_rows=5)
+    """
+
+    def decorate(function: _Function) -> _Function:
+        @wraps(function)
+        def call_with_current_names(*args: Any, **kwargs: Any) -> Any:
+            for released, current in current_names.items():
+                # `dataclasses.replace` passes both names, and the released one then holds the new value.
+                if released in kwargs:
+                    kwargs[current] = kwargs.pop(released)
+            return function(*args, **kwargs)
+
+        vars(call_with_current_names)["renamed_arguments"] = current_names  # for the tests of compatibility
+        return cast(_Function, call_with_current_names)
+
+    return decorate
+
+
+def renamed_fields(**current_names: str) -> Callable[[_Class], _Class]:
+    """Let a frozen dataclass still take and return its fields by the names that they had in an earlier release."""
+
+    def decorate(cls: _Class) -> _Class:
+        cls.__init__ = renamed_arguments(**current_names)(cls.__init__)
+        for released, current in current_names.items():
+            setattr(cls, released, property(attrgetter(current)))
+        return cls
+
+    return decorate
 
 
 def find_current_path(released: str) -> str | None:

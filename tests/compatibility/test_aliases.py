@@ -5,6 +5,7 @@ import inspect
 import pickle
 import subprocess
 import sys
+from dataclasses import dataclass, replace
 from importlib import import_module
 from importlib.util import find_spec
 from pkgutil import resolve_name
@@ -12,7 +13,7 @@ from pkgutil import resolve_name
 import pytest
 
 import fedbucket
-from fedbucket.aliases import MOVED, RENAMED
+from fedbucket.aliases import MOVED, RENAMED, renamed_arguments, renamed_fields
 from fedbucket.protocol import errors
 from fedbucket.protocol.consortium import records
 from tests.compatibility.make_fixtures import RELEASES, open_fixture
@@ -46,10 +47,11 @@ def accepts_released_arguments(function, released):
     """Return whether the function still takes each released argument, by its name and at its position."""
     parameters = inspect.signature(function).parameters
     positional = [name for name, parameter in parameters.items() if parameter.kind == parameter.POSITIONAL_OR_KEYWORD]
-    released_positional = [argument.arg for argument in released.args]
+    current_names = getattr(function, "renamed_arguments", {})
+    released_positional = [current_names.get(argument.arg, argument.arg) for argument in released.args]
     if positional[: len(released_positional)] != released_positional:
         return False
-    return all(argument.arg in parameters for argument in released.kwonlyargs)
+    return all(current_names.get(argument.arg, argument.arg) in parameters for argument in released.kwonlyargs)
 
 
 def is_field(owner, name):
@@ -93,6 +95,28 @@ def test_released_names_are_found():
 def test_a_lost_name_or_argument_is_detected():
     released = ast.parse("def load(file): ...\nLIMIT = 1")
     assert list(find_breaks("m", released, fedbucket)) == ["m.load has other arguments", "m.LIMIT is gone"]
+
+
+def test_a_renamed_argument_takes_both_keywords():
+    @renamed_arguments(most="max_rows")
+    def read(path, max_rows=1):
+        return path, max_rows
+
+    assert read("a", most=5) == ("a", 5)
+    assert read("a", max_rows=5) == ("a", 5)
+    assert read("a", 5) == ("a", 5)
+    assert read("a") == ("a", 1)
+
+
+def test_a_renamed_field_has_both_names():
+    @renamed_fields(most="max_rows")
+    @dataclass(frozen=True)
+    class Limit:
+        max_rows: int
+
+    assert Limit(most=5) == Limit(max_rows=5)
+    assert Limit(5).most == 5
+    assert replace(Limit(5), most=6) == Limit(6)
 
 
 def test_every_moved_module_exists():
