@@ -39,7 +39,7 @@ from fedbucket.wording import join_first_few, make_id
 MAX_SITES = 100
 # Site names that are equal as numbers, such as 1 and 1.0, are merged. But 1.1 and 1.10 may be the codes of two sites,
 # so two spellings of a number with a nonzero fraction are refused.
-_DOTTED_CODE = re.compile(r"\d+\.0*[1-9]\d*")
+_NUMBER_WITH_FRACTION = re.compile(r"\d+\.0*[1-9]\d*")
 _MICROSECONDS_PER_DAY = 86_400e6
 _NO_SITE = -1  # the site index of a row whose site is missing
 # The settings of `FileFormat` that describe how cells are written. They also apply to the sites' new files.
@@ -75,7 +75,7 @@ def divide_by_column(whole: Sites, column: str) -> Division:
             continue
         name = tidy_text(text)
         first_spelling = spellings.setdefault(level_key(text), name)
-        if first_spelling != name and _DOTTED_CODE.fullmatch(name):
+        if first_spelling != name and _NUMBER_WITH_FRACTION.fullmatch(level_key(text)):
             problem = (
                 f"{first_spelling!r} and {name!r} in {column!r} are the same number: spell them alike, or add a letter"
             )
@@ -238,9 +238,10 @@ def _to_array(cells: RawColumn, is_text: bool) -> Any:
         if isinstance(cells, ArrowText):
             return cells.array
         return pa.array(cells.texts(), pa.string())
+    # `cells.array` holds categories and durations as plain text, so those two types must be built again.
     if isinstance(cells, ArrowColumn) and not cells.is_category and cells.durations() is None:
         return cells.array
-    return _join_cells([cells])
+    return _build_typed_array([cells])
 
 
 def _build_division(
@@ -269,11 +270,11 @@ def _load(source: Source, names: Sequence[str]) -> Any:
         raise TaskError(f"{source}: expected rows, got only a header")
     columns = {}
     for name in names:
-        columns[name] = _join_cells([block[name] for block in blocks])
+        columns[name] = _build_typed_array([block[name] for block in blocks])
     return pa.table(columns)
 
 
-def _join_cells(parts: Sequence[RawColumn]) -> Any:
+def _build_typed_array(parts: Sequence[RawColumn]) -> Any:
     """Return the parts of a column as one Arrow array: of durations, of ordered levels, or else of strings."""
     durations = [part.durations() for part in parts]
     if any(days is not None for days in durations):

@@ -105,8 +105,9 @@ def test_generated_site_ids_avoid_other_sites_names(frame):
     assert names == {"site-1": "Site 1", "site-2": "A-", "site-4": "A+"}
 
 
-def test_site_codes_that_are_equal_as_numbers_are_not_merged(frame):
-    frame.assign(hospital=["1.1", "1.2", "1.10"] * 300).to_csv("all.csv", index=False)
+@pytest.mark.parametrize("codes", [["1.1", "1.2", "1.10"], ["1,1", "1,2", "1,10"]])
+def test_site_codes_that_are_equal_as_numbers_are_not_merged(frame, codes):
+    frame.assign(hospital=codes * 300).to_csv("all.csv", index=False)
     assert "same number" in " ".join(run("new", "s", "--from", "all.csv", "--site-column", "hospital").output.split())
 
 
