@@ -166,8 +166,10 @@ class InputCheck:
         if kind == "later":
             _, range_end = self._ranges[name]
             last = format_value(column, range_end)
-            is_extrapolated = self._table.is_regression and getattr(column, "range", None) is None
-            if is_extrapolated:
+            # A GLM or survival model clips an input only to an agreed range. All other models always clip.
+            is_glm_or_survival = self._table.is_regression
+            has_agreed_range = getattr(column, "range", None) is not None
+            if is_glm_or_survival and not has_agreed_range:
                 effect = "its trend is extrapolated"
             else:
                 effect = "changes since then are not predicted"

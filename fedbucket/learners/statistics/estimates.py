@@ -253,15 +253,15 @@ def read_histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram
         column = of.table.columns[name]
         if isinstance(column, Category):
             by_label = _level_counts(column, column_counts, of.threshold_of(name), of.error)
-            quantiles = Histogram(counts={}, quantiles={})
+            without_counts = Histogram(counts={}, quantiles={})
         else:
             merged_counts, sds = _merge_bins(edges, column_counts, shown_edges[name], of.error)
             by_label = _bin_counts(column, shown_edges[name], merged_counts, sds)
             digits = _EXACT_DIGITS if of.is_exact else _digits_to_distinguish(edges)
-            quantiles = _format_quantiles(column, summaries[name], digits)
+            without_counts = _make_histogram_of_quantiles(column, summaries[name], digits)
         values = {label: count.value for label, count in by_label.items()}
         intervals = {label: count.within(least=0).ends for label, count in by_label.items()}
-        by_name[name] = replace(quantiles, counts=values, count_intervals=intervals)
+        by_name[name] = replace(without_counts, counts=values, count_intervals=intervals)
     return by_name
 
 
@@ -291,7 +291,7 @@ def _bin_counts(column: Numeric | Date, edges: Floats, counts: Floats, sds: Floa
     return dict(zip(labels, map(estimate_from_sd, counts.tolist(), sds.tolist()), strict=True))
 
 
-def _format_quantiles(column: Numeric | Date, summary: NumberSummary, digits: int) -> Histogram:
+def _make_histogram_of_quantiles(column: Numeric | Date, summary: NumberSummary, digits: int) -> Histogram:
     """Return a histogram that has only the quantiles."""
     format_value = partial(_format_value, column, digits)
     quantiles: dict[str, str | None] = {}

@@ -74,7 +74,7 @@ class Guarantee(Document, ABC):
 
     @property
     def weighs_releases(self) -> bool:
-        """Whether the parent can weight releases by precision: their noise is known, and they are not rescaled."""
+        """Whether the parent can weight releases by precision: each is an unbiased update with known noise."""
         return False
 
     @property

@@ -22,7 +22,7 @@ from fedbucket.tables.blocks.scratch import open_private
 from fedbucket.tables.formats.reading import Block
 from fedbucket.tables.rows.columns import Columns, code_persons, person_weights
 from fedbucket.tables.rows.encoding import Floats, Splitter, hold_out_by_content
-from fedbucket.tables.rows.holdout import DuplicateCounter, Words, hash_rows_by_key
+from fedbucket.tables.rows.holdout import DuplicateCounter, UInt64s, hash_rows_by_key
 from fedbucket.tables.rows.left_out import USED, LeftOut, count_left_out, find_statuses
 from fedbucket.tables.rows.parsing import ParsedCells
 
@@ -37,7 +37,7 @@ class Partition(NamedTuple):
     rows: int
     piece_rows: int
 
-    def read(self, size: int) -> Iterator[Words]:
+    def read(self, size: int) -> Iterator[UInt64s]:
         """Yield the records in their order, `size` at a time; raises BlockLost."""
         width = self.plan.record_width
         record_bytes = WORD_BYTES * width
@@ -48,7 +48,7 @@ class Partition(NamedTuple):
             words = np.fromfile(self.path, np.uint64, count * width, offset=record_bytes * start)
             yield words.reshape(count, width)
 
-    def read_pieces(self) -> Iterator[Words]:
+    def read_pieces(self) -> Iterator[UInt64s]:
         """Yield the records in pieces that fit into memory. Sets `IS_HELD_OUT` if rows are held out by their cells."""
         plan = self.plan
         duplicates = DuplicateCounter()
@@ -124,7 +124,7 @@ class Partitioner:
         files = zip(self._paths, self._rows.tolist(), strict=True)
         return [Partition(path, self._plan, rows, self._piece_rows) for path, rows in files if rows]
 
-    def _append(self, records: Words, hashes: Words) -> None:
+    def _append(self, records: UInt64s, hashes: UInt64s) -> None:
         """Append each record to the file that its hash selects."""
         file_indices = (hashes % np.uint64(len(self._paths))).astype(np.intp)
         counts = np.bincount(file_indices, minlength=len(self._paths))
@@ -158,7 +158,7 @@ def encode_partition(partition: Partition) -> tuple[list[BlockInfo], LeftOut]:
     return blocks, left_out
 
 
-def write_records(path: Path, plan: RowPlan, records: Words) -> BlockInfo:
+def write_records(path: Path, plan: RowPlan, records: UInt64s) -> BlockInfo:
     """Write the used records as a block: first the training rows, and then the held-out rows."""
     is_used = records[:, STATUS] == USED
     is_held_out = records[:, IS_HELD_OUT] > 0
@@ -182,7 +182,7 @@ def write_records(path: Path, plan: RowPlan, records: Words) -> BlockInfo:
     return write_block(path, Columns(values, weights, persons, own_persons), len(training))
 
 
-def _make_records(plan: RowPlan, block: Block, is_used: np.ndarray) -> Words:
+def _make_records(plan: RowPlan, block: Block, is_used: np.ndarray) -> UInt64s:
     """Return a block's used rows as records, shape (rows, `plan.record_width`)."""
     splitter = Splitter(plan.table, holdout_key=plan.holdout_key)
     splitter.add(block)
@@ -200,7 +200,7 @@ def _make_records(plan: RowPlan, block: Block, is_used: np.ndarray) -> Words:
     return words.T
 
 
-def _list_cells(records: Words) -> list[Floats]:
+def _list_cells(records: UInt64s) -> list[Floats]:
     """Return the records' cells by column."""
     cells = np.empty((records.shape[1] - FIRST_CELL, len(records)), np.uint64)
     for start in range(0, len(records), _TRANSPOSED_ROWS):
@@ -209,7 +209,7 @@ def _list_cells(records: Words) -> list[Floats]:
     return list(cells.view(np.float64))
 
 
-def _hash_identifiers(identifiers: ParsedCells, key: bytes) -> Words:
+def _hash_identifiers(identifiers: ParsedCells, key: bytes) -> UInt64s:
     """Return two independent 64-bit hashes of each row's person, shape (2, n).
 
     The first selects the partition. The second is the pseudonym that is stored instead of the identifier.

@@ -36,7 +36,7 @@ from fedbucket.tables.formats.reading import Block
 from fedbucket.tables.formats.sources import Source, declaration_of, fingerprint
 from fedbucket.tables.rows.holdout import (
     HELD_OUT,
-    Words,
+    UInt64s,
     encode_rows,
     held_out_by_key,
     held_out_inputs,
@@ -255,7 +255,7 @@ def hold_out_by_content(
     parsed: Mapping[str, NDArray[Any]],
     codes: Mapping[str, Floats],
     key: bytes,
-    indices: Words | None = None,
+    indices: UInt64s | None = None,
 ) -> NDArray[np.bool_]:
     """Return which rows of a table without persons are held out.
 

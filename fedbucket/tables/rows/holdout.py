@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 
 HELD_OUT = 5  # on average, one row in five is held out
 
-Words = NDArray[np.uint64]
+UInt64s = NDArray[np.uint64]
 _HASHED_ROWS = 16_384  # rows that are hashed at a time, so that they stay in the CPU cache
 _PACKED_ROWS = 2_048  # rows that are packed into messages at a time, for the same reason
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # the increment of SplitMix64
@@ -41,12 +41,12 @@ def held_out_by_key(messages: Iterable[bytes], key: bytes) -> NDArray[np.bool_]:
     return _select_by_hash(np.frombuffer(digests, "<u8"))
 
 
-def _select_by_hash(hashes: Words) -> NDArray[np.bool_]:
+def _select_by_hash(hashes: UInt64s) -> NDArray[np.bool_]:
     is_held_out: NDArray[np.bool_] = hashes % np.uint64(HELD_OUT) == 0
     return is_held_out
 
 
-def encode_rows(columns: Sequence[NDArray[Any]], indices: Words | None = None) -> Iterator[bytes]:
+def encode_rows(columns: Sequence[NDArray[Any]], indices: UInt64s | None = None) -> Iterator[bytes]:
     """Yield each row's message for `held_out_by_key`: its cells, and its index among identical rows.
 
     Args:
@@ -65,7 +65,7 @@ class DuplicateCounter:
     def __init__(self) -> None:
         self._counts: dict[bytes, int] = {}
 
-    def index(self, columns: Sequence[NDArray[Any]]) -> Words:
+    def index(self, columns: Sequence[NDArray[Any]]) -> UInt64s:
         """Return, for each row of the next batch, how many identical rows came before it."""
         counts = self._counts
         indices = []
@@ -76,7 +76,7 @@ class DuplicateCounter:
         return np.array(indices, np.uint64)
 
 
-def _pack_rows(columns: Sequence[NDArray[Any]], indices: Words | None = None) -> Iterator[bytes]:
+def _pack_rows(columns: Sequence[NDArray[Any]], indices: UInt64s | None = None) -> Iterator[bytes]:
     """Yield each row as bytes: 8 little-endian bytes per cell, and 8 more for the row's entry in `indices`, if any."""
     for start in range(0, len(columns[0]), _PACKED_ROWS):
         part = slice(start, start + _PACKED_ROWS)
@@ -90,7 +90,7 @@ def _pack_rows(columns: Sequence[NDArray[Any]], indices: Words | None = None) ->
 
 
 def held_out_rows(
-    columns: Sequence[NDArray[Any]], levels: Sequence[NDArray[Any]] = (), indices: Words | None = None
+    columns: Sequence[NDArray[Any]], levels: Sequence[NDArray[Any]] = (), indices: UInt64s | None = None
 ) -> NDArray[np.bool_]:
     """Return which rows the rule "divided" holds out.
 
@@ -116,13 +116,13 @@ def held_out_persons(identifiers: Sequence[str]) -> NDArray[np.bool_]:
     return np.array([text_code(identifier) % HELD_OUT == 0 for identifier in identifiers], np.bool_)
 
 
-def hash_rows_by_key(columns: Sequence[NDArray[Any]], key: bytes) -> Words:
+def hash_rows_by_key(columns: Sequence[NDArray[Any]], key: bytes) -> UInt64s:
     """Return a fast hash of each row's cells, seeded by a key. It spreads rows evenly, and is never disclosed."""
     seed = blake2b(key=key, digest_size=8, person=b"partition").digest()  # `person` is BLAKE2's domain separator
     return _hash_rows(columns, int.from_bytes(seed))
 
 
-def _hash_rows(columns: Sequence[NDArray[Any]], seed: int = 0) -> Words:
+def _hash_rows(columns: Sequence[NDArray[Any]], seed: int = 0) -> UInt64s:
     hashes = np.full(len(columns[0]), seed, np.uint64)
     for start in range(0, len(hashes), _HASHED_ROWS):
         part = slice(start, start + _HASHED_ROWS)
@@ -137,7 +137,7 @@ def text_code(text: str) -> float:
     return float(int.from_bytes(digest))
 
 
-def _duplicate_index(columns: Sequence[NDArray[Any]], hashes: Words) -> Words:
+def _duplicate_index(columns: Sequence[NDArray[Any]], hashes: UInt64s) -> UInt64s:
     """Return each row's index among the rows with the same cells. The hashes only narrow down the candidates."""
     _, hash_of_row, rows_per_hash = np.unique(hashes, return_inverse=True, return_counts=True)
     candidates = np.flatnonzero(rows_per_hash[hash_of_row] > 1)  # the rows that share a hash with another row
@@ -155,15 +155,15 @@ def _duplicate_index(columns: Sequence[NDArray[Any]], hashes: Words) -> Words:
     return index
 
 
-def _bits(column: NDArray[Any]) -> Words:
+def _bits(column: NDArray[Any]) -> UInt64s:
     """Return the bits of each value as a float64, with one representation of zero and one of a missing value."""
     values = np.add(column, 0.0, dtype=np.float64)  # −0 becomes 0
     values = np.fmin(values, np.inf)  # every NaN becomes infinity
-    bits: Words = values.view(np.uint64)
+    bits: UInt64s = values.view(np.uint64)
     return bits
 
 
-def _mix(words: Words) -> Words:
+def _mix(words: UInt64s) -> UInt64s:
     """Return the SplitMix64 output for each word (Steele, Lea and Flood 2014)."""
     words = words + _GOLDEN
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):

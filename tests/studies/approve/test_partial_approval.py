@@ -62,7 +62,7 @@ def test_nobody_pays_for_a_round_that_cannot_have_a_quorum():
     consortium.assert_clean()
 
 
-def test_a_plan_whose_fitting_is_not_approved_ends_uncharged():
+def test_table_study_ends_uncharged_if_training_is_not_approved():
     consortium, settings = table_study()
     assert count_rounds_for_model(settings) == settings.total_rounds - 2  # the last two rounds only evaluate
     approve_partly(consortium, settings, count_rounds_for_model(settings) - 1)
