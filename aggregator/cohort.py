@@ -10,14 +10,16 @@ deadline. In a consortium's study, it is `study.wait` if that is longer.
 
 from collections.abc import Mapping, Sequence
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.records import Cohort, Receipt
 from fedbucket.protocol.settings import FederationSettings
 
 
+@renamed_arguments(asked="participants")
 def close(
     settings: FederationSettings,
     round_: int,
-    asked: Sequence[str],
+    participants: Sequence[str],
     receipts: Mapping[str, Receipt],
     age: float,
     frozen_by: str,
@@ -25,13 +27,13 @@ def close(
     """Return the cohort with which the round closes now; None while it stays open.
 
     Args:
-        asked: the round's participants, sorted.
+        participants: the round's participants, sorted.
         receipts: the round's receipts, by client.
         age: seconds since the creation of the round's model, by the store's clock.
         frozen_by: the id of the event that triggered this call.
     """
     accepted = sorted(client for client, receipt in receipts.items() if receipt.outcome == "accepted")
-    absent = [client for client in asked if client not in receipts]
+    absent = [client for client in participants if client not in receipts]
     quorum = settings.round.quorum
 
     has_quorum = len(accepted) >= quorum
@@ -60,10 +62,11 @@ def close(
     )
 
 
+@renamed_arguments(asked="participants")
 def discard(
     settings: FederationSettings,
     round_: int,
-    asked: Sequence[str],
+    participants: Sequence[str],
     receipts: Mapping[str, Receipt],
     frozen_by: str,
     abandoned: bool = False,
@@ -73,7 +76,7 @@ def discard(
     Set `abandoned` if the parent stopped the federation because too few clients remained. `close` describes the other
     arguments.
     """
-    cohort = close(settings, round_, asked, receipts, age=settings.longest_wait, frozen_by=frozen_by)
+    cohort = close(settings, round_, participants, receipts, age=settings.longest_wait, frozen_by=frozen_by)
     assert cohort is not None, "every round closes after the longest wait"
     # A field that is None is left out of the stored record, whereas False would be written.
     return cohort.model_copy(update={"members": (), "void": True, "stopped": True, "abandoned": abandoned or None})

@@ -14,6 +14,7 @@ The disputes and suspects are carried from round to round in the `Outcome`, the 
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.records import Outcome
 
 _MAX_FAULTY = 10  # the largest set of faulty clients that is searched (2^10 branches); no federation tolerates more
@@ -78,16 +79,18 @@ def add_faults(
     )
 
 
-def disputes_of(lacking: Mapping[str, int], refused: Mapping[str, Collection[str]]) -> set[Dispute]:
+@renamed_arguments(lacking="missing_shares")
+def disputes_of(missing_shares: Mapping[str, int], refused: Mapping[str, Collection[str]]) -> set[Dispute]:
     """Return the complaints that made the round void. Other complaints exclude nobody, because they may be false.
 
     Args:
-        lacking: by dealer, the number of further shares that are needed to remove the dealer's masks.
+        missing_shares: by dealer, the number of further shares that are needed to remove the dealer's masks.
         refused: by dealer, the clients that report an invalid share.
     """
     disputes: set[Dispute] = set()
     for dealer, complainants in refused.items():
-        if 0 < lacking[dealer] <= len(complainants):  # with their shares, the dealer's masks could have been removed
+        # With their shares, the dealer's masks could have been removed.
+        if 0 < missing_shares[dealer] <= len(complainants):
             disputes.update((dealer, client) for client in complainants)
     return disputes
 

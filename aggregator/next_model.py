@@ -22,6 +22,7 @@ from fedbucket.aggregator.solved_model import SolvedModel, add_sums, solve
 from fedbucket.aggregator.strategies.decision import AggregationPlan, CohortMember, Inputs, decide
 from fedbucket.aggregator.strategies.stripes import Change, Out, discard, model_header, write_data
 from fedbucket.aggregator.summary import summarise
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import find
 from fedbucket.protocol.errors import (
@@ -197,7 +198,7 @@ def plan(
     tensor_cache: layout.TensorCache = {}
     model = open_model(store, settings.name, cohort.round, tensor_cache)
     previous_summary = _read_previous_summary(store, settings.name, cohort.round)
-    open_update = partial(open_member, store, alike=tensor_cache, by_digest=by_digest)
+    open_update = partial(open_member, store, tensor_cache=tensor_cache, by_digest=by_digest)
     files = request_concurrently(store, open_update, cohort.members)
     members = [CohortMember(record, file) for record, file in zip(cohort.members, files, strict=True)]
     optimizer_state = _open_last_state(store, settings, cohort.round, previous_summary)
@@ -362,13 +363,14 @@ def _open_last_state(
     return open_state(store, settings.name, last_averaged_round)
 
 
+@renamed_arguments(alike="tensor_cache")
 def open_member(
-    store: Store, member: StoredUpdate, alike: layout.TensorCache | None = None, by_digest: bool = False
+    store: Store, member: StoredUpdate, tensor_cache: layout.TensorCache | None = None, by_digest: bool = False
 ) -> WeightFile:
     """Open a member's update so that every read returns the bytes that the cohort recorded.
 
     Args:
-        alike: a cache through which files with the same tensors share their parsed headers.
+        tensor_cache: a cache through which files with the same tensors share their parsed headers.
         by_digest: whether to hash the update even if the store's version already identifies its content.
 
     Raises:
@@ -376,19 +378,19 @@ def open_member(
     """
     try:
         with suppress(VersionMismatch):  # in a copied or restored bucket all versions are new
-            update = open_weights(store, member.key, member.version, alike=alike)
+            update = open_weights(store, member.key, member.version, tensor_cache=tensor_cache)
             if not update.forgeable and not by_digest:  # forgeable: the content can change under the same version
                 return update
-        return _open_hashed(store, member, alike)
+        return _open_hashed(store, member, tensor_cache)
     except (NotFound, VersionMismatch, InvalidTensorFile) as error:
         raise CohortUnreadable(f"{member.key} is missing or differs from its record in cohort.json: {error}") from error
 
 
-def _open_hashed(store: Store, member: StoredUpdate, alike: layout.TensorCache | None) -> WeightFile:
+def _open_hashed(store: Store, member: StoredUpdate, tensor_cache: layout.TensorCache | None) -> WeightFile:
     """Open an update after checking its SHA-256. If its content can change within a version, check every read too."""
     hashed = HashedObject(store, member.key)
     sha256 = hashed.sha256
     if sha256 != member.sha256:
         raise CohortUnreadable(f"{member.key} has SHA-256 {sha256}, cohort.json records {member.sha256}: restore it")
     source = hashed if hashed.info.forgeable else store
-    return open_weights(source, member.key, hashed.info.version, alike=alike)
+    return open_weights(source, member.key, hashed.info.version, tensor_cache=tensor_cache)

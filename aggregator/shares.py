@@ -68,7 +68,7 @@ class Unmasking:
             shares is None or self._match_commitments(dealer, point, shares) for dealer, shares in answer.shares.items()
         )
 
-    def lacking(self, answers: Sequence[UnmaskAnswer]) -> dict[str, int]:
+    def count_missing_shares(self, answers: Sequence[UnmaskAnswer]) -> dict[str, int]:
         """Return, by member, the number of further shares that are needed to remove its masks.
 
         A count of 0 or less means that the answers hold enough shares.
@@ -78,6 +78,8 @@ class Unmasking:
             count = sum(answer.shares[dealer] is not None for answer in answers)
             missing_shares[dealer] = threshold(self.settings) - count
         return missing_shares
+
+    lacking = count_missing_shares  # this method's name in earlier releases
 
     def secrets_of(self, dealer: str, answers: Sequence[UnmaskAnswer]) -> Shares | None:
         """Reconstruct the secrets of one member's remaining masks; None if they do not match its commitments.

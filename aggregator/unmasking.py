@@ -161,7 +161,7 @@ def _decide(
     num_pending = len(asked) - len(answers)
     if is_late or num_pending == 0:
         return outcome
-    missing_shares = unmasking.lacking([answer for answer, _ in accepted.values()])  # by dealer
+    missing_shares = unmasking.count_missing_shares([answer for answer, _ in accepted.values()])  # by dealer
     answers_still_needed = max(missing_shares.values())
     if answers_still_needed <= 0:
         return outcome
@@ -203,7 +203,7 @@ def compute_outcome(unmasking: Unmasking, before: Outcome | None, answers: Answe
     valid_answers = [answer for answer, _ in answers.values()]
     digests = {client: digest for client, (_, digest) in answers.items()}
     make_outcome = partial(_make_outcome, unmasking.cohort, before, event_id, digests)
-    missing_shares = unmasking.lacking(valid_answers)
+    missing_shares = unmasking.count_missing_shares(valid_answers)
     colluding = secure_aggregation(unmasking.settings).colluding
 
     if max(missing_shares.values()) <= 0:  # every dealer's secrets can be reconstructed

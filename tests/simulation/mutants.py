@@ -134,7 +134,7 @@ _SECURE_AGGREGATION_MUTANTS = (
     ),
     _mutant(
         "the mask stream restarts for each tensor",
-        (_STREAM, "size = len(_ZEROS) // words.itemsize", "size = 3  # the size of the first tensor"),
+        (_STREAM, "chunk_words = len(_ZEROS) // words.itemsize", "chunk_words = 3  # the size of the first tensor"),
         (_STREAM, "stream.update_into(_ZEROS[", "Cipher(AES256(key), CTR(bytes(16))).encryptor().update_into(_ZEROS["),
     ),
     _mutant(
@@ -176,7 +176,7 @@ _SECURE_AGGREGATION_MUTANTS = (
     ),
     _mutant(
         "unmasking is decided with one answer too few",
-        (f"{_SHARES}.lacking", "threshold(self.settings) - count", "threshold(self.settings) - 1 - count"),
+        (f"{_SHARES}.count_missing_shares", "threshold(self.settings) - count", "threshold(self.settings) - 1 - count"),
     ),
     _mutant(
         "only cohort members are asked for their shares",
@@ -281,8 +281,8 @@ MUTANTS = (
         "updates are read without their pinned version",
         (
             "fedbucket.aggregator.next_model:open_member",
-            "open_weights(store, member.key, member.version, alike=alike)",
-            "open_weights(store, member.key, alike=alike)",
+            "open_weights(store, member.key, member.version, tensor_cache=tensor_cache)",
+            "open_weights(store, member.key, tensor_cache=tensor_cache)",
         ),
     ),
     _mutant(
