@@ -4,6 +4,7 @@ import json
 from collections.abc import Container, Iterable
 from functools import lru_cache
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import list_studies, read_opening
 from fedbucket.protocol.documents import find, sha256
@@ -68,13 +69,14 @@ def newest_model(store: Store, federation: str) -> int | None:
     return max((key.round for key in models if key.federation == federation), default=None)
 
 
-def open_model(store: Store, federation: str, round_: int, alike: TensorCache | None = None) -> WeightFile:
+@renamed_arguments(alike="tensor_cache")
+def open_model(store: Store, federation: str, round_: int, tensor_cache: TensorCache | None = None) -> WeightFile:
     """Return global model `round_`, pinned to its version; raises NotFound, InvalidTensorFile.
 
     Args:
-        alike: a cache through which files with the same tensors share their parsed headers.
+        tensor_cache: a cache through which files with the same tensors share their parsed headers.
     """
-    return open_weights(store, str(keys.Model(federation, round_)), alike=alike)
+    return open_weights(store, str(keys.Model(federation, round_)), tensor_cache=tensor_cache)
 
 
 def participants(store: Store, settings: FederationSettings, round_: int) -> list[str]:

@@ -16,13 +16,14 @@ from functools import lru_cache
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.masking.numbers import SECRET_BYTES
 
 _PROTOCOL = b"fedbucket/1 secagg"
 # `Binding.commitment` encodes two fields as `_encode_fields` would, but faster: the pair (secret, place) and the value.
-# This header holds four 16-bit integers: the pair's length in bytes, `secret`, `place`, and the value's length.
+# This header holds four 16-bit integers: the pair's length in bytes, `secret`, `point`, and the value's length.
 _COMMITMENT_HEADER = struct.Struct(">4H")
-_SECRET_AND_PLACE_BYTES = 4
+_SECRET_AND_POINT_BYTES = 4
 _SEAL_KEY_BYTES = 32
 
 
@@ -40,9 +41,10 @@ class Binding:
     round: int
     model_sha256: str
 
-    def pair_secret(self, shared: bytes, one: str, other: str) -> int:
-        """Return the secret of the mask between the clients `one` and `other`, from their X25519 secret `shared`."""
-        names = sorted([one.encode(), other.encode()])
+    @renamed_arguments(one="client", other="peer")
+    def pair_secret(self, shared: bytes, client: str, peer: str) -> int:
+        """Return the secret of the mask between `client` and `peer`, from their X25519 secret `shared`."""
+        names = sorted([client.encode(), peer.encode()])
         return int.from_bytes(self._derive(shared, SECRET_BYTES, b"mask", *names))
 
     def seal_info(self, shared: bytes, dealer: str, recipient: str, body_sha256: str) -> bytes:
@@ -58,16 +60,17 @@ class Binding:
         info = _encode_fields(key, *self._fields, *names, bytes.fromhex(body_sha256))
         return hashlib.sha256(info).digest()
 
-    def commitment(self, dealer: str, secret: int, place: int, value: bytes) -> bytes:
+    @renamed_arguments(place="point")
+    def commitment(self, dealer: str, secret: int, point: int, value: bytes) -> bytes:
         """Return the hash of a share, or of the secret itself, 32 bytes.
 
         Args:
             secret: the number of the dealer's secret: 0 for its own mask, j for its pair mask with the j-th client.
-            place: 0 for the secret itself, j for the share of the j-th client.
+            point: 0 for the secret itself, j for the share of the j-th client.
             value: the share or the secret, as 32 bytes.
         """
         digest = _commitment_prefix(self, dealer).copy()
-        header = _COMMITMENT_HEADER.pack(_SECRET_AND_PLACE_BYTES, secret, place, len(value))
+        header = _COMMITMENT_HEADER.pack(_SECRET_AND_POINT_BYTES, secret, point, len(value))
         digest.update(header + value)
         return digest.digest()
 

@@ -4,12 +4,14 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.settings.federation import FederationSettings
 
 
-def differences(these: FederationSettings, others: FederationSettings) -> list[str]:
-    """Return a line for each setting that differs: what it is in `these`, and in `others`."""
-    here = flatten_settings(json.loads(these.to_bytes()))
+@renamed_arguments(these="settings")
+def differences(settings: FederationSettings, others: FederationSettings) -> list[str]:
+    """Return a line for each setting that differs: what it is in `settings`, and in `others`."""
+    here = flatten_settings(json.loads(settings.to_bytes()))
     there = flatten_settings(json.loads(others.to_bytes()))
     names = sorted(name for name in {*here, *there} if here.get(name) != there.get(name))
     return [f"{name}: {json.dumps(here.get(name))} here, {json.dumps(there.get(name))} there" for name in names]

@@ -15,6 +15,7 @@ from importlib.resources import files
 from typing import Any
 
 from fedbucket._version import __version__
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.settings.federation import FederationSettings
 from fedbucket.protocol.settings.tables.table import Table
 
@@ -84,12 +85,13 @@ def read_schemas() -> dict[str, Schema]:
     return {release: schemas[release] for release in sorted(schemas, key=parse_version)}
 
 
-def required_version(settings: FederationSettings, carried: Sequence[Table] = ()) -> str:
+@renamed_arguments(carried="embedded_tables")
+def required_version(settings: FederationSettings, embedded_tables: Sequence[Table] = ()) -> str:
     """Return the oldest version that every party of a study needs.
 
     Args:
-        carried: the `[table]` sections of the models that are embedded in the study's initial model, as in a validation
-            study. Members must be able to parse these too.
+        embedded_tables: the `[table]` sections of the models that are embedded in the study's initial model, as in a
+            validation study. Members must be able to parse these too.
 
     Example:
         `required_version(settings)` is "0.2.0", and "0.3.0" once `table.noun` is set.
@@ -98,7 +100,9 @@ def required_version(settings: FederationSettings, carried: Sequence[Table] = ()
         definitions = schema["$defs"]
         if not _satisfies(json.loads(settings.to_bytes()), schema, definitions):
             continue
-        if not all(_satisfies(json.loads(table.to_bytes()), definitions["Table"], definitions) for table in carried):
+        if not all(
+            _satisfies(json.loads(table.to_bytes()), definitions["Table"], definitions) for table in embedded_tables
+        ):
             continue
         if not any(is_refused(settings) for is_refused in RELAXED_RULES.get(release, ())):
             return release

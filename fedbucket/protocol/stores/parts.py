@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.errors import StoreError
 
 PART = 8 * 2**20  # bytes: above S3's minimum part size of 5 MiB, and a multiple of GCS's 256 KiB
@@ -49,10 +50,11 @@ class Parts:
             self._send(bytes(self._buffer[:PART]))
             del self._buffer[:PART]
 
-    def finish(self, what: str) -> bytes:
-        """Return the last part; raises StoreError, prefixed with `what`, if the size is not the announced one."""
+    @renamed_arguments(what="subject")
+    def finish(self, subject: str) -> bytes:
+        """Return the last part; raises StoreError, prefixed with `subject`, if the size is not the announced one."""
         if self._bytes_written != self._size:
-            raise StoreError(f"{what}: {self._size} bytes announced, {self._bytes_written} written")
+            raise StoreError(f"{subject}: {self._size} bytes announced, {self._bytes_written} written")
         return bytes(self._buffer)
 
 
@@ -70,13 +72,14 @@ class Ranged(NamedTuple):
     body: Body
 
 
-def fill(buffer: memoryview, offset: int, response: Ranged, what: str) -> int:
+@renamed_arguments(what="subject")
+def fill(buffer: memoryview, offset: int, response: Ranged, subject: str) -> int:
     """Read a response into `buffer`, which starts at the object's byte `offset`. Return the number of bytes.
 
     The response fills the buffer or reaches the object's end. This makes fewer copies than an SDK's download.
 
     Args:
-        what: the prefix of error messages.
+        subject: the prefix of error messages.
 
     Raises:
         StoreError: the response is not the requested range.
@@ -85,7 +88,7 @@ def fill(buffer: memoryview, offset: int, response: Ranged, what: str) -> int:
     length = _length_of_range(response.content_range, offset)
     if not 0 < length <= len(buffer):
         raise StoreError(
-            f"{what}: received {response.content_range or 'no range'}; check for a proxy that changes Range headers"
+            f"{subject}: received {response.content_range or 'no range'}; check for a proxy that changes Range headers"
         )
 
     unfilled = buffer[:length]
@@ -94,7 +97,7 @@ def fill(buffer: memoryview, offset: int, response: Ranged, what: str) -> int:
         if not received:
             from urllib3.exceptions import ProtocolError  # imported lazily: only the cloud SDKs install it
 
-            raise ProtocolError(f"{what}: {len(unfilled)} bytes were not received")
+            raise ProtocolError(f"{subject}: {len(unfilled)} bytes were not received")
         unfilled = unfilled[received:]
     return length
 

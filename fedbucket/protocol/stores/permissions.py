@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Literal, cast
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import AlreadyExists
 from fedbucket.protocol.stores.protocol import PrunableStore, Store
@@ -14,7 +15,8 @@ from fedbucket.protocol.stores.protocol import PrunableStore, Store
 Action = Literal["list", "create in", "delete from"]
 
 
-def try_action(act: Action, store: Store, prefix: str, name: str) -> None:
+@renamed_arguments(act="action")
+def try_action(action: Action, store: Store, prefix: str, name: str) -> None:
     """Try an action once, and return normally if it is permitted.
 
     Args:
@@ -25,7 +27,7 @@ def try_action(act: Action, store: Store, prefix: str, name: str) -> None:
         AccessDenied: the caller lacks the permission.
         StoreError: the request failed for another reason, so the permission is unknown.
     """
-    _ACTIONS[act](store, prefix, name)
+    _ACTIONS[action](store, prefix, name)
 
 
 def _list(store: Store, prefix: str, _: str) -> None:

@@ -10,6 +10,7 @@ from email.utils import parsedate_to_datetime
 from http import HTTPStatus
 from typing import TypeVar
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.errors import AccessDenied, NotFound, Refused, StoreError, StoreUnavailable
 
 CONNECT = 10.0  # the timeout for connecting, in seconds
@@ -71,29 +72,33 @@ def with_retries(call: Callable[[], _T]) -> _T:
     return call()
 
 
-def to_store_error(what: str, fault: Fault, taken: type[StoreError], taken_words: Set[int | str]) -> StoreError:
+@renamed_arguments(what="subject", taken="conflict_error")
+def to_store_error(
+    subject: str, fault: Fault, conflict_error: type[StoreError], taken_words: Set[int | str]
+) -> StoreError:
     """Return the fedbucket error for a fault.
 
     Args:
-        what: the object or bucket, for the message.
-        taken: the error class for a failed precondition, such as AlreadyExists for a write to a key that is taken.
+        subject: the object or bucket, for the message.
+        conflict_error: the error class for a failed precondition, such as AlreadyExists for a write to a key that is
+            taken.
         taken_words: the statuses and codes with which this store reports a failed precondition.
     """
     if fault.network is not None:  # its status says nothing about the object or the caller's permissions
-        return StoreUnavailable(f"{what}: the store did not answer: {fault.network}")
+        return StoreUnavailable(f"{subject}: the store did not answer: {fault.network}")
     if fault.status in TRANSIENT:
-        return StoreUnavailable(f"{what}: the store did not answer: {fault.code}")
+        return StoreUnavailable(f"{subject}: the store did not answer: {fault.code}")
     if fault.status in taken_words or fault.code in taken_words:
-        return taken(what)
+        return conflict_error(subject)
     if fault.status == HTTPStatus.NOT_FOUND:
-        return NotFound(f"{what}: there is no such object, or no such bucket")
+        return NotFound(f"{subject}: there is no such object, or no such bucket")
     if fault.login is not None:
         remedy = f"run `{fault.login}`, or give this machine an identity with the IAM permissions"
-        return StoreError(f"{what}: found no credentials: {remedy}")
+        return StoreError(f"{subject}: found no credentials: {remedy}")
     if fault.code in REMEDIES:
-        return StoreError(f"{what}: {REMEDIES[fault.code]}")
+        return StoreError(f"{subject}: {REMEDIES[fault.code]}")
 
-    message = f"{what}: refused with {fault.status} {fault.code}"
+    message = f"{subject}: refused with {fault.status} {fault.code}"
     remedy = "check the credentials and their IAM permissions"
     if fault.status == HTTPStatus.UNAUTHORIZED:  # not AccessDenied: the login failed, whichever object was requested
         return StoreError(f"{message}; {remedy}")

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.stores import Readable
 from fedbucket.protocol.stores.cached import locate
 from fedbucket.protocol.weights.layout import (
@@ -85,17 +86,18 @@ class Piece:
     count: int
 
 
+@renamed_arguments(alike="tensor_cache")
 def open_weights(
     store: Readable,
     key: str,
     version: str | None = None,
     max_header_bytes: int = MAX_HEADER_BYTES,
-    alike: TensorCache | None = None,
+    tensor_cache: TensorCache | None = None,
 ) -> WeightFile:
     """Open the file at `key`, pinned to `version` or, by default, to its current version.
 
     Args:
-        alike: a cache through which files with the same tensors share their parsed headers.
+        tensor_cache: a cache through which files with the same tensors share their parsed headers.
 
     Raises:
         NotFound, VersionMismatch: from the store.
@@ -112,7 +114,7 @@ def open_weights(
     # `info.forgeable` applies only to `info.version`. The pinned version may be less precise, such as an S3 ETag
     # without its version id, so any other version counts as forgeable.
     forgeable = info.forgeable or pinned != info.version
-    layout = read_layout(read, info.size, max_header_bytes, alike)
+    layout = read_layout(read, info.size, max_header_bytes, tensor_cache)
     return WeightFile(store, key, pinned, layout, forgeable=forgeable)
 
 
@@ -131,11 +133,12 @@ def digest_object(store: Readable, key: str, version: str, size: int) -> str:
     return object_hash.hexdigest()
 
 
-def stripes(found: Sequence[Tensor], elements: int) -> Iterator[list[Piece]]:
-    """Yield the elements of the tensors `found`, in order, in stripes of at most `elements`. Skip empty tensors."""
+@renamed_arguments(found="tensors")
+def stripes(tensors: Sequence[Tensor], elements: int) -> Iterator[list[Piece]]:
+    """Yield the elements of `tensors`, in order, in stripes of at most `elements`. Skip empty tensors."""
     stripe: list[Piece] = []
     room = elements
-    for tensor in found:
+    for tensor in tensors:
         start = 0
         while start < tensor.count:
             count = min(room, tensor.count - start)

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol import strict_json
 from fedbucket.protocol.errors import InvalidTensorFile
 
@@ -98,18 +99,19 @@ class Layout:
 TensorCache = dict[bytes, dict[str, Tensor]]  # a cache of parsed tensors, by the part of a header that describes them
 
 
+@renamed_arguments(alike="tensor_cache")
 def read_layout(
     read: Callable[[int, int], bytes],
     size: int,
     max_header_bytes: int = MAX_HEADER_BYTES,
-    alike: TensorCache | None = None,
+    tensor_cache: TensorCache | None = None,
 ) -> Layout:
     """Return the layout of a file of `size` bytes, whose ranges `read(offset, count)` returns.
 
     Args:
-        alike: a cache of parsed tensor descriptions, which this call extends. A header whose description is cached is
-            not parsed again, and shares the cached object. That saves 400 bytes per tensor and file, since most
-            clients' files describe the same tensors.
+        tensor_cache: a cache of parsed tensor descriptions, which this call extends. A header whose description is
+            cached is not parsed again, and shares the cached object. That saves 400 bytes per tensor and file, since
+            most clients' files describe the same tensors.
 
     Raises:
         InvalidTensorFile: the file is invalid. The message says why.
@@ -122,8 +124,8 @@ def read_layout(
         raise InvalidTensorFile(f"header of {length} bytes, expected 2…{limit}: not a safetensors file, or truncated")
 
     header = read(_LENGTH_BYTES, length)
-    if alike is not None:
-        metadata, tensors = _parse_header(header, alike)
+    if tensor_cache is not None:
+        metadata, tensors = _parse_header(header, tensor_cache)
     elif length <= _MAX_CACHED_HEADER:
         metadata, tensors = _parse_short_header(header)
     else:
