@@ -81,7 +81,7 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
     rows = count_rows(source)
     if rows > limits.MAX_ROWS:
         # `rows` is only an upper bound. This call counts one column exactly, and raises only if the limit is exceeded.
-        check_row_limit(source, column=plan.wanted[0], most=limits.MAX_ROWS)
+        check_row_limit(source, column=plan.wanted[0], max_rows=limits.MAX_ROWS)
     require_space(folder.parent, plan.disk_per_row * rows)
     log.info("dividing about %s rows into blocks in %s", f"{rows:,}", folder.parent)
 

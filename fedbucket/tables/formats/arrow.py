@@ -14,6 +14,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import compute, csv
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.errors import LimitExceeded, TaskError
 from fedbucket.tables.formats.limits import MAX_CELL
 from fedbucket.tables.formats.progress import Advance
@@ -138,8 +139,11 @@ def _to_floats(cells: Any) -> NDArray[np.float64]:
     return np.where(np.isfinite(values), values, np.nan)
 
 
-def split_lines(text: str, separator: str, quoting: bool, width: int, places: Sequence[int]) -> list[RawColumn] | None:
-    """Split CSV lines with Arrow, and return the columns at the positions `places`.
+@renamed_arguments(places="positions")
+def split_lines(
+    text: str, separator: str, quoting: bool, width: int, positions: Sequence[int]
+) -> list[RawColumn] | None:
+    """Split CSV lines with Arrow, and return the columns at `positions`.
 
     Returns None unless each line is a well-formed row of exactly `width` cells.
     """
@@ -149,8 +153,8 @@ def split_lines(text: str, separator: str, quoting: bool, width: int, places: Se
     data = text.encode(errors="replace")
     if quoting and '"' in text and not _has_regular_quotes(data, separator):
         return None
-    names = [str(place) for place in range(width)]
-    used = [names[place] for place in dict.fromkeys(places)]
+    names = [str(position) for position in range(width)]
+    used = [names[position] for position in dict.fromkeys(positions)]
     # Arrow refuses a row that is longer than `block_size`. The caller then splits the lines itself.
     first_line_bytes = data.find(b"\n")
     bytes_for_min_lines = min(_MIN_PARSED_LINES * first_line_bytes, len(data) + 1)
@@ -171,7 +175,7 @@ def split_lines(text: str, separator: str, quoting: bool, width: int, places: Se
         )
     except pa.ArrowInvalid:
         return None
-    return [ArrowText(_join_chunks(table[names[place]])) for place in places]
+    return [ArrowText(_join_chunks(table[names[position]])) for position in positions]
 
 
 def _has_regular_quotes(data: bytes, separator: str) -> bool:
@@ -201,9 +205,9 @@ def open_parquet(path: Path) -> RawTable:
     names = list(schema.names)
     categoricals = _list_categoricals(schema)
 
-    def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
-        """Yield the columns at the indices `places`, block by block, and report the progress to `advance`."""
-        wanted = [names[place] for place in places]
+    def read(positions: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
+        """Yield the columns at `positions`, block by block, and report the progress to `advance`."""
+        wanted = [names[position] for position in positions]
         rows_read = 0
         try:
             # Read legacy (INT96) timestamps in milliseconds. Nanoseconds would overflow for dates such as 9999-12-31.

@@ -177,13 +177,13 @@ def open_delimited(path: Path, declared: FileFormat) -> RawTable:
         names, separator, _ = _read_header(path, file, declared)
     skipped: list[Skipped] = []
 
-    def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
+    def read(positions: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
         skipped.clear()
         with path.open("rb") as stored, open_text(path, declared.encoding, stored) as file:
             _, _, header_line = _read_header(path, file, declared)
             splitter = _RowSplitter(path, declared, separator, len(names), header_line, skipped)
             for text in _read_chunks(path, file):
-                yield splitter.split(text, places)
+                yield splitter.split(text, positions)
                 advance(stored.tell() / max(path.stat().st_size, 1))
             splitter.finish()
 
@@ -228,22 +228,22 @@ class _RowSplitter:
         self._pending_size = 0
         self._blank_lines = 0
 
-    def split(self, text: str, places: Sequence[int]) -> list[RawColumn]:
-        """Return the columns at the positions `places`. Arrow splits the chunk if it can, because it is faster."""
+    def split(self, text: str, positions: Sequence[int]) -> list[RawColumn]:
+        """Return the columns at `positions`. Arrow splits the chunk if it can, because it is faster."""
         # Arrow skips blank lines, which are empty cells in a table of one column. It also cannot finish a pending row,
         # which started in the previous chunk.
         if self._width > 1 and not self._pending and find_spec("pyarrow"):
             from fedbucket.tables.formats.arrow import split_lines
 
-            columns = split_lines(text, self._separator, self._declared.quoting, self._width, places)
+            columns = split_lines(text, self._separator, self._declared.quoting, self._width, positions)
             if columns:
                 self._line_number += text.count("\n")
                 return columns
-        cells_by_column: list[list[str]] = [[] for _ in places]
+        cells_by_column: list[list[str]] = [[] for _ in positions]
         for line in text.split("\n")[:-1]:  # the chunk ends with a line break, so the last piece is empty
             for row in self._parse_line(line):
-                for cells, place in zip(cells_by_column, places, strict=True):
-                    cells.append(row[place])
+                for cells, position in zip(cells_by_column, positions, strict=True):
+                    cells.append(row[position])
         return [RawColumn(cells) for cells in cells_by_column]
 
     def finish(self) -> None:

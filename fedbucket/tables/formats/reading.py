@@ -18,6 +18,7 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple, TextIO, TypeVar
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.tables.formats.progress import track_reading
@@ -89,10 +90,11 @@ def read_text_blocks(path: Path, wanted: Sequence[str] | None = None) -> Iterato
     return (block for block, _ in _read_blocks(path, table, _TRAINING_ROWS, wanted))
 
 
+@renamed_arguments(kept="verbatim")
 def read_text_blocks_to_score(
-    path: Path, wanted: Sequence[str], kept: Sequence[str] = ()
+    path: Path, wanted: Sequence[str], verbatim: Sequence[str] = ()
 ) -> Iterator[tuple[Block, Block]]:
-    """Yield every row of a table in blocks: the `wanted` columns, and the `kept` ones exactly as written.
+    """Yield every row of a table in blocks: the `wanted` columns, and the `verbatim` ones exactly as written.
 
     Unlike in `read_text_blocks`, a row counts even if all its cells are empty, and a table may have a single
     column. In such a table, a blank line is an empty cell, except at the end of the file.
@@ -100,19 +102,19 @@ def read_text_blocks_to_score(
     Raises:
         TaskError: the file is not a table, lacks a column, or has a row with more or fewer cells than the header.
     """
-    columns = list(dict.fromkeys([*wanted, *kept]))
+    columns = list(dict.fromkeys([*wanted, *verbatim]))
     table = _open_table(path, columns, every_row=True)
-    return _read_blocks(path, table, _SCORING_ROWS, wanted, kept)
+    return _read_blocks(path, table, _SCORING_ROWS, wanted, verbatim)
 
 
 def _read_blocks(
-    path: Path, table: _OpenTable, size: int, wanted: Sequence[str] | None, kept: Sequence[str] = ()
+    path: Path, table: _OpenTable, size: int, wanted: Sequence[str] | None, verbatim: Sequence[str] = ()
 ) -> Iterator[tuple[Block, Block]]:
-    """Yield `size` rows at a time: the `wanted` columns with decimal points, and the `kept` columns as written."""
+    """Yield `size` rows at a time: the `wanted` columns with decimal points, and the `verbatim` columns as written."""
     names, rows, has_decimal_commas = table
     positions = {name: index for index, name in enumerate(names)}
     wanted = names if wanted is None else wanted
-    missing = [name for name in dict.fromkeys([*wanted, *kept]) if name not in positions]
+    missing = [name for name in dict.fromkeys([*wanted, *verbatim]) if name not in positions]
     if missing:
         raise TaskError(f"{path}: {describe_missing(missing, names)}")
     while block := list(islice(rows, size)):
@@ -120,12 +122,13 @@ def _read_blocks(
         to_parse = {name: columns[positions[name]] for name in wanted}
         if has_decimal_commas:
             to_parse = {name: tuple(map(_replace_decimal_comma, cells)) for name, cells in to_parse.items()}
-        yield to_parse, {name: columns[positions[name]] for name in kept}
+        yield to_parse, {name: columns[positions[name]] for name in verbatim}
 
 
-def default_column_name(place: int) -> str:
-    """Return the name for an unnamed column. `place` is its position, counted from 1."""
-    return f"column {place}"
+@renamed_arguments(place="position")
+def default_column_name(position: int) -> str:
+    """Return the name for the unnamed column at `position`, counted from 1."""
+    return f"column {position}"
 
 
 def describe_missing(missing: Sequence[str], names: Sequence[str]) -> str:

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.errors import LimitExceeded
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
 from fedbucket.tables.formats import limits
@@ -109,27 +110,31 @@ def count_rows_in_memory(columns: int) -> int:
     return min(limits.MAX_ROWS, MAX_VALUES // max(columns, 1))
 
 
-def check_row_limit(source: str | Path, column: str, most: int, remedy: str = "export fewer") -> None:
-    """Count the rows without storing them; raises LimitExceeded as soon as there are more than `most`."""
+@renamed_arguments(most="max_rows")
+def check_row_limit(source: str | Path, column: str, max_rows: int, remedy: str = "export fewer") -> None:
+    """Count the rows without storing them; raises LimitExceeded as soon as there are more than `max_rows`."""
     rows = 0
     for raw in read_raw(source, [column]):
         rows += len(raw.columns[column])
-        if rows <= most:
+        if rows <= max_rows:
             continue
-        if most >= limits.MAX_ROWS:
-            raise LimitExceeded(f"{source}: expected at most {most:,} rows, before inclusion criteria: export fewer")
+        if max_rows >= limits.MAX_ROWS:
+            raise LimitExceeded(
+                f"{source}: expected at most {max_rows:,} rows, before inclusion criteria: export fewer"
+            )
         raise LimitExceeded(f"{source}: expected at most {MAX_VALUES:,} values (rows × columns): {remedy}")
 
 
-def read_blocks_to_score(source: str | Path, table: Table, kept: Sequence[str]) -> Iterator[tuple[Block, Block]]:
-    """Yield every row of a table in blocks: the model's inputs, and the `kept` columns as written."""
+@renamed_arguments(kept="verbatim")
+def read_blocks_to_score(source: str | Path, table: Table, verbatim: Sequence[str]) -> Iterator[tuple[Block, Block]]:
+    """Yield every row of a table in blocks: the model's inputs, and the `verbatim` columns as written."""
     if table.version == 1:
-        yield from read_text_blocks_to_score(Path(source), list(table.features), kept)
+        yield from read_text_blocks_to_score(Path(source), list(table.features), verbatim)
         return
-    for raw in read_raw(source, list(dict.fromkeys([*table.inputs, *kept]))):
+    for raw in read_raw(source, list(dict.fromkeys([*table.inputs, *verbatim]))):
         inputs = raw._replace(columns={name: raw.columns[name] for name in table.inputs})
         parsed = parse_raw(table.columns, inputs, declaration_of(source))
-        as_written = {name: raw.columns[name].texts() for name in kept}
+        as_written = {name: raw.columns[name].texts() for name in verbatim}
         yield parsed, as_written
 
 
