@@ -3,12 +3,14 @@
 from dataclasses import dataclass
 from typing import Protocol
 
+from fedbucket.aliases import renamed_fields
 from fedbucket.client.checkpoints import Checkpointer
 from fedbucket.client.privacy.mechanisms import Mechanism
 from fedbucket.client.update import Learned
 from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings
 
 
+@renamed_fields(saves="checkpointer")
 @dataclass(frozen=True)
 class Assignment:
     """One round of local training.
@@ -19,7 +21,7 @@ class Assignment:
         round: the round number, which is also the number of its global model.
         model: the global model, as a safetensors file.
         mechanism: the client's differential privacy mechanism; None without DP.
-        saves: the checkpoints from which interrupted training resumes.
+        checkpointer: the checkpoints from which interrupted training resumes.
         is_first: with DP, whether the client's ledger has no charge for this federation yet. Without DP, whether this
             is round 0.
         began_earlier: whether the client first answered this study with an older fedbucket, which did not apply the
@@ -34,7 +36,7 @@ class Assignment:
     round: int
     model: bytes
     mechanism: Mechanism | None
-    saves: Checkpointer
+    checkpointer: Checkpointer
     is_first: bool = False
     began_earlier: bool = False
     client: ClientSettings | None = None
@@ -44,4 +46,4 @@ class Learn(Protocol):
     """Local training: computes an update from an assignment and the client's data."""
 
     def __call__(self, assignment: Assignment, /) -> Learned:
-        """Train the assignment's model on the client's data. Errors from `assignment.saves` propagate."""
+        """Train the assignment's model on the client's data. Errors from `assignment.checkpointer` propagate."""

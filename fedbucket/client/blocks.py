@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import ClusterError
 from fedbucket.protocol.settings import ClientSettings
@@ -50,7 +51,7 @@ class ClientBlocks:
         lease = Lease(self._root, f"{self._owner}+{study}+{version}")
         if not self._is_persistent:
             return BlockRows(source, plan, lease, engine)
-        self.delete(study, but=lease.path)  # the study's blocks from other versions of the data
+        self.delete(study, except_folder=lease.path)  # the study's blocks from other versions of the data
         rows = BlockRows(source, plan, lease, engine)
         lease.keep()  # do not delete the folder when the lease ends
         return rows
@@ -64,10 +65,11 @@ class ClientBlocks:
             studies.add(study)
         return studies
 
-    def delete(self, study: str, but: Path | None = None) -> None:
-        """Delete a study's blocks, except the folder `but`. If a process is still summing them, its round fails."""
+    @renamed_arguments(but="except_folder")
+    def delete(self, study: str, except_folder: Path | None = None) -> None:
+        """Delete a study's blocks, other than `except_folder`. A process that still sums them fails its round."""
         for folder in list_folders(self._root, f"{self._owner}+{study}+"):
-            if folder != but:
+            if folder != except_folder:
                 empty_folder(folder)
 
 

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, Protocol
 
 from numpy.typing import NDArray
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import AlreadyExists, InvalidTensorFile, RoundClosed, StoreError, TrainingPaused
 from fedbucket.protocol.listing import list_keys
@@ -145,10 +146,11 @@ class Checkpoints:
         state: the client's private state.
         training: returns the fields that identify this training, besides its round. Checkpoints with other fields are
             ignored. It is called only when a checkpoint is read or written, because hashing a large model is slow.
-        begun: the start of this invocation, on the clock of `pace`.
+        started_at: the start of this invocation, on the clock of `pace`.
         is_open: returns whether the round still accepts updates.
     """
 
+    @renamed_arguments(begun="started_at")
     def __init__(
         self,
         state: Store,
@@ -156,7 +158,7 @@ class Checkpoints:
         round_: int,
         training: Callable[[], Mapping[str, str]],
         pace: Pace,
-        begun: float,
+        started_at: float,
         is_open: Callable[[], bool],
     ) -> None:
         self._state = state
@@ -164,8 +166,8 @@ class Checkpoints:
         self._round = round_
         self._identity = training
         self._pace = pace
-        self._started_at = begun
-        self._saved_at = begun
+        self._started_at = started_at
+        self._saved_at = started_at
         self._is_open = is_open
 
     def with_identity(self, **training: str | Callable[[], str]) -> "Checkpoints":

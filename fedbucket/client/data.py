@@ -10,6 +10,7 @@ from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path, PurePath, PurePosixPath
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.private_state import make_private
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import AccessDenied, NotFound, SettingsError
@@ -163,23 +164,24 @@ def require_objects(store: Store, name: str) -> dict[str, ObjectInfo]:
     return objects
 
 
+@renamed_arguments(found="objects")
 def mirror(
-    store: Store, name: str, found: dict[str, ObjectInfo], cache: Path, only: Container[str] | None = None
+    store: Store, name: str, objects: dict[str, ObjectInfo], cache: Path, only: Container[str] | None = None
 ) -> Path:
     """Return a local folder with copies of a bucket's objects, and remove the copies of earlier versions.
 
     Args:
-        found: the objects, from `list_objects(store, name)`.
+        objects: the objects, from `list_objects(store, name)`.
         only: the paths to download; every other file is then empty. None downloads all.
     """
-    versions = "\n".join(f"{path} {info.version}" for path, info in found.items())
+    versions = "\n".join(f"{path} {info.version}" for path, info in objects.items())
     copies_folder = _copies_folder(store, name, cache, is_outline=only is not None)
     copy = copies_folder / sha256(versions.encode())
     if copy.exists():
         return copy
 
-    paths_to_download = found if only is None else only
-    _download_atomically(store, name, found, copy, cache, paths_to_download)
+    paths_to_download = objects if only is None else only
+    _download_atomically(store, name, objects, copy, cache, paths_to_download)
     for other_copy in copies_folder.iterdir():
         if other_copy != copy:
             shutil.rmtree(other_copy, ignore_errors=True)  # another process may be removing it too

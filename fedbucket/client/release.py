@@ -9,6 +9,7 @@ import logging
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.attempts import attempting
 from fedbucket.client.checkpoints import Checkpoints
@@ -71,6 +72,7 @@ def require_own_release(client: Client, release: keys.Release, data: bytes) -> N
         raise SettingsError(client.settings.id, [message])
 
 
+@renamed_arguments(begun="started_at")
 def compute_release(
     client: Client,
     agreement: Agreement,
@@ -78,7 +80,7 @@ def compute_release(
     round_: int,
     parent: Store,
     model_sha256: str | None,
-    begun: float,
+    started_at: float,
     table: str = "",
 ) -> tuple[keys.Release, bytes] | None:
     """Train, and store the release. Return None, without a charge, if the round closed during training.
@@ -88,7 +90,7 @@ def compute_release(
 
     Args:
         model_sha256: the digest that the global model must have; None if no ticket names it.
-        begun: the time at which this invocation started, measured by the clock in `client.pace`.
+        started_at: the time at which this invocation started, measured by the clock in `client.pace`.
         table: the digest of a study's table, as it was checked before this call.
     """
     account = _open_account(client, settings, round_)
@@ -109,7 +111,7 @@ def compute_release(
             account.check(parent, charge_follows=is_trainer)
         if not is_trainer:
             return None
-        model, learned = training.run(model_sha256, begun, began_earlier=began_earlier)
+        model, learned = training.run(model_sha256, started_at, began_earlier=began_earlier)
         training.require_still_valid()
         update = training.charge_and_protect(model, learned)
     except RoundClosed as closed:
@@ -176,7 +178,7 @@ class _Training:
                 round=self.round,
                 model=model,
                 mechanism=mechanism,
-                saves=self._open_checkpoints(model, started_at),
+                checkpointer=self._open_checkpoints(model, started_at),
                 is_first=is_first,
                 began_earlier=began_earlier,
                 client=client.settings,

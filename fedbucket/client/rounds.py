@@ -17,6 +17,7 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client import consent
 from fedbucket.client.attempts import has_failed, is_attempt_running
 from fedbucket.client.context import Client, StudyTerms
@@ -57,14 +58,15 @@ def handle(client: Client, event: ObjectCreated) -> None:
     take_step(STEPS, client, event)
 
 
+@renamed_arguments(begun="started_at")
 def train(
-    client: Client, federation: str, round_: int, model_sha256: str | None = None, begun: float | None = None
+    client: Client, federation: str, round_: int, model_sha256: str | None = None, started_at: float | None = None
 ) -> keys.Answer | None:
     """Train for a round and upload the update, unless the round is closed or already answered.
 
     Args:
         model_sha256: the digest of the global model, as the ticket gives it.
-        begun: the time at which this invocation started, by `client.pace.clock`. None means the current time.
+        started_at: the time at which this invocation started, by `client.pace.clock`. None means the current time.
 
     Returns:
         The key of the upload; None if there was nothing to answer, or the round closed during training.
@@ -77,7 +79,8 @@ def train(
         TaskError: the task failed; the next event or sweep tries again.
         TrainingPaused: the time is nearly up; the next invocation resumes from the saved checkpoint.
     """
-    started_at = client.pace.clock() if begun is None else begun
+    if started_at is None:
+        started_at = client.pace.clock()
     client, parent = client.begin_step(consent.require_agreement(client.settings, federation))
     settings = read_settings(parent, federation)
     agreement = consent.check(client.settings, federation, settings)
@@ -170,15 +173,16 @@ def sweep(client: Client, observe: Observer = lambda *_: None) -> None:
         raise ExceptionGroup("sweep", failures)
 
 
+@renamed_arguments(begun="started_at")
 def sweep_federation(
-    client: Client, agreement: Agreement, begun: float | None = None, logs_waiting: bool = True
+    client: Client, agreement: Agreement, started_at: float | None = None, logs_waiting: bool = True
 ) -> keys.Answer | keys.UnmaskAnswer | None:
     """Run `train` or `unmask` for a federation's newest round, if one of them is due, and return the upload's key.
 
     Most sweeps find a finished run or an answered round, so the cheapest requests come first.
 
     Args:
-        begun: the time at which this invocation started, by `client.pace.clock`. None means the current time.
+        started_at: the time at which this invocation started, by `client.pace.clock`. None means the current time.
         logs_waiting: whether to log that training is skipped because an earlier attempt is too recent.
     """
     parent = client.open_parent(agreement)
@@ -201,7 +205,7 @@ def sweep_federation(
     # The ticket is read only for its warning about the previous round.
     with suppress(FedbucketError):  # a sweep needs no ticket, so a lost or damaged one must not block it
         _read_ticket(client, keys.Ticket(federation, newest))
-    return train(client, federation, newest, begun=begun)
+    return train(client, federation, newest, started_at=started_at)
 
 
 def _must_withdraw(client: Client, parent: Store, settings: FederationSettings, round_: int) -> bool:

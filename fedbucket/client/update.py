@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.aliases import renamed_fields
 from fedbucket.client.ledger.ledger import ENTRY
 from fedbucket.client.ledger.round_account import RoundAccount
 from fedbucket.client.privacy.noise import NoiseSource
@@ -19,6 +20,7 @@ Masks = Callable[[Mapping[str, NDArray[np.float64]], bytes, Mapping[str, str]], 
 """Builds a masked update's file from the difference, the global model and the metadata."""
 
 
+@renamed_fields(unshown="unverified_device")
 @dataclass(frozen=True)
 class Learned:
     """The result of local training.
@@ -31,8 +33,8 @@ class Learned:
             with noise.
         tied: for tied weights, maps each alias of a tensor to the tensor's name in `difference`.
         weights: the local weights, instead of `difference`, if neither DP nor secure aggregation needs a difference.
-        unshown: the type of the training device, if the example-level privacy guarantee has not been verified on that
-            type (`client.device.find_unverified_device`); otherwise None.
+        unverified_device: the type of the training device, if the example-level privacy guarantee has not been verified
+            on that type (`client.device.find_unverified_device`); otherwise None.
         is_sum: whether `difference` is a bounded sum (`protocol.sums`), which is uploaded as it is.
     """
 
@@ -40,7 +42,7 @@ class Learned:
     metrics: Metrics = field(default_factory=dict)
     correct: int | None = None
     tied: Mapping[str, str] = field(default_factory=dict)
-    unshown: str | None = None
+    unverified_device: str | None = None
     weights: Mapping[str, NDArray[Any]] = field(default_factory=dict)
     is_sum: bool = False
 
@@ -74,7 +76,7 @@ def update_file(
             difference, statement = account.mechanism.release_share(difference, normals)
         else:
             difference, statement = account.mechanism.release(difference, normals)
-        unverified_device = learned.unshown
+        unverified_device = learned.unverified_device
         if unverified_device is not None:
             statement = statement | {"unshown_device": unverified_device}
         metadata["privacy"] = json.dumps(statement | account.spent(), sort_keys=True)

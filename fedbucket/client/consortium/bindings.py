@@ -22,6 +22,7 @@ from typing import TypeVar
 
 from pydantic import Field
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.consortium.budgets import ledger_for
 from fedbucket.client.consortium.declarations import Declarations, compare_declarations, read_declarations
 from fedbucket.client.consortium.member import Member
@@ -197,11 +198,12 @@ def describe_remedy(federation: str, is_released: bool) -> str:
     return f"Restore the table, or review it with `fedbucket approve client.toml --study {federation} --confirm-table`"
 
 
-def is_same_source(folder: Path, one: str, other: str) -> bool:
+@renamed_arguments(one="first", other="second")
+def is_same_source(folder: Path, first: str, second: str) -> bool:
     """Return whether two values of `data` are equal, or are spellings of one path."""
-    if "://" in one or "://" in other:
-        return one.rstrip("/") == other.rstrip("/")
-    return os.path.realpath(folder / one) == os.path.realpath(folder / other)
+    if "://" in first or "://" in second:
+        return first.rstrip("/") == second.rstrip("/")
+    return os.path.realpath(folder / first) == os.path.realpath(folder / second)
 
 
 def _observe(member: Member, client: ClientSettings, settings: FederationSettings, with_query: bool) -> BoundTable:
