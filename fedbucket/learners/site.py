@@ -12,6 +12,7 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.data import client_source
 from fedbucket.client.preflight import PreflightResult, RoundTime
@@ -280,8 +281,9 @@ class Site(ABC, Generic[Model]):
         """Personalise again, including the held-out rows; None if the kind keeps the model of `personalize`."""
         return None
 
-    def measure_gradient_norms(self, data: bytes, most: int) -> list[float]:
-        """Return the exact gradient norms of up to `most` training examples, under the model in `data`.
+    @renamed_arguments(most="max_examples")
+    def measure_gradient_norms(self, data: bytes, max_examples: int) -> list[float]:
+        """Return the exact gradient norms of up to `max_examples` training examples, under the model in `data`.
 
         The list is empty for a kind that is not trained on per-example gradients.
         """

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.additive.nodes import KNOTS, Term, terms_of
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.rows.encoding import Floats
@@ -43,8 +44,9 @@ class Block:
         return basis[self.stored].reshape(self.term.size, -1)
 
 
-def blocks_of(table: Table, waves: int) -> list[Block]:
-    """Return the blocks of all inputs, with `waves` cosines for each numeric column."""
+@renamed_arguments(waves="cosine_count")
+def blocks_of(table: Table, cosine_count: int) -> list[Block]:
+    """Return the blocks of all inputs, with `cosine_count` cosines for each numeric column."""
     blocks = []
     feature_start = 1  # feature 0 is the constant
     stored_start = 0
@@ -52,7 +54,7 @@ def blocks_of(table: Table, waves: int) -> list[Block]:
         if isinstance(term.column, Category):
             width = term.size - 1  # the contrasts between n nodes need n − 1 features
         else:
-            width = waves + 1  # the last feature indicates a missing value
+            width = cosine_count + 1  # the last feature indicates a missing value
         features = slice(feature_start, feature_start + width)
         stored = slice(stored_start, stored_start + width * term.size)
         blocks.append(Block(term, features, stored))
@@ -69,7 +71,7 @@ def list_closed_categories(table: Table, is_active: Floats) -> frozenset[str]:
     """
     # The number of cosines is not stored, but follows from the number of features.
     numeric_columns = sum(not isinstance(column, Category) for column in table.features.values())
-    features_without_cosines = blocks_of(table, waves=0)[-1].features.stop
+    features_without_cosines = blocks_of(table, cosine_count=0)[-1].features.stop
     cosine_features = len(is_active) - features_without_cosines
     waves = cosine_features // max(numeric_columns, 1)
 

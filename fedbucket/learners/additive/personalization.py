@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.optimize import minimize, nnls
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.holdout_key import public_holdout_key
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.personalization import NOT_COVERED, Personalized, measure_loss
@@ -27,27 +28,30 @@ _INTERCEPT_PENALTY = 0.25  # the inverse variance of the intercept's normal prio
 _MODEL_NAMES = ("federated", "own additive", "own boosted trees")
 
 
-def personalize_additive(federated: AdditiveModel, own: OwnModels) -> tuple[Personalized, Stack]:
+@renamed_arguments(own="local_models")
+def personalize_additive(federated: AdditiveModel, local_models: OwnModels) -> tuple[Personalized, Stack]:
     """Stack the federated model with a site's local-only models. `federated` must include that site's effect."""
-    assert own.additive is not None, "an additive study's table is never too wide for a local additive model"
-    rows = own.validated.values
-    scores = np.array([federated.scores(rows), own.scores["additive"], own.scores["boosting"]])
+    assert local_models.additive is not None, "an additive study's table is never too wide for a local additive model"
+    rows = local_models.validated.values
+    scores = np.array([federated.scores(rows), local_models.scores["additive"], local_models.scores["boosting"]])
     table = federated.table
     targets = rows[table.target]
     if table.classes:
         weights, intercept = _weigh_scores(scores, partial(measure_loss, targets=targets))
     elif table.has_log_link:
-        weights, intercept = _weigh_log_rates(scores, read_offsets(table, own.validated), targets[:, None])
+        weights, intercept = _weigh_log_rates(scores, read_offsets(table, local_models.validated), targets[:, None])
     else:
         weights, intercept = _weigh_values(scores, targets)
 
-    stack = Stack(federated, own.additive, own.boosting, weights, intercept)
+    stack = Stack(federated, local_models.additive, local_models.boosting, weights, intercept)
     if table.has_log_link:
-        assert own.fitted is not None, "the log link needs the rows that fit_own_models keeps"
-        shift = find_balancing_shift(stack.outputs(own.fitted.values), own.fitted.values[table.target])
+        assert local_models.fitted is not None, "the log link needs the rows that fit_own_models keeps"
+        shift = find_balancing_shift(
+            stack.outputs(local_models.fitted.values), local_models.fitted.values[table.target]
+        )
         stack = replace(stack, intercept=intercept + shift)
     formula = " + ".join(f"{weight:.2f} × {part}" for weight, part in zip(weights, _MODEL_NAMES, strict=True))
-    return Personalized(stack.to_tensors(), formula, own.rows), stack
+    return Personalized(stack.to_tensors(), formula, local_models.rows), stack
 
 
 def personalize_on_table(

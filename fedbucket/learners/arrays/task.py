@@ -20,6 +20,7 @@ from typing import Any
 
 import numpy as np
 
+from fedbucket.aliases import renamed_fields
 from fedbucket.learners.arrays.weights import Weights, as_weights, conform_weights, list_non_finite
 from fedbucket.learners.results.scores import Scores
 from fedbucket.learners.tasks.child_processes import ImportedTask, record_import, share_with_children
@@ -36,19 +37,20 @@ _OPTIONAL = ("evaluate", "load_model")
 _SEED_RANGE = 2**32  # the range that NumPy's global generator and scikit-learn accept
 
 
+@renamed_fields(imported="task_import")
 @dataclass(frozen=True)
 class ArrayTask:
     """A loaded NumPy task. Every method raises TaskError if the task's code fails or returns the wrong thing.
 
     Attributes:
         path: where its code is, for messages.
-        imported: the code and modules that a spawned process needs to import the task. It is None if the task was given
-            as functions instead of a file.
+        task_import: the code and modules that a spawned process needs to import the task. It is None if the task was
+            given as functions instead of a file.
     """
 
     path: Path
     module: ModuleType
-    imported: ImportedTask | None = field(default=None, compare=False, repr=False)
+    task_import: ImportedTask | None = field(default=None, compare=False, repr=False)
 
     def initial_weights(self, seed: int) -> Weights:
         """Return the weights of global model 0, for the federation's `train.seed`."""
@@ -84,7 +86,7 @@ class ArrayTask:
         config = {name: getattr(train, name) for name in type(train).model_fields}
         config |= {"round": round_, "seed": seed}
         _seed_globals(seed)
-        with share_with_children(self.imported), self.running("train()"):
+        with share_with_children(self.task_import), self.running("train()"):
             trained = as_weights(self.module.train(_copy(weights), source, config), f"{self.path}: train()")
             return conform_weights(
                 trained,
@@ -161,7 +163,7 @@ def load_array_task(path: Path, table: Table | None = None, approved_sha256: str
     missing = [name for name in _REQUIRED if not callable(getattr(module, name, None))]
     if missing:
         raise TaskError(f"{path}: expected functions initial_weights() and train(); {' and '.join(missing)} missing")
-    return replace(task, imported=record_import(source, table, module))
+    return replace(task, task_import=record_import(source, table, module))
 
 
 def array_task_of(functions: Mapping[str, Callable[..., Any]]) -> ArrayTask:

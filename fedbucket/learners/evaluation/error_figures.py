@@ -111,7 +111,7 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
         return TOO_WIDE
     r2 = _allow_for_long_tails(r2, _estimate_tail_variance(total, total_squares))
     r2 = _allow_for_outliers(r2, total_squares, estimate_lost_squares(total))
-    return r2.within(most=1)
+    return r2.within(maximum=1)
 
 
 def _estimate_tail_variance(total: ErrorMoments, total_squares: float) -> float:

@@ -10,6 +10,7 @@ from functools import cached_property
 
 import numpy as np
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.sums.distribution import denoise_counts
 from fedbucket.tables.rows.encoding import Floats
 
@@ -96,8 +97,9 @@ class RiskBins:
         return np.vstack([logits[0] - lower_tail * tail, inner, logits[-1] + upper_tail * tail])
 
 
-def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, most: int) -> Floats:
-    """Return at most `most` bin edges for the second round, as probabilities.
+@renamed_arguments(most="max_edges")
+def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, max_edges: int) -> Floats:
+    """Return at most `max_edges` bin edges for the second round, as probabilities.
 
     The bins hold about equal shares of the rows, after reweighting the rows so that both outcomes are equally common.
 
@@ -127,8 +129,8 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, most: in
     # limits the precision. For n rows with a share p of positives, that size is 4·n·p·(1 − p).
     balanced_rows = 4 * positives.sum() * (1 - positives.sum() / rows.sum())
     rows_per_noise = balanced_rows / len(counts) / max(later_noise_sd, _TINY)  # for one output
-    # The upper limit is the number of bins that `most` edges delimit.
-    num_bins = int(np.clip(round(_BINS_FACTOR * rows_per_noise ** (1 / 3)), _MIN_BINS, most + 1))
+    # The upper limit is the number of bins that `max_edges` edges delimit.
+    num_bins = int(np.clip(round(_BINS_FACTOR * rows_per_noise ** (1 / 3)), _MIN_BINS, max_edges + 1))
     edge_quantiles = np.arange(1, num_bins) / num_bins
     edge_logits = np.interp(edge_quantiles, np.append(0.0, balanced_cdf), cell_edges)
     return expit(edge_logits)

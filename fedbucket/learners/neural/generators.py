@@ -14,6 +14,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from fedbucket.aliases import renamed_arguments
+
 GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 # Viewed as int64, the state of torch's CPU generator holds the Mersenne Twister's 624 words at these indices.
 TWISTER_WORDS = slice(3, 627)
@@ -38,16 +40,17 @@ def keep_generators() -> Iterator[None]:
         torch.cuda.set_rng_state_all(gpu_states)
 
 
-def seed_generators(key: bytes, own: Sequence[Any] = ()) -> None:
+@renamed_arguments(own="model_generators")
+def seed_generators(key: bytes, model_generators: Sequence[Any] = ()) -> None:
     """Seed every generator from a secret key, each with an independent state.
 
     Args:
-        own: the generators that a model holds itself. The global generators are always seeded.
+        model_generators: the generators that a model holds itself. The global generators are always seeded.
     """
     _seed_torch(torch.default_generator, key + b"/torch")
     seed_numpy_and_python(key)
     gpu_generators = torch.cuda.default_generators if _uses_gpu() else ()
-    for number, generator in enumerate((*own, *gpu_generators)):
+    for number, generator in enumerate((*model_generators, *gpu_generators)):
         _seed_generator(generator, key + b"/%d" % number)
 
 

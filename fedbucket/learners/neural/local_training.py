@@ -9,6 +9,7 @@ from typing import Any, cast
 
 from torch.utils.data import Dataset
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.consent import require_agreement
 from fedbucket.client.device import check_device
@@ -44,11 +45,12 @@ class LocalTraining:
         uniforms: the draws for DP-SGD's samples and dropout; `client.privacy.noise.system_uniforms` in production.
         cache: the folder for data that are downloaded from a bucket.
         load: returns the task at a path, for the agreed [table].
-        keeps: the maximum size in bytes of a data set that is cached between rounds; 0 if the data may change.
-        tells: whether to check the data, and log warnings, before the first training for a federation.
+        cache_bytes: the maximum size in bytes of a data set that is cached between rounds; 0 if the data may change.
+        logs_data_warnings: whether to check the data, and log warnings, before the first training for a federation.
         ranks: the other processes under torchrun. Pass them only if the federation sums clipped gradients.
     """
 
+    @renamed_arguments(keeps="cache_bytes", tells="logs_data_warnings")
     def __init__(
         self,
         settings: ClientSettings,
@@ -57,8 +59,8 @@ class LocalTraining:
         uniforms: NoiseSource,
         cache: Path | None = None,
         load: Load = load_task,
-        keeps: int = 0,
-        tells: bool = False,
+        cache_bytes: int = 0,
+        logs_data_warnings: bool = False,
         ranks: Ranks | None = None,
     ) -> None:
         self._client = settings
@@ -66,11 +68,11 @@ class LocalTraining:
         self._uniforms = uniforms
         self._load = load
         self._ranks = ranks
-        self._logs_data_warnings = tells
+        self._logs_data_warnings = logs_data_warnings
         self._checked_federations: set[str] = set()
         self._tasks: dict[tuple[str, str], Task] = {}
         self._models = GlobalModels()
-        self._data = SiteData(settings, folder, download_folder=cache, cache_bytes=keeps)
+        self._data = SiteData(settings, folder, download_folder=cache, cache_bytes=cache_bytes)
         self._trainer = RoundTrainer(settings, self._models, normals, uniforms, ranks)
 
     def __call__(self, assignment: Assignment, /) -> Learned:
@@ -80,7 +82,7 @@ class LocalTraining:
             TaskError: the task failed.
             InvalidTensorFile: the model holds values that are not finite.
             UnsupportedModel: the privacy guarantee would not hold for the task's model.
-            TrainingPaused, RoundClosed: from `assignment.saves`.
+            TrainingPaused, RoundClosed: from `assignment.checkpointer`.
         """
         task = self._get_task(assignment.agreement, assignment.settings)
         source = self._data.find_source()

@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.optim.adam import adam
 from torch.optim.sgd import sgd
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.settings.train import OptimizerName
 
 
@@ -43,11 +44,14 @@ class LocalOptimizer:
         self._weight_decay = weight_decay
         self.state: dict[int, dict[str, Tensor]] = {}
 
-    def remember(self, place: int, name: str, value: Tensor) -> None:
-        """Restore one saved entry of `state`. `place` is the parameter's index."""
+    @renamed_arguments(place="parameter_index")
+    def restore_entry(self, parameter_index: int, name: str, value: Tensor) -> None:
+        """Restore one saved entry of `state`."""
         if name != "step":  # the step counter always stays on the CPU
-            value = value.to(self._parameters[place])
-        self.state.setdefault(place, {})[name] = value
+            value = value.to(self._parameters[parameter_index])
+        self.state.setdefault(parameter_index, {})[name] = value
+
+    remember = restore_entry  # this method's name in earlier releases
 
     def zero_grad(self) -> None:
         """Forget all gradients."""

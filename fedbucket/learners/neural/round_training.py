@@ -86,7 +86,7 @@ class RoundTrainer:
 
         # A changed task or row count invalidates the checkpoints.
         row_count = 0 if dataset is None else len(cast(Sized, dataset))
-        checkpointer = assignment.saves.with_identity(task_sha256=task.version, examples=str(row_count))
+        checkpointer = assignment.checkpointer.with_identity(task_sha256=task.version, examples=str(row_count))
         if mechanism is not None:
             hold_statistics(module, settings.train.batch_norm)
             check_model_for_privacy(task, module, mechanism)
@@ -98,7 +98,7 @@ class RoundTrainer:
                 )
             ties = find_ties(module)
             unverified_device = find_unverified_device(self._client.device)
-            return Learned(difference, tied=ties, unshown=unverified_device)
+            return Learned(difference, tied=ties, unverified_device=unverified_device)
         return self._train_whole_update(task, module, source, dataset, assignment, checkpointer)
 
     def _train_per_example(
@@ -130,14 +130,16 @@ class RoundTrainer:
                 micro_batch=micro_batch,
                 normals=self._normals,
                 uniforms=self._uniforms,
-                saves=checkpointer,
+                checkpointer=checkpointer,
                 round=round_,
-                own=own_model,
+                own_model=own_model,
             )
             if self._ranks is not None:
                 sha256 = digest_rows(inputs, targets)
                 setup = describe_setup(task, module, micro_batch, sha256)
-                examples = replace(examples, divide=partial(DividedSums, self._ranks, module, setup), sha256=sha256)
+                examples = replace(
+                    examples, distribute_sums=partial(DividedSums, self._ranks, module, setup), sha256=sha256
+                )
             return train_privately(mechanism, module, examples)
 
     def _train_whole_update(

@@ -114,7 +114,7 @@ class ScriptModel:
                 self._training = self._prepare_training(client, assignment.settings, loss, collate)
                 self._checked_arguments = arguments
             # No digest identifies a script's code, so a checkpoint could not be resumed safely.
-            return self._training(replace(assignment, saves=NO_CHECKPOINTS))
+            return self._training(replace(assignment, checkpointer=NO_CHECKPOINTS))
 
     def _prepare_training(
         self, client: ClientSettings, settings: FederationSettings, loss: Any, collate: Any

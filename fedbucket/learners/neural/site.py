@@ -12,6 +12,7 @@ import numpy as np
 from torch.nn import Module
 from torch.utils.data import ConcatDataset, Dataset
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.preflight import PreflightResult, RoundTime
 from fedbucket.client.privacy.noise import system_normals, system_uniforms
@@ -72,8 +73,8 @@ class NeuralSite(Site[Module]):
             system_uniforms,
             access.cache,
             load=lambda *_: kind.load_task(),
-            keeps=access.kept_bytes,  # the size limit for a data set that is cached between rounds
-            tells=access.is_deployed,  # whether to log warnings about the data before the first training
+            cache_bytes=access.kept_bytes,
+            logs_data_warnings=access.is_deployed,
             ranks=access.ranks if self.uses_ranks else None,
         )
 
@@ -218,13 +219,14 @@ class NeuralSite(Site[Module]):
             )
         return modules[best]
 
-    def measure_gradient_norms(self, data: bytes, most: int) -> list[float]:
+    @renamed_arguments(most="max_examples")
+    def measure_gradient_norms(self, data: bytes, max_examples: int) -> list[float]:
         module = self._task.model(seed=0)
         load_into(module, data)
         hold_statistics(module, self.settings.train.batch_norm)
         rows = self._training_rows()
         load_base = bind_base(self._task, seed=0, model=data)
-        return measure_gradient_norms(self._task, module, rows, most, self._device, load_base=load_base)
+        return measure_gradient_norms(self._task, module, rows, max_examples, self._device, load_base=load_base)
 
     def _training_loss(self, module: Module, rows: Dataset[Any]) -> float:
         loss = mean_loss(self._task, module, rows, self._device)

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.checkpoints import Checkpoint, Checkpointer
 from fedbucket.learners.neural.optimizer import LocalOptimizer
 from fedbucket.learners.neural.weights import arrays_of
@@ -18,28 +19,34 @@ def tensors_of(module: Module) -> dict[str, Tensor]:
     return {**trained, **dict(module.named_buffers())}
 
 
-def snapshot(tensors: Mapping[str, Tensor], optimizer: LocalOptimizer | None, place: Mapping[str, Any]) -> Checkpoint:
+@renamed_arguments(place="progress")
+def snapshot(
+    tensors: Mapping[str, Tensor], optimizer: LocalOptimizer | None, progress: Mapping[str, Any]
+) -> Checkpoint:
     """Return a checkpoint of the tensors, the optimizer and torch's random state.
 
     Args:
         tensors: the tensors that training changes, by name.
-        place: the progress so far, such as the number of steps.
+        progress: the progress so far, such as the number of steps.
     """
     entries = {f"weights/{name}": tensor for name, tensor in tensors.items()}
     entries |= {f"random/{device_type}": state for device_type, state in _random_states(tensors).items()}
     if optimizer is not None:
         for index, state in optimizer.state.items():
             entries |= {f"optimizer/{index}/{name}": value for name, value in state.items()}
-    return Checkpoint(arrays_of(entries), place)
+    return Checkpoint(arrays_of(entries), progress)
 
 
-def resume(saves: Checkpointer, tensors: Mapping[str, Tensor], optimizer: LocalOptimizer | None) -> Mapping[str, Any]:
+@renamed_arguments(saves="checkpointer")
+def resume(
+    checkpointer: Checkpointer, tensors: Mapping[str, Tensor], optimizer: LocalOptimizer | None
+) -> Mapping[str, Any]:
     """Restore `tensors`, `optimizer` and torch's random state from the latest checkpoint.
 
     Returns:
         The checkpoint's progress. Without a checkpoint it is empty, and nothing is changed.
     """
-    checkpoint = saves.latest()
+    checkpoint = checkpointer.latest()
     if checkpoint is None:
         return {}
     entries = {name: torch.from_numpy(array.copy()) for name, array in checkpoint.arrays.items()}
@@ -58,7 +65,7 @@ def _resume_optimizer(optimizer: LocalOptimizer, entries: Mapping[str, Tensor]) 
     for key, value in entries.items():
         if key.startswith("optimizer/"):
             _, index, name = key.split("/")
-            optimizer.remember(int(index), name, value)
+            optimizer.restore_entry(int(index), name, value)
 
 
 def _device(tensors: Mapping[str, Tensor]) -> torch.device:

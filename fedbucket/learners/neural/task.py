@@ -30,6 +30,7 @@ from torch.nn import Module
 from torch.nn.parameter import is_lazy
 from torch.utils.data import Dataset, Subset
 
+from fedbucket.aliases import renamed_fields
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.neural.data.classes import LABELS, align_classes, default_loss, tally_rows
 from fedbucket.learners.neural.data.structures import list_leaves
@@ -52,6 +53,7 @@ Loss = Callable[[Any, Any], torch.Tensor]
 Load = Callable[[Path, Table | None], "Task"]  # a function like `load_task`
 
 
+@renamed_fields(imported="task_import")
 @dataclass(frozen=True)
 class Task:
     """A loaded task; every method raises TaskError where the task's own code fails.
@@ -60,14 +62,14 @@ class Task:
         path: where its code is, for messages.
         module: the Python module with the task's functions.
         version: identifies the code. A checkpoint is resumed only with the same version.
-        imported: the code and modules that a spawned process needs to import the task. It is None if the task was given
-            as functions instead of a file.
+        task_import: the code and modules that a spawned process needs to import the task. It is None if the task was
+            given as functions instead of a file.
     """
 
     path: Path
     module: ModuleType
     version: str = ""
-    imported: ImportedTask | None = field(default=None, compare=False, repr=False)
+    task_import: ImportedTask | None = field(default=None, compare=False, repr=False)
 
     def model(self, seed: int) -> Module:
         """Return the model with initial weights drawn from `seed`."""
@@ -168,7 +170,7 @@ class Task:
 
     def train(self, model: Module, source: str, round_: int) -> None:
         """Let the task train `model` in place."""
-        with share_with_children(self.imported), self.blamed("train()"):
+        with share_with_children(self.task_import), self.blamed("train()"):
             returned = self.module.train(model, source, round_)
         if isinstance(returned, Module) and not _share_parameters(returned, model):
             raise TaskError(
@@ -322,7 +324,7 @@ def load_task(path: Path, table: Table | None = None, approved_sha256: str | Non
     missing = [name for name in ("model", "data") if not callable(getattr(module, name, None))]
     if missing:
         raise TaskError(f"{path}: expected functions model() and data(); {' and '.join(missing)} missing")
-    return replace(task, imported=record_import(source, table, module))
+    return replace(task, task_import=record_import(source, table, module))
 
 
 def task_of(functions: Mapping[str, Callable[..., Any]], version: str) -> Task:

@@ -12,6 +12,7 @@ import torch
 from torch.nn import Module
 from torch.utils.data import BatchSampler, DataLoader, Dataset, RandomSampler, TensorDataset
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpoint, Checkpointer
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.learners.neural.accumulation import accumulate_gradient, densify_gradients, use_precision
@@ -31,6 +32,7 @@ from fedbucket.learners.tasks.code import derive_seed as derive_seed
 from fedbucket.protocol.settings import TrainSettings
 
 
+@renamed_arguments(saves="checkpointer")
 def fit(
     task: Task,
     module: Module,
@@ -39,7 +41,7 @@ def fit(
     seed: int,
     epochs: int,
     device: str,
-    saves: Checkpointer = NO_CHECKPOINTS,
+    checkpointer: Checkpointer = NO_CHECKPOINTS,
     private: bool = False,
 ) -> list[float]:
     """Train `module` in place by mini-batch gradient descent; return the mean loss of each epoch.
@@ -50,13 +52,13 @@ def fit(
     Args:
         seed: fixes the order of the examples and whatever randomness the model has.
         device: where to compute; `module` is moved there.
-        saves: stores the checkpoints. Resumed training gives bit-identical weights, and does not reload finished
+        checkpointer: stores the checkpoints. Resumed training gives bit-identical weights, and does not reload finished
             batches.
         private: whether the study uses differential privacy. If so, frozen batch normalisation keeps its statistics.
 
     Raises:
         TaskError: the task's model, data or loss failed.
-        TrainingPaused, RoundClosed: from `saves`.
+        TrainingPaused, RoundClosed: from `checkpointer`.
     """
     seed_torch(seed)
     start_training(module.to(device), private)
@@ -79,7 +81,7 @@ def fit(
     steps_per_epoch = math.ceil(rows_per_epoch / batch_size)
 
     shuffle_generator = torch.Generator().manual_seed(seed)
-    progress = resume(saves, tensors_of(module), optimizer)
+    progress = resume(checkpointer, tensors_of(module), optimizer)
     steps = progress.get("steps", 0)
     loss_sums = progress.get("totals", [0.0] * epochs)
     with task.blamed("training"):
@@ -95,7 +97,7 @@ def fit(
                 optimizer.step()
                 steps += 1
                 loss_sums[epoch] += mean_loss * row_count
-                saves.step_done(partial(_checkpoint, module, optimizer, {"steps": steps, "totals": loss_sums}))
+                checkpointer.step_done(partial(_checkpoint, module, optimizer, {"steps": steps, "totals": loss_sums}))
     return [total / rows_per_epoch for total in loss_sums]
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.prediction.explanation import Explanation
 from fedbucket.learners.prediction.frames import frame_blocks
 from fedbucket.learners.prediction.input_check import InputCheck
@@ -320,11 +321,12 @@ def reword_commands(text: str) -> str:
     return text.replace("--client or at_site", "at_site")
 
 
-def list_site_warnings(model: TableModel, how: str) -> list[str]:
+@renamed_arguments(how="site_option")
+def list_site_warnings(model: TableModel, site_option: str) -> list[str]:
     """Return the model's warnings that no site was chosen, so that its predictions are for the average site.
 
     Args:
-        how: the flag or method with which the user can choose a site, such as "at_site".
+        site_option: the flag or method with which the user can choose a site, such as "at_site".
     """
     texts = []
     for notice in model.notices:
@@ -332,7 +334,7 @@ def list_site_warnings(model: TableModel, how: str) -> list[str]:
             continue
         explains_site_choice = "--client" in notice.remedy
         if explains_site_choice:
-            notice = replace(notice, remedy=f"Choose a site with {how}.")
+            notice = replace(notice, remedy=f"Choose a site with {site_option}.")
         texts.append(str(notice))
     return texts
 

@@ -135,7 +135,7 @@ class PredictionRequest(ModelRequest):
         if not MODELS[model].uses_sums:
             raise RequestError("model", f"{model} needs ranges and training settings: propose it from data files")
         target = find_column(schema, "target", scope.target or schema.target)
-        content = retarget(schema, model, target, kept=set())
+        content = retarget(schema, model, target, protected_columns=set())
         content["never_negative"] = schema.never_negative and target == schema.target
         return self._complete_table(content, schema, scope)
 

@@ -7,6 +7,7 @@ field that set it, so that a command or a form can point to the user's own input
 from collections.abc import Mapping
 from typing import Any
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.proposals.defaults import ADDITIONS, TARGET_SETTINGS
 from fedbucket.protocol.errors import RequestError, SettingsError
 from fedbucket.protocol.settings import Category, Table, validate
@@ -95,19 +96,20 @@ def find_column(schema: Table, field: str, name: str) -> str:
     return matched
 
 
-def retarget(schema: Table, model: str, target: str, kept: set[str]) -> dict[str, Any]:
+@renamed_arguments(kept="protected_columns")
+def retarget(schema: Table, model: str, target: str, protected_columns: set[str]) -> dict[str, Any]:
     """Return the content of a table that fits `model` to `target`, on the columns of a schema.
 
     The schema's own outcome and follow-up time are moved to `ignore`, so that they do not become inputs unnoticed.
 
     Args:
-        kept: columns that must not be moved to `ignore`.
+        protected_columns: columns that must not be moved to `ignore`.
     """
     content = change_model(schema.model_dump(mode="json", exclude={"baseline"}), model)
     outcomes = {schema.target, *schema.non_negative}  # `non_negative` lists survival times, exposures and counts
     if schema.validation is not None:
         outcomes |= {name for name in (schema.validation.time, schema.validation.column) if name}
-    dropped = sorted(outcomes - {target, *kept, *schema.include})
+    dropped = sorted(outcomes - {target, *protected_columns, *schema.include})
     for name in dropped:
         del content["columns"][name]
     if schema.model == "statistics":

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.kind import Description
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.regression.design import Design
@@ -94,12 +95,13 @@ class RegressionKind(SumKind):
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
         return present_regression(self.settings, fields)
 
+    @renamed_arguments(own="known_counts")
     def describe_rows(
         self,
         store: Store,
         round_: int,
         state: State,
-        own: Mapping[str, Estimate],
+        known_counts: Mapping[str, Estimate],
         used: Mapping[str, Estimate | None] | None = None,
     ) -> dict[str, Any]:
         """Return the counts of used and excluded rows for summary.json, with each site's count if it is published."""
@@ -108,7 +110,7 @@ class RegressionKind(SumKind):
             flow = read_flow(site_state or {})
             if flow:
                 used_by_site[site] = flow["used"]
-        return super().describe_rows(store, round_, state, own, used_by_site)
+        return super().describe_rows(store, round_, state, known_counts, used_by_site)
 
     def mark_rows(self, rows: Columns, client: str) -> Columns:
         return Design(self.table).at_site(rows, client)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any, Literal
 
+from fedbucket.aliases import renamed_arguments, renamed_fields
 from fedbucket.learners.results.lenient import as_mapping, as_number, as_numbers, as_text
 from fedbucket.learners.results.scores import Gain
 
@@ -38,20 +39,21 @@ class MetricComparison:
     gains: Mapping[str, Gain]
 
 
+@renamed_fields(own="uses_own_rows")
 @dataclass(frozen=True)
 class ClientResult:
     """The models' metrics at one client.
 
     Attributes:
         rows: the number of rows evaluated.
-        own: whether the evaluated rows are the client's held-out rows, and not the common test set.
+        uses_own_rows: whether the evaluated rows are the client's held-out rows, and not the common test set.
         personalized_gains: the gain of the client's personalised model over its better local-only model, by metric.
         best_alone_model: the name of that better model; None if the client has only one local-only model.
     """
 
     client: str
     rows: int
-    own: bool
+    uses_own_rows: bool
     results: Mapping[str, MetricComparison]
     personalized_gains: Mapping[str, Gain] = field(default_factory=dict)
     best_alone_model: str | None = None
@@ -77,18 +79,19 @@ def results_of(models: Mapping[str, Any], gains: Mapping[str, Any]) -> dict[str,
     return results
 
 
-def client_result(client: str, found: Mapping[str, Any]) -> ClientResult:
-    """Parse `found`, a client's entry in the per-client evaluation of a summary."""
-    gains = {"alone": found.get("gains"), BEST_ALONE: found.get("gains_over_best_alone")}
-    results = results_of(as_mapping(found.get("metrics")), gains)
-    personalized = as_mapping(found.get("personalized_gains_over_best_alone", found.get("personalized_gains")))
+@renamed_arguments(found="entry")
+def client_result(client: str, entry: Mapping[str, Any]) -> ClientResult:
+    """Parse a client's entry in the per-client evaluation of a summary."""
+    gains = {"alone": entry.get("gains"), BEST_ALONE: entry.get("gains_over_best_alone")}
+    results = results_of(as_mapping(entry.get("metrics")), gains)
+    personalized = as_mapping(entry.get("personalized_gains_over_best_alone", entry.get("personalized_gains")))
     return ClientResult(
         client=client,
-        rows=int(as_number(found.get("rows")) or 0),
-        own=bool(found.get("own")),
+        rows=int(as_number(entry.get("rows")) or 0),
+        uses_own_rows=bool(entry.get("own")),
         results=results,
         personalized_gains=_parse_gains({name: personalized.get(name) for name in results}),
-        best_alone_model=as_text(found.get("best_alone_model")),
+        best_alone_model=as_text(entry.get("best_alone_model")),
     )
 
 

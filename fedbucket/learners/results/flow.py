@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from fedbucket.aliases import renamed_fields
 from fedbucket.learners.results.exhibits import Row, Table
 from fedbucket.learners.results.intervals import Estimate, Z, estimate_from_bounds, estimate_from_sd
 from fedbucket.learners.results.names import Names
@@ -44,18 +45,19 @@ _MARGINS_NOTE = (
 )
 
 
+@renamed_fields(leaving="exclusions")
 @dataclass(frozen=True)
 class Stage:
     """One box of the diagram, and the counts that leave the flow between it and the next box.
 
     Attributes:
         count: the formatted count; empty if the study does not know it.
-        leaving: pairs of a reason and its formatted count.
+        exclusions: pairs of a reason and its formatted count.
     """
 
     label: str
     count: str
-    leaving: tuple[tuple[str, str], ...] = ()
+    exclusions: tuple[tuple[str, str], ...] = ()
 
 
 @dataclass(frozen=True)
@@ -83,7 +85,7 @@ class Flow:
         rows = []
         for stage in self.stages:
             rows.append(Row(stage.label, (stage.count,)))
-            rows += [Row(reason, (count,), is_indented=True) for reason, count in stage.leaving]
+            rows += [Row(reason, (count,), is_indented=True) for reason, count in stage.exclusions]
         return Table("flow", self.title, ("Stage", "Count"), tuple(rows), self.notes)
 
 
@@ -150,7 +152,7 @@ def add_counts(counts: Iterable[Estimate]) -> Estimate:
     counts = list(counts)
     recovered_total = sum(_undo_clipping(count) for count in counts)
     noise_sd = math.hypot(*(count.error for count in counts))
-    low, high = estimate_from_sd(recovered_total, noise_sd).within(least=0).ends
+    low, high = estimate_from_sd(recovered_total, noise_sd).within(minimum=0).ends
     value = sum(count.value for count in counts)
     return estimate_from_bounds(value, min(low, value), max(high, value))
 

@@ -4,6 +4,7 @@ import math
 
 import numpy as np
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.documents import Document
 from fedbucket.tables.rows.encoding import Floats
 
@@ -41,7 +42,8 @@ class Estimate(Document):
         low, high = self.ends
         return high - low
 
-    def within(self, least: float = -math.inf, most: float = math.inf) -> "Estimate":
+    @renamed_arguments(most="maximum", least="minimum")
+    def within(self, minimum: float = -math.inf, maximum: float = math.inf) -> "Estimate":
         """Clip the value and its interval to the possible range, such as 0 to 1. `error` is unchanged.
 
         If noise has pushed the whole interval beyond a limit, the result is still one standard error wide, so that it
@@ -49,11 +51,11 @@ class Estimate(Document):
         """
 
         def clip(number: float) -> float:
-            return min(max(number, least), most)
+            return min(max(number, minimum), maximum)
 
         low, high = self.ends
-        low = min(low, most - self.error)
-        high = max(high, least + self.error)
+        low = min(low, maximum - self.error)
+        high = max(high, minimum + self.error)
         return Estimate(value=clip(self.value), error=self.error, low=clip(low), high=clip(high))
 
 

@@ -5,6 +5,7 @@ An estimate's *margin* is the distance from its value to the farther end of its 
 
 import math
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.results.intervals import Estimate
 from fedbucket.wording import SPACE
 
@@ -152,14 +153,15 @@ def format_share(estimate: Estimate, interval_name: str = "", sign: bool = True)
     return _append_interval(format_percent(estimate.value, decimals, sign), low_text, high_text, interval_name)
 
 
-def format_count(count: Estimate, with_margin: bool = False, most: float = math.inf) -> str:
+@renamed_arguments(most="group_size")
+def format_count(count: Estimate, with_margin: bool = False, group_size: float = math.inf) -> str:
     """Format an exact or noised count.
 
     A noised count is rounded to the leading digit of its margin, as in "11,140 ± 70". If its interval includes 0, the
     interval is given instead. An exact count from 1 to 4 is marked as unsafe to publish.
 
     Args:
-        most: the printed size of the count's group. Rounding never makes the count exceed it.
+        group_size: the printed size of the count's group. Rounding never makes the count exceed it.
     """
     margin = round_margin(margin_of(count))
     if not margin:
@@ -173,8 +175,8 @@ def format_count(count: Estimate, with_margin: bool = False, most: float = math.
     # Also give the interval if the text would imply a negative count, as "15 ± 20" does.
     shows_range = may_be_zero or (with_margin and round_count(count) < margin)
     if shows_range:
-        return f"{max(math.floor(low), 0):,} to {math.ceil(min(high, most)):,}"
-    text = format_number(min(round_count(count), most), 0)
+        return f"{max(math.floor(low), 0):,} to {math.ceil(min(high, group_size)):,}"
+    text = format_number(min(round_count(count), group_size), 0)
     if with_margin:
         return f"{text}{SPACE}±{SPACE}{format_margin(margin)}"
     return text

@@ -6,6 +6,7 @@ from math import sqrt
 from statistics import fmean, stdev
 from typing import Literal
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
@@ -97,12 +98,13 @@ def is_error(metric: str) -> bool:
     return bool(words & _ERROR_METRIC_WORDS or _ERROR_METRIC_PATTERN.search(metric.lower()))
 
 
-def gains(model: Scores, over: Scores) -> dict[str, Gain]:
+@renamed_arguments(over="reference")
+def gains(model: Scores, reference: Scores) -> dict[str, Gain]:
     """Return the gain of `model` over another model on the same rows, by metric."""
-    return {name: _gain(model, over, name) for name in model.metrics if name in over.metrics}
+    return {name: _gain(model, reference, name) for name in model.metrics if name in reference.metrics}
 
 
-def _gain(model: Scores, over: Scores, metric: str) -> Gain:
+def _gain(model: Scores, reference: Scores, metric: str) -> Gain:
     """Return the gain, with a grouped jackknife interval (Miller, 1974) from Student's t.
 
     The difference is paired, so errors that both models make cancel. On a small set, the models may agree on every row.
@@ -110,20 +112,20 @@ def _gain(model: Scores, over: Scores, metric: str) -> Gain:
     as if they had disagreed on one more row (Agresti and Min, 2005). Any other metric gets no interval in that case.
     """
     sign = -1 if is_error(metric) else 1
-    gain = sign * (model.metrics[metric] - over.metrics[metric])
+    gain = sign * (model.metrics[metric] - reference.metrics[metric])
     groups = len(model.partial)
-    if groups < 2 or any(metric not in part for part in (*model.partial, *over.partial)):
+    if groups < 2 or any(metric not in part for part in (*model.partial, *reference.partial)):
         return Gain(gain=gain)
 
     pseudo_values = []
-    for model_metrics, baseline_metrics in zip(model.partial, over.partial, strict=True):
+    for model_metrics, baseline_metrics in zip(model.partial, reference.partial, strict=True):
         partial_gain = sign * (model_metrics[metric] - baseline_metrics[metric])
         pseudo_values.append(groups * gain - (groups - 1) * partial_gain)
     variance = stdev(pseudo_values) ** 2 / groups
     if metric == "accuracy":
         variance += 1 / (model.rows + 2) ** 2
     half_width = students_t(groups - 1) * sqrt(variance)
-    if half_width <= _ROUNDING_TOLERANCE * max(abs(model.metrics[metric]), abs(over.metrics[metric])):
+    if half_width <= _ROUNDING_TOLERANCE * max(abs(model.metrics[metric]), abs(reference.metrics[metric])):
         return Gain(gain=gain)
     return Gain(gain=gain, low=gain - half_width, high=gain + half_width)
 
@@ -148,16 +150,17 @@ def average(scores: Sequence[Scores]) -> Scores:
     )
 
 
-def combine_scores(places: Sequence[Scores]) -> Scores:
-    """Return the mean of one model's scores on several sets of rows (`places`), weighted by their numbers of rows.
+@renamed_arguments(places="score_sets")
+def combine_scores(score_sets: Sequence[Scores]) -> Scores:
+    """Return the mean of one model's scores on several sets of rows, weighted by their numbers of rows.
 
     For accuracy this equals the pooled value. The jackknife leaves out each group of each set once.
     """
-    weights = [scores.rows for scores in places]
-    metrics = [scores.metrics for scores in places]
+    weights = [scores.rows for scores in score_sets]
+    metrics = [scores.metrics for scores in score_sets]
     partial = []
-    if all(scores.partial for scores in places):
-        for index, scores in enumerate(places):
+    if all(scores.partial for scores in score_sets):
+        for index, scores in enumerate(score_sets):
             for metrics_without_group in scores.partial:
                 jackknife_sample = metrics.copy()
                 jackknife_sample[index] = metrics_without_group

@@ -66,7 +66,7 @@ def reconcile_sizes(sizes: Sequence[Estimate], residual: int | None, threshold: 
     Both `sizes` and the result start with the total. `reconcile_counts` describes the other arguments.
     """
     total, *group_sizes = sizes
-    total = total.within(least=0)
+    total = total.within(minimum=0)
     if not group_sizes:
         return [total]
     # Treat the groups as the levels of one column, in a table without groups.
@@ -159,7 +159,7 @@ def _find_shifts(matrix: Floats, totals: Floats) -> Floats:
 
 
 def _replace_count(count: Count, value: float, size: Estimate, is_present: bool) -> Count:
-    rows = _replace_value(count.rows.within(least=0), value, is_present)
+    rows = _replace_value(count.rows.within(minimum=0), value, is_present)
     if count.share is None or not size.value:
         return Count(rows)
     share = _replace_value(count.share.within(0, 1), min(value / size.value, 1.0), is_present)

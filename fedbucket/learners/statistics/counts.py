@@ -59,7 +59,7 @@ def read_count(state: State) -> Estimate:
     """Return the number of eligible rows or protected persons."""
     stored = _CountsState(state)
     units = stored.units if stored.noise_sd else round(stored.units)
-    return estimate_from_sd(units, stored.noise_sd).within(least=0)
+    return estimate_from_sd(units, stored.noise_sd).within(minimum=0)
 
 
 def read_persons(state: State) -> int:

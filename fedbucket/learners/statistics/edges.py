@@ -8,6 +8,7 @@ import math
 
 import numpy as np
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.sums.distribution import Distribution, round_between
 from fedbucket.protocol.settings import Date, Numeric
 from fedbucket.tables.rows.encoding import Floats, range_ends
@@ -43,14 +44,15 @@ def round_edges(column: Numeric | Date, low: float, high: float, bins: int = BIN
     return np.array([float(f"{step * multiple:.15g}") for multiple in multiples])
 
 
-def split_full_bins(edges: Floats, learned: Distribution, most: int) -> Floats:
-    """Split the bins that `learned` expects to be fullest, until there are `most` edges or no bin is worth splitting.
+@renamed_arguments(most="max_edges")
+def split_full_bins(edges: Floats, learned: Distribution, max_edges: int) -> Floats:
+    """Split the bins that `learned` expects to be fullest, until there are `max_edges` or no bin is worth splitting.
 
     Equal bins alone would put every quartile of a skewed column into the first bin.
     """
     least_width = NARROW * float(np.diff(edges).max())
-    least_rows = learned.mass.sum() / most  # `mass` has the estimated rows in each interval
-    for _ in range(most - len(edges)):
+    least_rows = learned.mass.sum() / max_edges  # `mass` has the estimated rows in each interval
+    for _ in range(max_edges - len(edges)):
         cut = _cut_fullest_bin(edges, learned, least_rows, least_width)
         if cut is None:
             break

@@ -22,6 +22,7 @@ from typing import Any
 
 import numpy as np
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.statistics.counter import HistogramLearner
 from fedbucket.learners.statistics.exact import ExactStatisticsLearner
@@ -227,14 +228,15 @@ def count_error(settings: FederationSettings) -> float:
     return learner.count_scale * learner.study.noise_at(counting_round.share)
 
 
-def read_histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram]:
+@renamed_arguments(of="study")
+def read_histograms(study: Counting, counts: State | Floats) -> dict[str, Histogram]:
     """Return each column's histogram.
 
     Args:
-        of: the statistics study.
+        study: the statistics study.
         counts: the tensors of its final model or, for the superseded `task = "statistics"`, one vector of all counts.
     """
-    columns = _split_by_column(of, counts)
+    columns = _split_by_column(study, counts)
     if isinstance(counts, np.ndarray):
         shown_edges = {}
         summaries = {}
@@ -242,25 +244,25 @@ def read_histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram
             if len(edges):  # a category has no edges
                 shown_edges[name] = edges
                 without_missing = column_counts[:-1]
-                summaries[name] = BinnedColumn(edges, without_missing, of.error).summarise()
+                summaries[name] = BinnedColumn(edges, without_missing, study.error).summarise()
     else:
-        shown_edges = of.learner.shown_edges(counts)
-        all_groups = list(range(len(of.learner.groups)))
-        summaries = of.learner.summarise(counts, all_groups)
+        shown_edges = study.learner.shown_edges(counts)
+        all_groups = list(range(len(study.learner.groups)))
+        summaries = study.learner.summarise(counts, all_groups)
 
     by_name = {}
     for name, (edges, column_counts) in columns.items():
-        column = of.table.columns[name]
+        column = study.table.columns[name]
         if isinstance(column, Category):
-            by_label = _level_counts(column, column_counts, of.threshold_of(name), of.error)
+            by_label = _level_counts(column, column_counts, study.threshold_of(name), study.error)
             without_counts = Histogram(counts={}, quantiles={})
         else:
-            merged_counts, sds = _merge_bins(edges, column_counts, shown_edges[name], of.error)
+            merged_counts, sds = _merge_bins(edges, column_counts, shown_edges[name], study.error)
             by_label = _bin_counts(column, shown_edges[name], merged_counts, sds)
-            digits = _EXACT_DIGITS if of.is_exact else _digits_to_distinguish(edges)
+            digits = _EXACT_DIGITS if study.is_exact else _digits_to_distinguish(edges)
             without_counts = _make_histogram_of_quantiles(column, summaries[name], digits)
         values = {label: count.value for label, count in by_label.items()}
-        intervals = {label: count.within(least=0).ends for label, count in by_label.items()}
+        intervals = {label: count.within(minimum=0).ends for label, count in by_label.items()}
         by_name[name] = replace(without_counts, counts=values, count_intervals=intervals)
     return by_name
 
@@ -324,29 +326,30 @@ def _level_counts(column: Category, counts: Floats, threshold: float | None, sd:
     return {level: estimate_from_sd(count, sd) for level, count in named_counts.items()} | {other_label: others}
 
 
-def apply_private_ranges(of: Counting, counts: State | Floats) -> Table:
+@renamed_arguments(of="study")
+def apply_private_ranges(study: Counting, counts: State | Floats) -> Table:
     """Replace the ranges and levels that were learned from raw data by private estimates from the noised counts.
 
     A column with too few rows for the noise is left unchanged, and stays in `learned`. Without differential privacy,
     the whole table is returned unchanged. The arguments are those of `read_histograms`.
     """
-    if of.guarantee is None:
-        return of.table
-    columns = dict(of.table.columns)
-    by_column = _split_by_column(of, counts)
+    if study.guarantee is None:
+        return study.table
+    columns = dict(study.table.columns)
+    by_column = _split_by_column(study, counts)
     still_learned = []
-    for name in of.table.learned:
-        criterion = of.table.include.get(name)
+    for name in study.table.learned:
+        criterion = study.table.include.get(name)
         if criterion is not None and criterion.one_of:  # these levels are agreed, and must stay
             update = {"levels": tuple(dict.fromkeys(criterion.one_of))}
         else:
             edges, column_counts = by_column[name]
-            update = _derive_column_settings(columns[name], edges, column_counts, of.error, of.threshold)
+            update = _derive_column_settings(columns[name], edges, column_counts, study.error, study.threshold)
         if update:
             columns[name] = columns[name].model_copy(update=update)
         else:
             still_learned.append(name)
-    return of.table.model_copy(update={"columns": columns, "learned": tuple(still_learned)})
+    return study.table.model_copy(update={"columns": columns, "learned": tuple(still_learned)})
 
 
 def _derive_column_settings(

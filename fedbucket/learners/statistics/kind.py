@@ -110,7 +110,7 @@ class CountsKind(ReportKind):
 
         fields = describe_counts(counts, total, self.unit, self.table.outcome, persons)
         fields["reading"] = f"{self.describe().model}."
-        flow = self.describe_rows(store, round_, state, own={"used": total}, used=counts)
+        flow = self.describe_rows(store, round_, state, {"used": total}, used=counts)
         return fields | flow | {"tables": [*fields["tables"], *flow["tables"]]}
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:

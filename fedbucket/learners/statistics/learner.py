@@ -166,7 +166,7 @@ class StatisticsLearner(HistogramLearner):
                 expected = Distribution(edges, np.ones(BINS))  # assume an even spread over the agreed range
                 max_edges = max(target_bin_count + 1, len(edges))
             shown_edges.append(edges)
-            counted_edges.append(split_full_bins(edges, expected, most=max_edges))
+            counted_edges.append(split_full_bins(edges, expected, max_edges=max_edges))
         return {
             "statistics.edges": self._stack_edges(counted_edges),
             "statistics.shown_edges": self._stack_edges(shown_edges),

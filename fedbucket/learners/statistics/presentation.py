@@ -285,7 +285,7 @@ def _list_bins(name: str, column: Mapping[str, Any], baseline: BaselineTable, no
     stored_intervals = column.get("count_intervals", {})
     bins = {}
     for label, value in zip(column["counts"], values.tolist(), strict=True):
-        low, high = stored_intervals.get(label) or estimate_from_sd(value, noise_sd).within(least=0).ends
+        low, high = stored_intervals.get(label) or estimate_from_sd(value, noise_sd).within(minimum=0).ends
         bins[label] = estimate_from_bounds(value, min(low, value), max(high, value))
     return bins
 

@@ -92,7 +92,7 @@ def _read_size(baseline: dict[str, Any], group: str) -> Estimate:
     count_line = baseline["lines"][0]  # the first line has the size of each group
     group_index = baseline["groups"].index(group)
     size = count_line["cells"][group_index]
-    return estimate_from_sd(size["value"], size["noise"]).within(least=0)
+    return estimate_from_sd(size["value"], size["noise"]).within(minimum=0)
 
 
 def _describe_column(table: Table, name: str, histogram: Histogram) -> dict[str, Any]:

@@ -305,7 +305,7 @@ def _format_level(cell: Cell, size: Estimate | None) -> str:
             most = round_count(size)
         else:  # the group may be empty, so its size is printed as a range from 0
             most = size_high
-    text = format_count(count, most=most)
+    text = format_count(count, group_size=most)
     if share is None:
         return text
     count_low, _ = count.ends

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.built_in import BUILT_IN, task_mismatch
 from fedbucket.learners.evaluation.presentation import present_prediction
 from fedbucket.learners.flow_results import describe_flow, read_absences
@@ -220,18 +221,19 @@ class SumKind(ModelKind):
         phrases = [f"{purpose} ({ranges(numbers)})" for purpose, numbers in rounds.items()]
         return f"Rounds by purpose: {series(phrases)}."
 
+    @renamed_arguments(own="known_counts")
     def describe_rows(
         self,
         store: Store,
         round_: int,
         state: State,
-        own: Mapping[str, Estimate],
+        known_counts: Mapping[str, Estimate],
         used: Mapping[str, Estimate | None] | None = None,
     ) -> dict[str, Any]:
         """Return the flow of rows and the missing sites of global model `round_`, as fields of summary.json.
 
         Args:
-            own: row counts that the kind's results already contain, keyed by fate, such as "held_out".
+            known_counts: row counts that the kind's results already contain, keyed by fate, such as "held_out".
             used: with per-site results, each site's used rows; None for a site that did not answer.
         """
         used = used or {}
@@ -239,8 +241,8 @@ class SumKind(ModelKind):
         for site, site_state in read_sites(state, self.settings.roster).items():
             used_rows = used.get(site)
             if site_state is not None and used_rows is not None:
-                known_counts = {"used": used_rows}
-                sites[site] = self.count_fates(site_state, known_counts) or known_counts
+                known_site_counts = {"used": used_rows}
+                sites[site] = self.count_fates(site_state, known_site_counts) or known_site_counts
 
         absences = read_absences(store, self.settings, self.plan, round_)
         rows_changed = False
@@ -249,12 +251,13 @@ class SumKind(ModelKind):
             has_missed_fitting_round = any("fitting" in purposes for purposes in absences.missed.values())
             if not has_missed_fitting_round:
                 rows_changed = have_rows_changed(store, self.settings.name, self.plan, round_, state)
-        counts = self.count_fates(state, own)
+        counts = self.count_fates(state, known_counts)
         columns = self.list_flow_columns()
         return describe_flow(self.settings, counts, absences, columns=columns, sites=sites, rows_changed=rows_changed)
 
-    def count_fates(self, state: State, own: Mapping[str, Estimate]) -> dict[str, Estimate] | None:
-        """Return the number of rows with each fate. The counts in `own` override the counts in `state`.
+    @renamed_arguments(own="known_counts")
+    def count_fates(self, state: State, known_counts: Mapping[str, Estimate]) -> dict[str, Estimate] | None:
+        """Return the number of rows with each fate. The `known_counts` override the counts in `state`.
 
         Returns None if the study does not count the flow of rows.
         """
@@ -263,7 +266,7 @@ class SumKind(ModelKind):
             return None
         if not self.needs_complete_rows:
             del counts["incomplete"]
-        return counts | dict(own)
+        return counts | dict(known_counts)
 
     def list_flow_columns(self) -> dict[str, list[str]]:
         """Map each reason for leaving out a row to the columns that can cause it."""

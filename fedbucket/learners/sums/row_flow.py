@@ -200,7 +200,7 @@ def read_flow(state: State) -> dict[str, Estimate] | None:
         return None
     estimates = {}
     for fate, count, noise_sd in zip(FATES, flow.counts.tolist(), flow.noise_sds.tolist(), strict=True):
-        estimates[fate] = estimate_from_sd(count, noise_sd).within(least=0)
+        estimates[fate] = estimate_from_sd(count, noise_sd).within(minimum=0)
     return estimates
 
 

@@ -97,7 +97,7 @@ class SumSite(Site[Predictor]):
 
     def update(self, assignment: Assignment, /) -> Learned:
         """Return the round's sum. The work on images or texts pauses when the time is up, and resumes from caches."""
-        self._checkpointer = assignment.saves
+        self._checkpointer = assignment.checkpointer
         try:
             return self._sums(assignment)
         finally:

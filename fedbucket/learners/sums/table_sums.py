@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.blocks import ClientBlocks
 from fedbucket.client.checkpoints import Checkpoint
@@ -181,7 +182,7 @@ class TableSums:
             total = total + part_sum
             # Let a job pause between blocks. Pausing requires a checkpoint, but a resumed sum starts again from the
             # first block, so a placeholder is enough.
-            assignment.saves.step_done(lambda: Checkpoint({"cached": np.zeros(1)}, {}))
+            assignment.checkpointer.step_done(lambda: Checkpoint({"cached": np.zeros(1)}, {}))
         if has_blocks:
             total = learner.finish_sum(round_, total)
         return Learned({SUM: total}, is_sum=True)
@@ -342,13 +343,14 @@ def divide_as_declared(settings: FederationSettings, trained: int, held_out: int
     return trained - fifth, fifth
 
 
-def required_rows(own: ClientSettings, settings: FederationSettings) -> int:
+@renamed_arguments(own="client_settings")
+def required_rows(client_settings: ClientSettings, settings: FederationSettings) -> int:
     """Return the minimum number of persons that a sum must cover.
 
     With differential privacy this is 0, because refusing a small sum would itself reveal something about the data.
     """
     if settings.sends_exact_sums:
-        return own.min_rows or 0
+        return client_settings.min_rows or 0
     return 0
 
 

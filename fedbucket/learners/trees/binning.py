@@ -9,6 +9,7 @@ float32, as in XGBoost and most other tools for trees.
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.sums.ranges import within_agreed_range
 from fedbucket.learners.trees.schedule import LARGEST_UPLOAD, OTHER_NUMBERS
 from fedbucket.learners.trees.state import MIN_TARGET_SCALE, TreesState
@@ -203,15 +204,16 @@ def _make_grid(bits: int) -> Floats:
     return np.concatenate([-np.flip(non_negative[1:]), non_negative])
 
 
-def choose_cuts(gaps: Floats, counts: Floats, most: int) -> Floats:
-    """Choose up to `most` cuts that give bins of about equally many rows. A frequent value fills only one bin.
+@renamed_arguments(most="max_cuts")
+def choose_cuts(gaps: Floats, counts: Floats, max_cuts: int) -> Floats:
+    """Choose up to `max_cuts` cuts that give bins of about equally many rows. A frequent value fills only one bin.
 
     Args:
         gaps: the candidate cuts, one between each two neighbouring occupied cells, shape (k − 1,).
         counts: the rows in those cells, shape (k,).
     """
-    if len(gaps) > most:
-        bins = most + 1
+    if len(gaps) > max_cuts:
+        bins = max_cuts + 1
         capped_counts = np.minimum(counts, counts.sum() / bins)
         mass_below = np.cumsum(capped_counts)[:-1]
         quantiles = mass_below[-1] * np.arange(1, bins) / bins

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.evaluation.presentation import INCLUDES_SITE
 from fedbucket.learners.kind import Description
 from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
@@ -155,8 +156,8 @@ class ValidationKind(ReportKind):
         fields = results.to_fields()
         fields["reading"] = f"{self.describe().model}."
         fields |= store_notices(self._list_notices(state, results))
-        used_by_site = {site: findings.rows.within(least=0) for site, findings in sites.items() if findings}
-        flow = self.describe_rows(store, round_, state, {"used": results.overall.rows.within(least=0)}, used_by_site)
+        used_by_site = {site: findings.rows.within(minimum=0) for site, findings in sites.items() if findings}
+        flow = self.describe_rows(store, round_, state, {"used": results.overall.rows.within(minimum=0)}, used_by_site)
         return fields | flow | {"tables": [*fields["tables"], *flow["tables"]]}
 
     def _list_notices(self, state: State, results: ValidationResults) -> list[Notice]:
@@ -174,18 +175,19 @@ class ValidationKind(ReportKind):
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
         return present_validation(self.settings, fields)
 
-    def count_fates(self, state: State, own: Mapping[str, Estimate]) -> dict[str, Estimate] | None:
+    @renamed_arguments(own="known_counts")
+    def count_fates(self, state: State, known_counts: Mapping[str, Estimate]) -> dict[str, Estimate] | None:
         """Return how many rows were used, and how many were left out for each reason (their *fates*).
 
         A study without differential privacy also counts the complete rows that got no prediction. They are the
-        difference between the usable rows in `state` and the rows that the validation measured, `own["used"]`.
+        difference between the usable rows in `state` and the rows that the validation measured, `known_counts["used"]`.
         """
-        counts = super().count_fates(state, own)
+        counts = super().count_fates(state, known_counts)
         flow = read_flow(state)
         if counts is None or flow is None or self.settings.uses_dp:
             return counts
         used = counts.pop("used")  # it is added again below, so that it stays the last key
-        lost_rows = round(flow["used"].value - own["used"].value)
+        lost_rows = round(flow["used"].value - known_counts["used"].value)
         if lost_rows > 0:
             # A time column marks a survival prediction. A Cox model that takes its baseline hazard from the site's rows
             # predicts nothing at a site without an event or without follow-up up to the horizon. The results describe

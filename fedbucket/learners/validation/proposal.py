@@ -147,7 +147,7 @@ class ValidationRequest(ValidationSpecification, ModelRequest):
 
         field = "event" if request.event else "target"
         target = find_column(schema, field, request.choose_target(scope.target) or schema.target)
-        retargeted = retarget(schema, "validation", target, kept=used_columns)
+        retargeted = retarget(schema, "validation", target, protected_columns=used_columns)
         content = {name: value for name, value in retargeted.items() if name in SHARED_SETTINGS}
         content["columns"] = {
             name: column for name, column in retargeted["columns"].items() if name in {target, *used_columns}

@@ -108,7 +108,7 @@ class ValidationResults:
         """Return a row per figure. A site or group whose figures are all withheld gets only its size."""
         if findings is None:
             return [(self.unit, *_EMPTY_CELLS)]
-        size = findings.rows.within(least=0)
+        size = findings.rows.within(minimum=0)
         low, high = size.ends
         rows: list[tuple[str, Cell, Cell, Cell]] = [(self.unit, round(size.value), round(low), round(high))]
         if is_part and all(isinstance(figure, str) for figure in findings.figures.values()):
@@ -311,7 +311,7 @@ def _to_json(findings: Findings | None) -> dict[str, Any] | None:
         return None
     figures = findings.figures.items()
     return {
-        "rows": findings.rows.within(least=0).model_dump(),
+        "rows": findings.rows.within(minimum=0).model_dump(),
         "metrics": {name: figure.model_dump() for name, figure in figures if isinstance(figure, Estimate)},
         "withheld": {name: figure for name, figure in figures if isinstance(figure, str)},
         "unfamiliar_inputs": findings.unfamiliar.model_dump() if findings.unfamiliar else None,

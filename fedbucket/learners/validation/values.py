@@ -120,8 +120,8 @@ class ValueSums(OutcomeSums):
         mean_signed = _estimate_mean(signed, squares_bound, moments, _LOST_ERROR, widest=math.inf)
         mean_absolute = _estimate_mean(absolute, squares_bound, moments, _LOST_ERROR)
 
-        mae = _rescale(mean_absolute, limit, least=0.0)
-        rmse = _rescale(mean_square, limit, least=0.0, power=0.5)
+        mae = _rescale(mean_absolute, limit, min_mean=0.0)
+        rmse = _rescale(mean_square, limit, min_mean=0.0, power=0.5)
         figures = {
             "r2": r2,
             "mean_error": _rescale(mean_signed, limit),
@@ -231,10 +231,10 @@ def _bound_by_mae(rmse: Figure, mae: Figure) -> Figure:
     return estimate_from_bounds(rmse.value, max(low, floor), high)
 
 
-def _rescale(mean: Figure, limit: float, least: float = -math.inf, power: float = 1.0) -> Figure:
+def _rescale(mean: Figure, limit: float, min_mean: float = -math.inf, power: float = 1.0) -> Figure:
     """Return `limit * max(mean, least) ** power`, which converts a mean to the outcome's unit."""
     if isinstance(mean, str):
         return mean
-    mean = mean.within(least)
+    mean = mean.within(min_mean)
     low, high = mean.ends
     return estimate_from_bounds(limit * mean.value**power, limit * low**power, limit * high**power)

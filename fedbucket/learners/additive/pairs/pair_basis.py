@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.additive.basis import rank_knots
 from fedbucket.learners.additive.nodes import KNOTS, Term
 from fedbucket.learners.additive.state import AdditiveState
@@ -43,19 +44,21 @@ def count_pairs(inputs: int) -> int:
     return min(MAX_PAIRS, math.comb(inputs, 2))
 
 
-def count_features(term: Term, waves: Waves) -> int:
+@renamed_arguments(waves="cosines")
+def count_features(term: Term, cosines: Waves) -> int:
     """Return how many of a column's `WIDTH` features can differ from 0."""
     if isinstance(term.column, Category):
         return min(term.size, WIDTH)
-    return waves.number
+    return cosines.number
 
 
-def build_basis(terms: list[Term], state: State, waves: Waves) -> Floats:
+@renamed_arguments(waves="cosines")
+def build_basis(terms: list[Term], state: State, cosines: Waves) -> Floats:
     """Return the centred features at the inputs' nodes, shape (nodes, WIDTH). They are 0 for a missing number."""
     basis = np.zeros((terms[-1].nodes.stop, WIDTH))
     marginals = AdditiveState(state)
-    frequencies = np.arange(1.0, waves.number + 1)
-    amplitudes = frequencies**-waves.decay
+    frequencies = np.arange(1.0, cosines.number + 1)
+    amplitudes = frequencies**-cosines.decay
     amplitudes *= math.sqrt(_SQUARED_NORM / (amplitudes @ amplitudes))
     for term, learned_range in zip(terms, marginals.ranges, strict=False):  # the extra last range is the target's
         if term.is_offset:  # an exposure, such as the time under observation, takes part in no interaction

@@ -122,7 +122,7 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
         slots[len(sample) :] = PADDING_SLOT
         clip_norm = 1.0
         sum_rows = bind_rows(module, task.loss, clip_norm, client.micro_batch, inputs, targets, own_model)
-        total = sum_rows(sample=None, slots=slots, saves=NO_CHECKPOINTS)
+        total = sum_rows(sample=None, slots=slots, checkpointer=NO_CHECKPOINTS)
     reason = _explain_zeros(task, sum_rows.lazy.error)  # `lazy.error` is the last error that a row raised
     zeros_note = f"{total.non_finite} of {len(sample)} rows that were tried count as 0, {reason}"
     if total.non_finite > len(sample) / 2:

@@ -143,7 +143,7 @@ class RoundTimer:
             inputs, targets = private_rows(self.task, sample, self.client.device, self.client.micro_batch)
             clip_norm = 1.0  # its value does not affect the time
             sum_rows = bind_rows(module, self.task.loss, clip_norm, self.client.micro_batch, inputs, targets, own_model)
-            sum_rows(sample=None, slots=slots, saves=NO_CHECKPOINTS)
+            sum_rows(sample=None, slots=slots, checkpointer=NO_CHECKPOINTS)
         general_path_count = sum_rows.lazy.singles
         return general_path_count > _count_rows(sample) / 2
 

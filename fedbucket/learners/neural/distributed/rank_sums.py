@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import Checkpoint, Checkpointer
 from fedbucket.learners.neural.distributed.rank_messages import RankReply, RankRequest, list_changing_tensors, pack
@@ -56,10 +57,11 @@ def _request_all(ranks: Ranks, frames: Frames) -> None:
 
 
 @contextmanager
-def save_if_rank_is_lost(saves: Checkpointer, now: Callable[[], Checkpoint]) -> Iterator[None]:
+@renamed_arguments(saves="checkpointer")
+def save_if_rank_is_lost(checkpointer: Checkpointer, now: Callable[[], Checkpoint]) -> Iterator[None]:
     """Save the finished steps before RankLost propagates.
 
-    `saves.step_done` saves only if a checkpoint is due. Losing a rank makes one due, just as SIGTERM does.
+    `checkpointer.step_done` saves only if a checkpoint is due. Losing a rank makes one due, just as SIGTERM does.
     The TrainingPaused that follows the save is suppressed, so that the caller sees RankLost.
 
     Args:
@@ -69,7 +71,7 @@ def save_if_rank_is_lost(saves: Checkpointer, now: Callable[[], Checkpoint]) -> 
         yield
     except RankLost:
         with suppress(TrainingPaused, RoundClosed):
-            saves.step_done(now)
+            checkpointer.step_done(now)
         raise
 
 
@@ -96,18 +98,20 @@ class DividedSums:
 
     Args:
         setup: rank 0's `describe_setup`, which every rank must match before it is sent a slot.
-        own: computes the spans of rank 0 itself.
+        local_sums: computes the spans of rank 0 itself.
     """
 
-    def __init__(self, ranks: Ranks, model: nn.Module, setup: dict[str, str], own: RowSums) -> None:
+    @renamed_arguments(own="local_sums")
+    def __init__(self, ranks: Ranks, model: nn.Module, setup: dict[str, str], local_sums: RowSums) -> None:
         self._ranks = ranks
         self._model = model
         self._setup = setup
-        self._local_sums = own
+        self._local_sums = local_sums
         self._has_compared_setups = False
         self._row_error: BaseException | None = None
 
-    def __call__(self, sample: Slots | None, slots: Slots, saves: Checkpointer) -> ClippedSum:
+    @renamed_arguments(saves="checkpointer")
+    def __call__(self, sample: Slots | None, slots: Slots, checkpointer: Checkpointer) -> ClippedSum:
         """Return the clipped sum over all slots. If any rank fails, no partial sum is returned.
 
         Args:
@@ -127,23 +131,23 @@ class DividedSums:
 
         # The tensor shares memory with `rows`, so resuming also restores the saved assignment of rows to slots.
         checkpointed = {**sums, SLOTS: torch.from_numpy(rows)}
-        resumed = resume(saves, checkpointed, optimizer=None)
+        resumed = resume(checkpointer, checkpointed, optimizer=None)
         # "slots" counts the slots summed so far, and "non_finite" the examples whose gradient was replaced by 0.
         progress = {name: resumed.get(name, 0) for name in ("slots", "non_finite")}
-        take_snapshot = partial(snapshot, checkpointed, optimizer=None, place=progress)
+        take_snapshot = partial(snapshot, checkpointed, optimizer=None, progress=progress)
         unsent_weights = list_changing_tensors(self._model)  # only a sum's first requests carry the weights
         self._row_error = None
         while progress["slots"] < len(rows):
             stop = min(len(rows), progress["slots"] + longest_span * self._ranks.size)
             spans = divide_slots(progress["slots"], stop, micro_batch, self._ranks.size)
-            with save_if_rank_is_lost(saves, take_snapshot):
+            with save_if_rank_is_lost(checkpointer, take_snapshot):
                 self._compare_setups()
                 part, non_finite = self._sum_spans(rows, spans, unsent_weights)
             total += part  # added after all ranks have replied, so that a checkpoint has all of these spans or none
             progress["slots"] = stop
             progress["non_finite"] += non_finite
             unsent_weights = []
-            saves.step_done(take_snapshot)
+            checkpointer.step_done(take_snapshot)
         num_examples = int((rows != PADDING_SLOT).sum())
         warn_of_zeroed_examples(progress["non_finite"], num_examples, self._row_error)
         return ClippedSum(sums, progress["non_finite"])

@@ -30,6 +30,7 @@ import torch
 from torch import Tensor, nn
 from torch.func import vjp, vmap
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.client.privacy.secret_slots import rounding_margin as rounding_margin
 from fedbucket.learners.neural.data.structures import as_batch, count_rows, list_tensors, map_tensors
@@ -132,8 +133,9 @@ class ClippedGradients:
         self._layers: dict[str, Layer] | None = None  # the tapped layers, found on first use
         self._functions: set[str] = set()  # the torch functions that the model and the loss have called
 
+    @renamed_arguments(saves="checkpointer")
     def __call__(
-        self, inputs: Tensor, targets: Tensor, slots: Slots, saves: Checkpointer = NO_CHECKPOINTS
+        self, inputs: Tensor, targets: Tensor, slots: Slots, checkpointer: Checkpointer = NO_CHECKPOINTS
     ) -> ClippedSum:
         """Return the sum at the model's present weights, over the examples that have a slot.
 
@@ -144,7 +146,7 @@ class ClippedGradients:
             targets: shape (n, …).
             slots: the index of the example in each slot, or `PADDING_SLOT`. In production, `random_slots` draws them
                 afresh for every sum.
-            saves: the checkpoints. A resumed sum keeps its original slots. Errors of `saves` propagate.
+            checkpointer: the checkpoints. A resumed sum keeps its original slots. Errors of `checkpointer` propagate.
 
         Raises:
             ValueError: inputs and targets of different length, or too many slots for a sum in float64.
@@ -157,17 +159,18 @@ class ClippedGradients:
             name: torch.zeros(weight.shape, dtype=torch.float64, device=weight.device)
             for name, weight in trained.items()
         }
-        non_finite = self.add_to(sums, inputs, targets, slots, saves)
+        non_finite = self.add_to(sums, inputs, targets, slots, checkpointer)
         warn_of_zeroed_examples(non_finite, int((slots != PADDING_SLOT).sum()))
         return ClippedSum(sums, non_finite)
 
+    @renamed_arguments(saves="checkpointer")
     def add_to(
         self,
         sums: dict[str, Tensor],
         inputs: Any,
         targets: Any,
         slots: Slots,
-        saves: Checkpointer = NO_CHECKPOINTS,
+        checkpointer: Checkpointer = NO_CHECKPOINTS,
         all_slots: int | None = None,
         state: ModelState | None = None,
     ) -> int:
@@ -193,7 +196,7 @@ class ClippedGradients:
         if self._layers is None:  # the layers have not been searched for yet
             self._layers = self._find_tapped_layers(state, inputs, targets)
         # Resuming restores the random state. So it must follow the trial above, which may draw random numbers.
-        progress = resume(saves, checkpointed, optimizer=None)
+        progress = resume(checkpointer, checkpointed, optimizer=None)
         non_finite: int = progress.get("non_finite", 0)
         slots_done = progress.get("slots", 0)
         if progress.get(_NO_TAPS):
@@ -214,7 +217,7 @@ class ClippedGradients:
 
             slots_done = batch.stop
             progress = {"slots": slots_done, "non_finite": non_finite, _NO_TAPS: not self._layers}
-            saves.step_done(partial(snapshot, checkpointed, optimizer=None, place=progress))
+            checkpointer.step_done(partial(snapshot, checkpointed, optimizer=None, progress=progress))
         return non_finite
 
     def find_micro_batch(self, inputs: Tensor, targets: Tensor) -> int:
@@ -233,7 +236,7 @@ class ClippedGradients:
             for gradient in self._compute_gradients(state, inputs, targets):
                 parts: Sequence[Gradient]
                 if isinstance(gradient, Product):
-                    parts = gradient.formed(slice(None))  # multiply the factors out, for all examples
+                    parts = gradient.to_dense(slice(None))  # multiply the factors out, for all examples
                 else:
                     parts = [gradient]
                 squares += [part.squared_norms().detach() for part in parts]
@@ -299,7 +302,7 @@ class ClippedGradients:
         self._functions |= taps.functions
         # Release the recorded layer inputs. `taps` is in a reference cycle, and would keep them until garbage
         # collection.
-        taps.seen.clear()
+        taps.layer_inputs.clear()
         if any(taps.calls[name] != 1 for name in layers):
             self._layers = {}  # the model behaved differently in its trial, so tap no layer from now on
             return self._compute_gradients(state, inputs, targets)
@@ -363,7 +366,7 @@ def _differentiate_example(
         gradients = _backward(loss.sum(), leaves, create_graph=taps.needs_graph)
         untapped_gradients = dict(zip(untapped, gradients[: len(untapped)], strict=True))
         deltas = dict(zip(zeros, gradients[len(untapped) :], strict=True))
-        return loss, (untapped_gradients, deltas, taps.seen)
+        return loss, (untapped_gradients, deltas, taps.layer_inputs)
 
     *_, auxiliary = vjp(forward_and_backward, untapped, zeros, has_aux=True)
     return auxiliary

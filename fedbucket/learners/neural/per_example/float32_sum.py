@@ -41,7 +41,7 @@ def is_supported(sums: Sums, gradients: Sequence[Gradient | Product], target: fl
     """
     products = [gradient for gradient in gradients if isinstance(gradient, Product)]
     for product in products:
-        is_float32 = product.deltas.dtype == product.seen.dtype == torch.float32  # `seen` holds the layer's inputs
+        is_float32 = product.deltas.dtype == product.layer_inputs.dtype == torch.float32
         if not (product.deltas.is_cpu and is_float32):
             return False
 
@@ -96,7 +96,7 @@ class _GroupSum:
         self._sums = {}
         for product in products:
             deltas_by_slot = product.deltas.mT.unbind()  # each of shape (out, T), for an example's T input rows
-            inputs_by_slot = product.seen[:, None].unbind()  # each keeps an examples axis of length 1
+            inputs_by_slot = product.layer_inputs[:, None].unbind()  # each keeps an examples axis of length 1
             self._layers.append((product, deltas_by_slot, inputs_by_slot))
             output_width = product.deltas.shape[2]
             self._sums[product.weight] = sums[product.weight].view(output_width, -1)

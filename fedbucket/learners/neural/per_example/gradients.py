@@ -14,6 +14,8 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from fedbucket.aliases import renamed_arguments, renamed_fields
+
 Sums = Mapping[str, Tensor]
 """The float64 sum over all examples, by parameter name."""
 
@@ -93,6 +95,7 @@ class Outer:
         return Outer(self.weight, self.bias, _zero_examples(self.deltas, examples), _zero_examples(self.rows, examples))
 
 
+@renamed_fields(places="indices")
 @dataclass(frozen=True)
 class LookupGradient:
     """The gradients of an embedding table in which each example looked up T rows.
@@ -101,12 +104,12 @@ class LookupGradient:
     measured norm is then the norm of the vector that is added.
 
     Attributes:
-        places: the indices, shape (examples, T).
+        indices: the looked-up indices, shape (examples, T).
         values: the gradients of the lookups, shape (examples, T, width).
     """
 
     name: str
-    places: Tensor
+    indices: Tensor
     values: Tensor
 
     def squared_norms(self) -> Tensor:
@@ -115,16 +118,17 @@ class LookupGradient:
     def add_to(self, sums: Sums, factors: Tensor) -> None:
         for chunk in self._slices():
             values = self.values[chunk].to(torch.float64, copy=True).mul_(factors[chunk, None, None])
-            sums[self.name].index_add_(0, self.places[chunk].flatten(), values.flatten(0, 1))
+            sums[self.name].index_add_(0, self.indices[chunk].flatten(), values.flatten(0, 1))
 
     def blank(self, examples: Tensor) -> "LookupGradient":
-        return LookupGradient(self.name, self.places, _zero_examples(self.values, examples))
+        return LookupGradient(self.name, self.indices, _zero_examples(self.values, examples))
 
     def _slices(self) -> list[slice]:
         examples = max(1, _FLOAT64_CHUNK // self.values[0].numel())
         return [slice(start, start + examples) for start in range(0, len(self.values), examples)]
 
 
+@renamed_fields(seen="layer_inputs")
 @dataclass(frozen=True)
 class Product:
     """A weight's gradient Σ_t δ_t x_tᵀ and its bias's gradient Σ_t δ_t, kept as factors until `formed` multiplies them.
@@ -133,37 +137,41 @@ class Product:
 
     Attributes:
         deltas: δ, shape (examples, T, out).
-        seen: the layer's inputs, with the examples on the first axis.
+        layer_inputs: the layer's inputs, with the examples on the first axis.
         rows: turns these inputs into x, shape (examples, T, in).
     """
 
     weight: str
     bias: str | None
     deltas: Tensor
-    seen: Tensor
+    layer_inputs: Tensor
     rows: Callable[[Tensor], Tensor]
 
-    def formed(self, examples: slice) -> list[Dense]:
+    def to_dense(self, examples: slice) -> list[Dense]:
         """Compute the explicit gradients of the weight and the bias, for a slice of the examples."""
         deltas = self.deltas[examples]
-        weight_gradients = torch.bmm(deltas.transpose(1, 2), self.rows(self.seen[examples]))
+        weight_gradients = torch.bmm(deltas.transpose(1, 2), self.rows(self.layer_inputs[examples]))
         gradients = [Dense(self.weight, weight_gradients.flatten(1))]
         if self.bias is not None:
             gradients.append(Dense(self.bias, deltas.sum(1)))
         return gradients
 
+    formed = to_dense  # this method's name in earlier releases
 
-def linear_gradient(weight: str, bias: str | None, seen: Tensor, delta: Tensor) -> Outer | Product:
-    """Return a linear layer's gradient from its inputs `seen`, shape (examples, …, in), and δ, (examples, …, out)."""
-    inputs = _flatten_middle_axes(seen)
+
+@renamed_arguments(seen="layer_inputs")
+def linear_gradient(weight: str, bias: str | None, layer_inputs: Tensor, delta: Tensor) -> Outer | Product:
+    """Return a linear layer's gradient from `layer_inputs`, shape (examples, …, in), and δ, (examples, …, out)."""
+    inputs = _flatten_middle_axes(layer_inputs)
     deltas = _flatten_middle_axes(delta)
     return _choose_form(weight, bias, inputs, deltas, to_rows=lambda rows: rows)
 
 
+@renamed_arguments(seen="layer_inputs")
 def convolution_gradient(
-    unfold: Callable[[Tensor], Tensor], weight: str, bias: str | None, seen: Tensor, delta: Tensor
+    unfold: Callable[[Tensor], Tensor], weight: str, bias: str | None, layer_inputs: Tensor, delta: Tensor
 ) -> Outer | Product:
-    """Return a convolution's gradient from its inputs `seen` and δ, both of shape (examples, images, channels, …).
+    """Return a convolution's gradient from `layer_inputs` and δ, both of shape (examples, images, channels, …).
 
     Args:
         unfold: cuts each image into T patches, and returns the shape (images, elements per patch, T).
@@ -176,15 +184,18 @@ def convolution_gradient(
 
     deltas_by_image = delta.flatten(3).transpose(2, 3)  # (examples, images, T, channels)
     deltas = deltas_by_image.flatten(1, 2)  # (examples, images·T, channels)
-    return _choose_form(weight, bias, seen, deltas, extract_patches)
+    return _choose_form(weight, bias, layer_inputs, deltas, extract_patches)
 
 
-def embedding_gradient(padding: int | None, weight: str, _: str | None, seen: Tensor, delta: Tensor) -> LookupGradient:
-    """Return an embedding's gradient from the looked-up indices `seen`, shape (examples, …), and δ.
+@renamed_arguments(seen="layer_inputs")
+def embedding_gradient(
+    padding: int | None, weight: str, _: str | None, layer_inputs: Tensor, delta: Tensor
+) -> LookupGradient:
+    """Return an embedding's gradient from the looked-up indices `layer_inputs`, shape (examples, …), and δ.
 
     Lookups of the `padding` index get a zero gradient. `_` is unused, because an embedding has no bias.
     """
-    indices = seen.flatten(1)
+    indices = layer_inputs.flatten(1)
     values = delta.reshape(len(delta), -1, delta.shape[-1])
     if padding is not None:
         is_padding = indices == padding
@@ -226,7 +237,7 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
         chunk = slice(start, start + chunk_size)
         formed = []
         for product in products:
-            formed += product.formed(chunk)
+            formed += product.to_dense(chunk)
         for dense in formed:
             squares[chunk] += dense.squared_norms()
         norms = squares[chunk].sqrt()

@@ -21,6 +21,7 @@ from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.overrides import TorchFunctionMode
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.neural.data.structures import call_arguments
 from fedbucket.learners.neural.per_example.attention import multi_head_attention
 from fedbucket.learners.neural.per_example.gradients import (
@@ -64,7 +65,7 @@ class Taps(TorchFunctionMode):
     """While this mode is active, supported layers use detached parameters, and get a tap on their output.
 
     Attributes:
-        seen: each layer's input, by the name of its weight.
+        layer_inputs: each layer's input, by the name of its weight.
         layers: the tapped layers, by the name of their weight.
         calls: how often a tapped layer used each weight and bias.
         functions: the names of all torch functions that were called.
@@ -84,12 +85,21 @@ class Taps(TorchFunctionMode):
             functional.multi_head_attention_forward: partial(multi_head_attention, self),
             torch.lstm: partial(lstm, self),
         }
-        # For each entry of `seen`, torch's count of in-place writes when it was recorded; None if it is unknown.
+        # For each entry of `layer_inputs`, torch's count of in-place writes when it was recorded; None if unknown.
         self._write_counts: dict[str, int | None] = {}
-        self.seen: dict[str, Tensor] = {}
+        self.layer_inputs: dict[str, Tensor] = {}
         self.layers: dict[str, Layer] = {}
         self.calls: Counter[str] = Counter()
         self.functions: set[str] = set()
+
+    @property
+    def seen(self) -> dict[str, Tensor]:
+        """The former name of `layer_inputs`, kept for compatibility."""
+        return self.layer_inputs
+
+    @seen.setter
+    def seen(self, layer_inputs: dict[str, Tensor]) -> None:
+        self.layer_inputs = layer_inputs
 
     @property
     def needs_graph(self) -> bool:
@@ -123,19 +133,20 @@ class Taps(TorchFunctionMode):
 
     cut = detach_parameters  # an earlier name, kept for existing callers
 
-    def tap(self, output: Tensor, weight: Tensor, bias: Tensor | None, seen: Tensor, gradient: Any) -> Tensor:
-        """Record a layer's input `seen` and its `Layer.gradient`, and return its output with the tap added."""
-        zeros = self._record_call(output.shape, weight, bias, seen, gradient)
+    @renamed_arguments(seen="layer_inputs")
+    def tap(self, output: Tensor, weight: Tensor, bias: Tensor | None, layer_inputs: Tensor, gradient: Any) -> Tensor:
+        """Record a layer's input and its `Layer.gradient`, and return its output with the tap added."""
+        zeros = self._record_call(output.shape, weight, bias, layer_inputs, gradient)
         return output if zeros is None else output + zeros
 
     def _record_call(
-        self, shape: Size, weight: Tensor, bias: Tensor | None, seen: Tensor, gradient: Any
+        self, shape: Size, weight: Tensor, bias: Tensor | None, layer_inputs: Tensor, gradient: Any
     ) -> Tensor | None:
         """Record a layer's call, and return its tap if it has one."""
         name = self._names.get(id(weight))
         if name is None:
             return None
-        self.record_input(weight, seen)
+        self.record_input(weight, layer_inputs)
         bias_name = self._names.get(id(bias))
         self.layers[name] = Layer(bias_name, shape, gradient)
         self.calls[name] += 1
@@ -150,15 +161,16 @@ class Taps(TorchFunctionMode):
             return None
         return zeros
 
-    def record_input(self, weight: Tensor, seen: Tensor) -> None:
-        """Record the input `seen` of the layer with this weight.
+    @renamed_arguments(seen="layer_inputs")
+    def record_input(self, weight: Tensor, layer_inputs: Tensor) -> None:
+        """Record the input of the layer with this weight.
 
         A later call replaces the record. An LSTM needs that: it adds its tap before it computes its recurrent inputs.
         """
         name = self._names.get(id(weight))
         if name is not None:
-            self.seen[name] = seen
-            self._write_counts[name] = count_writes(seen)
+            self.layer_inputs[name] = layer_inputs
+            self._write_counts[name] = count_writes(layer_inputs)
 
     saw = record_input  # an earlier name, kept for existing callers
 
@@ -166,7 +178,7 @@ class Taps(TorchFunctionMode):
         """Return the names of the weights whose recorded input the model may since have changed in place."""
         names = set()
         for name, write_count in self._write_counts.items():
-            if write_count is None or count_writes(self.seen[name]) != write_count:
+            if write_count is None or count_writes(self.layer_inputs[name]) != write_count:
                 names.add(name)
         return names
 
@@ -226,7 +238,7 @@ class Taps(TorchFunctionMode):
         table, _ = self.detach_parameters(weight, bias=None)
         output = functional.embedding(input, table, padding_idx)
         padding = None if padding_idx is None else padding_idx % len(weight)  # the index may be negative
-        return self.tap(output, weight, bias=None, seen=input, gradient=partial(embedding_gradient, padding))
+        return self.tap(output, weight, bias=None, layer_inputs=input, gradient=partial(embedding_gradient, padding))
 
 
 def _cross_entropy(input: Tensor, target: Tensor, *args: Any, **kwargs: Any) -> Tensor:  # noqa: A002 - torch's name

@@ -26,6 +26,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.client.privacy.secret_slots import LANES
 from fedbucket.learners.neural.data.structures import describe_layout, join_rows, list_leaves, list_tensors
@@ -104,13 +105,14 @@ class LazyRows:
         """Return the rows with these numbers, without loading them."""
         return replace(self, count=len(rows), load=lambda index: self.load(int(rows[index])))
 
-    def plan_work(self, slots: Slots, is_vectorised: Callable[[Row], bool], done: int = 0) -> Iterator[Work]:
-        """Load the rows of the slots after the first `done`, group them into passes, and yield them in portions."""
+    @renamed_arguments(done="slots_done")
+    def plan_work(self, slots: Slots, is_vectorised: Callable[[Row], bool], slots_done: int = 0) -> Iterator[Work]:
+        """Load the rows of the slots after `slots_done`, group them into passes, and yield them in portions."""
         waiting: _OpenPasses = defaultdict(list)
         singles: dict[int, Row] = {}
         waiting_bytes = 0
-        work_start = done
-        for block in micro_batches(len(slots), self.block, done):
+        work_start = slots_done
+        for block in micro_batches(len(slots), self.block, slots_done):
             block_slots = slots[block]
             for position in np.flatnonzero(block_slots != PADDING_SLOT).tolist():
                 row = self.load(int(block_slots[position]))
@@ -174,33 +176,36 @@ class LazyClippedGradients:
     """Sums the clipped gradients of `LazyRows`, with each row on the vectorised or the general path.
 
     Args:
-        own: the model before the global weights are loaded. It is run on synthetic rows to decide which shapes are
-            vectorised. None uses the model's current weights.
+        own_model: the model before the global weights are loaded. It is run on synthetic rows to decide which shapes
+            are vectorised. None uses the model's current weights.
 
     Attributes:
         singles: how many rows of the last sum took the general path.
         error: the last error that one of these rows raised. Neither attribute may leave the site.
     """
 
-    def __init__(self, model: nn.Module, loss: Loss, clip_norm: float, own: OwnModel | None = None) -> None:
+    @renamed_arguments(own="own_model")
+    def __init__(self, model: nn.Module, loss: Loss, clip_norm: float, own_model: OwnModel | None = None) -> None:
         require_no_batch_statistics(model)  # check now, so that a refusal cannot depend on which rows are sampled
         if not any(parameter.requires_grad for parameter in model.parameters()):
             raise UnsupportedModel("model: expected a parameter with requires_grad, got none")
         self._model = model
         self._loss = loss
         self._clip_norm = require_positive("clip_norm", clip_norm)
-        self._own_model = own or copy_trained(model)
+        self._own_model = own_model or copy_trained(model)
         self._by_shape: dict[tuple[Hashable, int], ClippedGradients] = {}
         self.singles = 0
         self.error: BaseException | None = None
 
-    def __call__(self, rows: LazyRows, slots: Slots, saves: Checkpointer = NO_CHECKPOINTS) -> ClippedSum:
+    @renamed_arguments(saves="checkpointer")
+    def __call__(self, rows: LazyRows, slots: Slots, checkpointer: Checkpointer = NO_CHECKPOINTS) -> ClippedSum:
         """Return the sum over the rows that have a slot."""
         total, sums = allocate_sums(self._model)
-        non_finite = self.add_to(total, sums, rows, slots, len(slots), saves)
+        non_finite = self.add_to(total, sums, rows, slots, len(slots), checkpointer)
         warn_of_zeroed_examples(non_finite, int((slots != PADDING_SLOT).sum()), self.error)
         return ClippedSum(sums, non_finite)
 
+    @renamed_arguments(saves="checkpointer")
     def add_to(
         self,
         total: torch.Tensor,
@@ -208,7 +213,7 @@ class LazyClippedGradients:
         rows: LazyRows,
         slots: Slots,
         all_slots: int,
-        saves: Checkpointer = NO_CHECKPOINTS,
+        checkpointer: Checkpointer = NO_CHECKPOINTS,
     ) -> int:
         """Add the clipped gradients to the sum, and return how many examples failed or had a non-finite gradient.
 
@@ -221,7 +226,7 @@ class LazyClippedGradients:
         checkpointed = {**sums, SLOTS: torch.from_numpy(slots.copy())}
         # "slots" counts the finished slots. "key" seeds the random numbers of the rows on the general path.
         progress: dict[str, Any] = {"slots": 0, "non_finite": 0, "key": draw_key().hex()}
-        progress |= resume(saves, checkpointed, optimizer=None)
+        progress |= resume(checkpointer, checkpointed, optimizer=None)
         secret_key = bytes.fromhex(progress["key"])
 
         general = GeneralPath(self._model, self._loss, self._own_model.load_base)
@@ -242,15 +247,18 @@ class LazyClippedGradients:
                 progress["non_finite"] += general.add_clipped(total, work.singles, clip_norm, secret_key)
                 self.singles += len(work.singles)
                 self.error = general.error
-            saves.step_done(partial(snapshot, checkpointed, optimizer=None, place=progress | {"slots": work.done}))
+            checkpointer.step_done(
+                partial(snapshot, checkpointed, optimizer=None, progress=progress | {"slots": work.done})
+            )
         return int(progress["non_finite"])
 
 
-def choose_paths(general: GeneralPath, own: OwnModel, rows: LazyRows) -> Callable[[Row], bool]:
+@renamed_arguments(own="own_model")
+def choose_paths(general: GeneralPath, own_model: OwnModel, rows: LazyRows) -> Callable[[Row], bool]:
     """Return a function that decides whether a row takes the vectorised path."""
     if rows.block < LANES:  # the smallest batch that `micro_batches` makes; it splits a smaller block into single rows
         return lambda _: False
-    return PathChooser(general, own, rows.is_common).is_vectorised
+    return PathChooser(general, own_model, rows.is_common).is_vectorised
 
 
 @dataclass(frozen=True)
@@ -269,14 +277,15 @@ class RowSums:
     lazy: LazyClippedGradients
     stacked: tuple[ClippedGradients, Any, Any] | None = None
 
-    def __call__(self, sample: Slots | None, slots: Slots, saves: Checkpointer) -> ClippedSum:
+    @renamed_arguments(saves="checkpointer")
+    def __call__(self, sample: Slots | None, slots: Slots, checkpointer: Checkpointer) -> ClippedSum:
         """Return the sum over the rows whose numbers are in `sample`, or over all if it is None."""
         if self.stacked is None:
             rows = self.rows if sample is None else self.rows[sample]
-            return self.lazy(rows, slots, saves)
+            return self.lazy(rows, slots, checkpointer)
         gradients, inputs, targets = self.stacked
         selection = slice(None) if sample is None else sample
-        return gradients(inputs[selection], targets[selection], slots, saves)
+        return gradients(inputs[selection], targets[selection], slots, checkpointer)
 
     def measure_spans(self) -> tuple[int, int]:
         """Return the micro-batch size and the maximum span size, in slots. Neither depends on any row."""
@@ -309,6 +318,7 @@ Divide = Callable[[RowSums], Callable[[Slots | None, Slots, Checkpointer], Clipp
 """Wraps a `RowSums` in a function with the same signature that divides each sum among the ranks of torchrun."""
 
 
+@renamed_arguments(own="own_model")
 def bind_rows(
     model: nn.Module,
     loss: Loss,
@@ -316,7 +326,7 @@ def bind_rows(
     micro_batch: int | None,
     inputs: Any,
     targets: Any,
-    own: OwnModel | None = None,
+    own_model: OwnModel | None = None,
 ) -> RowSums:
     """Return the `RowSums` of a data set, given as two tensors or as `LazyRows` in `inputs`.
 
@@ -324,7 +334,7 @@ def bind_rows(
     rows have the same shape. If the task fails on every synthetic row of that shape, the error reveals nothing about
     any single row, and is raised here.
     """
-    own_model = own or copy_trained(model)
+    own_model = own_model or copy_trained(model)
     lazy = LazyClippedGradients(model, loss, clip_norm, own_model)
     if isinstance(inputs, LazyRows):
         return RowSums(model, inputs, lazy)

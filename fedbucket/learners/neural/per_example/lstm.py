@@ -80,9 +80,9 @@ def _run_direction(
     detached_weight, detached_bias = taps.detach_parameters(hidden_weight, hidden_bias)
     if detached_bias is not None:
         input_terms = input_terms + detached_bias
-    # `seen` should be the layer's input, the hidden states, but the loop below has yet to compute them. Pass a
+    # `layer_inputs` should be the hidden states, but the loop below has yet to compute them. Pass a
     # placeholder, which `taps.record_input` replaces after the loop.
-    input_terms = taps.tap(input_terms, hidden_weight, hidden_bias, seen=input_terms, gradient=linear_gradient)
+    input_terms = taps.tap(input_terms, hidden_weight, hidden_bias, layer_inputs=input_terms, gradient=linear_gradient)
 
     hidden, cell = state
     previous_hidden = []

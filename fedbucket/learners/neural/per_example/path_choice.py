@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.neural.data.structures import (
     describe_layout,
     list_leaves,
@@ -81,9 +82,12 @@ class PathChooser:
             length counts as common.
     """
 
-    def __init__(self, general: GeneralPath, own: OwnModel, is_common: Callable[[int], bool] | None = None) -> None:
+    @renamed_arguments(own="own_model")
+    def __init__(
+        self, general: GeneralPath, own_model: OwnModel, is_common: Callable[[int], bool] | None = None
+    ) -> None:
         self._general = general
-        self._own_model = own
+        self._own_model = own_model
         self._is_common = is_common
 
     def is_vectorised(self, row: Row) -> bool:

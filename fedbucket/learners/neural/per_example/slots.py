@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.privacy.secret_slots import LANES
 from fedbucket.client.privacy.secret_slots import PADDING_SLOT as PADDING_SLOT
 from fedbucket.client.privacy.secret_slots import Slots as Slots
@@ -23,8 +24,9 @@ DEFAULT_MICRO_BATCH = 64  # for most networks, more slots would exceed the CPU c
 _ALIGNMENT = 64  # bytes; torch guarantees this alignment for the memory that it allocates
 
 
-def micro_batches(slots: int, micro_batch: int, done: int = 0) -> Iterator[slice]:
-    """Yield the slices of slots that are computed together, after the first `done` slots.
+@renamed_arguments(done="slots_done")
+def micro_batches(slots: int, micro_batch: int, slots_done: int = 0) -> Iterator[slice]:
+    """Yield the slices of slots that are computed together, after the first `slots_done` slots.
 
     Vectorised kernels process `LANES` rows together, and could round a remainder differently. So `micro_batch` is
     rounded down to a multiple of `LANES`. If it is below `LANES`, each slice has a single slot.
@@ -38,7 +40,7 @@ def micro_batches(slots: int, micro_batch: int, done: int = 0) -> Iterator[slice
         size = 1
     else:
         size = requested - requested % LANES
-    return (slice(start, min(start + size, slots)) for start in range(done, slots, size))
+    return (slice(start, min(start + size, slots)) for start in range(slots_done, slots, size))
 
 
 def fill_slots(examples: Any, slots: Slots) -> Any:

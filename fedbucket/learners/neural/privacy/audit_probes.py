@@ -125,12 +125,13 @@ class _StatefulModel(nn.Module):
     """Flips the sign of later gradients after a positive input. It branches on a value, so it is never vectorised.
 
     Args:
-        place: where the model stores that it has seen such an input: "attribute", "buffer", "weight" or "hook".
+        state_location: where the model stores that it has seen such an input: "attribute", "buffer", "weight" or
+            "hook".
     """
 
-    def __init__(self, place: str) -> None:
+    def __init__(self, state_location: str) -> None:
         super().__init__()
-        self.place = place
+        self.state_location = state_location
         self.attribute = 1.0
         self.scores = nn.Parameter(torch.zeros(2))
         self.weight = nn.Parameter(torch.ones(1))
@@ -144,12 +145,12 @@ class _StatefulModel(nn.Module):
         return _MAGNIFICATION * sign * inputs * (self.scores - self.scores.detach())
 
     def _remember(self) -> None:
-        if self.place == "attribute":
+        if self.state_location == "attribute":
             self.attribute = -1.0
-        elif self.place == "hook":  # all later inputs are −1, so replacing them by 1 flips the sign too
+        elif self.state_location == "hook":  # all later inputs are −1, so replacing them by 1 flips the sign too
             self.register_forward_pre_hook(lambda _, args: (torch.ones_like(args[0]),))
         else:
-            getattr(self, self.place).data.neg_()
+            getattr(self, self.state_location).data.neg_()
 
 
 def make_null_space_weights(

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, linear
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.learners.neural.optimizer import LocalOptimizer
 from fedbucket.learners.neural.snapshots import resume, snapshot
@@ -39,6 +40,7 @@ def require_convex_loss(model: nn.Module, own_loss: bool) -> None:
         )
 
 
+@renamed_arguments(saves="checkpointer")
 def full_batch_steps(
     model: nn.Module,
     inputs: Tensor,
@@ -47,7 +49,7 @@ def full_batch_steps(
     learning_rate: float,
     steps: int,
     declared: int,
-    saves: Checkpointer = NO_CHECKPOINTS,
+    checkpointer: Checkpointer = NO_CHECKPOINTS,
 ) -> dict[str, NDArray[np.float64]]:
     """Return the change of the trained weights after `steps` full-batch steps. The caller must still add noise.
 
@@ -61,13 +63,13 @@ def full_batch_steps(
         inputs: shape (n, d), with n at most `declared`.
         targets: the rows' classes, shape (n,).
         declared: the site's public, declared number of examples.
-        saves: the checkpoints. Resumed training gives the same bytes as uninterrupted training.
+        checkpointer: the checkpoints. Resumed training gives the same bytes as uninterrupted training.
 
     Raises:
         UnsupportedModel: other shapes, or targets that are not classes, whose gradients would be unbounded.
         InvalidTensorFile: the weights are so large that float64 rounding could reveal a row. A hostile parent would
             choose such weights.
-        TrainingPaused, RoundClosed: from `saves`.
+        TrainingPaused, RoundClosed: from `checkpointer`.
     """
     if inputs.ndim != 2 or targets.ndim != 1 or targets.is_floating_point():
         raise UnsupportedModel(
@@ -91,14 +93,14 @@ def full_batch_steps(
 
     weights = {name: initial[name].clone().requires_grad_(parameters[name].requires_grad) for name in initial}
     optimizer = LocalOptimizer(weights.values(), "sgd", learning_rate)
-    progress = resume(saves, weights, optimizer)
+    progress = resume(checkpointer, weights, optimizer)
     for step in range(progress.get("steps", 0), steps):
         optimizer.zero_grad()
         logits = linear(rows, weights["weight"], weights.get("bias"))
         loss = cross_entropy(logits, targets, reduction="sum")
         (loss / declared).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
-        saves.step_done(partial(snapshot, weights, optimizer, {"steps": step + 1}))
+        checkpointer.step_done(partial(snapshot, weights, optimizer, {"steps": step + 1}))
 
     trained = {name: tensor.detach() for name, tensor in weights.items() if tensor.requires_grad}
     return {name: (tensor - initial[name]).cpu().numpy() for name, tensor in trained.items()}

@@ -16,6 +16,7 @@ from torch.func import vmap
 from torch.nn import Module
 from torch.utils.data import Dataset
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.neural.assessment.evaluation import require_non_empty_split
 from fedbucket.learners.neural.data.collation import stacks_private_rows
 from fedbucket.learners.neural.data.row_loading import lazy_rows, stack_examples
@@ -49,8 +50,9 @@ from fedbucket.protocol.errors import UnsupportedModel
 log = logging.getLogger(__name__)
 
 
+@renamed_arguments(own="own_model")
 def count_correct(
-    task: Task, module: Module, dataset: Dataset[Any], device: str, slots: Slots, own: OwnModel | None = None
+    task: Task, module: Module, dataset: Dataset[Any], device: str, slots: Slots, own_model: OwnModel | None = None
 ) -> int:
     """Count the examples whose largest output is the target's class.
 
@@ -59,8 +61,8 @@ def count_correct(
 
     Args:
         slots: the example in each slot; from `random_slots` in production.
-        own: the model before the global weights are loaded. It is run on synthetic rows to decide which shapes are
-            vectorised. None uses the module's current weights.
+        own_model: the model before the global weights are loaded. It is run on synthetic rows to decide which shapes
+            are vectorised. None uses the module's current weights.
 
     Raises:
         TaskError: the split is empty, or the task's code failed.
@@ -69,7 +71,7 @@ def count_correct(
     require_non_empty_split(task, dataset)
     pin_threads()
     module.to(device).eval()
-    own_model = own or copy_trained(module)
+    own_model = own_model or copy_trained(module)
     general = GeneralPath(module, task.loss, own_model.load_base)
     seed = draw_key()  # for any random numbers that the model draws on the general path
     chooser = PathChooser(general, own_model)

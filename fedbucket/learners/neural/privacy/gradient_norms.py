@@ -7,6 +7,7 @@ import torch
 from torch.nn import Module
 from torch.utils.data import Dataset
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.neural.data.row_loading import lazy_rows
 from fedbucket.learners.neural.generators import keep_generators
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, measure_norm
@@ -15,16 +16,17 @@ from fedbucket.learners.neural.per_example.supported_layers import start_trainin
 from fedbucket.learners.neural.task import Task
 
 
+@renamed_arguments(most="max_examples")
 def measure_gradient_norms(
     task: Task,
     module: Module,
     dataset: Dataset[Any],
-    most: int,
+    max_examples: int,
     device: str,
     micro_batch: int | None = None,
     load_base: LoadBase | None = None,
 ) -> list[float]:
-    """Return each example's L2 gradient norm over all trained weights, for a random sample of up to `most` examples.
+    """Return each example's L2 gradient norm over all trained weights, for up to `max_examples` random examples.
 
     The norm is NaN if the model or the loss raises an error for that example.
     """
@@ -36,7 +38,7 @@ def measure_gradient_norms(
 
     norms = []
     with task.blamed("training"), keep_generators():
-        for index in order[:most].tolist():
+        for index in order[:max_examples].tolist():
             seed = str(index).encode()  # for random layers, such as dropout
             gradient = general.run(general.differentiate, rows.load(index), key=seed)
             norms.append(measure_norm(gradient))

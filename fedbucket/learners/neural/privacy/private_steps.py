@@ -20,6 +20,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.client.privacy.lattice import padded_sensitivity, release
 from fedbucket.client.privacy.noise import NoiseSource
@@ -91,6 +92,7 @@ class DpSgd:
         require_positive_integer("declared_examples", self.declared_examples)
 
 
+@renamed_arguments(saves="checkpointer", own="own_model", divide="distribute_sums")
 def dp_sgd(
     model: nn.Module,
     loss: Loss,
@@ -100,9 +102,9 @@ def dp_sgd(
     *,
     normals: NoiseSource,
     uniforms: NoiseSource,
-    saves: Checkpointer = NO_CHECKPOINTS,
-    own: OwnModel | None = None,
-    divide: Divide | None = None,
+    checkpointer: Checkpointer = NO_CHECKPOINTS,
+    own_model: OwnModel | None = None,
+    distribute_sums: Divide | None = None,
 ) -> dict[str, NDArray[np.float64]]:
     """Train `model` in place by DP-SGD, and return the change of its trainable parameters in float64.
 
@@ -123,20 +125,21 @@ def dp_sgd(
         uniforms: uniforms on [0, 1); `client.privacy.noise.system_uniforms` in production. They keep the sample and
             its slots secret. If a sample has more examples than there are slots, its step uses noise only.
             `client.privacy.accounting` includes the tiny probability of that in δ.
-        saves: the checkpoints that training resumes from.
-        own: the task's initial weights, which are used to test whether per-example gradients can be vectorised.
+        checkpointer: the checkpoints that training resumes from.
+        own_model: the task's initial weights, which are used to test whether per-example gradients can be vectorised.
             None uses the model's current weights.
-        divide: spreads each sum over torchrun's processes. The sample, the noise and the step stay in this process.
+        distribute_sums: spreads each sum over torchrun's processes. The sample, the noise and the step stay in this
+            process.
 
     Raises:
         UnsupportedModel: a layer keeps statistics of the batch, or nothing is to be trained.
         ValueError: more examples than were declared.
-        TrainingPaused, RoundClosed: from `saves`.
+        TrainingPaused, RoundClosed: from `checkpointer`.
     """
     _require_at_most_declared(inputs, settings.declared_examples)
     expected_batch_size = settings.sampling_probability * settings.declared_examples
-    local_sums = bind_rows(model, loss, settings.clip_norm, settings.micro_batch, inputs, targets, own)
-    sum_clipped = divide(local_sums) if divide else local_sums
+    local_sums = bind_rows(model, loss, settings.clip_norm, settings.micro_batch, inputs, targets, own_model)
+    sum_clipped = distribute_sums(local_sums) if distribute_sums else local_sums
     slot_count = count_slots(settings.declared_examples, settings.sampling_probability)
 
     parameters = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
@@ -147,12 +150,12 @@ def dp_sgd(
     dimension = sum(parameter.numel() for parameter in parameters.values())
     noise_sd = _noise_sd(dimension, settings)
 
-    progress = resume(saves, parameters, optimizer)
+    progress = resume(checkpointer, parameters, optimizer)
     for step in range(progress.get("steps", 0), settings.steps):
         refresh_buffers(model)
         sample = _draw_poisson_sample(len(inputs), settings, uniforms)
         slots = random_slots(len(sample), slot_count, uniforms)
-        with save_if_rank_is_lost(saves, partial(snapshot, parameters, optimizer, {"steps": step})):
+        with save_if_rank_is_lost(checkpointer, partial(snapshot, parameters, optimizer, {"steps": step})):
             clipped_sums = sum_clipped(sample, slots, NO_CHECKPOINTS).tensors
 
         # Each sum is dropped as soon as it is noised, so that memory never holds two models in float64.
@@ -165,10 +168,11 @@ def dp_sgd(
 
         optimizer.step()
         optimizer.zero_grad()
-        saves.step_done(partial(snapshot, parameters, optimizer, {"steps": step + 1}))
+        checkpointer.step_done(partial(snapshot, parameters, optimizer, {"steps": step + 1}))
     return {name: _float64(parameter) - _float64(initial[name]) for name, parameter in parameters.items()}
 
 
+@renamed_arguments(saves="checkpointer", own="own_model", divide="distribute_sums")
 def one_step(
     model: nn.Module,
     loss: Loss,
@@ -180,9 +184,9 @@ def one_step(
     declared_examples: int,
     slots: Slots,
     micro_batch: int | None = None,
-    saves: Checkpointer = NO_CHECKPOINTS,
-    own: OwnModel | None = None,
-    divide: Divide | None = None,
+    checkpointer: Checkpointer = NO_CHECKPOINTS,
+    own_model: OwnModel | None = None,
+    distribute_sums: Divide | None = None,
 ) -> dict[str, NDArray[np.float64]]:
     """Return the update u = −η(1/n)Σ clip(∇ℓ_i, C) by parameter name, in float64. The caller must still add noise.
 
@@ -197,9 +201,10 @@ def one_step(
     learning_rate = require_positive("learning_rate", learning_rate)
     rate = learning_rate / require_positive_integer("declared_examples", declared_examples)
     _require_at_most_declared(inputs, declared_examples)
-    local_sums = bind_rows(model, loss, clip_norm, micro_batch, inputs, targets, own)
-    sum_clipped = divide(local_sums) if divide else local_sums
-    clipped_sums = sum_clipped(None, slots, saves).tensors  # no sample is given, so `slots` index the rows directly
+    local_sums = bind_rows(model, loss, clip_norm, micro_batch, inputs, targets, own_model)
+    sum_clipped = distribute_sums(local_sums) if distribute_sums else local_sums
+    # No sample is given, so `slots` index the rows directly.
+    clipped_sums = sum_clipped(None, slots, checkpointer).tensors
     return {name: -rate * total.cpu().numpy() for name, total in clipped_sums.items()}
 
 

@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import Dataset
 
+from fedbucket.aliases import renamed_fields
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.client.privacy.mechanisms import Difference, Mechanism
 from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
@@ -42,6 +43,7 @@ from fedbucket.protocol.errors import UnsupportedModel
 from fedbucket.protocol.settings import FederationSettings
 
 
+@renamed_fields(saves="checkpointer", own="own_model", divide="distribute_sums")
 @dataclass(frozen=True)
 class Examples:
     """The inputs of private training other than the model: the examples, the loss, randomness and checkpoints.
@@ -52,11 +54,11 @@ class Examples:
         micro_batch: how many examples are held at a time; None to derive it from the model.
         normals: standard normals for noise.
         uniforms: uniforms on [0, 1) for secret samples.
-        saves: the checkpoints that training resumes from.
+        checkpointer: the checkpoints that training resumes from.
         round: the round's number, which sets the learning rate.
-        own: the model before the global weights are loaded. It is run on synthetic rows to decide whether per-example
-            gradients are computed in batches or one at a time.
-        divide: spreads each clipped sum over torchrun's processes (ranks); None in a single process.
+        own_model: the model before the global weights are loaded. It is run on synthetic rows to decide whether
+            per-example gradients are computed in batches or one at a time.
+        distribute_sums: spreads each clipped sum over torchrun's processes (ranks); None in a single process.
         sha256: the result of `digest_rows`, if it is already known.
     """
 
@@ -66,10 +68,10 @@ class Examples:
     micro_batch: int | None
     normals: NoiseSource
     uniforms: NoiseSource
-    saves: Checkpointer
+    checkpointer: Checkpointer
     round: int = 0
-    own: OwnModel | None = None
-    divide: Divide | None = None
+    own_model: OwnModel | None = None
+    distribute_sums: Divide | None = None
     sha256: str | None = None
 
 
@@ -81,7 +83,7 @@ def train_privately(mechanism: Mechanism, module: Module, examples: Examples) ->
 
     Raises:
         UnsupportedModel: the mechanism's privacy proof does not cover the model or its data.
-        TrainingPaused, RoundClosed: from `examples.saves`.
+        TrainingPaused, RoundClosed: from `examples.checkpointer`.
     """
     method = _find_method(mechanism)
     return method(mechanism, module, examples)
@@ -150,9 +152,9 @@ def _train_dp_sgd(mechanism: DpSgdMechanism, module: Module, examples: Examples)
         hyperparameters,
         normals=examples.normals,
         uniforms=examples.uniforms,
-        saves=examples.saves,
-        own=examples.own,
-        divide=examples.divide,
+        checkpointer=examples.checkpointer,
+        own_model=examples.own_model,
+        distribute_sums=examples.distribute_sums,
     )
 
 
@@ -173,7 +175,7 @@ def _train_ornstein_uhlenbeck(mechanism: OrnsteinUhlenbeckMechanism, module: Mod
             learning_rate=train.learning_rate,
             steps=train.local_epochs,
             declared=declared,
-            saves=examples.saves,
+            checkpointer=examples.checkpointer,
         )
 
     sampling_probability = mechanism.privacy.round_sampling_rate
@@ -190,9 +192,9 @@ def _train_ornstein_uhlenbeck(mechanism: OrnsteinUhlenbeckMechanism, module: Mod
         declared_examples=declared,
         slots=slots,
         micro_batch=examples.micro_batch,
-        saves=_bind_checkpoints_to_rows(examples, is_sampled=sampling_probability < 1),
-        own=examples.own,
-        divide=examples.divide,
+        checkpointer=_bind_checkpoints_to_rows(examples, is_sampled=sampling_probability < 1),
+        own_model=examples.own_model,
+        distribute_sums=examples.distribute_sums,
     )
 
 
@@ -201,14 +203,14 @@ def _bind_checkpoints_to_rows(examples: Examples, *, is_sampled: bool) -> Checkp
 
     Otherwise a row whose index has changed could be added to the sum both before and after the interruption.
     """
-    if examples.saves is NO_CHECKPOINTS:
+    if examples.checkpointer is NO_CHECKPOINTS:
         return NO_CHECKPOINTS
     if examples.sha256:
-        return examples.saves.with_identity(data_sha256=examples.sha256)
+        return examples.checkpointer.with_identity(data_sha256=examples.sha256)
     compute_digest = partial(digest_rows, examples.inputs, examples.targets)
     if is_sampled:  # reading all rows can cost more than the step, so defer it until a checkpoint needs the digest
-        return examples.saves.with_identity(data_sha256=compute_digest)
-    return examples.saves.with_identity(data_sha256=compute_digest())
+        return examples.checkpointer.with_identity(data_sha256=compute_digest)
+    return examples.checkpointer.with_identity(data_sha256=compute_digest())
 
 
 def digest_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> str:

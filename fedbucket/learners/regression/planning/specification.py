@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.proposals.schema import build_table
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.settings import Table, validate
@@ -95,8 +96,12 @@ class RegressionSpecification:
         return "binomial" if has_classes else "gaussian"
 
 
+@renamed_arguments(asked="specification")
 def specify_table(
-    content: dict[str, Any], ignored: Mapping[str, str], asked: RegressionSpecification, include: Sequence[str] | None
+    content: dict[str, Any],
+    ignored: Mapping[str, str],
+    specification: RegressionSpecification,
+    include: Sequence[str] | None,
 ) -> tuple[Table, dict[str, str]]:
     """Return the regression's table, and the reason why each unused column is left out; raises RequestError.
 
@@ -107,28 +112,29 @@ def specify_table(
     """
     columns = content["columns"]
     names = {*columns, *ignored}
-    if asked.group:
-        _require_inputs("group", [asked.group], columns, ignored)
+    if specification.group:
+        _require_inputs("group", [specification.group], columns, ignored)
 
-    content["model"] = "survival" if asked.time else "glm"
-    if asked.time:
-        section = _specify_survival(content, asked, names)
+    content["model"] = "survival" if specification.time else "glm"
+    if specification.time:
+        section = _specify_survival(content, specification, names)
     else:
-        section = _specify_glm(content, asked)
-    section["version"] = choose_version(section.get("family"), asked.private)
-    section["ridge"] = asked.ridge
-    section["robust"] = asked.robust and not asked.private  # a private fit has robust errors without this setting
-    content["per_site"] = asked.per_site
-    if asked.per_site:
+        section = _specify_glm(content, specification)
+    section["version"] = choose_version(section.get("family"), specification.private)
+    section["ridge"] = specification.ridge
+    # A private fit has robust errors without this setting.
+    section["robust"] = specification.robust and not specification.private
+    content["per_site"] = specification.per_site
+    if specification.per_site:
         content["method"] = NEWEST_METHOD
         # One site's terms may be collinear. This version then omits their estimates, instead of failing.
         section["version"] = WITHHOLDING_VERSION
     content[content["model"]] = section
 
-    unused = _select_inputs(content, ignored, asked, include)
-    section["main_input"] = _find_main_input(asked.main_input, section.get("inputs", ()))
-    section["interactions"] = [_split_pair(text, names) for text in asked.interactions]
-    for reference in asked.references:
+    unused = _select_inputs(content, ignored, specification, include)
+    section["main_input"] = _find_main_input(specification.main_input, section.get("inputs", ()))
+    section["interactions"] = [_split_pair(text, names) for text in specification.interactions]
+    for reference in specification.references:
         name, level = split_level(reference, names)
         _require_inputs("references", [name], columns, {**ignored, **unused})
         columns[name] |= {"reference": cell_to_level(level or "")}

@@ -308,7 +308,7 @@ class ClippedNewton(CapChooser):
             divisors[index] = math.prod(widenings.get(factor.column, 1.0) for factor in term)
         reach = np.zeros(self.sums.slopes)
         is_numeric_slope = design.has_number[1:]  # term 0 is the intercept
-        reach[is_numeric_slope] = estimate_reach(counts, sd, beyond=self.noise_sd) / divisors
+        reach[is_numeric_slope] = estimate_reach(counts, sd, rows_beyond=self.noise_sd) / divisors
         scales = ClippedState(state).scales * [widenings.get(name, 1.0) for name in design.numbers]
         return {"fit.reach": reach, "design.scales": scales}
 

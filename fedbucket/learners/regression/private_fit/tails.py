@@ -10,6 +10,7 @@ far out. Distances are measured from the input's centre, in multiples of its sca
 import numpy as np
 from numpy.typing import NDArray
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.tables.rows.encoding import Floats
 
 # The bins' lower ends, in scales from the centre. They double from 3 to 96, and then quadruple up to about 1.6 million.
@@ -37,13 +38,16 @@ def count_outliers(terms: Floats, weights: Floats) -> Floats:
     return np.array(histograms, np.float64).ravel()
 
 
-def estimate_reach(counts: Floats, noise_sd: float, beyond: float) -> Floats:
-    """Return for each term the value that about `beyond` rows exceed, in scales; 0 where no outliers are seen.
+@renamed_arguments(beyond="rows_beyond")
+def estimate_reach(counts: Floats, noise_sd: float, rows_beyond: float) -> Floats:
+    """Return for each term the value that about `rows_beyond` rows exceed, in scales; 0 where no outliers are seen.
 
     A Pareto tail is extrapolated from each bin with a significant count. It is assumed to be heavy unless the next bin
     clearly shows otherwise. The reach is infinite if the last, open-ended bin holds rows.
     """
-    return np.array([_extrapolate(histogram, noise_sd, beyond) for histogram in counts.reshape(-1, len(TAIL_EDGES))])
+    return np.array(
+        [_extrapolate(histogram, noise_sd, rows_beyond) for histogram in counts.reshape(-1, len(TAIL_EDGES))]
+    )
 
 
 def estimate_spread(counts: Floats, noise_sd: float, rows: float) -> Floats:
@@ -74,7 +78,7 @@ def _find_clear(counts: Floats, noise_sd: float) -> NDArray[np.bool_]:
     return np.asarray(is_clear_in_sequence | is_clear_in_pair | is_clear_alone)
 
 
-def _extrapolate(counts: Floats, noise_sd: float, beyond: float) -> float:
+def _extrapolate(counts: Floats, noise_sd: float, rows_beyond: float) -> float:
     """Return `estimate_reach` for one term's histogram."""
     clear_bins = np.flatnonzero(_find_clear(counts, noise_sd))
     open_ended_bin = len(counts) - 1
@@ -87,6 +91,6 @@ def _extrapolate(counts: Floats, noise_sd: float, beyond: float) -> float:
     log_widths = np.log(TAIL_EDGES[clear_bins + 1] / TAIL_EDGES[clear_bins])
     pareto_indices = np.clip(np.log(min_tail_ratios) / log_widths, *_PARETO_INDEX_LIMITS)
     tail_rows = counts[clear_bins] + next_counts
-    # In a Pareto tail, tail_rows × (edge / x)^index rows exceed x. Solve for the x that `beyond` rows exceed.
-    reaches = TAIL_EDGES[clear_bins] * np.maximum(tail_rows / beyond, 1) ** (1 / pareto_indices)
+    # In a Pareto tail, tail_rows × (edge / x)^index rows exceed x. Solve for the x that `rows_beyond` rows exceed.
+    reaches = TAIL_EDGES[clear_bins] * np.maximum(tail_rows / rows_beyond, 1) ** (1 / pareto_indices)
     return float(reaches.max(initial=0.0))
