@@ -164,7 +164,7 @@ def _list_site_notes(run: RunFacts, name: str, models: list[str], *, has_gains: 
     losing_sites_note = describe_worse_off_clients(run.by_client, name)
     if losing_sites_note:
         yield losing_sites_note
-    if all(client.own for client in run.by_client if name in client.results):
+    if all(client.uses_own_rows for client in run.by_client if name in client.results):
         yield "Measured on each site's own held-out rows."
     else:
         yield "Measured on each site's own held-out rows, or else on the test set."

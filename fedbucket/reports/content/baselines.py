@@ -123,7 +123,7 @@ def _leads_with_own_rows(run: RunFacts) -> bool:
     if not names or scored_sites < 2 or scored_sites < len(run.clients):
         return False
     all_have_gains = len(gains_of(run.by_client, names[0])) == scored_sites
-    all_have_own_rows = all(client.own for client in run.by_client)
+    all_have_own_rows = all(client.uses_own_rows for client in run.by_client)
     held_out_rows = sum(client.rows for client in run.by_client)
     return all_have_gains and all_have_own_rows and held_out_rows >= (run.test_examples or 0)
 
@@ -238,7 +238,7 @@ def _describe_methods(run: RunFacts) -> Iterator[str]:
     evaluation_sets = []
     if run.results:
         evaluation_sets.append(f"{describe_test_set(run)} that no site trained on")
-    if any(client.own for client in run.by_client):
+    if any(client.uses_own_rows for client in run.by_client):
         evaluation_sets.append("each site's own held-out rows")
     if not evaluation_sets:
         return

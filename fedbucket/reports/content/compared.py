@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, field
 from statistics import fmean
 from typing import Any
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.results.comparison import metric_order
 from fedbucket.learners.results.rounding import round_epsilon
 from fedbucket.learners.results.scores import Gain, gains
@@ -140,14 +141,15 @@ def _last_metrics(recorded: Recorded) -> Mapping[str, float]:
     return {}
 
 
-def results_table(found: Compared) -> list[list[str]]:
+@renamed_arguments(found="comparison")
+def results_table(comparison: Compared) -> list[list[str]]:
     """Return the header and one row per run. Every ε comes with its unit and δ."""
-    first_name = next(iter(found.runs))
-    metrics_with_gain = {name for entry in found.runs.values() for name in entry.gains}
-    any_private = any(entry.spent for entry in found.runs.values())
+    first_name = next(iter(comparison.runs))
+    metrics_with_gain = {name for entry in comparison.runs.values() for name in entry.gains}
+    any_private = any(entry.spent for entry in comparison.runs.values())
 
     head = ["", "rounds"]
-    for name in found.metrics:
+    for name in comparison.metrics:
         head.append(name)
         if name in metrics_with_gain:
             head.append(f"over {shorten_name(first_name, _MAX_CELL_LENGTH)}")
@@ -155,9 +157,9 @@ def results_table(found: Compared) -> list[list[str]]:
         head += ["ε", "unit", "δ"]
 
     rows = [head]
-    for run_name, entry in found.runs.items():
+    for run_name, entry in comparison.runs.items():
         row = [run_name, str(entry.run.closed_rounds)]
-        for name in found.metrics:
+        for name in comparison.metrics:
             row.append(_format_metric(entry, name))
             if name in metrics_with_gain:
                 row.append(format_gain(name, entry.gains[name]) if name in entry.gains else "")
@@ -186,11 +188,12 @@ def _format_spent(cost: Spent | None) -> list[str]:
     return [f"{round_epsilon(cost.epsilon):.3g} {status}{if_masks_fail}", cost.unit, format_compact(cost.delta)]
 
 
-def settings_table(found: Compared) -> list[list[str]]:
+@renamed_arguments(found="comparison")
+def settings_table(comparison: Compared) -> list[list[str]]:
     """Return the header and one row per setting that differs."""
-    run_names = [shorten_name(name, _MAX_CELL_LENGTH) for name in found.runs]
+    run_names = [shorten_name(name, _MAX_CELL_LENGTH) for name in comparison.runs]
     rows = [["", *run_names]]
-    for path, values in found.settings.items():
+    for path, values in comparison.settings.items():
         cells = [_format_setting(value) for value in values.values()]
         rows.append([path, *cells])
     return rows
@@ -206,29 +209,30 @@ def _format_setting(value: object) -> str:
     return shorten_name(text, _MAX_CELL_LENGTH)
 
 
-def notes(found: Compared) -> Sequence[str]:
+@renamed_arguments(found="comparison")
+def notes(comparison: Compared) -> Sequence[str]:
     """Return the notes that qualify the table of results."""
     lines = []
-    for run_name, entry in found.runs.items():
+    for run_name, entry in comparison.runs.items():
         lines += [f"{run_name}: {notice}" for notice in entry.notices]
-    for run_name, entry in found.runs.items():
+    for run_name, entry in comparison.runs.items():
         in_consortium = bool(entry.run.purpose)  # only a consortium's study states a purpose
         if in_consortium and not entry.run.finished:
             lines.append(f"{run_name}: has not finished")
-    if any(entry.errors for entry in found.runs.values()):
+    if any(entry.errors for entry in comparison.runs.values()):
         lines.append("± is one standard error of a model's own evaluation on the sites' held-out rows.")
-    if set(found.settings) == {"train.seed"} and found.metrics:
-        lines.append(_describe_seed_spread(found))
-    if any(entry.run.by_client and not entry.run.results for entry in found.runs.values()):
+    if set(comparison.settings) == {"train.seed"} and comparison.metrics:
+        lines.append(_describe_seed_spread(comparison))
+    if any(entry.run.by_client and not entry.run.results for entry in comparison.runs.values()):
         lines.append("Without a common test set, metrics are means over the sites' held-out rows.")
-    if any(entry.gains for entry in found.runs.values()):
+    if any(entry.gains for entry in comparison.runs.values()):
         lines.append(
             "Gains have 95 % intervals, from scoring the runs on the same test rows. Gains in accuracy are in "
             "percentage points. The intervals do not include variation from seeds or noise."
         )
-    elif found.metrics:
+    elif comparison.metrics:
         lines.append("No gains: the runs were not evaluated on the same test rows.")
-    if any(entry.spent and not entry.spent.agreed for entry in found.runs.values()):
+    if any(entry.spent and not entry.spent.agreed for entry in comparison.runs.values()):
         lines.append("ε is the largest that any site spent.")
     return lines
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.results.comparison import (
     LOCAL_MODELS,
     ClientResult,
@@ -160,11 +161,12 @@ class RunFacts:
         """Whether any model was evaluated on a common test set."""
         return bool(self.results) or any(round_.metrics for round_ in self.rounds)
 
-    def measured(self, each: ReportedRound) -> Mapping[str, float]:
-        """Return the metrics of the round `each`: from the test set if the run has one, else the clients' mean."""
+    @renamed_arguments(each="round_")
+    def measured(self, round_: ReportedRound) -> Mapping[str, float]:
+        """Return the metrics of a round: from the test set if the run has one, else the clients' mean."""
         if self.tested:
-            return each.metrics
-        return each.shared_mean
+            return round_.metrics
+        return round_.shared_mean
 
     @cached_property
     def stated_privacy(self) -> StatedPrivacy:

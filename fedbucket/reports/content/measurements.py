@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.results.lenient import as_numbers
 from fedbucket.learners.results.stored_tables import DataTable
 from fedbucket.reports.content.facts import ReportedRound, RunFacts
@@ -72,7 +73,7 @@ def measurements(run: RunFacts) -> Iterator[Measurement]:
             yield Measurement(round_.number, name, client, value, ended)
 
     for evaluation in run.by_client:
-        if not evaluation.own:  # this client was evaluated on the common test set
+        if not evaluation.uses_own_rows:  # this client was evaluated on the common test set
             continue
         for name, result in evaluation.results.items():
             value = result.values["federated"]
@@ -95,9 +96,10 @@ def _list_round_values(round_: ReportedRound) -> Iterator[tuple[str, str | None,
         yield "relative_change", None, round_.relative_change
 
 
-def list_privacy_costs(found: Recorded) -> list[Account]:
+@renamed_arguments(found="recorded")
+def list_privacy_costs(recorded: Recorded) -> list[Account]:
     """Return the clients' privacy costs. Empty without a guarantee, and for a run that was read from a bucket."""
-    privacy = found.fields.privacy
+    privacy = recorded.fields.privacy
     rows = []
     for client, totals in privacy.by_client.items():
         figures = totals.model_dump(include=set(Account._fields))
@@ -116,9 +118,10 @@ def format_settings(parameters: Mapping[str, Any]) -> dict[str, str]:
     return texts
 
 
-def describe_run_identity(found: Recorded) -> dict[str, str]:
+@renamed_arguments(found="recorded")
+def describe_run_identity(recorded: Recorded) -> dict[str, str]:
     """Return the run's version, date, digests and privacy statement."""
-    summary = found.fields
+    summary = recorded.fields
     facts = {
         "version": summary.version,
         "date": summary.date,

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from fedbucket import wording
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.results.lenient import as_numbers
 from fedbucket.reports.content.facts import ReportedRound, RunFacts
 from fedbucket.reports.content.run_summary import parse_run_summary
@@ -34,23 +35,29 @@ class RoundLine:
     seconds: str
 
 
-def format_round(each: ReportedRound, run: RunFacts, metrics: Sequence[str]) -> RoundLine:
-    """Return the row of the round `each`, with a cell for each of these metrics."""
-    rejections = [f"{client} ({reason.replace('_', ' ')})" for client, reason in sorted(each.rejected.items())]
-    missing = {"absent": each.absent, "skipped": each.withdrawn, "left out": each.left_out, "rejected": rejections}
+@renamed_arguments(each="round_")
+def format_round(round_: ReportedRound, run: RunFacts, metrics: Sequence[str]) -> RoundLine:
+    """Return the row of a round, with a cell for each of these metrics."""
+    rejections = [f"{client} ({reason.replace('_', ' ')})" for client, reason in sorted(round_.rejected.items())]
+    missing = {
+        "absent": round_.absent,
+        "skipped": round_.withdrawn,
+        "left out": round_.left_out,
+        "rejected": rejections,
+    }
     transferred = wording.DASH
-    if each.bytes:
-        transferred = wording.size(sum(each.bytes.values()))
-    measured = run.measured(each)
+    if round_.bytes:
+        transferred = wording.size(sum(round_.bytes.values()))
+    measured = run.measured(round_)
     return RoundLine(
-        round=each,
-        averaged=f"{len(each.cohort)}/{len(run.clients)}",
+        round=round_,
+        averaged=f"{len(round_.cohort)}/{len(run.clients)}",
         missing=[(reason, wording.join_first_few(clients)) for reason, clients in missing.items() if clients],
         metrics={name: wording.metric(name, measured[name]) for name in metrics if name in measured},
-        change=wording.format_change(each.relative_change),
-        norms=_format_range(list(each.norms.values())),
+        change=wording.format_change(round_.relative_change),
+        norms=_format_range(list(round_.norms.values())),
         moved=transferred,
-        seconds=wording.duration(each.seconds),
+        seconds=wording.duration(round_.seconds),
     )
 
 

@@ -5,6 +5,7 @@ They are shown when the study is proposed, when a site reviews it, and in its re
 
 from collections.abc import Iterator, Sequence
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.privacy.noise_level import list_noise_warnings
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.privacy import NO_COLLUSION, WEAK_EPSILON
@@ -39,15 +40,16 @@ def list_study_notices(
     return without_repeats([*_list_protection_notices(settings, total), *forecasts])
 
 
-def add_study_notices(settings: FederationSettings, found: Sequence[Notice]) -> tuple[Notice, ...]:
-    """Return a result's notices (`found`), followed by any missing notices on the study's protection.
+@renamed_arguments(found="result_notices")
+def add_study_notices(settings: FederationSettings, result_notices: Sequence[Notice]) -> tuple[Notice, ...]:
+    """Return a result's notices, followed by any missing notices on the study's protection.
 
     Forecasts of the result's quality are not added, because the actual result is now known. Neither are the notices in
     `FOLDED_IN_RESULTS`, which matter only before a study or repeat what every result states.
     """
-    skipped_codes = {notice.code for notice in found} | FOLDED_IN_RESULTS.keys()
+    skipped_codes = {notice.code for notice in result_notices} | FOLDED_IN_RESULTS.keys()
     missing = [notice for notice in _list_protection_notices(settings) if notice.code not in skipped_codes]
-    return without_repeats([*found, *missing])
+    return without_repeats([*result_notices, *missing])
 
 
 def list_launch_notices(settings: FederationSettings, with_terms: bool) -> list[Notice]:

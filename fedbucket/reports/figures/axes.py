@@ -11,6 +11,7 @@ from datetime import date
 
 from markupsafe import Markup
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.results.exhibits import Axis, Mark
 from fedbucket.reports.figures.svg import (
     SMALLEST,
@@ -70,14 +71,15 @@ class FittedAxis:
         """Return a value's vertical position in pixels."""
         return round(height * (1 - self.share(value)), 1)
 
-    def list_ticks(self, most: int = _MAX_TICKS) -> list[tuple[float, str]]:
-        """Return each tick as (value, label). `most` limits the number of ticks on a linear axis."""
+    @renamed_arguments(most="max_ticks")
+    def list_ticks(self, max_ticks: int = _MAX_TICKS) -> list[tuple[float, str]]:
+        """Return each tick as (value, label). `max_ticks` limits the number of ticks on a linear axis."""
         if self.axis.scale == "date":
             return _date_ticks(self.low, self.high)
         if self.axis.scale == "log":
             values = _ratio_ticks(self.low, self.high)
         else:
-            values = ticks(self.low, self.high, most)
+            values = ticks(self.low, self.high, max_ticks)
         return [(value, self.write(value)) for value in values]
 
     def write(self, value: float) -> str:
@@ -181,7 +183,7 @@ def _ratio_ticks(low: float, high: float) -> list[float]:
             if len(inside) >= 3:
                 return inside
             break
-    return [value for value in ticks(low, high, most=5) if value > 0]
+    return [value for value in ticks(low, high, max_ticks=5) if value > 0]
 
 
 def _date_ticks(low: float, high: float) -> list[tuple[float, str]]:
@@ -190,7 +192,7 @@ def _date_ticks(low: float, high: float) -> list[tuple[float, str]]:
     last_year = _to_date(high).year
     years = []
     if last_year > first_year:
-        years = [int(year) for year in ticks(first_year, last_year, most=5) if year == int(year)]
+        years = [int(year) for year in ticks(first_year, last_year, max_ticks=5) if year == int(year)]
     if len(years) > 1:
         return [(float(date(year, 1, 1).toordinal()), str(year)) for year in years]
     inset = (high - low) / 6  # a full date is too wide to be centred on an end of the axis

@@ -8,6 +8,7 @@ from math import ceil, floor, isfinite, nan
 
 from markupsafe import Markup
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.results.comparison import BEST_ALONE, MetricComparison
 from fedbucket.learners.results.scores import is_error
 from fedbucket.reports.figures.svg import (
@@ -43,19 +44,20 @@ _SMALLEST_SPAN = 10 * SMALLEST  # the same limit as an absolute difference, for 
 _WHOLE_PERCENT_SPAN = 0.05  # an accuracy axis with a wider range is labelled in whole percent
 
 
-def choose_axis(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
+@renamed_arguments(welcome="optional")
+def choose_axis(needed: Sequence[float], optional: Sequence[float]) -> Scale:
     """Return an axis that covers all `needed` values, and whose ends are round numbers.
 
-    A value in `welcome` is covered only if it lies near the needed values, since an outlying first round would
+    A value in `optional` is covered only if it lies near the needed values, since an outlying first round would
     flatten the rest of the curve.
     """
     finite = [clamp(value) for value in needed if isfinite(value)]
     low = min(finite, default=0.0)
     high = max(finite, default=0.0)
-    room = high - low  # how far outside the needed values a `welcome` value may lie
+    room = high - low  # how far outside the needed values an `optional` value may lie
     if _is_one_value(low, high):
         room = constant_axis_margin(high)
-    near = [value for value in welcome if low - room <= value <= high + room]
+    near = [value for value in optional if low - room <= value <= high + room]
     low = min([low, *near])
     high = max([high, *near])
     if _is_one_value(low, high):
@@ -63,7 +65,7 @@ def choose_axis(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
         high = high + room / 2
     # Extend both ends to multiples of the ticks' step. Do so twice, since the longer axis can have a larger step.
     for _ in range(2):
-        tick_values = ticks(low, high, most=6)
+        tick_values = ticks(low, high, max_ticks=6)
         spacing = tick_values[1] - tick_values[0] if len(tick_values) > 1 else high - low
         step = float(f"{spacing:.3g}")  # remove the subtraction's floating-point error
         low = round_tick(step * floor(low / step + STEP_TOLERANCE))
@@ -118,7 +120,7 @@ def curve_chart(result: MetricComparison, scored: Scores, void: Sequence[int], c
     scored = _blank_nonfinite(scored)
     early, late = _split_in_half(scored)
     baselines = {model: result.values[model] for model in _choose_baselines(result) if model in result.values}
-    y_scale = choose_axis(needed=[*late, *baselines.values()], welcome=[*early, *result.values.values()])
+    y_scale = choose_axis(needed=[*late, *baselines.values()], optional=[*early, *result.values.values()])
     first_round, _ = scored[0]
     last_round, _ = scored[-1]
     x_scale = Scale(first_round, last_round)
@@ -165,7 +167,7 @@ def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
         all_early += early
         all_late += late
         final_values[run] = late[-1] if late else nan
-    y_scale = choose_axis(needed=all_late, welcome=all_early)
+    y_scale = choose_axis(needed=all_late, optional=all_early)
     rounds = [round_ for scored in runs.values() for round_, _ in scored]
     x_scale = Scale(min(rounds), max(rounds))
 

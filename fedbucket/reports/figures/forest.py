@@ -37,7 +37,7 @@ class ForestPlot:
     def draw_head(self) -> Markup:
         """Return the axis's labels, for the head of the plot's column."""
         is_narrow = len(self.table.head) > _MAX_COLUMNS_BESIDE_WIDE_PLOT
-        ticks = self.axis.list_ticks(most=3 if is_narrow else 5)
+        ticks = self.axis.list_ticks(max_ticks=3 if is_narrow else 5)
         # On a phone, every other label is hidden. Count from the reference line, so that its label stays.
         values = [value for value, _ in ticks]
         reference = self.axis.axis.reference

@@ -13,6 +13,8 @@ from math import ceil, floor, isnan, log10
 
 from markupsafe import Markup
 
+from fedbucket.aliases import renamed_arguments
+
 LETTER = 7.2  # an upper estimate of a character's width in a 12 px label, in px
 # The largest and smallest magnitudes that an axis shows. A difference of two such values cannot overflow.
 LARGEST = 1e300
@@ -115,21 +117,22 @@ def canvas(label: str, description: str, height: float, parts: Sequence[Markup])
     return tag("svg", *captions, *parts, role="img", aria_label=f"{label}. {description}", **box)
 
 
-def ticks(low: float, high: float, most: int, steps: Sequence[float] = (1, 2, 5)) -> list[float]:
-    """Return at most `most` round values within [low, high]. Their spacing is one of `steps` times a power of ten."""
+@renamed_arguments(most="max_ticks")
+def ticks(low: float, high: float, max_ticks: int, steps: Sequence[float] = (1, 2, 5)) -> list[float]:
+    """Return at most `max_ticks` round values within [low, high], spaced by one of `steps` times a power of ten."""
     low = clamp(low)
     high = clamp(high)
     magnitude = max(abs(low), abs(high))
     if high - low <= max(SMALLEST, _SMALLEST_RELATIVE_SPAN * magnitude):
         return [low]
-    exponent = floor(log10((high - low) / most)) - 1  # start with too fine a spacing, and widen it
+    exponent = floor(log10((high - low) / max_ticks)) - 1  # start with too fine a spacing, and widen it
     while True:
         for factor in steps:
             step = factor * 10.0**exponent
             first = ceil(low / step - STEP_TOLERANCE)
             last = floor(high / step + STEP_TOLERANCE)
             tick_count = last - first + 1
-            if tick_count <= most:
+            if tick_count <= max_ticks:
                 return [round_tick(index * step) for index in range(first, last + 1)]
         exponent += 1
 
@@ -139,10 +142,11 @@ def round_tick(value: float) -> float:
     return float(f"{value:.15g}")
 
 
-def gutter_width(names: Sequence[str], least: int = 40) -> int:
+@renamed_arguments(least="min_width")
+def gutter_width(names: Sequence[str], min_width: int = 40) -> int:
     """Return the width in pixels that the longest label needs."""
     characters = max((len(name) for name in names), default=0)
-    return max(least, round(characters * LETTER) + _GUTTER_PADDING)
+    return max(min_width, round(characters * LETTER) + _GUTTER_PADDING)
 
 
 def spread_labels(positions: Sequence[float], gap: float) -> list[float]:
@@ -162,18 +166,21 @@ def round_axis(scale: Scale, height: float, first: int, last: int) -> list[Marku
     """Return the x axis that counts the federation's rounds."""
     y = height + _ROUND_BASELINE
     parts = [text("round", x=-_ROUND_TITLE_GAP, y=y, class_="tick end")]
-    for value in ticks(first, last, most=11):
+    for value in ticks(first, last, max_ticks=11):
         if value == int(value):
             parts.append(text(f"{value:.0f}", x=scale.across(value), y=y, class_="tick middle"))
     return parts
 
 
-def across_axis(scale: Scale, at: Sequence[float], write: Write, bottom: float, top: float = 0) -> list[Markup]:
-    """Draw an x axis: a vertical grid line for each value in `at`, with its label below."""
+@renamed_arguments(at="tick_values")
+def across_axis(
+    scale: Scale, tick_values: Sequence[float], write: Write, bottom: float, top: float = 0
+) -> list[Markup]:
+    """Draw an x axis: a vertical grid line for each value in `tick_values`, with its label below."""
     parts = []
-    for index, value in enumerate(at):
+    for index, value in enumerate(tick_values):
         x = scale.across(value)
-        extra_class = crowding_class(index, len(at))
+        extra_class = crowding_class(index, len(tick_values))
         parts.append(tag("line", x1=x, x2=x, y1=top, y2=bottom, class_="grid"))
         parts.append(text(write(value), x=x, y=bottom + TICK_BASELINE, class_=f"tick middle{extra_class}"))
     return parts
@@ -183,10 +190,11 @@ def text(*content: str, **attributes: object) -> Markup:
     return tag("text", *content, **attributes)
 
 
-def level_axis(scale: Scale, height: float, write: Write, most: int = 6) -> list[Markup]:
-    """Draw a y axis: at most `most` horizontal grid lines, with their labels to the left."""
+@renamed_arguments(most="max_ticks")
+def level_axis(scale: Scale, height: float, write: Write, max_ticks: int = 6) -> list[Markup]:
+    """Draw a y axis: at most `max_ticks` horizontal grid lines, with their labels to the left."""
     parts = []
-    for value in ticks(scale.low, scale.high, most):
+    for value in ticks(scale.low, scale.high, max_ticks):
         y = scale.down(value, height)
         parts.append(tag("line", x1="0%", x2="100%", y1=y, y2=y, class_="grid"))
         parts.append(text(write(value), x=-_TICK_GAP, y=y + TEXT_DROP, class_="tick end"))

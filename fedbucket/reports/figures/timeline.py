@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from markupsafe import Markup
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.reports.content.facts import ReportedRound, Span
 from fedbucket.reports.figures.svg import (
     TEXT_DROP,
@@ -59,21 +60,23 @@ def _measure_duration(round_: ReportedRound) -> float:
     return end - start
 
 
-def describe_slowest_clients(each: ReportedRound) -> str:
+@renamed_arguments(each="round_")
+def describe_slowest_clients(round_: ReportedRound) -> str:
     """Return the three slowest clients of a round, with their durations."""
     seconds: dict[str, float] = {}
-    for span in each.spans:
+    for span in round_.spans:
         if span.client is not None and span.step not in PARENT_STEPS:
             seconds[span.client] = seconds.get(span.client, 0.0) + span.end - span.start
     longest = sorted(seconds, key=lambda client: seconds[client], reverse=True)[:3]
     return ", ".join(f"{client} {duration(seconds[client])}" for client in longest)
 
 
-def timeline_chart(each: ReportedRound, clients: Sequence[str]) -> Chart:
+@renamed_arguments(each="round_")
+def timeline_chart(round_: ReportedRound, clients: Sequence[str]) -> Chart:
     """Draw the round's spans to scale. With more than 30 rows, the clients get thin rows without labels."""
-    rows = _group_into_rows(each.spans, clients)
-    start = min(span.start for span in each.spans)
-    total_seconds = _measure_duration(each)
+    rows = _group_into_rows(round_.spans, clients)
+    start = min(span.start for span in round_.spans)
+    total_seconds = _measure_duration(round_)
     scale = Scale(0, total_seconds)
     parts: list[Markup] = []
     y = 0
@@ -92,7 +95,7 @@ def timeline_chart(each: ReportedRound, clients: Sequence[str]) -> Chart:
         y += height
 
     grid = _draw_time_axis(scale, bottom=y)
-    description = f"Round {each.number}, of median length, took {duration(total_seconds)}."
+    description = f"Round {round_.number}, of median length, took {duration(total_seconds)}."
     drawing = canvas("Timeline of one round", description, y + TICKS_HEIGHT, [*grid, *parts])
     return Chart(drawing, left=gutter_width([shorten_name(name) for _, name in rows]), right=16)
 
@@ -112,7 +115,7 @@ def _draw_time_axis(scale: Scale, bottom: int) -> list[Markup]:
     """Return grid lines at round numbers of seconds, minutes or hours."""
     unit_seconds, symbol = _choose_time_unit(scale.high)
     tick_steps = (1, 2, 5) if symbol == "s" else (1, 2, 3, 5)  # 30 min and 3 h are round durations too
-    tick_values = ticks(0, scale.high / unit_seconds, most=6, steps=tick_steps)
+    tick_values = ticks(0, scale.high / unit_seconds, max_ticks=6, steps=tick_steps)
     positions = [unit_seconds * value for value in tick_values]
 
     def format_tick(seconds: float) -> str:

@@ -1,5 +1,6 @@
 """The HTML page that compares several runs: tables of their results and settings, and one chart per metric."""
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.reports.content.compared import Compared, notes, results_table, settings_table
 from fedbucket.reports.figures.charts import runs_chart
 from fedbucket.reports.figures.svg import Chart
@@ -7,15 +8,16 @@ from fedbucket.reports.render.html import fill
 from fedbucket.wording import label
 
 
-def render(found: Compared) -> str:
+@renamed_arguments(found="comparison")
+def render(comparison: Compared) -> str:
     """Return the page as self-contained HTML."""
     return fill(
         "compared.html",
-        runs=list(found.runs),
-        results=results_table(found),
-        settings=settings_table(found),
-        notes=notes(found),
-        curves=_draw_curves(found),
+        runs=list(comparison.runs),
+        results=results_table(comparison),
+        settings=settings_table(comparison),
+        notes=notes(comparison),
+        curves=_draw_curves(comparison),
     )
 
 

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.loopback import LoopbackServer, is_loopback_host
 from fedbucket.protocol.errors import FedbucketError
 from fedbucket.reports.content.recorded import Recorded
@@ -11,16 +12,18 @@ from fedbucket.reports.render.html import fill
 from fedbucket.reports.render.page import render
 
 
-def render_recorded(found: Recorded) -> str:
+@renamed_arguments(found="recorded")
+def render_recorded(recorded: Recorded) -> str:
     """Return the static report of a run as it stands."""
-    return render(found.summary, found.rounds)
+    return render(recorded.summary, recorded.rounds)
 
 
-def page_server(look: Callable[[], Recorded], pause: int) -> ThreadingHTTPServer:
+@renamed_arguments(look="read_records")
+def page_server(read_records: Callable[[], Recorded], pause: int) -> ThreadingHTTPServer:
     """Return a server on a free port of the loopback interface, for `serve_forever`.
 
     Args:
-        look: a function that reads the run's current records.
+        read_records: a function that reads the run's current records.
         pause: the seconds between refreshes of the page, until the run has finished.
     """
 
@@ -38,7 +41,7 @@ def page_server(look: Callable[[], Recorded], pause: int) -> ThreadingHTTPServer
 
         def _send_report(self) -> None:
             try:
-                recorded = look()
+                recorded = read_records()
                 refresh_seconds = None if recorded.finished else pause
                 self._send_text(HTTPStatus.OK, "html", render(recorded.summary, recorded.rounds, refresh_seconds))
             except FedbucketError as error:  # the failure may be temporary, so the browser is told to try again

@@ -197,7 +197,7 @@ def _draw_flow(flow: Flow) -> Chart:
             break
 
         reasons = []
-        for reason, count in stage.leaving:
+        for reason, count in stage.exclusions:
             reasons += wrap(f"{reason}: {count}", _REASON_LENGTH)
         arrow_length = _LINE_HEIGHT * len(reasons) + _SHORTEST_ARROW
         tip = y + arrow_length
@@ -206,7 +206,7 @@ def _draw_flow(flow: Flow) -> Chart:
         head_right = _ARROW_X + _ARROWHEAD_HALF_WIDTH
         parts.append(tag("line", x1=_ARROW_X, x2=_ARROW_X, y1=y, y2=tip, class_="box"))
         parts.append(tag("polygon", points=f"{head_left},{head_top} {head_right},{head_top} {_ARROW_X},{tip}"))
-        if stage.leaving:
+        if stage.exclusions:
             middle = y + arrow_length / 2
             box_height = arrow_length - 2 * _SIDE_BOX_MARGIN
             box_top = y + _SIDE_BOX_MARGIN

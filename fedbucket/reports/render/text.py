@@ -9,6 +9,7 @@ from itertools import zip_longest
 from textwrap import wrap
 from unicodedata import east_asian_width
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.results.exhibits import Row, Table
 from fedbucket.learners.results.study import StudyResult
 from fedbucket.protocol.notices import Notice, list_warning_texts
@@ -105,14 +106,15 @@ def _group_columns_by_width(rows: Sequence[Sequence[str]]) -> Iterator[slice]:
     yield slice(start, None)
 
 
-def abridge_table(table: Table, most: int) -> list[str]:
-    """Return the first rows and columns of a table, in at most `most` lines that are no wider than `COLUMNS`."""
+@renamed_arguments(most="max_lines")
+def abridge_table(table: Table, max_lines: int) -> list[str]:
+    """Return the first rows and columns of a table, in at most `max_lines` lines that are no wider than `COLUMNS`."""
     rows = [row for row in table.rows if row.cells and not _is_reference_level(row)]
-    if most < _SHORTEST_TABLE or not rows:
+    if max_lines < _SHORTEST_TABLE or not rows:
         return []
     visible_rows = rows
-    if len(rows) >= most:
-        visible_rows = rows[: most - 2]  # the heading and "and N more" take a line each
+    if len(rows) >= max_lines:
+        visible_rows = rows[: max_lines - 2]  # the heading and "and N more" take a line each
     headings = [heading.partition("\n")[0] for heading in table.head]
     cells = _clean_cells([headings, *map(_list_label_and_cells, visible_rows)])
 

@@ -6,6 +6,7 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import BinaryIO, cast
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol import keys, strict_json
 from fedbucket.protocol.errors import InvalidTensorFile
 from fedbucket.protocol.stores import ANY_SIZE, ObjectInfo
@@ -26,15 +27,16 @@ class RunBucket(FileStore):
 
     _is_forgeable = False
 
-    def recover(self, booted: float) -> None:
+    @renamed_arguments(booted="booted_at")
+    def recover(self, booted_at: float) -> None:
         """Remove the first truncated object and all later ones, so that the run resumes from before it.
 
         Args:
-            booted: the machine's boot time, in seconds since 1970. If the run has written an object since then,
+            booted_at: the machine's boot time, in seconds since 1970. If the run has written an object since then,
                 there has been no power failure since its last write, and nothing is checked.
         """
         objects = sorted(self.list(""), key=lambda info: info.created)  # "": the whole bucket
-        if objects and objects[-1].created < booted:
+        if objects and objects[-1].created < booted_at:
             truncated_and_later = dropwhile(self._is_intact, objects)
             for info in truncated_and_later:
                 self.remove(info.key)

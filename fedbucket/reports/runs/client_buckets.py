@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.private_state import open_state
 from fedbucket.client.table_choice import select_table
 from fedbucket.protocol import keys
@@ -14,11 +15,12 @@ from fedbucket.protocol.settings.reading import read_toml
 from fedbucket.protocol.stores import PrunableStore, Store, exists, open_store
 
 
-def is_client_file(place: str) -> bool:
-    """Return whether `place` is the path of a client.toml."""
-    if "://" in place or not place.endswith(".toml"):
+@renamed_arguments(place="location")
+def is_client_file(location: str) -> bool:
+    """Return whether `location` is the path of a client.toml."""
+    if "://" in location or not location.endswith(".toml"):
         return False
-    path = Path(place)
+    path = Path(location)
     return path.is_file() and "id" in read_toml(path)
 
 
@@ -63,12 +65,15 @@ def matches_name(federation: str, wanted: str | None) -> bool:
     return wanted is None or wanted in (federation, short_name)
 
 
-def select_federation(names: Sequence[str], wanted: str | None, source: str, how: str = "with --study") -> str:
+@renamed_arguments(how="selection_hint")
+def select_federation(
+    names: Sequence[str], wanted: str | None, source: str, selection_hint: str = "with --study"
+) -> str:
     """Return the one name that matches `wanted`, which may be a study's short name; raises SettingsError.
 
     Args:
         source: the file or URL that the error message names.
-        how: a phrase for the error message that tells the user how to select a study.
+        selection_hint: a phrase for the error message that tells the user how to select a study.
     """
     matches = [name for name in names if name == wanted]
     if not matches:
@@ -76,7 +81,7 @@ def select_federation(names: Sequence[str], wanted: str | None, source: str, how
     if len(matches) == 1:
         return matches[0]
     if matches:
-        raise SettingsError(source, [f"name one study {how}; it has {', '.join(matches)}"])
+        raise SettingsError(source, [f"name one study {selection_hint}; it has {', '.join(matches)}"])
     expected = wanted or "a study"
     available = ", ".join(names) or "none"
     raise SettingsError(source, [f"expected {expected}; it has {available}"])

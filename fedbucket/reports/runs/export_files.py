@@ -1,10 +1,11 @@
 """Write the files for `fedbucket export` and `Run.export`, after checking that the run has what the format needs.
 
-In these functions, `found` holds a run's records, and `run` is its name, folder, bucket URL or client.toml.
+In these functions, `run` is a run's name, folder, bucket URL or client.toml.
 """
 
 from pathlib import Path
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.files import private_scratch, replacing
 from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.learners.prediction.table_model import TableModel
@@ -20,30 +21,32 @@ from fedbucket.reports.runs.lookup import model_file, parent_bucket, read_record
 from fedbucket.reports.runs.table_models import find_table_model
 
 
-def export_publication(found: Recorded, form: str, out: Path) -> list[Path]:
+@renamed_arguments(found="recorded")
+def export_publication(recorded: Recorded, form: str, out: Path) -> list[Path]:
     """Write a run's result as "docx" or "svg", and return the files; raises RunStopped if it has none."""
-    if found.result.answer is None:
-        reason = found.run.warning or explain_no_answer(found.run)
-        raise RunStopped(f"{found.run.name} has no result to export. {reason} See `fedbucket status`.")
+    if recorded.result.answer is None:
+        reason = recorded.run.warning or explain_no_answer(recorded.run)
+        raise RunStopped(f"{recorded.run.name} has no result to export. {reason} See `fedbucket status`.")
     if form == "docx":
-        paths = [export.to_docx(found, out)]
+        paths = [export.to_docx(recorded, out)]
     else:
-        paths = export.to_svg(found, out)
+        paths = export.to_svg(recorded, out)
     if not paths:
-        raise RunStopped(f"{found.run.name} has no figure: `--to docx` writes its methods")
+        raise RunStopped(f"{recorded.run.name} has no figure: `--to docx` writes its methods")
     return paths
 
 
-def export_by_suffix(found: Recorded, run: str, federation: str | None, out: Path) -> None:
+@renamed_arguments(found="recorded")
+def export_by_suffix(recorded: Recorded, run: str, federation: str | None, out: Path) -> None:
     """Export a run in the format that the suffix of `out` names. Without a suffix, write CSV and SVG into a folder."""
     if out.suffix == ".docx":
-        export_publication(found, "docx", out)
+        export_publication(recorded, "docx", out)
     elif not out.suffix:
         out.mkdir(parents=True, exist_ok=True)
-        export.to_csv(found, out)
-        export.to_svg(found, out)
+        export.to_csv(recorded, out)
+        export.to_svg(recorded, out)
     else:
-        content = _format_file(found, run, federation, out.suffix)
+        content = _format_file(recorded, run, federation, out.suffix)
         out.parent.mkdir(parents=True, exist_ok=True)
         with replacing(out) as draft:
             draft.write_bytes(content)
@@ -115,7 +118,8 @@ def write_model(model: TableModel, content: bytes, out: Path, suffix: str) -> Pa
     return path
 
 
-def export_metrics(found: Recorded, model: bytes, form: str, out: str | None) -> str:
+@renamed_arguments(found="recorded")
+def export_metrics(recorded: Recorded, model: bytes, form: str, out: str | None) -> str:
     """Export a run's settings, metrics and model as CSV or JSON, or for TensorBoard or MLflow. Return the location.
 
     A study that ended before its first round has only initial weights, which are left out.
@@ -123,16 +127,16 @@ def export_metrics(found: Recorded, model: bytes, form: str, out: str | None) ->
     Args:
         out: the destination. It is a folder, and required, for every format except MLflow.
     """
-    has_model = not never_started(found.run)
+    has_model = not never_started(recorded.run)
     if form == "mlflow":
         with private_scratch() as files:
             if has_model:
                 (files / "model.safetensors").write_bytes(model)
-            export.write_data(found.result.data, files)
-            return export.to_mlflow(found, files, out)
+            export.write_data(recorded.result.data, files)
+            return export.to_mlflow(recorded, files, out)
     folder = Path(str(out))
     folder.mkdir(parents=True, exist_ok=True)
-    export.FORMATS[form](found, folder)
+    export.FORMATS[form](recorded, folder)
     if has_model:
         (folder / "model.safetensors").write_bytes(model)
     return str(folder)

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from fedbucket.aggregator.study_view import is_copy
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.proposals.options import FittedModel
 from fedbucket.learners.results.scores import Scores, combine_scores
 from fedbucket.protocol import keys
@@ -20,16 +21,17 @@ from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.journal import read_rounds
 
 
-def run_path(run: str, holding: Sequence[str] = ("buckets", "summary.json")) -> Path:
+@renamed_arguments(holding="markers")
+def run_path(run: str, markers: Sequence[str] = ("buckets", "summary.json")) -> Path:
     """Return the folder of a run, given its path or its name under runs/; raises SettingsError.
 
     Args:
-        holding: the files or subfolders that mark a run's folder. Any one of them suffices, because a simulated
+        markers: the files or subfolders that mark a run's folder. Any one of them suffices, because a simulated
             run has no buckets.
     """
     candidates = (Path(run), Path("runs") / run)
     for path in candidates:
-        if any((path / part).exists() for part in holding):
+        if any((path / part).exists() for part in markers):
             return path.resolve()
         if (path / "environment.sh").is_file() and not (path / "buckets").exists():
             remedy = f"while it runs, source {path / 'environment.sh'}, and give the bucket's URL or a client.toml"
@@ -41,7 +43,7 @@ def run_path(run: str, holding: Sequence[str] = ("buckets", "summary.json")) -> 
         studies += [summary.parent for summary in path.glob("*/summary.json")]
     studies.sort()
     if len(studies) == 1:
-        return run_path(str(studies[0]), holding)
+        return run_path(str(studies[0]), markers)
     if studies:
         raise SettingsError(
             run, [f"expected one run: name one of the runs in this folder: {', '.join(map(str, studies))}"]

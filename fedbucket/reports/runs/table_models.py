@@ -5,6 +5,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.kinds import kind_named, kind_of
 from fedbucket.learners.personalization import NOT_COVERED
@@ -33,11 +34,12 @@ _CUSTOM_TASK = (
 )
 
 
-def find_table_model(place: str, federation: str | None = None, settings: Path | None = None) -> TableModel:
-    """Return the newest table model at `place`.
+@renamed_arguments(place="location")
+def find_table_model(location: str, federation: str | None = None, settings: Path | None = None) -> TableModel:
+    """Return the newest table model at `location`.
 
     Args:
-        place: a run's folder or name, a federation's folder or file, a model file or its folder, a parent URL or a
+        location: a run's folder or name, a federation's folder or file, a model file or its folder, a parent URL or a
             client.toml.
         federation: the federation's name, if there are several.
         settings: for a model file without a schema: its summary.json, federation.json or federation.toml.
@@ -45,18 +47,18 @@ def find_table_model(place: str, federation: str | None = None, settings: Path |
     Raises:
         FedbucketError: there is no such model, or it is not a table model.
     """
-    path = Path(place)
-    if "://" in place:
-        return read_bucket_model(*parent_bucket(place, federation))
+    path = Path(location)
+    if "://" in location:
+        return read_bucket_model(*parent_bucket(location, federation))
     if path.is_file() and path.suffix != ".toml":
         return read_file_model(path, settings)
     if path.is_file() and "id" in read_toml(path):  # a client.toml has an id, and a federation.toml has none
-        return _read_client_model(read_client(path), place, federation)
+        return _read_client_model(read_client(path), location, federation)
     if path.suffix in {".toml", ".safetensors"} and not path.exists():
-        raise NotFound(f"{place}: no such file")
+        raise NotFound(f"{location}: no such file")
     if (path / "model.safetensors").is_file() and not (path / "summary.json").exists():  # as `client run` saves it
         return read_file_model(path / "model.safetensors", settings)
-    run = RunFolder(run_path(_find_run_name(path) or place))
+    run = RunFolder(run_path(_find_run_name(path) or location))
     if run.model.exists() and run.summary.exists():
         return read_file_model(run.model, run.summary)
     return read_bucket_model(*parent_bucket(str(run.path), federation))
