@@ -18,17 +18,21 @@ _TORCH_INDEX = "https://download.pytorch.org/whl/cpu"
 
 
 def install_libraries(
-    cache: Path, pins: Path, announce: Callable[[str], None], imported: Sequence[Path] = (), has_torch: bool = False
+    cache: Path,
+    pins: Path,
+    announce: Callable[[str], None],
+    task_requirements: Sequence[Path] = (),
+    has_torch: bool = False,
 ) -> Path:
     """Return a folder with the libraries, which are installed unless `cache` has them; raises SettingsError.
 
     Args:
         pins: the file with fedbucket's own pinned requirements.
         announce: a function that shows a progress message.
-        imported: the requirements files for the libraries that tasks import.
+        task_requirements: the requirements files for the libraries that tasks import.
         has_torch: whether the requirements include PyTorch, whose CPU build comes from a separate index.
     """
-    files = [pins, *imported]
+    files = [pins, *task_requirements]
     digest = sha256(b"\0".join(file.read_bytes() for file in files))
     installed = cache / digest[:16]
     if installed.exists():
@@ -39,7 +43,7 @@ def install_libraries(
     command = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *AZURE_PIP_OPTIONS]
     if has_torch:
         command += ["--extra-index-url", _TORCH_INDEX]
-    if not imported:
+    if not task_requirements:
         # Our pins list every transitive dependency. A task's requirements may not, so pip must then resolve them.
         command.append("--no-deps")
     command += [f"--requirement={file}" for file in files]

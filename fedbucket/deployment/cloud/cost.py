@@ -11,6 +11,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.deployment.runtime.job_polling import LONGEST_PAUSE
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.errors import SettingsError
@@ -177,28 +178,31 @@ class Item:
     dollars: float
 
 
-def is_timed(found: Recorded) -> bool:
+@renamed_arguments(found="recorded")
+def is_timed(recorded: Recorded) -> bool:
     """Return whether a run's records include the durations of its steps. Records read from a bucket do not."""
-    return not found.fields.is_from_bucket
+    return not recorded.fields.is_from_bucket
 
 
-def list_left_out(found: Recorded, job: Job | None) -> tuple[str, ...]:
+@renamed_arguments(found="recorded")
+def list_left_out(recorded: Recorded, job: Job | None) -> tuple[str, ...]:
     """Return the costs that the estimate for a run omits, the largest first."""
-    if is_timed(found):
+    if is_timed(recorded):
         return LEFT_OUT
     waiting = " and the jobs' waiting" if job else ""
     computing = f"a round's computing time{waiting}, usually most of its cost: estimate that from a local run"
     return (computing, *LEFT_OUT)
 
 
-def find_client_clouds(records: Recorded, otherwise: CloudName) -> dict[str, CloudName]:
-    """Return the cloud of each client's inbox, or `otherwise` if its URL names none."""
+def find_client_clouds(records: Recorded, default: CloudName) -> dict[str, CloudName]:
+    """Return the cloud of each client's inbox, or `default` if its URL names none."""
     roster = records.fields.settings["client"]
-    return {entry["id"]: cloud_of(entry.get("inbox") or "", otherwise) for entry in roster}
+    return {entry["id"]: cloud_of(entry.get("inbox") or "", default) for entry in roster}
 
 
+@renamed_arguments(found="recorded")
 def estimate_round(
-    found: Recorded, prices: Prices, parent: CloudName, clients: CloudName, run: str, job: Job | None = None
+    recorded: Recorded, prices: Prices, parent: CloudName, clients: CloudName, run: str, job: Job | None = None
 ) -> Iterator[Item]:
     """Yield the cost items of a run's average round.
 
@@ -210,17 +214,17 @@ def estimate_round(
     Raises:
         SettingsError: the run has no closed round, or its rounds do not record the bytes transferred.
     """
-    if not found.rounds or any("bytes" not in line for line in found.rounds):
+    if not recorded.rounds or any("bytes" not in line for line in recorded.rounds):
         raise SettingsError(run, ["has no counts of its rounds: `fedbucket cost` needs at least one round that closed"])
 
-    settings = found.fields.settings  # not validated, so that the runs of every release can be priced
-    clouds = find_client_clouds(found, otherwise=clients)
+    settings = recorded.fields.settings  # not validated, so that the runs of every release can be priced
+    clouds = find_client_clouds(recorded, default=clients)
     is_private = settings.get("privacy", {}).get("mechanism", "none") != "none"
     is_masked = settings.get("secure_aggregation") is not None
-    total = _CostTotals(prices, parent, clouds, REQUESTS[is_private, is_masked], timed=is_timed(found), job=job)
-    for line in found.rounds:
+    total = _CostTotals(prices, parent, clouds, REQUESTS[is_private, is_masked], is_timed=is_timed(recorded), job=job)
+    for line in recorded.rounds:
         total.add(line)
-    yield from total.items(len(found.rounds))
+    yield from total.items(len(recorded.rounds))
 
 
 def estimate_idle_month(
@@ -258,7 +262,7 @@ class _CostTotals:
         parent: CloudName,
         clouds: Mapping[str, CloudName],
         requests: Requests,
-        timed: bool,
+        is_timed: bool,
         job: Job | None,
     ) -> None:
         self._requests = requests
@@ -266,7 +270,7 @@ class _CostTotals:
         self._price_job = prices.price_job
         self._parent_cloud = parent
         self._client_clouds = clouds
-        self._is_timed = timed
+        self._is_timed = is_timed
         self._prices: Mapping[str, Cloud] = {"gcp": prices.gcp, "azure": prices.azure}
         # (payer, resource, unit) → (quantity, dollars)
         self._sums: dict[tuple[str, str, str], tuple[float, float]] = {}
@@ -356,7 +360,8 @@ def _format_quantity(quantity: float) -> str:
     return f"{rounded:f}"
 
 
-def cloud_of(url: str, otherwise: CloudName) -> CloudName:
-    """Return the cloud of a bucket, or `otherwise` if its URL names none."""
+@renamed_arguments(otherwise="default")
+def cloud_of(url: str, default: CloudName) -> CloudName:
+    """Return the cloud of a bucket, or `default` if its URL names none."""
     scheme, _, _ = url.partition("://")
-    return _CLOUDS.get(scheme, otherwise)
+    return _CLOUDS.get(scheme, default)

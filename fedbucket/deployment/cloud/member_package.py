@@ -142,8 +142,8 @@ def build_package(
             cloud,
             staging,
             tasks,
-            brought=libraries,
-            imported=requirements_file,
+            libraries_folder=libraries,
+            task_requirements=requirements_file,
             tables=variant == "tables",
             encoders=variant == "encoders",
             is_idle=has_job,  # the job does the training, so the functions need no training libraries

@@ -8,6 +8,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from zipfile import ZIP_DEFLATED, ZIP_STORED, ZipFile, ZipInfo
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.deployment.cloud.azure_libraries import (
     LIBRARY_FOLDER,
     MAX_UNPACKED_BYTES,
@@ -51,12 +52,13 @@ _ZIP_FILE_MODE = 0o644 << 16  # a zip keeps Unix permissions in the high 16 bits
 _Entry = tuple[str, Path | bytes]  # a name in the zip, and its file or content
 
 
+@renamed_arguments(brought="libraries_folder", imported="task_requirements")
 def package(
     cloud: str,
     out: Path,
     tasks: Sequence[Path],
-    brought: Path | None = None,
-    imported: Path | None = None,
+    libraries_folder: Path | None = None,
+    task_requirements: Path | None = None,
     tables: bool = False,
     encoders: bool = False,
     is_idle: bool = False,
@@ -67,8 +69,8 @@ def package(
     Args:
         tasks: the client's task files and folders, which are packed beside its function. Without tasks, `tables` or
             `encoders`, only the parent's zip is made.
-        brought: a folder of libraries to bundle in the client's zip, for Azure.
-        imported: a requirements file with the libraries that the tasks import. Google Cloud installs them.
+        libraries_folder: a folder of libraries to bundle in the client's zip, for Azure.
+        task_requirements: a requirements file with the libraries that the tasks import. Google Cloud installs them.
         tables: make a client's zip without PyTorch, which serves only the table models that are fitted from sums.
         encoders: make a client's zip that also runs pretrained encoders.
         is_idle: whether a container job replaces the functions, so that the training libraries can be left out.
@@ -86,21 +88,21 @@ def package(
 
     read_tasks(tasks)  # raises for a path that is not a task
     variant = choose_variant(tasks, tables=tables, encoders=encoders)
-    given_files = [imported] if imported else []
+    given_files = [task_requirements] if task_requirements else []
     requirement_files = given_files + list_requirements(tasks)
     require_no_conflicts(cloud, pin_file(cloud, variant), requirement_files)
     # Google Cloud installs the tasks' requirements from the zip's requirements.txt. For Azure, they are bundled.
     appended_files = requirement_files if cloud == "gcp" else given_files
     extra_requirements = "".join(f"\n{read_requirements(file)}" for file in appended_files).encode()
-    if encoders and brought and not _has_encoder_libraries(brought):
+    if encoders and libraries_folder and not _has_encoder_libraries(libraries_folder):
         advice = "fill it with deploy/azure-libraries.sh --encoders"
-        raise SettingsError(str(brought), [f"lacks transformers or pillow, which encoders need: {advice}"])
+        raise SettingsError(str(libraries_folder), [f"lacks transformers or pillow, which encoders need: {advice}"])
 
     client_zip = out / f"{cloud}-client.zip"
     if tasks or tables or encoders:
         client_entries: list[_Entry] = [*_list_source_files(cloud, "client", PIN_FILES[variant]), *_task_entries(tasks)]
-        if brought:
-            client_entries += list_library_files(brought, needs_torch=variant != "tables", is_idle=is_idle)
+        if libraries_folder:
+            client_entries += list_library_files(libraries_folder, needs_torch=variant != "tables", is_idle=is_idle)
         zips[client_zip] = client_entries
 
     for path, entries in zips.items():

@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from fedbucket.aggregator.public_view import public_outcome
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.assignment import Assignment, Learn
 from fedbucket.client.attempts import has_failed, is_attempt_running
 from fedbucket.client.blocks import ClientBlocks
@@ -97,18 +98,19 @@ class Participation:
         """The worst exit status of the federations that have ended, as far as this client can see their outcomes."""
         return self._outcome_status
 
+    @renamed_arguments(every="poll_seconds")
     def run_until_done(
-        self, every: float | None, is_outdated: Callable[[], bool] = lambda: False, pauses: Pauses | None = None
+        self, poll_seconds: float | None, is_outdated: Callable[[], bool] = lambda: False, pauses: Pauses | None = None
     ) -> bool:
         """Poll until each federation is finished or refused; return whether all are finished.
 
         Args:
-            every: seconds between two polls. None adapts the interval, and polls faster after progress.
+            poll_seconds: seconds between two polls. None adapts the interval, and polls faster after progress.
             is_outdated: returns whether the client's settings have changed. It is called before each further poll. If
                 they have changed, polling stops with the result False.
             pauses: waits between polls, reports the client's health, and notices when a retry may help.
         """
-        pacing = Pacing(every)
+        pacing = Pacing(poll_seconds)
         self.poll()
         while self._active:
             pause = pacing.next_pause(self.take_progress())

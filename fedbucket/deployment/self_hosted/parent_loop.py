@@ -11,6 +11,7 @@ from fedbucket.aggregator import inspection, rounds
 from fedbucket.aggregator.rounds import Parent
 from fedbucket.aggregator.stray_uploads import StrayLog
 from fedbucket.aggregator.studies import open_study
+from fedbucket.aliases import renamed_arguments
 from fedbucket.deployment.self_hosted.polling import Pacing
 from fedbucket.extras import wrap_user_errors
 from fedbucket.protocol import keys
@@ -73,11 +74,12 @@ class _StrayScan:
         self._due = start + max(_SCAN_PAUSE, duration / _SCAN_SHARE)
 
 
+@renamed_arguments(every="poll_seconds")
 def run_parent(
     parent: Parent,
     *,
     once: bool,
-    every: float | None,
+    poll_seconds: float | None,
     sleep: Callable[[float], None] = time.sleep,
     until: str | None = None,
 ) -> bool:
@@ -89,13 +91,13 @@ def run_parent(
     consortium is polled without end, for further studies, or until the study `until` has finished.
 
     Args:
-        every: seconds between polls. None adapts the interval, and polls faster after progress.
+        poll_seconds: seconds between polls. None adapts the interval, and polls faster after progress.
 
     Raises:
         FedbucketError: every unfinished federation is blocked by an error that a retry cannot fix.
     """
     cache = _PollCache()
-    pacing = Pacing(every)
+    pacing = Pacing(poll_seconds)
     strays = _StrayScan(parent.store)
     while True:
         earlier_progress = cache.progress
