@@ -60,7 +60,7 @@ def select_study_to_review(member: Member, wanted: str | None, source: str) -> s
     # Include the studies that need a newer version of fedbucket, because the member can still decline them.
     studies = list_own_studies(member.client.settings, with_newer=True)
     if wanted is not None:
-        return select_federation(studies, wanted, source, how="by its full name")
+        return select_federation(studies, wanted, source, selection_hint="by its full name")
     waiting = []
     for name in studies:
         if find_approval(member, name) is None and is_waiting(study_store(member, name), name):
@@ -71,7 +71,7 @@ def select_study_to_review(member: Member, wanted: str | None, source: str) -> s
         if any(membership.relayed for membership in member.client.settings.consortium):
             message += " A new study appears after the next sweep of your site's cloud function."
         raise NotFound(message)
-    return select_federation(waiting, wanted=None, source=source, how="with --study")
+    return select_federation(waiting, wanted=None, source=source, selection_hint="with --study")
 
 
 def require_undecided(member: Member, study: str) -> None:
@@ -198,7 +198,7 @@ def select_study_to_leave(member: Member, wanted: str | None, source: str) -> st
             f"{member.id} has not approved {study}, so there is "
             "nothing to withdraw from. To refuse a waiting study, run `fedbucket approve --decline CODE`"
         )
-    return select_federation(names, wanted, source, how="with --study")
+    return select_federation(names, wanted, source, selection_hint="with --study")
 
 
 def _is_called(study: str, name: str) -> bool:

@@ -5,6 +5,7 @@ The terminal, the console, the approval sheet and the JSON output all show these
 
 from collections.abc import Iterator
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.consortium.budgets import compute_total_epsilon
 from fedbucket.learners.results.rounding import round_epsilon
 from fedbucket.protocol.consortium.approved_rounds import count_rounds_for_model
@@ -53,8 +54,9 @@ def warn_of_custom_code(settings: FederationSettings) -> list[Notice]:
     return [Notice("custom-code", "Custom code runs on our data.", remedy=remedy)]
 
 
-def describe_member_changes(review: Review, most: int) -> str:
-    """Describe how the member list differs from the last confirmed one, with up to `most` names per kind of change."""
+@renamed_arguments(most="max_names")
+def describe_member_changes(review: Review, max_names: int) -> str:
+    """Describe how the member list differs from the last confirmed one, with up to `max_names` per kind of change."""
     if review.members is None or review.confirmed is None:
         return ""
     current_keys = review.members.signing_keys
@@ -65,7 +67,7 @@ def describe_member_changes(review: Review, most: int) -> str:
         "left": [client for client in confirmed_keys if client not in current_keys],
         "another signing key": [client for client in in_both_lists if confirmed_keys[client] != current_keys[client]],
     }
-    return "; ".join(f"{change}: {join_first_few(names, most)}" for change, names in groups.items() if names)
+    return "; ".join(f"{change}: {join_first_few(names, max_names)}" for change, names in groups.items() if names)
 
 
 def _list_table_notices(review: Review) -> Iterator[Notice]:
@@ -104,7 +106,7 @@ def _list_budget_notices(review: Review) -> Iterator[Notice]:
 def _list_changes(review: Review) -> Iterator[Notice]:
     if review.needs_fingerprint and review.members is not None and review.approval is None:
         members = list(review.members.signing_keys)
-        changes = describe_member_changes(review, most=len(members)) or join_first_few(members)
+        changes = describe_member_changes(review, max_names=len(members)) or join_first_few(members)
         yield Notice("new-members", f"The member list is new ({changes}).")
     weakenings = _list_charged_weakenings(review)
     if weakenings and review.previous is not None:

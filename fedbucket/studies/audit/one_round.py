@@ -120,7 +120,7 @@ def audit_round(
         delta=delta,
         claimed=epsilon([mechanism.event], delta),
         confidence=confidence,
-        found=canary_bound,
+        canary_bound=canary_bound,
         trained=training_bound,
         trainings=trainings,
         if_masks_fail=epsilon_without_masks([mechanism.event], delta),
@@ -235,7 +235,9 @@ class _NeighbouringData:
         model = layout.dump(self._model, {})  # {}: no metadata
         agreement = client_settings(self._mechanism, self._client).agreement[0]
         full_batch = self._mechanism.whole_step
-        assignment = Assignment(agreement, settings, round=0, model=model, mechanism=full_batch, saves=NO_CHECKPOINTS)
+        assignment = Assignment(
+            agreement, settings, round=0, model=model, mechanism=full_batch, checkpointer=NO_CHECKPOINTS
+        )
         return _flatten(self._noiseless[present](assignment).difference, like=self._model)
 
 

@@ -7,9 +7,11 @@ is the training code for models whose per-example gradients cannot be vectorised
 import math
 from dataclasses import dataclass
 
+from fedbucket.aliases import renamed_fields
 from fedbucket.client.privacy.audit import AuditResult
 
 
+@renamed_fields(found="canary_bound")
 @dataclass(frozen=True)
 class Audited:
     """The claimed ε of one round, and the empirical lower bounds on it.
@@ -17,7 +19,7 @@ class Audited:
     Attributes:
         claimed: the round's ε at `delta`.
         confidence: the probability that all lower bounds hold together.
-        found: the lower bound from canaries; None if a round has several releases, as under DP-SGD.
+        canary_bound: the lower bound from canaries; None if a round has several releases, as under DP-SGD.
         trained: the lower bound from training on neighbouring data; None if that was not tried.
         trainings: the number of training runs on each of the two data sets.
         if_masks_fail: the round's ε if secure aggregation fails; None unless the clients share their noise.
@@ -31,7 +33,7 @@ class Audited:
     delta: float
     claimed: float
     confidence: float
-    found: AuditResult | None
+    canary_bound: AuditResult | None
     trained: AuditResult | None
     trainings: int
     if_masks_fail: float | None = None
@@ -40,10 +42,12 @@ class Audited:
     trained_general: AuditResult | None = None
 
     @property
-    def kept(self) -> bool:
+    def claim_holds(self) -> bool:
         """Whether the audit is consistent with the claim."""
         relative_effect = self.largest_move or 0.0
         if relative_effect > 1 or math.isnan(relative_effect):
             return False
-        results = (self.found, self.trained, self.trained_general)
+        results = (self.canary_bound, self.trained, self.trained_general)
         return all(result is None or result.epsilon <= self.claimed for result in results)
+
+    kept = claim_holds  # this property's name in earlier releases

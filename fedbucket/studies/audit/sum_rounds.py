@@ -130,7 +130,7 @@ def _audit_round(
         delta=privacy.delta,
         claimed=epsilon(mechanism.events, privacy.delta),
         confidence=confidence,
-        found=bound_from_canaries,
+        canary_bound=bound_from_canaries,
         trained=bound_from_sums,
         trainings=_RELEASES,
         if_masks_fail=epsilon_without_masks(mechanism.events, privacy.delta),

@@ -62,8 +62,7 @@ def require_matching_table(draft: Draft, fitness: Fitness) -> None:
     if not is_table_saved:
         draft.write()
     remedy = f"the data do not fit the invitation's schema. Fix them or {draft.path}, and rerun. No card was written"
-    # `draft.own` is the client's settings with the draft's table selected.
-    raise SettingsError(draft.own.data, [place_headings(line, draft.table) for line in (*problems, remedy)])
+    raise SettingsError(draft.table_settings.data, [place_headings(line, draft.table) for line in (*problems, remedy)])
 
 
 def count_for_card(data: str, checked: Checked, table: Table, guarantee: Guarantee | None) -> int:
@@ -84,7 +83,7 @@ def list_table_changes(draft: Draft, consortium: str) -> Iterator[Notice]:
     if before.state is None:
         return  # without private state, the site has not joined yet
     if draft.table not in before.list_tables():
-        sentence = f"{consortium} gets the new table {draft.table!r}: {draft.own.data}."
+        sentence = f"{consortium} gets the new table {draft.table!r}: {draft.table_settings.data}."
         yield Notice("new-table", sentence, "Other tables stay.")
     if before.consortium and before.list_tables() != draft.settings.list_tables():
         for text in list_stopped_studies(open_member(draft.path), draft.settings):

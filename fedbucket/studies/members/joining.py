@@ -73,9 +73,11 @@ class Draft:
         return replace(self, text=tomlkit.dumps(document))
 
     @property
-    def own(self) -> ClientSettings:
+    def table_settings(self) -> ClientSettings:
         """The settings with `table` selected, so that `data`, `person` and `budget` refer to that table."""
         return self.settings.with_table(self.table)
+
+    own = table_settings  # this property's name in earlier releases
 
     def with_table_values(self, values: Mapping[str, Any]) -> "Draft":
         """Return the draft whose table has these settings; None changes nothing. A new table gets its section."""
@@ -132,7 +134,7 @@ def add_budget(
     draft: Draft, invitation: Invitation, epsilon: float | None, delta: float | None = None, unit: str | None = None
 ) -> Draft:
     """Return the draft with a budget, by default in the invitation's unit and δ. A budget in use is never changed."""
-    settings = draft.own
+    settings = draft.table_settings
     guarantee = invitation.guarantee
     options = {"epsilon": epsilon, "delta": delta, "unit": unit}
     is_budget_in_use = settings.budget is not None and settings.state is not None  # ledgers are kept in `state`
@@ -258,7 +260,7 @@ def limit_fallback(draft: Draft, consortium: str, epsilon: float | None) -> Draf
 
 def offers_to_require_privacy(draft: Draft, consortium: str) -> bool:
     """Return whether to ask if all studies must have differential privacy. Only a new member with a budget is asked."""
-    return draft.own.budget is not None and draft.settings.membership_of(consortium) is None
+    return draft.table_settings.budget is not None and draft.settings.membership_of(consortium) is None
 
 
 def offers_min_rows(draft: Draft, consortium: str) -> bool:
@@ -276,7 +278,7 @@ def check_data(draft: Draft, table: Table, is_private: bool = False) -> tuple[Dr
         is_private: whether the study has differential privacy. The parent can see a refusal, so the check then uses
             `judge_table`, whose verdict cannot be made to reveal whether one person is present.
     """
-    settings = draft.own
+    settings = draft.table_settings
     if in_bucket(settings.data):
         data = settings.data
     else:
@@ -327,7 +329,7 @@ def open_ledger(
     Raises:
         LedgerError: these data or this private state have another ledger, or had one. Nothing was written.
     """
-    settings = draft.own
+    settings = draft.table_settings
     assert settings.budget is not None, "only a budget needs a ledger"
     assert settings.state is not None, "the draft has its buckets"
     ledger = Ledger(state, settings.dataset)

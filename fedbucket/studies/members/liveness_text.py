@@ -6,6 +6,7 @@ A party is *silent* if its last heartbeat is more than a day old. `FIRST_VERSION
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.heartbeats import DAY, INTERVAL, Presence
 from fedbucket.protocol.consortium.liveness import Liveness, find_newer_study, list_unseen_left_out
@@ -139,11 +140,13 @@ def list_liveness_warnings(liveness: Liveness, is_waiting: bool = True) -> list[
     return notices
 
 
-def ask_to_propose(unable: Sequence[str]) -> str:
+@renamed_arguments(unable="outdated_members")
+def ask_to_propose(outdated_members: Sequence[str]) -> str:
     """Return the question before a study is proposed to the members of `list_unable_to_decline`."""
     return (
-        f"{series(unable)} may still run {FIRST_VERSION}, which can neither read nor decline this study. Such a member "
-        "can approve no other study until it upgrades, even if it is not in this study. Propose it anyway?"
+        f"{series(outdated_members)} may still run {FIRST_VERSION}, which can neither read nor decline this study. "
+        "Such a member can approve no other study until it upgrades, even if it is not in this study. "
+        "Propose it anyway?"
     )
 
 

@@ -1,12 +1,13 @@
 """The steps of `fedbucket offer`: find the table's layout and size, and set its budget and ledger.
 
-The steps edit a `Draft`, the unsaved text of the client.toml. `draft.own` is its settings for the offered table.
+The steps edit a `Draft`, the unsaved text of the client.toml.
 """
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.consortium.member import Member
 from fedbucket.client.consortium.offers import list_own_offers, record_offer
 from fedbucket.client.data import choose_download_scratch, client_source
@@ -85,7 +86,7 @@ def draft_offer(member: Member, draft: Draft, offer: TableOffer, index: LedgerIn
 
 def list_offer_notices(member: Member, draft: Draft, index: LedgerIndex) -> Iterator[Notice]:
     """Yield the warnings about the table's ledger that a person should see before confirming."""
-    settings = draft.own  # the client's settings with the offered table selected
+    settings = draft.table_settings
     for other in index.find(identifying_digests(draft.folder, settings.data)):
         if (other.state, other.dataset) != (member.client.settings.state, settings.dataset):
             yield Notice("other-ledger", f"These data also have the ledger {other.dataset!r} of {other.client}.")
@@ -104,7 +105,7 @@ def store_offer(
     random_bytes: Callable[[int], bytes],
 ) -> None:
     """Open the table's ledger if it is new, and store the settings and the offer."""
-    if draft.own.budget is not None:
+    if draft.table_settings.budget is not None:
         # The client.toml in a Terraform folder has no `state`, so take that from the member.
         with_state = draft.with_values({"state": member.client.settings.state})
         joining.open_ledger(with_state, member.state, index, random_bytes, offer.is_disjoint)
@@ -140,7 +141,7 @@ def choose_consortium(client: ClientSettings, wanted: str | None, source: str) -
 
 def add_table_budget(draft: Draft, epsilon: float | None) -> Draft:
     """Give a table's separate ledger the budget `epsilon`. Its unit and δ are copied from the member's main budget."""
-    table = draft.own
+    table = draft.table_settings
     member_budget = draft.settings.budget
     if table.budget is not None:
         if epsilon is None or epsilon == table.budget.epsilon:
@@ -163,7 +164,7 @@ def measure_table(draft: Draft) -> tuple[Draft, Size]:
         SettingsError: the declared person column is not in the table.
         FedbucketError, OSError: the table cannot be read.
     """
-    settings = draft.own
+    settings = draft.table_settings
     if not in_bucket(settings.data):
         (draft.folder / settings.data).stat()  # raises if the file is missing
     with private_scratch(choose_download_scratch(settings)) as cache:
@@ -180,22 +181,24 @@ def measure_table(draft: Draft) -> tuple[Draft, Size]:
     return replace(draft, text=update_declaration(draft.text, source.declared, draft.table)), size
 
 
-def describe_undeclared_person(member: Member, own: ClientSettings) -> str | None:
+@renamed_arguments(own="settings")
+def describe_undeclared_person(member: Member, settings: ClientSettings) -> str | None:
     """Return a warning if a table's ledger would refuse studies that use the table's person column.
 
     Args:
-        own: the client's settings, with that table selected.
+        settings: the client's settings, with that table selected.
     """
-    if own.person is None or own.budget is None:
+    if settings.person is None or settings.budget is None:
         return None
-    charges = list(Ledger(member.state, own.dataset).chain().charges.values())
+    charges = list(Ledger(member.state, settings.dataset).chain().charges.values())
     if not charges:
         return None
     column = charges[0].person  # the first charge fixes a ledger's person column
-    if column is None or name_key(column) in list_same_persons(own):
+    if column is None or name_key(column) in list_same_persons(settings):
         return None
     return (
-        f"the ledger {own.dataset!r} identifies a person by {column!r}, and refuses studies that use {own.person!r}. "
+        f"the ledger {settings.dataset!r} identifies a person by {column!r}, "
+        f"and refuses studies that use {settings.person!r}. "
         f'If both identify the same persons, declare person = "{column}" for the table that has that column'
     )
 
@@ -222,7 +225,7 @@ def _check_ledger(member: Member, draft: Draft, is_disjoint: bool) -> None:
     A table that shares no persons with the other tables must have a ledger to itself. Any other table must use an
     existing ledger.
     """
-    dataset = draft.own.dataset
+    dataset = draft.table_settings.dataset
     if is_disjoint:
         ledger_tables = [name for name, table in draft.settings.list_tables().items() if table.dataset == dataset]
         if ledger_tables != [draft.table]:
@@ -246,7 +249,7 @@ def choose_size(draft: Draft, examples: int | None, persons: int | None) -> tupl
     except (FedbucketError, OSError) as error:
         if examples is None:
             remedy = "For data that cannot be read from here, or that only a task reads, give --examples"
-            raise FedbucketError(f"{draft.own.data} could not be counted: {error}. {remedy}") from error
+            raise FedbucketError(f"{draft.table_settings.data} could not be counted: {error}. {remedy}") from error
         return draft, Size(examples, persons), f"not read ({error})"
     rounded_size = exact_size.round_up()
     declared_size = Size(examples or rounded_size.examples, persons or rounded_size.persons)

@@ -102,7 +102,7 @@ def ask_about_persons(before: ClientSettings | None, draft: Draft) -> str | None
     Return None if the draft's table has no person column, if its column and ledger are the same as in `before`, or
     if no other table on that ledger has a person column.
     """
-    selected = draft.own  # the client's settings with the draft's table selected
+    selected = draft.table_settings
     if selected.person is None:
         return None
     tables = draft.settings.list_tables()

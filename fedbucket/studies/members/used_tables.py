@@ -37,7 +37,7 @@ def check_ledger_change(member: Member, draft: Draft, index: LedgerIndex) -> Non
         draft: the changed client.toml, which is not written yet.
         index: the user's record of which data belong to which ledger.
     """
-    table = draft.own  # the client's settings with the draft's table selected
+    table = draft.table_settings
     before = member.client.settings.list_tables().get(draft.table)
     if before is not None and (before.dataset, before.data) == (table.dataset, table.data):
         return

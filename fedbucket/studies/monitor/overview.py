@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Literal
 
 from fedbucket.aggregator.inspection import Status
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.consortium.approvals import find_approval
 from fedbucket.client.consortium.member import Member
 from fedbucket.client.ledger.chain import Charge, Genesis
@@ -266,11 +267,12 @@ def read_own_part(path: Path, store: Store, name: str) -> OwnPart:
     return OwnPart(client, decision, _read_rejection_codes(store, name, client))
 
 
-def describe_own_part(place: str, store: Store, name: str) -> list[str]:
-    """Describe a client's decision and rejected updates. Return no lines unless `place` is a client.toml."""
-    if not is_client_file(place):
+@renamed_arguments(place="location")
+def describe_own_part(location: str, store: Store, name: str) -> list[str]:
+    """Describe a client's decision and rejected updates. Return no lines unless `location` is a client.toml."""
+    if not is_client_file(location):
         return []
-    part = read_own_part(Path(place), store, name)
+    part = read_own_part(Path(location), store, name)
     decision = [f"your decision: {part.decision}"] if part.decision else []
     return decision + describe_rejections(part.rejected)
 

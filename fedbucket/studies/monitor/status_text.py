@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from fedbucket.aggregator import inspection
 from fedbucket.aggregator.public_view import LIMITED
 from fedbucket.aggregator.study_view import COPIED
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.consortium.heartbeats import DAY
 from fedbucket.protocol.endings import describe_run_end
 from fedbucket.reports.content.decisions import describe_standing, list_exceptions
@@ -20,13 +21,14 @@ _AWAITED = {"decision": "decision", "heartbeat": "next sign of life", "update": 
 OVERDUE = 120  # seconds after which the parent's next step is overdue: twice the longest pause of `parent run`
 
 
-def describe_blockers(found: inspection.Status) -> Iterator[str]:
+@renamed_arguments(found="status")
+def describe_blockers(status: inspection.Status) -> Iterator[str]:
     """Yield whom the federation waits for, and since when."""
-    blocking = found.blocking
+    blocking = status.blocking
     if blocking is not None:
         # `blocking.limit` is the longest that the wait can last. For a round with a quorum of updates, it equals the
         # deadline, so a later limit shows that the quorum is missing.
-        lacks_quorum = blocking.awaited == "update" and blocking.limit > found.deadline
+        lacks_quorum = blocking.awaited == "update" and blocking.limit > status.deadline
         text = (
             f"Waiting for the {_AWAITED[blocking.awaited]} of {join_first_few(blocking.clients, most=8)}: for "
             f"{format_wait(blocking.since)} so far, and at most {format_wait(blocking.limit)}."
@@ -34,51 +36,53 @@ def describe_blockers(found: inspection.Status) -> Iterator[str]:
         if lacks_quorum:
             text += " The deadline applies only once there is a quorum; without one, the round is void at that limit."
         yield text
-    if found.parent_due is None:
+    if status.parent_due is None:
         return
-    if found.parent_due < OVERDUE:
+    if status.parent_due < OVERDUE:
         yield "The coordinator takes the next step."
     else:
         yield (
-            f"The coordinator is overdue: its next step has been due for {format_wait(found.parent_due)}. Check that "
+            f"The coordinator is overdue: its next step has been due for {format_wait(status.parent_due)}. Check that "
             "`fedbucket parent run` or the coordinator's functions are running. Functions notice a passed deadline "
             "only when their timer next triggers them."
         )
 
 
-def list_notes(found: inspection.Status, with_blockers: bool = True) -> list[str]:
+@renamed_arguments(found="status")
+def list_notes(status: inspection.Status, with_blockers: bool = True) -> list[str]:
     """Return whom the federation waits for, whether it is being stopped, and what the reader cannot see."""
     notes: list[str] = []
     if with_blockers:
-        notes += describe_blockers(found)
-    if found.liveness is not None:
-        notes += [notice.line for notice in list_liveness_warnings(found.liveness, found.waiting)]
-    if found.stopping:
+        notes += describe_blockers(status)
+    if status.liveness is not None:
+        notes += [notice.line for notice in list_liveness_warnings(status.liveness, status.waiting)]
+    if status.stopping:
         notes.append(_STOPPING)
-    if found.limited:  # read with a client's permissions
-        notes.append(COPIED if found.copied else LIMITED)  # `copied`: read from a member's private state
+    if status.limited:  # read with a client's permissions
+        notes.append(COPIED if status.copied else LIMITED)  # `copied`: read from a member's private state
     return notes
 
 
-def status_table(found: inspection.Status, by_state: bool = False) -> str:
+@renamed_arguments(found="status")
+def status_table(status: inspection.Status, by_state: bool = False) -> str:
     """Format a federation's status: its approvals, its open round, or its ending.
 
     Args:
-        found: the status.
+        status: the status.
         by_state: whether to give one line per state of the answers, instead of one per client.
     """
     lines: list[str] = []
-    if found.waiting:
-        lines += _format_approvals(found, by_state)
+    if status.waiting:
+        lines += _format_approvals(status, by_state)
     else:
-        if found.last_void:
-            # The void round has the index `found.round` − 1. Rounds are displayed from 1, which gives `found.round`.
-            lines.append(f"round {found.round}/{found.rounds} was void: {found.last_void}")
-        lines += _format_round(found, by_state)
-        lines += list_exceptions(found.decisions, found.missing)
-    if found.liveness is not None and not by_state:
-        lines += format_presences(found.liveness)
-    lines += list_notes(found, with_blockers=not by_state)
+        if status.last_void:
+            # The void round has the index `status.round` − 1. Rounds are displayed from 1, which gives `status.round`.
+            lines.append(f"round {status.round}/{status.rounds} was void: {status.last_void}")
+        lines += _format_round(status, by_state)
+        lines += list_exceptions(status.decisions, status.missing)
+    if status.liveness is not None and not by_state:
+        lines += format_presences(status.liveness)
+    lines += list_notes(status, with_blockers=not by_state)
     return "\n".join(lines)
 
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from fedbucket.aliases import renamed_fields
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.proposals.prediction import PredictionRequest
@@ -86,6 +87,7 @@ class FromStudy:
     study: str
 
 
+@renamed_fields(unable="outdated_members")
 @dataclass(frozen=True)
 class PreparedStudy:
     """A study, with the information to show its author before it is written or published.
@@ -98,7 +100,7 @@ class PreparedStudy:
         model: the initial model to publish; empty for a trial, whose run computes it.
         derivation: its comparison with an earlier study.
         liveness: the heartbeats and versions of a consortium's parties.
-        unable: the members whose version is probably too old even to decline the study.
+        outdated_members: the members whose version is probably too old even to decline the study.
     """
 
     settings: FederationSettings
@@ -109,7 +111,7 @@ class PreparedStudy:
     model: bytes = field(default=b"", repr=False)
     derivation: Derivation | None = None
     liveness: Liveness | None = None
-    unable: tuple[str, ...] = ()
+    outdated_members: tuple[str, ...] = ()
 
     @property
     def needs_confirmation(self) -> bool:
@@ -326,7 +328,7 @@ def _add_liveness(prepared: PreparedStudy, store: Store) -> PreparedStudy:
     settings = prepared.settings
     liveness = read_liveness(store, settings, starting.find_required_version(settings, prepared.model))
     unable_to_decline = tuple(list_unable_to_decline(store, settings, liveness))
-    prepared = replace(prepared, liveness=liveness, unable=unable_to_decline)
+    prepared = replace(prepared, liveness=liveness, outdated_members=unable_to_decline)
     return prepared.with_notices(
         [*list_liveness_warnings(liveness), *list_side_effect_warnings(store, settings, liveness)]
     )

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from fedbucket.aggregator import rounds
 from fedbucket.aggregator.studies import propose
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.privacy.noise_level import describe_noise_size, list_noise_warnings, require_reachable_tolerance
 from fedbucket.files import private_scratch
@@ -138,31 +139,34 @@ def initial_model_from(store: Store, earlier: str, settings: FederationSettings)
     return layout.dump(layout.load(model), metadata)
 
 
+@renamed_arguments(carried="embedded_file")
 def first_model_with_inherited_file(
-    store: Store, earlier: FederationSettings, settings: FederationSettings, carried: bytes | None
+    store: Store, earlier: FederationSettings, settings: FederationSettings, embedded_file: bytes | None
 ) -> bytes:
     """Return global model 0 of a study whose model 0 embeds a file, such as the model that a validation scores.
 
     Args:
-        carried: the content of that file; None takes it from the earlier study.
+        embedded_file: the content of that file; None takes it from the earlier study.
     """
-    if carried is None:
+    if embedded_file is None:
         earlier_model = store.read(str(keys.InitialModel(earlier.name)), limit=ANY_SIZE)
-        carried = kind_of(earlier).extract_init(earlier_model)
-    return first_model_with(settings, carried)
+        embedded_file = kind_of(earlier).extract_init(earlier_model)
+    return first_model_with(settings, embedded_file)
 
 
-def first_model_with(settings: FederationSettings, carried: bytes | None) -> bytes:
+@renamed_arguments(carried="embedded_file")
+def first_model_with(settings: FederationSettings, embedded_file: bytes | None) -> bytes:
     """Return global model 0 of a built-in model.
 
     Args:
-        carried: the content of the file that model 0 embeds, such as a model to validate; None if it embeds no file.
+        embedded_file: the content of the file that model 0 embeds, such as a model to validate; None if it embeds no
+            file.
     """
-    if carried is None:
+    if embedded_file is None:
         return first_model(task=None, settings=settings)
     with private_scratch() as folder:
         file = Path(folder, kind_of(settings).init_file or "init")
-        file.write_bytes(carried)
+        file.write_bytes(embedded_file)
         return first_model(task=None, settings=settings, given=file)
 
 
