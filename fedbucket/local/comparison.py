@@ -216,5 +216,5 @@ def _get_metrics(scores: Scores | None) -> Metrics | None:
     return scores.metrics if scores else None
 
 
-def _dump_gains(model: Scores, over: Scores) -> Mapping[str, Any]:
-    return {name: gain.model_dump() for name, gain in gains(model, over).items()}
+def _dump_gains(model: Scores, reference: Scores) -> Mapping[str, Any]:
+    return {name: gain.model_dump() for name, gain in gains(model, reference).items()}

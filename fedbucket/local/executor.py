@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from multiprocessing import parent_process
 from typing import Any, Self
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.memory import memory_bytes
 from fedbucket.protocol.errors import RunStopped
 
@@ -57,20 +58,22 @@ class Executor(AbstractContextManager["Executor"], ABC):
     def __enter__(self) -> Self:
         return self
 
-    def prepare(self, meanwhile: Callable[[], None]) -> None:
+    @renamed_arguments(meanwhile="while_waiting")
+    def prepare(self, while_waiting: Callable[[], None]) -> None:
         """Start slow imports before the first job.
 
         Args:
-            meanwhile: optional work to do while waiting. It is called only if the imports run in another process.
+            while_waiting: optional work to do while waiting. It is called only if the imports run in another process.
         """
 
     @abstractmethod
-    def fit(self, model: int, base: int = 0) -> None:
+    @renamed_arguments(model="model_bytes", base="base_bytes")
+    def fit(self, model_bytes: int, base_bytes: int = 0) -> None:
         """Limit the number of processes to what fits into memory. No job may be running.
 
         Args:
-            model: the size of a global model, in bytes.
-            base: the size of the task's frozen weights, in bytes.
+            model_bytes: the size of a global model, in bytes.
+            base_bytes: the size of the task's frozen weights, in bytes.
         """
 
     @abstractmethod

@@ -139,7 +139,7 @@ class LocalFederation:
 
         self._run.check_capacity(self._disk_limit.estimate_peak_bytes(settings, len(model)))
         frozen_bytes = max(0, weight_bytes - len(model))
-        self._pool.fit(len(model), base=frozen_bytes)
+        self._pool.fit(len(model), frozen_bytes)
         self._open_ledgers()
         parent_rounds.start(self._store, settings, model)
 

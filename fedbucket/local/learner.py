@@ -7,6 +7,7 @@ from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Any
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.assignment import Learn
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.learners.evaluation.site_calibration import warn_of_miscalibration
@@ -175,13 +176,14 @@ class LocalSites:
         """Return warnings about parts of the client's model that train badly under differential privacy."""
         return self._site(client).list_model_notices()
 
-    def gradient_norms(self, client: str, round_: int, most: int) -> list[float]:
-        """Return the gradient norms of at most `most` training examples of `client`, at global model `round_`."""
+    @renamed_arguments(most="max_examples")
+    def gradient_norms(self, client: str, round_: int, max_examples: int) -> list[float]:
+        """Return the gradient norms of up to `max_examples` training examples of `client`, at global model `round_`."""
         try:
             model = self._read_model(round_)
         except NotFound:  # a long run may have pruned it
             return []
-        return self._site(client).measure_gradient_norms(model, most)
+        return self._site(client).measure_gradient_norms(model, max_examples)
 
     def _score(self, model: Any, clients: Sequence[str]) -> ScoresBySet:
         if model is None:

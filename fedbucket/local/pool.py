@@ -18,6 +18,7 @@ from tempfile import TemporaryDirectory
 from types import ModuleType, TracebackType
 from typing import Any, cast
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.local import workers
 from fedbucket.local.executor import (
     Executor,
@@ -57,26 +58,29 @@ class Pool(Executor):
     """A pool of at most one worker per core and client, fewer if memory is short. Use it as a context manager.
 
     Args:
-        most: the maximum number of workers; None sets no further limit.
+        max_workers: the maximum number of workers; None sets no further limit.
     """
 
-    def __init__(self, federation: FederationFolder, run: RunFolder, most: int | None = None) -> None:
+    @renamed_arguments(most="max_workers")
+    def __init__(self, federation: FederationFolder, run: RunFolder, max_workers: int | None = None) -> None:
         self._arguments = (federation, run, dict(os.environ))
-        self.size = count_useful_workers(len(federation.clients), most)
+        self.size = count_useful_workers(len(federation.clients), max_workers)
         self._context = _TrackingContext(_choose_context(federation))
         self._executor: ProcessPoolExecutor | None = None  # created on first use
 
-    def prepare(self, meanwhile: Callable[[], None]) -> None:
-        """If workers are forked, start the fork server, and call `meanwhile` while it imports the libraries."""
+    @renamed_arguments(meanwhile="while_waiting")
+    def prepare(self, while_waiting: Callable[[], None]) -> None:
+        """If workers are forked, start the fork server, and call `while_waiting` while it imports the libraries."""
         if self._context.get_start_method() == "forkserver":
             self._executor = self._create_executor()
             with _starting_workers():
                 ensure_running()
-            meanwhile()
+            while_waiting()
 
-    def fit(self, model: int, base: int = 0) -> None:
-        """Shrink the pool to fit into memory, given the bytes of a global `model` and of its frozen `base` weights."""
-        size = count_workers_within_memory(self.size, model, base)
+    @renamed_arguments(model="model_bytes", base="base_bytes")
+    def fit(self, model_bytes: int, base_bytes: int = 0) -> None:
+        """Shrink the pool to fit into memory, given the bytes of a global model and of its frozen base weights."""
+        size = count_workers_within_memory(self.size, model_bytes, base_bytes)
         if size < self.size:
             if self._executor is not None:
                 self._executor.shutdown()

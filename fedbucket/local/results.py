@@ -8,6 +8,7 @@ from statistics import fmean
 from typing import Any
 
 from fedbucket.aggregator.inspection import outcome
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client import consent
 from fedbucket.client.device import find_unverified_device
 from fedbucket.client.ledger.holdout_rules import find_true_bound
@@ -64,19 +65,20 @@ Announce = Callable[[RunFolder, dict[str, Any]], None]
 _MIN_BASELINE_SECONDS = 60  # the baselines may train for as long as the run took, but at least this long
 
 
+@renamed_arguments(more="extra_fields")
 def write_results(
     federation: FederationFolder,
     run: RunFolder,
     pool: Executor,
     progress: Progress,
-    more: Mapping[str, Any] | None = None,
+    extra_fields: Mapping[str, Any] | None = None,
     announce: Announce | None = None,
     report: bool = True,
 ) -> dict[str, Any]:
     """Write a finished run's files, and return the content of summary.json.
 
     Args:
-        more: further fields of summary.json.
+        extra_fields: further fields of summary.json.
         report: whether to write report.html.
 
     Raises:
@@ -102,7 +104,7 @@ def write_results(
     summary.update(ending.in_json)
     _add_comparison(summary, comparison, settings.roster)
     summary.update(federation.kind.read_results(run.parent, finished.round))
-    summary.update(more or {})
+    summary.update(extra_fields or {})
     # Exact row counts are not covered by ε. With DP, add them only if the summary already holds other figures without
     # noise, namely the scores on each client's held-out rows (`by_client`).
     if summary.by_client or not settings.uses_dp:

@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from types import TracebackType
 from typing import Any
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.learners.kind import Functions
 from fedbucket.local.executor import Executor, JobResult, cores, count_useful_workers, count_workers_within_memory
 from fedbucket.local.forked_clients import Fork, Job, can_fork, forking
@@ -28,19 +29,24 @@ class Simulator(Executor):
     """Runs jobs in this process. If the buckets are in memory and forking is safe, forks share the clients' training.
 
     Args:
-        most: the largest number of processes that train at the same time; None for one per core.
+        max_workers: the largest number of processes that train at the same time; None for one per core.
         tasks: the task's functions, used instead of a task file. They always run in this process.
     """
 
     size = 1
 
+    @renamed_arguments(most="max_workers")
     def __init__(
-        self, federation: FederationFolder, run: RunFolder, most: int | None = None, tasks: Functions | None = None
+        self,
+        federation: FederationFolder,
+        run: RunFolder,
+        max_workers: int | None = None,
+        tasks: Functions | None = None,
     ) -> None:
         self._forkable_run: MemoryRun | None = None
         if isinstance(run, MemoryRun) and tasks is None and can_fork(federation):
             self._forkable_run = run
-        self._max_processes = count_useful_workers(len(federation.clients), most)
+        self._max_processes = count_useful_workers(len(federation.clients), max_workers)
         self._learner = LocalSites(federation, run, tasks)
         self._worker = Worker(federation, run, self._learner)
         self._jobs: list[Job] = []
@@ -57,10 +63,11 @@ class Simulator(Executor):
         self._learner.kind.set_threads(1)  # as in a worker process: more threads would change the order of additions
         gc.freeze()  # otherwise each collection would scan all imports and all clients' settings
 
-    def fit(self, model: int, base: int = 0) -> None:
+    @renamed_arguments(model="model_bytes", base="base_bytes")
+    def fit(self, model_bytes: int, base_bytes: int = 0) -> None:
         """Limit the processes to what fits into memory, given the bytes of a global model and of its frozen base."""
         if self._forkable_run is not None:
-            self._max_processes = count_workers_within_memory(self._max_processes, model, base)
+            self._max_processes = count_workers_within_memory(self._max_processes, model_bytes, base_bytes)
 
     def submit(self, method: str, *arguments: Any) -> Future[JobResult]:
         future: Future[JobResult] = Future()

@@ -86,7 +86,7 @@ def count(folder: FederationFolder, home: Path, settings: FederationSettings, sh
     with_real_ledger = tuple(client for client in clients.values() if client.state is not None)
     run = RunFolder(home / settings.name, home=home, named_state=with_real_ledger)
     run.create()
-    with lock_run(RunFolder(home)), lock_run(run), Pool(study, run, most=1) as pool:
+    with lock_run(RunFolder(home)), lock_run(run), Pool(study, run, max_workers=1) as pool:
         progress = Progress(show, settings.total_rounds)
         LocalFederation(study, run, pool, Queue(chaos=None), progress).run(init=None)
     return read_counts(run.parent, settings)

@@ -10,6 +10,7 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from fedbucket.aggregator import rounds
+from fedbucket.aliases import renamed_arguments
 from fedbucket.client.consent import require_agreement
 from fedbucket.local.emulators import results
 from fedbucket.local.emulators.events.router import Router
@@ -41,21 +42,27 @@ class LocalCloud:
     """Runs a storage emulator and all parties' functions. Clients that train with their own scripts get no functions.
 
     Args:
-        say: called with each line for the user.
+        print_line: called with each line for the user.
 
     Attributes:
         federation: the federation, with the settings as they are published here.
         variables: the environment variables that point an SDK at the emulator, while it runs.
     """
 
+    @renamed_arguments(say="print_line")
     def __init__(
-        self, folder: FederationFolder, cloud: Cloud, run: EmulatedRun, init: Path | None, say: Callable[[str], None]
+        self,
+        folder: FederationFolder,
+        cloud: Cloud,
+        run: EmulatedRun,
+        init: Path | None,
+        print_line: Callable[[str], None],
     ) -> None:
         self._placement = Placement(folder, cloud, clouds=(cloud,), has_own_hardware=False, parent_name=EMULATED_BUCKET)
-        self.federation, self._model = prepare_run(self._placement, run, init, say)
+        self.federation, self._model = prepare_run(self._placement, run, init, print_line)
         self.variables: dict[str, str] = {}
         self._run = run
-        self._say = say
+        self._print_line = print_line
         self._events: SimpleQueue[ObjectCreated] = SimpleQueue()
         self._processes: list[Process] = []
         self._logs = LogFollower(run.logs)
@@ -103,12 +110,12 @@ class LocalCloud:
                 event = self._events.get(timeout=_POLL_SECONDS)
                 line = self._narrator.describe(event)
                 if line is not None:
-                    self._say(line)
+                    self._print_line(line)
                 if isinstance(keys.parse(event.key), keys.Model):
                     failed_at = None
 
             for is_error, line in self._logs.read_new():
-                self._say(line)
+                self._print_line(line)
                 if is_error and failed_at is None:
                     failed_at = time.monotonic()
 

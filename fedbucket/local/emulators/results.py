@@ -6,6 +6,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.local.emulators.placement import Placement
 from fedbucket.local.executor import Executor, value_of
 from fedbucket.protocol import keys
@@ -28,14 +29,15 @@ def copy_buckets(placement: Placement, run: RunFolder) -> None:
             copy_objects(open_store(inbox), run.inbox(client))
 
 
-def write_rounds(federation: FederationFolder, run: RunFolder, pool: Executor, began: float) -> None:
+@renamed_arguments(began="started_at")
+def write_rounds(federation: FederationFolder, run: RunFolder, pool: Executor, started_at: float) -> None:
     """Write rounds.jsonl, from the local copy of the buckets and from the functions' logs.
 
     Args:
-        began: the start of the run, in seconds since 1970.
+        started_at: the start of the run, in seconds since 1970.
     """
     settings = federation.settings
-    journal = Journal(run.rounds, run.parent, settings, began)
+    journal = Journal(run.rounds, run.parent, settings, started_at)
     for line in read_log(run.path / "logs"):
         if line.get("outcome") == "done" and "round" in line:
             ended = datetime.fromisoformat(line["time"]).timestamp()

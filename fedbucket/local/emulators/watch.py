@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from threading import Condition
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.local.progress import Progress
 from fedbucket.protocol import keys
 from fedbucket.protocol.triggers.events import ObjectCreated
@@ -16,17 +17,18 @@ class BucketRecorder:
     Args:
         bucket: the parent bucket, as events name it.
         progress: shows how far the run has come.
-        asked: returns the ids of a round's participants, given the round's number.
+        list_participants: returns the ids of a round's participants, given the round's number.
 
     Attributes:
         created: by key, when the object was created, in seconds on a monotonic clock.
     """
 
-    def __init__(self, bucket: str, progress: Progress, asked: Callable[[int], Sequence[str]]) -> None:
+    @renamed_arguments(asked="list_participants")
+    def __init__(self, bucket: str, progress: Progress, list_participants: Callable[[int], Sequence[str]]) -> None:
         self.created: dict[str, float] = {}
         self._bucket = bucket
         self._progress = progress
-        self._list_participants = asked
+        self._list_participants = list_participants
         self._answers: defaultdict[int, set[str]] = defaultdict(set)
         self._changed = Condition()
 

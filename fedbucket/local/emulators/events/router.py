@@ -18,6 +18,7 @@ from pathlib import Path
 from threading import Condition, Event, Thread
 from typing import Any, Literal
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.local.delivery import Chaos, Delivery, Queue
 from fedbucket.local.emulators.events.calls import Caller, Failed, Request
 from fedbucket.local.emulators.events.notifications import Notification, event_grid, object_finalized
@@ -86,22 +87,23 @@ class Router:
     Args:
         chaos: None delivers each notification once, if nothing fails. Otherwise some are repeated, delayed or
             reordered, or fail after the function has done its work.
-        tell: called after each attempt, from several threads.
+        on_attempt: called after each attempt, from several threads.
         dead_letters: a file to which dead letters are appended, one JSON line each.
 
     Attributes:
         dead_letters: the abandoned notifications, in order.
     """
 
+    @renamed_arguments(tell="on_attempt")
     def __init__(
         self,
         chaos: Chaos | None = None,
-        tell: Callable[[DeliveryAttempt], None] = lambda attempt: None,
+        on_attempt: Callable[[DeliveryAttempt], None] = lambda attempt: None,
         dead_letters: Path | None = None,
     ) -> None:
         self.dead_letters: list[DeadLetter] = []
         self._dead_letter_file = dead_letters
-        self._on_attempt = tell
+        self._on_attempt = on_attempt
         self._queue: Queue[_Posted] = Queue(chaos)
         self._subscribed: list[tuple[Subscription, ThreadPoolExecutor]] = []
         self._caller = Caller()

@@ -8,6 +8,8 @@ import re
 from typing import Any, BinaryIO
 from urllib.parse import unquote
 
+from fedbucket.aliases import renamed_arguments
+
 OBJECT = re.compile(r"(?:/storage/v1|/download/storage/v1)?/b/([^/]+)/o/(.+)")
 _MAX_NAME_BYTES = 1024
 _MAX_RESOURCE_BYTES = 2**16
@@ -111,18 +113,19 @@ def resolve_range(wanted: str, size: int) -> str | None:
     return None
 
 
-def completes_upload(content_range: str, there: int, size: int) -> bool:
+@renamed_arguments(there="received_bytes")
+def completes_upload(content_range: str, received_bytes: int, size: int) -> bool:
     """Return whether a chunk completes a resumable upload.
 
     Args:
         content_range: the chunk's Content-Range header, which ends with the object's total size if that is known.
-        there: the number of bytes received before this chunk.
+        received_bytes: the number of bytes received before this chunk.
         size: the number of new bytes in this chunk.
     """
     if not content_range or content_range.endswith("-*/*"):  # "bytes N-*/*" sends all the remaining bytes
         return True
     _, _, total = content_range.rpartition("/")
-    return total.isdecimal() and there + size >= int(total)
+    return total.isdecimal() and received_bytes + size >= int(total)
 
 
 def select_fields(resource: Any, fields: str) -> Any:

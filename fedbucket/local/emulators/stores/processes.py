@@ -12,6 +12,7 @@ from pathlib import Path
 from threading import Thread
 from typing import IO, Any
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.local.emulators.azure_tools import find_azurite, format_azurite_command
 from fedbucket.local.emulators.events.notifications import blob_created
 from fedbucket.local.emulators.hosts.ports import free_port
@@ -28,25 +29,26 @@ class Emulator(Process):
     """The process that emulates one cloud's storage, on a loopback port.
 
     Args:
-        tell: called with each JSON line that the emulator prints, one line per new object.
-        more: additional environment variables for the emulator's own process.
+        on_line: called with each JSON line that the emulator prints, one line per new object.
+        extra_environment: additional environment variables for the emulator's own process.
 
     Attributes:
         environment: the variables by which the SDKs find the emulator.
     """
 
+    @renamed_arguments(tell="on_line", more="extra_environment")
     def __init__(
         self,
         name: str,
         command: Sequence[str],
         port: int,
         environment: Mapping[str, str],
-        tell: Callable[[str], None],
-        more: Mapping[str, str] | None = None,
+        on_line: Callable[[str], None],
+        extra_environment: Mapping[str, str] | None = None,
     ) -> None:
-        super().__init__(f"the emulator for {name}", command, more or {}, port)
+        super().__init__(f"the emulator for {name}", command, extra_environment or {}, port)
         self.environment = environment
-        self._on_line = tell
+        self._on_line = on_line
 
     def start(self) -> None:
         super().start()
@@ -63,7 +65,7 @@ def s3_emulator() -> Emulator:
         "AWS_ACCESS_KEY_ID": "emulator",
         "AWS_SECRET_ACCESS_KEY": "emulator",
     }
-    return Emulator("s3", _build_command("s3", port), port, environment, tell=lambda line: None)
+    return Emulator("s3", _build_command("s3", port), port, environment, on_line=lambda line: None)
 
 
 def gcs_emulator(created: Created | None = None, folder: Path | None = None) -> Emulator:
@@ -111,7 +113,9 @@ def azure_emulator(created: Created | None = None, folder: Path | None = None) -
     endpoint = f"http://127.0.0.1:{port}/{ACCOUNT}"
     connection = f"DefaultEndpointsProtocol=http;AccountName={ACCOUNT};AccountKey={key};BlobEndpoint={endpoint};"
     environment = {"AZURE_STORAGE_CONNECTION_STRING": connection}
-    return Emulator("azure", command, port, environment, on_line, more={"AZURITE_ACCOUNTS": f"{ACCOUNT}:{key}"})
+    return Emulator(
+        "azure", command, port, environment, on_line, extra_environment={"AZURITE_ACCOUNTS": f"{ACCOUNT}:{key}"}
+    )
 
 
 @contextmanager
