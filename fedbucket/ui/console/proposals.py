@@ -119,8 +119,7 @@ def render_preview(
         precision=prepared.precision,
         spending=_add_to_spending(settings, list_consortium_studies(consortium)),
         is_weaker=any(notice.code == "weaker-protection" for notice in prepared.notices),
-        # `unable` holds the members whose version is probably too old even to decline the study.
-        unable=ask_to_propose(list(prepared.unable)) if prepared.unable else None,
+        unable=ask_to_propose(list(prepared.outdated_members)) if prepared.outdated_members else None,
         facts=proposing.list_facts_to_confirm(settings),
         addresses=addresses,
         fields=[(key, value.replace("\r\n", "\n")) for key, value in fields if key != "csrf"],
@@ -132,8 +131,8 @@ def publish_previewed(store: Store, prepared: PreparedStudy) -> str:
     settings = prepared.settings
     require_shown(settings.name, settings.sha256)
     prepared.check_protection(allow_weaker=bool(read_field("allow_weaker")))
-    if prepared.unable and not read_field("allow_old_members"):
-        raise ConsentRefused(f"Nothing was published. {ask_to_propose(list(prepared.unable))}")
+    if prepared.outdated_members and not read_field("allow_old_members"):
+        raise ConsentRefused(f"Nothing was published. {ask_to_propose(list(prepared.outdated_members))}")
     proposing.publish(store, settings, prepared.model)
     next_step = f"It starts when its members have approved it: {', '.join(settings.roster)}."
     return render_notice(f"{settings.name} is proposed", next_step, name=settings.name)

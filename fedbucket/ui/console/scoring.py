@@ -231,7 +231,7 @@ def _score(model: TableModel, rows: Source, keep: list[str]) -> tuple[str, Input
 
 def _render_case(name: str, model: TableModel, case: dict[str, str], source: Source) -> str:
     predictions, check = _score(model, source, keep=[])
-    (only_block,) = read_blocks_to_score(source, model.table, kept=[])  # the case is its only row
+    (only_block,) = read_blocks_to_score(source, model.table, verbatim=[])  # the case is its only row
     input_cells, _kept_cells = only_block
     row = parse_block(model.table.features, input_cells)
     outputs_by_row = model.order_outputs(model.predictor.outputs(row))

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.files import private_scratch
 from fedbucket.learners.results.comparison import BEST_ALONE, MetricComparison, metric_order
 from fedbucket.learners.results.scores import ClientEvaluation, gains
@@ -102,17 +103,18 @@ def _evaluate_in(parent: Store, settings: ClientSettings, folder: Path, federati
         return evaluate_global_model(settings, federation, parent, folder, scratch_folder)
 
 
-def format_evaluation(found: ClientEvaluation) -> str:
+@renamed_arguments(found="evaluation")
+def format_evaluation(evaluation: ClientEvaluation) -> str:
     """Format an evaluation as a table of the global model and its baselines."""
-    if found.alone is None:  # no rows are held out, so no local-only model was scored
-        return _describe_fit(found)
-    constant_label = found.constant.answer if found.constant else "constant"
-    title = f"on {found.federated.rows} held-out rows"
-    lines = [f"{found.federation}, model {found.round}:"]
-    lines += results_table(title, constant_label, _compare_models(found))
-    if found.best_alone is not None:
+    if evaluation.alone is None:  # no rows are held out, so no local-only model was scored
+        return _describe_fit(evaluation)
+    constant_label = evaluation.constant.answer if evaluation.constant else "constant"
+    title = f"on {evaluation.federated.rows} held-out rows"
+    lines = [f"{evaluation.federation}, model {evaluation.round}:"]
+    lines += results_table(title, constant_label, _compare_models(evaluation))
+    if evaluation.best_alone is not None:
         lines.append("The better local model was chosen on your training rows, so the other one may score higher here.")
-    lines += [escape_invisible(notice.line) for notice in found.notices]
+    lines += [escape_invisible(notice.line) for notice in evaluation.notices]
     lines.append(f"privacy: {NOT_NOISED}")
     return "\n".join(lines)
 

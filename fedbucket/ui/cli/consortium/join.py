@@ -1,7 +1,7 @@
 """`fedbucket join`: set up a member, on its own hardware or with cloud functions.
 
-A `Draft` is the member's client.toml before it is written, and `draft.own` has the settings of the table that it joins
-with. With --cloud, `root` is the Terraform root module in cloud/, and `record` names its cloud and consortium.
+A `Draft` is the member's client.toml before it is written.
+With --cloud, `root` is the Terraform root module in cloud/, and `record` names its cloud and consortium.
 """
 
 import os
@@ -267,7 +267,7 @@ def _finish(
 
 def check_data(draft: Draft, invitation: Invitation, examples: int | None) -> tuple[Draft, int]:
     """Return the draft with the detected `[file]` section, and the examples to declare; raises SettingsError."""
-    settings = draft.own  # the client's settings with the draft's table selected
+    settings = draft.table_settings
     table = invitation.table
     if table is None:
         if examples is None:
@@ -287,7 +287,7 @@ def check_data(draft: Draft, invitation: Invitation, examples: int | None) -> tu
 
 def create_private_state(draft: Draft, new_ledger: bool) -> Store:
     """Create the ledger and the local folders that the settings name, and return the private state."""
-    settings = draft.own
+    settings = draft.table_settings
     assert settings.state is not None, "the draft names its private state by now"
     state = open_state(settings.state, settings.identity)
     budget = settings.budget

@@ -1,7 +1,6 @@
 """`fedbucket offer`: offer a member's table to a consortium, or retract the offer.
 
-A table's `label` is the name by which studies ask for it. A `Draft` is the changed client.toml before it is written,
-and `draft.own` has the settings of the offered table.
+A table's `label` is the name by which studies ask for it. A `Draft` is the changed client.toml before it is written.
 """
 
 import os
@@ -108,7 +107,7 @@ def command(
         else:
             offer = TableOffer(consortium, label, data, person, dataset, budget, new_ledger)
             draft = offering.draft_offer(member, draft, offer, LedgerIndex.of_user(os.environ))
-            if persons is not None and draft.own.person is None:  # `own` has the offered table's settings
+            if persons is not None and draft.table_settings.person is None:
                 raise click.UsageError("--persons needs --person, the column that identifies a person")
             if has_terraform_root:
                 require_one_data_bucket(draft.settings)
@@ -125,7 +124,7 @@ def _list_tables(member: Member) -> Iterator[str]:
 
 def _describe_ledger(draft: Draft) -> str:
     """Name the ledger of the draft's table, the other tables that share it, and its budget."""
-    settings = draft.own
+    settings = draft.table_settings
     tables = draft.settings.list_tables()
     other_tables = [name for name, table in tables.items() if table.dataset == settings.dataset and name != draft.table]
     if other_tables:
@@ -142,7 +141,7 @@ def _offer(
 ) -> Draft:
     """Show the declaration and, once it is confirmed, open the ledger and store the settings and the offer."""
     draft, declared, actual_size = offering.choose_size(draft, examples, persons)
-    settings = draft.own
+    settings = draft.table_settings
     index = LedgerIndex.of_user(os.environ)
     fields = {
         "Table": f"{settings.data}: {actual_size}",

@@ -81,7 +81,7 @@ def command(
         price_list = read_settings_file(Prices, prices)
         parent_cloud = cloud_of(run, parent)
         costs = list(estimate_round(records, price_list, parent_cloud, clients, run, container_job))
-        site_clouds = set(find_client_clouds(records, otherwise=clients).values())
+        site_clouds = set(find_client_clouds(records, default=clients).values())
         idle_costs, payers = _estimate_idle_costs(price_list, parent_cloud, site_clouds, clients, container_job)
         costs += idle_costs
         left_out = list_left_out(records, container_job)

@@ -52,7 +52,7 @@ def command(parent: str, once: bool, every: int | None, until: str | None = None
             finished_before = list_finished(aggregator.store)
             if until is not None and find_study(aggregator.store, until) is None:
                 log.warning("%s: no such study was found yet; check the name after --until", until)
-        has_succeeded = run_parent(aggregator, once=once, every=every, until=until)
+        has_succeeded = run_parent(aggregator, once=once, poll_seconds=every, until=until)
         if not has_succeeded:
             raise SystemExit(FAILED)
 

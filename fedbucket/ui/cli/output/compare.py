@@ -4,6 +4,7 @@ from pathlib import Path
 
 import click
 
+from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.content import compared
 from fedbucket.reports.render.text import align
@@ -47,11 +48,12 @@ def command(run: tuple[str, ...], page: Path | None, as_json: bool, federation: 
             click.echo(escape_invisible(format_comparison(comparison)))
 
 
-def format_comparison(found: compared.Compared) -> str:
+@renamed_arguments(found="comparison")
+def format_comparison(comparison: compared.Compared) -> str:
     """Format a comparison as a table of results, a table of the settings that differ, and notes."""
-    lines = list(align(compared.results_table(found)))
-    if found.settings:
-        lines += ["", "settings that differ", *align(compared.settings_table(found))]
+    lines = list(align(compared.results_table(comparison)))
+    if comparison.settings:
+        lines += ["", "settings that differ", *align(compared.settings_table(comparison))]
     else:
         lines += ["", "no setting differs"]
-    return "\n".join([*lines, "", *compared.notes(found)])
+    return "\n".join([*lines, "", *compared.notes(comparison)])

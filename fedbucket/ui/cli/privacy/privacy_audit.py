@@ -49,7 +49,7 @@ def command(federation: Path, client: str | None, trials: int, confidence: float
     with plain_errors():
         settings = read_federation(federation)
         audits = _audit_rounds(settings, client or settings.roster[0], trials, confidence)
-        refuted_audits = [audit for audit in audits if not audit.kept]  # `kept` means that the claim held
+        refuted_audits = [audit for audit in audits if not audit.claim_holds]
         # The summary shows the round with the largest claimed ε, among the refuted rounds if there are any.
         worst = max(refuted_audits or audits, key=lambda audit: audit.claimed)
 
@@ -61,8 +61,8 @@ def command(federation: Path, client: str | None, trials: int, confidence: float
         else:
             for audit in audits:
                 click.echo(_describe_audit(audit, trials))
-            click.echo("the claim stands" if worst.kept else "the claim is refuted: the mechanism is broken")
-        if not worst.kept:
+            click.echo("the claim stands" if worst.claim_holds else "the claim is refuted: the mechanism is broken")
+        if not worst.claim_holds:
             raise SystemExit(1)
 
 
@@ -86,13 +86,13 @@ def _to_json(audit: "Audited") -> dict[str, Any]:
         "delta": audit.delta,
         "epsilon_claimed": audit.claimed,
         "epsilon_if_masks_fail": audit.if_masks_fail,
-        "epsilon_audited": audit.found.epsilon if audit.found else None,  # the lower bound from canaries
+        "epsilon_audited": audit.canary_bound.epsilon if audit.canary_bound else None,
         # The lower bounds from training on neighbouring data. The second is for models whose gradients cannot be
         # batched, and are computed one example at a time (the "general path").
         "epsilon_trained": audit.trained.epsilon if audit.trained else None,
         "epsilon_trained_general": audit.trained_general.epsilon if audit.trained_general else None,
         "confidence": audit.confidence,
-        "kept": audit.kept,
+        "kept": audit.claim_holds,
     }
     if audit.round:
         number, kind = audit.round
@@ -112,7 +112,7 @@ def _describe_audit(audit: "Audited", trials: int) -> str:
     if audit.if_masks_fail is not None:
         lines.append(f"           ε = {audit.if_masks_fail:.4f} if secure aggregation fails")
     attacks = [
-        (audit.found, "canaries", trials),
+        (audit.canary_bound, "canaries", trials),
         (audit.trained, "training from adversarial weights", audit.trainings),
         (audit.trained_general, "training on the general path", audit.trainings),
     ]
@@ -122,7 +122,7 @@ def _describe_audit(audit: "Audited", trials: int) -> str:
             lines.append(f"  {heading:<7}  ε ≥ {bound.epsilon:.4f} by {method}, {runs} runs on each data set")
             heading = ""
     lines.append(f"           with {audit.confidence:.2%} confidence")
-    if audit.found is None and audit.if_masks_fail is not None:
+    if audit.canary_bound is None and audit.if_masks_fail is not None:
         lines.append("           one site was tested with all of the noise; sharing it among the sites was not tested")
     if audit.largest_move is not None:
         lines.append(f"           one {audit.unit} moved the sum by at most {audit.largest_move:.4f} of its bound")

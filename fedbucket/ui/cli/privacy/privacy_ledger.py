@@ -49,7 +49,7 @@ def command(client: Path, run: str | None, federation: str | None, as_json: bool
     with plain_errors():
         settings = read_client(client)
         if run:
-            state = RunFolder(run_path(run, holding=["private"])).state(settings.id)
+            state = RunFolder(run_path(run, markers=["private"])).state(settings.id)
         else:
             state = require_state(client, settings)
         if run and not any(state.list(keys.ledger(settings.dataset))):

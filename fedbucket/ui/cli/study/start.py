@@ -207,7 +207,7 @@ def _publish(parent: str, prepared: PreparedStudy, yes: bool, verbose: bool) -> 
     """Show what becomes public, ask for confirmation if needed, and publish the study."""
     settings = prepared.settings
     model = prepared.model
-    outdated_members = list(prepared.unable)
+    outdated_members = list(prepared.outdated_members)
     echo_lines(format_disclosures(settings, proposing.list_facts_to_confirm(settings)))
     if verbose:
         echo_lines(format_details(settings, model))
