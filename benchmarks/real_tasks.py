@@ -198,14 +198,14 @@ TRAININGS = {
 }
 
 
-def installed(task: str) -> bool:
+def is_installed(task: str) -> bool:
     """Return whether a task's libraries are installed."""
     if task != "lora":
         return True
     return all(importlib.util.find_spec(library) for library in ("peft", "transformers"))
 
 
-def begin(name: str) -> Weights:
+def initialize(name: str) -> Weights:
     """Limit this process to one thread, and return a task's initial weights."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
@@ -213,9 +213,9 @@ def begin(name: str) -> Weights:
 
 
 @cache
-def begin_once(name: str) -> Weights:
-    """Call `begin` once per process, so that a worker's later rounds do not spend time on building a model."""
-    return begin(name)
+def initialize_once(name: str) -> Weights:
+    """Call `initialize` once per process, so that a worker's later rounds do not spend time on building a model."""
+    return initialize(name)
 
 
 def _trainable(module: torch.nn.Module) -> Weights:
@@ -232,7 +232,7 @@ def _rows(name: str, client: int) -> tuple[Tensor, Tensor]:
     return TRAININGS[name].data(client)
 
 
-def trained(name: str, client: int, weights: Weights) -> Weights:
+def train_epoch(name: str, client: int, weights: Weights) -> Weights:
     """Return the weights after one epoch at a client."""
     training = TRAININGS[name]
     module = _model(name)

@@ -24,7 +24,7 @@ import click
 import numpy as np
 from numpy.typing import NDArray
 
-from examples.lora_text.__main__ import opinions
+from examples.lora_text.__main__ import load_labelled_texts
 from examples.splits import dirichlet
 from fedbucket.local.run import run_federation
 from fedbucket.protocol.settings import read_federation
@@ -64,7 +64,7 @@ def load_fashion() -> Examples:
 
 def load_opinions() -> Examples:
     """Return short texts, and whether people rated each as positive."""
-    rated_texts = chain.from_iterable(opinions().values())
+    rated_texts = chain.from_iterable(load_labelled_texts().values())
     texts, labels = zip(*rated_texts, strict=True)
     return np.array(texts), np.array(labels, np.int64)
 

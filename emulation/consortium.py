@@ -93,7 +93,7 @@ def _upload_admissions(bucket: str, seed: int) -> dict[str, str]:
 
 
 @dataclass(frozen=True)
-class Subject:
+class StudySetup:
     """The study settings and the data of an emulated consortium. The default is a table of admissions.
 
     Attributes:
@@ -155,14 +155,14 @@ def bucket_of(client: str, purpose: str) -> str:
     return f"az://{emulation.ACCOUNT}/{name}"
 
 
-def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: Subject | None = None) -> Outcome:
+def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: StudySetup | None = None) -> Outcome:
     """Form a consortium, start its functions, and run the studies; raises RunStopped if one stalls.
 
     The studies that start from a draft file run first, concurrently. The studies that are derived with --from follow.
     """
     root = _prepare_folder(out.resolve())
     outcome = Outcome()
-    subject = subject or Subject()
+    subject = subject or StudySetup()
     with Router(chaos=None, dead_letters=root / "dead-letters.jsonl") as router, ExitStack() as running:
         cloud_variables = {
             **running.enter_context(emulation.gcs(router.gcs_object)),
@@ -212,7 +212,7 @@ def _prepare_folder(root: Path) -> Path:
     return root
 
 
-def _form_consortium(parties: _Parties, subject: Subject) -> str:
+def _form_consortium(parties: _Parties, subject: StudySetup) -> str:
     """Form the consortium with `invite`, `join`, `offer` and `admit`, and return the member list's fingerprint.
 
     This also creates the buckets and the client settings, which Terraform does in a real deployment.

@@ -1,8 +1,9 @@
 """Local stand-ins for the token services of Google Cloud and Azure.
 
-Tests serve them through `emulation.internet`, so each is a callable from an HTTP request (`Asked`) to a response
-(`Answer`). The services that exchange tokens check their signature, issuer, audience, subject and expiry, and refuse
-with the real services' messages. `door` builds a proxy that checks these tokens in front of a storage emulator.
+Tests serve them through `emulation.internet`, so each is a callable from an HTTP request (`HttpRequest`) to a response
+(`HttpResponse`). The services that exchange tokens check their signature, issuer, audience, subject and expiry, and
+refuse with the real services' messages. `token_gateway` builds a proxy that checks these tokens in front of a storage
+emulator.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from urllib.parse import urlsplit
 
 import jwt
 
-from emulation.internet import Answer, Asked, Site
+from emulation.internet import HttpRequest, HttpResponse, Site
 
 LIFETIME = 3600  # seconds for which a token is valid, as in both clouds
 
@@ -68,22 +69,22 @@ class Metadata:
     account: str = "104321098765432109876"
     up: bool = True
 
-    def __call__(self, request: Asked) -> Answer:
+    def __call__(self, request: HttpRequest) -> HttpResponse:
         if not self.up:
-            return Answer(404)
+            return HttpResponse(404)
         if request.headers.get("metadata-flavor") != "Google":
-            return Answer(403)
+            return HttpResponse(403)
         flavor = ("Metadata-Flavor", "Google")
         headers = (flavor, ("Content-Type", "text/html"))
         if request.path == "/computeMetadata/v1/instance/service-accounts/default/identity":
-            return Answer(200, self.google.sign(request.query["audience"], self.account).encode(), headers)
+            return HttpResponse(200, self.google.sign(request.query["audience"], self.account).encode(), headers)
         if request.path == "/computeMetadata/v1/instance/service-accounts/default/":
             account = {"email": "function@project.iam.gserviceaccount.com", "aliases": ["default"], "scopes": []}
             return _json(200, account, (flavor,))
         if request.path == "/computeMetadata/v1/instance/service-accounts/default/token":
             token = self.google.sign("https://storage.googleapis.com", self.account)
             return _json(200, {"token_type": "Bearer", "expires_in": LIFETIME, "access_token": token}, (flavor,))
-        return Answer(200 if request.path == "/" else 404, b"", headers)
+        return HttpResponse(200 if request.path == "/" else 404, b"", headers)
 
 
 @dataclass
@@ -104,17 +105,17 @@ class EntraId:
     failures: int = 0
     azure: Issuer = field(default_factory=lambda: Issuer("https://sts.windows.net/11111111/"))
 
-    def __call__(self, request: Asked) -> Answer:
+    def __call__(self, request: HttpRequest) -> HttpResponse:
         if self.failures:
             self.failures -= 1
-            return Answer(503, b"<html>Service Unavailable</html>", (("Content-Type", "text/html"),))
+            return HttpResponse(503, b"<html>Service Unavailable</html>", (("Content-Type", "text/html"),))
         refusal = self._refusal(request)
         if refusal:
             return _json(401, {"error": "invalid_client", "error_description": refusal})
         token = self.azure.sign("https://storage.azure.com", self.client)
         return _json(200, {"token_type": "Bearer", "expires_in": LIFETIME, "access_token": token})
 
-    def _refusal(self, request: Asked) -> str:
+    def _refusal(self, request: HttpRequest) -> str:
         """Return the error description for an invalid request, or "" for a valid one."""
         form = request.form
         if request.path != f"/{self.tenant}/oauth2/v2.0/token":
@@ -158,7 +159,7 @@ class AppService:
     def environment(self) -> dict[str, str]:
         return {"IDENTITY_ENDPOINT": "http://169.254.129.5:8081/msi/token", "IDENTITY_HEADER": self.header}
 
-    def __call__(self, request: Asked) -> Answer:
+    def __call__(self, request: HttpRequest) -> HttpResponse:
         query = request.query
         if not self.up:
             return _json(400, {"statusCode": 400, "message": "No managed identity is assigned."})
@@ -187,7 +188,7 @@ class GoogleSts:
     failures: int = 0
     google: Issuer = field(default_factory=lambda: Issuer("https://sts.googleapis.com"))
 
-    def __call__(self, request: Asked) -> Answer:
+    def __call__(self, request: HttpRequest) -> HttpResponse:
         if self.failures:
             self.failures -= 1
             return _json(503, {"error": {"code": 503, "status": "UNAVAILABLE"}})
@@ -200,7 +201,7 @@ class GoogleSts:
         answer = {"access_token": token, "issued_token_type": kind, "token_type": "Bearer", "expires_in": LIFETIME}
         return _json(200, answer)
 
-    def _refusal(self, request: Asked) -> tuple[str, str] | None:
+    def _refusal(self, request: HttpRequest) -> tuple[str, str] | None:
         form = request.form
         assert request.path == "/v1/token"
         assert form["grant_type"] == "urn:ietf:params:oauth:grant-type:token-exchange"
@@ -223,7 +224,7 @@ class GoogleSts:
         return None
 
 
-def boundary(request: Asked) -> Answer:
+def allowed_locations(request: HttpRequest) -> HttpResponse:
     """Answer Google's lookup of allowed locations with "no restriction".
 
     Google's library sends this request in the background, once per process.
@@ -231,13 +232,13 @@ def boundary(request: Asked) -> Answer:
     return _json(200, {"locations": [], "encodedLocations": "0x0"})
 
 
-def door(
+def token_gateway(
     upstream: str,
     base: str,
     trusted: Issuer,
     audience: str,
     query: str = "",
-    refuse: Callable[[str, Asked], Answer | None] = lambda subject, request: None,
+    refuse: Callable[[str, HttpRequest], HttpResponse | None] = lambda subject, request: None,
 ) -> Site:
     """Return a handler that forwards a request to `upstream` if it has a valid token from the issuer `trusted`.
 
@@ -248,7 +249,7 @@ def door(
         refuse: given the token's subject and the request, returns a refusal, or None to allow the request.
     """
 
-    def handle(request: Asked) -> Answer:
+    def handle(request: HttpRequest) -> HttpResponse:
         authorization = request.headers.get("Authorization") or request.headers.get("authorization") or ""
         subject = authenticate(authorization)
         if subject is None:
@@ -278,7 +279,7 @@ def door(
     return handle
 
 
-def _forward(upstream: str, target: str, request: Asked) -> Answer:
+def _forward(upstream: str, target: str, request: HttpRequest) -> HttpResponse:
     headers = {name: value for name, value in request.headers.items() if name.lower() not in ("authorization", "host")}
     connection = http.client.HTTPConnection(urlsplit(upstream).netloc, timeout=30)
     connection.request(request.method, target, request.body, headers)
@@ -292,8 +293,8 @@ def _forward(upstream: str, target: str, request: Asked) -> Answer:
     if request.method != "HEAD":
         dropped_headers.add("content-length")
     answer_headers = [(name, value) for name, value in answer.getheaders() if name.lower() not in dropped_headers]
-    return Answer(answer.status, body, tuple(answer_headers))
+    return HttpResponse(answer.status, body, tuple(answer_headers))
 
 
-def _json(status: int, content: dict[str, Any], headers: tuple[tuple[str, str], ...] = ()) -> Answer:
-    return Answer(status, json.dumps(content).encode(), (("Content-Type", "application/json"), *headers))
+def _json(status: int, content: dict[str, Any], headers: tuple[tuple[str, str], ...] = ()) -> HttpResponse:
+    return HttpResponse(status, json.dumps(content).encode(), (("Content-Type", "application/json"), *headers))

@@ -23,7 +23,7 @@ from cryptography.x509.oid import NameOID
 
 
 @dataclass(frozen=True)
-class Asked:
+class HttpRequest:
     """An HTTP request. `target` is its path with its query."""
 
     method: str
@@ -45,7 +45,7 @@ class Asked:
 
 
 @dataclass(frozen=True)
-class Answer:
+class HttpResponse:
     """An HTTP response."""
 
     status: int
@@ -53,12 +53,12 @@ class Answer:
     headers: tuple[tuple[str, str], ...] = ()
 
 
-Site = Callable[[Asked], Answer]
+Site = Callable[[HttpRequest], HttpResponse]
 """The handler of one host name: a web site, not a site of a study."""
 
 
-def _unknown_host(_: Asked) -> Answer:
-    return Answer(502)
+def _unknown_host(_: HttpRequest) -> HttpResponse:
+    return HttpResponse(502)
 
 
 @contextmanager
@@ -116,7 +116,7 @@ class _Proxy(BaseHTTPRequestHandler):
         url = urlsplit(self.path)
         site = self.sites.get(self.host or url.hostname or "", _unknown_host)
         target = url._replace(scheme="", netloc="").geturl()
-        answer = site(Asked(self.command, target, dict(self.headers), body))
+        answer = site(HttpRequest(self.command, target, dict(self.headers), body))
 
         self.send_response_only(answer.status)
         for name, value in answer.headers:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Literal
 from urllib.parse import parse_qsl, urlsplit
 
-from emulation.internet import Answer, Asked
+from emulation.internet import HttpRequest, HttpResponse
 from fedbucket.local.emulators.stores.gcs_requests import target_of
 
 Action = Literal["list", "get", "create", "delete", "own"]
@@ -27,20 +27,20 @@ class Grant:
     """One permission. The action `own` allows everything in its bucket.
 
     Attributes:
-        who: the identity that has the permission, as named by the subject of its token.
+        principal: the identity that has the permission, as named by the subject of its token.
         endings: the allowed suffixes of object names, as in the conditions of `infra/modules/contract`. The default
             allows every name.
     """
 
-    who: str
+    principal: str
     action: Action
     bucket: str
     prefix: str = ""
     endings: tuple[str, ...] = ("",)
 
-    def covers(self, who: str, action: Action, bucket: str, name: str) -> bool:
-        """Return whether this permission allows `who` that action."""
-        if (who, bucket) != (self.who, self.bucket):
+    def covers(self, principal: str, action: Action, bucket: str, name: str) -> bool:
+        """Return whether this permission allows `principal` that action."""
+        if (principal, bucket) != (self.principal, self.bucket):
             return False
         if self.action == "own":
             return True
@@ -51,26 +51,26 @@ class Grant:
         return name.endswith(self.endings)
 
 
-def viewer(who: str, bucket: str, prefix: str = "") -> list[Grant]:
+def viewer_grants(principal: str, bucket: str, prefix: str = "") -> list[Grant]:
     """Return the grants of roles/storage.objectViewer, on a bucket or a managed folder."""
-    return [Grant(who, "list", bucket, prefix), Grant(who, "get", bucket, prefix)]
+    return [Grant(principal, "list", bucket, prefix), Grant(principal, "get", bucket, prefix)]
 
 
-def refusal(grants: Iterable[Grant], who: str, request: Asked) -> Answer | None:
+def denial_response(grants: Iterable[Grant], principal: str, request: HttpRequest) -> HttpResponse | None:
     """Return the cloud's 403 response if no grant allows the request, and otherwise None."""
     action, bucket, name = _parse_request(request)
-    if any(grant.covers(who, action, bucket, name) for grant in grants):
+    if any(grant.covers(principal, action, bucket, name) for grant in grants):
         return None
     if action == "own":
         permission = "storage.buckets.get"
     else:
         permission = f"storage.objects.{action}"
-    message = f"{who} does not have {permission} access to {bucket}/{name} (or it may not exist)."
+    message = f"{principal} does not have {permission} access to {bucket}/{name} (or it may not exist)."
     body = json.dumps({"error": {"code": 403, "message": message, "errors": [{"reason": "forbidden"}]}}).encode()
-    return Answer(403, body, (("Content-Type", "application/json"),))
+    return HttpResponse(403, body, (("Content-Type", "application/json"),))
 
 
-def _parse_request(request: Asked) -> tuple[Action, str, str]:
+def _parse_request(request: HttpRequest) -> tuple[Action, str, str]:
     """Return a request's action, its bucket, and the object's name or the listed prefix.
 
     A request that neither lists objects nor names an object counts as the action `own`.

@@ -227,7 +227,7 @@ def run_second_study(parties: Parties, bucket: str, grant: Grant | None) -> None
     parties.wait_for(*(parties.state(hospital, keys.Closed(SECOND)) for hospital in (*HOSPITALS, NEWCOMER)))
 
 
-def perform(root: Path, bucket: str, administrator: Mapping[str, str], grant: Grant | None = None) -> Parties:
+def run_studies(root: Path, bucket: str, administrator: Mapping[str, str], grant: Grant | None = None) -> Parties:
     """Run all studies and `predict`, and return the `Parties`, which have counted their commands.
 
     Args:
@@ -256,7 +256,7 @@ def main(out: Path) -> None:
     """Form a consortium with a local folder as its bucket, run five studies, and count the commands."""
     if out.exists():
         raise click.ClickException(f"{out} exists already: remove it, or name another folder with --out")
-    parties = perform(out.resolve(), (out.resolve() / "bucket").as_uri(), administrator={})
+    parties = run_studies(out.resolve(), (out.resolve() / "bucket").as_uri(), administrator={})
     click.echo()
     for phase, commands in parties.commands.items():
         listed = ", ".join(f"{number} {name}" for name, number in commands.items())

@@ -1,7 +1,7 @@
 """Run an example's federation in this process, with the production handlers and with buckets in memory.
 
 The benchmarks and `examples.poisoned` use this to run many federations quickly. Only the events are simulated: in each
-turn, every client's timer fires, and then the parent's timer. To "deal" data is to divide them among the clients.
+turn, every client's timer fires, and then the parent's timer.
 """
 
 import tomllib
@@ -55,15 +55,15 @@ class Example:
 
     Attributes:
         path: its folder, with task.py and the settings.
-        dealt: given a seed, returns each client's examples and the test set.
+        partition_data: given a seed, returns each client's examples and the test set.
     """
 
     path: Path
-    dealt: Callable[[int], tuple[dict[str, Data], Data]]
+    partition_data: Callable[[int], tuple[dict[str, Data], Data]]
 
 
 @dataclass(frozen=True)
-class Dealt:
+class Partition:
     """An example's data for one seed, divided among the clients and written to one file each in `folder`."""
 
     example: Example
@@ -111,12 +111,12 @@ class Dealt:
     def models(
         self,
         settings: FederationSettings,
-        learning: "Learning" = lambda _, learn: learn,
+        wrap_learn: "LearnWrapper" = lambda _, learn: learn,
         secrets: Mapping[str, X25519PrivateKey] = MappingProxyType({}),
     ) -> list[bytes]:
         """Return the global models of a whole run, model 0 first. The last two arguments are passed on to `run`."""
         paths = {client: self._data_path(client) for client in self.clients}
-        return run(settings, self.task, paths, learning, secrets)
+        return run(settings, self.task, paths, wrap_learn, secrets)
 
     def loaded(self, file: bytes) -> torch.nn.Module:
         """Return the task's model with the weights of a weight file."""
@@ -132,14 +132,14 @@ class Dealt:
         return str(self.folder / f"{client}.npz")
 
 
-def deal(example: Example, seed: int, folder: Path) -> Dealt:
+def write_partition(example: Example, seed: int, folder: Path) -> Partition:
     """Divide the example's data among its clients, and write them to `folder`."""
-    clients, test = example.dealt(seed)
+    clients, test = example.partition_data(seed)
     write_data(folder, clients)
-    return Dealt(example, seed, folder, clients, test)
+    return Partition(example, seed, folder, clients, test)
 
 
-Learning = Callable[[str, Learn], Learn]
+LearnWrapper = Callable[[str, Learn], Learn]
 """Given a client's id and its honest training function, returns the training function that it uses instead."""
 
 
@@ -147,21 +147,21 @@ def run(
     settings: FederationSettings,
     task: Task,
     data: dict[str, str],
-    learning: Learning = lambda _, learn: learn,
+    wrap_learn: LearnWrapper = lambda _, learn: learn,
     secrets: Mapping[str, X25519PrivateKey] = MappingProxyType({}),
 ) -> list[bytes]:
     """Run a federation to its end and return its global models, model 0 first.
 
     Args:
         data: the path of each client's data file.
-        learning: given a client and its honest training function, returns the function to use instead.
+        wrap_learn: given a client and its honest training function, returns the function to use instead.
         secrets: each client's private masking key.
     """
     parent = _empty_store()
     inboxes = defaultdict[str, MemoryStore](_empty_store)
     clients = []
     for name in settings.roster:
-        client = _build_client(settings, name, task, data[name], parent, learning)
+        client = _build_client(settings, name, task, data[name], parent, wrap_learn)
         if name in secrets:
             client = _with_masking_key(client, secrets[name])
         clients.append(client)
@@ -186,7 +186,7 @@ def _with_masking_key(client: Client, key: X25519PrivateKey) -> Client:
 
 
 def _build_client(
-    settings: FederationSettings, name: str, task: Task, data: str, parent: MemoryStore, learning: Learning
+    settings: FederationSettings, name: str, task: Task, data: str, parent: MemoryStore, wrap_learn: LearnWrapper
 ) -> Client:
     client_settings = _client_settings(settings, name, task, data)
     state = _empty_store()
@@ -198,7 +198,7 @@ def _build_client(
         open_parent=lambda _: parent,
         inbox=None,
         state=state,
-        learn=learning(name, LocalTraining(client_settings, Path(), system_normals, system_uniforms)),
+        learn=wrap_learn(name, LocalTraining(client_settings, Path(), system_normals, system_uniforms)),
         normals=system_normals,
         time_limit=0,
         pace=Pace(lambda: 0.0),

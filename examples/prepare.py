@@ -73,7 +73,7 @@ def federate(
     masked: bool = False,
     options: Sequence[str] = (),
     baseline: str = BASELINE,
-    held_back: Mapping[str, Data] | None = None,
+    held_out: Mapping[str, Data] | None = None,
 ) -> None:
     """Write the federation's folder to `out`/federation and run it, as `fedbucket run` does.
 
@@ -87,13 +87,13 @@ def federate(
         masked: whether to use secure aggregation, in which each client adds only a share of the noise.
         options: further arguments of `fedbucket run`.
         baseline: the training settings of the pooled and local-only models, as TOML.
-        held_back: each client's held-out examples; by default, the test examples of that client's classes.
+        held_out: each client's held-out examples; by default, the test examples of that client's classes.
     """
     folder = out / "federation"
     (folder / "clients").mkdir(parents=True, exist_ok=True)
     shutil.copy(example / "task.py", folder / "task.py")
     (folder / "federation.toml").write_text(settings_toml(example, name, seed, epsilon, clients))
-    write_data(folder / "data", clients, held_back or _select_own_classes(clients, test))
+    write_data(folder / "data", clients, held_out or _select_own_classes(clients, test))
     np.savez(folder / "data" / "test.npz", test_inputs=test.inputs, test_targets=test.targets)
     privacy = read_federation(folder / "federation.toml").privacy
     for client in clients:
@@ -129,13 +129,13 @@ def settings_toml(example: Path, name: str, seed: int, epsilon: float | None, cl
     return settings
 
 
-def write_data(folder: Path, clients: dict[str, Data], held_back: Mapping[str, Data] = MappingProxyType({})) -> None:
+def write_data(folder: Path, clients: dict[str, Data], held_out: Mapping[str, Data] = MappingProxyType({})) -> None:
     """Write each client's training and held-out examples to CLIENT.npz, in the format that each task.py reads."""
     folder.mkdir(parents=True, exist_ok=True)
     for client, part in clients.items():
         arrays: dict[str, Any] = {"train_inputs": part.inputs, "train_targets": part.targets}
-        if client in held_back:
-            arrays |= {"validation_inputs": held_back[client].inputs, "validation_targets": held_back[client].targets}
+        if client in held_out:
+            arrays |= {"validation_inputs": held_out[client].inputs, "validation_targets": held_out[client].targets}
         np.savez(folder / f"{client}.npz", **arrays)
 
 

@@ -21,7 +21,7 @@ from typing import Any
 
 # Set before torch is imported: with more threads than cores, active waiting wastes the CPU.
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")
-from tests.support.neural.position_search import CONTROL, Compared, search, timed
+from tests.support.neural.position_search import CONTROL, RowEffect, collect_comparisons, search
 
 MAX_MOVEMENT = 1.001  # the most that one row may move the gradient sum, in clip norms, with a margin for rounding
 MAX_COUNT_CHANGE = 1  # the most that one row may change the number of correct predictions
@@ -38,7 +38,7 @@ def main() -> int:
     warnings.filterwarnings("ignore", "There is a performance drop")  # LSTM is slow but correct
     print(f"seed {options.seed}, on {options.device}", flush=True)
     comparisons = search(options.seed, options.device)
-    summary = summarise(timed(60 * options.minutes, comparisons, time.monotonic))
+    summary = summarise(collect_comparisons(60 * options.minutes, comparisons, time.monotonic))
     text = json.dumps(summary, indent=2)
     print(text)
     if options.json:
@@ -46,9 +46,9 @@ def main() -> int:
     return 0 if has_passed(summary) else 1
 
 
-def summarise(comparisons: Iterable[Compared]) -> dict[str, Any]:
+def summarise(comparisons: Iterable[RowEffect]) -> dict[str, Any]:
     """Return the worst values of the comparisons, overall and by kind of layer."""
-    by_layer: dict[str, list[Compared]] = {}
+    by_layer: dict[str, list[RowEffect]] = {}
     for comparison in comparisons:
         by_layer.setdefault(comparison.layer, []).append(comparison)
     all_cases = [case for cases in by_layer.values() for case in cases]
@@ -61,7 +61,7 @@ def has_passed(summary: dict[str, Any]) -> bool:
     return bool(is_within_bound and summary["control_movement"] > CONTROL)
 
 
-def _worst(cases: list[Compared]) -> dict[str, float]:
+def _worst(cases: list[RowEffect]) -> dict[str, float]:
     return {
         "cases": len(cases),
         "worst_movement": max((case.movement for case in cases), default=0.0),

@@ -10,7 +10,7 @@ from pathlib import Path
 import emulation
 from fedbucket.loopback import LoopbackServer
 from fedbucket.reports.render.serving import page_server
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 
 
 def reset(connection):
@@ -42,7 +42,7 @@ def test_emulator_is_silent_on_a_connection_reset(capfd):
         threads = Path(f"/proc/{emulator.pid}/task")
         handler = max(threads.iterdir(), key=lambda thread: int(thread.name))
         reset(connection.sock)
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         while handler.exists() and time.monotonic() < deadline:
             time.sleep(0.01)
     assert capfd.readouterr().err == ""

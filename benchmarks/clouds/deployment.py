@@ -20,9 +20,9 @@ from zipfile import ZipFile
 import tomli_w
 
 from emulation import Host, PubSub, Router, gcp_function, gcs
-from emulation.identities import AppService, GoogleSts, Issuer, Metadata, boundary, door
-from emulation.internet import Answer, Asked, Site, internet
-from emulation.rights import Grant, refusal, viewer
+from emulation.identities import AppService, GoogleSts, Issuer, Metadata, allowed_locations, token_gateway
+from emulation.internet import HttpRequest, HttpResponse, Site, internet
+from emulation.rights import Grant, denial_response, viewer_grants
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.deployment.cloud.packaging import package
 from fedbucket.protocol.documents import Document
@@ -42,7 +42,7 @@ _CLIENT_PRINCIPAL = "principal:system-assigned"  # the client's identity in the 
 TICKETS = Grant("parent", "create", "inbox", f"{NAME}/inbox/", (".json",))
 UPDATES = Grant(_CLIENT_PRINCIPAL, "create", "parent", f"{NAME}/updates/{CLIENT}/", _ANSWER_SUFFIXES)
 DELETES = Grant(_CLIENT_PRINCIPAL, "delete", "parent", f"{NAME}/updates/{CLIENT}/")
-READS_ALL = viewer(_CLIENT_PRINCIPAL, "parent", f"{NAME}/")
+READS_ALL = viewer_grants(_CLIENT_PRINCIPAL, "parent", f"{NAME}/")
 
 
 class Deployment:
@@ -114,7 +114,7 @@ class Deployment:
             "169.254.169.254": metadata,
             "169.254.129.5": platform,
             "sts.googleapis.com": self.sts,
-            "iamcredentials.googleapis.com": boundary,
+            "iamcredentials.googleapis.com": allowed_locations,
             "storage.googleapis.com": self._storage_gateway(upstream),
             "pubsub.googleapis.com": self._subscriptions,
         }
@@ -125,15 +125,15 @@ class Deployment:
 
     def _storage_gateway(self, upstream: str) -> Site:
         """Return the handler for Cloud Storage, which checks tokens and permissions and applies the injected faults."""
-        forward = door(
+        forward = token_gateway(
             upstream,
             base="",
             trusted=self.sts.google,
             audience=_AUDIENCE,
-            refuse=lambda who, request: refusal(self.grants, who, request),
+            refuse=lambda who, request: denial_response(self.grants, who, request),
         )
 
-        def handle(request: Asked) -> Answer:
+        def handle(request: HttpRequest) -> HttpResponse:
             answer = _shift_date(forward(request), self.ahead)
             if not request.path.endswith("/notificationConfigs") or answer.status in (401, 403):
                 return answer
@@ -146,7 +146,7 @@ class Deployment:
 
         return handle
 
-    def _subscriptions(self, request: Asked) -> Answer:
+    def _subscriptions(self, request: HttpRequest) -> HttpResponse:
         """Answer Pub/Sub's request …/TOPIC/subscriptions. Each topic has the name of its bucket."""
         bucket = request.path.split("/")[-2]
         if bucket in self.unsubscribed:
@@ -184,13 +184,13 @@ def _grants() -> Iterator[Grant]:
     """Yield the permissions that the Terraform modules in `infra/` grant."""
     yield from (Grant("operator", "own", bucket) for bucket in ("parent", "inbox", "state"))
     for who, bucket in (("parent", "parent"), ("client", "state")):
-        yield from viewer(who, bucket)
+        yield from viewer_grants(who, bucket)
         yield Grant(who, "create", bucket)
-    yield from viewer("client", "inbox")
-    yield from viewer("parent", "inbox", f"{NAME}/inbox/")
+    yield from viewer_grants("client", "inbox")
+    yield from viewer_grants("parent", "inbox", f"{NAME}/inbox/")
     yield TICKETS
     for folder in (f"{NAME}/public/", f"{NAME}/updates/{CLIENT}/"):
-        yield from viewer(_CLIENT_PRINCIPAL, "parent", folder)
+        yield from viewer_grants(_CLIENT_PRINCIPAL, "parent", folder)
     yield UPDATES
 
 
@@ -247,11 +247,11 @@ def _function_environment(party: str, settings: Document, alerts: bool = True) -
     return {f"FEDBUCKET_{party.upper()}": text, "FEDBUCKET_ALERTS": str(alerts).lower()}
 
 
-def _json(content: Mapping[str, Any]) -> Answer:
-    return Answer(200, json.dumps(content).encode(), (("Content-Type", "application/json"),))
+def _json(content: Mapping[str, Any]) -> HttpResponse:
+    return HttpResponse(200, json.dumps(content).encode(), (("Content-Type", "application/json"),))
 
 
-def _shift_date(answer: Answer, seconds: float) -> Answer:
+def _shift_date(answer: HttpResponse, seconds: float) -> HttpResponse:
     """Return the response with its Date header moved `seconds` ahead."""
     if not seconds:
         return answer
@@ -260,4 +260,4 @@ def _shift_date(answer: Answer, seconds: float) -> Answer:
         if name.lower() == "date":
             value = formatdate(parsedate_to_datetime(value).timestamp() + seconds, usegmt=True)
         headers.append((name, value))
-    return Answer(answer.status, answer.body, tuple(headers))
+    return HttpResponse(answer.status, answer.body, tuple(headers))

@@ -23,7 +23,7 @@ from typing import Any
 import click
 import numpy as np
 
-from benchmarks.clouds.round import BUCKET, NAME, client_id, conditions, memory, settings, unpacked
+from benchmarks.clouds.round import BUCKET, NAME, client_id, conditions, memory, settings, unpack_parent_package
 from benchmarks.printing import publish
 from emulation import DeliveryAttempt, Host, PubSub, Router, gcp_function, gcs
 from fedbucket.aggregator import rounds
@@ -106,7 +106,7 @@ def main(clients: int, duplicates: int, seconds: float, parameters: int, instanc
         os.environ.update(environment)
         make_bucket(f"gs://{BUCKET}")
         environment["FEDBUCKET_PARENT"] = f'bucket = "gs://{BUCKET}"\n'
-        source = unpacked(Path(folder))
+        source = unpack_parent_package(Path(folder))
         logs = Path(folder) / "logs"
         logs.mkdir()
         host = running.enter_context(

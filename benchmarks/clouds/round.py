@@ -74,7 +74,7 @@ def main(clients: int, parameters: int, instances: int, out: Path | None) -> Non
         os.environ.update(environment)
         make_bucket(f"gs://{BUCKET}")
         environment["FEDBUCKET_PARENT"] = f'bucket = "gs://{BUCKET}"\n'
-        source = unpacked(Path(folder))
+        source = unpack_parent_package(Path(folder))
         logs = Path(folder) / "logs"
         logs.mkdir()
         host = running.enter_context(
@@ -133,7 +133,7 @@ def client_id(number: int) -> str:
     return f"client-{number:04d}"
 
 
-def unpacked(folder: Path) -> Path:
+def unpack_parent_package(folder: Path) -> Path:
     """Return a folder with the parent's package for Google Cloud, unpacked below `folder`."""
     (zip_,) = package("gcp", folder, tasks=[])
     with ZipFile(zip_) as content:

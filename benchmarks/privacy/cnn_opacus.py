@@ -27,12 +27,12 @@ import click
 
 from benchmarks.environments import opacus_python
 from examples.cnn import __main__ as cnn
-from examples.in_memory import Dealt, Example, deal
+from examples.in_memory import Example, Partition, write_partition
 from fedbucket.client.privacy.accounting import epsilon
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 
-EXAMPLE = Example(Path(str(cnn.__file__)).parent, cnn.dealt)
+EXAMPLE = Example(Path(str(cnn.__file__)).parent, cnn.partition_data)
 EPSILON = 8.0
 TOLERANCE = 0.02  # the tolerated difference from the Opacus federation's mean accuracy
 WAYS = ("fedbucket", "Opacus at the sites", "Opacus on pooled data")
@@ -42,22 +42,22 @@ def measure_curves(seed: int) -> dict[str, list[float]]:
     """Train in each of the `WAYS`, and return the accuracy of every model, starting with model 0. Needs Opacus."""
     import torch
 
-    from benchmarks.privacy.opacus_training import federated, pooled
+    from benchmarks.privacy.opacus_training import train_federated, train_pooled
 
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder:
-        sites = deal(EXAMPLE, seed, Path(folder))
+        sites = write_partition(EXAMPLE, seed, Path(folder))
         mechanism = calibrate_mechanism(sites)
         fedbucket_curve = [sites.accuracy_of(model) for model in sites.models(mechanism.settings)]
         torch.manual_seed(seed)  # seeds Opacus's samples and noise
-        opacus_curve = [sites.accuracy(model) for model in federated(sites, mechanism)]
-        pooled_curve = [sites.accuracy(model) for model in pooled(sites, mechanism)]
+        opacus_curve = [sites.accuracy(model) for model in train_federated(sites, mechanism)]
+        pooled_curve = [sites.accuracy(model) for model in train_pooled(sites, mechanism)]
     return dict(zip(WAYS, (fedbucket_curve, opacus_curve, pooled_curve), strict=True))
 
 
-def calibrate_mechanism(dealt: Dealt) -> DpSgdMechanism:
+def calibrate_mechanism(partition: Partition) -> DpSgdMechanism:
     """Return a client's DP-SGD mechanism at the benchmark's ε."""
-    settings = dealt.settings(EPSILON)
+    settings = partition.settings(EPSILON)
     mechanism = mechanism_of(settings, settings.roster[0])
     assert isinstance(mechanism, DpSgdMechanism)
     return mechanism
@@ -83,7 +83,7 @@ def conditions(seeds: int) -> dict[str, Any]:
     import torch
 
     with tempfile.TemporaryDirectory() as folder:
-        sites = deal(EXAMPLE, 0, Path(folder))
+        sites = write_partition(EXAMPLE, 0, Path(folder))
         mechanism = calibrate_mechanism(sites)
         return {
             "seeds": seeds,

@@ -20,7 +20,7 @@ import click
 import torch
 
 from benchmarks.privacy.privacy_price import DELTA, EXAMPLES, settings_of
-from examples.in_memory import deal
+from examples.in_memory import write_partition
 from fedbucket.protocol.settings import FederationSettings
 
 CHOICES = ("exact", "none", "optimal")
@@ -37,7 +37,7 @@ def with_debias(settings: FederationSettings, choice: str) -> FederationSettings
 def measure(seed: int) -> Iterator[tuple[str, str, float]]:
     """Yield each run's privacy guarantee, its value of `privacy.debias`, and its final test accuracy."""
     with tempfile.TemporaryDirectory() as folder:
-        sites = deal(EXAMPLES["digits"], seed, Path(folder))
+        sites = write_partition(EXAMPLES["digits"], seed, Path(folder))
         for unit, epsilon in GUARANTEES:
             guarantee = f"ε = {epsilon:g} per {unit}, δ = {DELTA:g}"
             settings = settings_of(sites, unit, epsilon)

@@ -26,12 +26,12 @@ import examples.lora_text.__main__ as lora_text
 from benchmarks import require_modules
 from benchmarks.privacy import price_picture
 from benchmarks.privacy.privacy_price import Point, conditions, table
-from examples.in_memory import Example, deal
+from examples.in_memory import Example, write_partition
 from fedbucket.protocol.settings import FederationSettings
 
 EXAMPLES = {
-    "images, from scratch": Example(Path(str(images.__file__)).parent, images.dealt),
-    "texts, an adapter": Example(Path(str(lora_text.__file__)).parent, lora_text.dealt),
+    "images, from scratch": Example(Path(str(images.__file__)).parent, images.partition_data),
+    "texts, an adapter": Example(Path(str(lora_text.__file__)).parent, lora_text.partition_data),
 }
 # The runs per seed, as (curve, ε). The curve "example" is federated training with example-level privacy.
 CURVES = (("alone", None), ("no noise", None), ("example", 2.0), ("example", 8.0))
@@ -50,7 +50,7 @@ def draw(measurements: dict[str, Any]) -> str:
 def _measure_point(name: str, seed: int, curve: str, epsilon: float | None) -> Point:
     torch.set_num_threads(1)
     with TemporaryDirectory() as folder:
-        sites = deal(EXAMPLES[name], seed, Path(folder))
+        sites = write_partition(EXAMPLES[name], seed, Path(folder))
         settings = sites.settings(epsilon)
         if curve == "alone":
             federations = [_local_only_settings(settings, client) for client in settings.roster]

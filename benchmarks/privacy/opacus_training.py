@@ -1,6 +1,6 @@
 """Training with Opacus 1.6, for `benchmarks.privacy.cnn_opacus`. This module runs in Opacus's environment.
 
-`dealt` holds the task and each client's data. `mechanism` holds fedbucket's DP-SGD parameters, which Opacus reuses.
+`partition` holds the task and each client's data. `mechanism` holds fedbucket's DP-SGD parameters, which Opacus reuses.
 """
 
 from collections.abc import Iterator
@@ -12,30 +12,30 @@ from opacus.optimizers import DPOptimizer
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from examples.in_memory import Dealt
+from examples.in_memory import Partition
 from examples.prepare import Data
 from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.weights import load_into
 
 
-def federated(dealt: Dealt, mechanism: DpSgdMechanism) -> Iterator[nn.Module]:
+def train_federated(partition: Partition, mechanism: DpSgdMechanism) -> Iterator[nn.Module]:
     """Yield every global model, starting with model 0. Clients train with Opacus, and are weighted by examples."""
-    model = _initial_model(dealt, mechanism)
+    model = _initial_model(partition, mechanism)
     yield model
-    sizes = torch.tensor([len(data) for data in dealt.clients.values()], dtype=torch.float64)
+    sizes = torch.tensor([len(data) for data in partition.clients.values()], dtype=torch.float64)
     for _ in range(mechanism.settings.rounds):
-        states = [_train_client(deepcopy(model).train(), data, mechanism) for data in dealt.clients.values()]
+        states = [_train_client(deepcopy(model).train(), data, mechanism) for data in partition.clients.values()]
         model.load_state_dict(_mean(states, sizes / sizes.sum()))
         yield model
 
 
-def pooled(dealt: Dealt, mechanism: DpSgdMechanism) -> Iterator[nn.Module]:
+def train_pooled(partition: Partition, mechanism: DpSgdMechanism) -> Iterator[nn.Module]:
     """Train with Opacus on all data. Yield the initial model, and then the model after each round's worth of steps."""
-    model = _initial_model(dealt, mechanism)
+    model = _initial_model(partition, mechanism)
     yield model
-    inputs = torch.cat([torch.from_numpy(data.inputs) for data in dealt.clients.values()])
-    targets = torch.cat([torch.from_numpy(data.targets) for data in dealt.clients.values()])
+    inputs = torch.cat([torch.from_numpy(data.inputs) for data in partition.clients.values()])
+    targets = torch.cat([torch.from_numpy(data.targets) for data in partition.clients.values()])
     private_module, optimizer = _make_private(model, len(inputs), mechanism)
     for _ in range(mechanism.settings.rounds):
         private_module.train()  # the caller has switched the model to evaluation mode
@@ -83,9 +83,9 @@ def _step(
     optimizer.original_optimizer.step()
 
 
-def _initial_model(dealt: Dealt, mechanism: DpSgdMechanism) -> nn.Module:
-    model = dealt.task.model(seed=0)
-    load_into(model, initial_model(dealt.task, mechanism.settings))
+def _initial_model(partition: Partition, mechanism: DpSgdMechanism) -> nn.Module:
+    model = partition.task.model(seed=0)
+    load_into(model, initial_model(partition.task, mechanism.settings))
     return model
 
 

@@ -30,13 +30,13 @@ import examples.breast_cancer.__main__ as breast_cancer
 import examples.cnn.__main__ as cnn
 import examples.digits.__main__ as digits
 from benchmarks.privacy import price_picture
-from examples.in_memory import Dealt, Example, deal
+from examples.in_memory import Example, Partition, write_partition
 from fedbucket.protocol.settings import FederationSettings
 
 EXAMPLES = {
-    "digits": Example(Path(str(digits.__file__)).parent, digits.dealt),
-    "breast cancer": Example(Path(str(breast_cancer.__file__)).parent, breast_cancer.dealt),
-    "digits, CNN": Example(Path(str(cnn.__file__)).parent, cnn.dealt),
+    "digits": Example(Path(str(digits.__file__)).parent, digits.partition_data),
+    "breast cancer": Example(Path(str(breast_cancer.__file__)).parent, breast_cancer.partition_data),
+    "digits, CNN": Example(Path(str(cnn.__file__)).parent, cnn.partition_data),
 }
 EPSILONS = {"example": (0.5, 1.0, 2.0, 4.0, 8.0), "client": (8.0, 32.0, 128.0, 512.0)}
 ADJACENCY = {"example": "add-or-remove", "client": "replace-one"}
@@ -61,13 +61,13 @@ class Point:
     accuracy: float
 
 
-def settings_of(dealt: Dealt, unit: str, epsilon: float) -> FederationSettings:
+def settings_of(partition: Partition, unit: str, epsilon: float) -> FederationSettings:
     """Return the study's settings with a guarantee of (`epsilon`, DELTA) for the privacy unit `unit`."""
     if unit == "example":
-        return dealt.settings(epsilon)
+        return partition.settings(epsilon)
     privacy = {"mechanism": "ornstein-uhlenbeck", "unit": "client", "epsilon": epsilon, "delta": DELTA}
     privacy["clip_norm"] = CLIP_NORM
-    return FederationSettings.model_validate(dealt.settings(epsilon=None).model_dump() | {"privacy": privacy})
+    return FederationSettings.model_validate(partition.settings(epsilon=None).model_dump() | {"privacy": privacy})
 
 
 def measure(
@@ -82,7 +82,7 @@ def measure(
     for seed in seeds:
         for name, example in examples.items():
             with tempfile.TemporaryDirectory() as folder:
-                study = deal(example, seed, Path(folder))
+                study = write_partition(example, seed, Path(folder))
                 clients = list(study.clients)
                 yield Point(name, "pooled", None, seed, study.baseline(clients))
                 local_only = statistics.mean(study.baseline([client]) for client in clients)
@@ -131,7 +131,7 @@ def conditions(examples: Mapping[str, Example], seeds: range) -> dict[str, Any]:
     sizes = {}
     for name, example in examples.items():
         with tempfile.TemporaryDirectory() as folder:
-            study = deal(example, seeds[0], Path(folder))
+            study = write_partition(example, seeds[0], Path(folder))
             settings = study.settings(epsilon=1.0)  # the sizes are the same for any ε
             sizes[name] = {
                 "clients": len(settings.client),

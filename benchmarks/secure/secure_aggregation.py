@@ -36,13 +36,13 @@ import examples.digits.__main__ as digits
 from benchmarks.environments import FLOWER
 from benchmarks.printing import publish
 from benchmarks.secure.masking import Task, cost_rows
-from examples.in_memory import Dealt, Example, deal
+from examples.in_memory import Example, Partition, write_partition
 from fedbucket.client.masking.private_key import public_line
 from fedbucket.protocol.settings import FederationSettings, validate
 
 EXAMPLES = {
-    "digits": Example(Path(str(digits.__file__)).parent, digits.dealt),
-    "breast cancer": Example(Path(str(breast_cancer.__file__)).parent, breast_cancer.dealt),
+    "digits": Example(Path(str(digits.__file__)).parent, digits.partition_data),
+    "breast cancer": Example(Path(str(breast_cancer.__file__)).parent, breast_cancer.partition_data),
 }
 _EPSILONS = (0.5, 1.0, 2.0, 4.0)
 _TASKS = [
@@ -82,7 +82,7 @@ def accuracy_rows(epsilons: tuple[float, ...], seeds: int) -> list[dict[str, Any
         for data, example in EXAMPLES.items():
             start = time.monotonic()
             with tempfile.TemporaryDirectory() as folder:
-                _measure(data, deal(example, seed, Path(folder)), epsilons, accuracies)
+                _measure(data, write_partition(example, seed, Path(folder)), epsilons, accuracies)
             click.echo(f"{data}, seed {seed}: {time.monotonic() - start:.0f} s", err=True)
 
     rows = []
@@ -97,12 +97,12 @@ def accuracy_rows(epsilons: tuple[float, ...], seeds: int) -> list[dict[str, Any
     return rows
 
 
-def _measure(data: str, dealt: Dealt, epsilons: tuple[float, ...], accuracies: Accuracies) -> None:
-    """Append the results of one seed to `accuracies`. `dealt` holds the data set, divided among the clients."""
-    noiseless = dealt.federated(dealt.settings(epsilon=None))
+def _measure(data: str, partition: Partition, epsilons: tuple[float, ...], accuracies: Accuracies) -> None:
+    """Append the results of one seed to `accuracies`. `partition` holds the data set, divided among the clients."""
+    noiseless = partition.federated(partition.settings(epsilon=None))
     for epsilon in epsilons:
-        local = dealt.federated(dealt.settings(epsilon))
-        masked = _measure_masked_accuracy(dealt, epsilon)
+        local = partition.federated(partition.settings(epsilon))
+        masked = _measure_masked_accuracy(partition, epsilon)
         accuracies[data, epsilon, "none"].append(noiseless)
         accuracies[data, epsilon, "local"].append(local)
         accuracies[data, epsilon, "masked"].append(masked)
@@ -110,15 +110,15 @@ def _measure(data: str, dealt: Dealt, epsilons: tuple[float, ...], accuracies: A
         click.echo(f"{data}, ε = {epsilon:g} (unit: one example, add-or-remove; δ = 1e-5): {scores}", err=True)
 
 
-def _measure_masked_accuracy(dealt: Dealt, epsilon: float) -> float:
-    unmasked_settings = dealt.settings(epsilon)
+def _measure_masked_accuracy(partition: Partition, epsilon: float) -> float:
+    unmasked_settings = partition.settings(epsilon)
     private_keys = {client: X25519PrivateKey.generate() for client in unmasked_settings.roster}
     content = unmasked_settings.model_dump(mode="json")
     for entry in content["client"]:
         entry["key"] = public_line(private_keys[entry["id"]])
     content["round"]["quorum"] = len(private_keys) - 1
     settings = validate(FederationSettings, content | {"secure_aggregation": {"colluding": 1}}, "masked")
-    return dealt.accuracy_of(dealt.models(settings, secrets=private_keys)[-1])
+    return partition.accuracy_of(partition.models(settings, secrets=private_keys)[-1])
 
 
 def _conditions(seeds: int) -> dict[str, Any]:

@@ -55,7 +55,7 @@ class Trial(NamedTuple):
 
     Attributes:
         covers: whether the figure's interval contains the exact value, or None if the figure was withheld.
-        error: the absolute error in multiples of the `unit` passed to `judge`, or None if the figure was withheld.
+        error: the absolute error in multiples of `score_estimate`'s `unit`, or None if the figure was withheld.
     """
 
     kind: str
@@ -63,7 +63,7 @@ class Trial(NamedTuple):
     error: float | None = None
 
 
-def judge(kind: str, estimate: Estimate | None, exact: float, unit: float = 1.0) -> Trial:
+def score_estimate(kind: str, estimate: Estimate | None, exact: float, unit: float = 1.0) -> Trial:
     """Compare an estimate with the exact figure. The error is measured in multiples of `unit`."""
     if estimate is None:
         return Trial(kind)
@@ -73,14 +73,14 @@ def judge(kind: str, estimate: Estimate | None, exact: float, unit: float = 1.0)
     return Trial(kind, covers, error=abs(estimate.value - exact) / unit)
 
 
-def judge_evaluation(evaluation: Evaluation, outputs: Floats, targets: Floats) -> Iterator[Trial]:
+def score_evaluation(evaluation: Evaluation, outputs: Floats, targets: Floats) -> Iterator[Trial]:
     """Compare each figure of a private evaluation with its exact value for these predictions and targets."""
     exact = {name: value for name, value in measure(outputs, targets).items() if name in ("auc", "log_loss", "r2")}
     num_classes = outputs.shape[1]  # 1 for a regression
     if num_classes == 2 and targets.any():
         exact["predicted_over_observed"] = outputs[:, 1].sum() / targets.sum()
-    yield from (judge(name, evaluation.metrics.get(name), value) for name, value in exact.items())
-    yield judge("held-out rows", evaluation.row_count, len(targets), unit=max(len(targets), 1))
+    yield from (score_estimate(name, evaluation.metrics.get(name), value) for name, value in exact.items())
+    yield score_estimate("held-out rows", evaluation.row_count, len(targets), unit=max(len(targets), 1))
 
     if num_classes > 1:
         # This trial only records whether enough risk groups were released to draw a calibration plot.
@@ -96,10 +96,10 @@ def judge_evaluation(evaluation: Evaluation, outputs: Floats, targets: Floats) -
         high = group.predicted_below or 1.0
         in_group = (risks >= low) & ((risks < high) | (high == 1))  # the last group includes a risk of exactly 1
         observed_share = is_true_class[in_group].mean() if in_group.any() else np.nan
-        yield judge("calibration", group.observed_share, observed_share)
+        yield score_estimate("calibration", group.observed_share, observed_share)
 
 
-def judge_baseline(baseline: dict[str, Any], table: Table, rows: Columns) -> Iterator[Trial]:
+def score_baseline(baseline: dict[str, Any], table: Table, rows: Columns) -> Iterator[Trial]:
     """Compare each cell of a baseline table with its exact value for `rows`.
 
     Dates are skipped, and so are levels that the schema does not list.
@@ -129,7 +129,7 @@ def _judge_cell(line: dict[str, Any], cell: dict[str, Any], table: Table, rows: 
         return None
 
     if not line["column"]:  # the line with the number of rows
-        yield judge("count", read(), len(rows), unit=len(rows))
+        yield score_estimate("count", read(), len(rows), unit=len(rows))
         return
     column = table.columns[line["column"]]
     statistic = line["statistic"]
@@ -140,18 +140,18 @@ def _judge_cell(line: dict[str, Any], cell: dict[str, Any], table: Table, rows: 
             is_counted = np.isnan(values)
         else:
             is_counted = np.equal(values, levels.index(line["level"]))
-        yield judge("count", read(), is_counted.sum(), unit=len(rows))
-        yield judge("share", read("share"), is_counted.mean())
+        yield score_estimate("count", read(), is_counted.sum(), unit=len(rows))
+        yield score_estimate("share", read("share"), is_counted.mean())
     elif isinstance(column, Numeric) and not np.isnan(values).all():
         values = values[~np.isnan(values)]
         unit = values.std() or 1.0
         if statistic in _QUARTILES:
-            yield judge("quantile", read(), np.quantile(values, _QUARTILES[statistic]), unit)
+            yield score_estimate("quantile", read(), np.quantile(values, _QUARTILES[statistic]), unit)
             return
         low = cell.get("clipped_low", -np.inf)
         high = cell.get("clipped_high", np.inf)
-        yield judge("mean", read(), values.clip(low, high).mean(), unit)
-        yield judge("share outside", read("outside"), np.mean((values < low) | (values >= high)))
+        yield score_estimate("mean", read(), values.clip(low, high).mean(), unit)
+        yield score_estimate("share outside", read("outside"), np.mean((values < low) | (values >= high)))
 
 
 def evaluate_repeatedly(settings: FederationSettings, split: Split, runs: int, seed: int) -> Iterator[Trial]:
@@ -172,7 +172,7 @@ def evaluate_repeatedly(settings: FederationSettings, split: Split, runs: int, s
                 noise_sd = learner.study.noise_at(planned.share)
                 total = learner.row_sum(round_, state, split) + noise_sd * normals(planned.size)
                 state = learner.advance(round_, state, Total(total, noise_sd))
-        yield from judge_evaluation(read_evaluation(table, state), outputs, split.held_out.values[table.target])
+        yield from score_evaluation(read_evaluation(table, state), outputs, split.held_out.values[table.target])
 
 
 def tabulate_repeatedly(settings: FederationSettings, rows: Columns, runs: int, seed: int) -> Iterator[Trial]:
@@ -192,7 +192,7 @@ def tabulate_repeatedly(settings: FederationSettings, rows: Columns, runs: int, 
         study = histogram_study if run % 2 == 0 else study_with_means
         split = Split(training=rows, held_out=rows.take(slice(0)))  # no row is held out
         state = run_in_memory(study.learner, split, normals)
-        yield from judge_baseline(baseline_table(study, state), table, rows)
+        yield from score_baseline(baseline_table(study, state), table, rows)
 
 
 def summarise_trials(trials: list[Trial]) -> dict[str, dict[str, Any]]:

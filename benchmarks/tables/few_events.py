@@ -62,7 +62,7 @@ def compute_truth(events: float, is_survival: bool) -> dict[str, float]:
     return truth
 
 
-def judge_sites(
+def score_sites(
     events: float, is_survival: bool, epsilon: float | None, runs: int
 ) -> Iterator[tuple[str, bool | None]]:
     """Run `runs` studies, and yield (figure's name, whether its interval contains the truth) for every site.
@@ -95,7 +95,7 @@ def _contains(figure: Estimate | str | None, value: float) -> bool | None:
 def _format_coverages(events: float, is_survival: bool, epsilon: float | None, runs: int) -> dict[str, str]:
     """Return each figure's coverage, and in brackets the share of its intervals that is not withheld."""
     outcomes_by_figure = defaultdict(list)
-    for name, covers in judge_sites(events, is_survival, epsilon, runs):
+    for name, covers in score_sites(events, is_survival, epsilon, runs):
         outcomes_by_figure[name].append(covers)
     prefix = "survival: " if is_survival else ""
     cells = {}

@@ -21,7 +21,7 @@ import click
 import numpy as np
 
 from benchmarks.printing import publish
-from benchmarks.tables.coverage import Trial, judge, summarise_trials
+from benchmarks.tables.coverage import Trial, score_estimate, summarise_trials
 from fedbucket.learners.additive.evaluation import read_evaluation
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.evaluation.table_metrics import measure
@@ -62,7 +62,7 @@ def draw_split(lines: list[str], rows: int, settings: FederationSettings, genera
     return Split(join_columns([split.training for split in splits]), join_columns([split.held_out for split in splits]))
 
 
-def judge_run(
+def score_run(
     settings: FederationSettings, split: Split, population: Columns, generator: np.random.Generator
 ) -> Iterator[Trial]:
     """Fit and evaluate a model, and compare each released metric with its value on the whole population."""
@@ -73,7 +73,7 @@ def judge_run(
     truth = measure(outputs, population.values[table.target])
     evaluation = read_evaluation(table, state)
     released = evaluation.metrics if evaluation and table.holds_out_rows else {}
-    yield from (judge(name, released.get(name), truth[name]) for name in _METRICS if name in truth)
+    yield from (score_estimate(name, released.get(name), truth[name]) for name in _METRICS if name in truth)
 
 
 @click.command()
@@ -104,7 +104,7 @@ def main(
         trials: list[Trial] = []
         for _ in range(runs):
             split = draw_split(lines, rows, settings, generator)
-            trials += judge_run(settings, split, population, generator)
+            trials += score_run(settings, split, population, generator)
         cases.append({"table": table.stem, "sites": sites, "epsilon": epsilon, "figures": summarise_trials(trials)})
         privacy = f"ε = {epsilon:g}" if epsilon else "no privacy"
         trials_by_setting[f"{sites} sites, {privacy}"] += trials

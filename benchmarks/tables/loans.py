@@ -39,7 +39,7 @@ from fedbucket.tables.rows.encoding import read_rows
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "lenders" / "federation.toml"
 TEST_SHARE = 0.25  # of each lender's loans
-WAYS = ("majority class", "alone", "federated, no noise", "federated, noise", "pooled")  # the training methods
+METHODS = ("majority class", "alone", "federated, no noise", "federated, noise", "pooled")  # the training methods
 GROUP_FIELDS = ("lender", "on", "of")  # the lender, the test set and the metric
 Row = dict[str, Any]
 
@@ -60,7 +60,7 @@ def measure(seed: int) -> Iterator[Row]:
             scores["majority class"] = {"auc": 0.5, "accuracy": _majority_accuracy(train, test)}
             for metric in ("auc", "accuracy"):
                 labels = {"lender": lender, "on": test_name, "of": metric, "trained": len(train)}
-                yield labels | {way: scores[way][metric] for way in WAYS}
+                yield labels | {way: scores[way][metric] for way in METHODS}
 
 
 def _load_task(table: Table | None) -> Task:
@@ -123,7 +123,7 @@ def table(rows: list[Row], seeds: int) -> list[Row]:
     for runs in groups.values():
         assert len(runs) == seeds
         labels = {field: runs[0][field] for field in (*GROUP_FIELDS, "trained")}
-        means = {way: round(mean(run[way] for run in runs), 4) for way in WAYS}
+        means = {way: round(mean(run[way] for run in runs), 4) for way in METHODS}
         gains = [run["federated, noise"] - run["alone"] for run in runs]
         lines.append(labels | means | interval(mean(gains), stdev(gains), seeds))
     return lines

@@ -15,7 +15,7 @@ import numpy as np
 import pandas as pd
 
 from benchmarks.printing import publish
-from benchmarks.tables.coverage import judge, summarise_trials
+from benchmarks.tables.coverage import score_estimate, summarise_trials
 from benchmarks.tables.validation import ALL, make_table, run_study
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
 from fedbucket.learners.evaluation.error_sums import ErrorSums, read_error_moments
@@ -105,7 +105,7 @@ def main(runs: int, out: Path | None) -> None:
                 "private evaluation": evaluate_r2(outcomes, predictions, _NOISE_SD, generator),
                 "exact validation": validate_r2(outcomes, predictions, generator),
             }
-            trials += [judge(study, estimate, true_r2) for study, estimate in estimates.items()]
+            trials += [score_estimate(study, estimate, true_r2) for study, estimate in estimates.items()]
         cases.append({"table": source, "rows": sample_size, "studies": summarise_trials(trials)})
     publish({"privacy": "ε = 4 for one row, at δ = 1e-5", "cases": cases}, out)
 

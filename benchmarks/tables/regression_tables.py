@@ -58,7 +58,7 @@ def counts(most: float) -> dict[str, Any]:
     return {"family": "poisson", "bounds": (0.0, most)}
 
 
-def vary(model: RealModel, **changes: Any) -> RealModel:
+def with_request_changes(model: RealModel, **changes: Any) -> RealModel:
     """Return a copy of the model with these changes to its `request`."""
     return replace(model, request=replace(model.request, **changes))
 
@@ -84,12 +84,14 @@ _PLAIN = {
     "wells": glm("carData::Wells", 3, "switch ~ arsenic distance education association"),
 }
 DEVELOPMENT = _PLAIN | {
-    "wells, interaction": vary(_PLAIN["wells"], interactions=["arsenic:distance"]),
-    "flchain, logarithms": vary(_PLAIN["flchain"], inputs=["age", "sex", "log(kappa)", "log(creatinine)"]),
+    "wells, interaction": with_request_changes(_PLAIN["wells"], interactions=["arsenic:distance"]),
+    "flchain, logarithms": with_request_changes(
+        _PLAIN["flchain"], inputs=["age", "sex", "log(kappa)", "log(creatinine)"]
+    ),
     "flchain, exposure": glm("survival::flchain", 4, "death ~ age sex", exposure="futime", **counts(1)),
     "rwm, persons": glm("COUNT::rwm5yr", 4, _RWM_FORMULA, person="id", **counts(30)),
     "ohio, persons": glm("geepack::ohio", 2, "resp ~ age smoke", person="id"),
-    "nmes, site effects": vary(_PLAIN["nmes"], site_effects=True),
+    "nmes, site effects": with_request_changes(_PLAIN["nmes"], site_effects=True),
 }
 """The models that were used to develop and tune the private regression."""
 
@@ -105,7 +107,7 @@ HELD_OUT = {
     "insurance": glm("AER::HealthInsurance", "region", "insurance ~ health age gender married selfemp family"),
     "nafld": _survival("survival::nafld1", 5, "futime status ~ age male bmi", group="male"),
     "mgus": _survival("survival::mgus2", 2, "futime death ~ age sex hgb creat mspike", group="sex"),
-    "vocabulary, interaction": vary(_GSS, interactions=["educ:gender", "age:educ"]),
+    "vocabulary, interaction": with_request_changes(_GSS, interactions=["educ:gender", "age:educ"]),
     "nafld, exposure": glm("survival::nafld1", 5, "status ~ age male", exposure="futime", **counts(1)),
     "pupils, persons": glm(
         "mlmRev::egsingle", 3, "math ~ year female black lowinc", person="childid", **numbers(-6, 6)
@@ -126,7 +128,9 @@ _DIVIDED_BY_COLUMN = {name: _PLAIN[name] for name in ("nwtco", "nmes", "rwm", "n
     "wives": glm("Ecdat::HI", "region", "whi ~ hhi hispanic experience kidslt6"),
     "flchain": _survival("survival::flchain", "sample.yr", "futime death ~ age sex", group="sex"),
 }
-REAL_SITES = {f"{name}, by site": vary(model, site_effects=True) for name, model in _DIVIDED_BY_COLUMN.items()}
+REAL_SITES = {
+    f"{name}, by site": with_request_changes(model, site_effects=True) for name, model in _DIVIDED_BY_COLUMN.items()
+}
 """Models with site effects, where a column defines the sites: countries, regions, departments, trials or years."""
 
 

@@ -6,7 +6,7 @@ and `counts(most)` a Poisson regression, with these bounds on the target.
 Each table keeps its authors' credit and the licence of its R package.
 """
 
-from benchmarks.tables.regression_tables import counts, glm, numbers, vary
+from benchmarks.tables.regression_tables import counts, glm, numbers, with_request_changes
 
 _STAYS = glm("COUNT::medpar", 3, "los ~ hmo white type", references=["type=1"], **numbers(0, 120))
 _INJURIES = glm("wooldridge::injury", 4, "durat ~ afchnge highearn male hosp", **numbers(0, 182))
@@ -14,14 +14,16 @@ _CARDIAC = glm("COUNT::azpro", 4, "los ~ procedure sex age75 admit", **numbers(0
 _PHARMACY = glm("Ecdat::VietNamI", 5, "pharvis ~ sex married injury insurance illness", **counts(30))
 SKEWED_DEVELOPMENT = {
     "stays": _STAYS,
-    "stays, Poisson": vary(_STAYS, family="poisson"),
-    "stays, interaction": vary(_STAYS, inputs=["white", "type2", "age80"], references=[], interactions=["age80:type2"]),
-    "stays, loose bounds": vary(_STAYS, bounds=(0, 1000)),
+    "stays, Poisson": with_request_changes(_STAYS, family="poisson"),
+    "stays, interaction": with_request_changes(
+        _STAYS, inputs=["white", "type2", "age80"], references=[], interactions=["age80:type2"]
+    ),
+    "stays, loose bounds": with_request_changes(_STAYS, bounds=(0, 1000)),
     "affairs": glm("AER::Affairs", 2, "affairs ~ gender children age rating", **counts(12)),
     "card spending": glm("AER::CreditCard", 3, "expenditure ~ owner selfemp income age", **numbers(0, 3500)),
     "medical costs": glm("Ecdat::MedExp", 4, "med ~ physlim health sex age", **numbers(0, 40_000)),
     "outpatient visits": glm("Ecdat::OFP", 4, "opp ~ hlth black medicaid numchron", **counts(150)),
-    "injuries, interaction": vary(_INJURIES, interactions=["afchnge:highearn"]),
+    "injuries, interaction": with_request_changes(_INJURIES, interactions=["afchnge:highearn"]),
     "medicaid, exposure": glm(
         "AER::Medicaid1986", 2, "visits ~ gender married program health1", exposure="exposure", **counts(50)
     ),
@@ -34,7 +36,7 @@ SKEWED_DEVELOPMENT = {
     "gifts": glm("wooldridge::charity", 4, "gift ~ resplast propresp mailsyear", **numbers(0, 250)),
     "net assets": glm("wooldridge::k401ksubs", 4, "nettfa ~ e401k marr male age", **numbers(-600, 1600)),
     "cardiac stays": _CARDIAC,
-    "cardiac stays, interaction": vary(_CARDIAC, family="poisson", interactions=["procedure:admit"]),
+    "cardiac stays, interaction": with_request_changes(_CARDIAC, family="poisson", interactions=["procedure:admit"]),
     "angioplasty stays": glm("COUNT::azdrg112", 3, "los ~ gender type1 age75", **counts(60)),
     "reform visits": glm("COUNT::mdvis", 3, "numvisit ~ reform badh age", **counts(60)),
     "reform visits, interaction": glm(

@@ -113,7 +113,7 @@ def compute_risk(table: Table, rows: Columns) -> float:
     return float(1 - survival[steps_before_horizon])
 
 
-def judge_calibration(table: Table, findings: Findings, rows: Columns) -> Iterator[bool | None]:
+def score_calibration(table: Table, findings: Findings, rows: Columns) -> Iterator[bool | None]:
     """For each bin of a calibration curve, yield whether its interval contains the exact risk of the bin's rows."""
     predictions = rows.values["p"]
     for risk_bin in findings.calibration:
@@ -159,7 +159,7 @@ def compute_exact(table: Table, rows: Columns) -> dict[str, float]:
     return exact
 
 
-def judge_study(
+def score_study(
     table: Table, sites: Mapping[str, Columns], epsilon: float, runs: int
 ) -> Iterator[tuple[str, bool | None]]:
     """Yield (kind of figure, whether its interval contains the exact value) for `runs` private studies.
@@ -172,13 +172,13 @@ def judge_study(
     for _ in range(runs):
         for name, findings in run_study(table, sites, epsilon, generator).items():
             scope = "overall" if name == ALL else "by site"
-            for covers in judge_calibration(table, findings, row_sets[name]):
+            for covers in score_calibration(table, findings, row_sets[name]):
                 yield f"calibration, {scope}", covers
             for figure, value in exact[name].items():
                 yield f"{_without_threshold(figure)}, {scope}", _judge(findings.figures[figure], value)
 
 
-def judge_sampling(table: Table, rows: Columns, size: int, runs: int) -> Iterator[tuple[str, bool | None]]:
+def score_sampling(table: Table, rows: Columns, size: int, runs: int) -> Iterator[tuple[str, bool | None]]:
     """Yield (kind of figure, whether a sample's noiseless interval contains the figure's value for all `rows`)."""
     exact = compute_exact(table, rows)
     generator = np.random.default_rng(0)
@@ -188,7 +188,7 @@ def judge_sampling(table: Table, rows: Columns, size: int, runs: int) -> Iterato
         sample = rows.take(generator.integers(len(rows), size=size))
         without_sites = table.model_copy(update={"per_site": False})
         findings = run_study(without_sites, {"a": sample}, epsilon=None, generator=generator)[ALL]
-        yield from (("calibration", covers) for covers in judge_calibration(table, findings, rows))
+        yield from (("calibration", covers) for covers in score_calibration(table, findings, rows))
         for figure, value in exact.items():
             yield _without_threshold(figure), _judge(findings.figures[figure], value)
 
@@ -299,9 +299,9 @@ def main(folders: tuple[str, ...], runs: int, out: Path | None) -> None:
     for folder in folders:
         table, sites = read_folder(folder)
         for epsilon in (1.0, 4.0):
-            for kind, covers in judge_study(table, sites, epsilon, runs):
+            for kind, covers in score_study(table, sites, epsilon, runs):
                 verdicts[epsilon, kind][Path(folder).name].append(covers)
-        for kind, covers in judge_sampling(table, join_columns(list(sites.values())), _SAMPLE_ROWS, runs):
+        for kind, covers in score_sampling(table, join_columns(list(sites.values())), _SAMPLE_ROWS, runs):
             verdicts[math.inf, kind][Path(folder).name].append(covers)  # ε = ∞ stands for no noise
     lines = []
     for (epsilon, kind), by_table in sorted(verdicts.items()):

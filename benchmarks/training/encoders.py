@@ -86,12 +86,12 @@ def fit_and_measure(
 
 def embed_data(folder: Path) -> list[Path]:
     """Write the embeddings of 5,000 images and 5,000 texts, as a site computes them with the default settings."""
-    from examples.lora_text.__main__ import opinions
+    from examples.lora_text.__main__ import load_labelled_texts
     from examples.pretrained import SIDE, read_fashion, write_images
 
     folder.mkdir(parents=True, exist_ok=True)
     generator = np.random.default_rng(0)
-    corpora = opinions().values()
+    corpora = load_labelled_texts().values()
     rated_texts = []
     for corpus in corpora:
         indices = generator.permutation(len(corpus))[: EMBEDDED_ROWS // len(corpora)]

@@ -20,7 +20,7 @@ from flwr.server.strategy import FedAvg
 from flwr.simulation import run_simulation
 from numpy.typing import NDArray
 
-from benchmarks.real_tasks import TRAININGS, Weights, accuracy_of, begin, begin_once, trained
+from benchmarks.real_tasks import TRAININGS, Weights, accuracy_of, initialize, initialize_once, train_epoch
 
 Arrays = Sequence[NDArray[Any]]
 
@@ -34,8 +34,8 @@ class Trainer(NumPyClient):  # type: ignore[misc]
 
     def fit(self, parameters: Arrays, config: dict[str, Any]) -> tuple[Arrays, int, dict[str, Any]]:
         """Train for one epoch."""
-        initial_weights = begin_once(self._name)  # also limits torch to one thread
-        weights = trained(self._name, self._client, _name_arrays(initial_weights, parameters))
+        initial_weights = initialize_once(self._name)  # also limits torch to one thread
+        weights = train_epoch(self._name, self._client, _name_arrays(initial_weights, parameters))
         return [tensor.numpy() for tensor in weights.values()], TRAININGS[self._name].rows, {}
 
 
@@ -50,7 +50,7 @@ def main() -> None:
     parser.add_argument("--task", required=True)
     name = parser.parse_args().task
     training = TRAININGS[name]
-    initial_weights = begin(name)  # also limits torch to one thread
+    initial_weights = initialize(name)  # also limits torch to one thread
     round_ends = []
     accuracies = []
 

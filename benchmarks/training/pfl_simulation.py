@@ -22,7 +22,7 @@ from pfl.metrics import Metrics
 from pfl.model.pytorch import PyTorchModel
 from torch.nn.functional import cross_entropy
 
-from benchmarks.real_tasks import TRAININGS, accuracy_of, begin
+from benchmarks.real_tasks import TRAININGS, accuracy_of, initialize
 
 
 class Evaluator(TrainingProcessCallback):  # type: ignore[misc]
@@ -47,7 +47,7 @@ def main() -> None:
     parser.add_argument("--task", required=True)
     name = parser.parse_args().task
     training = TRAININGS[name]
-    initial_weights = begin(name)  # also limits torch to one thread
+    initial_weights = initialize(name)  # also limits torch to one thread
     module = training.model()
     module.load_state_dict(initial_weights, strict=False)
     module.loss = lambda inputs, targets: cross_entropy(module.train()(inputs), targets)  # type: ignore[assignment]

@@ -41,7 +41,7 @@ import torch
 
 from benchmarks.environments import flower_simulation_python, pfl_python
 from benchmarks.printing import publish
-from benchmarks.real_tasks import TRAININGS, Training, Weights, accuracy_of, begin, installed, trained
+from benchmarks.real_tasks import TRAININGS, Training, Weights, accuracy_of, initialize, is_installed, train_epoch
 
 ROOT = Path(__file__).parents[2]
 _SUBREAPER = 36  # PR_SET_CHILD_SUBREAPER of <sys/prctl.h>
@@ -109,13 +109,13 @@ def write_federation(name: str, training: Training, folder: Path) -> None:
 def _run_plain_loop(name: str, processes: int) -> dict[str, Any]:
     """Run a task's FedAvg rounds in a plain loop on `processes` processes. Return the round time and the accuracy."""
     training = TRAININGS[name]
-    weights = begin(name)  # also limits torch to one thread
+    weights = initialize(name)  # also limits torch to one thread
     round_ends = [time.perf_counter()]
     accuracy = 0.0
     with ProcessPoolExecutor(processes, get_context("spawn"), initializer=torch.set_num_threads, initargs=(1,)) as pool:
         map_clients = pool.map if processes > 1 else map
         for _ in range(training.rounds):
-            train_client = partial(trained, name, weights=weights)
+            train_client = partial(train_epoch, name, weights=weights)
             weights = _average(list(map_clients(train_client, range(training.clients))))
             accuracy = accuracy_of(name, weights)
             round_ends.append(time.perf_counter())
@@ -301,7 +301,7 @@ def main(
     available = [system for system in requested if system not in _PEERS or _try_to_install(system, folder)]
     rows: list[dict[str, Any]] = []
     for name in tasks:
-        if not installed(name):
+        if not is_installed(name):
             advice = "`fedbucket new --template lora-text` prints how to install them"
             click.echo(f"skipping {name}, because its libraries are missing: {advice}", err=True)
             continue

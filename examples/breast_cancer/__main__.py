@@ -22,7 +22,7 @@ HOSPITALS = {
 SPLIT = "five hospitals of different size (34 % to 8 % of the patients) and case mix (8 % to 90 % malignant)"
 
 
-def dealt(seed: int) -> tuple[dict[str, Data], Data]:
+def partition_data(seed: int) -> tuple[dict[str, Data], Data]:
     """Return each hospital's training examples, and the test set."""
     random = np.random.default_rng(seed)
     measurements, benign = load_breast_cancer(return_X_y=True)
@@ -42,7 +42,7 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/breast-cancer"), show_default=True)
 def main(seed: int, epsilon: float | None, out: Path) -> None:
     """Train one diagnostic model across five hospitals, without sharing patient records."""
-    clients, test = dealt(seed)
+    clients, test = partition_data(seed)
     federate(Path(__file__).parent, out, "breast-cancer", seed, epsilon, clients, test, SPLIT)
 
 

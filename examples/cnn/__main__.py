@@ -16,7 +16,7 @@ MEAN_INK = 5
 INK_SPREAD = 8
 
 
-def dealt(seed: int) -> tuple[dict[str, Data], Data]:
+def partition_data(seed: int) -> tuple[dict[str, Data], Data]:
     """Return each client's training examples, and the test set."""
     random = np.random.default_rng(seed)
     digits = load_digits()
@@ -33,7 +33,7 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/cnn"), show_default=True)
 def main(seed: int, epsilon: float | None, out: Path) -> None:
     """Train a convolutional network on images of digits over ten sites."""
-    clients, test = dealt(seed)
+    clients, test = partition_data(seed)
     split = "each of the ten sites holds five of the ten classes"
     federate(Path(__file__).parent, out, "cnn", seed, epsilon, clients, test, split)
 

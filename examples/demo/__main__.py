@@ -32,7 +32,7 @@ SPLIT = (
 )
 
 
-def deal(seed: int) -> tuple[dict[str, Data], Data]:
+def partition_data(seed: int) -> tuple[dict[str, Data], Data]:
     """Return each site's training examples, and the test set."""
     random = np.random.default_rng(seed)
     pixels, labels = load_digits(return_X_y=True)
@@ -60,13 +60,13 @@ def match_class_mix(test: Data, training: Data) -> Data:
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/demo"), show_default=True)
 def main(seed: int, out: Path) -> None:
     """Train one network over twenty sites, with secure aggregation and differential privacy."""
-    sites, test = deal(seed)
+    sites, test = partition_data(seed)
     existing_sites = {file.stem for file in out.glob("federation/clients/*.toml")}
     if existing_sites - sites.keys():
         raise click.ClickException(f"{out} holds another example's run: remove it, or name another folder with --out")
     click.echo(LOOP)
     held_out = {site: match_class_mix(test, training) for site, training in sites.items()}
-    federate(Path(__file__).parent, out, "demo", seed, EPSILON, sites, test, SPLIT, masked=True, held_back=held_out)
+    federate(Path(__file__).parent, out, "demo", seed, EPSILON, sites, test, SPLIT, masked=True, held_out=held_out)
 
 
 if __name__ == "__main__":

@@ -19,7 +19,9 @@ SPLITS = {
 }
 
 
-def deal(split: str, labels: Labels, random: np.random.Generator, clients: int, classes_each: int) -> list[Indices]:
+def partition_indices(
+    split: str, labels: Labels, random: np.random.Generator, clients: int, classes_each: int
+) -> list[Indices]:
     """Return the indices of each client's examples, under one of `SPLITS`."""
     if split == "by-class":
         return by_class(labels, clients, random, classes_each)
@@ -28,7 +30,7 @@ def deal(split: str, labels: Labels, random: np.random.Generator, clients: int, 
     return even(labels, clients, random)
 
 
-def dealt(
+def partition_data(
     seed: int, split: str = "by-class", clients: int = CLIENTS, classes_each: int = 5
 ) -> tuple[dict[str, Data], Data]:
     """Return each client's training examples, and the test set."""
@@ -37,7 +39,7 @@ def dealt(
     centred = pixels - MEAN_INK
     images = centred / np.linalg.norm(centred, axis=1, keepdims=True)
     train, test = hold_out(Data(images.astype(np.float32), labels), TEST_SHARE, random)
-    parts = deal(split, train.targets, random, clients, classes_each)
+    parts = partition_indices(split, train.targets, random, clients, classes_each)
     return {f"client-{number:02d}": train.part(part) for number, part in enumerate(parts, start=1)}, test
 
 
@@ -52,7 +54,7 @@ def dealt(
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/digits"), show_default=True)
 def main(split: str, seed: int, epsilon: float | None, masked: bool, emulators: str | None, out: Path) -> None:
     """Train one model of handwritten digits across ten sites, without sharing their data."""
-    clients, test = dealt(seed, split)
+    clients, test = partition_data(seed, split)
     federate(Path(__file__).parent, out, "demo", seed, epsilon, clients, test, SPLITS[split], emulators, masked=masked)
 
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from examples.digits.__main__ import dealt
+from examples.digits.__main__ import partition_data
 from examples.prepare import federate
 
 _SETTINGS = {"rounds": 100, "round.quorum": 15, "round.sample": 20}
@@ -15,7 +15,7 @@ _SETTINGS = {"rounds": 100, "round.quorum": 15, "round.sample": 20}
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/study"), show_default=True)
 def main(seed: int, out: Path) -> None:
     """Simulate 100 rounds in memory, without privacy."""
-    clients, test = dealt(seed, "by-class", clients=200, classes_each=2)
+    clients, test = partition_data(seed, "by-class", clients=200, classes_each=2)
     options = ["--simulate", "--no-baselines"]
     for name, value in _SETTINGS.items():
         options += ["--set", f"{name}={value}"]

@@ -73,7 +73,7 @@ def encode(loans: NDArray[np.str_]) -> Data:
     return Data(rows.astype(np.float32), (_column(loans, OUTCOME) == "bad").astype(np.int64))
 
 
-def deal(split: str, loans: NDArray[np.str_], random: np.random.Generator) -> list[Indices]:
+def partition_indices(split: str, loans: NDArray[np.str_], random: np.random.Generator) -> list[Indices]:
     """Return the indices of each lender's loans, under one of `SPLITS`."""
     if split == "purpose":
         return [np.flatnonzero(np.isin(_column(loans, PURPOSE), purposes)) for purposes in LENDERS.values()]
@@ -85,11 +85,11 @@ def lenders(seed: int, split: str = "purpose") -> dict[str, tuple[Data, Data]]:
     random = np.random.default_rng(seed)
     loans = read()
     data = encode(loans)
-    splits = [hold_out(data.part(part), TEST_SHARE, random) for part in deal(split, loans, random)]
+    splits = [hold_out(data.part(part), TEST_SHARE, random) for part in partition_indices(split, loans, random)]
     return dict(zip(LENDERS, splits, strict=True))
 
 
-def dealt(seed: int, split: str = "purpose") -> tuple[dict[str, Data], Data]:
+def partition_data(seed: int, split: str = "purpose") -> tuple[dict[str, Data], Data]:
     """Return each client's examples, and the test set, which joins all lenders' held-out loans."""
     splits = lenders(seed, split)
     held_out = [test for _, test in splits.values()]
@@ -104,7 +104,7 @@ def dealt(seed: int, split: str = "purpose") -> tuple[dict[str, Data], Data]:
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/loans"), show_default=True)
 def main(split: str, seed: int, epsilon: float | None, out: Path) -> None:
     """Train one model of loan defaults across four lenders, without sharing borrowers' records."""
-    clients, test = dealt(seed, split)
+    clients, test = partition_data(seed, split)
     federate(Path(__file__).parent, out, "loans", seed, epsilon, clients, test, SPLITS[split])
 
 

@@ -32,7 +32,7 @@ batch_size = 32
 """
 
 
-def opinions() -> dict[str, list[tuple[str, bool]]]:
+def load_labelled_texts() -> dict[str, list[tuple[str, bool]]]:
     """Return each client's examples as pairs (text, whether people rated the text as positive)."""
     if not TEXTS.exists():
         command = f"pip download --no-deps --no-binary :all: --dest {TEXTS.parent} vaderSentiment==0.5"
@@ -49,7 +49,7 @@ def opinions() -> dict[str, list[tuple[str, bool]]]:
     return rated_texts
 
 
-def dealt(seed: int) -> tuple[dict[str, Data], Data]:
+def partition_data(seed: int) -> tuple[dict[str, Data], Data]:
     """Return each client's examples, and a test set with equally many texts of each client's kind."""
     try:
         from transformers import AutoTokenizer  # only this example needs it
@@ -61,7 +61,7 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
     tokenizer = AutoTokenizer.from_pretrained(ENCODER)
     train = {}
     tests = []
-    for client, rated_texts in opinions().items():
+    for client, rated_texts in load_labelled_texts().items():
         indices = random.permutation(len(rated_texts))[: TRAINING_TEXTS + TEST_TEXTS]
         sample = [rated_texts[index] for index in indices]
         texts = [text for text, _ in sample]
@@ -81,7 +81,7 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/lora-text"), show_default=True)
 def main(seed: int, epsilon: float | None, out: Path) -> None:
     """Train an adapter across four sites, each with a different kind of text."""
-    clients, test = dealt(seed)
+    clients, test = partition_data(seed)
     # The test set consists of one block of TEST_TEXTS rows per client.
     blocks = np.split(np.arange(len(test)), len(clients))
     held_out = {client: test.part(block) for client, block in zip(clients, blocks, strict=True)}
@@ -96,7 +96,7 @@ def main(seed: int, epsilon: float | None, out: Path) -> None:
         test,
         split,
         baseline=BASELINE,
-        held_back=held_out,
+        held_out=held_out,
     )
 
 

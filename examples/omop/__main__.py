@@ -25,7 +25,7 @@ def run_command(folder: Path, line: str, **variables: str) -> None:
         raise click.ClickException(f"the command ended with status {status}")
 
 
-def perform(folder: Path, urls: Mapping[str, str], is_private: bool) -> None:
+def run_analyses(folder: Path, urls: Mapping[str, str], is_private: bool) -> None:
     """Fill each site's empty database, extract its cohort into `folder`, and run the three analyses there."""
     shutil.copy(QUERY, folder)
     for seed, (site, url) in enumerate(urls.items(), start=1):
@@ -50,7 +50,7 @@ def main(out: Path, no_privacy: bool) -> None:
     if out.exists():
         raise click.ClickException(f"{out} exists already: remove it, or name another folder with --out")
     out.mkdir(parents=True)
-    perform(out, {site: f"sqlite:///{out.resolve() / site}.db" for site in PERSONS}, is_private=not no_privacy)
+    run_analyses(out, {site: f"sqlite:///{out.resolve() / site}.db" for site in PERSONS}, is_private=not no_privacy)
     click.echo(f"\nThe data were generated with an odds ratio of {METFORMIN_ODDS_RATIO} for metformin. Files: {out}")
 
 

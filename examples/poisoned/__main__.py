@@ -20,8 +20,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from examples.digits.__main__ import dealt as digits
-from examples.in_memory import Dealt, Example, deal
+from examples.digits.__main__ import partition_data as digits
+from examples.in_memory import Example, Partition, write_partition
 from examples.prepare import Data
 from fedbucket.client.assignment import Assignment, Learn
 from fedbucket.client.update import Learned
@@ -49,12 +49,12 @@ STRATEGIES: dict[str, dict[str, Any]] = {
 }
 
 
-def dealt(seed: int) -> tuple[dict[str, Data], Data]:
+def partition_data(seed: int) -> tuple[dict[str, Data], Data]:
     """Return each client's training examples, and the test set."""
     return digits(seed, "even")
 
 
-EXAMPLE = Example(Path(__file__).parent, dealt)
+EXAMPLE = Example(Path(__file__).parent, partition_data)
 
 
 @dataclass(frozen=True)
@@ -71,11 +71,11 @@ class PoisonedTraining:
         return Learned(self.attack(model, update), learned.metrics)
 
 
-def accuracy(data: Dealt, lie: str, strategy: str, rounds: int | None = None) -> float:
+def accuracy(data: Partition, attack_name: str, strategy: str, rounds: int | None = None) -> float:
     """Return the final model's test accuracy.
 
     Args:
-        lie: the attack, a key of `ATTACKS`.
+        attack_name: the attack, a key of `ATTACKS`.
         strategy: the defence, a key of `STRATEGIES`.
         rounds: overrides the example's number of rounds.
     """
@@ -83,7 +83,7 @@ def accuracy(data: Dealt, lie: str, strategy: str, rounds: int | None = None) ->
     defence = STRATEGIES[strategy]
     settings["strategy"] = defence["strategy"]
     settings["round"]["max_update_norm"] = defence.get("max_update_norm")
-    attack = ATTACKS[lie]
+    attack = ATTACKS[attack_name]
 
     def choose_training(client: str, honest: Learn) -> Learn:
         if attack is None or client != BYZANTINE_CLIENT:
@@ -97,7 +97,7 @@ def accuracy(data: Dealt, lie: str, strategy: str, rounds: int | None = None) ->
 def measure(seeds: int) -> Iterator[dict[str, Any]]:
     """Yield a row for each attack and strategy: the accuracies by seed, and their mean."""
     with TemporaryDirectory() as folder:
-        data_by_seed = [deal(EXAMPLE, seed, Path(folder) / str(seed)) for seed in range(seeds)]
+        data_by_seed = [write_partition(EXAMPLE, seed, Path(folder) / str(seed)) for seed in range(seeds)]
         for attack in ATTACKS:
             for strategy in STRATEGIES:
                 accuracies = [accuracy(data, attack, strategy) for data in data_by_seed]

@@ -11,7 +11,7 @@ from fedbucket.protocol.records import Cohort
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.protocol.weights import layout
-from tests.support.federations.arithmetic import FIRST, mean, model_file, reference, trained, update_file
+from tests.support.federations.arithmetic import FIRST, mean, model_file, reference, trained_weights, update_file
 from tests.support.federations.federation import TIME_LIMIT, Federation
 from tests.support.settings import DEADLINE, EXAMPLES, PRIVATE, federation_settings
 from tests.support.stores.buckets import contents
@@ -177,13 +177,13 @@ def record() -> Scene:
 
 def record_a_rejection() -> Scene:
     federation = Federation(SETTINGS).start()
-    federation.instead[("birch", 0)] = lambda: federation.upload("birch", 0, b"not a weight file")
+    federation.overrides[("birch", 0)] = lambda: federation.upload("birch", 0, b"not a weight file")
     return Scene(federation, federation.deliver_until(keys.Answer("orchard", "birch", 0)))
 
 
 def record_a_withdrawal() -> Scene:
     federation = Federation(SETTINGS).start()
-    federation.instead[("birch", 0)] = lambda: federation.upload("birch", 0, None)
+    federation.overrides[("birch", 0)] = lambda: federation.upload("birch", 0, None)
     return Scene(federation, federation.deliver_until(keys.Answer("orchard", "birch", 0, withdrawn=True)))
 
 
@@ -199,7 +199,7 @@ def aggregate_with_a_tolerance() -> Scene:
 
 def aggregate_a_void_round() -> Scene:
     federation = Federation(SETTINGS).start()
-    federation.instead[("birch", 0)] = lambda: federation.upload("birch", 0, None)
+    federation.overrides[("birch", 0)] = lambda: federation.upload("birch", 0, None)
     return Scene(federation, federation.deliver_until(keys.Receipt("orchard", 0, "alder")))
 
 
@@ -212,7 +212,7 @@ def sweep_lost_events() -> Scene:
     federation = Federation(SETTINGS).start()
     federation.events.clear()
     for client in PAIR:
-        federation.upload(client, 0, update_file(trained(FIRST, client, 0), client, 0))
+        federation.upload(client, 0, update_file(trained_weights(FIRST, client, 0), client, 0))
     return Scene(federation, timer_of="parent")
 
 

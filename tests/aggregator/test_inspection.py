@@ -15,7 +15,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import NotFound
 from fedbucket.protocol.records import Pruned, RemovedUpdate, StoredUpdate
-from tests.support.federations.arithmetic import FIRST, trained, update_file
+from tests.support.federations.arithmetic import FIRST, trained_weights, update_file
 from tests.support.federations.federation import Federation, copy_bucket
 from tests.support.settings import CLIENTS, DEADLINE, PRIVATE, federation_settings
 from tests.support.stores.buckets import contents
@@ -54,8 +54,8 @@ def test_new_federation_waits_for_every_client():
 
 def test_outcome_names_a_client_that_was_never_averaged():
     federation = Federation()
-    federation.instead = {("birch", round_): lambda: None for round_ in range(3)}
-    federation.instead[("birch", 1)] = lambda: federation.upload("birch", 1, b"garbage")
+    federation.overrides = {("birch", round_): lambda: None for round_ in range(3)}
+    federation.overrides[("birch", 1)] = lambda: federation.upload("birch", 1, b"garbage")
     outcome = status(federation.run().parent_bucket, "orchard").outcome
     assert outcome.never_averaged == {"birch": "absent"}
     assert outcome.learned is True
@@ -65,7 +65,7 @@ def test_outcome_names_a_client_that_was_never_averaged():
 
 def test_one_averaged_round_counts_as_participation():
     federation = Federation()
-    federation.instead = {(client, round_): lambda: None for client in CLIENTS for round_ in (1, 2)}
+    federation.overrides = {(client, round_): lambda: None for client in CLIENTS for round_ in (1, 2)}
     outcome = status(federation.run().parent_bucket, "orchard").outcome
     assert outcome.never_averaged == {}
     assert outcome.exit_status == 0
@@ -83,7 +83,7 @@ def test_outcome_warns_if_no_round_was_averaged():
 
 def test_three_void_rounds_are_an_error():
     federation = Federation(federation_settings(rounds=9))
-    federation.instead = {(client, round_): lambda: None for client in CLIENTS for round_ in (1, 2, 3)}
+    federation.overrides = {(client, round_): lambda: None for client in CLIENTS for round_ in (1, 2, 3)}
     outcome = status(federation.run().parent_bucket, "orchard").outcome
     assert outcome.reason == "void"
     assert outcome.never_averaged == {}
@@ -94,7 +94,7 @@ def test_status_reports_each_clients_state():
     federation = Federation(federation_settings(("alder", "birch", "cedar", "dogwood", "elder"), quorum=3)).start()
     federation.offline = set(federation.settings.roster)
     federation.deliver_all()
-    federation.upload("alder", 0, update_file(trained(FIRST, "alder", 0), "alder", 0))
+    federation.upload("alder", 0, update_file(trained_weights(FIRST, "alder", 0), "alder", 0))
     federation.upload("birch", 0, b"garbage")
     federation.upload("cedar", 0, None)
     assert answers(federation) == {
@@ -113,7 +113,7 @@ def test_status_reports_each_clients_state():
 
 def test_client_is_late_after_the_deadline():
     federation = Federation().start()
-    federation.upload("alder", 0, update_file(trained(FIRST, "alder", 0), "alder", 0))
+    federation.upload("alder", 0, update_file(trained_weights(FIRST, "alder", 0), "alder", 0))
     federation.clock.advance(DEADLINE - 0.001)
     assert answers(federation) == {"alder": "uploaded", "birch": "waiting", "cedar": "waiting"}
     federation.clock.advance(0.001)
@@ -173,7 +173,7 @@ def flip_bit(federation: Federation, key: str, at: int = -1) -> Federation:
 def eventful_run() -> Federation:
     """Return a run with a rejection, a withdrawal, an absence and a void round."""
     federation = Federation(federation_settings(rounds=4, stop={"tolerance": 1e-9}))
-    federation.instead = {
+    federation.overrides = {
         ("alder", 0): lambda: federation.upload("alder", 0, b"garbage"),
         ("birch", 1): lambda: federation.upload("birch", 1, None),
         ("cedar", 1): lambda: None,

@@ -10,7 +10,7 @@ from fedbucket.client import rounds as client_rounds
 from fedbucket.protocol import keys
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.stores.memory import MemoryStore
-from tests.support.federations.masked import FIVE
+from tests.support.federations.masked import FIVE_CLIENTS
 from tests.support.federations.unmasking import start_unmasking
 
 
@@ -34,7 +34,7 @@ def test_shares_are_requested_concurrently() -> None:
 
 def test_void_outcome_verifies_despite_a_late_answer() -> None:
     federation = start_unmasking()
-    for client in FIVE[:3]:  # one answer fewer than the 4 that unmasking needs
+    for client in FIVE_CLIENTS[:3]:  # one answer fewer than the 4 that unmasking needs
         client_rounds.unmask(federation.client(client), "orchard", 0)
     federation.clock.advance(federation.settings.secure_aggregation.unmask_deadline + 1)
     cohort = federation.cohort(0)

@@ -152,6 +152,6 @@ def test_run_uses_precision_weights_and_ignores_claims():
         assert false_claim != claim
         arrays = {name: layout.load(data)[name] for name in FLOAT_TENSORS}
         forged_update = update_file(arrays, client, 0, privacy=false_claim)
-        forged_run.instead[(client, 0)] = partial(forged_run.upload, client, 0, forged_update)
+        forged_run.overrides[(client, 0)] = partial(forged_run.upload, client, 0, forged_update)
     forged_run.deliver_all()
     assert layout.load(forged_run.models[-1])["layer.bias"].tobytes() == honest["layer.bias"].tobytes()

@@ -11,7 +11,7 @@ from fedbucket.protocol.errors import AlreadyExists, DifferentContent
 from fedbucket.protocol.records import Cohort
 from fedbucket.protocol.stores import exists
 from fedbucket.protocol.triggers.events import ObjectCreated
-from tests.support.federations.arithmetic import FIRST, reference, trained, update_file
+from tests.support.federations.arithmetic import FIRST, reference, trained_weights, update_file
 from tests.support.federations.federation import TIME_LIMIT, Federation
 from tests.support.federations.races import Act, race, receipt_event, schedules
 from tests.support.settings import DEADLINE, PRIVATE, federation_settings
@@ -178,7 +178,7 @@ def test_either_update_or_withdrawal_can_win_a_race():
     def prepare() -> Federation:
         federation = Federation(SETTINGS).start()
         federation.events.clear()
-        federation.upload("alder", 0, update_file(trained(FIRST, "alder", 0), "alder", 0))
+        federation.upload("alder", 0, update_file(trained_weights(FIRST, "alder", 0), "alder", 0))
         federation.upload("alder", 0, data=None)  # a withdrawal
         return federation
 
@@ -206,7 +206,7 @@ def test_update_racing_the_close_is_all_or_nothing():
         federation.offline = {"cedar"}
         federation.deliver_all()
         federation.clock.advance(DEADLINE)
-        federation.upload("cedar", 0, update_file(trained(FIRST, "cedar", 0), "cedar", 0))
+        federation.upload("cedar", 0, update_file(trained_weights(FIRST, "cedar", 0), "cedar", 0))
         return federation
 
     def record(federation: Federation) -> None:

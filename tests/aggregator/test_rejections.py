@@ -13,13 +13,21 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.errors import CohortUnreadable, VersionMismatch
 from fedbucket.protocol.stores import cached
 from fedbucket.protocol.weights import layout
-from tests.support.federations.arithmetic import FIRST, file_of, mean, model_file, reference, trained, update_file
+from tests.support.federations.arithmetic import (
+    FIRST,
+    file_of,
+    mean,
+    model_file,
+    reference,
+    trained_weights,
+    update_file,
+)
 from tests.support.federations.federation import Federation
 from tests.support.settings import DEADLINE, EXAMPLES, PRIVATE, federation_settings
 from tests.support.stores.buckets import contents
 from tests.support.stores.watched import WatchedStore
 
-WEIGHTS = trained(FIRST, "birch", 0)
+WEIGHTS = trained_weights(FIRST, "birch", 0)
 VALID_UPDATE = update_file(WEIGHTS, "birch", 0)
 WEIGHT = "layer.weight"
 BIAS = "layer.bias"
@@ -148,7 +156,7 @@ REJECTED = {
 def run_with_upload(data: bytes, **settings) -> Federation:
     """Return a run of one round in which birch uploaded `data`."""
     federation = Federation(federation_settings(rounds=1, **settings))
-    federation.instead[("birch", 0)] = lambda: federation.upload("birch", 0, data)
+    federation.overrides[("birch", 0)] = lambda: federation.upload("birch", 0, data)
     return federation.run()
 
 
@@ -313,9 +321,9 @@ def test_other_floating_dtypes_are_accepted(dtype: type):
     other = {name: array.astype(dtype) for name, array in WEIGHTS.items()}
     federation = run_with_upload(update_file(other, "birch", 0))
     members = [
-        (trained(FIRST, "alder", 0), EXAMPLES["alder"]),
+        (trained_weights(FIRST, "alder", 0), EXAMPLES["alder"]),
         (other, EXAMPLES["birch"]),
-        (trained(FIRST, "cedar", 0), EXAMPLES["cedar"]),
+        (trained_weights(FIRST, "cedar", 0), EXAMPLES["cedar"]),
     ]
     assert federation.models[1] == model_file(federation.settings, 1, mean(members, FIRST), "rounds")
 
@@ -327,7 +335,7 @@ def test_value_just_above_float32_max_is_accepted():
     assert np.isfinite(layout.load(federation.models[1])[BIAS]).all()
 
 
-def test_the_first_receipt_stands():
+def test_first_receipt_is_not_replaced():
     federation = Federation().start()
     key = federation.upload("birch", 0, b"not a weight file")
     parent_rounds.record(federation.parent, key)
@@ -375,11 +383,11 @@ def test_early_update_is_recorded_when_its_round_opens():
     federation = Federation(federation_settings(quorum=3))
 
     def upload_round_1_before_round_0() -> None:
-        federation.upload("cedar", 1, update_file(trained(FIRST, "cedar", 1), "cedar", 1))
-        federation.upload("cedar", 0, update_file(trained(FIRST, "cedar", 0), "cedar", 0))
+        federation.upload("cedar", 1, update_file(trained_weights(FIRST, "cedar", 1), "cedar", 1))
+        federation.upload("cedar", 0, update_file(trained_weights(FIRST, "cedar", 0), "cedar", 0))
 
-    federation.instead[("cedar", 0)] = upload_round_1_before_round_0
-    federation.instead[("cedar", 1)] = lambda: None
+    federation.overrides[("cedar", 0)] = upload_round_1_before_round_0
+    federation.overrides[("cedar", 1)] = lambda: None
     federation.run()
     assert federation.summary(1).averaged == ("alder", "birch", "cedar")
 

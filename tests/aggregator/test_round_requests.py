@@ -37,7 +37,7 @@ def test_the_parent_downloads_an_update_once(requests):
 
 
 @pytest.mark.parametrize("prefix", [keys.models("orchard"), keys.updates("orchard", "alder")])
-def test_nobody_lists_all_rounds_in_the_parent_bucket(requests, prefix):
+def test_rounds_avoid_full_listings_of_the_parent_bucket(requests, prefix):
     assert f"list {prefix}" not in [call for _, call in requests[23]]
 
 

@@ -11,7 +11,7 @@ from fedbucket.protocol.public import participants
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
 from tests.support.federations.federation import Federation
-from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.federations.masked import FIVE_CLIENTS, MaskedFederation, masked_settings
 from tests.support.settings import DEADLINE, federation_settings
 
 SIX = ("alder", "birch", "cedar", "dogwood", "elm", "fir")
@@ -110,7 +110,7 @@ def test_sampling_works_with_secure_aggregation(sample: int | None):
     round_section = {"quorum": 4, "deadline": DEADLINE}
     if sample:
         round_section["sample"] = sample
-    federation = MaskedFederation(masked_settings(FIVE, round=round_section)).run()
+    federation = MaskedFederation(masked_settings(FIVE_CLIENTS, round=round_section)).run()
     for round_ in range(3):
-        assert len(federation.summary(round_).averaged) == (sample or len(FIVE))
+        assert len(federation.summary(round_).averaged) == (sample or len(FIVE_CLIENTS))
     assert {verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")} == {"good"}

@@ -69,7 +69,7 @@ def test_run_continues_at_the_tolerance():
 
 def test_void_round_does_not_trigger_the_tolerance():
     federation = Federation(federation_settings(rounds=3, stop={"tolerance": 1e-6}))
-    federation.instead = {(client, 1): lambda: None for client in CLIENTS}  # nobody answers round 1
+    federation.overrides = {(client, 1): lambda: None for client in CLIENTS}  # nobody answers round 1
     assert ending_of(federation.run()) == ("rounds", 3)
 
 
@@ -133,7 +133,7 @@ def test_shared_metrics_are_weighted_by_examples():
     }
     settings = federation_settings(rounds=2, metrics={"share": "open"})
     federation = Federation(settings, metrics=lambda client, round_: client_metrics[client])
-    federation.instead[("birch", 1)] = lambda: federation.upload("birch", 1, None)  # a withdrawal
+    federation.overrides[("birch", 1)] = lambda: federation.upload("birch", 1, None)  # a withdrawal
     federation.run()
     weights_without_birch = [EXAMPLES["alder"], EXAMPLES["cedar"]]
     assert federation.summary(0).metrics == {

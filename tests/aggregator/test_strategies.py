@@ -19,7 +19,7 @@ from fedbucket.protocol.stores import exists
 from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import Piece
-from tests.support.federations.arithmetic import FIRST, Arrays, file_of, trained
+from tests.support.federations.arithmetic import FIRST, Arrays, file_of, trained_weights
 from tests.support.federations.federation import Federation, copy_bucket
 from tests.support.federations.races import Act, race, receipt_event, schedules
 from tests.support.federations.weights import store_and_open
@@ -111,7 +111,7 @@ def expected_models(name: str, cohorts: Sequence[Sequence[str]]) -> list[Arrays]
         if not clients:
             models.append(model)
             continue
-        members = [(trained(model, client, round_), examples(client)) for client in clients]
+        members = [(trained_weights(model, client, round_), examples(client)) for client in clients]
         next_model: dict[str, Any] = dict(model)
         for key, (m, v) in moments.items():
             change, m, v = step(weighted_mean(members, key) - model[key], m, v)
@@ -175,7 +175,7 @@ def test_void_rounds_keep_model_and_optimizer_state(name: str):
     federation = Federation(settings_of(name, rounds=5))
     # An upload of None is a withdrawal. Without birch, a round has no quorum.
     for round_ in (1, 2):
-        federation.instead[("birch", round_)] = lambda round_=round_: federation.upload("birch", round_, None)
+        federation.overrides[("birch", round_)] = lambda round_=round_: federation.upload("birch", round_, None)
     federation.run()
     assert [federation.summary(round_).void_rounds for round_ in range(5)] == [0, 1, 2, 0, 0]
     assert_models(federation, expected_models(name, [PAIR, [], [], PAIR, PAIR]))
@@ -310,13 +310,13 @@ def test_robust_rule_withstands_a_byzantine_client(strategy: dict[str, Any]):
     settings = federation_settings(FIVE, rounds=3, quorum=5, strategy=strategy)
     federation = Federation(settings)
     for round_ in range(3):
-        federation.instead[("cedar", round_)] = lambda round_=round_: upload_outlier(federation, round_)
+        federation.overrides[("cedar", round_)] = lambda round_=round_: upload_outlier(federation, round_)
     federation.run()
     for data in federation.models[1:]:
         assert all(np.abs(array).max() < 20 for array in layout.load(data).values())  # cedar uploads 1e6
     assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard", workers=2)] == ["good"] * 3
     again = Federation(settings)
-    again.instead = {("cedar", round_): partial(upload_outlier, again, round_) for round_ in range(3)}
+    again.overrides = {("cedar", round_): partial(upload_outlier, again, round_) for round_ in range(3)}
     assert again.run().models == federation.models
 
 
@@ -329,7 +329,7 @@ def upload_outlier(federation: Federation, round_: int) -> None:
 def test_summary_and_ticket_report_krums_exclusions():
     settings = federation_settings(FIVE, rounds=2, quorum=5, strategy={"name": "multi-krum", "byzantine": 1})
     federation = Federation(settings)
-    federation.instead[("cedar", 0)] = lambda: upload_outlier(federation, 0)
+    federation.overrides[("cedar", 0)] = lambda: upload_outlier(federation, 0)
     federation.run()
     summary = federation.summary(0)
     assert summary.left_out == ("cedar",)
@@ -338,7 +338,7 @@ def test_summary_and_ticket_report_krums_exclusions():
     assert [ticket.last for ticket in federation.tickets("cedar")][:2] == [None, "left out"]
     assert [ticket.last for ticket in federation.tickets("alder")][:2] == [None, "averaged"]
     expected = {
-        name: weighted_mean([(trained(FIRST, client, 0), 1) for client in summary.averaged], name)
+        name: weighted_mean([(trained_weights(FIRST, client, 0), 1) for client in summary.averaged], name)
         for name in ("layer.weight", "layer.bias")
     }
     for name, array in expected.items():
@@ -347,7 +347,7 @@ def test_summary_and_ticket_report_krums_exclusions():
 
 def test_uniform_weights_ignore_example_counts():
     federation = Federation(settings_of("fedavg", rounds=1, weights="uniform")).run()
-    members = [(trained(FIRST, client, 0), 1) for client in PAIR]
+    members = [(trained_weights(FIRST, client, 0), 1) for client in PAIR]
     model = layout.load(federation.models[1])
     assert np.array_equal(model["layer.bias"], weighted_mean(members, "layer.bias").astype(np.float32))
 

@@ -16,7 +16,7 @@ from tests.support.stores.buckets import contents
 
 def silence_clients(federation, rounds):
     """Make all clients do nothing in these rounds."""
-    federation.instead = {(client, round_): lambda: None for client in CLIENTS for round_ in rounds}
+    federation.overrides = {(client, round_): lambda: None for client in CLIENTS for round_ in rounds}
 
 
 def test_a_void_round_passes_the_model_on_unchanged():
@@ -39,7 +39,7 @@ def test_a_void_round_passes_the_model_on_unchanged():
 
 def test_updates_below_the_quorum_are_not_averaged():
     federation = Federation(federation_settings(quorum=3, rounds=2))
-    federation.instead[("cedar", 0)] = lambda: federation.upload("cedar", 0, None)  # a withdrawal
+    federation.overrides[("cedar", 0)] = lambda: federation.upload("cedar", 0, None)  # a withdrawal
     federation.run()
     assert federation.models == reference(federation.settings, [(), CLIENTS])
     assert federation.cohort(0).void

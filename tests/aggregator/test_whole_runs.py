@@ -16,7 +16,15 @@ from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import DifferentContent, InvalidDocument, StoreUnavailable
 from fedbucket.protocol.stores import exists, put
 from fedbucket.protocol.triggers.events import ObjectCreated
-from tests.support.federations.arithmetic import FIRST, drift, file_of, model_file, reference, trained, update_file
+from tests.support.federations.arithmetic import (
+    FIRST,
+    drift,
+    file_of,
+    model_file,
+    reference,
+    trained_weights,
+    update_file,
+)
 from tests.support.federations.federation import Federation
 from tests.support.settings import CLIENTS, DEADLINE, federation_settings
 from tests.support.stores.buckets import contents
@@ -69,7 +77,7 @@ def test_finished_record_describes_the_last_model():
 def test_nothing_happens_after_the_end():
     federation = Federation().run()
     before = contents(federation.parent_bucket)
-    federation.upload("alder", 3, update_file(trained(FIRST, "alder", 3), "alder", 3))
+    federation.upload("alder", 3, update_file(trained_weights(FIRST, "alder", 3), "alder", 3))
     federation.deliver_all()
     federation.clock.advance(10 * DEADLINE)
     federation.sweep()
@@ -125,8 +133,8 @@ def test_timers_complete_a_run_without_events(inboxes: bool):
 
 def test_timer_records_withdrawals_and_rejections():
     federation = Federation()
-    federation.instead[("birch", 0)] = lambda: withdraw(federation, "birch", 0)
-    federation.instead[("cedar", 1)] = lambda: federation.upload("cedar", 1, b"garbage")
+    federation.overrides[("birch", 0)] = lambda: withdraw(federation, "birch", 0)
+    federation.overrides[("cedar", 1)] = lambda: federation.upload("cedar", 1, b"garbage")
     started_at = federation.clock.now
     assert_outcome(federation.run(lossy=True), [("alder", "cedar"), ("alder", "birch"), CLIENTS])
     assert federation.clock.now - started_at < DEADLINE
@@ -167,13 +175,13 @@ def test_round_with_an_absence_closes_at_the_deadline():
 
 def test_a_client_that_missed_a_round_is_back_in_the_next():
     federation = Federation()
-    federation.instead[("cedar", 1)] = lambda: None
+    federation.overrides[("cedar", 1)] = lambda: None
     assert_outcome(federation.run(), [CLIENTS, ("alder", "birch"), CLIENTS])
 
 
 def test_fully_answered_round_closes_at_once():
     federation = Federation()
-    federation.instead[("birch", 1)] = lambda: withdraw(federation, "birch", 1)
+    federation.overrides[("birch", 1)] = lambda: withdraw(federation, "birch", 1)
     started_at = federation.clock.now
     assert_outcome(federation.run(), [CLIENTS, ("alder", "cedar"), CLIENTS])
     assert federation.clock.now == started_at
@@ -183,8 +191,8 @@ def test_fully_answered_round_closes_at_once():
 
 def test_a_rejected_update_does_not_hold_up_the_others():
     federation = Federation()
-    broken = trained(FIRST, "alder", 0) | {"layer.bias": FIRST["layer.bias"] * float("nan")}
-    federation.instead[("alder", 0)] = lambda: federation.upload("alder", 0, update_file(broken, "alder", 0))
+    broken = trained_weights(FIRST, "alder", 0) | {"layer.bias": FIRST["layer.bias"] * float("nan")}
+    federation.overrides[("alder", 0)] = lambda: federation.upload("alder", 0, update_file(broken, "alder", 0))
     assert_outcome(federation.run(), [("birch", "cedar"), CLIENTS, CLIENTS])
     assert federation.summary(0).rejected == {"alder": "non-finite"}
 
@@ -200,7 +208,7 @@ def test_update_after_the_freeze_is_not_averaged():
         federation.sweep_parent()
     assert plan.crashed
     federation.offline.clear()
-    federation.upload("cedar", 0, update_file(trained(FIRST, "cedar", 0), "cedar", 0))
+    federation.upload("cedar", 0, update_file(trained_weights(FIRST, "cedar", 0), "cedar", 0))
     federation.deliver_all()
     assert federation.receipt("cedar", 0).outcome == "accepted"
     assert len(federation.models) == 1
@@ -210,9 +218,9 @@ def test_update_after_the_freeze_is_not_averaged():
 
 def test_update_after_the_commit_is_ignored():
     federation = Federation()
-    late = update_file(trained(FIRST, "cedar", 0), "cedar", 0)
-    federation.instead[("cedar", 0)] = lambda: None
-    federation.instead[("cedar", 1)] = lambda: federation.upload("cedar", 0, late)
+    late = update_file(trained_weights(FIRST, "cedar", 0), "cedar", 0)
+    federation.overrides[("cedar", 0)] = lambda: None
+    federation.overrides[("cedar", 1)] = lambda: federation.upload("cedar", 0, late)
     assert_outcome(federation.run(), [("alder", "birch"), ("alder", "birch"), CLIENTS])
     assert exists(federation.parent_bucket, "orchard/updates/cedar/000000.safetensors")
     assert federation.receipt("cedar", 0) is None
@@ -220,8 +228,8 @@ def test_update_after_the_commit_is_ignored():
 
 def test_upload_from_another_tool_is_accepted():
     federation = Federation()
-    by_hand = trained(FIRST, "cedar", 0)
-    federation.instead[("cedar", 0)] = lambda: federation.upload(
+    by_hand = trained_weights(FIRST, "cedar", 0)
+    federation.overrides[("cedar", 0)] = lambda: federation.upload(
         "cedar", 0, file_of(by_hand, {"client": "cedar", "round": "0", "federation": "orchard", "tool": "notebook"})
     )
     assert_outcome(federation.run(), FULL_COHORTS)
@@ -230,7 +238,7 @@ def test_upload_from_another_tool_is_accepted():
 def test_tickets_report_the_previous_outcome():
     federation = Federation(federation_settings(rounds=4, quorum=2))
     invalid_update = update_file({"layer.bias": drift("birch", 1, (3,))}, "birch", 1)
-    federation.instead = {
+    federation.overrides = {
         ("alder", 0): lambda: withdraw(federation, "alder", 0),
         ("birch", 1): lambda: federation.upload("birch", 1, invalid_update),
         ("cedar", 1): lambda: None,
@@ -279,7 +287,7 @@ def test_slow_inboxes_do_not_block_aggregation():
     start(federation.parent_bucket, second, model_file(second, 0, FIRST))
     for settings in (federation.settings, second):
         for client in ("alder", "birch"):
-            update = update_file(trained(FIRST, client, 0), client, 0, federation=settings.name)
+            update = update_file(trained_weights(FIRST, client, 0), client, 0, federation=settings.name)
             federation.parent_bucket.create(str(keys.Answer(settings.name, client, 0)), update)
     federation.clock.advance(DEADLINE)
 

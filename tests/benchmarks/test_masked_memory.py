@@ -11,7 +11,7 @@ from fedbucket.client.masking.upload import masked_file
 from fedbucket.client.privacy.noise import system_bytes
 from fedbucket.protocol.masking.binding import Binding
 from fedbucket.protocol.weights import layout
-from tests.support.federations.masked import FIVE, key_of, masked_settings
+from tests.support.federations.masked import FIVE_CLIENTS, key_of, masked_settings
 
 PARENT_MEMORY_LIMIT = 100  # MiB, of which Python, NumPy and cryptography take 55
 
@@ -27,7 +27,7 @@ def test_client_masks_in_bounded_memory() -> None:
     elements = 2**20
     model = layout.dump({"layer": np.zeros(elements, np.float32)}, {})
     difference = {"layer": np.ones(elements)}
-    party = Party(masked_settings(), FIVE[0], key_of(FIVE[0]), Binding("0" * 64, 0, "0" * 64))
+    party = Party(masked_settings(), FIVE_CLIENTS[0], key_of(FIVE_CLIENTS[0]), Binding("0" * 64, 0, "0" * 64))
     tracemalloc.start()
     try:
         upload = masked_file(party, system_bytes, difference, model, {})

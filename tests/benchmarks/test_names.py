@@ -9,7 +9,7 @@ from importlib.util import find_spec
 import pytest
 
 from tests.support.checkout import ROOT
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 
 RELEASED = """
 aggregate aggregators bridge cnn_opacus cold_start deep_price doctor download dp_sgd examples first_hour load loans
@@ -18,7 +18,7 @@ masked_memory memory page poison privacy_price private_run real_models release r
 
 
 def python(*arguments):
-    return subprocess.run([sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE)
+    return subprocess.run([sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=WAIT_TIMEOUT)
 
 
 def test_released_and_documented_names_lead_to_a_program():

@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.aggregation import poison_picture
 from benchmarks.privacy import cnn_picture, deep_price, privacy_price
-from examples.in_memory import deal
+from examples.in_memory import write_partition
 from examples.poisoned import __main__ as poisoned
 
 ROOT = Path(__file__).parents[2]
@@ -30,7 +30,7 @@ def figures(name: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", RENDERERS)
-def test_a_picture_is_drawn_from_the_figures_beside_it(name: str) -> None:
+def test_picture_matches_its_recorded_measurements(name: str) -> None:
     assert (IMAGES / f"{name}.svg").read_text(encoding="utf-8") == RENDERERS[name](figures(name))
 
 
@@ -54,7 +54,7 @@ def test_picture_with_epsilon_states_delta_and_unit(name: str) -> None:
 
 @pytest.mark.lengthy
 def test_byzantine_example_runs(tmp_path: Path) -> None:
-    sites = deal(poisoned.EXAMPLE, 0, tmp_path)
+    sites = write_partition(poisoned.EXAMPLE, 0, tmp_path)
     honest = poisoned.accuracy(sites, "nobody lies", "mean", rounds=3)
     attacked = poisoned.accuracy(sites, "scaled by 100", "mean", rounds=3)
     robust = poisoned.accuracy(sites, "scaled by 100", "multi-Krum", rounds=3)

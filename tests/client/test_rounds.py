@@ -28,11 +28,11 @@ from fedbucket.protocol.settings import Budget, FederationSettings
 from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.protocol.weights import layout
-from tests.support.federations.arithmetic import FIRST, trained, update_file
+from tests.support.federations.arithmetic import FIRST, trained_weights, update_file
 from tests.support.federations.federation import TIME_LIMIT, Federation
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.settings import DEADLINE, PRIVATE, client_settings, federation_settings
-from tests.support.stores.buckets import Bucket, answers, contents
+from tests.support.stores.buckets import Bucket, contents, state_without_agreement
 from tests.support.stores.watched import Crash, CrashingStore, Killed, suppress_injected_failures
 
 PLAIN = federation_settings()
@@ -56,7 +56,7 @@ def open_first_round(settings: FederationSettings = PLAIN) -> Federation:
 def close_without_birch(federation: Federation) -> None:
     """Close the round without birch."""
     for client in ("alder", "cedar"):
-        federation.upload(client, 0, update_file(trained(FIRST, client, 0), client, 0))
+        federation.upload(client, 0, update_file(trained_weights(FIRST, client, 0), client, 0))
     federation.clock.advance(DEADLINE)
     federation.sweep_parent()
     assert len(federation.models) == 2
@@ -91,7 +91,7 @@ def record_store_calls(federation: Federation) -> list[str]:
 def test_update_is_the_model_plus_the_difference():
     federation = open_first_round()
     federation.deliver(TICKET)
-    assert federation.parent_bucket.read(UPDATE) == update_file(trained(FIRST, "birch", 0), "birch", 0)
+    assert federation.parent_bucket.read(UPDATE) == update_file(trained_weights(FIRST, "birch", 0), "birch", 0)
     assert federation.states["birch"].read(RELEASE) == federation.parent_bucket.read(UPDATE)
 
 
@@ -116,7 +116,7 @@ def test_metrics_are_sent_only_if_present():
 
 
 @with_and_without_dp
-def test_a_ticket_that_comes_twice_is_answered_once(settings: FederationSettings):
+def test_duplicate_ticket_is_answered_once(settings: FederationSettings):
     federation = open_first_round(settings)
     federation.deliver(TICKET)
     federation.deliver(TICKET)
@@ -149,10 +149,10 @@ def test_withdrawal_is_final(settings: FederationSettings):
 def test_round_answered_by_another_tool_costs_nothing(settings: FederationSettings, answer: bytes | None):
     federation = open_first_round(settings)
     federation.upload("birch", 0, answer)
-    before = contents(federation.parent_bucket), answers(federation.states["birch"])
+    before = contents(federation.parent_bucket), state_without_agreement(federation.states["birch"])
     federation.deliver(TICKET)
     federation.sweep_client("birch")
-    assert (contents(federation.parent_bucket), answers(federation.states["birch"])) == before
+    assert (contents(federation.parent_bucket), state_without_agreement(federation.states["birch"])) == before
     assert federation.learners["birch"].calls == []
 
 
@@ -194,7 +194,7 @@ def test_lost_agreement_record_blocks_old_releases(
 @pytest.mark.parametrize("withdrawn", [False, True])
 def test_two_clients_cannot_share_a_private_state(withdrawn: bool):
     federation = open_first_round()
-    data = update_file(trained(FIRST, "alder", 0), "alder", 0)
+    data = update_file(trained_weights(FIRST, "alder", 0), "alder", 0)
     if withdrawn:
         data = Withdrawal(federation="orchard", round=0, client="alder").to_bytes()
     store_release(federation, str(keys.Release("orchard", 0, withdrawn)), data)
@@ -250,11 +250,11 @@ def test_round_closed_during_training_gets_no_release(settings: FederationSettin
         close_without_birch(federation)
         return learned
 
-    before = set(answers(federation.states["birch"]))
+    before = set(state_without_agreement(federation.states["birch"]))
     client_rounds.handle(client_with_hook(federation, end_round), TICKET)
     assert federation.learners["birch"].calls == [0]
     assert not uploaded(federation)
-    assert set(answers(federation.states["birch"])) - before == {str(keys.Attempt("orchard", 0, 0))}
+    assert set(state_without_agreement(federation.states["birch"])) - before == {str(keys.Attempt("orchard", 0, 0))}
 
 
 @with_and_without_dp
@@ -265,10 +265,10 @@ def test_run_finished_during_training_gets_no_release(settings: FederationSettin
         federation.parent_bucket.create(str(keys.Finished("orchard")), b"{}")
         return learned
 
-    before = set(answers(federation.states["birch"]))
+    before = set(state_without_agreement(federation.states["birch"]))
     client_rounds.handle(client_with_hook(federation, finish_run), TICKET)
     assert not uploaded(federation)
-    assert set(answers(federation.states["birch"])) - before == {str(keys.Attempt("orchard", 0, 0))}
+    assert set(state_without_agreement(federation.states["birch"])) - before == {str(keys.Attempt("orchard", 0, 0))}
 
 
 def test_a_model_other_than_the_ticket_names_is_refused():
@@ -321,7 +321,7 @@ def test_malformed_ticket_is_an_error():
 def test_client_warns_if_its_update_was_not_averaged(caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.WARNING, "fedbucket.client.rounds")
     federation = Federation(federation_settings(rounds=2))
-    federation.instead[("birch", 0)] = lambda: federation.upload("birch", 0, b"garbage")
+    federation.overrides[("birch", 0)] = lambda: federation.upload("birch", 0, b"garbage")
     federation.run()
     messages = [record.getMessage() for record in caplog.records if record.name == "fedbucket.client.rounds"]
     assert messages == ["orchard: round 0 ended for birch: rejected: not-safetensors"]
@@ -400,7 +400,7 @@ def test_attempt_marker_is_renewed_during_training():
     def count_markers() -> int:
         return sum(1 for _ in state.list(keys.attempts("orchard", 0)))
 
-    end = time.monotonic() + PATIENCE
+    end = time.monotonic() + WAIT_TIMEOUT
     with attempting(state, "orchard", 0, time_limit=0.02):
         while count_markers() < 4:
             assert time.monotonic() < end
@@ -488,7 +488,7 @@ def test_lost_ledger_blocks_releases():
     federation.states["birch"] = Bucket(federation.clock)
     with pytest.raises(LedgerError, match="has no privacy ledger"):
         federation.deliver(TICKET)
-    assert answers(federation.states["birch"]) == {}
+    assert state_without_agreement(federation.states["birch"]) == {}
     assert federation.learners["birch"].calls == []
     assert len(federation.uploads()) == 0
 
@@ -499,7 +499,7 @@ def test_answered_round_is_skipped_despite_a_lost_ledger():
     federation.parent_bucket.replace(UPDATE, b"so that another upload would be seen")
     federation.states["birch"] = Bucket(federation.clock)
     federation.deliver(TICKET)
-    assert answers(federation.states["birch"]) == {}
+    assert state_without_agreement(federation.states["birch"]) == {}
     assert federation.learners["birch"].calls == [0]
     assert len(federation.uploads()) == 1
 

@@ -13,7 +13,7 @@ import fedbucket
 from fedbucket.ui.cli import main
 from tests.compatibility.json_fields import field_names
 from tests.compatibility.make_fixtures import CLIENTS, EPSILON, READERS, ROUNDS, TASK_COMMITS, open_fixture
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 
 FINISHED = [f"{commit}/finished" for commit in TASK_COMMITS]
 INTERRUPTED_WITH_DP = [f"{commit}/{name}" for commit in TASK_COMMITS for name in ("interrupted", "interrupted-dp-sgd")]
@@ -40,7 +40,7 @@ def json_output(*words):
 
 def run_study():
     command = [sys.executable, "-m", "fedbucket", "run", "study/federation.toml", "--out", "run", "--json"]
-    process = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+    process = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_TIMEOUT)
     assert process.returncode == 0, process.stderr
     return json.loads(process.stdout)
 

@@ -113,7 +113,7 @@ def test_person_column_decides_the_split(tmp_path):
 
 
 @pytest.mark.parametrize("person", [None, "id"])
-def test_a_late_outcome_costs_no_more_than_one_total(tmp_path, person):
+def test_late_outcome_stays_within_the_privacy_bound(tmp_path, person):
     """A row lacks its outcome during training, where it is counted as left out. It then joins the evaluation."""
     study = study_of(person=person)
     learner = kind_of(study).learner
@@ -134,7 +134,7 @@ def test_a_late_outcome_costs_no_more_than_one_total(tmp_path, person):
     assert 0.3 < cost <= 1  # the lower bound shows that the row does affect the sums
 
 
-def test_the_parent_undoes_the_weights(tmp_path):
+def test_parent_corrects_for_holdout_weights(tmp_path):
     """Sites scale down left-out and held-out rows in their sums. The reported counts must undo that scaling."""
     study = study_of()
     with_outcome = [f"p,{n % 90},{n // 7 % 2}" for n in range(5000)]

@@ -15,7 +15,7 @@ from fedbucket.protocol.stores import exists
 from tests.support.federations.arithmetic import FIRST, model_file
 from tests.support.studies.consortium import Consortium
 from tests.support.studies.member_folders import ID, NAME, TABLE, MemberFolders, read_json, run, text
-from tests.support.studies.newer_studies import LATER, publish_later
+from tests.support.studies.newer_studies import NEWER_STUDY, publish_newer_study
 from tests.support.studies.parties import Parties
 
 
@@ -33,13 +33,13 @@ from tests.support.studies.parties import Parties
 def test_outdated_member_can_decline(tmp_path, client, states_version, table, message):
     grove = MemberFolders(tmp_path)
     first = grove.start()
-    digest = publish_later(grove, first, states_version, **table)
+    digest = publish_newer_study(grove, first, states_version, **table)
     refused = grove.approve(client, "later")
     assert refused.exit_code == 1
     assert all(words in text(refused) for words in (message, "upgrade", "--decline"))
     assert run("approve", grove.file(client), "later", "--decline", "declined", "--yes").exit_code == 0
     grove.sweep(client)
-    decision = find(grove.bucket, str(keys.Decision(LATER, client)), Decision)
+    decision = find(grove.bucket, str(keys.Decision(NEWER_STUDY, client)), Decision)
     assert decision.answer == "declined"
     assert decision.settings_sha256 == digest
     assert grove.approve(client, "first").exit_code == 0
@@ -50,7 +50,7 @@ def test_outdated_member_can_decline(tmp_path, client, states_version, table, me
 def test_newer_study_does_not_block_other_studies(tmp_path, is_declined):
     grove = MemberFolders(tmp_path)
     first = grove.start(rounds=1)
-    publish_later(grove, first)
+    publish_newer_study(grove, first)
     for client in ("alder", "birch"):
         if is_declined:
             run("approve", grove.file(client), "later", "--decline", "task", "--yes")
@@ -73,8 +73,8 @@ def test_newer_study_does_not_block_other_studies(tmp_path, is_declined):
 @pytest.mark.lengthy
 def test_a_newer_study_of_other_members_is_not_mentioned(tmp_path, caplog):
     grove = MemberFolders(tmp_path)
-    publish_later(grove, grove.start(), roster=("alder",))
-    assert LATER not in caplog.text
+    publish_newer_study(grove, grove.start(), roster=("alder",))
+    assert NEWER_STUDY not in caplog.text
     assert [study["federation"] for study in read_json("studies", grove.file("birch"))["studies"]] == ["grove.first"]
 
 

@@ -28,7 +28,7 @@ from fedbucket.ui.cli.output.results import results_in_words
 from fedbucket.ui.cli.study.start_text import format_proposal
 from fedbucket.ui.console import member as member_pages
 from tests.support.studies.member_folders import PRIVACY, MemberFolders, run
-from tests.support.ui.visitor import COUNT, Visitor, finish
+from tests.support.ui.visitor import COUNT, ConsoleUser, finish
 
 pytestmark = pytest.mark.lengthy
 
@@ -71,7 +71,7 @@ def outputs(grove):
             patch.setattr(module, "run_local_checks", lambda *_: LocalChecks(None, "fits", notices=NOTICES))
         texts = {
             "approve": run("approve", client, "next").stdout,
-            "console": read_page(Visitor(client).post("review", "grove.next").text),
+            "console": read_page(ConsoleUser(client).post("review", "grove.next").text),
             "sheet": read_page(client.with_name("approval-grove.next.html").read_text()),
             "start": "\n".join(format_proposal("Proposed", PreparedStudy(settings, tuple(NOTICES), None))),
             "run": results_in_words(RunFolder(grove.root), summary),
@@ -110,9 +110,9 @@ def test_both_overviews_mark_every_notice(grove, monkeypatch):
     )
     notes = [notice.sentence.rstrip(".") for notice in NOTICES if notice.severity == "note"]
     marks = [f"{len(NOTICES) - len(notes)} warnings", *notes]
-    for output in (run("studies", grove.bucket.url).stdout, read_page(Visitor(grove.bucket.url).overview().text)):
+    for output in (run("studies", grove.bucket.url).stdout, read_page(ConsoleUser(grove.bucket.url).overview().text)):
         assert [mark for mark in marks if mark not in flatten(output)] == []
-    assert '<small class="warn">See ' in Visitor(grove.bucket.url).overview().text
+    assert '<small class="warn">See ' in ConsoleUser(grove.bucket.url).overview().text
 
 
 def test_a_sound_study_has_no_notice(grove):
@@ -168,7 +168,7 @@ def test_excessive_noise_is_flagged_at_every_stage(tmp_path):
     grove.sweep("birch")
     grove.step(3)
     assert "warning in the report" in flatten(run("studies", grove.bucket.url).stdout)
-    assert "warning in the report" in flatten(read_page(Visitor(grove.bucket.url).overview().text))
+    assert "warning in the report" in flatten(read_page(ConsoleUser(grove.bucket.url).overview().text))
     assert "almost only noise" in read_page(page.render(*read_bucket(grove.bucket, "grove.first")))
 
 

@@ -29,7 +29,7 @@ def test_five_studies_run_with_the_generated_policies(tmp_path):
     (tmp_path / "minio").mkdir()
     with running_minio(tmp_path / "minio") as minio:
         minio.mc("mb", "--with-versioning", "store/shared")
-        parties = consortium.perform(tmp_path / "parties", "s3://shared", minio.environment(), minio.add_user)
+        parties = consortium.run_studies(tmp_path / "parties", "s3://shared", minio.environment(), minio.add_user)
         lyon = connect(parties.environments["lyon"])
         first = read_finished(lyon, consortium.FIRST)
         second = read_finished(lyon, consortium.SECOND)

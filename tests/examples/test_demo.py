@@ -7,7 +7,7 @@ from examples.demo import __main__ as demo
 
 
 def test_each_site_is_scored_on_test_images_in_its_own_class_mix():
-    sites, test = demo.deal(0)
+    sites, test = demo.partition_data(0)
     assert len(sites) == 20
     assert round(np.mean([len(site) for site in sites.values()])) == 67
     for site in sites.values():

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from benchmarks.tables.loans import EXAMPLE, WAYS, measure, table
+from benchmarks.tables.loans import EXAMPLE, METHODS, measure, table
 from fedbucket.protocol.settings import read_federation
 
 FOLDER = EXAMPLE.parent
@@ -55,6 +55,6 @@ def test_small_lender_gains_from_federation():
         for on in ("all", "own")
         for metric in ("auc", "accuracy")
     ]
-    assert all(0 <= row[way] <= 1 for row in rows for way in WAYS)
+    assert all(0 <= row[way] <= 1 for row in rows for way in METHODS)
     (small_lender,) = (row for row in rows if (row["lender"], row["on"], row["of"]) == ("education", "all", "auc"))
     assert small_lender["federated, no noise"] > small_lender["alone"] + 0.05

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 
 NOTEBOOK = Path(__file__).parents[2] / "examples" / "notebook.ipynb"
 
@@ -34,7 +34,9 @@ def test_the_notebook_runs_in_an_empty_folder(tmp_path: Path) -> None:
     command = [sys.executable, "-c", source.replace('"rounds": 30', '"rounds": 2')]
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     environment = os.environ | {"PATH": path, "MPLBACKEND": "agg"}
-    process = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=PATIENCE)
+    process = subprocess.run(
+        command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=WAIT_TIMEOUT
+    )
     assert process.returncode == 0, process.stderr
     assert (tmp_path / "runs" / "own" / "report.html").exists()
 
@@ -42,6 +44,6 @@ def test_the_notebook_runs_in_an_empty_folder(tmp_path: Path) -> None:
 @pytest.mark.lengthy
 def test_the_notebook_of_a_data_frame_runs_without_pytorch(tmp_path: Path) -> None:
     source = program(NOTEBOOK.with_name("data-frame.ipynb")) + "\nimport sys; assert 'torch' not in sys.modules"
-    process = subprocess.run([sys.executable, "-c", source], cwd=tmp_path, capture_output=True, timeout=PATIENCE)
+    process = subprocess.run([sys.executable, "-c", source], cwd=tmp_path, capture_output=True, timeout=WAIT_TIMEOUT)
     assert process.returncode == 0, process.stderr.decode()
     assert sorted(path.name for path in tmp_path.rglob("*")) == ["draft", "federation.toml", "paper.docx"]

@@ -52,7 +52,7 @@ def test_one_command_on_sqlite_gives_the_pooled_results(tmp_path):
 @pytest.mark.slow
 def test_postgresql_gives_the_pooled_results_and_cohort(tmp_path):
     urls = {site: ScratchDatabase.create("postgresql", tmp_path).url for site in omop.PERSONS}
-    omop.perform(tmp_path, urls, is_private=False)
+    omop.run_analyses(tmp_path, urls, is_private=False)
     assert_equals_pooled_extracts(tmp_path)
 
     engine = create_engine(urls["lyon"], poolclass=NullPool)

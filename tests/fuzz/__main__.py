@@ -20,7 +20,7 @@ def main(seconds: int) -> int:
     failure_count = 0
     for target in TARGETS:
         folder = WORK_FOLDER / target
-        write_seeds(folder, [*seeds(target), *corpus.kept(target)])
+        write_seeds(folder, [*seeds(target), *corpus.load_corpus(target)])
         dictionary_file = WORK_FOLDER / f"{target}.words"
         dictionary_file.write_text(dictionary(seeds(target)), encoding="ascii")
         flags = [
@@ -43,7 +43,7 @@ def keep() -> None:
 
     for target in TARGETS:
         new_inputs = [path.read_bytes() for path in sorted((WORK_FOLDER / target).iterdir())]
-        corpus.keep(target, corpus.kept(target) + new_inputs)
+        corpus.save_corpus(target, corpus.load_corpus(target) + new_inputs)
 
 
 def write_seeds(folder: Path, inputs: list[bytes]) -> None:

@@ -7,7 +7,7 @@ from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
 _FOLDER = Path(__file__).parent / "found"
 
 
-def kept(target: str) -> list[bytes]:
+def load_corpus(target: str) -> list[bytes]:
     """Return a target's corpus, which may be empty."""
     path = _FOLDER / f"{target}.zip"
     if not path.exists():
@@ -16,7 +16,7 @@ def kept(target: str) -> list[bytes]:
         return [archive.read(name) for name in archive.namelist()]
 
 
-def keep(target: str, inputs: list[bytes]) -> None:
+def save_corpus(target: str, inputs: list[bytes]) -> None:
     """Replace a target's corpus by these inputs, without duplicates."""
     _FOLDER.mkdir(exist_ok=True)
     inputs_by_name = {hashlib.sha256(data).hexdigest()[:16]: data for data in inputs}

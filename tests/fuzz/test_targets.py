@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.fuzz.corpus import kept
+from tests.fuzz.corpus import load_corpus
 from tests.fuzz.targets import TARGETS, seeds
 from tests.support.federations import hostile
 
@@ -20,7 +20,7 @@ def test_target_passes_on_its_seeds(target: str):
 @pytest.mark.lengthy
 @EVERY_TARGET
 def test_target_passes_on_its_corpus(target: str):
-    for data in kept(target):
+    for data in load_corpus(target):
         TARGETS[target](data)
 
 

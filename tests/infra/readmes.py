@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.infra.terraform import INFRA, MODULES, blocks, text_of
 
 
-def rendered(module: Path, text: str) -> str:
+def render_readme(module: Path, text: str) -> str:
     """Return a module's README `text` with the parts between markers regenerated."""
 
     def insert_example(match: re.Match[str]) -> str:
@@ -71,7 +71,7 @@ def _read_module_block(file: str, name: str) -> str:
 def main() -> None:
     for module in MODULES:
         readme = module / "README.md"
-        readme.write_text(rendered(module, readme.read_text(encoding="utf-8")), encoding="utf-8")
+        readme.write_text(render_readme(module, readme.read_text(encoding="utf-8")), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ MODULES = sorted(path for path in (INFRA / "modules").iterdir() if path.is_dir()
 EXAMPLES = sorted(path.parent for path in INFRA.glob("examples/*/main.tf"))
 
 
-def named(path: Path) -> str:
+def relative_name(path: Path) -> str:
     return path.relative_to(INFRA).as_posix()
 
 

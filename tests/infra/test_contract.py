@@ -360,7 +360,7 @@ def test_study_alerts_match_logged_events(contract, caplog):
 
 def _cause_rejection() -> None:
     federation = Federation(federation_settings(rounds=2))
-    federation.instead[("birch", 0)] = lambda: federation.upload("birch", 0, b"no weights")
+    federation.overrides[("birch", 0)] = lambda: federation.upload("birch", 0, b"no weights")
     federation.run()
 
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.infra.readmes import rendered
-from tests.infra.terraform import EXAMPLES, INFRA, MODULES, blocks, named, text_of
+from tests.infra.readmes import render_readme
+from tests.infra.terraform import EXAMPLES, INFRA, MODULES, blocks, relative_name, text_of
 
 SOURCES = sorted(path for path in INFRA.rglob("*.tf") if ".terraform" not in path.parts)
 ROOTS = [*MODULES, *EXAMPLES]
@@ -35,10 +35,10 @@ def test_modules_and_examples_are_discovered():
     assert len(EXAMPLES) == 6
 
 
-@pytest.mark.parametrize("module", MODULES, ids=named)
+@pytest.mark.parametrize("module", MODULES, ids=relative_name)
 def test_module_readme_is_up_to_date(module: Path):
     text = (module / "README.md").read_text(encoding="utf-8")
-    assert rendered(module, text) == text, "run: python -m tests.infra.readmes"
+    assert render_readme(module, text) == text, "run: python -m tests.infra.readmes"
     is_applied_by_users = (module.parents[1] / "examples" / module.name).is_dir()
     if is_applied_by_users:
         assert text.count("<!-- example ") == 1
@@ -48,7 +48,7 @@ def test_module_readme_is_up_to_date(module: Path):
         assert text.count(f"<!-- /{section}") == 1
 
 
-@pytest.mark.parametrize("folder", ROOTS, ids=named)
+@pytest.mark.parametrize("folder", ROOTS, ids=relative_name)
 def test_every_variable_and_output_is_described_and_typed(folder: Path):
     for name, variable in blocks(folder, "variable").items():
         assert {"description", "type"} <= variable.keys(), name
@@ -56,21 +56,21 @@ def test_every_variable_and_output_is_described_and_typed(folder: Path):
         assert "description" in output, name
 
 
-@pytest.mark.parametrize("module", MODULES, ids=named)
+@pytest.mark.parametrize("module", MODULES, ids=relative_name)
 def test_every_validation_has_a_failing_case(module: Path):
     refused = re.findall(r"expect_failures = \[var\.(\w+)\]", assertions_of(module))
     for name, variable in blocks(module, "variable").items():
         assert refused.count(name) >= len(variable.get("validation", [])), name
 
 
-@pytest.mark.parametrize("module", MODULES, ids=named)
+@pytest.mark.parametrize("module", MODULES, ids=relative_name)
 def test_permissions_triggers_and_alerts_have_assertions(module: Path):
     text = assertions_of(module)
     resources = {name for name in blocks(module, "resource") if NEEDS_ASSERTION.search(name)}
     assert {name for name in resources if name not in text} == set()
 
 
-@pytest.mark.parametrize("folder", ROOTS, ids=named)
+@pytest.mark.parametrize("folder", ROOTS, ids=relative_name)
 def test_every_folder_is_tested_under_mock_providers_only(folder: Path):
     text = assertions_of(folder)
     may_use_provider = any(blocks(folder, kind) for kind in ("resource", "data", "module"))
@@ -82,7 +82,7 @@ def test_every_folder_is_tested_under_mock_providers_only(folder: Path):
 
 def test_no_broad_or_destructive_role_is_granted():
     grants = [
-        f"{named(path)}: {role[0]}"
+        f"{relative_name(path)}: {role[0]}"
         for path in SOURCES
         for role in BROAD_ROLES.finditer(path.read_text(encoding="utf-8"))
     ]
@@ -90,7 +90,7 @@ def test_no_broad_or_destructive_role_is_granted():
 
 
 def test_project_roles_are_granted_in_one_module():
-    places = {named(path) for path in SOURCES if "google_project_iam" in path.read_text(encoding="utf-8")}
+    places = {relative_name(path) for path in SOURCES if "google_project_iam" in path.read_text(encoding="utf-8")}
     assert places == {"modules/functions-gcp/identities.tf", "modules/functions-gcp/main.tf"}
 
 
@@ -115,23 +115,29 @@ def test_replaced_function_gets_its_invoker_binding():
 
 
 def test_no_alert_uses_a_log_based_metric():
-    assert [named(path) for path in SOURCES if "google_logging_metric" in path.read_text(encoding="utf-8")] == []
+    assert [
+        relative_name(path) for path in SOURCES if "google_logging_metric" in path.read_text(encoding="utf-8")
+    ] == []
 
 
 def test_iam_bindings_are_additive():
-    offenders = [named(path) for path in SOURCES if re.search(r'"google_\w+_iam_(binding|policy)"', path.read_text())]
+    offenders = [
+        relative_name(path) for path in SOURCES if re.search(r'"google_\w+_iam_(binding|policy)"', path.read_text())
+    ]
     assert offenders == []
 
 
 def test_no_static_credentials_are_used():
     for path in SOURCES:
         credential = STATIC_CREDENTIALS.search(path.read_text(encoding="utf-8"))
-        assert not credential, f"{named(path)}: {credential}"
+        assert not credential, f"{relative_name(path)}: {credential}"
 
 
 def test_storage_keys_stay_out_of_the_state():
     """A data source for an Azure storage account would copy the account's keys into Terraform's state."""
-    assert [named(folder) for folder in ROOTS for name in blocks(folder, "data") if "storage_account." in name] == []
+    assert [
+        relative_name(folder) for folder in ROOTS for name in blocks(folder, "data") if "storage_account." in name
+    ] == []
 
 
 def test_the_examples_for_real_data_keep_their_default_region():
@@ -145,7 +151,7 @@ def test_the_examples_for_real_data_keep_their_default_region():
     assert defaults == {"client-azure": "westeurope", "parent-azure": "westeurope", "try-it-azure": "swedencentral"}
 
 
-@pytest.mark.parametrize("root", sorted(INFRA.glob("compatibility/*/*/")), ids=named)
+@pytest.mark.parametrize("root", sorted(INFRA.glob("compatibility/*/*/")), ids=relative_name)
 def test_earlier_examples_still_fit_the_modules(root: Path):
     """`make terraform` also validates these earlier examples with the real providers."""
     ((name, call),) = blocks(root, "module").items()
@@ -186,7 +192,7 @@ def test_all_folders_ask_for_the_same_versions():
     assert len(terraform_versions) == 1
 
 
-@pytest.mark.parametrize("module", MODULES, ids=named)
+@pytest.mark.parametrize("module", MODULES, ids=relative_name)
 def test_shared_inputs_reach_every_submodule(module: Path):
     inputs = {"kms_key", "kms_repository", "customer_managed_key", "access_logs"}
     inputs |= {"vpc_connector", "subnet_id", "timer_region"}

@@ -9,7 +9,7 @@ import pytest
 
 from fedbucket.local.emulators.azure_tools import find_azurite
 from tests.support.checkout import ROOT
-from tests.support.ui.tutorial import Reader
+from tests.support.ui.tutorial import TutorialRunner
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +45,7 @@ def test_the_tutorial_prints_what_it_shows(installed, cloud, tmp_path, tmp_path_
         install_azure_tools(installed, cache)
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
     overrides = {"PATH": f"{installed.environment / 'bin'}{os.pathsep}{os.environ['PATH']}", "XDG_CACHE_HOME": cache}
-    with Reader(tmp_path, inherited | overrides, cloud) as reader:
+    with TutorialRunner(tmp_path, inherited | overrides, cloud) as reader:
         reader.follow(is_short=cloud == "azure")
     accuracies = re.findall(r"test accuracy: (\d\.\d\d)", reader.output)
     assert len(accuracies) == 3  # each site prints the accuracy of the same final model

@@ -14,7 +14,7 @@ from fedbucket.local.forked_clients import can_fork
 from fedbucket.local.run import run_federation
 from fedbucket.protocol import keys
 from fedbucket.reports.runs.folder import read_folder
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.ui.command_line import ROUNDS, model_of, new_federation
 
 # Runs the command line with three forks, even though the study is small and the machine may have only one core.
@@ -85,7 +85,7 @@ def inject_into_forks(clinic: Path, mark: Path, statement: str) -> None:
 def test_forks_give_the_model_of_a_single_process(clinic: Path, tmp_path: Path, statement: str) -> None:
     mark = tmp_path / "trained"
     inject_into_forks(clinic, mark, statement)
-    stderr = start_simulation(clinic).communicate(timeout=PATIENCE)[1]
+    stderr = start_simulation(clinic).communicate(timeout=WAIT_TIMEOUT)[1]
     assert mark.exists(), "no site was trained in a fork"
     assert model_of(tmp_path / "runs/simulated") == model_of(tmp_path / "runs/clinic"), stderr
 
@@ -106,11 +106,11 @@ def test_interrupt_ends_all_forks(clinic: Path, tmp_path: Path) -> None:
     mark = tmp_path / "trains"
     inject_into_forks(clinic, mark, "time.sleep(600)")
     with start_simulation(clinic) as process:
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         while not mark.exists() and time.monotonic() < deadline:
             time.sleep(0.01)
         os.killpg(process.pid, signal.SIGINT)  # like Ctrl-C in a terminal, this also reaches the forks
-        stderr = process.communicate(timeout=PATIENCE)[1]
+        stderr = process.communicate(timeout=WAIT_TIMEOUT)[1]
     assert process.returncode == 130, stderr
     assert "Traceback" not in stderr
     with pytest.raises(ProcessLookupError):  # no process of the group is left
@@ -120,10 +120,12 @@ def test_interrupt_ends_all_forks(clinic: Path, tmp_path: Path) -> None:
 @pytest.mark.lengthy
 def test_no_fork_outlives_a_killed_process(clinic: Path, tmp_path: Path) -> None:
     # The main process has started a new session, so the session id is its process id.
-    kill_main_process = f"import os, signal, time; os.kill(os.getsid(0), signal.SIGKILL); time.sleep({2 * PATIENCE})"
+    kill_main_process = (
+        f"import os, signal, time; os.kill(os.getsid(0), signal.SIGKILL); time.sleep({2 * WAIT_TIMEOUT})"
+    )
     inject_into_forks(clinic, tmp_path / "kills", kill_main_process)
     with start_simulation(clinic) as process:
-        process.communicate(timeout=PATIENCE)  # returns when the last fork has closed its standard error
+        process.communicate(timeout=WAIT_TIMEOUT)  # returns when the last fork has closed its standard error
     assert process.returncode == -signal.SIGKILL
 
 
@@ -133,7 +135,7 @@ def test_multithreaded_task_hangs_no_fork(clinic: Path) -> None:
         task.write(MULTITHREADED_TRAIN)
     with start_simulation(clinic) as process:
         try:
-            stderr = process.communicate(timeout=PATIENCE)[1]
+            stderr = process.communicate(timeout=WAIT_TIMEOUT)[1]
         finally:
             process.kill()
     assert process.returncode == 0, stderr

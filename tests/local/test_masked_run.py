@@ -11,7 +11,7 @@ import pytest
 
 from examples.masked import mask
 from fedbucket.studies.create import new_federation
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 
 ROUNDS = 4
 pytestmark = pytest.mark.slow
@@ -23,7 +23,7 @@ def command(out: str, *options: str) -> list[str]:
 
 def run_to_end(folder: Path, out: str, *options: str) -> bytes:
     """Run the federation to its end, and return the final model."""
-    subprocess.run(command(out, *options), cwd=folder, check=True, capture_output=True, timeout=PATIENCE)
+    subprocess.run(command(out, *options), cwd=folder, check=True, capture_output=True, timeout=WAIT_TIMEOUT)
     return (folder / out / "model.safetensors").read_bytes()
 
 
@@ -60,7 +60,7 @@ def test_kills_at_every_step_do_not_change_the_model(
     )
     for pattern in patterns:
         with subprocess.Popen(command("killed"), cwd=folder, stderr=subprocess.DEVNULL) as process:
-            deadline = time.monotonic() + PATIENCE
+            deadline = time.monotonic() + WAIT_TIMEOUT
             while not any(parent.glob(pattern)) and process.poll() is None and time.monotonic() < deadline:
                 time.sleep(0.002)
             os.kill(process.pid, signal.SIGKILL)

@@ -15,7 +15,7 @@ from fedbucket.local import executor, pool
 from fedbucket.local.run import run_federation
 from fedbucket.protocol.errors import RunStopped
 from fedbucket.reports.runs.folder import RunFolder, read_folder
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.ui.command_line import new_federation
 
 # Appended to a task, so that each worker records its environment variable and a random number when it loads the task.
@@ -42,7 +42,7 @@ def test_workers_get_the_runs_environment_and_fresh_seeds(tmp_path: Path) -> Non
     notes.mkdir()
     with (settings.parent / "task.py").open("a") as task:
         task.write(RECORD_ENVIRONMENT)
-    subprocess.run([sys.executable, "-c", TWO_RUNS], cwd=tmp_path, check=True, timeout=PATIENCE)
+    subprocess.run([sys.executable, "-c", TWO_RUNS], cwd=tmp_path, check=True, timeout=WAIT_TIMEOUT)
     records = [note.read_text().split() for note in notes.iterdir()]
     assert {run_name for run_name, _ in records} == {"first", "second"}
     assert len({number for _, number in records}) == len(records) > 2
@@ -67,8 +67,8 @@ def test_stopping_a_run_ends_only_its_workers(tmp_path: Path, reason: type[BaseE
     settings = new_federation(tmp_path)
     started_marker = tmp_path / "trains"
     with (settings.parent / "task.py").open("a") as task:
-        task.write(f"\nPath({str(started_marker)!r}).touch()\nimport time\ntime.sleep({PATIENCE})\n")
-    unrelated_process = multiprocessing.get_context("spawn").Process(target=time.sleep, args=(PATIENCE,))
+        task.write(f"\nPath({str(started_marker)!r}).touch()\nimport time\ntime.sleep({WAIT_TIMEOUT})\n")
+    unrelated_process = multiprocessing.get_context("spawn").Process(target=time.sleep, args=(WAIT_TIMEOUT,))
     unrelated_process.start()
     handler = signal.getsignal(signal.SIGINT)  # SIG_IGN if a shell script runs the tests in the background
     try:
@@ -77,7 +77,7 @@ def test_stopping_a_run_ends_only_its_workers(tmp_path: Path, reason: type[BaseE
             while not started_marker.exists() and not training.done():
                 time.sleep(0.01)
             raise reason
-        assert isinstance(training.exception(timeout=PATIENCE / 2), pool.BrokenProcessPool)
+        assert isinstance(training.exception(timeout=WAIT_TIMEOUT / 2), pool.BrokenProcessPool)
         assert unrelated_process.is_alive()
         assert signal.getsignal(signal.SIGINT) is handler
     finally:
@@ -137,7 +137,7 @@ ONE_WAITS_AND_ONE_DIES = f"""
 def train(model, source, round_):
     import os, time
     next(model.parameters()).data += 0.1
-    for role, action in (("waits", lambda: time.sleep({2 * PATIENCE})), ("dies", lambda: os._exit(1))):
+    for role, action in (("waits", lambda: time.sleep({2 * WAIT_TIMEOUT})), ("dies", lambda: os._exit(1))):
         try:
             os.mkdir(role)
         except FileExistsError:
@@ -164,7 +164,9 @@ def run_unguarded_script(folder: Path, task: str = "", setup: str = "") -> str:
     with (new_federation(folder).parent / "task.py").open("a") as file:
         file.write(task)
     (folder / "script.py").write_text(UNGUARDED.format(setup=setup))
-    done = subprocess.run([sys.executable, "script.py"], cwd=folder, capture_output=True, text=True, timeout=PATIENCE)
+    done = subprocess.run(
+        [sys.executable, "script.py"], cwd=folder, capture_output=True, text=True, timeout=WAIT_TIMEOUT
+    )
     assert done.returncode == 0, done.stderr
     return done.stderr
 

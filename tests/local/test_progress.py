@@ -9,7 +9,7 @@ from io import StringIO
 import pytest
 
 from fedbucket.local.progress import Progress
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.ui.terminal import terminal
 
 CLIENTS = [f"client-{number:02d}" for number in range(1, 11)]
@@ -63,12 +63,12 @@ WARNING_SCRIPT = (
 def test_warning_replaces_the_live_line() -> None:
     """The output starts with a carriage return and the control code that erases the line."""
     with terminal(80) as (out, reader):
-        subprocess.run([sys.executable, "-c", WARNING_SCRIPT], stderr=out, check=True, timeout=PATIENCE)
+        subprocess.run([sys.executable, "-c", WARNING_SCRIPT], stderr=out, check=True, timeout=WAIT_TIMEOUT)
         assert os.read(reader, 10_000).decode() == "\r\x1b[Ka withdrawal\r\n"
 
 
 def test_logged_warning_has_no_control_codes() -> None:
-    done = subprocess.run([sys.executable, "-c", WARNING_SCRIPT], capture_output=True, check=True, timeout=PATIENCE)
+    done = subprocess.run([sys.executable, "-c", WARNING_SCRIPT], capture_output=True, check=True, timeout=WAIT_TIMEOUT)
     assert done.stderr == b"a withdrawal\n"
 
 

@@ -36,7 +36,7 @@ def xfs(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.slow
-def test_an_update_takes_no_room_beside_its_release(xfs: Path) -> None:
+def test_update_shares_disk_blocks_with_its_release(xfs: Path) -> None:
     run = RunFolder(xfs)
     run.state("birch").create(RELEASE, DATA)
     before = shutil.disk_usage(xfs).used

@@ -8,7 +8,7 @@ from fedbucket.protocol.stores.memory import MemoryStore
 
 
 @pytest.mark.parametrize("federation", ["orchard", "valley.orchard"])
-def test_every_guess_finds_the_newest_model(federation):
+def test_newest_model_is_found_from_any_starting_round(federation):
     store = MemoryStore(lambda: 0.0)
     assert find_newest_model_from(store, federation, 0) is None
     # The search lists ten rounds at a time, so the models and the guesses span several groups of ten.

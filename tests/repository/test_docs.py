@@ -41,7 +41,7 @@ from fedbucket.reports.runs.folder import LocalSettings
 from fedbucket.ui.cli import main
 from tests.support.checkout import copy_checkout
 from tests.support.data.tables import table_settings
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.settings import CLIENTS, federation_settings
 
 ROOT = Path(__file__).parents[2]
@@ -151,7 +151,7 @@ def run_step(step: tuple[str, str], folder: Path) -> str | None:
         command = ["bash", "-ec", re.sub(r"^make\b", f"make{skip_installation}", content)]
     inherited = ("MAKE", "MFLAGS", "PYTEST")  # variables of the make and pytest processes that run this test
     environment = {name: value for name, value in os.environ.items() if not name.startswith(inherited)}
-    process = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=PATIENCE)
+    process = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=WAIT_TIMEOUT)
     if process.returncode:
         return f"{content}\n{process.stdout[-2000:]}\n{process.stderr[-2000:]}"
     return None
@@ -361,7 +361,7 @@ def test_format_program_reproduces_the_models(tmp_path: Path) -> None:
     (program,) = (content for _, content in blocks(FORMAT, "python") if "def next_model" in content)
     (tmp_path / "check.py").write_text(program, encoding="utf-8")
     command = [sys.executable, str(tmp_path / "check.py"), str(bucket.root), settings.name]
-    process = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+    process = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_TIMEOUT)
     assert process.stdout.splitlines() == ["000001.safetensors good", "000002.safetensors good"], process.stderr
 
 

@@ -47,7 +47,7 @@ from tests.support.federations.private import (
     gaussian_epsilon,
 )
 from tests.support.settings import federation_settings
-from tests.support.stores.buckets import Bucket, answers, contents
+from tests.support.stores.buckets import Bucket, contents, state_without_agreement
 from tests.support.stores.permitted import inbox_of_parent
 
 both_units = pytest.mark.parametrize("mechanism", ["client", "example"])
@@ -224,14 +224,14 @@ def test_settings_changed_mid_run_are_refused(changes: dict[str, object], round_
     if round_ == 1:
         federation.train()
         publish(federation, 1)
-    state_before = answers(federation.states["alder"])
+    state_before = state_without_agreement(federation.states["alder"])
     uploads = federation.uploads()
     agreed = {"rounds": 2, "quorum": 2, "privacy": MECHANISMS["client"]}
     weaker_settings = federation_settings(PAIR, **(agreed | changes))
     federation.parent_bucket.replace(str(keys.Settings("orchard")), weaker_settings.to_bytes())
     with pytest.raises(ConsentRefused, match="settings_sha256 is pinned"):
         federation.train(round_=round_)
-    assert answers(federation.states["alder"]) == state_before
+    assert state_without_agreement(federation.states["alder"]) == state_before
     assert federation.uploads() == uploads
 
 

@@ -17,10 +17,10 @@ import pytest
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.deployment.self_hosted.client_loop import Participation
-from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.federations.masked import FIVE_CLIENTS, MaskedFederation, masked_settings
 from tests.support.settings import PRIVATE
 
-HONEST = FIVE[1:]
+HONEST = FIVE_CLIENTS[1:]
 
 
 def complain(federation: MaskedFederation, about: str, round_: int) -> None:
@@ -48,9 +48,9 @@ def run_with_attacker(
         client_rounds.train(federation.client(client), "orchard", round_)
 
     for client, round_ in dropouts:
-        federation.instead[client, round_] = partial(only_upload, client, round_)
+        federation.overrides[client, round_] = partial(only_upload, client, round_)
     for round_ in range(federation.settings.rounds):
-        federation.instead["alder", round_] = partial(alder, round_)
+        federation.overrides["alder", round_] = partial(alder, round_)
     federation.run()
 
 
@@ -89,7 +89,7 @@ def test_falsely_accused_client_returns_after_an_absence() -> None:
         if round_ == 0:
             upload_or_accuse_birch(federation)
 
-    federation.instead["birch", 3] = lambda: None  # birch is absent from round 3
+    federation.overrides["birch", 3] = lambda: None  # birch is absent from round 3
     run_with_attacker(federation, alder, dropouts={("cedar", 0)})
     averaged = [federation.summary(round_).averaged for round_ in range(6)]
     assert averaged == [
@@ -112,9 +112,9 @@ def test_excluded_client_neither_trains_nor_pays(
     began = federation.clock.now
 
     # Cedar uploads, but does not help to unmask.
-    federation.instead["cedar", 0] = lambda: client_rounds.train(federation.client("cedar"), "orchard", 0)
-    federation.instead["alder", 0] = lambda: upload_or_accuse_birch(federation)
-    federation.instead["birch", 1] = lambda: Participation(federation.client("birch"), alone=True).poll()
+    federation.overrides["cedar", 0] = lambda: client_rounds.train(federation.client("cedar"), "orchard", 0)
+    federation.overrides["alder", 0] = lambda: upload_or_accuse_birch(federation)
+    federation.overrides["birch", 1] = lambda: Participation(federation.client("birch"), alone=True).poll()
     caplog.set_level(logging.INFO)
     federation.run()
     assert "skipped: this site is excluded" in caplog.text

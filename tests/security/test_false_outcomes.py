@@ -16,7 +16,7 @@ from fedbucket.aggregator.unmasking import decide_outcome
 from fedbucket.client import rounds as client_rounds
 from fedbucket.protocol import keys
 from fedbucket.protocol.records import Outcome, Shares
-from tests.support.federations.masked import FIVE, MaskedFederation
+from tests.support.federations.masked import FIVE_CLIENTS, MaskedFederation
 from tests.support.federations.unmasking import garble_shares, outcome, replace_object, start_unmasking
 
 VOID: dict[str, Any] = {"void_because": "answers", "secrets": {}}  # claims that too few clients answered
@@ -30,7 +30,7 @@ def answered(*cheated_clients: str) -> MaskedFederation:
     """
     federation = start_unmasking()
     garble_shares(federation, "birch", cheated_clients)
-    for client in FIVE:
+    for client in FIVE_CLIENTS:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     federation.clock.advance(1)
     return federation

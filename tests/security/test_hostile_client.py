@@ -20,7 +20,7 @@ from fedbucket.protocol.stores import Store, put
 from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.protocol.weights import layout
 from fedbucket.reports.content.bucket import read_bucket
-from tests.support.federations.arithmetic import FIRST, mean, model_file, reference, trained, update_file
+from tests.support.federations.arithmetic import FIRST, mean, model_file, reference, trained_weights, update_file
 from tests.support.federations.federation import Federation
 from tests.support.settings import CLIENTS, EXAMPLES, PRIVATE, federation_settings
 from tests.support.stores.buckets import contents
@@ -43,7 +43,7 @@ def honest_update(round_: int = 0, **metadata: str) -> bytes:
     """Return the update that birch would normally upload, with `metadata` added."""
     models_so_far = reference(federation_settings(), [CLIENTS] * round_)
     model = layout.load(models_so_far[round_])
-    return update_file(trained(model, "birch", round_), "birch", round_, **metadata)
+    return update_file(trained_weights(model, "birch", round_), "birch", round_, **metadata)
 
 
 # Forged and replayed updates.
@@ -65,7 +65,7 @@ def test_replayed_update_is_rejected(replayed: keys.Answer, code: str):
         # Birch cannot read alder's updates, so assume that alder has handed them over.
         as_birch(federation).create(update_key(1), federation.parent_bucket.read(str(replayed)))
 
-    federation.instead[("birch", 1)] = replay
+    federation.overrides[("birch", 1)] = replay
     federation.run()
     assert federation.summary(1).rejected == {"birch": code}
     assert federation.models == reference(federation.settings, [CLIENTS, ("alder", "cedar"), CLIENTS])
@@ -74,15 +74,15 @@ def test_replayed_update_is_rejected(replayed: keys.Answer, code: str):
 def test_claimed_weight_is_ignored():
     federation = Federation()
     claims = {"num_examples": "1000000000", "examples": "1000000000", "weight": "1e9"}
-    federation.instead[("birch", 0)] = lambda: put(as_birch(federation), update_key(), honest_update(**claims))
+    federation.overrides[("birch", 0)] = lambda: put(as_birch(federation), update_key(), honest_update(**claims))
     assert federation.run().models == reference(federation.settings, [CLIENTS] * 3)
 
 
 def test_false_claim_of_noise_is_not_detected():
     federation = Federation(federation_settings(privacy=PRIVATE)).start()
     agreed = {name: PRIVATE[name] for name in ("mechanism", "unit", "clip_norm")} | {"adjacency": "replace-one"}
-    lie = agreed | {"epsilon_round": 1e-9, "noise_multiplier": -1, "sigma": "infinite"}
-    as_birch(federation).create(update_key(), honest_update(privacy=json.dumps(lie)))
+    false_statement = agreed | {"epsilon_round": 1e-9, "noise_multiplier": -1, "sigma": "infinite"}
+    as_birch(federation).create(update_key(), honest_update(privacy=json.dumps(false_statement)))
     parent_rounds.record(federation.parent, keys.Answer("orchard", "birch", 0))
     assert federation.receipt("birch", 0).outcome == "accepted"
 
@@ -96,7 +96,7 @@ def test_norm_bound_limits_a_clients_influence():
     at_the_bound = {name: array + shift for name, array in unchanged.items()}
     for client in CLIENTS:
         update = update_file(at_the_bound if client == "birch" else unchanged, client, 0)
-        federation.instead[(client, 0)] = lambda client=client, update=update: federation.upload(client, 0, update)
+        federation.overrides[(client, 0)] = lambda client=client, update=update: federation.upload(client, 0, update)
     federation.run()
     assert federation.summary(0).averaged == CLIENTS
     next_model = layout.load(federation.models[1])
@@ -108,9 +108,9 @@ def test_norm_bound_limits_a_clients_influence():
 @pytest.mark.parametrize(
     "update",
     [
-        update_file(trained(FIRST, "birch", 0) | {"\x1b[31m\n": np.zeros(2, np.float32)}, "birch", 0),
-        update_file(trained(FIRST, "birch", 0), "birch\x1b[31m\n", 0),
-        update_file(trained(FIRST, "birch", 0), "birch", 0, metrics='{"\x1b[31m": 1, "\x1b[31m": 2}'),
+        update_file(trained_weights(FIRST, "birch", 0) | {"\x1b[31m\n": np.zeros(2, np.float32)}, "birch", 0),
+        update_file(trained_weights(FIRST, "birch", 0), "birch\x1b[31m\n", 0),
+        update_file(trained_weights(FIRST, "birch", 0), "birch", 0, metrics='{"\x1b[31m": 1, "\x1b[31m": 2}'),
         b"\x02\0\0\0\0\0\0\0\x1b[31m\n",  # a header length of 2, followed by an escape sequence instead of JSON
     ],
     ids=["tensor", "client", "metrics", "bytes"],
@@ -127,7 +127,7 @@ def test_receipt_escapes_control_characters(update: bytes):
 
 def test_second_upload_to_a_key_is_refused():
     federation = Federation()
-    federation.instead[("birch", 0)] = lambda: as_birch(federation).create(update_key(), honest_update())
+    federation.overrides[("birch", 0)] = lambda: as_birch(federation).create(update_key(), honest_update())
     federation.start().deliver_until(keys.Receipt("orchard", 0, "birch"))
     with pytest.raises(AlreadyExists):
         as_birch(federation).create(update_key(), b"another answer")
@@ -144,7 +144,7 @@ def test_first_of_update_and_withdrawal_counts(first: str):
         for key, data in answers:
             put(as_birch(federation), key, data)
 
-    federation.instead[("birch", 0)] = upload_both
+    federation.overrides[("birch", 0)] = upload_both
     federation.run(duplicates=True)
     averaged = CLIENTS if first == "update" else ("alder", "cedar")
     assert federation.models == reference(federation.settings, [averaged, CLIENTS, CLIENTS])
@@ -257,7 +257,7 @@ def test_early_answers_are_validated_when_rounds_open():
             update = honest_update(round_) if round_ < 2 else honest_update(0)
             as_birch(federation).create(update_key(round_), update)
 
-    federation.instead = {("birch", 0): in_advance, ("birch", 1): lambda: None, ("birch", 2): lambda: None}
+    federation.overrides = {("birch", 0): in_advance, ("birch", 1): lambda: None, ("birch", 2): lambda: None}
     federation.run()
     assert federation.models == reference(federation.settings, [CLIENTS, CLIENTS, ("alder", "cedar")])
     assert federation.summary(2).rejected == {"birch": "wrong-round"}
@@ -297,17 +297,17 @@ def test_metric_above_the_limit_is_rejected():
 def test_client_needed_for_the_quorum_can_end_the_run():
     federation = Federation(federation_settings(quorum=3, rounds=9))
     for round_ in range(9):
-        federation.instead[("birch", round_)] = lambda round_=round_: federation.upload("birch", round_, None)
+        federation.overrides[("birch", round_)] = lambda round_=round_: federation.upload("birch", round_, None)
     assert federation.run().ending().reason == "void"
     assert federation.ending().round == 3  # three void rounds in a row end a run
 
 
-def test_a_free_rider_is_averaged_like_everybody():
+def test_free_rider_is_averaged():
     federation = Federation(federation_settings(rounds=1))
     unchanged = {name: array for name, array in FIRST.items() if array.dtype.kind == "f"}
-    federation.instead[("birch", 0)] = lambda: put(
+    federation.overrides[("birch", 0)] = lambda: put(
         as_birch(federation), update_key(), update_file(unchanged, "birch", 0)
     )
-    updates = {client: trained(FIRST, client, 0) for client in CLIENTS} | {"birch": unchanged}
+    updates = {client: trained_weights(FIRST, client, 0) for client in CLIENTS} | {"birch": unchanged}
     members = [(updates[client], EXAMPLES[client]) for client in CLIENTS]
     assert federation.run().models[1] == model_file(federation.settings, 1, mean(members, FIRST), "rounds")

@@ -22,18 +22,18 @@ from fedbucket.protocol.stores.file import FileStore
 from fedbucket.protocol.weights import layout
 from tests.security.regressions.swap import mapped
 from tests.support.federations.arithmetic import model_file
-from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.federations.masked import FIVE_CLIENTS, MaskedFederation, masked_settings
 from tests.support.stores.buckets import contents
 from tests.support.stores.watched import WatchedStore
 
-HONEST = list(FIVE[1:])
+HONEST = list(FIVE_CLIENTS[1:])
 UNMASK_ANSWER = keys.UnmaskAnswer("orchard", "alder", 0)
 
 
 def after_uploads() -> MaskedFederation:
     """Return a federation of one round in which all clients have uploaded, and the parent has not run since."""
     federation = MaskedFederation(masked_settings(rounds=1)).start()
-    for client in FIVE:
+    for client in FIVE_CLIENTS:
         client_rounds.train(federation.client(client), "orchard", 0)
     return federation
 
@@ -88,13 +88,13 @@ def test_receipt_names_the_validated_bytes(
             assert update is None or update.sha256 == sha256(original)
 
 
-def test_a_spoiled_sum_leaves_a_model_that_can_be_trained() -> None:
+def test_model_stays_trainable_after_a_corrupt_sum() -> None:
     """Masks hide which update corrupted a sum, and an infinite weight would end all training."""
     settings = masked_settings(rounds=1)
     initial_weights = {"layer.weight": np.zeros(3, np.float16)}
     federation = MaskedFederation(settings)
     parent_rounds.start(federation.parent_bucket, settings, model_file(settings, 0, initial_weights))
-    for client in FIVE:
+    for client in FIVE_CLIENTS:
         client_rounds.train(federation.client(client), "orchard", 0)
     key = keys.Answer("orchard", "alder", 0)
     upload = federation.parent_bucket.read(str(key))
@@ -103,7 +103,7 @@ def test_a_spoiled_sum_leaves_a_model_that_can_be_trained() -> None:
     replace_upload(federation, key, layout.dump(tensors, layout.layout_of(upload).metadata))
     federation.offline.add("alder")
     federation.run()
-    assert federation.summary(0).averaged == FIVE
+    assert federation.summary(0).averaged == FIVE_CLIENTS
     # The weights are limited to the largest finite float16.
     np.testing.assert_array_equal(layout.load(federation.models[1])["layer.weight"], np.float16(65504))
 
@@ -127,7 +127,7 @@ def with_field(field: str, value: object) -> Any:
 def test_invalid_answer_is_ignored(change: Any) -> None:
     federation = after_uploads()
     federation.sweep_parent()
-    for client in FIVE:
+    for client in FIVE_CLIENTS:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     replace_upload(federation, UNMASK_ANSWER, change(federation.parent_bucket.read(str(UNMASK_ANSWER))))
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
@@ -141,14 +141,14 @@ def test_harmless_complaint_excludes_nobody() -> None:
     federation = MaskedFederation(masked_settings(rounds=2)).start()
     federation.deliver_until(keys.UnmaskTicket("orchard", 0))
     federation.events.clear()
-    for client in FIVE:
+    for client in FIVE_CLIENTS:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     complaint = json.loads(federation.parent_bucket.read(str(UNMASK_ANSWER)))
     complaint["shares"]["birch"] = None  # alder claims that birch sent it an invalid share
     replace_upload(federation, UNMASK_ANSWER, json.dumps(complaint).encode())
     federation.offline.add("alder")
     federation.run()
-    assert [federation.summary(round_).averaged for round_ in range(2)] == [FIVE, tuple(HONEST)]
+    assert [federation.summary(round_).averaged for round_ in range(2)] == [FIVE_CLIENTS, tuple(HONEST)]
 
 
 def test_broken_inbox_does_not_block_unmasking(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -25,23 +25,23 @@ from fedbucket.protocol.records import UnmaskAnswer
 from fedbucket.protocol.stores import exists
 from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST
-from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.federations.masked import FIVE_CLIENTS, MaskedFederation, masked_settings
 from tests.support.federations.unmasking import outcome, replace_object, request, start_unmasking
 from tests.support.settings import PRIVATE
 
-HONEST = FIVE[1:]  # all but alder, the faulty client in these tests
+HONEST = FIVE_CLIENTS[1:]  # all but alder, the faulty client in these tests
 # Edits the tensors and the metadata of an upload in place.
 Change = Callable[[MaskedFederation, dict[str, Any], dict[str, str]], None]
 
 
-def answer_all(federation: MaskedFederation, clients: tuple[str, ...] = FIVE) -> None:
+def answer_all(federation: MaskedFederation, clients: tuple[str, ...] = FIVE_CLIENTS) -> None:
     for client in clients:
         client_rounds.unmask(federation.client(client), "orchard", 0)
 
 
 def test_any_sufficient_answers_give_the_same_model() -> None:
     models = set()
-    for responders in combinations(FIVE, 4):
+    for responders in combinations(FIVE_CLIENTS, 4):
         federation = start_unmasking()
         uploads = federation.folder("updates/")
         answer_all(federation, responders)
@@ -54,7 +54,7 @@ def test_any_sufficient_answers_give_the_same_model() -> None:
 
 def test_parent_waits_to_replace_a_forged_answer() -> None:
     federation = start_unmasking()
-    answer_all(federation, FIVE[:4])
+    answer_all(federation, FIVE_CLIENTS[:4])
     key = keys.UnmaskAnswer("orchard", "alder", 0)
     honest = UnmaskAnswer.from_bytes(federation.parent_bucket.read(str(key)), str(key))
     wrong_share = {"birch": honest.shares["cedar"]}
@@ -91,7 +91,7 @@ def test_unreadable_answer_does_not_block_the_deadline() -> None:
 def test_a_parent_that_can_read_no_answer_blames_nobody() -> None:
     federation = start_unmasking()
     answer_all(federation)
-    make_unreadable(federation, *FIVE)
+    make_unreadable(federation, *FIVE_CLIENTS)
     federation.clock.advance(10**7)  # far past the deadline for answers
     with pytest.raises(Refused, match="refused with 400"):
         parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
@@ -147,9 +147,9 @@ def test_replayed_shares_exclude_their_client(change: Change) -> None:
             change(federation, tensors, metadata)
             replace_object(federation, uploaded, layout.dump(tensors, metadata))
 
-    federation.instead["alder", 1] = upload_changed_update  # runs in place of alder's handler in round 1
+    federation.overrides["alder", 1] = upload_changed_update  # runs in place of alder's handler in round 1
     federation.run()
-    assert [federation.summary(round_).averaged for round_ in range(3)] == [FIVE, (), HONEST]
+    assert [federation.summary(round_).averaged for round_ in range(3)] == [FIVE_CLIENTS, (), HONEST]
     assert {dealer for dealer, _ in outcome(federation, 1).disputes} == {"alder"}
 
 
@@ -179,7 +179,7 @@ def test_late_update_keeps_its_self_mask() -> None:
 def test_replayed_model_reveals_an_update_without_dp() -> None:
     """Training from the same weights repeats each update, so the two sums differ by the missing client's update."""
     federation = MaskedFederation(masked_settings(rounds=2))
-    shifts = {client: float(number) for number, client in enumerate(FIVE, start=1)}
+    shifts = {client: float(number) for number, client in enumerate(FIVE_CLIENTS, start=1)}
     for client, shift in shifts.items():
         learned = Learned({name: np.full(tensor.shape, shift) for name, tensor in FIRST.items()})
         federation.learners[client] = lambda _, learned=learned: learned
@@ -203,7 +203,7 @@ def test_replayed_model_reveals_an_update_without_dp() -> None:
 def test_at_most_one_of_two_cohorts_can_be_unmasked() -> None:
     for deceived_count in range(1, 5):
         federation = start_unmasking()
-        for client in FIVE[:deceived_count]:
+        for client in FIVE_CLIENTS[:deceived_count]:
             original = request(federation, client)
             smaller_cohort = original.model_copy(update={"members": original.members[:4]})
             replace_object(federation, keys.UnmaskRequest("orchard", client, 0), smaller_cohort.to_bytes())

@@ -8,7 +8,7 @@ from fedbucket.aggregator.rounds import Parent
 from fedbucket.client.rounds import Client
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import AccessDenied
-from tests.support.federations.arithmetic import FIRST, reference, trained, update_file
+from tests.support.federations.arithmetic import FIRST, reference, trained_weights, update_file
 from tests.support.federations.federation import Federation
 from tests.support.settings import CLIENTS, PRIVATE, federation_settings
 from tests.support.stores.permitted import (
@@ -68,10 +68,12 @@ def test_client_cannot_write_outside_its_prefix(key: keys.Key):
         birch = federation.client("birch")
         store = birch.open_parent(birch.settings.agreement[0])
         with pytest.raises(AccessDenied):
-            store.create(str(key), update_file(trained(FIRST, "alder", 0), "alder", 0))
-        store.create(str(keys.Answer("orchard", "birch", 0)), update_file(trained(FIRST, "birch", 0), "birch", 0))
+            store.create(str(key), update_file(trained_weights(FIRST, "alder", 0), "alder", 0))
+        store.create(
+            str(keys.Answer("orchard", "birch", 0)), update_file(trained_weights(FIRST, "birch", 0), "birch", 0)
+        )
 
-    federation.instead[("birch", 0)] = forge  # runs in place of birch's handler in round 0
+    federation.overrides[("birch", 0)] = forge  # runs in place of birch's handler in round 0
     assert federation.run().models == reference(federation.settings, [CLIENTS] * 3)
 
 

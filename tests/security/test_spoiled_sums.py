@@ -6,7 +6,7 @@ import pytest
 from fedbucket.aggregator.inspection import status, verify
 from fedbucket.client import rounds as client_rounds
 from fedbucket.protocol.weights import layout
-from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.federations.masked import FIVE_CLIENTS, MaskedFederation, masked_settings
 from tests.support.settings import PRIVATE
 
 UNIFORM = {"name": "fedavg", "weights": "uniform"}
@@ -31,10 +31,10 @@ def spoil(federation: MaskedFederation, client: str, round_: int) -> None:
 @pytest.mark.parametrize("strategy", [UNIFORM, {"name": "fedadam", "learning_rate": 0.1, "weights": "uniform"}])
 def test_implausible_sum_voids_only_its_round(strategy) -> None:
     federation = MaskedFederation(masked_settings(rounds=3, privacy=PRIVATE, strategy=strategy)).start()
-    federation.instead["alder", 1] = lambda: spoil(federation, "alder", 1)
+    federation.overrides["alder", 1] = lambda: spoil(federation, "alder", 1)
     federation.run()
     summaries = [federation.summary(round_) for round_ in range(3)]
-    assert [summary.averaged for summary in summaries] == [FIVE, (), FIVE]
+    assert [summary.averaged for summary in summaries] == [FIVE_CLIENTS, (), FIVE_CLIENTS]
     assert [summary.void_because for summary in summaries] == [None, "norm", None]
     before, after = (layout.load(federation.models[round_]) for round_ in (1, 2))
     for name, tensor in before.items():
@@ -45,7 +45,7 @@ def test_implausible_sum_voids_only_its_round(strategy) -> None:
 def test_three_corrupt_sums_end_the_run() -> None:
     federation = MaskedFederation(masked_settings(rounds=9, privacy=PRIVATE, strategy=UNIFORM)).start()
     for round_ in range(9):
-        federation.instead["alder", round_] = lambda round_=round_: spoil(federation, "alder", round_)
+        federation.overrides["alder", round_] = lambda round_=round_: spoil(federation, "alder", round_)
     federation.run()
     ending = federation.ending()
     assert ending.reason == "void"

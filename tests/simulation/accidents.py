@@ -1,6 +1,6 @@
 """Accidents to a client's private state (pruning, a lost release, a rollback), and their repair.
 
-`Others` calls `Accidents.interfere` when a client uploads an update in a simulated run (a `World`).
+`ExternalActors` calls `Accidents.interfere` when a client uploads an update in a simulated run (a `World`).
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class Accidents:
 
         lost_keys = {release_key}
         # A client detects a rolled-back ledger by its uploads, so roll the ledger back only if they are all intact.
-        if accident == ROLLED_BACK and world.scenario.private and not world.others.lacks_updates(client):
+        if accident == ROLLED_BACK and world.scenario.private and not world.external.lacks_updates(client):
             # The backup predates the round's charge, so that ledger entry and all later entries are lost too.
             charge_digest = layout.layout_of(state.read(release_key)).metadata[ENTRY]
             ledger_keys = [key for key in state.first if key.startswith(keys.LEDGERS)]  # in order of creation
@@ -97,7 +97,7 @@ class Accidents:
         for key in lost_keys:
             state.lose(key)
         if accident == RELEASE_AND_UPLOAD_LOST:
-            world.others.lose(update_key)
+            world.external.lose(update_key)
         world.act(f"an operator restores the private state of {client}", _RESTORED_AFTER, partial(self.restore, client))
 
     def _prune(self, client: str) -> None:

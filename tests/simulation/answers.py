@@ -1,7 +1,7 @@
 """Answers that a client uploads with another tool: valid, late, contradictory or malformed.
 
-An answer is a client's update for a round, or its withdrawal from that round. `Others` writes these files straight into
-the simulated parent bucket, as a person could do without fedbucket.
+An answer is a client's update for a round, or its withdrawal from that round. `ExternalActors` writes these files
+straight into the simulated parent bucket, as a person could do without fedbucket.
 """
 
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from fedbucket.protocol.documents import Document
 from fedbucket.protocol.records import Ticket, Withdrawal
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
-from tests.support.federations.arithmetic import trained, update_file
+from tests.support.federations.arithmetic import trained_weights, update_file
 
 # The wording matters: `files` chooses what to upload, and when, from how each description starts and ends.
 KINDS = (
@@ -44,7 +44,7 @@ def files(
         masked: with secure aggregation, the file that takes the place of the valid update.
     """
     withdrawal = Withdrawal(federation=settings.name, round=round_, client=client).to_bytes()
-    weights = trained(layout.load(model), f"{client} by hand", round_)
+    weights = trained_weights(layout.load(model), f"{client} by hand", round_)
     update = masked or update_file(weights, client, round_)
     nan_weights = {name: array * np.float32("nan") for name, array in weights.items()}
     misshapen_weights = {name: array.reshape(-1)[:2] for name, array in weights.items()}

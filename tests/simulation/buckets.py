@@ -44,7 +44,7 @@ class Bucket(MemoryStore):
         attempts: all attempts to create an object, successful or not, in order.
         first: the first creation of each key, in order.
         known: the content of every object that the bucket has ever held, by digest.
-        twice: keys that were written more than once.
+        created_twice: keys that were written more than once.
         tampered: keys that were replaced or removed, which no party has permission to do.
         seen: the task, the key and the content of each successful `stat`.
         listed: the steps at which each (task, prefix) listing was made.
@@ -58,7 +58,7 @@ class Bucket(MemoryStore):
         self.attempts: list[Creation] = []
         self.first: dict[str, Creation] = {}
         self.known: dict[str, bytes] = {}
-        self.twice: list[str] = []
+        self.created_twice: list[str] = []
         self.tampered: set[str] = set()
         self.seen: set[tuple[str, str, bytes]] = set()
         self.listed: dict[tuple[str, str], list[int]] = {}
@@ -77,7 +77,7 @@ class Bucket(MemoryStore):
         if key not in self.first:
             self.first[key] = attempt
         elif key not in self.tampered:
-            self.twice.append(key)
+            self.created_twice.append(key)
         self._on_created(key)
         return version
 
@@ -104,7 +104,7 @@ class Bucket(MemoryStore):
         """Return whether an object exists now."""
         return str(key) in self._objects
 
-    def had(self, key: object, step: int) -> bool:
+    def existed_at(self, key: object, step: int) -> bool:
         """Return whether an object was created at or before scheduler step `step`."""
         creation = self.first.get(str(key))
         return creation is not None and creation.step <= step

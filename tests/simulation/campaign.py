@@ -14,7 +14,7 @@ from functools import partial
 from multiprocessing import get_context
 
 from tests.simulation.mutants import MUTANTS, Mutant
-from tests.simulation.remembered import remembered
+from tests.simulation.remembered import memoized
 from tests.simulation.schedule import run
 
 _SCHEDULES_PER_CHUNK = 50  # about two seconds of work
@@ -47,7 +47,7 @@ def quiet_and_memoized() -> Iterator[None]:
     previous_level = logging.root.manager.disable
     logging.disable(logging.CRITICAL)
     try:
-        with remembered():
+        with memoized():
             yield
     finally:
         logging.disable(previous_level)

@@ -31,7 +31,7 @@ class Choices(Protocol):
         """Return one of `options` with probability `rate`, and otherwise None for the default behaviour."""
 
 
-class Drawn:
+class RandomChoices:
     """Choices that are drawn from a seeded random generator."""
 
     def __init__(self, seed: int) -> None:
@@ -54,7 +54,7 @@ class Drawn:
         return self.departures[name]
 
 
-class Recorded:
+class ReplayedChoices:
     """Choices that replay all or some of the departures of an earlier schedule."""
 
     def __init__(self, recorded: Mapping[str, str]) -> None:

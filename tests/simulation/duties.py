@@ -88,7 +88,7 @@ def _check_failure(world: World, task: Task, trigger: Trigger, error: BaseExcept
     else:
         round_ = world.newest(task.began)
     # The parent cannot write its ticket where a forged ticket already has the key.
-    occupied_inboxes = {client for client, ticket_round in world.others.forged_tickets if ticket_round == round_}
+    occupied_inboxes = {client for client, ticket_round in world.external.forged_tickets if ticket_round == round_}
     _owes_tickets(world, task, round_, failed_inboxes | occupied_inboxes)
 
 
@@ -102,10 +102,10 @@ def _leaf_errors(error: BaseException) -> Iterator[BaseException]:
 
 def _is_excused(world: World, task: Task, trigger: Trigger, error: BaseException) -> bool:
     """Return whether an injected fault explains an error."""
-    others = world.others
+    others = world.external
     # Interference means that another tool tried to answer for this client, or that its inbox held a forged ticket.
     had_interference = any(client == trigger.actor for client, _ in others.by_hand | others.forged_tickets)
-    was_asked_twice = any(client == trigger.actor for client, _ in others.liars.asked_twice)
+    was_asked_twice = any(client == trigger.actor for client, _ in others.byzantine.asked_twice)
     is_state_damaged = trigger.actor != PARENT and bool(world.states[trigger.actor].tampered)
 
     match error:
@@ -125,7 +125,7 @@ def _is_excused(world: World, task: Task, trigger: Trigger, error: BaseException
             return is_state_damaged or bool(world.parent.tampered)
         case DifferentContent() if trigger.actor == PARENT:
             met_forged_ticket = "/inbox/" in str(error) and bool(others.forged_tickets)
-            met_forged_request = "/requests/" in str(error) and bool(others.liars.asked_twice)
+            met_forged_request = "/requests/" in str(error) and bool(others.byzantine.asked_twice)
             return met_forged_ticket or met_forged_request
         case DifferentContent():
             is_upload_damaged = any(f"/{trigger.actor}/" in key for key in world.parent.tampered)
@@ -164,7 +164,7 @@ def _owes_receipt(world: World, task: Task, key: keys.Answer) -> None:
     name = world.settings.name
     if parent.has(keys.Receipt(name, key.round, key.client)) or parent.has(keys.Model(name, key.round + 1)):
         return
-    if not parent.had(keys.Model(name, key.round), task.began) or not parent.had(key, task.began):
+    if not parent.existed_at(keys.Model(name, key.round), task.began) or not parent.existed_at(key, task.began):
         return
     if (
         str(key) not in parent.tampered
@@ -184,7 +184,7 @@ def _owes_model(world: World, task: Task, round_: int, event_id: str) -> None:
     if not parent.has(cohort_key):
         outcomes = [receipt.outcome for step, receipt in receipts(world, round_) if step <= task.began]
         age = parent.age(keys.Model(name, round_), task.began_at) - _CLOCK_RESOLUTION
-        is_closed, _ = closes(world, round_, outcomes, age)
+        is_closed, _ = closing_decision(world, round_, outcomes, age)
         if is_closed:
             raise Violation("a round that can close is closed", f"{task.name} left round {round_} open")
         return
@@ -206,7 +206,7 @@ def _find_obligation(world: World, task: Task, decision: keys.Cohort | keys.Outc
     """Return the name of the invariant that obliges this task to act on a decision, or None if there is none."""
     parent = world.parent
     is_same_event = json.loads(parent.bytes_of(decision))["frozen_by"] == event_id
-    existed_at_start = parent.had(decision, task.began)
+    existed_at_start = parent.existed_at(decision, task.began)
     is_author = parent.first[str(decision)].by == task.name
 
     # A redelivery is exempt if it started before the first delivery froze the decision.
@@ -220,7 +220,7 @@ def _find_obligation(world: World, task: Task, decision: keys.Cohort | keys.Outc
 def _owes_pending_work(world: World, task: Task, event_id: str) -> None:
     """A sweep of the parent must do all the pending work of the newest round: tickets, receipts and the next model."""
     name = world.settings.name
-    if world.parent.had(keys.Finished(name), task.began):
+    if world.parent.existed_at(keys.Finished(name), task.began):
         return
     round_ = world.newest(task.began)
     _owes_tickets(world, task, round_)
@@ -237,7 +237,7 @@ def _owes_pending_work(world: World, task: Task, event_id: str) -> None:
 def _owes_answer(world: World, task: Task, client: str, round_: int) -> None:
     parent = world.parent
     name = world.settings.name
-    if parent.has(keys.Model(name, round_ + 1)) or not parent.had(keys.Model(name, round_), task.began):
+    if parent.has(keys.Model(name, round_ + 1)) or not parent.existed_at(keys.Model(name, round_), task.began):
         return  # the round is over, or a forged ticket arrived before it opened
     if parent.has(keys.UnmaskRequest(name, client, round_)):
         return  # its cohort is frozen, and an update would come too late
@@ -255,7 +255,7 @@ def _owes_answer_to_newest_round(world: World, task: Task, client: str) -> None:
     round_ = world.newest(task.began)
     marker_keys = [key for key in state.first if key.startswith(training_marker_prefixes(world, round_))]
     # A marker that was written after the sweep started counts as brand new.
-    ages = [state.age(key, task.began_at) if state.had(key, task.began) else 0.0 for key in marker_keys]
+    ages = [state.age(key, task.began_at) if state.existed_at(key, task.began) else 0.0 for key in marker_keys]
     if all(age > TIME_LIMIT + _CLOCK_RESOLUTION for age in ages):
         _owes_answer(world, task, client, round_)
 
@@ -281,7 +281,7 @@ def participants_of(world: World, round_: int) -> list[str]:
     return sorted(ranking[: settings.round.sample])
 
 
-def closes(world: World, round_: int, outcomes: list[str], age: float) -> tuple[bool, bool]:
+def closing_decision(world: World, round_: int, outcomes: list[str], age: float) -> tuple[bool, bool]:
     """Return (is closed, is void) for a round that is `age` seconds old and whose receipts have these outcomes."""
     quorum = world.settings.round.quorum
     accepted = outcomes.count("accepted")

@@ -42,7 +42,7 @@ class Faults:
         name = bucket.name
         return WatchedStore(bucket, lambda call: self._before(f"{call} in {name}", name), self._after)
 
-    def calm(self) -> None:
+    def stop_injecting(self) -> None:
         """Stop injecting faults."""
         self.quiet = True
         self.unreachable.clear()

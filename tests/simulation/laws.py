@@ -15,7 +15,7 @@ from fedbucket.protocol.records import Cohort, Finished, Receipt, StoredUpdate, 
 from fedbucket.protocol.weights import layout
 from tests.simulation import pads, releases, unmasking
 from tests.simulation.buckets import Creation
-from tests.simulation.duties import closes, participants_of, receipts
+from tests.simulation.duties import closing_decision, participants_of, receipts
 from tests.simulation.scheduler import Violation
 from tests.simulation.world import TIME_LIMIT, World
 from tests.support.federations.arithmetic import Arrays, mean, model_file
@@ -71,8 +71,10 @@ def check_status(world: World) -> None:
 
 def _keys_are_written_once(world: World) -> None:
     for bucket in [world.parent, *world.inboxes.values(), *world.states.values()]:
-        if bucket.twice:
-            raise Violation("every key is written once", f"{bucket.twice[0]} in {bucket.name} was written again")
+        if bucket.created_twice:
+            raise Violation(
+                "every key is written once", f"{bucket.created_twice[0]} in {bucket.name} was written again"
+            )
         invalid_keys = [key for key in bucket.first if keys.parse(key) is None]
         if invalid_keys:
             raise Violation("every key has a valid format", f"{invalid_keys[0]} in {bucket.name}")
@@ -85,7 +87,7 @@ def _creation_of(world: World, key: keys.Key) -> Creation:
 def _cohort(world: World, round_: int) -> Cohort:
     key = keys.Cohort(world.settings.name, round_)
     model = keys.Model(world.settings.name, round_ + 1)
-    if not world.parent.had(key, _creation_of(world, model).step - 1):
+    if not world.parent.existed_at(key, _creation_of(world, model).step - 1):
         raise Violation("a cohort is frozen before it is averaged", f"{model} was written before {key}")
     return Cohort.from_bytes(_creation_of(world, key).data, str(key))
 
@@ -97,7 +99,7 @@ def _models_follow_from_their_cohorts(world: World, cohorts: list[Cohort]) -> No
     forgiven_void_rounds = 0  # void rounds that revealed a new fault, and so do not count towards ending the run
     model = layout.load(world.parent.bytes_of(keys.Model(settings.name, 0)))
     for round_, cohort in enumerate(cohorts):
-        members = unmasking.averaged(world, cohort)
+        members = unmasking.averaged_updates(world, cohort)
         if members:
             model = _mean(world, members, model)
             void_rounds = 0
@@ -154,7 +156,7 @@ def _mean(world: World, members: Sequence[StoredUpdate], model: Arrays) -> Array
 def _summary(world: World, round_: int) -> Summary:
     key = keys.Summary(world.settings.name, round_)
     model = keys.Model(world.settings.name, round_ + 1)
-    if not world.parent.had(key, _creation_of(world, model).step - 1):
+    if not world.parent.existed_at(key, _creation_of(world, model).step - 1):
         raise Violation("a summary is written before its model", f"{model} was written before {key}")
     return Summary.from_bytes(_creation_of(world, key).data, str(key))
 
@@ -180,7 +182,7 @@ def _cohort_is_legal(world: World, round_: int, cohort: Cohort) -> None:
 
 def _follows_from_receipts(world: World, cohort: Cohort, listing: list[Receipt], age: float) -> bool:
     """Return whether a cohort is the correct decision for these receipts, in a round of this age."""
-    is_closed, is_void = closes(world, cohort.round, [receipt.outcome for receipt in listing], age)
+    is_closed, is_void = closing_decision(world, cohort.round, [receipt.outcome for receipt in listing], age)
     if not is_closed or is_void != cohort.void:
         return False
 
@@ -199,19 +201,19 @@ def _follows_from_receipts(world: World, cohort: Cohort, listing: list[Receipt],
 def _summary_matches_cohort(world: World, round_: int, cohort: Cohort) -> None:
     summary = _summary(world, round_)
     summary_fields = (summary.averaged, summary.rejected, summary.withdrawn, summary.absent, summary.num_examples)
-    averaged = tuple(member.client for member in unmasking.averaged(world, cohort))
+    averaged = tuple(member.client for member in unmasking.averaged_updates(world, cohort))
     examples = sum(member.num_examples for member in cohort.members)
     if summary_fields != (averaged, cohort.rejected, cohort.withdrawn, cohort.absent, examples):
         raise Violation("a summary matches its round", f"round {round_}: {summary_fields}")
 
 
 def _tickets_report_last_outcome(world: World, round_: int, cohort: Cohort) -> None:
-    outcomes = {member.client: "averaged" for member in unmasking.averaged(world, cohort)}
+    outcomes = {member.client: "averaged" for member in unmasking.averaged_updates(world, cohort)}
     outcomes |= {client: f"rejected: {code}" for client, code in cohort.rejected.items()}
     outcomes |= dict.fromkeys(cohort.withdrawn, "withdrawn") | dict.fromkeys(cohort.absent, "absent")
     for client, inbox in world.inboxes.items():
         key = keys.Ticket(world.settings.name, round_ + 1)
-        if inbox.has(key) and (client, round_ + 1) not in world.others.forged_tickets:
+        if inbox.has(key) and (client, round_ + 1) not in world.external.forged_tickets:
             reported_outcome = Ticket.from_bytes(inbox.bytes_of(key), "ticket").last
             expected = None
             if client in participants_of(world, round_):
@@ -258,10 +260,10 @@ def _nobody_was_left_out(world: World, round_: int, cohort: Cohort) -> None:
 
     # Once another tool has answered for any client, a dispute about secret shares may exclude an honest client too.
     accused = set()
-    if world.others.by_hand:
+    if world.external.by_hand:
         accused = {client for client, code in cohort.rejected.items() if code == "disputed"}
     for client in set(participants_of(world, round_)) - accused:
-        had_interference = (client, round_) in world.others.by_hand | world.others.forged_tickets
+        had_interference = (client, round_) in world.external.by_hand | world.external.forged_tickets
         is_left_out = client in cohort.absent or client in cohort.rejected
         if is_left_out and not had_interference and world.is_available(client, opened_at):
             raise Violation("every available client takes part", f"{client} is left out of round {round_}")

@@ -1,8 +1,8 @@
 """Byzantine parties in secure aggregation: clients with invalid shares, and a parent that presents two cohorts.
 
 With its update, a client *deals* secret shares of its masks' seeds: one *sealed* (encrypted) row for each client. The
-parent later requests the shares that unmask the sum of a *cohort*, the updates that the round averages. `Others`
-injects these faults into a simulated run (a `World`).
+parent later requests the shares that unmask the sum of a *cohort*, the updates that the round averages.
+`ExternalActors` injects these faults into a simulated run (a `World`).
 """
 
 from __future__ import annotations
@@ -74,16 +74,16 @@ def corrupt_shares(masking: Masking, client: str, round_: int, model_sha256: str
     return masking.record_same_plaintext(update, layout.dump(arrays | {"sealed": sealed}, metadata))
 
 
-class Liars:
+class ByzantineParties:
     """Byzantine behaviour between freezing a cohort and computing its mean.
 
     Attributes:
-        lies: the SHA-256 of each invalid answer, which the parent must not use.
+        invalid_answers: the SHA-256 of each invalid answer, which the parent must not use.
         asked_twice: each (client, round) in which the client was shown a second cohort.
     """
 
     def __init__(self, world: World) -> None:
-        self.lies: set[str] = set()
+        self.invalid_answers: set[str] = set()
         self.asked_twice: set[tuple[str, int]] = set()
         self._planned_forgeries: dict[tuple[str, int], str] = {}
         self._world = world
@@ -95,7 +95,7 @@ class Liars:
         name = f"{client}, asked for its shares in round {round_},"
         kind = world.choices.departure(name, world.scenario.behaviour, _ANSWER_FAULTS)
         if kind is not None:
-            world.others.by_hand.add((client, round_))  # this answer does not come from the client's own functions
+            world.external.by_hand.add((client, round_))  # this answer does not come from the client's own functions
             delay = _LATE if kind == _LATE_ANSWER else 0.0
             world.act(f"{name} {kind}", delay, partial(self._upload_shares, client, round_, kind))
 
@@ -138,8 +138,8 @@ class Liars:
             answer = honest_answer.model_copy(update={"shares": dict.fromkeys(honest_answer.shares)})
         data = b"no answer at all" if kind == _MALFORMED_ANSWER else answer.to_bytes()
         if kind not in (_LATE_ANSWER, _FALSE_COMPLAINTS):
-            self.lies.add(sha256(data))
-        self._world.others.upload(str(keys.UnmaskAnswer(self._name, client, round_)), data)
+            self.invalid_answers.add(sha256(data))
+        self._world.external.upload(str(keys.UnmaskAnswer(self._name, client, round_)), data)
 
     def _show_second_cohort(self, client: str, round_: int, kind: str) -> None:
         world = self._world
@@ -149,11 +149,11 @@ class Liars:
             # Remove the client's note of the cohort that it answered for, so that it must rely on its ledger.
             world.states[client].lose(cohort_note_key)
         if kind == SMALLER_FIRST:
-            world.others.restore(str(keys.UnmaskRequest(self._name, client, round_)))
+            world.external.restore(str(keys.UnmaskRequest(self._name, client, round_)))
         else:
             self._forge_request(client, round_, all_but=client)
         world.parent.lose(answer_key)
-        world.act(f"{answer_key} is restored", _RESTORED_AFTER, partial(world.others.restore, answer_key))
+        world.act(f"{answer_key} is restored", _RESTORED_AFTER, partial(world.external.restore, answer_key))
         if client in world.inboxes:
             ticket = str(keys.UnmaskTicket(self._name, round_))
             world.deliver(ObjectCreated(f"inbox of {client}", ticket, f"{ticket} again"), 0.0)
@@ -165,4 +165,4 @@ class Liars:
         members = tuple(member for member in request.members if member.client != all_but)
         self.asked_twice.add((client, round_))
         self._world.parent.replace(key, request.model_copy(update={"members": members}).to_bytes())
-        self._world.act(f"{key} is restored", _RESTORED_AFTER, partial(self._world.others.restore, key))
+        self._world.act(f"{key} is restored", _RESTORED_AFTER, partial(self._world.external.restore, key))

@@ -1,6 +1,6 @@
 """Outside interference: other tools, other federations, accidents, and the operators who repair them.
 
-The simulated cloud (`World`) calls `Others.interfere` for each new object, until fault injection ends. Each
+The simulated cloud (`World`) calls `ExternalActors.interfere` for each new object, until fault injection ends. Each
 `choices.departure` draws one of the given faults at the given rate, and returns None if no fault occurs.
 """
 
@@ -19,7 +19,7 @@ from fedbucket.protocol.records import Outcome, Receipt
 from fedbucket.protocol.weights import layout
 from tests.simulation import answers
 from tests.simulation.accidents import Accidents
-from tests.simulation.liars import OVERSIZED, UPLOAD_FAULTS, Liars, corrupt_shares
+from tests.simulation.liars import OVERSIZED, UPLOAD_FAULTS, ByzantineParties, corrupt_shares
 from tests.simulation.scenario import budget_of
 from tests.support.federations.arithmetic import difference
 
@@ -31,21 +31,21 @@ _RESTORED_AFTER = 60.0  # seconds until an operator repairs the damage
 _TAMPERED_AFTER = 9  # seconds after an object's creation
 
 
-class Others:
+class ExternalActors:
     """Everything that changes the buckets, apart from the federation's own functions.
 
     Attributes:
         by_hand: each (client, round) for which another tool answered, or tried to.
         forged_tickets: each (client, round) for which the inbox held a ticket that the parent did not write.
         accidents: damage to the clients' private state.
-        liars: Byzantine behaviour in secure aggregation.
+        byzantine: Byzantine behaviour in secure aggregation.
     """
 
     def __init__(self, world: World) -> None:
         self.by_hand: set[tuple[str, int]] = set()
         self.forged_tickets: set[tuple[str, int]] = set()
         self.accidents = Accidents(world)
-        self.liars = Liars(world)
+        self.byzantine = ByzantineParties(world)
         self._world = world
         self._name = world.settings.name
 
@@ -58,11 +58,11 @@ class Others:
                 self._draw_tampering(str(key), f"update of {client} in round {round_}")
                 self.accidents.interfere(client, round_)
             case keys.UnmaskRequest(_, client, round_):
-                self.liars.draw_bad_answer(client, round_)
-                self.liars.draw_forged_request(client, round_)
+                self.byzantine.draw_bad_answer(client, round_)
+                self.byzantine.draw_forged_request(client, round_)
             case keys.UnmaskAnswer(_, client, round_):
                 self._draw_tampering(str(key), f"unmasking answer of {client} in round {round_}")
-                self.liars.ask_again(client, round_)
+                self.byzantine.ask_again(client, round_)
             case keys.Attempt(_, round_, number) if self._world.scenario.private:
                 self._spend_elsewhere(bucket.removeprefix("state of "), round_, number)
 

@@ -21,8 +21,8 @@ from tests.simulation.duties import training_marker_prefixes
 from tests.simulation.price import epsilon_of
 from tests.simulation.scenario import budget_of
 from tests.simulation.scheduler import Violation
-from tests.simulation.world import TIME_LIMIT, Learning, World
-from tests.support.federations.arithmetic import difference, trained
+from tests.simulation.world import TIME_LIMIT, CompletedTraining, World
+from tests.support.federations.arithmetic import difference, trained_weights
 
 
 def check(world: World, client: str) -> None:
@@ -68,13 +68,17 @@ def _one_release_per_round(world: World, client: str, round_: int) -> None:
     if len({upload.sha256 for upload in uploads}) > 1:
         raise Violation("one release per client and round", f"{client} uploaded different bytes for round {round_}")
     for upload in uploads:
-        if not releases or not state.had(releases[0], upload.step - 1) or state.bytes_of(releases[0]) != upload.data:
+        if (
+            not releases
+            or not state.existed_at(releases[0], upload.step - 1)
+            or state.bytes_of(releases[0]) != upload.data
+        ):
             raise Violation(
                 "a release is stored before it is uploaded",
                 f"{upload.by} uploaded {upload.key}, which {client} had not stored",
             )
         if not world.scenario.private and not world.scenario.masked:
-            weights = trained(layout.load(world.parent.bytes_of(keys.Model(name, round_))), client, round_)
+            weights = trained_weights(layout.load(world.parent.bytes_of(keys.Model(name, round_))), client, round_)
             uploaded_weights = layout.load(upload.data)
             if any(np.any(uploaded_weights[tensor] != weights[tensor]) for tensor in weights):
                 raise Violation("an update equals the result of training", f"{upload.key} differs")
@@ -108,10 +112,10 @@ def _training_was_justified(world: World, client: str) -> None:
             continue
         task = learning.task
         round_ = learning.round
-        if parent.had(keys.Model(name, round_ + 1), task.began - 1):
+        if parent.existed_at(keys.Model(name, round_ + 1), task.began - 1):
             raise Violation("a client trains only the newest model", f"{task.name} trained for round {round_}")
         for answer in (keys.Answer(name, client, round_), keys.Answer(name, client, round_, withdrawn=True)):
-            if parent.had(answer, task.began - 1) and str(answer) not in parent.tampered:
+            if parent.existed_at(answer, task.began - 1) and str(answer) not in parent.tampered:
                 raise Violation(
                     "a client does not train for an answered round", f"{task.name} trained for round {round_}"
                 )
@@ -119,12 +123,12 @@ def _training_was_justified(world: World, client: str) -> None:
             raise Violation("a sweep does not repeat a running attempt", f"{task.name} trained for round {round_}")
 
 
-def _repeats_running_attempt(world: World, learning: Learning) -> bool:
+def _repeats_running_attempt(world: World, learning: CompletedTraining) -> bool:
     """Return whether an earlier attempt was still within its time limit when this training started."""
     start_step = learning.task.began
     state = world.states[learning.client]
     marker_keys = [key for key in state.first if key.startswith(training_marker_prefixes(world, learning.round))]
-    marker_ages = [state.age(key, learning.began_at) for key in marker_keys if state.had(key, start_step - 1)]
+    marker_ages = [state.age(key, learning.began_at) for key in marker_keys if state.existed_at(key, start_step - 1)]
     training_ages = [
         learning.began_at - other.task.began_at
         for other in world.learned
@@ -151,7 +155,9 @@ def _ledger_is_correct(world: World, client: str) -> None:
         raise Violation("no budget is exceeded", f"{client} spent ε = {spent} of {budget.epsilon}, {budget.unit}")
     entries = {creation.sha256: creation for key, creation in state.first.items() if key.startswith(keys.LEDGERS)}
     for digest, charge in chain.charges.items():
-        if charge.federation != "meadow":  # a second study, whose charges `others.Others` adds without any training
+        if (
+            charge.federation != "meadow"
+        ):  # a second study, whose charges `others.ExternalActors` adds without any training
             _charge_was_justified(world, client, charge.round, entries[digest])
     _releases_match_ledger(world, client, chain, entries, paid_rounds)
 
@@ -186,7 +192,7 @@ def _charge_was_justified(world: World, client: str, round_: int, entry: Creatio
     training_end_steps = [learning.ended for learning in world.learned if learning.task.name == entry.by]
     if not training_end_steps:
         raise Violation("a charge follows completed training", f"{entry.by} charged round {round_} of {client}")
-    if world.parent.had(keys.Model(world.settings.name, round_ + 1), training_end_steps[0] - 1):
+    if world.parent.existed_at(keys.Model(world.settings.name, round_ + 1), training_end_steps[0] - 1):
         raise Violation("no privacy is spent on a round that has closed", f"{entry.by} charged round {round_}")
 
 

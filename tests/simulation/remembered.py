@@ -56,7 +56,7 @@ def _memoize_headers(parse: Callable[[bytes, Any], Any]) -> Callable[[bytes, Any
 
 
 @contextmanager
-def remembered() -> Iterator[None]:
+def memoized() -> Iterator[None]:
     """Memoize privacy costs and the parsing of documents, keys and headers within the context."""
     memoize = lru_cache(maxsize=_CACHE_SIZE)
     with ExitStack() as stack:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from tests.simulation import duties, laws
-from tests.simulation.choices import Choices, Drawn, Recorded
+from tests.simulation.choices import Choices, RandomChoices, ReplayedChoices
 from tests.simulation.scheduler import BEGIN, Violation
 from tests.simulation.world import World
 
@@ -37,7 +37,7 @@ class Outcome:
 
 def run(seed: int, departures: Mapping[str, str] | None = None) -> Outcome:
     """Run the schedule of a seed, or replay only `departures` if they are given."""
-    choices: Choices = Drawn(seed) if departures is None else Recorded(departures)
+    choices: Choices = RandomChoices(seed) if departures is None else ReplayedChoices(departures)
     world = World(choices, seed, duties.check, laws.check_status)
     law = None
     detail = ""

@@ -30,7 +30,7 @@ def _quiet_and_memoized() -> Iterator[None]:
 
 
 @pytest.mark.lengthy
-def test_no_schedule_breaks_a_law():
+def test_no_schedule_violates_an_invariant():
     first_seed = int(os.environ["FEDBUCKET_SIMULATION_SEED"])
     for seed in range(first_seed, first_seed + SCHEDULES):
         outcome = run(seed)
@@ -47,7 +47,7 @@ def test_schedules_inject_crashes_and_duplicates():
 
 
 @pytest.mark.lengthy
-def test_a_seed_is_the_same_schedule_in_another_process():
+def test_seed_reproduces_the_schedule_across_processes():
     traces = [
         subprocess.run(
             [sys.executable, "-m", "tests.simulation", "--seed", str(MASKED_SEED)],

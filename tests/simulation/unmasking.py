@@ -42,7 +42,7 @@ def owes_shares(world: World, task: Task, client: str, round_: int) -> None:
     parent = world.parent
     name = world.settings.name
     answer = keys.UnmaskAnswer(name, client, round_)
-    if not parent.had(keys.UnmaskRequest(name, client, round_), task.began) or world.newest() != round_:
+    if not parent.existed_at(keys.UnmaskRequest(name, client, round_), task.began) or world.newest() != round_:
         return
     if not parent.has(answer) and str(answer) not in parent.tampered:
         raise Violation("a client answers a request for its shares", f"{task.name} did not write {answer}")
@@ -67,13 +67,15 @@ def owes_outcome(world: World, task: Task, round_: int) -> None:
     name = world.settings.name
     parent = world.parent
     key = keys.Cohort(name, round_)
-    if parent.has(keys.Outcome(name, round_)) or not parent.had(key, task.began):
+    if parent.has(keys.Outcome(name, round_)) or not parent.existed_at(key, task.began):
         return
     cohort = Cohort.from_bytes(parent.bytes_of(key), "cohort")
     responders = [
-        client for client in world.scenario.clients if parent.had(keys.UnmaskAnswer(name, client, round_), task.began)
+        client
+        for client in world.scenario.clients
+        if parent.existed_at(keys.UnmaskAnswer(name, client, round_), task.began)
     ]
-    is_undisturbed = not parent.tampered and not world.others.by_hand
+    is_undisturbed = not parent.tampered and not world.external.by_hand
     is_late = parent.age(key, task.began_at) > DEADLINE + _CLOCK_RESOLUTION
     if cohort.void or is_late or (is_undisturbed and len(responders) >= threshold(world)):
         raise Violation(
@@ -89,12 +91,12 @@ def outcome(world: World, round_: int) -> Outcome:
     """Return the record of a round's unmasking. Raise Violation if the next model was written before it."""
     key = keys.Outcome(world.settings.name, round_)
     model = keys.Model(world.settings.name, round_ + 1)
-    if not world.parent.had(key, world.parent.first[str(model)].step - 1):
+    if not world.parent.existed_at(key, world.parent.first[str(model)].step - 1):
         raise Violation("the outcome of unmasking is frozen before averaging", f"{model} was written before {key}")
     return Outcome.from_bytes(world.parent.bytes_of(key), str(key))
 
 
-def averaged(world: World, cohort: Cohort) -> tuple[StoredUpdate, ...]:
+def averaged_updates(world: World, cohort: Cohort) -> tuple[StoredUpdate, ...]:
     """Return the updates that a round averaged. There are none if unmasking failed or the sum exceeded its bound."""
     if not world.scenario.masked:
         return cohort.members
@@ -167,7 +169,7 @@ def _check_recorded_before_revealing(world: World, client: str, round_: int) -> 
         ]
         law = "a cohort is recorded before shares are revealed"
         for key in [note_key, *ledger_keys]:
-            if not state.had(key, upload.step - 1):
+            if not state.existed_at(key, upload.step - 1):
                 raise Violation(law, f"{upload.by} had not written {key}")
         if not ledger_keys:
             raise Violation(law, f"{upload.by} had not written an entry for round {round_}")
@@ -192,7 +194,7 @@ def _check_charged_before_masking(world: World, client: str) -> None:
 
 def _check_outcome(world: World, cohort: Cohort, decision: Outcome) -> None:
     """Compare an outcome with the answers, the injected faults and the store's clock."""
-    invalid_answers_used = world.others.liars.lies & set(decision.answers.values())
+    invalid_answers_used = world.external.byzantine.invalid_answers & set(decision.answers.values())
     if invalid_answers_used:
         raise Violation("invalid shares are not used", f"round {cohort.round}: {decision.answers}")
     if not decision.void and len(decision.answers) < threshold(world):
@@ -210,7 +212,7 @@ def _check_outcome(world: World, cohort: Cohort, decision: Outcome) -> None:
         disputes -= set(previous.disputes)
 
     # Only a client for which another tool answered can be at fault. Each dispute must involve such a client.
-    at_fault = {client for client, round_ in world.others.by_hand if round_ == cohort.round}
+    at_fault = {client for client, round_ in world.external.by_hand if round_ == cohort.round}
     wrongly_blamed = blamed - at_fault
     disputes_among_honest = [dispute for dispute in disputes if at_fault.isdisjoint(dispute)]
     if wrongly_blamed or disputes_among_honest:
@@ -231,14 +233,16 @@ def _check_abandonment(world: World, round_: int, asked: set[str]) -> None:
     frozen = creations[str(keys.Cohort(name, round_))]
     decided = creations[str(keys.Outcome(name, round_))]
     answers = [creations.get(str(keys.UnmaskAnswer(name, client, round_))) for client in asked]
-    lies = [answer for answer in answers if answer is not None and answer.sha256 in world.others.liars.lies]
-    is_threshold_reachable = len(asked) - len(lies) >= threshold(world)
+    invalid_answers = [
+        answer for answer in answers if answer is not None and answer.sha256 in world.external.byzantine.invalid_answers
+    ]
+    is_threshold_reachable = len(asked) - len(invalid_answers) >= threshold(world)
     seconds_waited = decided.at - frozen.at
     if is_threshold_reachable and seconds_waited < DEADLINE - _CLOCK_RESOLUTION:
         raise Violation("unmasking is not abandoned early", f"round {round_}, after {seconds_waited:g} s")
     opened = creations[str(keys.Model(name, round_))].at
     # A client may refuse to reveal shares if another tool has answered for it, so it does not count as available.
-    regular_clients = [client for client in asked if (client, round_) not in world.others.by_hand]
+    regular_clients = [client for client in asked if (client, round_) not in world.external.by_hand]
     online = [client for client in regular_clients if world.is_available(client, opened)]
     opened_after_faults = world.quiet_at is not None and opened >= world.quiet_at
     if opened_after_faults and len(online) >= threshold(world):

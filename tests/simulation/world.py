@@ -31,7 +31,7 @@ from tests.simulation.buckets import Bucket
 from tests.simulation.choices import Choices
 from tests.simulation.faults import Faults
 from tests.simulation.masking import Masking
-from tests.simulation.others import Others
+from tests.simulation.others import ExternalActors
 from tests.simulation.scenario import NEVER, budget_of, draw, own_settings
 from tests.simulation.scheduler import BEGIN, Scheduler, Task, Violation
 from tests.support.federations.arithmetic import FIRST, Arrays, difference, model_file
@@ -74,7 +74,7 @@ class Trigger:
 
 
 @dataclass(frozen=True)
-class Learning:
+class CompletedTraining:
     """A completed local training.
 
     Attributes:
@@ -118,7 +118,7 @@ class World:
         # Draw this run's probabilities, per store call, of a switch to another task and of a fault.
         self.scheduler = Scheduler(choices, choices.rate((0.0, 0.02, 0.1, 0.3)))
         self.faults = Faults(self.scheduler, choices, choices.rate((0.0, 0.002, 0.01, 0.04)))
-        self.learned: list[Learning] = []
+        self.learned: list[CompletedTraining] = []
         self.quiet_at: float | None = None
         self.duplicates = 0
         self.log: list[tuple[float, str]] = []
@@ -134,7 +134,7 @@ class World:
             entry.id: self._make_bucket(f"inbox of {entry.id}") for entry in self.settings.client if entry.inbox
         }
         self.states = {client: self._make_bucket(f"state of {client}") for client in scenario.clients}
-        self.others = Others(self)
+        self.external = ExternalActors(self)
         self._warm_parent = self._make_parent()  # a single instance, so that its caches are as stale as possible
 
     # Running the schedule.
@@ -179,7 +179,7 @@ class World:
             budget = budget_of(self.scenario, client)
             if budget is not None:
                 Ledger(state, "data").open(budget.unit, budget.adjacency, bytes(32))  # a fixed nonce
-        self.others.plant_tickets()
+        self.external.plant_tickets()
         model = _MASKED_MODEL if self.scenario.masked else _MODEL
         parent_rounds.start(self.parent, self.settings, model_file(self.settings, 0, model))
         for actor in (PARENT, *self.scenario.clients):
@@ -207,10 +207,10 @@ class World:
 
     def _end_faults(self) -> None:
         self._on_calm(self)
-        self.faults.calm()
+        self.faults.stop_injecting()
         self.scheduler.switching = 0.0
         self.quiet_at = self.scheduler.now
-        self.others.restore_all()
+        self.external.restore_all()
 
     # Events, timers and invocations.
 
@@ -221,7 +221,7 @@ class World:
         if times_created > 1:  # the object was lost and created again
             name = f"{name} ({times_created})"
         elif not self.faults.quiet:
-            self.others.interfere(bucket, keys.parse(key))
+            self.external.interfere(bucket, keys.parse(key))
         if bucket.startswith("state of"):
             return
 
@@ -386,7 +386,7 @@ class World:
         began = self.scheduler.step
         began_at = self.scheduler.now
         self._train(assignment.saves)
-        self.learned.append(Learning(task, client, round_, began, began_at, self.scheduler.step))
+        self.learned.append(CompletedTraining(task, client, round_, began, began_at, self.scheduler.step))
         return Learned(_difference(model, client, round_))
 
     def _train(self, checkpointer: Checkpointer) -> None:

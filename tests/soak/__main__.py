@@ -17,7 +17,7 @@ from pathlib import Path
 
 import click
 
-from tests.soak.run import disturbed, undisturbed
+from tests.soak.run import run_disturbed, run_undisturbed
 
 
 @click.command()
@@ -29,11 +29,11 @@ def main(minutes: float, seed: int | None, rounds: int) -> None:
     deadline = time.monotonic() + 60 * minutes
     first_seed = seed if seed is not None else int.from_bytes(os.urandom(3))
     folder = Path(tempfile.mkdtemp(prefix="soak-"))
-    expected = undisturbed(folder, rounds)
+    expected = run_undisturbed(folder, rounds)
     for run_seed in count(first_seed):
         run_folder = folder / str(run_seed)
         parent_cloud = "gcp" if run_seed % 2 else "azure"
-        report = disturbed(expected, run_folder, parent_cloud, run_seed)
+        report = run_disturbed(expected, run_folder, parent_cloud, run_seed)
         click.echo(json.dumps(report))
         if report["wrong"]:
             click.echo(f"the logs are in {run_folder}", err=True)

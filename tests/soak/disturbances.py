@@ -22,13 +22,13 @@ class Disturbance:
     """One fault of a process, a connection or a disk.
 
     Attributes:
-        whom: the victim's name.
+        victim: the victim's name.
         after: seconds since the end of the lane's previous disturbance.
         seconds: how long it lasts.
     """
 
     kind: Kind
-    whom: str
+    victim: str
     after: float
     seconds: float
 
@@ -69,7 +69,7 @@ def kills(seed: int, victims: Victims, scale: float = 1.0) -> Iterator[Disturban
         yield _draw_disturbance(random, "kill -9", victims, longest_pause=6.0, scale=scale)
 
 
-def troubles(seed: int, victims: Victims, scale: float = 1.0) -> Iterator[Disturbance]:
+def outages(seed: int, victims: Victims, scale: float = 1.0) -> Iterator[Disturbance]:
     """Yield disturbances other than kills endlessly, in shuffled order. `scale` multiplies durations and pauses."""
     random = Random(f"{seed} troubles")
     kinds = [kind for kind in _DURATIONS if kind != "kill -9" and victims.of(kind)]
@@ -83,7 +83,7 @@ def _draw_disturbance(
     random: Random, kind: Kind, victims: Victims, longest_pause: float, scale: float = 1.0
 ) -> Disturbance:
     shortest, longest = _DURATIONS[kind]
-    whom = random.choice(victims.of(kind))
+    victim = random.choice(victims.of(kind))
     after = scale * random.uniform(0.2, longest_pause)
     seconds = scale * random.uniform(shortest, longest)
-    return Disturbance(kind, whom, round(after, 2), round(seconds, 2))
+    return Disturbance(kind, victim, round(after, 2), round(seconds, 2))

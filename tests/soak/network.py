@@ -7,14 +7,14 @@ from random import Random
 from typing import Any
 
 from fedbucket.local.emulators.stores.processes import Created
-from tests.support.stores.faulty import CUT, DELAYED, LOST, REFUSED, Fault, Faulty
+from tests.support.stores.faulty import CUT, DELAYED, LOST, REFUSED, Fault, FaultyProxy
 
 _FAULTS = (REFUSED, LOST, CUT, DELAYED, 503)  # a number is the HTTP status to answer with
 # This is higher than in a real cloud, because killing an emulator hardly ever loses a notification.
 _NOTIFICATION_LOSS_RATE = 1 / 10
 
 
-class Line(Faulty):
+class StorageProxy(FaultyProxy):
     """A proxy in front of a cloud's storage.
 
     Attributes:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 from threading import Event
@@ -25,7 +25,7 @@ from fedbucket.protocol.stores import Store, exists, open_store
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder, read_folder
 from fedbucket.reports.runs.lock import lock_run
 from fedbucket.studies.create import new_federation
-from tests.soak.disturbances import Disturbance, kills, troubles
+from tests.soak.disturbances import Disturbance, kills, outages
 from tests.soak.world import OwnDisk, World, small_disk, world
 
 NAME = "soak"
@@ -47,7 +47,7 @@ class Setup:
     models: Mapping[int, str]
 
 
-def undisturbed(folder: Path, rounds_: int) -> Setup:
+def run_undisturbed(folder: Path, rounds_: int) -> Setup:
     """Run three hospitals in one process, without differential privacy, to get the expected models."""
     new_federation(folder / NAME)
     settings = folder / NAME / "federation.toml"
@@ -62,7 +62,7 @@ def undisturbed(folder: Path, rounds_: int) -> Setup:
     return Setup(federation, first_model, models_in(run.parent, rounds_))
 
 
-def disturbed(setup: Setup, folder: Path, parent: Cloud, seed: int, scale: float = 1.0) -> dict[str, Any]:
+def run_disturbed(setup: Setup, folder: Path, parent: Cloud, seed: int, scale: float = 1.0) -> dict[str, Any]:
     """Run the federation on emulated clouds, and disturb it until it finishes.
 
     Args:
@@ -83,7 +83,7 @@ def disturbed(setup: Setup, folder: Path, parent: Cloud, seed: int, scale: float
             victims = running.victims
             store = open_store(placement.parent_bucket)
             rounds.start(store, placement.settings(), setup.first)
-            plans = (kills(seed, victims, scale), troubles(seed, victims, scale))
+            plans = (kills(seed, victims, scale), outages(seed, victims, scale))
             futures = [pool.submit(_disturb, running, plan, finished, began, history) for plan in plans]
             try:
                 newest = _wait_for_end(store)
@@ -112,7 +112,15 @@ def _disturb(
     for disturbance in plan:
         if finished.wait(disturbance.after):
             return
-        history.append({"at": round(time.monotonic() - began, 2), **asdict(disturbance)})
+        history.append(
+            {
+                "at": round(time.monotonic() - began, 2),
+                "kind": disturbance.kind,
+                "whom": disturbance.victim,
+                "after": disturbance.after,
+                "seconds": disturbance.seconds,
+            }
+        )
         with running.disturbed(disturbance):
             finished.wait(disturbance.seconds)
 

@@ -10,8 +10,8 @@ import pytest
 import emulation
 from fedbucket.protocol import keys
 from fedbucket.protocol.stores.memory import MemoryStore
-from tests.soak.disturbances import Victims, kills, troubles
-from tests.soak.run import NAME, disturbed, find_problems, models_in, undisturbed
+from tests.soak.disturbances import Victims, kills, outages
+from tests.soak.run import NAME, find_problems, models_in, run_disturbed, run_undisturbed
 from tests.support.stores.buckets import Clock
 
 VICTIMS = Victims(
@@ -25,22 +25,22 @@ VICTIMS = Victims(
 @pytest.mark.slow
 @pytest.mark.skipif(emulation.find_azurite() is None, reason="Azurite is not installed: make azurite")
 def test_killed_processes_do_not_change_the_models(tmp_path: Path) -> None:
-    report = disturbed(undisturbed(tmp_path, rounds_=3), tmp_path / "disturbed", "gcp", seed=3, scale=0.2)
+    report = run_disturbed(run_undisturbed(tmp_path, rounds_=3), tmp_path / "disturbed", "gcp", seed=3, scale=0.2)
     assert report["wrong"] == []
     assert "kill -9" in {disturbance["kind"] for disturbance in report["done"]}
 
 
 def test_seed_determines_the_disturbances() -> None:
-    for draw_disturbances in (kills, troubles):
+    for draw_disturbances in (kills, outages):
         assert list(islice(draw_disturbances(7, VICTIMS), 20)) == list(islice(draw_disturbances(7, VICTIMS), 20))
         assert list(islice(draw_disturbances(7, VICTIMS), 20)) != list(islice(draw_disturbances(8, VICTIMS), 20))
 
 
 def test_every_applicable_disturbance_is_drawn() -> None:
-    kinds = {disturbance.kind for disturbance in islice(troubles(7, VICTIMS), 4)}
+    kinds = {disturbance.kind for disturbance in islice(outages(7, VICTIMS), 4)}
     assert kinds == {"stall", "cut off", "faulty network", "full disk"}
     diskless = Victims(VICTIMS.hosts, VICTIMS.durable_stores, VICTIMS.clouds, disks=[])
-    assert "full disk" not in {disturbance.kind for disturbance in islice(troubles(7, diskless), 20)}
+    assert "full disk" not in {disturbance.kind for disturbance in islice(outages(7, diskless), 20)}
 
 
 def test_wrong_models_foreign_keys_and_stalls_are_reported() -> None:

@@ -22,7 +22,7 @@ from fedbucket.local.emulators.stores.buckets import make_bucket
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, ParentSettings
 from fedbucket.protocol.stores import open_store
 from tests.soak.disturbances import Disturbance, Victims
-from tests.soak.network import Line, lossy
+from tests.soak.network import StorageProxy, lossy
 from tests.support.stores.faulty import serving
 
 TIME_LIMIT = 10  # seconds until a killed function's work is taken over
@@ -66,7 +66,7 @@ class World:
 
     hosts: Mapping[str, Process]
     storage: Mapping[str, Emulator]
-    lines: Mapping[str, Line]
+    lines: Mapping[str, StorageProxy]
     disk: Path | None
     lost: Sequence[Mapping[str, Any]]
     died: list[str] = field(default_factory=list)
@@ -98,25 +98,25 @@ class World:
     def _begin(self, disturbance: Disturbance) -> None:
         match disturbance.kind:
             case "kill -9":
-                self.record_failed_processes([disturbance.whom])
-                self._process(disturbance.whom).kill()
+                self.record_failed_processes([disturbance.victim])
+                self._process(disturbance.victim).kill()
             case "stall":
-                self._process(disturbance.whom).signal(signal.SIGSTOP)
+                self._process(disturbance.victim).signal(signal.SIGSTOP)
             case "full disk":
                 self._fill_disk()
             case kind:
-                self.lines[disturbance.whom].state = kind
+                self.lines[disturbance.victim].state = kind
 
     def _end(self, disturbance: Disturbance) -> None:
         match disturbance.kind:
             case "kill -9":
-                self._process(disturbance.whom).start()
+                self._process(disturbance.victim).start()
             case "stall":
-                self._process(disturbance.whom).signal(signal.SIGCONT)
+                self._process(disturbance.victim).signal(signal.SIGCONT)
             case "full disk":
                 _filler_file(self.disk).unlink()
             case _:
-                self.lines[disturbance.whom].state = "well"
+                self.lines[disturbance.victim].state = "well"
 
     def _process(self, name: str) -> Process:
         return self.hosts.get(name) or self.storage[name]
@@ -160,7 +160,7 @@ def world(placement: OwnDisk, folder: Path, seed: int) -> Iterator[World]:
         environment = {}
         for name, emulator in storage.items():
             direct_url = _url(emulator)
-            proxies[name] = running.enter_context(serving(Line(direct_url, seed)))
+            proxies[name] = running.enter_context(serving(StorageProxy(direct_url, seed)))
             # The functions get the proxy's URL in place of the emulator's URL.
             for variable, value in emulator.environment.items():
                 environment[variable] = value.replace(direct_url, proxies[name].url)

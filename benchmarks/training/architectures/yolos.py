@@ -1,14 +1,14 @@
 """Object detection with Hungarian matching, as in DETR."""
 
 import torch
-from _rows import image, label, rows
+from _rows import label, noisy_wave, rows
 from transformers import YolosConfig, YolosForObjectDetection
 
 
 def example():
     """Return an image with one to three boxes. A box is (centre x, centre y, width, height), relative to the image."""
     num_boxes = int(torch.randint(1, 4, ()))
-    return image(3, 32, 32), {"class_labels": label(num_boxes), "boxes": 0.2 + 0.2 * torch.rand(num_boxes, 4)}
+    return noisy_wave(3, 32, 32), {"class_labels": label(num_boxes), "boxes": 0.2 + 0.2 * torch.rand(num_boxes, 4)}
 
 
 def model():

@@ -21,7 +21,7 @@ network = deployed_member.network  # a fixture
 
 
 @pytest.mark.parametrize("rows", [b"", b'1,"unclosed\n,,,,,\n'])
-def test_ready_needs_the_table_and_its_header_but_no_valid_row(network, rows):
+def test_readiness_check_needs_only_the_table_header(network, rows):
     data = open_store("gs://data")
     data.remove("births.csv")
     with pytest.raises(ExceptionGroup) as missing:

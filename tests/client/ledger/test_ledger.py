@@ -33,7 +33,7 @@ from tests.client.ledger import charging_process
 from tests.support.federations.private import DELTA, gaussian_epsilon, oracle_epsilon
 from tests.support.settings import PRIVATE, client_settings, federation_settings
 from tests.support.stores.buckets import Bucket, Clock, contents
-from tests.support.stores.turns import Turns, interruptions
+from tests.support.stores.turns import Interleaver, interruptions
 from tests.support.stores.watched import WatchedStore
 
 PARENT = Bucket(Clock())  # a parent bucket without any upload from this client
@@ -240,7 +240,7 @@ def test_the_same_round_under_other_settings_is_another_charge():
     assert [len(ledger.charges(settings)) for settings in ("a" * 64, "b" * 64, "c" * 64)] == [1, 1, 0]
 
 
-def test_an_event_is_read_back_to_its_last_bit():
+def test_privacy_event_round_trips_exactly():
     ledger = open_ledger()
     events = (GaussianRelease(math.nextafter(7.0, 8)), SampledSteps(1 / 3, math.pi, 7), SampledSteps(1.0, 2.5, 1))
     ledger.charge(LARGE_BUDGET, spending(0, *events[:2]))
@@ -542,13 +542,13 @@ def test_interleaved_charges_never_overdraw():
     """Try every schedule in which one charge interrupts the other at a store call."""
     budgets = {1: budget_for(charges=1), 2: budget_for(charges=2)}
 
-    def two_charges(affordable: int, turns: Turns, store: Store) -> list[Callable[[], object]]:
+    def two_charges(affordable: int, turns: Interleaver, store: Store) -> list[Callable[[], object]]:
         """Return two functions that each charge one round, to a budget that covers `affordable` charges."""
         ledger = Ledger(turns.watch(store), "data")
         return [lambda round_=round_: ledger.charge(budgets[affordable], spending(round_)) for round_ in range(2)]
 
     # Run the charges one after the other, to count a charge's store calls.
-    serial_run = Turns()
+    serial_run = Interleaver()
     store = Bucket(Clock())
     open_ledger(store)
     for charge in two_charges(2, serial_run, store):
@@ -558,7 +558,7 @@ def test_interleaved_charges_never_overdraw():
     assert len(schedules) > 10
     for affordable in (1, 2):
         for schedule in schedules:
-            turns = Turns()
+            turns = Interleaver()
             store = Bucket(Clock())
             open_ledger(store)
             turns.run(two_charges(affordable, turns, store), schedule)

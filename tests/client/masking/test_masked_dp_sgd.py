@@ -18,7 +18,7 @@ from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.public import newest_model
 from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, reference
-from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.federations.masked import FIVE_CLIENTS, MaskedFederation, masked_settings
 from tests.support.neural.tasks import assignment, make_task, separable, trainer
 from tests.support.settings import federation_settings
 from tests.support.studies.member_folders import TABLE, MemberFolders, run, text
@@ -37,7 +37,7 @@ def test_model_is_the_mean_of_the_noised_updates(absent):
     federation = MaskedFederation(dp_sgd_settings())
     federation.offline.update(absent)
     federation.run()
-    present = [client for client in FIVE if client not in absent]
+    present = [client for client in FIVE_CLIENTS if client not in absent]
     cohorts = [present] * federation.settings.rounds
     expected = reference(federation.settings, cohorts)
     for name, tensor in layout.load(expected[-1]).items():
@@ -47,7 +47,7 @@ def test_model_is_the_mean_of_the_noised_updates(absent):
 
 def test_masking_changes_neither_noise_nor_charge():
     federation = MaskedFederation(dp_sgd_settings(rounds=1)).run()
-    plain = federation_settings(FIVE, rounds=1, privacy=DP_SGD, train={"learning_rate": 1.0})
+    plain = federation_settings(FIVE_CLIENTS, rounds=1, privacy=DP_SGD, train={"learning_rate": 1.0})
     assert mechanism_of(federation.settings, "alder").events == mechanism_of(plain, "alder").events
     assert epsilon_if_masks_fail(federation.settings) is None
     _, charges, _ = Ledger(federation.states["alder"], "data").read()
@@ -60,9 +60,9 @@ def test_masking_changes_neither_noise_nor_charge():
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e300])
 def test_diverged_update_is_bounded(value):
     federation = MaskedFederation(dp_sgd_settings(rounds=1))
-    federation.learners = dict.fromkeys(FIVE, lambda _: Learned({"layer.bias": np.array([value, 0.0, 0.0])}))
+    federation.learners = dict.fromkeys(FIVE_CLIENTS, lambda _: Learned({"layer.bias": np.array([value, 0.0, 0.0])}))
     federation.run()
-    assert federation.summary(0).averaged == FIVE
+    assert federation.summary(0).averaged == FIVE_CLIENTS
     moved = layout.load(federation.models[1])["layer.bias"] - FIRST["layer.bias"]
     examples = [entry.examples for entry in federation.settings.client]
     client_bounds = [masked_bound(federation.settings, count, elements=1) for count in examples]

@@ -20,7 +20,7 @@ from fedbucket.protocol.errors import ConsentRefused, SecondCohort
 from fedbucket.protocol.records import UnmaskAnswer
 from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import reference
-from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.federations.masked import FIVE_CLIENTS, MaskedFederation, masked_settings
 from tests.support.federations.unmasking import garble_shares, outcome, replace_object, request, start_unmasking
 from tests.support.settings import PRIVATE
 from tests.support.stores.buckets import contents
@@ -35,13 +35,13 @@ def assert_models_close(models: list[bytes], expected: list[bytes]) -> None:
 
 
 def without(*absent: str) -> list[str]:
-    return [client for client in FIVE if client not in absent]
+    return [client for client in FIVE_CLIENTS if client not in absent]
 
 
 def test_masked_mean_equals_the_plain_mean() -> None:
     federation = MaskedFederation(masked_settings()).run()
-    assert_models_close(federation.models, reference(federation.settings, [FIVE] * 3))
-    assert federation.summary(0).averaged == FIVE
+    assert_models_close(federation.models, reference(federation.settings, [FIVE_CLIENTS] * 3))
+    assert federation.summary(0).averaged == FIVE_CLIENTS
     assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")] == ["good"] * 3
 
 
@@ -66,7 +66,7 @@ def test_models_do_not_depend_on_event_delivery() -> None:
 def test_clients_without_an_inbox_take_part() -> None:
     federation = MaskedFederation(masked_settings(inboxes=False))
     assert federation.inboxes == {}
-    assert federation.run().summary(2).averaged == FIVE
+    assert federation.run().summary(2).averaged == FIVE_CLIENTS
 
 
 def test_masked_bits_look_uniform() -> None:
@@ -161,7 +161,7 @@ def test_request_for_the_wrong_round_is_refused() -> None:
 
 def test_forged_answer_is_ignored() -> None:
     federation = start_unmasking()
-    for client in FIVE:
+    for client in FIVE_CLIENTS:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     key = keys.UnmaskAnswer("orchard", "alder", 0)
     forged_answer = json.loads(federation.parent_bucket.read(str(key)))
@@ -169,13 +169,13 @@ def test_forged_answer_is_ignored() -> None:
     replace_object(federation, key, json.dumps(forged_answer).encode())
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert sorted(outcome(federation).answers) == without("alder")
-    assert_models_close(federation.models, reference(federation.settings, [FIVE]))
+    assert_models_close(federation.models, reference(federation.settings, [FIVE_CLIENTS]))
 
 
 def test_dispute_voids_one_round_and_excludes_a_client() -> None:
     federation = start_unmasking(rounds=3)
     garble_shares(federation, "birch", ("alder", "cedar", "elm"))
-    for client in FIVE:
+    for client in FIVE_CLIENTS:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     decision = outcome(federation)
@@ -195,11 +195,11 @@ def test_disputed_round_is_forgiven_until_the_next_mean() -> None:
     """A forgiven void round does not count towards the three consecutive void rounds that end a run."""
     federation = start_unmasking(rounds=9)
     garble_shares(federation, "birch", ("alder", "cedar", "elm"))
-    for client in FIVE:
+    for client in FIVE_CLIENTS:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     federation.deliver_until(keys.Model("orchard", 2))
-    federation.offline.update(FIVE)
+    federation.offline.update(FIVE_CLIENTS)
     federation.run()
     ending = federation.ending()
     assert ending is not None
@@ -245,7 +245,7 @@ def test_size_limit_allows_the_shares_of_many_clients() -> None:
 
 def test_first_of_two_racing_outcomes_wins() -> None:
     federation = start_unmasking()
-    for client in FIVE[:4]:
+    for client in FIVE_CLIENTS[:4]:
         client_rounds.unmask(federation.client(client), "orchard", 0)
 
     def overtake(call: str) -> int:
@@ -256,11 +256,11 @@ def test_first_of_two_racing_outcomes_wins() -> None:
         return 0
 
     def answering() -> list[str]:
-        return [client for client in FIVE if federation.folder(f"updates/{client}/000000.unmask")]
+        return [client for client in FIVE_CLIENTS if federation.folder(f"updates/{client}/000000.unmask")]
 
     store = WatchedStore(federation.parent_bucket, before=overtake, after=lambda _: None)
     slow = replace(federation.parent, store=store)
     parent_rounds.aggregate(slow, "orchard", 0, "the slow one")
     assert outcome(federation).frozen_by == "the other"
-    assert sorted(outcome(federation).answers) == list(FIVE)
-    assert_models_close(federation.models, reference(federation.settings, [FIVE]))
+    assert sorted(outcome(federation).answers) == list(FIVE_CLIENTS)
+    assert_models_close(federation.models, reference(federation.settings, [FIVE_CLIENTS]))

@@ -36,7 +36,7 @@ def test_an_honest_mechanism_is_audited_just_below_its_claim(normals, multiplier
     assert 0.93 * claimed_epsilon(multiplier) < report.epsilon <= claimed_epsilon(multiplier)
 
 
-def test_half_of_the_sensitivity_is_caught(normals):
+def test_audit_detects_a_halved_sensitivity(normals):
     process = calibrate(2.0, sensitivity=CLIP)  # wrong: replacing a client can move the update by 2 · CLIP
     report = audited_epsilon(released(CLIP, process, normals), released(-CLIP, process, normals), DELTA)
     assert claimed_epsilon(2.0) == pytest.approx(1.99, abs=0.01)

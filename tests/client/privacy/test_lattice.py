@@ -107,7 +107,7 @@ def test_the_slack_is_two_steps_in_every_dimension():
 
 @pytest.mark.parametrize("dimension", [1, 650, 10**6, 10**9])
 @pytest.mark.parametrize("multiplier", [0.3, 4.0, 300.0])
-def test_the_padded_sensitivity_pays_for_its_own_rounding(dimension, multiplier):
+def test_padded_sensitivity_covers_rounding(dimension, multiplier):
     padded = padded_sensitivity(0.02, multiplier, dimension)
     assert padded >= 0.02 + rounding_slack(dimension, multiplier * padded)
     # The relative padding is about 2 · multiplier · √dimension / 2³⁰, or 1.9e-6 · multiplier at a million dimensions.

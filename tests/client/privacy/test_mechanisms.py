@@ -310,7 +310,7 @@ def test_neighbours_end_no_further_apart_than_the_sensitivity(generator: np.rand
         assert np.linalg.norm(update - after_replacement) <= bounds["replace-one"]
 
 
-def test_the_bound_of_one_step_is_reached():
+def test_one_step_sensitivity_bound_is_tight():
     """A row x of norm 1 with a confident, wrong prediction p has the largest gradient.
 
     With the one-hot label y, the gradient's norm is ‖p − y‖ · ‖(x, 1)‖ = √2 · √2 = 2.

@@ -72,7 +72,7 @@ def test_every_lattice_point_in_the_tail_is_reachable(monkeypatch):
     assert np.diff(draws).max() < 2.0**-30
 
 
-def test_nobody_can_seed_the_noise():
+def test_noise_source_takes_no_seed():
     np.random.seed(0)
     first = system_normals(4)
     np.random.seed(0)

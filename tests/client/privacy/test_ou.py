@@ -114,7 +114,7 @@ def test_calibration_matches_the_worked_example():
         ("the contraction forgotten", 10.86),
     ],
 )
-def test_a_mistaken_multiplier_would_claim_something_else(mistake, claim):
+def test_wrong_multiplier_gives_a_different_epsilon(mistake, claim):
     """The correct claim is ε = 8, as in the worked example."""
     sensitivity = 2.0
     process = calibrate(calibrate_multiplier(8.0, 1e-5, 30), sensitivity)

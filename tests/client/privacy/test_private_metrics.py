@@ -31,7 +31,7 @@ from tests.support.federations.private import (
     gaussian_epsilon,
     outcome,
 )
-from tests.support.neural.clipped import in_order
+from tests.support.neural.clipped import ordered_slots
 from tests.support.neural.task_file import task, write_data
 from tests.support.settings import client_settings
 from tests.support.stores.watched import Crash, CrashingStore, Killed, suppress_injected_failures
@@ -157,7 +157,7 @@ def test_one_row_changes_the_count_by_at_most_one(tmp_path: Path):
     def correct_among(rows: list[list[float]]) -> int:
         classes = torch.zeros(len(rows)).long()
         examples = TensorDataset(torch.tensor(rows), classes)
-        return count_correct(loaded, loaded.model(0), examples, "cpu", in_order(len(rows)))
+        return count_correct(loaded, loaded.model(0), examples, "cpu", ordered_slots(len(rows)))
 
     ordinary = [[0.0, 1.0]] * 9
     outlier = [0.0, -999.0]  # in a shared batch, it would shift the mean and move all other rows to class 1

@@ -41,8 +41,8 @@ from tests.support.federations.private import (
     with_history,
 )
 from tests.support.settings import client_settings
-from tests.support.stores.buckets import Bucket, answers, contents
-from tests.support.stores.turns import Turns
+from tests.support.stores.buckets import Bucket, contents, state_without_agreement
+from tests.support.stores.turns import Interleaver
 from tests.support.stores.watched import (
     Crash,
     CrashingStore,
@@ -240,7 +240,7 @@ def test_no_noise_is_drawn_before_it_is_paid_for(mechanism: str):
     with suppress_injected_failures():
         federation.train()
     assert plan.crashed
-    assert federation.drawn == []
+    assert federation.noise_draws == []
 
 
 @every_mechanism
@@ -260,11 +260,11 @@ def test_a_round_that_closed_while_it_trained_costs_nothing(mechanism: str, how:
         return replace(client, learn=learn)
 
     federation.change = close_during_training
-    before = answers(federation.states["alder"])
+    before = state_without_agreement(federation.states["alder"])
     federation.train()
     assert federation.learners["alder"].calls == [0]
-    assert federation.drawn == []
-    assert answers(federation.states["alder"]).keys() - before == {str(keys.Attempt("orchard", 0, 0))}
+    assert federation.noise_draws == []
+    assert state_without_agreement(federation.states["alder"]).keys() - before == {str(keys.Attempt("orchard", 0, 0))}
     assert federation.uploads() == {}
 
 
@@ -314,7 +314,7 @@ def test_retry_reuses_the_charge_with_fresh_noise():
     scene.retry()
     assert federation.charges() == paid
     assert federation.learners["alder"].calls == [0, 0]
-    all_noise = np.concatenate([noise for _, noise in federation.drawn])
+    all_noise = np.concatenate([noise for _, noise in federation.noise_draws])
     first_attempt, second_attempt = np.split(all_noise, 2)
     assert not np.isclose(first_attempt, second_attempt).any()
     assert len(federation.uploads()[UPDATE]) == 1
@@ -356,7 +356,7 @@ def test_two_federations_cannot_spend_the_same_budget():
 
     for seed in range(30):
         federations = prepare()
-        turns = Turns()
+        turns = Interleaver()
         for federation in federations:
             federation.set_budget(EPSILON)  # each federation needs the whole budget
             federation.watch = turns.watch
@@ -378,14 +378,14 @@ def test_client_that_cannot_pay_withdraws(caplog: pytest.LogCaptureFixture):
     federation.set_budget(2.0)
     federation.run()
     assert federation.learners["alder"].calls == []
-    assert answers(federation.states["alder"]).keys() == {f"{LEDGER}000000.json"} | {
+    assert state_without_agreement(federation.states["alder"]).keys() == {f"{LEDGER}000000.json"} | {
         str(keys.Release("orchard", round_, withdrawn=True)) for round_ in range(2)
     }
     assert [federation.receipt("alder", round_).outcome for round_ in range(2)] == ["withdrawn"] * 2
     assert [federation.cohort(round_).withdrawn for round_ in range(2)] == [("alder",)] * 2
     assert [federation.summary(round_).averaged for round_ in range(2)] == [("birch",)] * 2
     assert federation.tickets("alder")[1].last == "withdrawn"
-    assert {name for name, _ in federation.drawn} == {"birch"}
+    assert {name for name, _ in federation.noise_draws} == {"birch"}
     noise_multiplier = mechanism_of(federation.settings, "alder").event.noise_multiplier
     cost = gaussian_epsilon([noise_multiplier])
     assert (
@@ -502,10 +502,10 @@ def test_ledger_for_another_unit_releases_nothing():
     federation = PrivateFederation(agreed_settings("example")).opened()
     federation.states["alder"] = Bucket(federation.clock)
     Ledger(federation.states["alder"], "data").open("client", "replace-one", bytes(32))
-    before = answers(federation.states["alder"])
+    before = state_without_agreement(federation.states["alder"])
     with pytest.raises(LedgerError, match=r"is for unit client \(replace-one\), the budget is for unit example"):
         federation.train()
-    assert answers(federation.states["alder"]) == before
+    assert state_without_agreement(federation.states["alder"]) == before
     assert federation.learners["alder"].calls == []
 
 
@@ -554,4 +554,4 @@ def test_unagreed_privacy_settings_are_refused(
     assert caught.group_contains(ConsentRefused, match=message)
     assert [contents(bucket) for bucket in buckets] == before
     assert federation.learners["alder"].calls == []
-    assert federation.drawn == []
+    assert federation.noise_draws == []

@@ -207,14 +207,14 @@ def test_no_two_clients_and_no_two_rounds_share_any_noise():
 def test_noise_is_drawn_once_per_uploaded_weight():
     federation = PrivateFederation(agreed_settings("client")).opened()
     federation.train()
-    assert sum(noise.size for _, noise in federation.drawn) == 9  # the floating-point weights of FIRST
+    assert sum(noise.size for _, noise in federation.noise_draws) == 9  # the floating-point weights of FIRST
 
 
 def test_dp_sgd_update_is_not_noised_again():
     federation = PrivateFederation(agreed_settings("dp-sgd")).opened()
     federation.stub_training(Learned({"layer.bias": np.array([1.0, 2.0, 3.0])}))
     federation.train()
-    assert federation.drawn == []
+    assert federation.noise_draws == []
     assert uploaded_weights(federation)["layer.bias"] == pytest.approx(FIRST["layer.bias"] + [1.0, 2.0, 3.0])
 
 
@@ -309,7 +309,7 @@ def test_non_convex_steps_are_refused_before_a_charge(tmp_path: Path):
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("epochs", "mechanisms"), [(1, list(MECHANISMS)), (3, ["example", "client"])])
-def test_a_real_task_is_answered_under_every_mechanism(tmp_path: Path, epochs: int, mechanisms: list[str]):
+def test_real_task_trains_under_every_mechanism(tmp_path: Path, epochs: int, mechanisms: list[str]):
     for mechanism in mechanisms:
         (tmp_path / mechanism).mkdir()
         federation = federation_with_task(

@@ -57,7 +57,7 @@ def write_task(folder, requirements, encoding="utf-8"):
         "einops=0.8.1=pypi_0",
     ],
 )
-def test_a_line_that_pip_could_not_install_is_named(tmp_path, line):
+def test_error_names_the_uninstallable_requirement(tmp_path, line):
     assert len(conflicts(tmp_path, f"pandas\n{line}\n")) == 1
 
 
@@ -75,11 +75,11 @@ def test_a_line_that_pip_could_not_install_is_named(tmp_path, line):
         "git+https://example.org/own.git#egg=own",
     ],
 )
-def test_a_line_that_fits_is_accepted(tmp_path, line):
+def test_compatible_requirement_is_accepted(tmp_path, line):
     assert conflicts(tmp_path, line) == []
 
 
-def test_a_marker_is_judged_by_the_python_of_each_cloud(tmp_path):
+def test_markers_use_each_clouds_python_version(tmp_path):
     line = "numpy<2; python_version < '3.13'"
     assert len(conflicts(tmp_path, line, cloud="gcp")) == 1
     assert conflicts(tmp_path, line, cloud="azure") == []
@@ -112,7 +112,7 @@ def test_requirements_in_utf_16_are_packaged_as_text_that_pip_reads(tmp_path):
         assert package.read("requirements.txt").decode().split()[-1] == "einops==0.8.1"
 
 
-def test_a_job_is_judged_by_the_constraints_of_its_image(tmp_path):
+def test_job_requirements_use_the_image_constraints(tmp_path):
     (tmp_path / "constraints.txt").write_text("pandas==3.0\n")
     add_tasks(tmp_path / "cloud", [write_task(tmp_path / "project", "pandas==2.0\n")], None)
     build_package(tmp_path / "cloud", "gcp", libraries=None, announce=print)  # without a job, there is no conflict

@@ -228,7 +228,7 @@ def test_thousands_are_printed_without_an_exponent(run: Path, prices: Path) -> N
     assert "8,000 GiB-seconds" in command_output("cost", run, "--prices", prices)
 
 
-def test_idle_month_follows_the_inboxes(run, prices):
+def test_idle_cost_depends_on_the_inboxes(run, prices):
     # Each of the 4,464 firings takes 1 list, 1 read and 1 s with 4 GiB. The fixed monthly cost is 0.70.
     in_azure = 4464 * (0.0000065 + 0.0000005 + 4 * 0.000026) + 0.70
     in_both_clouds = command_output("cost", run, "--prices", prices)

@@ -66,7 +66,7 @@ def test_the_same_source_gives_the_same_bytes(cloud: str, tmp_path: Path) -> Non
 
 
 @for_each_cloud
-def test_a_zip_holds_its_side_and_nothing_of_the_other(cloud: str, tmp_path: Path) -> None:
+def test_zip_contains_only_its_own_roles_code(cloud: str, tmp_path: Path) -> None:
     names = {}
     for path in package(cloud, tmp_path, [TASK]):
         side = path.stem.removeprefix(f"{cloud}-")

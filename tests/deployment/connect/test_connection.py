@@ -93,7 +93,7 @@ def test_private_submit_tolerates_dtype_overflow(tmp_path):
         (list(INITIAL.values()), "got list"),
     ],
 )
-def test_unfit_weights_are_refused_and_others_can_follow(tmp_path, weights, message):
+def test_submit_can_be_retried_after_invalid_weights(tmp_path, weights, message):
     federation = Federation(tmp_path)
     with pytest.raises(TaskError, match=message):
         poll(federation.connect()).submit(weights)

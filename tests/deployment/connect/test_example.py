@@ -12,7 +12,7 @@ from examples.own_loop import train
 from fedbucket.local.emulators.hosts.ports import free_port
 from fedbucket.protocol.weights import layout
 from tests.support.federations.connected import Federation, run_successfully
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 
 
 @pytest.mark.lengthy
@@ -32,7 +32,7 @@ def test_two_ranks_submit_what_one_process_would_train(tmp_path, monkeypatch):
     ]
     command = [sys.executable, "-m", *torchrun, train.__file__, federation.file()]
     with ThreadPoolExecutor() as pool:
-        ranks = pool.submit(subprocess.run, command, capture_output=True, text=True, timeout=PATIENCE)
+        ranks = pool.submit(subprocess.run, command, capture_output=True, text=True, timeout=WAIT_TIMEOUT)
         for client in ("south", "west"):
             pool.submit(train.main, federation.file(client))
         while not ranks.done():

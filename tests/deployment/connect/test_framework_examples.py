@@ -12,7 +12,7 @@ import tomli_w
 
 from tests.support.checkout import ROOT
 from tests.support.federations.connected import Federation
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 
 
 def keep_one_site(text):
@@ -48,7 +48,7 @@ def test_example_learns(tmp_path, monkeypatch, script, library, least_accuracy):
     federation = Federation(tmp_path, edit=keep_one_site)
     with ThreadPoolExecutor() as pool:
         site = pool.submit(
-            subprocess.run, [*command, federation.file()], capture_output=True, text=True, timeout=PATIENCE
+            subprocess.run, [*command, federation.file()], capture_output=True, text=True, timeout=WAIT_TIMEOUT
         )
         while not site.done():
             federation.sweep()

@@ -9,7 +9,7 @@ import pytest
 
 from emulation import DeliveryAttempt, Router, StorageQueue, azure_function
 from fedbucket.local.emulators.events.calls import Caller, Request
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 
 ROOT = Path(__file__).parents[3]
 PAUSES = 7  # more than host.json's maxDequeueCount
@@ -51,7 +51,7 @@ def test_pauses_do_not_count_towards_the_dequeue_limit(folder: Path, tmp_path: P
     with azure_function(folder, SETTINGS, log) as host, Router(tell=deliveries.put) as router:
         router.subscribe(StorageQueue("readmissionparent/parent", host, "objects"))
         router.blob(event)
-        attempts = [deliveries.get(timeout=PATIENCE) for _ in range(PAUSES + 1)]
+        attempts = [deliveries.get(timeout=WAIT_TIMEOUT) for _ in range(PAUSES + 1)]
     responses = [(attempt.status, attempt.number, attempt.outcome) for attempt in attempts]
     # Each pause queues a new message, so every delivery is attempt 1.
     assert responses == [(201, 1, "again")] * PAUSES + [(200, 1, "done")]

@@ -16,7 +16,7 @@ from fedbucket.protocol.records import Pruned, RemovedUpdate
 from fedbucket.protocol.stores import ObjectInfo, PrunableStore, Store, open_store
 from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.reports.content.bucket import read_bucket
-from tests.support.federations.arithmetic import FIRST, trained, update_file
+from tests.support.federations.arithmetic import FIRST, trained_weights, update_file
 from tests.support.federations.federation import Federation
 from tests.support.servers import emulators
 from tests.support.settings import CLIENTS, DEADLINE, PRIVATE, federation_settings
@@ -27,7 +27,7 @@ from tests.support.stores.buckets import Bucket, contents
 def run_with_incidents() -> Federation:
     """Return a finished run of three rounds. Alder's update for round 0 was rejected, and birch skipped round 1."""
     federation = Federation()
-    federation.instead = {
+    federation.overrides = {
         ("alder", 0): lambda: federation.upload("alder", 0, b"garbage"),
         ("birch", 1): lambda: federation.upload("birch", 1, None),
     }
@@ -87,7 +87,7 @@ def test_record_has_the_digest_of_the_actual_bytes() -> None:
 def test_unreadable_update_is_kept() -> None:
     federation = Federation()
     locked = str(keys.Answer("orchard", "cedar", 0))
-    federation.instead[("cedar", 0)] = lambda: federation.parent_bucket.create(locked, b"unreadable")
+    federation.overrides[("cedar", 0)] = lambda: federation.parent_bucket.create(locked, b"unreadable")
     federation.parent_bucket.closed = {locked}
     store = federation.start().parent_bucket
     for _ in range(9):  # the parent fails on the unreadable update, and continues after the deadline
@@ -113,7 +113,7 @@ def test_upload_in_place_of_a_pruned_update_is_ignored() -> None:
 def test_open_round_is_never_pruned() -> None:
     federation = Federation().start()
     federation.deliver_until(keys.Model("orchard", 2))
-    federation.upload("alder", 2, update_file(trained(FIRST, "alder", 2), "alder", 2))
+    federation.upload("alder", 2, update_file(trained_weights(FIRST, "alder", 2), "alder", 2))
     # A client's newest update is always kept. With this later one, that rule does not protect alder's round 2.
     federation.upload("alder", 9, b"an update for a later round")
     # Round 2 is open. Round 1 is kept because it has the other clients' newest updates.
@@ -139,7 +139,7 @@ def test_client_detects_a_rollback_after_pruning() -> None:
     """A client detects a rollback by its own newest update, so that is kept even if other clients have newer ones."""
     federation = Federation(federation_settings(rounds=4, privacy=PRIVATE)).start()
     earlier = contents(federation.states["alder"])
-    federation.instead = {  # alder skips rounds 1 and 2
+    federation.overrides = {  # alder skips rounds 1 and 2
         ("alder", 1): lambda: federation.upload("alder", 1, None),
         ("alder", 2): lambda: federation.upload("alder", 2, None),
     }
@@ -193,7 +193,7 @@ def test_interrupted_prune_verifies_and_resumes(removals: int) -> None:
 
 def test_update_that_arrives_after_pruning_is_kept() -> None:
     federation = Federation()
-    federation.instead = {("cedar", 0): lambda: None}  # cedar does not answer round 0
+    federation.overrides = {("cedar", 0): lambda: None}  # cedar does not answer round 0
     bucket = federation.run().parent_bucket
     prune_all(bucket, before_round=1)
     federation.upload("cedar", 0, b"late")

@@ -13,7 +13,7 @@ import boto3
 import pytest
 from botocore.exceptions import ClientError
 
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.servers.minio import running_minio
 
 pytestmark = [
@@ -157,7 +157,7 @@ def test_masked_study_finishes_with_scoped_credentials(minio, tmp_path):
         return subprocess.Popen(command, cwd=tmp_path / party, env=environment, text=True, **pipes)
 
     def finish(process):
-        output, errors = process.communicate(timeout=PATIENCE)
+        output, errors = process.communicate(timeout=WAIT_TIMEOUT)
         assert process.returncode == 0, output + errors
         return output
 

@@ -6,7 +6,7 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 
 ROOT = Path(__file__).parents[3]
 _REPLACED_PROGRAMS = ("gcloud", "az", "terraform", "python3", "python", "pip", "fedbucket", "sleep")
@@ -41,7 +41,7 @@ class Trial:
             env=environment,
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=WAIT_TIMEOUT,
             check=False,
             start_new_session=True,
         )

@@ -17,7 +17,7 @@ from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.create import new_federation
 from fedbucket.studies.create.templates import TEMPLATES
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.studies.member_folders import MemberFolders
 
 pytestmark = pytest.mark.lengthy
@@ -80,7 +80,7 @@ print(json.dumps(evaluation))
 def run_without_torch(folder, script):
     """Run the script in a new process, and return the JSON value on the last line of its output."""
     (folder / "sitecustomize.py").write_text(NO_TORCH)
-    options = {"cwd": folder, "env": os.environ | {"PYTHONPATH": str(folder)}, "timeout": PATIENCE}
+    options = {"cwd": folder, "env": os.environ | {"PYTHONPATH": str(folder)}, "timeout": WAIT_TIMEOUT}
     process = subprocess.run([sys.executable, "-c", PRELUDE + script], capture_output=True, text=True, **options)
     assert process.returncode == 0, process.stderr
     return json.loads(process.stdout.splitlines()[-1])

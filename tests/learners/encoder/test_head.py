@@ -10,7 +10,7 @@ from fedbucket.learners.sums.learner import StudyParameters, Total, run_in_memor
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.tables.rows.columns import Columns, Split
-from tests.support.learners.sensitivity import largest_moves
+from tests.support.learners.sensitivity import measure_sensitivities
 
 PRIVATE_NOISE_SD = NOISES["ε = 4, secure aggregation"]
 UNWHITENED_WIDTH = 1100  # the learner whitens only embeddings of up to 1,024 elements
@@ -32,14 +32,14 @@ def clusters(count, shares, spread, width=32):
 @pytest.mark.parametrize(("width", "classes"), [(24, 2), (24, 5), (UNWHITENED_WIDTH, 3)])
 def test_one_row_moves_every_sum_by_at_most_its_bound(width, classes):
     """Each move is the largest change that a search finds for one row, as a multiple of the bound."""
-    moves = largest_moves(learner_of(width, classes), probes=8)
+    moves = measure_sensitivities(learner_of(width, classes), probes=8)
     assert (moves <= 1).all(), moves
     assert (moves > 0.5).all(), moves
 
 
 def test_search_detects_unclipped_residuals(monkeypatch):
     monkeypatch.setattr(head_learner, "limit_norms", lambda rows, shortest: rows)
-    assert largest_moves(learner_of(), probes=8).max() > 1.1
+    assert measure_sensitivities(learner_of(), probes=8).max() > 1.1
 
 
 @pytest.mark.parametrize("width", [24, UNWHITENED_WIDTH])

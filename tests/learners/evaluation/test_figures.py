@@ -5,7 +5,7 @@ import pytest
 from scipy.special import expit, softmax
 from sklearn.metrics import log_loss, r2_score, roc_auc_score
 
-from benchmarks.tables.coverage import judge_evaluation, summarise_trials
+from benchmarks.tables.coverage import score_evaluation, summarise_trials
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
 from fedbucket.learners.evaluation.error_sums import ErrorSums, read_error_moments
 from fedbucket.learners.evaluation.figures import SHARES
@@ -103,7 +103,7 @@ def test_intervals_cover_and_are_given_for_large_tables(kind):
     for rows, noise_sd in [(120, DEFAULT_NOISE_SD), (500, HIGH_NOISE_SD), (8000, DEFAULT_NOISE_SD)]:
         outputs, outcomes = predictions(kind, rows, generator)
         runs = (evaluate(outputs, outcomes, noise_sd, generator) for _ in range(40))
-        trials[rows] = [trial for evaluation in runs for trial in judge_evaluation(evaluation, outputs, outcomes)]
+        trials[rows] = [trial for evaluation in runs for trial in score_evaluation(evaluation, outputs, outcomes)]
     pooled = summarise_trials([trial for group in trials.values() for trial in group])
     large = summarise_trials(trials[8000])
     for name in pooled.keys() - {"calibration plot"}:

@@ -38,7 +38,7 @@ def frozen_encoder_source(value: float = 1.0) -> str:
 
 
 def run(folder: Path, rounds: int = 2) -> Federation:
-    from tests.support.neural.local_training import learning
+    from tests.support.neural.local_training import make_local_training
 
     settings = federation_settings(rounds=rounds, train={"learning_rate": 1.0, "local_epochs": 5})
     federation = Federation(settings)
@@ -46,7 +46,7 @@ def run(folder: Path, rounds: int = 2) -> Federation:
         (folder / client).mkdir()
         write_task(folder / client, frozen_encoder_source())
         write_data(folder / client / "own.npz", seed=seed)
-        federation.learners[client] = learning(folder / client, settings, client)
+        federation.learners[client] = make_local_training(folder / client, settings, client)
     start(federation.parent_bucket, settings, initial_model(task(folder, frozen_encoder_source()), settings))
     federation.run()
     return federation
@@ -72,18 +72,18 @@ def test_load_puts_the_trained_weights_on_the_base(tmp_path: Path):
 
 
 def test_client_with_another_base_is_refused(tmp_path: Path):
-    from tests.support.neural.local_training import assigned, learning
+    from tests.support.neural.local_training import make_assignment, make_local_training
 
     settings = federation_settings()
     first = initial_model(task(tmp_path, frozen_encoder_source()), settings)
     write_data(tmp_path / "own.npz")
     write_task(tmp_path, frozen_encoder_source(1.001))
     with pytest.raises(TaskError, match=r"freezes different weights than the study started with: expected SHA-256"):
-        learning(tmp_path, settings)(assigned(settings, first))
+        make_local_training(tmp_path, settings)(make_assignment(settings, first))
 
 
 def test_parent_cannot_replace_frozen_weights(tmp_path: Path):
-    from tests.support.neural.local_training import assigned, learning
+    from tests.support.neural.local_training import make_assignment, make_local_training
 
     settings = federation_settings()
     honest = layout.load(initial_model(task(tmp_path, frozen_encoder_source()), settings))
@@ -92,7 +92,7 @@ def test_parent_cannot_replace_frozen_weights(tmp_path: Path):
     write_task(tmp_path, frozen_encoder_source())
     hostile = {name: tensor.numpy() for name, tensor in whole.items()} | honest
     with pytest.raises(TaskError, match=r"has different values for 0\.weight, which the task freezes"):
-        learning(tmp_path, settings)(assigned(settings, layout.dump(hostile, {})))
+        make_local_training(tmp_path, settings)(make_assignment(settings, layout.dump(hostile, {})))
 
 
 def test_random_frozen_weights_are_exchanged(tmp_path: Path):

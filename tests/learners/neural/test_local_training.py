@@ -23,7 +23,7 @@ from fedbucket.protocol.errors import TaskError, UnsupportedModel
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
 from tests.support.federations.federation import Federation
-from tests.support.neural.local_training import assigned, learning, no_noise
+from tests.support.neural.local_training import forbid_noise, make_assignment, make_local_training
 from tests.support.neural.task_file import task, write_data, write_task
 from tests.support.settings import PRIVATE, client_settings, federation_settings
 
@@ -35,7 +35,9 @@ def train_round(
 ) -> Learned:
     agreement = client_settings(client, settings).agreement[0]
     first = initial_model(task(folder), settings) if model is None else model
-    return learning(folder, settings, client)(Assignment(agreement, settings, round_, first, None, NO_CHECKPOINTS))
+    return make_local_training(folder, settings, client)(
+        Assignment(agreement, settings, round_, first, None, NO_CHECKPOINTS)
+    )
 
 
 def minibatch_settings(**train: Any) -> FederationSettings:
@@ -91,7 +93,7 @@ def test_frozen_digest_is_independent_of_the_rows(tmp_path: Path):
     digests = set()
     for token in ("1", "2"):  # data() fills all rows with this token
         client = client_settings("birch", settings).model_copy(update={"data": token})
-        digests.add(LocalTraining(client, tmp_path, no_noise, no_noise).run_preflight(settings).frozen)
+        digests.add(LocalTraining(client, tmp_path, forbid_noise, forbid_noise).run_preflight(settings).frozen)
     assert len(digests) == 1
 
 
@@ -144,7 +146,7 @@ def test_validation_rows_are_not_read_without_sharing(tmp_path: Path):
             return original_data(source, split)
         """
     first = initial_model(task(tmp_path, train_split_only), federation_settings())
-    update = learning(tmp_path, federation_settings())(assigned(federation_settings(), first))
+    update = make_local_training(tmp_path, federation_settings())(make_assignment(federation_settings(), first))
     assert update.metrics == {}
     assert update.correct is None
 
@@ -159,7 +161,7 @@ def test_with_an_empty_validation_split_nothing_is_shared(tmp_path: Path):
             return original_data(source, split) if split == "train" else []
         """
     first = initial_model(task(tmp_path, code), settings)
-    assert learning(tmp_path, settings)(assigned(settings, first)).metrics == {}
+    assert make_local_training(tmp_path, settings)(make_assignment(settings, first)).metrics == {}
 
 
 def test_without_a_validation_split_nothing_is_shared(tmp_path: Path):
@@ -179,14 +181,14 @@ def test_oversized_metrics_are_refused(tmp_path: Path, metrics_code: str, patter
     with pytest.raises(
         TaskError, match=rf"metrics\(\) gave {pattern}, expected .* at most 32, with names of at most 100"
     ):
-        learning(tmp_path, settings)(assigned(settings, first))
+        make_local_training(tmp_path, settings)(make_assignment(settings, first))
 
 
 def test_undefined_metric_is_omitted_with_a_note(tmp_path: Path, caplog):
     write_data(tmp_path / "own.npz")
     settings = federation_settings(metrics={"share": "open"}, stop={"patience": 2, "metric": "auc"})
     first = initial_model(task(tmp_path, "def metrics(*_): return {'accuracy': 0.5, 'auc': float('nan')}"), settings)
-    assert learning(tmp_path, settings)(assigned(settings, first)).metrics == {"accuracy": 0.5}
+    assert make_local_training(tmp_path, settings)(make_assignment(settings, first)).metrics == {"accuracy": 0.5}
     assert "undefined on its validation rows: auc" in caplog.text
 
 
@@ -197,7 +199,7 @@ def test_extreme_metric_is_refused(tmp_path: Path, value: str):
     settings = federation_settings(metrics={"share": "open"})
     first = initial_model(task(tmp_path, extreme_metrics), settings)
     with pytest.raises(TaskError, match=rf"task\.py: metrics\(\) gave {{'auc': {re.escape(value)}}}, expected numb"):
-        learning(tmp_path, settings)(assigned(settings, first))
+        make_local_training(tmp_path, settings)(make_assignment(settings, first))
 
 
 def test_missing_stopping_metric_is_refused(tmp_path: Path):
@@ -205,7 +207,7 @@ def test_missing_stopping_metric_is_refused(tmp_path: Path):
     settings = federation_settings(metrics={"share": "open"}, stop={"patience": 2})
     first = initial_model(task(tmp_path, "def metrics(output, target): return {'mse': 0.5}"), settings)
     with pytest.raises(TaskError, match=r"metrics\(\) gave \['mse'\]; expected 'accuracy' among them"):
-        learning(tmp_path, settings)(assigned(settings, first))
+        make_local_training(tmp_path, settings)(make_assignment(settings, first))
 
 
 def test_divergence_suggests_a_smaller_learning_rate(tmp_path: Path, caplog: pytest.LogCaptureFixture):
@@ -221,9 +223,11 @@ def test_row_count_mismatch_is_logged_once(tmp_path: Path, caplog: pytest.LogCap
     write_data(tmp_path / "own.npz", examples=12)
     settings = federation_settings()
     client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
-    training = LocalTraining(client, tmp_path, no_noise, no_noise, tells=True)  # `tells` turns on the data warnings
+    training = LocalTraining(
+        client, tmp_path, forbid_noise, forbid_noise, tells=True
+    )  # `tells` turns on the data warnings
     for _ in range(2):
-        training(assigned(settings, initial_model(task(tmp_path), settings)))
+        training(make_assignment(settings, initial_model(task(tmp_path), settings)))
     (message,) = caplog.messages
     assert "birch: 50 examples are declared ([[client]], examples), but there are 12 to train on" in message
 
@@ -242,7 +246,7 @@ def test_dependent_rows_are_refused_on_every_attempt(tmp_path: Path):
     first = initial_model(task(tmp_path, SCALED_BY_MAXIMUM), settings)
     mechanism = mechanism_of(settings, "birch")
     client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
-    training = LocalTraining(client, tmp_path, no_noise, np.random.default_rng(0).random, tells=True)
+    training = LocalTraining(client, tmp_path, forbid_noise, np.random.default_rng(0).random, tells=True)
     for _ in range(2):
         with pytest.raises(UnsupportedModel, match="removing one row"):
             training(Assignment(client.agreement[0], settings, 0, first, mechanism, NO_CHECKPOINTS))
@@ -254,10 +258,10 @@ def test_only_small_datasets_are_cached_between_rounds(tmp_path: Path, cache_byt
     settings = federation_settings()
     first = initial_model(task(tmp_path), settings)
     client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
-    training = LocalTraining(client, tmp_path, no_noise, no_noise, keeps=cache_bytes, tells=True)
+    training = LocalTraining(client, tmp_path, forbid_noise, forbid_noise, keeps=cache_bytes, tells=True)
     for examples in (12, 7):
         write_data(tmp_path / "own.npz", examples)
-        training(assigned(settings, first))
+        training(make_assignment(settings, first))
     assert len(training._data.load_examples(task(tmp_path), training._data.find_source())) == rows  # type: ignore[arg-type]
 
 
@@ -276,7 +280,9 @@ def test_weights_frozen_after_a_custom_train_are_sent(tmp_path: Path, privacy: d
     first = initial_model(task(tmp_path, FREEZING), settings)
     mechanism = mechanism_of(settings, "birch")
     agreement = client_settings("birch", settings).agreement[0]
-    update = learning(tmp_path, settings)(Assignment(agreement, settings, 0, first, mechanism, NO_CHECKPOINTS))
+    update = make_local_training(tmp_path, settings)(
+        Assignment(agreement, settings, 0, first, mechanism, NO_CHECKPOINTS)
+    )
     if mechanism:
         change = update.difference["bias"]
     else:
@@ -291,7 +297,7 @@ def test_custom_train_is_refused_under_example_level_dp(tmp_path: Path):
     mechanism = mechanism_of(settings, "birch")
     agreement = client_settings("birch", settings).agreement[0]
     with pytest.raises(UnsupportedModel, match="impossible with a custom train"):
-        learning(tmp_path, settings)(Assignment(agreement, settings, 0, first, mechanism, NO_CHECKPOINTS))
+        make_local_training(tmp_path, settings)(Assignment(agreement, settings, 0, first, mechanism, NO_CHECKPOINTS))
 
 
 NAN_LOSS = """
@@ -303,11 +309,11 @@ def loss(output, target):
 def test_overflow_gives_a_zero_update_under_client_level_dp(tmp_path: Path):
     settings = federation_settings(privacy=PRIVATE | {"unit": "client"})
     write_data(tmp_path / "own.npz", examples=EXAMPLES)
-    assignment = assigned(settings, initial_model(task(tmp_path, NAN_LOSS), settings))
+    assignment = make_assignment(settings, initial_model(task(tmp_path, NAN_LOSS), settings))
     with pytest.raises(TaskError, match="between 0 and 1"):  # this assignment has no DP mechanism, so it may raise
-        learning(tmp_path, settings)(assignment)
+        make_local_training(tmp_path, settings)(assignment)
     mechanism = mechanism_of(settings, "birch")
-    update = learning(tmp_path, settings)(replace(assignment, mechanism=mechanism))
+    update = make_local_training(tmp_path, settings)(replace(assignment, mechanism=mechanism))
     released, _ = mechanism.release(update.difference, np.zeros)  # with zeros as the noise
     assert not any(array.any() for array in released.values())
 
@@ -351,7 +357,7 @@ def test_preflight_reports_errors_that_dp_would_hide(tmp_path: Path, code: str, 
     write_data(tmp_path / "own.npz", examples=EXAMPLES)
     settings = federation_settings(privacy=PRIVATE)
     with pytest.raises(TaskError, match=message):
-        learning(tmp_path, settings).run_preflight(settings)
+        make_local_training(tmp_path, settings).run_preflight(settings)
 
 
 FROZEN = """
@@ -369,7 +375,7 @@ def test_frozen_weights_get_no_noise(tmp_path: Path, unit: str):
     first = initial_model(task(tmp_path, FROZEN), settings)
     agreement = client_settings("birch", settings).agreement[0]
     client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
-    training = LocalTraining(client, tmp_path, no_noise, np.random.default_rng(0).random)
+    training = LocalTraining(client, tmp_path, forbid_noise, np.random.default_rng(0).random)
     update = training(Assignment(agreement, settings, 0, first, mechanism_of(settings, "birch"), NO_CHECKPOINTS))
     assert update.difference.keys() == {"1.weight", "1.bias"}
 
@@ -399,7 +405,7 @@ def test_empty_training_data_is_refused(tmp_path: Path, data: str):
     empty_data_code = f"def data(source, split):\n    {data}"
     first = initial_model(task(tmp_path, empty_data_code), federation_settings())
     with pytest.raises(TaskError, match=r"task\.py: data\('own\.npz', 'train'\) gave no examples"):
-        learning(tmp_path, federation_settings())(assigned(federation_settings(), first))
+        make_local_training(tmp_path, federation_settings())(make_assignment(federation_settings(), first))
 
 
 def test_changed_model_is_refused(tmp_path: Path):
@@ -407,7 +413,7 @@ def test_changed_model_is_refused(tmp_path: Path):
     first = initial_model(task(tmp_path), federation_settings())
     write_task(tmp_path, "def model(): return torch.nn.Linear(2, 4)")
     with pytest.raises(TaskError, match=r"weight: expected \(3, 2\), model\(\) has \(4, 2\)\n.* start a new study"):
-        learning(tmp_path, federation_settings())(assigned(federation_settings(), first))
+        make_local_training(tmp_path, federation_settings())(make_assignment(federation_settings(), first))
 
 
 def test_data_may_be_a_text_that_is_too_long_for_a_path(tmp_path: Path):
@@ -430,7 +436,7 @@ def test_a_whole_run_with_a_real_task_learns(tmp_path: Path):
         (tmp_path / client).mkdir()
         write_task(tmp_path / client)
         write_data(tmp_path / client / "own.npz", examples=60, validation=40, seed=seed)
-        federation.learners[client] = learning(tmp_path / client, settings, client)
+        federation.learners[client] = make_local_training(tmp_path / client, settings, client)
     start(federation.parent_bucket, settings, initial_model(task(tmp_path), settings))
     federation.run(duplicates=True)
     accuracies = [federation.summary(round_).metrics["accuracy"] for round_ in range(5)]
@@ -444,12 +450,12 @@ def test_failed_task_uploads_nothing_and_can_be_retried(tmp_path: Path):
     federation = Federation(settings)
     start(federation.parent_bucket, settings, initial_model(task(tmp_path), settings))
     write_task(tmp_path, "def loss(output, target): raise ValueError('broken')")
-    federation.learners["birch"] = learning(tmp_path, settings)
+    federation.learners["birch"] = make_local_training(tmp_path, settings)
     with pytest.raises(TaskError, match="ValueError: broken"):
         client_rounds.train(federation.client("birch"), "orchard", 0)
     assert federation.uploads() == {}
     write_task(tmp_path)
-    federation.learners["birch"] = learning(tmp_path, settings)  # a redeployed function
+    federation.learners["birch"] = make_local_training(tmp_path, settings)  # a redeployed function
     client_rounds.train(federation.client("birch"), "orchard", 0)
     assert federation.uploads().keys() == {"orchard/updates/birch/000000.safetensors"}
     federation.assert_sound()
@@ -465,7 +471,7 @@ def train_private_round(folder: Path, *task_code: str, secret: float = 0.0, devi
     """Return the update of one step with example-level DP. Every secret uniform draw has the value `secret`."""
     write_task(folder, *task_code)
     client = client_settings("birch", EXAMPLE_LEVEL).model_copy(update={"data": "own.npz", "device": device})
-    training = LocalTraining(client, folder, no_noise, lambda count: np.full(count, secret))
+    training = LocalTraining(client, folder, forbid_noise, lambda count: np.full(count, secret))
     first = initial_model(task(folder, *task_code), EXAMPLE_LEVEL)
     mechanism = mechanism_of(EXAMPLE_LEVEL, "birch")
     return training(Assignment(client.agreement[0], EXAMPLE_LEVEL, 0, first, mechanism, NO_CHECKPOINTS))

@@ -17,7 +17,7 @@ from fedbucket.learners.neural.per_example.supported_layers import require_no_ba
 from fedbucket.protocol.errors import UnsupportedModel
 from tests.repository.imports import ROOT, production
 from tests.support.neural.clipped import clipped_gradient_sum
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.ui.command_line import new_federation
 
 WITHOUT_PRIVATE_NAMES = """
@@ -40,7 +40,7 @@ assert clipped_gradient_sum(torch.nn.Linear(2, 2), torch.nn.functional.cross_ent
 def test_training_works_without_private_torch_names(tmp_path):
     new_federation(tmp_path)
     script = f"import sys; sys.path.insert(0, {str(ROOT)!r})\n{WITHOUT_PRIVATE_NAMES}"
-    subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, timeout=PATIENCE)
+    subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True, timeout=WAIT_TIMEOUT)
     assert (tmp_path / "run/model.safetensors").exists()
 
 

@@ -49,7 +49,7 @@ def test_effects_are_log_odds_over_original_units(trained):
     np.testing.assert_allclose(np.diff(log_odds), np.diff(np.ravel(effects[0]["values"])), atol=1e-4)
 
 
-def test_a_curve_leaves_out_a_tail_that_noise_has_made(trained):
+def test_curve_omits_a_tail_caused_by_noise(trained):
     model = fedbucket.open(trained()).model().predictor
     knots = model.knots.copy()
     mass = model.mass.copy()

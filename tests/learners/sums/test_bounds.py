@@ -1,7 +1,7 @@
 """One row moves the sum of every kind of round by at most 1, whatever global model the coordinator publishes.
 
-`largest_moves` searches for a violation. In each round, it adds a row under the honest model and under `probes` hostile
-models.
+`measure_sensitivities` searches for a violation. In each round, it adds a row under the honest model and under `probes`
+hostile models.
 """
 
 import numpy as np
@@ -14,7 +14,7 @@ from fedbucket.protocol.errors import InvalidTensorFile
 from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.tables.rows.columns import Split
 from tests.support.data.tables import table_of
-from tests.support.learners.sensitivity import INPUTS, largest_moves
+from tests.support.learners.sensitivity import INPUTS, measure_sensitivities
 
 TABLES = {
     "binary": table_of(INPUTS),
@@ -41,7 +41,7 @@ def learner_of(name, noise_sd=2.0):
 )
 @pytest.mark.parametrize("name", TABLES)
 def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
-    moves = largest_moves(learner_of(name), probes)
+    moves = measure_sensitivities(learner_of(name), probes)
     assert (moves <= 1).all(), moves
     # With a log link, few random rows come close to the bound. additive/test_amounts.py tests rows that do.
     min_move = 0.2 if TABLES[name].has_log_link else 0.6
@@ -51,7 +51,7 @@ def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
 @pytest.mark.parametrize("name", ["binary", "multiclass", "regression"])
 def test_search_detects_unscaled_rows(name, monkeypatch):
     monkeypatch.setattr(fit_sums.NodeDesign, "lengths", property(lambda design: np.ones(design._rows)))
-    assert largest_moves(learner_of(name), probes=6).max() > 1.5
+    assert measure_sensitivities(learner_of(name), probes=6).max() > 1.5
 
 
 @pytest.mark.parametrize("name", ["binary", "multiclass", "regression"])

@@ -105,7 +105,7 @@ def test_search_detects_an_unscaled_part(monkeypatch):
     assert largest_moves(learner_with(*SECTIONS["column"])).max() > 1
 
 
-def test_a_count_has_the_bound_too():
+def test_count_respects_the_sensitivity_bound():
     table = table_of(INPUTS, model="counts", method=2)
     assert 0.99 < largest_moves(learner_for(StudyParameters(table, rounds=1, rows=2000, noise_sd=2.0))).item() <= 1
 

@@ -8,7 +8,7 @@ from scipy import stats
 from statsmodels.stats.meta_analysis import combine_effects
 from statsmodels.stats.proportion import proportion_confint
 
-from benchmarks.tables.few_events import RISKS, judge_sites
+from benchmarks.tables.few_events import RISKS, score_sites
 from benchmarks.tables.validation import ALL, make_table, run_study
 from fedbucket.learners.results.few_events import estimate_event_ratio, estimate_share, find_poisson_limits
 from fedbucket.learners.results.intervals import estimate_from_sd
@@ -105,7 +105,7 @@ def test_no_summary_if_a_site_is_withheld_for_large_errors():
 @pytest.mark.parametrize(("is_survival", "epsilon"), [(False, None), (True, None), (False, 4.0), (True, 4.0)])
 def test_every_figure_covers_with_three_events(is_survival, epsilon):
     trials = defaultdict(list)
-    for name, covers in judge_sites(3, is_survival, epsilon, runs=12):
+    for name, covers in score_sites(3, is_survival, epsilon, runs=12):
         trials[name].append(covers)
     assert None not in trials[RATIO]  # None marks a withheld figure
     for name, outcomes in trials.items():

@@ -14,10 +14,10 @@ from benchmarks.tables.validation import (
     ALL,
     compute_exact,
     cover_random_effects,
-    judge_sampling,
-    judge_study,
     make_table,
     run_study,
+    score_sampling,
+    score_study,
 )
 from fedbucket.learners.results.intervals import estimate_from_sd
 from fedbucket.learners.results.pooling import pool
@@ -136,9 +136,9 @@ def test_a_site_with_one_class_gets_a_reason_instead_of_an_auc():
 def test_intervals_cover_the_noise_and_the_sampling(outcome):
     trials = defaultdict(list)
     table = TABLES[outcome]()
-    noise_trials = judge_study(table, sites_of(outcome, 3000, 150, 800), epsilon=4.0, runs=40)
+    noise_trials = score_study(table, sites_of(outcome, 3000, 150, 800), epsilon=4.0, runs=40)
     population = make_rows(outcome, rows=20000, seed=1)
-    sampling_trials = judge_sampling(table, population, size=500, runs=100)
+    sampling_trials = score_sampling(table, population, size=500, runs=100)
     # `covers` is whether an interval contains the true value, or None if the figure was withheld.
     for kind, covers in (*noise_trials, *sampling_trials):
         trials[kind].append(covers)

@@ -9,7 +9,7 @@ import tomllib
 import pytest
 
 import emulation
-from emulation.consortium import MEMBERS, STUDIES, Subject, run_consortium
+from emulation.consortium import MEMBERS, STUDIES, StudySetup, run_consortium
 from fedbucket.client.data import with_any_names
 from fedbucket.protocol.errors import RunStopped
 from fedbucket.protocol.stores import open_store
@@ -54,7 +54,7 @@ def test_image_study_runs_in_the_functions_of_both_clouds(tmp_path):
         return {"data": f"{bucket}/skin/", "encoder": f"{bucket}/models"}
 
     studies = {"skin": "federation.toml --purpose 'Classify lesions' --secure-aggregation"}
-    outcome = run_consortium(tmp_path / "run", studies, Subject(draft, upload, encoders=True))
+    outcome = run_consortium(tmp_path / "run", studies, StudySetup(draft, upload, encoders=True))
     assert outcome.endings["skin"].reason == "rounds"
     for client in MEMBERS:
         # The functions mirror the bucket's folder with an empty file per image. A sweep may have deleted these files.

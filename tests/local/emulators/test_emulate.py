@@ -24,8 +24,8 @@ from fedbucket.reports.runs.folder import read_folder
 from tests.support.checkout import ROOT
 from tests.support.data.tables import PATIENTS, patients, table_of, write_csv
 from tests.support.federations.connected import create, run_successfully, shift_weights
-from tests.support.patience import PATIENCE
-from tests.support.servers.emulating import Emulating
+from tests.support.patience import WAIT_TIMEOUT
+from tests.support.servers.emulating import EmulateProcess
 from tests.support.studies.member_folders import read_json, run
 
 EMULATE = [sys.executable, "-m", "fedbucket", "emulate"]
@@ -48,7 +48,7 @@ def test_rejection_is_printed_and_a_stop_keeps_the_uploads(tmp_path, monkeypatch
     create(tmp_path)
     # Nothing listens at this proxy's port, so the emulator must bypass the proxy.
     behind_proxy = os.environ | {"http_proxy": f"http://127.0.0.1:{free_port()}", "no_proxy": ""}
-    with Emulating([*EMULATE, "loop/federation.toml"], tmp_path, behind_proxy) as emulator:
+    with EmulateProcess([*EMULATE, "loop/federation.toml"], tmp_path, behind_proxy) as emulator:
         emulator.wait_for("model 0 written")
         monkeypatch.setenv("STORAGE_EMULATOR_HOST", read_storage_address(emulator))
         open_store("gs://fedbucket-emulator").create("loop/updates/north/000000.safetensors", b"no weights")
@@ -65,13 +65,13 @@ def test_early_stopping_of_scripts_saves_the_best_model(tmp_path, monkeypatch):
     create(tmp_path, "--share-metrics", "--rounds", 5)
     settings = tmp_path / "loop/federation.toml"
     settings.write_text(settings.read_text() + "\n[stop]\npatience = 1\n")
-    with Emulating([*EMULATE, settings], tmp_path, os.environ) as emulator:
+    with EmulateProcess([*EMULATE, settings], tmp_path, os.environ) as emulator:
         emulator.wait_for("model 0 written")
         monkeypatch.setenv("STORAGE_EMULATOR_HOST", read_storage_address(emulator))
         sites = [fedbucket.connect(file, quiet=True) for file in tmp_path.glob("runs/loop/clients/*.toml")]
         for accuracy in (0.5, 0.9, 0.6):
             for site in sites:
-                round_ = next(site.rounds(PATIENCE))
+                round_ = next(site.rounds(WAIT_TIMEOUT))
                 round_.submit(shift_weights(round_.weights, 1), metrics={"accuracy": accuracy})
         emulator.wait_for("The run is saved")
         assert emulator.stop(signal.SIGTERM) == 0
@@ -82,7 +82,9 @@ def test_early_stopping_of_scripts_saves_the_best_model(tmp_path, monkeypatch):
 @pytest.mark.lengthy
 def test_a_killed_emulator_leaves_no_process(tmp_path):
     create(tmp_path)
-    with Emulating([*EMULATE, "loop/federation.toml"], tmp_path, os.environ | {"TMPDIR": str(tmp_path)}) as emulator:
+    with EmulateProcess(
+        [*EMULATE, "loop/federation.toml"], tmp_path, os.environ | {"TMPDIR": str(tmp_path)}
+    ) as emulator:
         emulator.wait_for("model 0 written")
         assert len(emulator.list_processes()) > 3
         # stop() also checks that no child process is left.
@@ -98,10 +100,10 @@ def test_functions_fit_a_table_and_leave_no_copy_of_its_rows(tmp_path):
     settings = tmp_path / "study/federation.toml"
     settings.write_text(settings.read_text().replace("rounds = 15", "rounds = 3"))
     scratch.mkdir()
-    with Emulating(
+    with EmulateProcess(
         [*EMULATE, settings, "--until-finished"], tmp_path, os.environ | {"TMPDIR": str(scratch)}
     ) as emulator:
-        emulator.process.wait(PATIENCE)
+        emulator.process.wait(WAIT_TIMEOUT)
         assert emulator.stop() == 0, emulator.output
     scored = json.loads((tmp_path / "runs/study/comparison.json").read_text())["federated"]["a"]["metrics"]["auc"]
     assert scored > 0.6

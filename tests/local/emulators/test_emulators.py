@@ -17,7 +17,7 @@ import pytest
 import emulation
 from fedbucket.protocol.errors import AlreadyExists
 from fedbucket.protocol.stores import open_store
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.stores.behind import open_with_sdk
 
 ROOT = Path(__file__).parents[3]
@@ -53,7 +53,7 @@ def test_emulator_ends_with_its_killed_parent(cloud: str) -> None:
         address = process.stdout.readline().strip().rstrip(";")  # Azure's connection string ends with ";"
         assert is_answering(address)
         process.kill()
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_TIMEOUT
     while is_answering(address) and time.monotonic() < deadline:
         time.sleep(0.05)
     assert not is_answering(address)
@@ -151,7 +151,7 @@ def request(url: str, method: str, path: str, body: bytes | None = None) -> int:
         content_type = "application/json"
     http_request = urllib.request.Request(url + path, body, {"Content-Type": content_type}, method=method)
     try:
-        with urllib.request.urlopen(http_request, timeout=PATIENCE) as answer:
+        with urllib.request.urlopen(http_request, timeout=WAIT_TIMEOUT) as answer:
             return int(answer.status)
     except urllib.error.HTTPError as error:
         error.close()

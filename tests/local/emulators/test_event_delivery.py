@@ -424,7 +424,7 @@ def test_a_killed_host_gets_its_events_when_it_is_back(cloud: Cloud) -> None:
         assert cloud.lines("done.jsonl", "while-away")[0]["dequeue_count"] == 1
 
 
-def test_a_host_killed_while_it_works_gets_the_event_again(cloud: Cloud) -> None:
+def test_event_is_redelivered_after_the_host_is_killed(cloud: Cloud) -> None:
     with Router() as router:
         settings = {"lease": 0.1} if cloud.name == "azure" else {}
         cloud.subscribe(router, **settings)
@@ -448,7 +448,7 @@ def test_a_router_stops_though_a_function_never_returns(cloud: Cloud) -> None:
 # Chaos
 
 
-def test_chaos_doubles_and_reorders_and_loses_nothing(cloud: Cloud) -> None:
+def test_chaos_duplicates_and_reorders_without_loss(cloud: Cloud) -> None:
     attempts: list[DeliveryAttempt] = []
     names = [f"chaos/{number:02}" for number in range(30)]
     with Router(Chaos(seed=1, fail=0, max_delay=0.2), tell=attempts.append) as router:

@@ -147,7 +147,7 @@ def test_keys_match_the_specification(text: str) -> None:
     assert keys.parse(text) == EXAMPLES[text]
 
 
-def test_every_kind_is_tried() -> None:
+def test_cases_cover_every_key_kind() -> None:
     kinds = set(Key.__args__)
     assert set(KINDS) == kinds
     assert {type(key) for key in EXAMPLES.values()} == kinds

@@ -43,7 +43,7 @@ def test_multipliers_match_reference_values(rounds: int, multiplier: float, epsi
     assert release_multiplier(gaussian_mu(epsilon, 1e-5), rounds) == pytest.approx(multiplier, rel=1e-4)
 
 
-def test_a_metric_takes_its_part_of_mu_and_no_more() -> None:
+def test_metric_uses_exactly_its_share_of_mu() -> None:
     z = release_multiplier(1.0, 25, metric_multiplier=10.0)
     # Each of the 25 rounds releases an update and a metric. A release with noise multiplier z adds 1/z² to μ².
     assert math.sqrt(25 * (1 / z**2 + 1 / 10.0**2)) == pytest.approx(1.0, rel=1e-12)

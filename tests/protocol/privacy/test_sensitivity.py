@@ -17,7 +17,7 @@ from fedbucket.protocol.privacy.sensitivity import (
     output_perturbation_sensitivity,
     softmax_sensitivity,
 )
-from tests.support.neural.clipped import in_order, slots_without_row
+from tests.support.neural.clipped import ordered_slots, slots_without_row
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def distance(one, other):
     return math.sqrt(sum(((one[name] - other[name]) ** 2).sum() for name in one))
 
 
-def test_a_replaced_unit_counts_twice():
+def test_replace_one_adjacency_doubles_the_sensitivity():
     assert client_sensitivity(0.5) == 1.0
     assert example_sensitivity(0.5, "add-or-remove") == 0.5
     assert example_sensitivity(0.5, "replace-one") == 1.0
@@ -75,7 +75,7 @@ def test_one_step_sensitivity_is_tight(generator, adjacency):
     farthest = 0.0
     for _ in range(10):
         x, y = rows(generator, 10)
-        slots = in_order(10)
+        slots = ordered_slots(10)
         slots_of_neighbour = slots_without_row(slots, 0) if adjacency == "add-or-remove" else slots
         update = one_step(softmax_regression(), cross_entropy, x, y, slots=slots, **settings)
         neighbour_update = one_step(

@@ -23,7 +23,7 @@ from fedbucket.protocol.masking.numbers import (
 from fedbucket.protocol.privacy.noise import noise_sd
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.secure_aggregation import SecureAggregation, min_honest_clients
-from tests.support.federations.masked import FIVE, masked_settings
+from tests.support.federations.masked import FIVE_CLIENTS, masked_settings
 from tests.support.settings import PRIVATE, federation_settings
 
 TEN = [f"client-{number}" for number in range(10)]
@@ -139,17 +139,19 @@ def test_each_client_needs_a_valid_distinct_key() -> None:
     entries = [entry.model_dump(mode="json", exclude_none=True) for entry in masked_settings().client]
     alder, _birch, *others = entries
     with pytest.raises(SettingsError, match="the same one for birch, alder"):
-        federation_settings(FIVE, quorum=4, secure_aggregation={}, client=[alder | {"id": "birch"}, alder, *others])
+        federation_settings(
+            FIVE_CLIENTS, quorum=4, secure_aggregation={}, client=[alder | {"id": "birch"}, alder, *others]
+        )
     with pytest.raises(SettingsError, match="is missing for alder"):
         federation_settings(
-            FIVE, quorum=4, secure_aggregation={}, client=[{"id": "alder", "examples": 1}, *entries[1:]]
+            FIVE_CLIENTS, quorum=4, secure_aggregation={}, client=[{"id": "alder", "examples": 1}, *entries[1:]]
         )
     with pytest.raises(SettingsError, match="which is missing"):
-        federation_settings(FIVE, quorum=4, client=entries)  # keys, but no [secure_aggregation] section
+        federation_settings(FIVE_CLIENTS, quorum=4, client=entries)  # keys, but no [secure_aggregation] section
     for weak in LOW_ORDER_OR_NON_CANONICAL_KEYS:
         with pytest.raises(SettingsError, match="fedbucket keygen"):
             federation_settings(
-                FIVE, quorum=4, secure_aggregation={}, client=[alder | {"key": f"x25519:{weak}"}, *entries[1:]]
+                FIVE_CLIENTS, quorum=4, secure_aggregation={}, client=[alder | {"key": f"x25519:{weak}"}, *entries[1:]]
             )
 
 

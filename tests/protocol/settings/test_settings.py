@@ -516,7 +516,7 @@ def test_any_other_setting_gives_another_digest() -> None:
     assert len(set(digests)) == len(digests)
 
 
-def test_every_setting_is_tried() -> None:
+def test_cases_cover_every_setting() -> None:
     paths = [*VARIATIONS, *(path for path, _ in DP_VARIATIONS), "stop.patience", "train.tied"]
     tried = {path.replace("client.0.", "client.").replace("client.1.", "client.") for path in paths}
     # These settings are covered by test_secure_aggregation.py, tests/tables/rows/test_encoding.py and tests of studies.

@@ -8,7 +8,7 @@ import pytest
 
 from fedbucket.protocol.stores import open_store
 from tests.protocol.stores import conformance
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.servers.emulators import running
 from tests.support.stores.behind import open_with_sdk
 
@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[3]
 
 def run_conformance(url: str, *options: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", conformance.__name__, url, *options]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE, check=False)
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=False)
 
 
 @pytest.mark.lengthy

@@ -25,7 +25,7 @@ from fedbucket.protocol.errors import (
 )
 from fedbucket.protocol.stores import exists, put
 from tests.protocol.stores import other_process
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.stores.backends import Bucket
 from tests.support.stores.contract import (
     METHODS,
@@ -106,7 +106,7 @@ def race_processes(bucket: Bucket, racers: list[str], count: int) -> dict[str, l
         for process in processes.values():
             assert process.stdout.readline() == "ready\n"
         os.close(write_end)
-        answers = {racer: process.communicate(timeout=PATIENCE)[0] for racer, process in processes.items()}
+        answers = {racer: process.communicate(timeout=WAIT_TIMEOUT)[0] for racer, process in processes.items()}
     return {racer: json.loads(answer) for racer, answer in answers.items()}
 
 

@@ -1,6 +1,6 @@
 """Keyless access from a function in one cloud to a bucket in another, by workload identity federation.
 
-`emulation.internet` serves fake token services under their real host names. A gateway ("door") checks each request's
+`emulation.internet` serves fake token services under their real host names. A gateway checks each request's
 token and forwards it to a storage emulator. A `Site` is the handler of one such host name, and not a study's site.
 A "proof" is the identity token that a function exchanges for an access token.
 """
@@ -22,8 +22,17 @@ import pytest
 from azure.storage.blob import AccountSasPermissions, BlobServiceClient, ResourceTypes, generate_account_sas
 from google.auth import _helpers
 
-from emulation.identities import LIFETIME, AppService, EntraId, GoogleSts, Issuer, Metadata, boundary, door
-from emulation.internet import Answer, Asked, Site, internet
+from emulation.identities import (
+    LIFETIME,
+    AppService,
+    EntraId,
+    GoogleSts,
+    Issuer,
+    Metadata,
+    allowed_locations,
+    token_gateway,
+)
+from emulation.internet import HttpRequest, HttpResponse, Site, internet
 from fedbucket.protocol.errors import StoreError
 from fedbucket.protocol.settings import AzureInGoogle, GoogleInAzure, Identity
 from fedbucket.protocol.settings.identity import AzureInAzure
@@ -66,7 +75,7 @@ class Route:
         service: the token service of the bucket's cloud.
         platform: the token service of the function's cloud.
         audience: the audience of the access tokens.
-        door: the gateway in front of the bucket.
+        token_gateway: the gateway in front of the bucket.
     """
 
     url: str
@@ -76,7 +85,7 @@ class Route:
     service: Any
     platform: Any
     audience: str
-    door: Site
+    token_gateway: Site
 
     def open(self) -> Store:
         return open_store(self.url, [self.identity])
@@ -157,18 +166,18 @@ def azure_door(trusted: Issuer) -> tuple[str, Site]:
         datetime.now(UTC) + timedelta(days=1),
     )
     upstream = service.url.removesuffix("/").removesuffix(f"/{account}")
-    return f"{account}.blob.core.windows.net", door(upstream, f"/{account}", trusted, AZURE_AUDIENCE, sas)
+    return f"{account}.blob.core.windows.net", token_gateway(upstream, f"/{account}", trusted, AZURE_AUDIENCE, sas)
 
 
 def azure_to_google(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, str]]:
     tenant = Issuer("https://sts.windows.net/11111111/")
     platform = AppService(tenant)
     sts = GoogleSts(tenant)
-    gateway = door(environment("gcs")["STORAGE_EMULATOR_HOST"], "", sts.google, GOOGLE_AUDIENCE)
+    gateway = token_gateway(environment("gcs")["STORAGE_EMULATOR_HOST"], "", sts.google, GOOGLE_AUDIENCE)
     sites = {
         "169.254.129.5": platform,
         "sts.googleapis.com": sts,
-        "iamcredentials.googleapis.com": boundary,
+        "iamcredentials.googleapis.com": allowed_locations,
         "storage.googleapis.com": gateway,
     }
     identity = AzureInGoogle(trust="azure-to-gcp", bucket=url, provider=sts.provider, resource=sts.audience)
@@ -248,7 +257,7 @@ class Home:
     def site(self, real: Site) -> Site:
         """Wrap a service, so that its requests are recorded in `asked` and delayed by `stall`."""
 
-        def site(asked: Asked) -> Answer:
+        def site(asked: HttpRequest) -> HttpResponse:
             self.asked.append(asked.target)
             pause = self.stall
             self.stall = 0.0
@@ -293,8 +302,10 @@ def google_home(home: Home) -> tuple[Mapping[str, Site], Mapping[str, str]]:
     sites = {
         "metadata.google.internal": metadata,
         "169.254.169.254": metadata,
-        "iamcredentials.googleapis.com": home.site(boundary),
-        "storage.googleapis.com": door(environment("gcs")["STORAGE_EMULATOR_HOST"], "", home.tokens, GOOGLE_AUDIENCE),
+        "iamcredentials.googleapis.com": home.site(allowed_locations),
+        "storage.googleapis.com": token_gateway(
+            environment("gcs")["STORAGE_EMULATOR_HOST"], "", home.tokens, GOOGLE_AUDIENCE
+        ),
     }
     return sites, {}
 
@@ -390,7 +401,7 @@ def test_gateway_admits_only_valid_tokens(route: Route, monkeypatch: pytest.Monk
     """The other tests would prove nothing if the gateway accepted any token."""
 
     def is_admitted(**headers: str) -> bool:
-        return route.door(Asked("GET", "/storage/v1/b", headers, b"")).status != 401
+        return route.token_gateway(HttpRequest("GET", "/storage/v1/b", headers, b"")).status != 401
 
     good = route.access_tokens.sign(route.audience, "anybody")
     proof = route.id_tokens.sign(route.audience, "anybody")

@@ -32,8 +32,8 @@ from tests.support.stores.faulty import (
     STATUSES,
     UNRANGED,
     Fault,
-    Faulty,
-    faulty,
+    FaultyProxy,
+    faulty_proxy,
 )
 
 CLOUDS = [name for name in ("gcs", "azure", "s3") if name in BACKENDS]
@@ -46,7 +46,7 @@ class ProxiedStore:
     """A store behind a fault-injecting proxy, and data that need a two-part upload."""
 
     store: PrunableStore
-    proxy: Faulty
+    proxy: FaultyProxy
     data: bytes
 
     def succeed_with(self, fault: Fault, act: Callable[[int], object], expected: object) -> int:
@@ -77,7 +77,7 @@ def proxied(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
         open_with_sdk(url).make()
         environment = emulators.environment(request.param)
         (upstream,) = set(re.findall(r"http://[\d.]+:\d+", " ".join(environment.values())))
-        with faulty(upstream) as proxy:
+        with faulty_proxy(upstream) as proxy:
             for name, value in environment.items():
                 monkeypatch.setenv(name, value.replace(upstream, proxy.url))
             first_part = bytes(range(256)) * (part // 256)

@@ -104,7 +104,7 @@ def test_reading_makes_no_folder(store: FileStore) -> None:
     assert not store.root.exists()
 
 
-def test_no_name_reaches_out_of_the_folder(store: FileStore) -> None:
+def test_keys_cannot_escape_the_folder(store: FileStore) -> None:
     store.create("a/b", b"inside")
     outside = store.root.parent
     (outside / "x").write_bytes(b"outside")
@@ -175,7 +175,7 @@ def test_hard_linked_file_is_readable(store: FileStore) -> None:
     assert store.read("b", store.stat("b").version) == b"data"
 
 
-def test_creation_times_are_the_stores_own(tmp_path: Path) -> None:
+def test_creation_times_come_from_the_store(tmp_path: Path) -> None:
     store = FileStore(tmp_path, clock=lambda: 1234.5)
     store.create("a", b"")
     assert (tmp_path / "a").stat().st_mtime == 1234.5

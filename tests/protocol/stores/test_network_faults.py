@@ -11,7 +11,7 @@ from threading import Thread
 import pytest
 from google.auth.exceptions import RefreshError
 
-from emulation.internet import Answer, internet
+from emulation.internet import HttpResponse, internet
 from fedbucket.local.emulators.hosts.ports import free_port
 from fedbucket.protocol.errors import AccessDenied, StoreError, StoreUnavailable
 from fedbucket.protocol.probing import ProbeResponder
@@ -103,7 +103,7 @@ def test_a_closed_port_a_dead_proxy_and_an_unknown_host_differ(connect, url, mon
 @pytest.mark.parametrize("url", URLS)
 def test_tls_inspection_names_the_variable_that_fixes_it(connect, url, tmp_path, monkeypatch):
     endpoint = f"https://localhost:{free_port()}"
-    with internet({"localhost": lambda _: Answer(403)}, tmp_path) as variables:
+    with internet({"localhost": lambda _: HttpResponse(403)}, tmp_path) as variables:
         assert "REQUESTS_CA_BUNDLE" in read_error(connect(url, endpoint, variables["https_proxy"]))
         for name in ("REQUESTS_CA_BUNDLE", "AWS_CA_BUNDLE"):
             monkeypatch.setenv(name, variables["REQUESTS_CA_BUNDLE"])

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from emulation.identities import Issuer, Metadata
-from emulation.internet import Answer, Site, internet
+from emulation.internet import HttpResponse, Site, internet
 from fedbucket.protocol.errors import AccessDenied, StoreError
 from fedbucket.protocol.stores import gcs, open_store, retries
 
@@ -20,7 +20,7 @@ def sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str,
     """Fake Google services by host name, which a test may replace."""
     metadata = Metadata(Issuer("https://accounts.google.com"))
     services: dict[str, Site] = dict.fromkeys(("metadata.google.internal", "169.254.169.254"), metadata)
-    services |= dict.fromkeys(("storage.googleapis.com", "oauth2.googleapis.com"), lambda _: Answer(502))
+    services |= dict.fromkeys(("storage.googleapis.com", "oauth2.googleapis.com"), lambda _: HttpResponse(502))
     monkeypatch.setattr(retries, "PAUSES", ())
     gcs._default_credential.cache_clear()
     with internet(services, tmp_path) as variables:
@@ -35,7 +35,7 @@ def sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str,
 def refused(reason: str) -> Site:
     """Return a fake service that answers every request with Google's error 403 for this reason."""
     body = {"error": {"code": 403, "message": "no", "errors": [{"domain": "global", "reason": reason}]}}
-    return lambda _: Answer(403, json.dumps(body).encode(), JSON)
+    return lambda _: HttpResponse(403, json.dumps(body).encode(), JSON)
 
 
 def test_disabled_service_is_not_access_denied(sites: dict[str, Site]) -> None:
@@ -55,7 +55,7 @@ def test_expired_login_gives_the_login_command(
     sites: dict[str, Site], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     error = {"error": "invalid_grant", "error_description": "Token has been expired or revoked."}
-    sites["oauth2.googleapis.com"] = lambda _: Answer(400, json.dumps(error).encode(), JSON)
+    sites["oauth2.googleapis.com"] = lambda _: HttpResponse(400, json.dumps(error).encode(), JSON)
     (tmp_path / "person.json").write_text(json.dumps(USER_CREDENTIALS))
     monkeypatch.setenv("GOOGLE_APPLICATION_CREDENTIALS", str(tmp_path / "person.json"))
     with pytest.raises(StoreError, match="the login has expired: run `gcloud auth application-default login`"):

@@ -86,7 +86,7 @@ EXPECTED = {
 }
 
 
-def test_every_payload_is_tried() -> None:
+def test_cases_cover_every_payload() -> None:
     assert PAYLOADS.keys() == PARSE.keys() == EXPECTED.keys()
 
 

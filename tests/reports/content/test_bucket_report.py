@@ -13,7 +13,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.errors import NotFound
 from fedbucket.reports.content.bucket import read_bucket
 from fedbucket.reports.render.page import render
-from tests.support.federations.arithmetic import FIRST, trained, update_file
+from tests.support.federations.arithmetic import FIRST, trained_weights, update_file
 from tests.support.federations.federation import Federation
 from tests.support.reports.report_runs import Page
 from tests.support.settings import CLIENTS, PRIVATE, federation_settings
@@ -29,7 +29,7 @@ def run_with_incidents() -> Federation:
         metrics=lambda client, round_: {"accuracy": ACCURACY[client] - 0.1 * round_, "auc": 0.5},
     )
     # These actions replace a client's normal answer in a round. Uploading None is a withdrawal.
-    federation.instead = {
+    federation.overrides = {
         ("alder", 0): lambda: federation.upload("alder", 0, b"garbage"),
         ("birch", 1): lambda: federation.upload("birch", 1, None),
         ("cedar", 2): lambda: None,
@@ -93,8 +93,8 @@ def test_times_are_those_of_the_stores_clock() -> None:
     federation.clock.advance(5)
     federation.deliver_all()
     federation.clock.advance(20)
-    federation.upload("birch", 0, update_file(trained(FIRST, "birch", 0), "birch", 0))
-    federation.upload("cedar", 0, update_file(trained(FIRST, "cedar", 0), "cedar", 0))
+    federation.upload("birch", 0, update_file(trained_weights(FIRST, "birch", 0), "birch", 0))
+    federation.upload("cedar", 0, update_file(trained_weights(FIRST, "cedar", 0), "cedar", 0))
     federation.clock.advance(3)
     federation.deliver_all()
     summary, (line,) = read_bucket(federation.parent_bucket, "orchard")

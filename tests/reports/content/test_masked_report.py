@@ -8,7 +8,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.endings import VOID_REASONS
 from fedbucket.reports.content.bucket import read_bucket
 from fedbucket.reports.render.page import render
-from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.federations.masked import FIVE_CLIENTS, MaskedFederation, masked_settings
 from tests.support.reports.report_runs import Page, masked, page
 from tests.support.settings import PRIVATE
 
@@ -44,7 +44,7 @@ def test_bucket_report_shows_unmasking_and_wrong_shares() -> None:
     federation = MaskedFederation(masked_settings(rounds=1, **SHARED_NOISE)).start()
     federation.deliver_until(keys.UnmaskTicket("orchard", 0))
     federation.clock.advance(7)
-    for client in FIVE:
+    for client in FIVE_CLIENTS:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     answer_key = str(keys.UnmaskAnswer("orchard", "alder", 0))
     answer = json.loads(federation.parent_bucket.read(answer_key))
@@ -52,7 +52,7 @@ def test_bucket_report_shows_unmasking_and_wrong_shares() -> None:
     federation.parent_bucket.replace(answer_key, json.dumps(answer).encode())
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     summary, (line,) = read_bucket(federation.parent_bucket, "orchard")
-    assert line["unmasking"]["counted"] == list(FIVE[1:])
+    assert line["unmasking"]["counted"] == list(FIVE_CLIENTS[1:])
     assert line["unmasking"]["refused"] == ["alder"]
     assert line["unmasking"]["seconds"]["birch"] >= 7
     assert summary["privacy"]["epsilon_if_masks_fail"] > summary["privacy"]["epsilon"] == 8

@@ -15,7 +15,7 @@ from fedbucket.reports.content.reader import _mark_small_counts
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.ui.cli.output.results import results_in_words
 from tests.support.reports.report_runs import (
-    compared,
+    comparison_fields,
     evenly_spread,
     make_privacy,
     names,
@@ -58,7 +58,7 @@ def test_private_test_table_is_marked_as_outside_the_guarantee(make_run, has_not
 
 def test_largest_losses_are_named_first() -> None:
     local_only = {client: 0.94 + 0.002 * index for index, client in enumerate(names(10))}
-    scores = compared(
+    scores = comparison_fields(
         federated={"accuracy": 0.931},
         alone={"accuracy": local_only},
         pooled={"accuracy": 0.95},

@@ -14,7 +14,7 @@ from benchmarks.report.page import measure
 from fedbucket.reports.content.recorded import Recorded
 from fedbucket.reports.render.page import render
 from fedbucket.reports.render.serving import page_server
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.reports.report_runs import masked, private, regression
 from tests.support.ui import chromium
 from tests.support.ui.chromium import LAPTOP, PHONE, Open, open_all
@@ -103,7 +103,7 @@ def test_live_page_alerts_when_the_server_stops(browser: Any) -> None:
     page = browser.new_page()  # not `show`, because this page logs connection errors to its console
     with serve_page(lambda: Recorded(summary | {"finished": None}, rounds, {})) as address:
         page.goto(address)
-    page.get_by_role("alert").wait_for(timeout=1000 * PATIENCE)
+    page.get_by_role("alert").wait_for(timeout=1000 * WAIT_TIMEOUT)
 
 
 def test_page_benchmark_measures_a_full_page(browser: Any, tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from fedbucket.reports.render.page import render
 from tests.support.reports.report_runs import (
     RUNS,
     UNSCORED,
-    compared,
+    comparison_fields,
     gain,
     hostile,
     make_privacy,
@@ -301,7 +301,9 @@ def test_the_lines_of_the_curve_are_labelled_where_they_end() -> None:
 
 def test_close_labels_do_not_overlap() -> None:
     # The federated, local-only and pooled models have almost the same accuracy.
-    scores = compared({"accuracy": 0.931}, {"accuracy": {"client-01": 0.9305}}, {"accuracy": 0.9312}, {"accuracy": 0.1})
+    scores = comparison_fields(
+        {"accuracy": 0.931}, {"accuracy": {"client-01": 0.9305}}, {"accuracy": 0.9312}, {"accuracy": 0.1}
+    )
     report = page_with_changes(plain(), **scores)
     heights = [float(y) for y in re.findall(r'x="100%" dx="20" y="([\d.]+)" class="label', report.source)]
     assert len(heights) == 3

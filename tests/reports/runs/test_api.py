@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 
 import fedbucket
 from fedbucket.protocol.errors import FedbucketError, RunStopped, TaskError
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.reports.recorded_runs import CLIENTS, command_output, write_run
 from tests.support.ui.python_api import new_federation
 
@@ -56,7 +56,7 @@ def test_script_needs_no_main_guard_and_no_torch() -> None:
         f"print(fedbucket.run('clinic', changes={TWO_ROUNDS}, baselines=False, quiet=True).ending)\n"
         "print('torch' in sys.modules)"
     )
-    done = subprocess.run([sys.executable, "script.py"], capture_output=True, text=True, timeout=PATIENCE)
+    done = subprocess.run([sys.executable, "script.py"], capture_output=True, text=True, timeout=WAIT_TIMEOUT)
     assert done.stdout == "finished after 2 rounds\nFalse\n", done.stderr
 
 

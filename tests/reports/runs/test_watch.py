@@ -25,7 +25,7 @@ from fedbucket.reports.runs.watch import Watch
 from fedbucket.ui.cli.operate import watch
 from fedbucket.ui.cli.operate.watch import draw_sparkline, format_view
 from tests.support.federations.federation import Federation
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.reports.recorded_runs import command_output
 from tests.support.settings import CLIENTS, PRIVATE, federation_settings
 from tests.support.stores.buckets import contents
@@ -132,7 +132,7 @@ def test_terminal_is_redrawn_until_the_federation_ends(tmp_path: Path) -> None:
         for key in [*sorted(new_keys - model_keys), *sorted(model_keys)]:
             bucket.create(key, finished_run[key])
         read_until("finished after 3 rounds", reader)
-        assert process.wait(PATIENCE) == 0
+        assert process.wait(WAIT_TIMEOUT) == 0
 
 
 def read_until(text: str, reader: int) -> str:
@@ -171,7 +171,7 @@ def test_live_page_is_local_and_polls_until_finished() -> None:
 
 
 def get_page(port: int, **headers: str) -> HTTPResponse:
-    connection = HTTPConnection("127.0.0.1", port, timeout=PATIENCE)
+    connection = HTTPConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT)
     connection.request("GET", "/", headers=headers)
     return connection.getresponse()
 

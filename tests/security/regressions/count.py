@@ -15,10 +15,10 @@ from tests.security.regressions.neighbours import compare_neighbours
 TASK = Task(Path("task.py"), SimpleNamespace())  # type: ignore[arg-type]
 
 
-def right_answers(model: nn.Module, x: Tensor, y: Tensor, slots: Slots) -> int:
+def correct_count(model: nn.Module, x: Tensor, y: Tensor, slots: Slots) -> int:
     """Return the number of correct predictions, before noise is added."""
     return count_correct(TASK, model, TensorDataset(x, y), "cpu", slots)
 
 
 if __name__ == "__main__":
-    print(json.dumps(compare_neighbours("count", right_answers)))
+    print(json.dumps(compare_neighbours("count", correct_count)))

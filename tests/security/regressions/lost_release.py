@@ -30,19 +30,19 @@ EXAMPLE_LEVEL_DP = "example"
 
 def main() -> None:
     """Run the case and its control, and print the report."""
-    claimed, seen, refused_by = ask_again(EXAMPLE_LEVEL_DP, accident=lose)
+    claimed, seen, refused_by = repeat_request(EXAMPLE_LEVEL_DP, accident=remove_release)
     with patch.object(account, "require_first_release"), patch.object(account, "record_release"):
-        _, control, _ = ask_again(EXAMPLE_LEVEL_DP, accident=lose, new_models=False)
+        _, control, _ = repeat_request(EXAMPLE_LEVEL_DP, accident=remove_release, new_models=False)
     report = {"claimed": claimed, "seen": seen, "control": control, "refused_by": refused_by}
     print(json.dumps({"case": "lost_release", **report}))
 
 
-def lose(state: Store) -> None:
+def remove_release(state: Store) -> None:
     """Remove the release of round 0."""
     state.remove(RELEASE)
 
 
-def ask_again(
+def repeat_request(
     mechanism: str, accident: Callable[[Store], None], new_models: bool = True
 ) -> tuple[int, int, str | None]:
     """Request round 0 several times from a client whose private state suffers an accident after each request.

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor, nn
 
 from fedbucket.learners.neural.per_example.slots import Slots, count_slots, random_slots
-from tests.support.neural.clipped import in_order, slots_without_row
-from tests.support.neural.position_search import hostile
+from tests.support.neural.clipped import ordered_slots, slots_without_row
+from tests.support.neural.position_search import adversarial_case
 from tests.support.neural.uneven import uneven_rounding
 
 LAYERS = ("layer norm", "tied weights", "attention", "linear")
@@ -52,13 +52,13 @@ def compare_neighbours(name: str, released: Released) -> dict[str, Any]:
     control = 0.0
     torch.manual_seed(3)
     for trial, layer in enumerate(islice(cycle(LAYERS), MAX_TRIALS)):
-        model, x, y = hostile(random, layer, AMPLIFICATION)
+        model, x, y = adversarial_case(random, layer, AMPLIFICATION)
         rows = len(x)
         movement = partial(_measure_movement, released, model, x, y)
 
         with uneven_rounding(trial >= NATIVE_TRIALS):
-            # `in_order` fills the positions without gaps, so removing row 0 moves every other row.
-            control = max(control, movement(in_order(rows), in_order(rows - 1, declared=rows)))
+            # `ordered_slots` fills the positions without gaps, so removing row 0 moves every other row.
+            control = max(control, movement(ordered_slots(rows), ordered_slots(rows - 1, declared=rows)))
             for _ in range(ASSIGNMENTS_PER_TRIAL):
                 generator = np.random.default_rng(random.getrandbits(32))
                 slots = random_slots(rows, count_slots(rows), generator.random)

@@ -102,7 +102,7 @@ def mapped(path: Path) -> Iterator[Replace]:
         yield write
 
 
-WAYS = (in_place, renamed_over, mapped)
+SWAP_METHODS = (in_place, renamed_over, mapped)
 
 
 def upload(bucket: FileStore, client: str, value: float) -> bytes:
@@ -114,7 +114,7 @@ def upload(bucket: FileStore, client: str, value: float) -> bytes:
 
 
 def attack(bucket: FileStore, way: Callable[[Path], "contextmanager[Replace]"]) -> tuple[bool, str | None]:
-    """Replace an accepted update by one of the `WAYS`.
+    """Replace an accepted update by one of the `SWAP_METHODS`.
 
     Returns:
         Whether the replacement went unnoticed, and the name of the error that stopped the aggregation, if any.
@@ -147,8 +147,8 @@ def attack(bucket: FileStore, way: Callable[[Path], "contextmanager[Replace]"]) 
 def main() -> int:
     """Print the report, and return 0 if the claim holds."""
     with TemporaryDirectory() as folder:
-        seen = [attack(FileStore(Path(folder) / way.__name__), way) for way in WAYS]
-        control = [attack(TrustingStore(Path(folder) / f"{way.__name__} trusted"), way) for way in WAYS]
+        seen = [attack(FileStore(Path(folder) / way.__name__), way) for way in SWAP_METHODS]
+        control = [attack(TrustingStore(Path(folder) / f"{way.__name__} trusted"), way) for way in SWAP_METHODS]
     refusals = {refused_by for _, refused_by in seen}
     report = {
         "case": "swap",

@@ -31,7 +31,7 @@ LAST_RELEASE = str(keys.Release("orchard", 1))
 every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 
 
-def test_the_case_is_refused_and_its_control_is_not(capsys: pytest.CaptureFixture[str]) -> None:
+def test_lost_release_is_refused_and_control_succeeds(capsys: pytest.CaptureFixture[str]) -> None:
     """The parent requests one round four times, and the client loses its stored release each time.
 
     One release is charged ("claimed") and one is uploaded ("seen"). The control disables the ledger's check, and so
@@ -46,7 +46,9 @@ def test_the_case_is_refused_and_its_control_is_not(capsys: pytest.CaptureFixtur
 @every_mechanism
 @pytest.mark.parametrize("new_models", [False, True], ids=["same model", "new models"])
 def test_a_lost_release_is_not_drawn_again(mechanism: str, new_models: bool) -> None:
-    charge_count, upload_count, refused_by = lost_release.ask_again(mechanism, lost_release.lose, new_models)
+    charge_count, upload_count, refused_by = lost_release.repeat_request(
+        mechanism, lost_release.remove_release, new_models
+    )
     assert charge_count == 1
     assert upload_count == 1
     assert refused_by == "LedgerError"

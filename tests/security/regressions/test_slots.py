@@ -5,7 +5,7 @@ removes one row, and reports the largest change in the result with slots ("seen"
 bound is 1. The control must exceed the threshold BROKEN, which shows that the test can detect a violation.
 """
 
-from tests.security.regressions.count import right_answers
+from tests.security.regressions.count import correct_count
 from tests.security.regressions.neighbours import BROKEN, compare_neighbours
 from tests.security.regressions.place import clipped_sum
 
@@ -17,6 +17,6 @@ def test_one_row_changes_the_sum_by_at_most_the_clip_norm():
 
 
 def test_one_row_changes_the_correct_count_by_at_most_one():
-    report = compare_neighbours("count", right_answers)
+    report = compare_neighbours("count", correct_count)
     assert report["seen"] <= 1
     assert report["control"] > BROKEN

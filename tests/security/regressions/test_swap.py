@@ -28,7 +28,7 @@ from fedbucket.protocol.stores import Store
 from fedbucket.protocol.stores.file import FileStore
 from fedbucket.protocol.weights import layout
 from tests.security.regressions import swap
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.settings import federation_settings
 from tests.support.stores.watched import WatchedStore
 
@@ -49,7 +49,12 @@ ATTACKED = keys.Answer("orchard", "birch", 0)
 @pytest.mark.lengthy
 def test_case_runs_as_a_script() -> None:
     process = subprocess.run(
-        [sys.executable, "-m", swap.__name__], cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE, check=True
+        [sys.executable, "-m", swap.__name__],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=WAIT_TIMEOUT,
+        check=True,
     )
     # Each number counts the ways of replacing an update that succeed: as promised ("claimed"), as observed ("seen"),
     # and in a deliberately weak store that compares only modification times and sizes ("control").
@@ -57,7 +62,7 @@ def test_case_runs_as_a_script() -> None:
         "case": "swap",
         "claimed": 0,
         "seen": 0,
-        "control": len(swap.WAYS),
+        "control": len(swap.SWAP_METHODS),
         "refused_by": "CohortUnreadable",
     }
 
@@ -177,7 +182,7 @@ def verdict(bucket: FileStore) -> str:
     return next(verify(bucket, "orchard")).verdict
 
 
-@pytest.mark.parametrize("way", swap.WAYS)
+@pytest.mark.parametrize("way", swap.SWAP_METHODS)
 @pytest.mark.parametrize("key", [ATTACKED, keys.Model("orchard", 1)], ids=["update", "model"])
 def test_verify_finds_what_was_replaced_after_the_round(
     way: Any, key: keys.Answer | keys.Model, tmp_path: Path

@@ -106,7 +106,7 @@ def test_the_review_shows_every_value_of_the_schema_and_of_privacy():
     assert "71.25" in str(describe_study(settings, brief=True))
 
 
-def test_changes_are_sentences():
+def test_changes_are_described_in_sentences():
     earlier = table_settings()
     table = schema({"age": NUMERIC, "ph": NUMERIC}, include={"age": {"at_least": 18.0}})
     # The earlier study has the clients a, b and c, and the later study has a, b and d.

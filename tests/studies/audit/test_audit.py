@@ -19,7 +19,7 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.studies.audit import one_round as audit_module
 from fedbucket.studies.audit.one_round import Audited, audit_round
 from tests.support.federations.private import MECHANISMS
-from tests.support.neural.clipped import in_order
+from tests.support.neural.clipped import ordered_slots
 from tests.support.neural.uneven import uneven_rounding
 from tests.support.settings import federation_settings
 
@@ -46,7 +46,7 @@ def few_probes(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.lengthy
 def test_with_slots_off_the_audit_refutes_the_claim(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(audit_module, "_GENERAL_ROWS", 2)  # shrink the general path's audit, which is not under test
-    monkeypatch.setattr(secret_slots, "random_slots", lambda rows, total, uniforms: in_order(rows, total))
+    monkeypatch.setattr(secret_slots, "random_slots", lambda rows, total, uniforms: ordered_slots(rows, total))
     audit = run_audit(one_round())
     assert audit.found is not None
     assert audit.found.epsilon <= audit.claimed, "canaries test only the noise, so they miss a broken sensitivity"
@@ -56,7 +56,7 @@ def test_with_slots_off_the_audit_refutes_the_claim(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.lengthy
-def test_with_slots_the_claim_stands_whatever_the_weights():
+def test_audit_passes_with_slots_for_any_weights():
     audit = run_audit(one_round())
     assert audit.trained is not None
     assert audit.kept
@@ -87,14 +87,14 @@ SAMPLED = {
 
 
 @pytest.mark.lengthy
-def test_dp_sgd_is_tried_by_training_and_refuted_with_slots_off(monkeypatch: pytest.MonkeyPatch):
+def test_dp_sgd_audit_trains_and_fails_without_slots(monkeypatch: pytest.MonkeyPatch):
     settings = federation_settings(("alder",), rounds=1, quorum=1, privacy=SAMPLED)
     audit = run_audit(settings)
     assert audit.found is None, "canaries need a single noisy release, but DP-SGD adds noise at every step"
     assert audit.trained is not None
     assert audit.kept
     monkeypatch.setattr(audit_module, "_GENERAL_ROWS", 2)  # shrink the general path's audit, which is not under test
-    monkeypatch.setattr(private_steps, "random_slots", lambda rows, total, uniforms: in_order(rows, total))
+    monkeypatch.setattr(private_steps, "random_slots", lambda rows, total, uniforms: ordered_slots(rows, total))
     assert not run_audit(settings).kept
 
 

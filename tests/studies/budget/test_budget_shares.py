@@ -15,7 +15,7 @@ from fedbucket.studies.budget.budget_text import describe_typical_studies, forma
 from tests.support.stores.buckets import Bucket, Clock
 from tests.support.studies.member_folders import PRIVACY, WEIGHTS, MemberFolders, read_json, run, text
 from tests.support.studies.parties import Parties
-from tests.support.ui.visitor import Visitor
+from tests.support.ui.visitor import ConsoleUser
 
 # For each ε, its share of a budget of ε = 10 at δ = 1e-5. The share is (σ of the budget / σ of the study)².
 # Balle and Wang's analytic Gaussian mechanism has σ = 3.7306, 1.9938, 1.0812 and 0.49989 for ε = 1, 2, 4 and 10.
@@ -48,7 +48,7 @@ def test_a_ledger_with_dp_sgd_shows_its_total_epsilon_instead(tmp_path):
     privacy = PRIVACY | {"mechanism": "dp-sgd", "epsilon": 1.0, "sampling_probability": 0.25}
     grove.start(terms={"task_sha256": sha256(code)}, table=None, model=WEIGHTS, privacy=privacy)
     assert "The total rises to ε = 1.0 from 0.0; the budget is 10." in text(grove.approve("birch"))
-    page = Visitor(grove.file("birch")).overview().text
+    page = ConsoleUser(grove.file("birch")).overview().text
     assert "ε = 1.0 of 10" in page
     assert "%" not in re.sub("<[^>]+>", "", page)  # the visible text, without HTML tags
 
@@ -70,11 +70,11 @@ def test_steps_of_dp_sgd_have_no_share():
 @pytest.mark.parametrize(
     ("used", "left"), [(0, "100"), (0.001, ">99"), (0.451, "55"), (0.996, "<1"), (1, "0"), (2, "0")]
 )
-def test_what_is_left_is_never_rounded_to_all_or_nothing(used, left):
+def test_remaining_budget_never_rounds_to_0_or_100_percent(used, left):
     assert format_left(used).split() == [left, "%"]
 
 
-def test_a_small_budget_names_only_what_it_pays_for():
+def test_small_budget_lists_only_affordable_studies():
     assert "1 validation (ε = 2), or 3 baseline tables" in describe_typical_studies(budget_of(2))
     assert "model" not in describe_typical_studies(budget_of(2))
     assert "does not pay" in describe_typical_studies(budget_of(0.5))

@@ -8,7 +8,7 @@ from fedbucket.client.consortium import relay
 from fedbucket.client.doctor_probe import make_responder
 from fedbucket.protocol.errors import AccessDenied, StoreUnavailable
 from tests.support.settings import CLIENTS
-from tests.support.stores.permitted import permitted
+from tests.support.stores.permitted import restrict_access
 from tests.support.stores.watched import WatchedStore
 from tests.support.studies.consortium import Consortium
 
@@ -19,7 +19,7 @@ def with_parent(member, store):
 
 def test_denial_is_an_error_only_after_the_first_study(caplog):
     grove = Consortium()
-    denied = with_parent(grove.member(CLIENTS[0]), permitted(grove.bucket, (), ()))  # no permissions at all
+    denied = with_parent(grove.member(CLIENTS[0]), restrict_access(grove.bucket, (), ()))  # no permissions at all
     relay.sweep(denied)
     assert [record.fields["event_type"] for record in caplog.records] == ["admission_waiting"]
     grove.start()

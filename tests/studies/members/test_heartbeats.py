@@ -17,7 +17,7 @@ from fedbucket.protocol.documents import find
 from fedbucket.protocol.triggers import dispatch
 from fedbucket.reports.runs.watch import status_of
 from tests.support.settings import CLIENTS
-from tests.support.stores.permitted import parent_bucket_of_client, permitted
+from tests.support.stores.permitted import parent_bucket_of_client, restrict_access
 from tests.support.studies.consortium import DAY, MASKED, NAME, Consortium
 from tests.support.studies.parties import Parties
 
@@ -124,7 +124,7 @@ def test_timer_sends_the_heartbeat_before_the_doctor_runs():
 def test_a_heartbeat_that_is_denied_does_not_fail_the_sweep():
     consortium = Consortium([FIRST])
     member = consortium.member(FIRST)
-    client = replace(member.client, open_parent=lambda _: permitted(consortium.bucket, read=("",), create=()))
+    client = replace(member.client, open_parent=lambda _: restrict_access(consortium.bucket, read=("",), create=()))
     relay.sweep(replace(member, client=client))
     assert heartbeats(consortium.bucket, FIRST) == []
 
@@ -160,7 +160,7 @@ def test_study_waits_for_a_needed_silent_member_at_no_cost(sections):
     assert consortium.ending(settings) == ("rounds", settings.rounds)
 
 
-def test_at_the_end_of_the_wait_the_approvals_decide():
+def test_approvals_decide_after_the_timeout():
     consortium = Consortium()
     settings = consortium.start()
     approve_then_stop(consortium, settings, FIRST)
@@ -229,7 +229,7 @@ def test_start_and_status_show_when_each_member_was_last_seen(parties):
 
 
 @pytest.mark.lengthy
-def test_a_new_consortium_says_that_no_sign_of_life_has_come_yet(tmp_path):
+def test_new_consortium_reports_no_heartbeat_yet(tmp_path):
     parties = Parties(tmp_path)
     parties.invite()
     parties.admit("lyon", "genoa")

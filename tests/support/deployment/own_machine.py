@@ -17,7 +17,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.settings import FederationSettings, NoPrivacy
 from fedbucket.protocol.stores import exists, open_store
 from tests.support.neural.task_file import task, write_data, write_task
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.settings import federation_settings
 
 STEPS = 20  # local epochs per round
@@ -93,13 +93,13 @@ class ClientMachine:
     def run(self, *options: str) -> tuple[int, str]:
         """Run the client, and return its exit status and stderr."""
         with self.running(*options) as process:
-            stderr = process.communicate(timeout=PATIENCE)[1]
+            stderr = process.communicate(timeout=WAIT_TIMEOUT)[1]
             return process.returncode, stderr
 
 
 def wait_until(condition: Callable[[], bool], process: subprocess.Popen[str] | None = None) -> None:
     """Wait until the condition holds. Fail if `process` exits first."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_TIMEOUT
     while not condition():
         assert process is None or process.poll() is None, process.stderr.read()
         assert time.monotonic() < deadline

@@ -48,7 +48,7 @@ def difference(model: Arrays, client: str, round_: int, times: int = 0) -> dict[
     }
 
 
-def trained(model: Arrays, client: str, round_: int) -> dict[str, NDArray[Any]]:
+def trained_weights(model: Arrays, client: str, round_: int) -> dict[str, NDArray[Any]]:
     """Return the weights that a client uploads, without noise."""
     change = difference(model, client, round_)
     return {name: (model[name].astype(np.float64) + change[name]).astype(model[name].dtype) for name in change}
@@ -142,7 +142,7 @@ def reference(settings: FederationSettings, cohorts: Sequence[Sequence[str]]) ->
     model: Arrays = FIRST
     files = [model_file(settings, 0, model)]
     for round_, clients in enumerate(cohorts):
-        members = [(trained(model, client, round_), _examples(settings, client)) for client in sorted(clients)]
+        members = [(trained_weights(model, client, round_), _examples(settings, client)) for client in sorted(clients)]
         if members:
             model = mean(members, model)
         final = "rounds" if round_ + 1 == settings.rounds else None

@@ -48,7 +48,7 @@ class Federation:
     Attributes:
         events: the pending events.
         offline: clients that do not answer.
-        instead: functions that replace a client's handlers, by (client, round).
+        overrides: functions that replace a client's handlers, by (client, round).
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class Federation:
         self.watch = watch
         self.events: list[ObjectCreated] = []
         self.offline: set[str] = set()
-        self.instead: dict[tuple[str, int], Callable[[], None]] = {}
+        self.overrides: dict[tuple[str, int], Callable[[], None]] = {}
         self.parent_bucket = self._bucket(_PARENT)
         self.inboxes = {entry.id: self._bucket(entry.id) for entry in self.settings.client if entry.inbox}
         self.states = {client: Bucket(self.clock) for client in self.settings.roster}
@@ -314,8 +314,8 @@ class Federation:
             self.events.append(event)
 
     def _answer(self, client: str, round_: int | None, handler: Callable[..., None], *arguments: ObjectCreated) -> None:
-        """Run a client's handler, or the replacement that `instead` has for this round."""
-        replacement = self.instead.get((client, round_))
+        """Run a client's handler, or the replacement that `overrides` has for this round."""
+        replacement = self.overrides.get((client, round_))
         if replacement is not None:
             replacement()
         else:

@@ -13,7 +13,7 @@ from fedbucket.protocol.settings import FederationSettings
 from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings
 
-FIVE = ("alder", "birch", "cedar", "doug", "elm")
+FIVE_CLIENTS = ("alder", "birch", "cedar", "doug", "elm")
 
 
 def key_of(client: str) -> X25519PrivateKey:
@@ -22,7 +22,7 @@ def key_of(client: str) -> X25519PrivateKey:
 
 
 def masked_settings(
-    clients: Sequence[str] = FIVE, quorum: int = 4, inboxes: bool | Sequence[str] = True, **sections: Any
+    clients: Sequence[str] = FIVE_CLIENTS, quorum: int = 4, inboxes: bool | Sequence[str] = True, **sections: Any
 ) -> FederationSettings:
     """Return `federation_settings` with secure aggregation and a public key for each client."""
     unmasked_settings = federation_settings(clients, quorum=quorum, inboxes=inboxes)

@@ -65,20 +65,20 @@ class PrivateFederation(Federation):
 
     Attributes:
         change: transforms each new instance of a client.
-        drawn: (client, values) for each draw of noise.
+        noise_draws: (client, values) for each draw of noise.
     """
 
     def __init__(self, settings: FederationSettings) -> None:
         super().__init__(settings, noisy=True)
         self.change: Callable[[Client], Client] = lambda client: client
-        self.drawn: list[tuple[str, NDArray[np.float64]]] = []
+        self.noise_draws: list[tuple[str, NDArray[np.float64]]] = []
 
     def client(self, name: str) -> Client:
         client = super().client(name)
 
         def normals(count: int) -> NDArray[np.float64]:
             noise = client.normals(count)
-            self.drawn.append((name, noise))
+            self.noise_draws.append((name, noise))
             return noise
 
         return self.change(replace(client, normals=normals))

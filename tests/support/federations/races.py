@@ -10,7 +10,7 @@ from random import Random
 from fedbucket.protocol import keys
 from fedbucket.protocol.triggers.events import ObjectCreated
 from tests.support.federations.federation import Federation
-from tests.support.stores.turns import Chooser, Turns, interruptions
+from tests.support.stores.turns import Chooser, Interleaver, interruptions
 
 Act = Callable[[Federation], object]
 
@@ -25,7 +25,7 @@ def schedules(prepare: Callable[[], Federation], first: Act, second: Act) -> lis
     calls = []
     for act in (first, second):  # run each function by itself, to record its store calls
         federation = prepare()
-        turns = Turns()
+        turns = Interleaver()
         federation.watch = turns.watch
         turns.run([partial(act, federation)], choose=min)  # any chooser will do for a single function
         calls += turns.calls
@@ -36,7 +36,7 @@ def schedules(prepare: Callable[[], Federation], first: Act, second: Act) -> lis
 def race(prepare: Callable[[], Federation], first: Act, second: Act, choose: Chooser) -> Federation:
     """Run two functions under a schedule, assert that neither raises, and return the federation."""
     federation = prepare()
-    turns = Turns()
+    turns = Interleaver()
     federation.watch = turns.watch
     turns.run([partial(first, federation), partial(second, federation)], choose)
     assert turns.errors == [None, None], turns.steps

@@ -4,7 +4,7 @@ from collections import Counter
 from functools import cached_property
 
 from fedbucket.protocol import keys
-from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
+from tests.support.federations.masked import FIVE_CLIENTS, MaskedFederation, masked_settings
 from tests.support.settings import PRIVATE
 from tests.support.stores.watched import WatchedStore
 
@@ -60,5 +60,5 @@ class WarmFederation(MaskedFederation):
 def start_private_federation(rounds):
     """Start three warm clients with differential privacy and secure aggregation."""
     strategy = {"name": "fedavg", "weights": "uniform"}
-    settings = masked_settings(FIVE[:3], quorum=3, rounds=rounds, privacy=PRIVATE, strategy=strategy)
+    settings = masked_settings(FIVE_CLIENTS[:3], quorum=3, rounds=rounds, privacy=PRIVATE, strategy=strategy)
     return WarmFederation(settings).start()

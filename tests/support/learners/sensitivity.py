@@ -17,7 +17,7 @@ INPUTS = {
 _PROBE_ROWS = 37  # the size of the table into which one row is inserted
 
 
-def largest_moves(learner, probes, seed=0):
+def measure_sensitivities(learner, probes, seed=0):
     """Return, for each round, the largest change of the sum from inserting one row at a random position.
 
     Each round is tried with an honest model state, and with `probes` states that a dishonest parent could send.

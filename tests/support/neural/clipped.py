@@ -20,7 +20,7 @@ from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, Slots, cou
 
 
 @contextmanager
-def narrow_sums(wanted: bool = True) -> Iterator[None]:
+def use_float32_sums(wanted: bool = True) -> Iterator[None]:
     """Make small models use the float32 sums of large models, unless `wanted` is false."""
     with pytest.MonkeyPatch.context() as patch:
         if wanted:
@@ -29,7 +29,7 @@ def narrow_sums(wanted: bool = True) -> Iterator[None]:
         yield
 
 
-def in_order(rows: int, declared: int | None = None) -> Slots:
+def ordered_slots(rows: int, declared: int | None = None) -> Slots:
     """Return slots for `declared` examples, with `rows` rows in order at the start and padding after them."""
     if not declared:
         declared = max(rows, 1)
@@ -54,11 +54,11 @@ def clipped_gradient_sum(
     slots: Slots | None = None,
 ) -> ClippedSum:
     """Return the sum of all rows' clipped gradients. Without `slots`, the rows fill the first slots in order."""
-    slots = in_order(len(inputs)) if slots is None else slots
+    slots = ordered_slots(len(inputs)) if slots is None else slots
     return ClippedGradients(model, loss, clip_norm, micro_batch)(inputs, targets, slots)
 
 
-def one_by_one(model, x, y, clip_norm):
+def reference_clipped_sum(model, x, y, clip_norm):
     """Return the reference clipped sum, from one backward pass per example."""
     parameters = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
     sums = {name: torch.zeros(parameter.shape, dtype=torch.float64) for name, parameter in parameters.items()}

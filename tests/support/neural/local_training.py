@@ -10,17 +10,17 @@ from fedbucket.protocol.settings import FederationSettings
 from tests.support.settings import client_settings
 
 
-def no_noise(count: int) -> Any:
+def forbid_noise(count: int) -> Any:
     raise AssertionError(f"{count} draws of noise in a training without privacy")
 
 
-def learning(folder: Path, settings: FederationSettings, client: str = "birch") -> LocalTraining:
+def make_local_training(folder: Path, settings: FederationSettings, client: str = "birch") -> LocalTraining:
     """Return a client's training on the file own.npz. The training fails if it draws any noise."""
     site_settings = client_settings(client, settings).model_copy(update={"data": "own.npz"})
-    return LocalTraining(site_settings, folder, no_noise, no_noise)
+    return LocalTraining(site_settings, folder, forbid_noise, forbid_noise)
 
 
-def assigned(settings: FederationSettings, model: bytes) -> Assignment:
+def make_assignment(settings: FederationSettings, model: bytes) -> Assignment:
     """Return birch's assignment to train `model` in round 0."""
     agreement = client_settings("birch", settings).agreement[0]
     return Assignment(agreement, settings, round=0, model=model, mechanism=None, saves=NO_CHECKPOINTS)

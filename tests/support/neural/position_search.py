@@ -21,7 +21,7 @@ from torch.utils.data import TensorDataset
 from fedbucket.learners.neural.per_example.slots import Slots, count_slots, random_slots
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.training import count_correct
-from tests.support.neural.clipped import clipped_gradient_sum, in_order, narrow_sums, slots_without_row
+from tests.support.neural.clipped import clipped_gradient_sum, ordered_slots, slots_without_row, use_float32_sums
 from tests.support.neural.position_models import BODIES
 from tests.support.neural.uneven import uneven_rounding
 
@@ -43,7 +43,7 @@ CONTROL_MICRO_BATCH = 64  # at this size, rounding depends on a row's position o
 
 
 @dataclass(frozen=True)
-class Compared:
+class RowEffect:
     """The effect of removing one row. The privacy guarantee needs `movement` and `count` to be at most 1.
 
     Attributes:
@@ -59,20 +59,20 @@ class Compared:
     control: float
 
 
-def search(seed: int, device: str = "cpu") -> Iterator[Compared]:
+def search(seed: int, device: str = "cpu") -> Iterator[RowEffect]:
     """Yield comparisons forever. The seed determines them, apart from the rounding of the machine's kernels."""
     draw = Random(seed)
     while True:
         for layer in BODIES:
-            with uneven_rounding(draw.random() < UNEVEN_SHARE), narrow_sums(draw.random() < NARROW_SHARE):
+            with uneven_rounding(draw.random() < UNEVEN_SHARE), use_float32_sums(draw.random() < NARROW_SHARE):
                 compared = compare(draw, layer, device)
             yield compared
 
 
-def compare(draw: Random, layer: str, device: str) -> Compared:
+def compare(draw: Random, layer: str, device: str) -> RowEffect:
     """Draw a model, rows and slots at random, and measure the effect of removing one row."""
     torch.manual_seed(draw.getrandbits(32))
-    model, x, y = hostile(draw, layer, draw.choice(SCALES))
+    model, x, y = adversarial_case(draw, layer, draw.choice(SCALES))
     dtype = draw.choice(DTYPES)
     model = model.to(device, dtype)
     x = x.to(device, dtype)
@@ -95,13 +95,17 @@ def compare(draw: Random, layer: str, device: str) -> Compared:
 
     slots_after_removal = slots_without_row(slots, removed_row)
     moved = movement(with_outlier, slots, slots_after_removal, micro_batch)
-    control = movement(x, in_order(row_count), in_order(row_count - 1, declared=row_count), CONTROL_MICRO_BATCH)
+    control = movement(
+        x, ordered_slots(row_count), ordered_slots(row_count - 1, declared=row_count), CONTROL_MICRO_BATCH
+    )
     correct_before = _count_correct_predictions(model, with_outlier, y, slots)
     correct_after = _count_correct_predictions(model, x[is_other_row], y[is_other_row], slots_after_removal)
-    return Compared(layer, moved, abs(correct_before - correct_after), control)
+    return RowEffect(layer, moved, abs(correct_before - correct_after), control)
 
 
-def timed(seconds: float, comparisons: Iterator[Compared], clock: Callable[[], float]) -> list[Compared]:
+def collect_comparisons(
+    seconds: float, comparisons: Iterator[RowEffect], clock: Callable[[], float]
+) -> list[RowEffect]:
     """Collect comparisons for `seconds`, and then until a control exceeds CONTROL or its attempts run out."""
     end = clock() + seconds
     results = [next(comparisons)]
@@ -115,7 +119,7 @@ def timed(seconds: float, comparisons: Iterator[Compared], clock: Callable[[], f
     return results
 
 
-def hostile(draw: Random, layer: str, scale: float) -> tuple[nn.Module, Tensor, Tensor]:
+def adversarial_case(draw: Random, layer: str, scale: float) -> tuple[nn.Module, Tensor, Tensor]:
     """Return a model whose outputs are pure rounding error, and copies of a few distinct rows with their targets.
 
     The last layer is orthogonal to the features of every distinct row, so in exact arithmetic all outputs are 0.

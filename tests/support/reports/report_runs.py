@@ -103,7 +103,7 @@ def make_summary(clients: Sequence[str], rounds: Sequence[Mapping[str, Any]], **
         "test_examples": 449,
         "constant": "majority class",
         "task": "federation/task.py",
-        **compared(
+        **comparison_fields(
             federated={"accuracy": 0.931, "auc": 0.994},
             alone={"accuracy": alone, "auc": dict.fromkeys(clients, 0.81)},
             pooled={"accuracy": 0.95, "auc": 0.997},
@@ -120,7 +120,7 @@ def make_summary(clients: Sequence[str], rounds: Sequence[Mapping[str, Any]], **
     return summary | changed
 
 
-def compared(
+def comparison_fields(
     federated: Mapping[str, float],
     alone: Mapping[str, Mapping[str, float]],
     pooled: Mapping[str, float],
@@ -238,7 +238,7 @@ def many_clients() -> tuple[Json, list[Json]]:
 def single() -> tuple[Json, list[Json]]:
     rounds = make_rounds(names(1), 1)
     alone = {"accuracy": {"client-01": 0.929}}
-    scores = compared({"accuracy": 0.931}, alone, pooled={"accuracy": 0.929}, constant={"accuracy": 0.1})
+    scores = comparison_fields({"accuracy": 0.931}, alone, pooled={"accuracy": 0.929}, constant={"accuracy": 0.1})
     return make_summary(names(1), rounds, **scores), rounds
 
 
@@ -256,7 +256,7 @@ def regression() -> tuple[Json, list[Json]]:
     federated = rounds[-1]["metrics"]
     pooled = {"mae": 1.58, "r2": 0.73}
     constant = {"mae": 3.4, "r2": -0.001}
-    scores = compared(federated, alone, pooled, constant, half=0.06, rows=212)
+    scores = comparison_fields(federated, alone, pooled, constant, half=0.06, rows=212)
     for client, rows in zip(clients, (140, 61, 38), strict=True):
         scores["by_client"][client] |= {"rows": rows, "own": True}
     return make_summary(clients, rounds, **scores, constant="mean", test_examples=212), rounds
@@ -275,7 +275,7 @@ def evenly_spread() -> tuple[Json, list[Json]]:
     clients = names(10)
     alone = {client: 0.9 + 0.003 * index for index, client in enumerate(clients)}
     rounds = make_rounds(clients, 40)
-    scores = compared(
+    scores = comparison_fields(
         {"accuracy": 0.926}, {"accuracy": alone}, pooled={"accuracy": 0.94}, constant={"accuracy": 0.1}, half=0.03
     )
     return make_summary(clients, rounds, **scores), rounds

@@ -9,10 +9,10 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 
 
-class Emulating:
+class EmulateProcess:
     """Runs the command within its context, with its output in a file."""
 
     def __init__(self, command, folder, environment=os.environ):
@@ -38,7 +38,7 @@ class Emulating:
         return self._log.read_text()
 
     def wait_until(self, condition):
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         while self.process.poll() is None and time.monotonic() < deadline and not condition(self.output):
             time.sleep(0.1)
         assert condition(self.output), self.output
@@ -49,7 +49,7 @@ class Emulating:
     def stop(self, signal_number=signal.SIGINT):
         """Send a signal, assert that the command and its children exit cleanly, and return the exit status."""
         self.process.send_signal(signal_number)
-        status = self.process.wait(PATIENCE)
+        status = self.process.wait(WAIT_TIMEOUT)
         deadline = time.monotonic() + 30
         while self.list_processes() and time.monotonic() < deadline:
             time.sleep(0.1)

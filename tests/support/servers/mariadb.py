@@ -14,7 +14,7 @@ import pymysql
 from pymysql.constants import CLIENT
 
 from fedbucket.local.emulators.hosts.ports import free_port
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,7 @@ def running_mariadb(program):
 
 
 def wait_until_ready(process, log):
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_TIMEOUT
     while "ready for connections" not in log.read_text():
         if process.poll() is not None or time.monotonic() > deadline:
             raise RuntimeError(f"MariaDB did not start:\n{log.read_text()}")

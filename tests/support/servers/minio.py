@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fedbucket.local.emulators.hosts.ports import free_port
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 
 POLICIES = Path(__file__).parents[3] / "deploy" / "s3"
 
@@ -73,7 +73,7 @@ def running_minio(folder: Path) -> Iterator[Minio]:
         ) as server,
     ):
         try:
-            deadline = time.monotonic() + PATIENCE
+            deadline = time.monotonic() + WAIT_TIMEOUT
             while not minio.mc("ls", "store", check=False):
                 assert server.poll() is None, (folder / "minio.log").read_text()
                 assert time.monotonic() < deadline, "MinIO did not start"

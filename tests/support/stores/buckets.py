@@ -56,7 +56,7 @@ def contents(store: Store) -> dict[str, bytes]:
     return {info.key: store.read(info.key) for info in store.list("")}
 
 
-def answers(state: Store) -> dict[str, bytes]:
+def state_without_agreement(state: Store) -> dict[str, bytes]:
     """Return a client's private state without its record of the agreed settings."""
     return {key: data for key, data in contents(state).items() if not isinstance(keys.parse(key), keys.Agreed)}
 

@@ -28,7 +28,7 @@ STATUSES = (429, 500, 503)
 DROPS = (REFUSED, LOST, CUT)
 
 
-class Faulty:
+class FaultyProxy:
     """The proxy.
 
     Attributes:
@@ -50,7 +50,7 @@ class Faulty:
         return self.plan.popleft() if self.plan else None
 
 
-_Proxy = TypeVar("_Proxy", bound=Faulty)
+_Proxy = TypeVar("_Proxy", bound=FaultyProxy)
 
 
 class _Server(ThreadingHTTPServer):
@@ -64,7 +64,7 @@ class _Server(ThreadingHTTPServer):
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     wbufsize = -1  # send headers and body together, which avoids a delayed acknowledgement of 40 ms
-    faulty: Faulty
+    faulty: FaultyProxy
 
     def do_GET(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
@@ -151,6 +151,6 @@ def serving(proxy: _Proxy) -> Iterator[_Proxy]:
 
 
 @contextmanager
-def faulty(upstream: str) -> Iterator[Faulty]:
-    with serving(Faulty(upstream)) as proxy:
+def faulty_proxy(upstream: str) -> Iterator[FaultyProxy]:
+    with serving(FaultyProxy(upstream)) as proxy:
         yield proxy

@@ -8,7 +8,7 @@ from tests.support.stores.watched import WatchedStore
 _CREATING = ("create", "begin", "write", "commit")  # the last three are the stages of a streamed upload
 
 
-def permitted(store: Store, read: tuple[str, ...], create: tuple[str, ...]) -> Store:
+def restrict_access(store: Store, read: tuple[str, ...], create: tuple[str, ...]) -> Store:
     """Allow reading and listing only under the prefixes in `read`, and writing only under those in `create`."""
 
     def before(call: str) -> int:
@@ -24,19 +24,19 @@ def permitted(store: Store, read: tuple[str, ...], create: tuple[str, ...]) -> S
 def parent_bucket_of_client(store: Store, client: str, federation: str = "orchard") -> Store:
     """Return the parent bucket with a client's permissions."""
     uploads = keys.updates(federation, client)
-    return permitted(store, read=(f"{federation}/public/", uploads), create=(uploads,))
+    return restrict_access(store, read=(f"{federation}/public/", uploads), create=(uploads,))
 
 
 def parent_bucket_of_parent(store: Store, federation: str = "orchard") -> Store:
     """Return the parent bucket with the parent's permissions, which include listing all federations."""
-    return permitted(store, read=("",), create=(f"{federation}/public/", f"{federation}/rounds/"))
+    return restrict_access(store, read=("",), create=(f"{federation}/public/", f"{federation}/rounds/"))
 
 
 def inbox_of_client(store: Store, federation: str = "orchard") -> Store:
     """Return an inbox with its client's permissions."""
-    return permitted(store, read=(f"{federation}/inbox/",), create=())
+    return restrict_access(store, read=(f"{federation}/inbox/",), create=())
 
 
 def inbox_of_parent(store: Store, federation: str = "orchard") -> Store:
     """Return an inbox with the parent's permissions."""
-    return permitted(store, read=(f"{federation}/inbox/",), create=(f"{federation}/inbox/",))
+    return restrict_access(store, read=(f"{federation}/inbox/",), create=(f"{federation}/inbox/",))

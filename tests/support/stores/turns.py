@@ -19,7 +19,7 @@ _TIMEOUT = 20  # seconds; only a test that is broken waits so long
 
 
 @dataclass
-class Turns:
+class Interleaver:
     """Runs functions in turns. Each pauses before its calls to watched stores, and continues when it is chosen.
 
     A function does not pause where the order cannot matter: before reading a pinned version, or before writing bytes

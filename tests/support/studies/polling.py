@@ -12,14 +12,14 @@ class StopPolling(Exception):
     """Raised by a test to end the polling loop."""
 
 
-def run_client(grove, monkeypatch, between_polls):
+def run_client(folders, monkeypatch, between_polls):
     """Run `client run` for the member "alder", until `between_polls` raises `StopPolling`.
 
     Args:
-        grove: the consortium's `MemberFolders`.
+        folders: the consortium's `MemberFolders`.
         between_polls: called in place of each sleep, with the sleep's index and its length in seconds.
     """
     numbers = count()
     monkeypatch.setattr(time, "sleep", lambda seconds: between_polls(next(numbers), seconds))
     with pytest.raises(StopPolling):
-        run("client", "run", grove.file("alder"))
+        run("client", "run", folders.file("alder"))

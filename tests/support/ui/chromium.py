@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from benchmarks.report.page import CHROMIUM
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 
 PHONE = 360  # screen widths in pixels
 LAPTOP = 1440
@@ -31,7 +31,7 @@ def show(browser: Any) -> Iterator[Open]:
 
     def show(address: str, width: int = LAPTOP, scheme: str = "light") -> Any:
         page = browser.new_page(viewport={"width": width, "height": 800}, color_scheme=scheme)
-        page.set_default_timeout(1000 * PATIENCE)  # in milliseconds
+        page.set_default_timeout(1000 * WAIT_TIMEOUT)  # in milliseconds
         page.on("console", lambda message: messages.append(message.text))
         page.on("pageerror", lambda error: messages.append(str(error)))
         page.goto(address)

@@ -8,7 +8,7 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from fedbucket.ui.cli import main
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 
 ROUNDS = 4
 
@@ -21,7 +21,7 @@ def fedbucket(*arguments: object, cwd: Path, status: int = 0) -> subprocess.Comp
     words = [str(argument) for argument in arguments]
     command = [sys.executable, "-m", "fedbucket", *words]
     if arguments[0] == "run":
-        process = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=PATIENCE, check=False)
+        process = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=False)
     else:
         with chdir(cwd):
             result = CliRunner().invoke(main, words, prog_name="fedbucket", catch_exceptions=False)

@@ -6,8 +6,8 @@ import subprocess
 from contextlib import ExitStack
 
 from tests.support.checkout import ROOT
-from tests.support.patience import PATIENCE
-from tests.support.servers.emulating import Emulating
+from tests.support.patience import WAIT_TIMEOUT
+from tests.support.servers.emulating import EmulateProcess
 
 # Replacements that turn the tutorial for Google Cloud into the tutorial for Azure.
 IN_AZURE = {
@@ -43,7 +43,7 @@ def list_missing(shown, output):
     return [line for line, pattern in patterns.items() if not re.search(pattern, normalise(output))]
 
 
-class Reader(ExitStack):
+class TutorialRunner(ExitStack):
     """A reader who follows the tutorial's code blocks in order.
 
     A `python` block is saved as a script, and a `console` block is typed into a shell. A `text` block shows further
@@ -88,12 +88,12 @@ class Reader(ExitStack):
         if command.startswith(". "):
             self.source_command = command
         elif command.startswith("fedbucket emulate") and "--until-finished" not in command:
-            self.emulator = self.enter_context(Emulating(shlex.split(command), self.folder, self.environment))
+            self.emulator = self.enter_context(EmulateProcess(shlex.split(command), self.folder, self.environment))
             self.watch(shown)
         else:
             script = ["bash", "-ec", f"exec 2>&1; {self.source_command}; {command}"]
             process = subprocess.run(
-                script, cwd=self.folder, env=self.environment, capture_output=True, text=True, timeout=PATIENCE
+                script, cwd=self.folder, env=self.environment, capture_output=True, text=True, timeout=WAIT_TIMEOUT
             )
             self.output += process.stdout
             assert process.returncode == 0, f"{command}\n{process.stdout}"

@@ -24,7 +24,7 @@ def list_files(root):
     return {path: path.read_bytes() for path in root.rglob("*") if path.is_file()}
 
 
-class Visitor:
+class ConsoleUser:
     """A signed-in user of the console for `source`, which is a member's client.toml or the parent bucket's URL."""
 
     def __init__(self, source, origin=None):

@@ -162,7 +162,7 @@ def test_numbers_that_look_like_dates_get_a_hint(draft):
     assert describe_numeric_dates("income", Counter(20_000 + 60 * DAYS)) is None
 
 
-def test_one_doubt_about_a_column_does_not_hide_another(tmp_path):
+def test_all_warnings_about_a_column_are_reported(tmp_path):
     files = []
     for site in ("east", "north", "west"):
         if site == "north":

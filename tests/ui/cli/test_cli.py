@@ -23,7 +23,7 @@ from fedbucket.protocol.endings import describe_run_end
 from fedbucket.protocol.stores.file import FileStore
 from fedbucket.protocol.weights import layout
 from fedbucket.ui.cli import main
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.stores.buckets import contents
 from tests.support.ui.command_line import ROUNDS, fedbucket, model_of, new_federation
 
@@ -158,7 +158,7 @@ def test_killed_run_resumes_to_the_same_model(finished: Path) -> None:
     models = finished / "runs" / "killed" / "buckets" / "parent" / "clinic" / "public" / "models"
     for model_count in (1, 3):
         process = subprocess.Popen(command, cwd=finished, stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         while len(list(models.glob("*"))) < model_count and time.monotonic() < deadline:
             time.sleep(0.005)
         os.kill(process.pid, signal.SIGKILL)
@@ -178,13 +178,13 @@ def interrupted(
         command, cwd=folder, stderr=subprocess.PIPE, text=True, start_new_session=True, preexec_fn=restore_sigint
     ) as process:
         try:
-            deadline = time.monotonic() + PATIENCE
+            deadline = time.monotonic() + WAIT_TIMEOUT
             while not when() and time.monotonic() < deadline:
                 time.sleep(0.005)
             for _ in range(2):
                 os.killpg(process.pid, signal_number)  # as a terminal does: to the workers as well
                 time.sleep(0.1)
-            _, message = process.communicate(timeout=PATIENCE)
+            _, message = process.communicate(timeout=WAIT_TIMEOUT)
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)

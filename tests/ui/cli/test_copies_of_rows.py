@@ -12,7 +12,7 @@ from fedbucket.client import data
 from fedbucket.files import replacing
 from fedbucket.protocol.stores import open_store
 from fedbucket.tables.blocks import scratch
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.studies.member_folders import run
 
 # A command that copies a row into three folders (default scratch, a chosen scratch folder, and an output's staging
@@ -72,7 +72,7 @@ def test_a_signal_deletes_every_copy(number, status):
     with holding() as process:
         assert [path.parent.stat().st_mode & 0o777 for path in list_copies()] == [0o700] * 3
         process.send_signal(number)
-        assert process.wait(PATIENCE) == status
+        assert process.wait(WAIT_TIMEOUT) == status
         assert "unwound" in process.stdout.read()
     assert list_files() == []
 
@@ -93,7 +93,7 @@ def test_ignored_signals_stay_ignored():
     with holding("SIG_IGN") as process:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             process.send_signal(number)
-        process.communicate("\n", PATIENCE)
+        process.communicate("\n", WAIT_TIMEOUT)
     assert process.returncode == 0
     assert list_files() == [Path("out.csv")]
 

@@ -10,7 +10,7 @@ import tomlkit
 import fedbucket
 from fedbucket.protocol import keys
 from fedbucket.reports.runs.watch import status_of
-from tests.support.stores.permitted import permitted
+from tests.support.stores.permitted import restrict_access
 from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, read_json, run, text
 
 pytestmark = pytest.mark.lengthy
@@ -113,7 +113,7 @@ def test_parent_status_shows_decisions_and_counts(grove, study, fact):
 
 
 def test_client_permissions_show_only_known_decisions(grove):
-    store = permitted(grove.bucket, read=("grove/public/", "grove/updates/alder/"), create=())
+    store = restrict_access(grove.bucket, read=("grove/public/", "grove/updates/alder/"), create=())
     decisions = {study: status_of(store, f"grove.{study}", None).decisions for study in STUDIES}
     assert [(entry.client, entry.state) for entry in decisions["waiting"]] == [("alder", "approved")]
     assert [entry.code for entry in decisions["declined"]] == [None, "budget"]

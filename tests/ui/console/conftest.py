@@ -1,7 +1,7 @@
 import pytest
 
 from tests.support.studies.member_folders import MemberFolders
-from tests.support.ui.visitor import Visitor
+from tests.support.ui.visitor import ConsoleUser
 
 
 @pytest.fixture
@@ -11,9 +11,9 @@ def folders(tmp_path):
 
 @pytest.fixture
 def alder(folders):
-    return Visitor(folders.file("alder"))
+    return ConsoleUser(folders.file("alder"))
 
 
 @pytest.fixture
 def coordinator(folders):
-    return Visitor(folders.bucket.url)
+    return ConsoleUser(folders.bucket.url)

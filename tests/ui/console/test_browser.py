@@ -9,7 +9,7 @@ from fedbucket.protocol.documents import sha256
 from fedbucket.ui.console.pages import UPLOAD_LIMIT
 from fedbucket.ui.console.server import serve_console
 from tests.support.neural.task_file import TORCH_TASK
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.studies.member_folders import TABLE, MemberFolders
 from tests.support.ui.chromium import PHONE, browser  # noqa: F401 - a fixture
 from tests.support.ui.hospitals import Hospitals
@@ -41,7 +41,7 @@ class Person:
         self.page = context.new_page()
         self.has_mouse = has_mouse
         self.errors = []
-        self.page.set_default_timeout(1000 * PATIENCE)  # in milliseconds
+        self.page.set_default_timeout(1000 * WAIT_TIMEOUT)  # in milliseconds
         self.page.on("console", lambda message: self.errors.append(message.text))
         self.page.on("pageerror", lambda error: self.errors.append(str(error)))
         self.page.goto(link)

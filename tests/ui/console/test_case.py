@@ -9,7 +9,7 @@ import pytest
 from fedbucket.learners.evaluation.figures import TOO_FEW, Evaluation
 from fedbucket.ui.console.case import describe_accuracy
 from tests.support.studies.member_folders import TABLE, MemberFolders
-from tests.support.ui.visitor import Visitor, finish, text
+from tests.support.ui.visitor import ConsoleUser, finish, text
 
 pytestmark = pytest.mark.lengthy
 
@@ -38,7 +38,7 @@ def folders(tmp_path_factory):
 def score(folders, study, table, **fields):
     """Run a study, and return the pages of two cases, whose first input is 1 and 0. For "smoker", 1 means yes."""
     finish(folders, study=study, table=table, client=[{"id": "birch", "examples": 2000}], **EXACT)
-    visitor = Visitor(folders.file("birch"))
+    visitor = ConsoleUser(folders.file("birch"))
     return [text(visitor.post("score/case", f"grove.{study}", input0=level, **fields)) for level in ("1", "0")]
 
 
@@ -143,7 +143,7 @@ def test_case_shows_site_effect_and_pairs(tmp_path):
         privacy=EXACT["privacy"],
         client=[{"id": entry.id, "examples": 1600} for entry in folders.entries],
     )
-    page = text(Visitor(folders.file("birch")).post("score/case", "grove.first", input0="1", input1="1"))
+    page = text(ConsoleUser(folders.file("birch")).post("score/case", "grove.first", input0="1", input1="1"))
     assert float(re.search(r"Site: ours × ([\d.]+)", page)[1]) > 1.4
     assert float(re.search(r"smoker: yes with treated: yes × ([\d.]+)", page)[1]) < 0.8
     assert "what two inputs add together" in page

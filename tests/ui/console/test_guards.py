@@ -10,7 +10,7 @@ from fedbucket.protocol.errors import FedbucketError, SettingsError
 from fedbucket.ui.console.guard import COOKIE, Guard
 from fedbucket.ui.console.pages import REQUEST_LIMIT
 from fedbucket.ui.console.server import serve_console
-from tests.support.ui.visitor import ORIGIN, STUDY, Visitor, approval_form, list_files, text
+from tests.support.ui.visitor import ORIGIN, STUDY, ConsoleUser, approval_form, list_files, text
 
 
 def list_addresses(visitor, method):
@@ -60,7 +60,7 @@ def test_only_a_loopback_host_name_is_answered(alder, host, status):
 
 
 def test_a_declared_proxy_is_answered_with_a_secure_cookie(folders):
-    visitor = Visitor(folders.file("alder"), "https://console.example.org/")
+    visitor = ConsoleUser(folders.file("alder"), "https://console.example.org/")
     answer = visitor.browser.get(f"/?secret={visitor.guard.secret}", headers={"Host": "console.example.org"})
     assert "; Secure" in answer.headers["Set-Cookie"]
     with pytest.raises(SettingsError, match="https"):

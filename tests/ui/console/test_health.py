@@ -11,7 +11,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.stores import exists
 from tests.support.studies.polling import StopPolling, run_client
-from tests.support.ui.visitor import COUNT, ORIGIN, Visitor, list_files, text
+from tests.support.ui.visitor import COUNT, ORIGIN, ConsoleUser, list_files, text
 
 pytestmark = pytest.mark.lengthy
 
@@ -113,7 +113,7 @@ def test_console_shows_a_failed_cloud_function(folders):
     (folders.root / "birch/rows.csv").unlink()
     with pytest.raises(ExceptionGroup):
         folders.step(3)
-    page = text(Visitor(folders.file("birch")).overview())
+    page = text(ConsoleUser(folders.file("birch")).overview())
     assert re.search(r"runs in our cloud\. grove.first: it has failed in round 1", page)
 
 

@@ -17,8 +17,8 @@ from fedbucket.protocol.errors import StoreUnavailable
 from fedbucket.protocol.stores.file import FileStore
 from fedbucket.studies.members.member_access import read_own_decision
 from tests.support.studies.member_folders import PRIVACY, MemberFolders, read_json, run
-from tests.support.studies.newer_studies import LATER, publish_later
-from tests.support.ui.visitor import STUDY, Visitor, approval_form, text
+from tests.support.studies.newer_studies import NEWER_STUDY, publish_newer_study
+from tests.support.ui.visitor import STUDY, ConsoleUser, approval_form, text
 
 
 def decision(folders, client="alder"):
@@ -28,7 +28,7 @@ def decision(folders, client="alder"):
 @pytest.mark.parametrize("client", ["alder", "birch"])
 def test_an_approval_records_the_name_and_reserves_the_budget(folders, client):
     settings = folders.start()
-    visitor = Visitor(folders.file(client))
+    visitor = ConsoleUser(folders.file(client))
     assert "1 study needs your decision" in text(visitor.overview())
     assert "The local data fit" in text(visitor.post("review"))
     assert visitor.post("approve", **approval_form(folders, settings)).status_code == 200
@@ -57,7 +57,7 @@ def test_an_approval_with_a_wrong_answer_records_nothing(folders, alder, wrong):
 def test_partial_approval_must_confirm_the_current_rounds(tmp_path):
     folders = MemberFolders(tmp_path, budget=3.5)
     form = approval_form(folders, folders.start())
-    alder = Visitor(folders.file("alder"))
+    alder = ConsoleUser(folders.file("alder"))
     rounds = read_json("approve", folders.file("alder"), "--show")["cost"]["affordable_rounds"]
     total = read_json("status", folders.file("alder"))["rounds"]
 
@@ -145,14 +145,14 @@ def test_repeated_rows_get_a_question_and_its_consequence(folders, alder):
 
 @pytest.mark.parametrize("client", ["alder", "birch"])
 def test_a_member_can_decline_a_study_that_needs_a_newer_version(folders, client):
-    digest = publish_later(folders, folders.start())
-    visitor = Visitor(folders.file(client))
-    for page in (visitor.get(study=LATER), visitor.post("review", study=LATER)):
+    digest = publish_newer_study(folders, folders.start())
+    visitor = ConsoleUser(folders.file(client))
+    for page in (visitor.get(study=NEWER_STUDY), visitor.post("review", study=NEWER_STUDY)):
         assert re.search("needs fedbucket 9.1.0.*Decline without upgrading", text(page))
         assert f'value="{digest}"' in page.text
     form = {"code": "declined", "decider": "Dr Ash"}
-    assert visitor.post("decline", study=LATER, digest="0" * 64, **form).status_code == 409
-    assert visitor.post("decline", study=LATER, digest=digest, **form).status_code == 200
+    assert visitor.post("decline", study=NEWER_STUDY, digest="0" * 64, **form).status_code == 409
+    assert visitor.post("decline", study=NEWER_STUDY, digest=digest, **form).status_code == 200
     folders.sweep(client)
-    assert find(folders.bucket, str(keys.Decision(LATER, client)), Decision).answer == "declined"
-    assert "Decline without" not in text(visitor.get(study=LATER))
+    assert find(folders.bucket, str(keys.Decision(NEWER_STUDY, client)), Decision).answer == "declined"
+    assert "Decline without" not in text(visitor.get(study=NEWER_STUDY))

@@ -13,7 +13,7 @@ from fedbucket.protocol.consortium.records import list_studies
 from fedbucket.protocol.public import read_settings
 from tests.support.studies.member_folders import run
 from tests.support.ui.hospitals import AGE, DIED, DRAFT, KIDNEY, MONTHS, READMITTED, Hospitals
-from tests.support.ui.visitor import ORIGIN, Visitor, text
+from tests.support.ui.visitor import ORIGIN, ConsoleUser, text
 
 pytestmark = pytest.mark.lengthy
 
@@ -33,7 +33,7 @@ def hospitals(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def coordinator(hospitals):
-    return Visitor(hospitals.url)
+    return ConsoleUser(hospitals.url)
 
 
 def post(visitor, page, fields):

@@ -8,7 +8,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import Members
 from fedbucket.protocol.stores import open_store
 from tests.support.studies.member_folders import ID, PRIVACY, MemberFolders, read_json
-from tests.support.ui.visitor import COUNT, Visitor, finish, text
+from tests.support.ui.visitor import COUNT, ConsoleUser, finish, text
 
 pytestmark = pytest.mark.lengthy
 
@@ -32,7 +32,7 @@ def read_study_rows(response):
 
 @pytest.mark.parametrize("party", ["alder", "birch", "coordinator"])
 def test_overview_lists_the_newest_study_first(folders, party):
-    visitor = Visitor(folders.bucket.url if party == "coordinator" else folders.file(party))
+    visitor = ConsoleUser(folders.bucket.url if party == "coordinator" else folders.file(party))
     page = read_study_rows(visitor.overview())
     # A study's name is followed by its kind, or by the warning that it has no DP.
     study_names = re.findall(r"grove\.([\w-]+) (?:Count|Prediction|No differential privacy)", page)
@@ -74,12 +74,12 @@ def test_coordinator_sees_heartbeats_and_the_next_step(coordinator):
 
 def test_an_empty_console_says_what_to_do_next(tmp_path):
     bucket = open_store((tmp_path / "bucket").as_uri())
-    assert "Next: create a consortium" in text(Visitor(bucket.url).overview())
+    assert "Next: create a consortium" in text(ConsoleUser(bucket.url).overview())
     bucket.create(str(keys.Members("grove", 0)), Members(consortium="grove", id=ID, members=()).to_bytes())
-    assert "Next: admit the members" in text(Visitor(bucket.url).overview())
+    assert "Next: admit the members" in text(ConsoleUser(bucket.url).overview())
     folders = MemberFolders(tmp_path)
-    assert "Next: run the aggregator" in text(Visitor(folders.bucket.url).overview())
-    assert "Next: wait for a first study" in text(Visitor(folders.file("alder")).overview())
+    assert "Next: run the aggregator" in text(ConsoleUser(folders.bucket.url).overview())
+    assert "Next: wait for a first study" in text(ConsoleUser(folders.file("alder")).overview())
 
 
 def test_studies_are_compared_side_by_side(alder, coordinator):
@@ -98,5 +98,5 @@ def test_stand_alone_client_sees_federations_and_budget(tmp_path):
     settings = folders.file("alder").read_text().partition("[[consortium]]")[0]
     agreement = f'[[agreement]]\nfederation = "orchard"\ntask = "table"\nparent = "{folders.bucket.url}"\n'
     folders.file("alder").write_text(settings + agreement)
-    page = text(Visitor(folders.file("alder")).overview())
+    page = text(ConsoleUser(folders.file("alder")).overview())
     assert re.search(r"fedbucket has not run here.* orchard Not started .* 100 % left", page)

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from tests.support.studies.member_folders import TABLE, MemberFolders, run
-from tests.support.ui.visitor import STUDY, Visitor, finish, list_files, text
+from tests.support.ui.visitor import STUDY, ConsoleUser, finish, list_files, text
 
 pytestmark = pytest.mark.lengthy
 
@@ -24,7 +24,7 @@ def test_member_personalizes_and_scores_locally(tmp_path):
     write_rows(folders, at_risk="yes")
     finish(folders, table=TABLE, client=[{"id": "birch", "examples": 2000}], privacy={"mechanism": "none"}, rounds=4)
     write_rows(folders, at_risk="no")  # now the study's model is wrong for this site
-    birch = Visitor(folders.file("birch"))
+    birch = ConsoleUser(folders.file("birch"))
     before = list_files(tmp_path)
     assert birch.address("personalize") in birch.get().text
     assert birch.get("personalize").status_code == 200
@@ -51,4 +51,4 @@ def test_member_personalizes_and_scores_locally(tmp_path):
         encoded = re.search(r'base64,([^"]+)', scored)[1]
         _header, first_row, *_ = base64.b64decode(encoded).decode().split()
         assert first_row.startswith(prediction)
-    assert Visitor(folders.bucket.url).post("personalize").status_code == 404
+    assert ConsoleUser(folders.bucket.url).post("personalize").status_code == 404

@@ -16,7 +16,7 @@ from fedbucket.protocol.stores.file import FileStore
 from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.ui.console.snapshot import Snapshot
 from tests.support.studies.member_folders import PRIVACY, MemberFolders, run
-from tests.support.ui.visitor import COUNT, Visitor, finish, text
+from tests.support.ui.visitor import COUNT, ConsoleUser, finish, text
 
 MAX_REQUESTS = 100
 NEVER = 2**40  # a timestamp in the far future
@@ -69,7 +69,7 @@ def test_a_second_overview_of_50_studies_makes_at_most_100_requests(tmp_path, mo
     approve_all(folders, names[47:])
     folders.start("study-49")
     requests = count_requests(monkeypatch)
-    for visitor in (Visitor(folders.file("alder")), Visitor(folders.bucket.url)):
+    for visitor in (ConsoleUser(folders.file("alder")), ConsoleUser(folders.bucket.url)):
         first = text(visitor.overview())
         assert first.count(" Finished ") == 47
         assert first.count(" Running ") == 2
@@ -98,7 +98,7 @@ def test_a_second_overview_shows_what_has_changed(folders, alder, coordinator):
 def test_a_bucket_that_was_emptied_is_not_shown_from_memory(tmp_path):
     folders = MemberFolders(tmp_path)
     finish(folders, table=COUNT, rounds=1)
-    coordinator = Visitor(folders.bucket.url)
+    coordinator = ConsoleUser(folders.bucket.url)
     assert " Finished " in text(coordinator.overview())
     for path in tmp_path.iterdir():
         shutil.rmtree(path)

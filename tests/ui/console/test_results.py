@@ -16,7 +16,7 @@ from fedbucket.ui.console import scoring
 from fedbucket.ui.console.pages import UPLOAD_LIMIT
 from tests.support.data.tables import table_settings
 from tests.support.studies.member_folders import TABLE, MemberFolders, run
-from tests.support.ui.visitor import ORIGIN, Visitor, finish, list_files, text
+from tests.support.ui.visitor import ORIGIN, ConsoleUser, finish, list_files, text
 
 pytestmark = pytest.mark.lengthy
 
@@ -59,7 +59,7 @@ def test_upload_is_scored_like_predict_and_not_kept(folders, client, tmp_path, m
     expected = run("predict", folders.file(client), table, "--keep", "id").stdout
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     before = list_files(folders.root) | list_files(tmp_path)
-    page = upload(Visitor(folders.file(client)), content, "../../new.csv", keep="id")
+    page = upload(ConsoleUser(folders.file(client)), content, "../../new.csv", keep="id")
     assert predictions(page) == expected
     assert "<td>&lt;b&gt;</td>" in page.text
     assert list_files(folders.root) | list_files(tmp_path) == before
@@ -120,7 +120,7 @@ def test_a_finished_study_cannot_be_left_or_stopped(alder, coordinator):
 def test_a_statistics_study_has_a_report_and_nothing_to_score(tmp_path):
     folders = MemberFolders(tmp_path)
     finish(folders, table=TABLE | {"model": "statistics"}, rounds=1, task=None)
-    alder = Visitor(folders.file("alder"))
+    alder = ConsoleUser(folders.file("alder"))
     assert "no model to score with" in text(alder.get("details"))
     assert "no model to score with" in text(alder.get("score"))
     assert "smoker" in text(alder.get("report"))
@@ -151,6 +151,6 @@ def test_the_score_pages_say_that_a_study_ended_early(alder, tmp_path):
     folders.sweep("birch")
     folders.step(5)
     run("stop", "--parent", folders.bucket.url, "--yes")
-    stopped = Visitor(folders.file("alder"))
+    stopped = ConsoleUser(folders.file("alder"))
     for page in (stopped.get("score"), stopped.post("score/case", input0="1")):
         assert re.search("ended early: the coordinator stopped it.* is unfinished and was never evaluated", text(page))

@@ -169,7 +169,7 @@ def largest_move_under_any_pairs(classes):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("classes", [0, 2])
 def test_sensitivity_bound_holds_for_any_model_and_pairs(classes):
-    assert sensitivity.largest_moves(small_learner(classes), 16).max() <= 1
+    assert sensitivity.measure_sensitivities(small_learner(classes), 16).max() <= 1
     assert 0.98 < largest_move_under_any_pairs(classes) <= 1
 
 

@@ -67,7 +67,7 @@ def test_a_split_by_content_passes(tmp_path, rule):
 
 
 @pytest.mark.parametrize(("rule", "expected"), [(SHUFFLED, POSITIONAL_SPLIT), (BY_CONTENT, None)])
-def test_a_folder_with_one_file_per_example_is_tried(tmp_path, rule, expected):
+def test_check_covers_folders_with_one_file_per_example(tmp_path, rule, expected):
     task, _ = prepare(tmp_path, rule)
     (tmp_path / "files").mkdir()
     for row in range(50):
@@ -88,7 +88,7 @@ def test_a_folder_with_one_file_per_example_is_tried(tmp_path, rule, expected):
         (BY_CONTENT, None),
     ],
 )
-def test_arrays_and_parquet_are_tried_and_a_round_only_warns(tmp_path, name, reader, rule, code):
+def test_check_covers_arrays_and_parquet_and_a_round_only_warns(tmp_path, name, reader, rule, code):
     values = np.random.default_rng(0).normal(size=300)
     np.save(tmp_path / "rows.npy", values)
     pd.DataFrame({"x": values, "note": "text"}).to_parquet(tmp_path / "rows.parquet")

@@ -18,7 +18,7 @@ from fedbucket.learners.neural.distributed.rank_sums import divide_slots
 from fedbucket.protocol.errors import ConsentRefused, RankLost, SettingsError
 from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.settings.client import Torchrun
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.settings import client_settings, federation_settings
 from tests.support.studies.member_folders import MemberFolders, run
 
@@ -89,18 +89,18 @@ def test_the_timeout_ends_a_silent_rank_but_not_an_idle_one(tmp_path, monkeypatc
 
     def answer(frames):
         is_asked.set()
-        may_reply.wait(PATIENCE)
+        may_reply.wait(WAIT_TIMEOUT)
         return frames
 
     with ThreadPoolExecutor() as pool:
         rank_1 = pool.submit(lambda: RankGroup(1, 2, tmp_path / "store", timeout=0.05).serve(answer))
-        group = RankGroup(0, 2, tmp_path / "store", timeout=PATIENCE)
+        group = RankGroup(0, 2, tmp_path / "store", timeout=WAIT_TIMEOUT)
         time.sleep(0.5)  # rank 1 is idle for ten times its timeout
         group.request(1, [np.arange(3)])
-        assert is_asked.wait(PATIENCE)
+        assert is_asked.wait(WAIT_TIMEOUT)
         group._timeout = timedelta(seconds=0.05)
         with pytest.raises(RankLost, match=r"torchrun\.timeout"):
             group.read_reply(1)
         del group  # closes rank 0's connection
         may_reply.set()
-        assert isinstance(rank_1.exception(PATIENCE), RankLost)
+        assert isinstance(rank_1.exception(WAIT_TIMEOUT), RankLost)

@@ -19,7 +19,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.stores import exists
 from fedbucket.studies.propose.start import first_model
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.settings import federation_settings
 from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders
 
@@ -149,7 +149,7 @@ def job(tmp_path_factory):
     folder = members.root / "alder"
     with subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True) as process:
         try:
-            log = process.communicate(timeout=PATIENCE)[0]
+            log = process.communicate(timeout=WAIT_TIMEOUT)[0]
         finally:
             process.terminate()
     (folder / "job.log").write_text(log)
@@ -205,7 +205,7 @@ def test_ranks_with_other_rows_send_nothing(job):
     assert not exists(job.members.bucket, str(keys.Answer("other-rows", "alder", 0)))
 
 
-def test_a_study_that_is_not_divided_says_so(job):
+def test_undistributed_training_is_reported(job):
     assert "grove.additive: rank 0 computes this study alone" in job.log
 
 
@@ -244,6 +244,6 @@ def test_a_hangup_of_torchrun_pauses_the_round_at_a_checkpoint(tmp_path, monkeyp
     command = ["nohup", sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--rdzv-backend=c10d"]
     command += ["--rdzv-conf=store_type=file", "--local-addr=127.0.0.1", "-m", "fedbucket", "client", "job"]
     folder = members.root / "alder"
-    done = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, timeout=PATIENCE)
+    done = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, timeout=WAIT_TIMEOUT)
     assert b'"outcome": "paused"' in done.stdout
     assert b"RankLost" not in done.stdout

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from fedbucket.learners.neural.per_example.layer_hooks import Taps
-from tests.support.neural.clipped import clipped_gradient_sum, one_by_one
+from tests.support.neural.clipped import clipped_gradient_sum, reference_clipped_sum
 
 CAUSAL_MASK = torch.ones(5, 5, dtype=torch.bool).triu(1)
 # Each function takes an example, and returns keyword arguments for `MultiheadAttention.forward`.
@@ -60,7 +60,7 @@ def test_the_gradients_are_those_of_torchs_attention(call: str, options: dict[st
     for parameter in model.parameters():
         nn.init.normal_(parameter, std=0.3)  # by default, the biases would be zero
     sums = clipped_gradient_sum(model, cross_entropy, x, y, 1.0).tensors
-    torch.testing.assert_close(sums, one_by_one(model, x, y, 1.0))
+    torch.testing.assert_close(sums, reference_clipped_sum(model, x, y, 1.0))
 
 
 @pytest.mark.parametrize("call", ["plain", "causal"])

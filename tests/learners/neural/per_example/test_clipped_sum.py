@@ -19,8 +19,14 @@ from torch.nn import functional
 from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients, UnsupportedModel
 from fedbucket.learners.neural.per_example.layer_hooks import find_layers
 from fedbucket.learners.neural.per_example.slots import random_slots
-from tests.security.regressions.count import right_answers
-from tests.support.neural.clipped import clipped_gradient_sum, in_order, narrow_sums, one_by_one, slots_without_row
+from tests.security.regressions.count import correct_count
+from tests.support.neural.clipped import (
+    clipped_gradient_sum,
+    ordered_slots,
+    reference_clipped_sum,
+    slots_without_row,
+    use_float32_sums,
+)
 
 
 class Tied(nn.Module):
@@ -314,7 +320,7 @@ def test_the_sum_is_that_of_examples_taken_one_by_one(generator, name, clip_norm
     model = build_model(name).to(dtype)
     x, y = batch(generator)
     x = x.to(dtype)
-    expected = one_by_one(model, x, y, clip_norm)
+    expected = reference_clipped_sum(model, x, y, clip_norm)
     sums = clipped_gradient_sum(model, functional.cross_entropy, x, y, clip_norm, micro_batch=16).tensors
     assert sums.keys() == expected.keys()
     for parameter, total in sums.items():
@@ -330,9 +336,9 @@ def test_float32_sum_matches_within_rounding_error(generator, name, clip_norm):
     model = build_model(name)
     x, y = batch(generator, 20)
     slots = random_slots(20, 32, generator.random)
-    with narrow_sums():  # sum in float32, although the model is small
+    with use_float32_sums():  # sum in float32, although the model is small
         sums = clipped_gradient_sum(model, functional.cross_entropy, x, y, clip_norm, slots=slots).tensors
-    torch.testing.assert_close(sums, one_by_one(model, x, y, clip_norm), rtol=1e-4, atol=2e-5)
+    torch.testing.assert_close(sums, reference_clipped_sum(model, x, y, clip_norm), rtol=1e-4, atol=2e-5)
 
 
 def test_wide_embedding_is_clipped_per_example_in_chunks():
@@ -341,7 +347,7 @@ def test_wide_embedding_is_clipped_per_example_in_chunks():
     x = torch.randint(9, (12, 6))
     y = torch.randint(3, (12,))
     sums = clipped_gradient_sum(model, functional.cross_entropy, x, y, 100.0).tensors
-    torch.testing.assert_close(sums, one_by_one(model, x, y, 100.0))
+    torch.testing.assert_close(sums, reference_clipped_sum(model, x, y, 100.0))
 
 
 def loss_with_positional_reduction(output, y):
@@ -409,7 +415,7 @@ def test_sum_is_correct_if_the_model_changes_after_its_trial(generator, later):
     model = ChangesAfterTrial()
     x, y = batch(generator)
     sums = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.5).tensors
-    torch.testing.assert_close(sums["linear.weight"], one_by_one(model, x, y, 0.5)["linear.weight"])
+    torch.testing.assert_close(sums["linear.weight"], reference_clipped_sum(model, x, y, 0.5)["linear.weight"])
 
 
 @pytest.mark.lengthy
@@ -437,10 +443,10 @@ def test_no_more_than_a_micro_batch_is_computed_at_a_time(generator):
     for micro_batch, batches in ((100, 1), (47, 2), (16, 3), (15, 48), (1, 48)):
         runs.clear()
         gradients = ClippedGradients(Counted(6, 3), functional.cross_entropy, 1.0, micro_batch)
-        gradients(x, y, in_order(40))
+        gradients(x, y, ordered_slots(40))
         # Under vmap, forward() runs once per micro-batch, and sees a batch of one row.
         assert runs == [1] * (1 + batches), "the trial, then the batches"
-        gradients(x, y, in_order(40))
+        gradients(x, y, ordered_slots(40))
         assert len(runs) == 1 + 2 * batches  # the trial is not repeated
 
 
@@ -462,7 +468,7 @@ def test_default_micro_batch_follows_the_model_size(generator, layers, batches):
     runs = []
     layers[0].register_forward_pre_hook(lambda *_: runs.append(1))
     x, y = batch(generator, 192)
-    ClippedGradients(nn.Sequential(*layers), functional.cross_entropy, 1.0)(x, y, in_order(192))
+    ClippedGradients(nn.Sequential(*layers), functional.cross_entropy, 1.0)(x, y, ordered_slots(192))
     assert len(runs) == 1 + batches, "the trial, then the batches"
 
 
@@ -515,7 +521,7 @@ def test_a_zero_in_one_row_changes_no_formula_for_the_others():
     model.load_state_dict({"weight": torch.tensor([[0.0], [-0.01]]), "bias": torch.tensor([1e-44, 0.01])})
     x = torch.eye(64, 1)  # only row 0 has the input 1, which makes its second output exactly zero
     y = torch.ones(64)
-    slots = in_order(64)
+    slots = ordered_slots(64)
     summed = partial(clipped_gradient_sum, model, lambda output, _: output.prod(1).mean(), clip_norm=0.01)
     assert distance(summed(x, y, slots=slots), summed(x[1:], y[1:], slots=slots_without_row(slots, 0))) <= 0.01
 
@@ -678,7 +684,7 @@ def test_no_state_passes_between_examples(generator, model):
     x, y = batch(generator, 40)
     x = 3 * x + 2
     sums = []
-    slots = in_order(40)
+    slots = ordered_slots(40)
     for first_row, row_slots in ((0, slots), (1, slots_without_row(slots, 0))):
         torch.manual_seed(3)
         gradients = ClippedGradients(model(), functional.cross_entropy, 0.25, micro_batch=16)
@@ -693,14 +699,14 @@ def test_one_row_cannot_change_later_predictions_through_a_buffer():
     y = torch.ones(640).long()
     model.linear.bias.data = torch.tensor([0.0, 1.0, 0.0])
     x[0] = math.inf
-    assert right_answers(model, x, y, in_order(640)) == 639
+    assert correct_count(model, x, y, ordered_slots(640)) == 639
 
 
 def test_correct_predictions_are_counted_even_if_the_model_fails_on_padding():
     # Padding consists of zeros, for which gather() gets the invalid index -1.
     model = perturbed_linear(lambda x: x.gather(1, x.long() - 1))
     x = torch.ones(15, 6)
-    assert right_answers(model, x, model(x).argmax(1), in_order(15)) == 15
+    assert correct_count(model, x, model(x).argmax(1), ordered_slots(15)) == 15
 
 
 def test_sum_is_correct_if_the_synthetic_trial_fails(generator):
@@ -714,7 +720,7 @@ def test_sum_is_correct_if_the_synthetic_trial_fails(generator):
     model = build_model("all linear")
     x, y = batch(generator)
     sums = clipped_gradient_sum(model, loss_that_fails_the_trial, x, y, 0.25).tensors
-    for name, expected in one_by_one(model, x, y, 0.25).items():
+    for name, expected in reference_clipped_sum(model, x, y, 0.25).items():
         torch.testing.assert_close(sums[name], expected, rtol=1e-4, atol=1e-6)
 
 
@@ -778,7 +784,9 @@ def test_data_dependent_branch_is_refused_unless_avoidable(generator):
     traceable.checks_tracing = True
     x, y = batch(generator)
     sums = clipped_gradient_sum(traceable, functional.cross_entropy, x, y, 0.5).tensors
-    torch.testing.assert_close(sums["weight"], one_by_one(traceable, x, y, 0.5)["weight"], rtol=1e-5, atol=1e-6)
+    torch.testing.assert_close(
+        sums["weight"], reference_clipped_sum(traceable, x, y, 0.5)["weight"], rtol=1e-5, atol=1e-6
+    )
     assert not torch.compiler.is_compiling()
 
 

@@ -6,7 +6,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from fedbucket.learners.neural.assessment.evaluation import evaluate
-from tests.support.neural.clipped import clipped_gradient_sum, one_by_one
+from tests.support.neural.clipped import clipped_gradient_sum, reference_clipped_sum
 from tests.support.neural.tasks import final_metrics, make_task, study
 
 transformers = pytest.importorskip("transformers", reason="transformers is not installed")
@@ -46,7 +46,7 @@ def test_masked_attention_matches_a_plain_loop(kind: str) -> None:
     tokens[2, 4:] = 0  # one row is shorter than the others
     clip_norm = 0.5
     sums = clipped_gradient_sum(model, cross_entropy, tokens, classes, clip_norm).tensors
-    for name, expected in one_by_one(model, tokens, classes, clip_norm).items():
+    for name, expected in reference_clipped_sum(model, tokens, classes, clip_norm).items():
         torch.testing.assert_close(sums[name], expected, rtol=1e-4, atol=1e-6)
 
 

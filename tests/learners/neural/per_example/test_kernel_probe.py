@@ -18,7 +18,7 @@ from fedbucket.learners.neural.per_example import clipped_sum, kernel_probe
 from fedbucket.learners.neural.per_example.slots import PADDING_SLOT
 from fedbucket.learners.neural.privacy import correct_count
 from fedbucket.learners.neural.task import Task
-from tests.support.neural.clipped import clipped_gradient_sum, in_order, slots_without_row
+from tests.support.neural.clipped import clipped_gradient_sum, ordered_slots, slots_without_row
 
 CPU = torch.device("cpu")
 ROWS = 16
@@ -73,7 +73,7 @@ def neighbours():
     """Return two data sets with their slots: the second lacks row 5, which is large."""
     x = torch.ones(ROWS, 1)
     y = torch.zeros(ROWS, dtype=torch.long)
-    slots = in_order(ROWS)
+    slots = ordered_slots(ROWS)
     x[5] = 2000.0
     others = torch.arange(ROWS) != 5
     return (x, y, slots), (x[others], y[others], slots_without_row(slots, 5))
@@ -151,7 +151,7 @@ def test_gradients_are_row_independent_on_this_build(scale, monkeypatch):
     torch.manual_seed(0)
     model = Sine()
     x = torch.randn(ROWS, 3, 7)
-    slots = in_order(ROWS)
+    slots = ordered_slots(ROWS)
     x[1::2] *= scale
     even_rows_only = np.where(slots % 2 == 0, slots, PADDING_SLOT)
     for rows in (slots, even_rows_only):

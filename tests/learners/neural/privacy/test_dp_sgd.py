@@ -16,8 +16,8 @@ from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.per_example.slots import count_slots
 from fedbucket.learners.neural.privacy import private_steps
 from fedbucket.learners.neural.privacy.private_steps import DpSgd, dp_sgd, one_step
-from tests.support.neural.clipped import clipped_gradient_sum, in_order
-from tests.support.neural.position_search import hostile
+from tests.support.neural.clipped import clipped_gradient_sum, ordered_slots
+from tests.support.neural.position_search import adversarial_case
 
 SETTINGS = DpSgd(
     clip_norm=0.5,
@@ -117,7 +117,7 @@ def test_row_bound_holds_for_adversarial_weights(monkeypatch, rate):
 
     torch.manual_seed(2)
     for layer in ("layer norm", "tied weights", "linear"):
-        model, x, y = hostile(Random(7), layer, scale=1e9)
+        model, x, y = adversarial_case(Random(7), layer, scale=1e9)
         settings = replace(SETTINGS, clip_norm=1.0, sampling_probability=rate, declared_examples=len(x))
         with_last_row = sum_before_noise(model, x, y, settings)
         without_last_row = sum_before_noise(model, x[:-1], y[:-1], settings)
@@ -165,7 +165,7 @@ def test_optimizer_sees_only_the_noised_gradient(generator, settings, reference)
     assert difference == pytest.approx(moved.numpy(), abs=1e-5)
 
 
-def test_the_proximal_pull_goes_back_to_where_training_began():
+def test_proximal_term_pulls_towards_the_initial_weights():
     """Only step 1 has noise. The other two steps each shrink its effect by a factor 1 - learning_rate · proximal_mu."""
     model = nn.Linear(50, 1, bias=False)
     noise_by_step = iter([1.0, 0.0, 0.0])
@@ -261,7 +261,7 @@ def test_one_step_is_the_clipped_sum_over_the_declared_number(generator):
         learning_rate=2.0,
         clip_norm=0.5,
         declared_examples=16,
-        slots=in_order(12),
+        slots=ordered_slots(12),
     )
     total = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.5).tensors
     for name, gradient in total.items():
@@ -276,7 +276,7 @@ def test_more_examples_than_declared_are_refused(generator):
         run(network(), x, y, SETTINGS)
     options = {"learning_rate": 1.0, "clip_norm": 1.0}
     with pytest.raises(ValueError, match="inputs: expected at most the 40 declared examples"):
-        one_step(network(), functional.cross_entropy, x, y, declared_examples=40, slots=in_order(41), **options)
+        one_step(network(), functional.cross_entropy, x, y, declared_examples=40, slots=ordered_slots(41), **options)
 
 
 def test_batch_statistics_are_refused(generator):
@@ -306,6 +306,6 @@ def test_a_bad_setting_is_refused_by_its_name(bad):
         replace(SETTINGS, **bad)
 
 
-def test_momentum_belongs_to_sgd():
+def test_momentum_requires_sgd():
     with pytest.raises(ValueError, match="momentum"):
         replace(SETTINGS, optimizer="adam", momentum=0.5)

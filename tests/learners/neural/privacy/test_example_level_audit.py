@@ -122,7 +122,7 @@ def assert_near_claim(audit_result: AuditResult, least: float) -> None:
 
 
 @pytest.mark.slow
-def test_a_federation_is_audited_below_what_it_claims(tmp_path: Path):
+def test_audited_epsilon_is_below_the_claim(tmp_path: Path):
     assert_near_claim(audit(game(tmp_path, seed=1), trials=120, delta=DELTA), least=0.2)
 
 
@@ -134,5 +134,5 @@ def test_audit_detects_a_halved_sensitivity(tmp_path: Path, monkeypatch: pytest.
 
 
 @pytest.mark.slow
-def test_a_federation_is_audited_just_below_what_it_claims(tmp_path: Path):
+def test_audited_epsilon_is_close_to_the_claim(tmp_path: Path):
     assert_near_claim(audit(game(tmp_path, seed=3), trials=1500, delta=DELTA), least=0.75)

@@ -171,7 +171,7 @@ def test_one_row_changes_no_other_prediction_in_evaluation(memory, path, data_se
 @pytest.mark.parametrize("data_set", DATA_SETS)
 @pytest.mark.parametrize("path", ["tapped", "untapped", "general"])
 @pytest.mark.parametrize("kind", [RememberingLoss, RememberingLossModule])
-def test_a_loss_remembers_no_row(kind, path, data_set, train):
+def test_loss_state_does_not_leak_between_rows(kind, path, data_set, train):
     model = Remembering(lambda *_: None, path)
     own_model = copy_trained(model)
     loss = kind()

@@ -1,7 +1,7 @@
 """One row moves every sum of a private regression by at most 1, whatever global model the coordinator publishes.
 
-`largest_moves` searches for a violation. In each round, it adds a row under the honest model and under `probes` hostile
-models. A number in a table's name is the version of the fitting method.
+`measure_sensitivities` searches for a violation. In each round, it adds a row under the honest model and under `probes`
+hostile models. A number in a table's name is the version of the fitting method.
 """
 
 from dataclasses import replace
@@ -17,7 +17,7 @@ from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states,
 from fedbucket.tables.rows.columns import Columns, Split, person_weights
 from tests.support.data.tables import NUMERIC, table_of
 from tests.support.learners.regression import with_regression_changes, with_target_range
-from tests.support.learners.sensitivity import INPUTS, largest_moves
+from tests.support.learners.sensitivity import INPUTS, measure_sensitivities
 
 INTERACTIONS = {"interactions": [["free", "ward"], ["free", "agreed"]]}
 CURVES = {"time": "years", "event": "1", "grid": [20, 40, 70], "group": "ward"}
@@ -52,7 +52,7 @@ def learner_of(name, noise_sd=2.0):
 )
 @pytest.mark.parametrize("name", TABLES)
 def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
-    moves = largest_moves(learner_of(name), probes)
+    moves = measure_sensitivities(learner_of(name), probes)
     assert (moves <= 1).all(), moves
     assert np.median(moves) > 0.5, "the probes come close to the bound, so the test could see a breach"
 
@@ -60,12 +60,12 @@ def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
 @pytest.mark.parametrize("name", ["binomial", "gaussian", "poisson"])
 def test_search_detects_weights_that_ignore_the_response(name, monkeypatch):
     monkeypatch.setattr(PrivateSums, "largest_residual", lambda _, mean: np.full(len(mean), 0.01))
-    assert largest_moves(learner_of(name), probes=6).max() > 1.2
+    assert measure_sensitivities(learner_of(name), probes=6).max() > 1.2
 
 
 def test_search_detects_unbounded_information(monkeypatch):
     monkeypatch.setattr(_Rows, "traces", lambda rows: np.zeros(len(rows.weights)))
-    assert largest_moves(learner_of("gaussian 2"), probes=6).max() > 1.2
+    assert measure_sensitivities(learner_of("gaussian 2"), probes=6).max() > 1.2
 
 
 @pytest.mark.parametrize("name", ["binomial 2", "poisson 2", "poisson 3", "survival 2"])
@@ -100,7 +100,7 @@ def test_person_bound_holds_across_chunks(name, monkeypatch):
 def test_extreme_settings_keep_the_bound(table, version):
     table = with_regression_changes(table, version=version)
     learner = choose_method(StudyParameters(table, rounds=6, rows=2000, noise_sd=2.0))
-    assert (largest_moves(learner, probes=2) <= 1).all()
+    assert (measure_sensitivities(learner, probes=2) <= 1).all()
 
 
 @pytest.mark.parametrize("noise_sd", [0.0, 2.0])

@@ -20,7 +20,7 @@ from fedbucket.protocol.probing import answer_key
 from fedbucket.protocol.stores import exists, open_store
 from fedbucket.ui.cli import main
 from tests.support.deployment.own_machine import PLAIN, ClientMachine, wait_until
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.servers.queues import queue
 
 ROOT = Path(__file__).parents[4]
@@ -57,7 +57,7 @@ def execution(machine: ClientMachine, seconds_per_step: float = 0, **variables: 
 
 def wait_for_exit(process: subprocess.Popen[str]) -> tuple[int, str, str]:
     """Return the exit status, the logged outcome that alerts match, and the whole log."""
-    log, _ = process.communicate(timeout=PATIENCE)
+    log, _ = process.communicate(timeout=WAIT_TIMEOUT)
     return process.returncode, json.loads(log.splitlines()[-1])["outcome"], log
 
 
@@ -122,7 +122,7 @@ def test_doctor_expects_no_event_for_a_scheduled_job(tmp_path: Path) -> None:
     state = open_store(machine.state)
     with ThreadPoolExecutor() as pool:
         doctor = pool.submit(
-            CliRunner().invoke, main, ["doctor", str(machine.toml), "--wait", str(int(PATIENCE)), "--json"]
+            CliRunner().invoke, main, ["doctor", str(machine.toml), "--wait", str(int(WAIT_TIMEOUT)), "--json"]
         )
         wait_until(lambda: any(state.list(keys.PROBES)))
         status, outcome, log = run(machine, CLOUD_RUN_JOB="alder-job")

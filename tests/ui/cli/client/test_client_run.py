@@ -41,7 +41,7 @@ from tests.support.deployment.own_machine import PLAIN, SLOW, ClientMachine, wai
 from tests.support.federations.arithmetic import file_of
 from tests.support.federations.federation import TIME_LIMIT, Federation
 from tests.support.neural.task_file import task, write_data, write_task
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 from tests.support.servers.emulators import running
 from tests.support.settings import client_settings, federation_settings
 from tests.support.stores.buckets import contents
@@ -119,11 +119,11 @@ def test_killed_client_resumes_from_s3(tmp_path: Path, bucket: str):
     with machine.running("--every", "1", seconds_a_step=0.1) as process:
         wait_until(lambda: any(state.list(keys.checkpoints("orchard", 0))), process)
         process.kill()  # as a power cut does
-        assert process.wait(PATIENCE) == -signal.SIGKILL
+        assert process.wait(WAIT_TIMEOUT) == -signal.SIGKILL
     assert not any(state.list(keys.releases("orchard")))
     with machine.running("--every", "1") as process:
         wait_until(machine.sweep_parent, process)
-        _, log = process.communicate(timeout=PATIENCE)
+        _, log = process.communicate(timeout=WAIT_TIMEOUT)
         assert process.returncode == 0, log
     assert re.search(r"round 0 of orchard resumes from checkpoint \d", log)
     assert "orchard: finished after 2 rounds" in log
@@ -138,7 +138,7 @@ def test_client_logs_progress_and_cost_then_exits(tmp_path: Path):
         wait_for_log(process, "orchard: waiting for the first model in file://")
         machine.start()
         wait_until(machine.sweep_parent, process)
-        _, log = process.communicate(timeout=PATIENCE)
+        _, log = process.communicate(timeout=WAIT_TIMEOUT)
         assert process.returncode == 0, log
     cost = r"ε = [\d.]+ of 4 is spent on 'data' \(unit: one example, add-or-remove; δ = 1e-05\)"
     for expected in (
@@ -220,7 +220,7 @@ def test_once_exit_status_reflects_the_last_answer():
     """The status is 0 for success, 4 for a rejected update, 75 for paused training, and 1 for a failure."""
     federation = Federation(federation_settings()).start()
     assert Participation(federation.client("birch"), alone=True).once() == 0
-    federation.instead[("birch", 1)] = lambda: federation.upload("birch", 1, b"garbage")
+    federation.overrides[("birch", 1)] = lambda: federation.upload("birch", 1, b"garbage")
     federation.deliver_until(keys.Ticket("orchard", 2))
     assert federation.tickets("birch")[-1].last == "rejected: not-safetensors"
     assert Participation(federation.client("birch"), alone=True).once() == 4
@@ -319,7 +319,7 @@ def test_signal_ends_the_client_cleanly(tmp_path: Path, number: signal.Signals, 
         if at == "training":
             wait_for_log(process, "the task sleeps")
         process.send_signal(number)
-        _, log = process.communicate(timeout=PATIENCE)
+        _, log = process.communicate(timeout=WAIT_TIMEOUT)
     assert process.returncode == status
     assert re.search("(interrupted|terminated); .*command", log)
     assert "Traceback" not in log
@@ -364,7 +364,7 @@ def test_interrupted_executions_give_the_same_model(tmp_path: Path):
         with machine.running("--once", seconds_a_step=0.1) as process:
             wait_for_log(process, "training" if execution == 0 else "resumes from checkpoint")
             process.send_signal(signal.SIGTERM)
-            _, log = process.communicate(timeout=PATIENCE)
+            _, log = process.communicate(timeout=WAIT_TIMEOUT)
         assert process.returncode == PAUSED, log
         assert "a task's own train() will restart" in log
         assert len(list(open_store(machine.state).list(keys.checkpoints("orchard", 0)))) == execution + 1

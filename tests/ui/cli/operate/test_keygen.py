@@ -10,7 +10,7 @@ from fedbucket.client.masking.private_key import public_line, read_key
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import Agreement
 from fedbucket.ui.cli import main
-from tests.support.federations.masked import FIVE, key_of
+from tests.support.federations.masked import FIVE_CLIENTS, key_of
 
 FEDERATION = """
 name = "orchard"
@@ -63,9 +63,9 @@ def write_federation(folder: Path, keys: dict[str, str]) -> Path:
 
 
 def test_changed_key_changes_the_fingerprints(tmp_path: Path) -> None:
-    keys = {client: public_line(key_of(client)) for client in FIVE}
+    keys = {client: public_line(key_of(client)) for client in FIVE_CLIENTS}
     before = invoke("settings", "--fingerprints", write_federation(tmp_path, keys)).output.splitlines()
-    assert [line.split()[0] for line in before] == ["settings", *FIVE]
+    assert [line.split()[0] for line in before] == ["settings", *FIVE_CLIENTS]
     assert all(re.fullmatch(r"\S+ +(\d{5} ){5}\d{5}", line) for line in before)  # a name, and six groups of five digits
     keys["birch"] = public_line(key_of("somebody else"))
     after = invoke("settings", "--fingerprints", write_federation(tmp_path, keys)).output.splitlines()

@@ -19,7 +19,7 @@ from fedbucket.protocol.weights import layout
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.ui.cli import main
 from fedbucket.ui.cli.output.results import results_in_words
-from tests.support.federations.masked import FIVE, key_of
+from tests.support.federations.masked import FIVE_CLIENTS, key_of
 from tests.support.reports.report_runs import masked
 
 FEDERATION = """
@@ -55,7 +55,8 @@ UNIT = "unit: one example, add-or-remove; δ = 1e-05"
 @pytest.fixture
 def federation(tmp_path: Path) -> Path:
     entries = [
-        f'[[client]]\nid = "{client}"\nexamples = 50\nkey = "{public_line(key_of(client))}"\n' for client in FIVE
+        f'[[client]]\nid = "{client}"\nexamples = 50\nkey = "{public_line(key_of(client))}"\n'
+        for client in FIVE_CLIENTS
     ]
     path = tmp_path / "federation.toml"
     path.write_text(FEDERATION + "".join(entries))

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from fedbucket.ui.cli import main
 from tests.support.deployment.emulated import federation, needs_azurite
-from tests.support.patience import PATIENCE
+from tests.support.patience import WAIT_TIMEOUT
 
 
 @pytest.mark.lengthy
@@ -25,7 +25,7 @@ def test_the_flag_runs_a_federation_across_emulated_clouds(tmp_path):
         "azure",
         "--json",
     ]
-    process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE)
+    process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_TIMEOUT)
     assert process.returncode == 0, process.stderr
     summary = json.loads(process.stdout)
     assert summary["emulated"]["parent"] == "azure"

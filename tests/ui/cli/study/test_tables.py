@@ -321,7 +321,7 @@ ROWS = "".join(f"{row / 7:.3f},{'ab'[row % 2]},{'yes' if row % 3 else 'no'}\n" f
     ],
     ids=["no table", "a short row", "one class", "no rows", "free text", "identifiers only", "10,000 columns"],
 )
-def test_an_unfit_file_gets_one_sentence_and_leaves_nothing(content: bytes, expected: str, run_cli: RunCli) -> None:
+def test_invalid_file_gives_a_short_error_and_no_output(content: bytes, expected: str, run_cli: RunCli) -> None:
     Path("table.csv").write_bytes(content)
     output = run_cli("new", "loans", "--model", "logistic", "--from", "table.csv", status=1)
     assert expected in output

@@ -109,7 +109,7 @@ def test_missing_library_does_not_block_approval(tmp_path):
 
 
 @pytest.mark.parametrize(("scale", "outcome"), [("1", "passed"), ("float('nan')", "refused")])
-def test_a_task_in_a_folder_is_tried(tmp_path, scale, outcome):
+def test_preflight_checks_a_task_folder(tmp_path, scale, outcome):
     grove = MemberFolders(tmp_path)
     task = tmp_path / "alder/tasks/mine"
     task.mkdir(parents=True)
