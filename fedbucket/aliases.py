@@ -70,7 +70,14 @@ def renamed_arguments(**current_names: str) -> Callable[[_Function], _Function]:
 def renamed_fields(**current_names: str) -> Callable[[_Class], _Class]:
     """Let a frozen dataclass still take and return its fields by the names that they had in an earlier release."""
 
+    def restore_fields(instance: object, fields: Mapping[str, Any]) -> None:
+        """Unpickle an instance. Users may have pickled it with an earlier release, as part of an estimator."""
+        for name, value in fields.items():
+            current_name = current_names.get(name, name)
+            vars(instance)[current_name] = value
+
     def decorate(cls: _Class) -> _Class:
+        cls.__setstate__ = restore_fields
         cls.__init__ = renamed_arguments(**current_names)(cls.__init__)
         for released, current in current_names.items():
             setattr(cls, released, property(attrgetter(current)))

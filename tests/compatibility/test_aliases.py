@@ -14,6 +14,7 @@ import pytest
 
 import fedbucket
 from fedbucket.aliases import MOVED, RENAMED, renamed_arguments, renamed_fields
+from fedbucket.learners.results.flow import Stage
 from fedbucket.protocol import errors
 from fedbucket.protocol.consortium import records
 from tests.compatibility.make_fixtures import RELEASES, open_fixture
@@ -117,6 +118,12 @@ def test_a_renamed_field_has_both_names():
     assert Limit(most=5) == Limit(max_rows=5)
     assert Limit(5).most == 5
     assert replace(Limit(5), most=6) == Limit(6)
+
+
+def test_a_pickle_keeps_a_field_that_was_renamed():
+    stage = Stage("Included", "90", (("no outcome", "10"),))
+    released_pickle = pickle.dumps(stage, protocol=0).replace(b"exclusions", b"leaving")  # protocol 0 is plain text
+    assert pickle.loads(released_pickle) == stage  # noqa: S301
 
 
 def test_every_moved_module_exists():
