@@ -68,7 +68,7 @@ def fedbucket(task: Task) -> Prepared:
     def aggregate() -> NDArray[np.uint8]:
         model = open_weights(store, "model")
         cache = TensorCache()
-        files = [open_weights(store, str(client), alike=cache) for client in range(1, task.clients + 1)]
+        files = [open_weights(store, str(client), tensor_cache=cache) for client in range(1, task.clients + 1)]
         clients = task.clients
         byzantine = task.byzantine
         match task.rule:

@@ -88,11 +88,19 @@ def answer_round(state: Store, time_limit: float, scratch: Path) -> None:
     pace = pace_of_function(time.monotonic, time_limit)
     # `training` returns the fields by which a checkpoint is matched to its training. None are needed here.
     checkpoints = Checkpoints(
-        state, settings.name, round_=0, training=lambda: {}, pace=pace, begun=time.monotonic(), is_open=lambda: True
+        state,
+        settings.name,
+        round_=0,
+        training=lambda: {},
+        pace=pace,
+        started_at=time.monotonic(),
+        is_open=lambda: True,
     )
     site = kind.open_site(SiteAccess(client, Path(), scratch, is_deployed=True, state=state))
     model = kind.initial_model()
-    site.update(Assignment(client.agreement[0], settings, round=0, model=model, mechanism=None, saves=checkpoints))
+    site.update(
+        Assignment(client.agreement[0], settings, round=0, model=model, mechanism=None, checkpointer=checkpoints)
+    )
 
 
 def measure(name: str, work: Callable[[Path], object]) -> None:

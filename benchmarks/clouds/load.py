@@ -96,7 +96,7 @@ def main(clients: int, duplicates: int, seconds: float, parameters: int, instanc
     """Send the coordinator's function a flood of duplicate events, and print how it copes."""
     with TemporaryDirectory() as folder, ExitStack() as running:
         flood = Flood()
-        router = running.enter_context(Router(tell=flood.count_attempt))
+        router = running.enter_context(Router(on_attempt=flood.count_attempt))
 
         def on_created(resource: Mapping[str, Any]) -> None:
             if not flood.hold_if_update(resource):

@@ -125,7 +125,7 @@ def time_client(folder: Path, settings: FederationSettings, workers: int) -> tup
     sum_seconds = 0.0
     for round_, planned in enumerate(learner.plan):
         model = model_file(settings, state, {})
-        assignment = Assignment(agreement, settings, round_, model, mechanism=None, saves=NO_CHECKPOINTS)
+        assignment = Assignment(agreement, settings, round_, model, mechanism=None, checkpointer=NO_CHECKPOINTS)
         start = time.perf_counter()
         total = table_sums(assignment).difference[SUM]
         sum_seconds += time.perf_counter() - start

@@ -67,7 +67,7 @@ def sum_with_plain_loop(task: Task, model: nn.Module, examples: Any) -> Tensor:
 def sum_with_fedbucket(sums: RowSums) -> Tensor:
     """Return fedbucket's clipped sum over all rows, as a vector."""
     # `slots` lists the rows in the order in which they are summed: here all rows, without padding.
-    total = sums(sample=None, slots=np.arange(_ROWS), saves=NO_CHECKPOINTS)
+    total = sums(sample=None, slots=np.arange(_ROWS), checkpointer=NO_CHECKPOINTS)
     return torch.cat([tensor.reshape(-1) for tensor in total.tensors.values()])
 
 

@@ -51,7 +51,7 @@ def measure(lengths: tuple[int, int], micro_batch: int | None) -> float:
     sum_rows = bind_rows(module, task.loss, clip_norm=1.0, micro_batch=micro_batch, inputs=inputs, targets=targets)
 
     def compute_sum() -> None:
-        sum_rows(sample=None, slots=random_slots(_TEXTS, _TEXTS, random.random), saves=NO_CHECKPOINTS)
+        sum_rows(sample=None, slots=random_slots(_TEXTS, _TEXTS, random.random), checkpointer=NO_CHECKPOINTS)
 
     compute_sum()
     start = time.process_time()

@@ -538,7 +538,7 @@ class SteppedTraining:
         self._seconds = seconds
 
     def __call__(self, assignment: Assignment, /) -> Learned:
-        checkpointer = assignment.saves
+        checkpointer = assignment.checkpointer
         checkpoint = checkpointer.latest()
         first_step = checkpoint.place["steps"] if checkpoint else 0
         for step in range(first_step, 6):

@@ -72,7 +72,7 @@ def test_a_new_setting_or_value_needs_a_later_version(table):
     assert required_version(plain) == "0.2.0"
     newer = settings_with(table=TABLE | table, privacy={"mechanism": "none"})
     assert required_version(newer) == "0.3.0"
-    assert required_version(plain, carried=[newer.table]) == "0.3.0"
+    assert required_version(plain, embedded_tables=[newer.table]) == "0.3.0"
 
 
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")

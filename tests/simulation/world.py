@@ -385,7 +385,7 @@ class World:
             raise Violation("training starts from the round's model", f"{task.name} trained on another model")
         began = self.scheduler.step
         began_at = self.scheduler.now
-        self._train(assignment.saves)
+        self._train(assignment.checkpointer)
         self.learned.append(CompletedTraining(task, client, round_, began, began_at, self.scheduler.step))
         return Learned(_difference(model, client, round_))
 

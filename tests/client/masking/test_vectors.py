@@ -49,7 +49,7 @@ def vectors() -> dict[str, str]:
     self_secret = int.from_bytes(ones(31))  # a secret has 31 bytes, or 62 hexadecimal digits
     pairs = {client: party.pair_secret(client) for client in THREE[1:]}
     file = masked_file(party, ones, DIFFERENCE, model, {})
-    shares = split(self_secret, threshold=3, places=3, random_bytes=ones)
+    shares = split(self_secret, threshold=3, share_count=3, random_bytes=ones)
     share = shares[THREE.index("birch")].to_bytes(32)
     return {
         "settings": settings.sha256,

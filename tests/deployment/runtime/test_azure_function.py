@@ -48,7 +48,7 @@ def test_pauses_do_not_count_towards_the_dequeue_limit(folder: Path, tmp_path: P
     event["subject"] = "/blobServices/default/containers/parent/blobs/readmission/inbox/000007.json"
     deliveries: Queue[DeliveryAttempt] = Queue()
     log = tmp_path / "log"
-    with azure_function(folder, SETTINGS, log) as host, Router(tell=deliveries.put) as router:
+    with azure_function(folder, SETTINGS, log) as host, Router(on_attempt=deliveries.put) as router:
         router.subscribe(StorageQueue("readmissionparent/parent", host, "objects"))
         router.blob(event)
         attempts = [deliveries.get(timeout=WAIT_TIMEOUT) for _ in range(PAUSES + 1)]

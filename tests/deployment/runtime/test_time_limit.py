@@ -90,7 +90,7 @@ def test_training_across_invocations_gives_the_same_update(tmp_path: Path):
     # Uninterrupted training must give the same file.
     learn = LocalTraining(client, tmp_path, no_noise, no_noise)
     learned = learn(
-        Assignment(client.agreement[0], SETTINGS, round=0, model=model, mechanism=None, saves=NO_CHECKPOINTS)
+        Assignment(client.agreement[0], SETTINGS, round=0, model=model, mechanism=None, checkpointer=NO_CHECKPOINTS)
     )
     expected = update_file(
         "alder", no_noise, account=None, federation="orchard", round_=0, model=model, learned=learned

@@ -33,7 +33,7 @@ def fail_aggregation(monkeypatch, error, only="orchard"):
 def test_permanent_error_ends_the_loop(error, monkeypatch):
     fail_aggregation(monkeypatch, error)
     with pytest.raises(FedbucketError) as caught:
-        run_parent(Federation().start().parent, once=False, every=1, sleep=interrupt)
+        run_parent(Federation().start().parent, once=False, poll_seconds=1, sleep=interrupt)
     assert f"orchard: {type(error).__name__}: {error}" in str(caught.value)
 
 
@@ -41,16 +41,16 @@ def test_a_missing_library_is_reported_with_its_extra(monkeypatch):
     monkeypatch.setitem(sys.modules, "cryptography", None)  # makes its import fail
     monkeypatch.setattr(rounds, "aggregate", lambda *_: __import__("cryptography"))
     with pytest.raises(FedbucketError, match=r"fedbucket\[secure\]"):
-        run_parent(Federation().start().parent, once=False, every=1, sleep=interrupt)
+        run_parent(Federation().start().parent, once=False, poll_seconds=1, sleep=interrupt)
 
 
 def test_an_unavailable_store_is_named_and_retried(monkeypatch, caplog):
     fail_aggregation(monkeypatch, StoreUnavailable("503 SlowDown"))
     parent = Federation().start().parent
     with pytest.raises(Slept):
-        run_parent(parent, once=False, every=1, sleep=interrupt)
+        run_parent(parent, once=False, poll_seconds=1, sleep=interrupt)
     assert "503 SlowDown" in caplog.text
-    assert run_parent(parent, once=True, every=1) is False
+    assert run_parent(parent, once=True, poll_seconds=1) is False
 
 
 def test_a_client_that_locks_its_inbox_cannot_stop_the_parent(caplog):
@@ -58,7 +58,7 @@ def test_a_client_that_locks_its_inbox_cannot_stop_the_parent(caplog):
         raise AccessDenied(f"{url}: 403")
 
     with pytest.raises(Slept):
-        run_parent(replace(Federation().start().parent, open_inbox=refuse), once=False, every=1, sleep=interrupt)
+        run_parent(replace(Federation().start().parent, open_inbox=refuse), once=False, poll_seconds=1, sleep=interrupt)
     assert "gs://alder: 403" in caplog.text
 
 
@@ -77,14 +77,14 @@ def test_blocked_federation_does_not_stop_the_others(federation, caplog):
         federation.parent_bucket.create(str(keys.Finished("orchard")), b"")
 
     with pytest.raises(FedbucketError, match="meadow: CohortUnreadable"):
-        run_parent(federation.parent, once=False, every=1, sleep=finish_orchard)
+        run_parent(federation.parent, once=False, poll_seconds=1, sleep=finish_orchard)
     assert "meadow: CohortUnreadable" in caplog.text
     assert list(federation.inboxes["alder"].list("orchard/"))
 
 
 def test_until_succeeds_although_another_study_is_blocked(federation, caplog):
     federation.parent_bucket.create(str(keys.Finished("orchard")), b"")
-    assert run_parent(federation.parent, once=False, every=1, sleep=interrupt, until="orchard")
+    assert run_parent(federation.parent, once=False, poll_seconds=1, sleep=interrupt, until="orchard")
     assert "meadow: CohortUnreadable" in caplog.text
 
 

@@ -95,7 +95,7 @@ class CloudFunction:
         ticks = count(1)
         pace = Pace(lambda: next(ticks), stop_after=seconds)
         checkpoints = Checkpoints(
-            self.state, "skin", round_=0, training=lambda: {}, pace=pace, begun=0, is_open=lambda: True
+            self.state, "skin", round_=0, training=lambda: {}, pace=pace, started_at=0, is_open=lambda: True
         )
         model = kind_of(self.settings).initial_model()
         assignment = Assignment(self.client.agreement[0], self.settings, 0, model, None, checkpoints)

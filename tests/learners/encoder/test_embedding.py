@@ -94,7 +94,7 @@ class Function:
         ticks = count(1)
         pace = Pace(lambda: next(ticks), stop_after=seconds)
         checkpoints = Checkpoints(
-            self.state, "skin", round_=0, training=lambda: {}, pace=pace, begun=0, is_open=lambda: True
+            self.state, "skin", round_=0, training=lambda: {}, pace=pace, started_at=0, is_open=lambda: True
         )
         assignment = Assignment(
             self.access.client.agreement[0], self.settings, 0, kind.initial_model(), None, checkpoints

@@ -224,7 +224,7 @@ def test_row_count_mismatch_is_logged_once(tmp_path: Path, caplog: pytest.LogCap
     settings = federation_settings()
     client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
     training = LocalTraining(
-        client, tmp_path, forbid_noise, forbid_noise, tells=True
+        client, tmp_path, forbid_noise, forbid_noise, logs_data_warnings=True
     )  # `tells` turns on the data warnings
     for _ in range(2):
         training(make_assignment(settings, initial_model(task(tmp_path), settings)))
@@ -246,7 +246,7 @@ def test_dependent_rows_are_refused_on_every_attempt(tmp_path: Path):
     first = initial_model(task(tmp_path, SCALED_BY_MAXIMUM), settings)
     mechanism = mechanism_of(settings, "birch")
     client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
-    training = LocalTraining(client, tmp_path, forbid_noise, np.random.default_rng(0).random, tells=True)
+    training = LocalTraining(client, tmp_path, forbid_noise, np.random.default_rng(0).random, logs_data_warnings=True)
     for _ in range(2):
         with pytest.raises(UnsupportedModel, match="removing one row"):
             training(Assignment(client.agreement[0], settings, 0, first, mechanism, NO_CHECKPOINTS))
@@ -258,7 +258,9 @@ def test_only_small_datasets_are_cached_between_rounds(tmp_path: Path, cache_byt
     settings = federation_settings()
     first = initial_model(task(tmp_path), settings)
     client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
-    training = LocalTraining(client, tmp_path, forbid_noise, forbid_noise, keeps=cache_bytes, tells=True)
+    training = LocalTraining(
+        client, tmp_path, forbid_noise, forbid_noise, cache_bytes=cache_bytes, logs_data_warnings=True
+    )
     for examples in (12, 7):
         write_data(tmp_path / "own.npz", examples)
         training(make_assignment(settings, first))

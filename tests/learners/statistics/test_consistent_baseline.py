@@ -121,7 +121,7 @@ def test_rounding_follows_the_margin(value, margin, text):
 
 def test_rounded_count_does_not_exceed_its_group():
     assert format_count(estimate_from_sd(862, 60)) == "860"
-    assert format_count(estimate_from_sd(826, 20), most=827) == "827"
+    assert format_count(estimate_from_sd(826, 20), group_size=827) == "827"
 
 
 def test_two_exact_groups_get_standardised_differences(tmp_path):

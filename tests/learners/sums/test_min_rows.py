@@ -68,7 +68,7 @@ def send(site, round_=0, began_earlier=False):
         round_,
         first_table_model(study),
         mechanism=None,
-        saves=None,
+        checkpointer=None,
         is_first=False,
         began_earlier=began_earlier,
     )

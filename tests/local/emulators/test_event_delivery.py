@@ -353,7 +353,7 @@ def post(host: Host, path: str, body: Any, headers: dict[str, str]) -> int:
 
 def test_a_function_that_raises_is_called_again_until_it_returns(cloud: Cloud) -> None:
     attempts: list[DeliveryAttempt] = []
-    with Router(tell=attempts.append) as router:
+    with Router(on_attempt=attempts.append) as router:
         cloud.subscribe(router)
         cloud.create("fails-2")
         until(lambda: any(attempt.outcome == "done" for attempt in attempts))
@@ -412,7 +412,7 @@ def test_persistent_failure_becomes_a_dead_letter(cloud: Cloud, tmp_path: Path) 
 
 def test_a_killed_host_gets_its_events_when_it_is_back(cloud: Cloud) -> None:
     attempts: list[DeliveryAttempt] = []
-    with Router(tell=attempts.append) as router:
+    with Router(on_attempt=attempts.append) as router:
         cloud.subscribe(router)
         cloud.host.kill()
         cloud.create("while-away")
@@ -451,7 +451,7 @@ def test_a_router_stops_though_a_function_never_returns(cloud: Cloud) -> None:
 def test_chaos_duplicates_and_reorders_without_loss(cloud: Cloud) -> None:
     attempts: list[DeliveryAttempt] = []
     names = [f"chaos/{number:02}" for number in range(30)]
-    with Router(Chaos(seed=1, fail=0, max_delay=0.2), tell=attempts.append) as router:
+    with Router(Chaos(seed=1, fail=0, max_delay=0.2), on_attempt=attempts.append) as router:
         cloud.subscribe(router)
         for name in names:
             cloud.create(name)
@@ -467,7 +467,7 @@ def test_chaos_duplicates_and_reorders_without_loss(cloud: Cloud) -> None:
 
 def test_chaos_retries_finished_work_and_drops_nothing(cloud: Cloud) -> None:
     attempts: list[DeliveryAttempt] = []
-    with Router(Chaos(seed=1, duplicate=0, fail=1), tell=attempts.append) as router:
+    with Router(Chaos(seed=1, duplicate=0, fail=1), on_attempt=attempts.append) as router:
         cloud.subscribe(router)
         for number in range(8):
             cloud.create(f"undone/{number}")
@@ -481,7 +481,7 @@ def test_azure_concurrency_follows_host_json(only_azure: Cloud) -> None:
     attempts: list[DeliveryAttempt] = []
     recorded = json.loads((EVENTS / "event_grid.json").read_text().replace("readmissionparent", emulation.ACCOUNT))[0]
     container = only_azure.bucket.rpartition("/")[2]
-    with Router(tell=attempts.append) as router:
+    with Router(on_attempt=attempts.append) as router:
         only_azure.subscribe(router)
         for number in range(12):
             subject = f"/blobServices/default/containers/{container}/blobs/{number}/naps"

@@ -238,7 +238,7 @@ def test_files_with_the_same_tensors_share_a_layout() -> None:
     store.create("second", layout.dump({name: -value for name, value in as_float32.items()}, {"client": "hospital-b"}))
     store.create("other", file_bytes(dict.fromkeys(VALUES, "F32"), list(reversed(VALUES))))
     cache: layout.TensorCache = {}
-    first, second, other = (open_weights(store, key, alike=cache) for key in ("first", "second", "other"))
+    first, second, other = (open_weights(store, key, tensor_cache=cache) for key in ("first", "second", "other"))
     assert first.layout.data_begin != second.layout.data_begin
     assert second.layout.tensors is first.layout.tensors
     assert second.layout.metadata == {"client": "hospital-b"}
@@ -254,6 +254,6 @@ def test_cached_layout_does_not_skip_the_size_check() -> None:
     store.create("whole", whole)
     store.create("short", whole[:-4])
     cache: layout.TensorCache = {}
-    open_weights(store, "whole", alike=cache)
+    open_weights(store, "whole", tensor_cache=cache)
     with pytest.raises(InvalidTensorFile, match="truncated"):
-        open_weights(store, "short", alike=cache)
+        open_weights(store, "short", tensor_cache=cache)

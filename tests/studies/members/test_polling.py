@@ -48,7 +48,7 @@ def test_parent_polls_slowly_when_idle_and_fast_in_rounds():
             consortium.approve(settings)
         consortium.sweep_clients()
 
-    assert run_parent(consortium.parent, once=False, every=None, sleep=sleep, until=settings.name)
+    assert run_parent(consortium.parent, once=False, poll_seconds=None, sleep=sleep, until=settings.name)
     assert pauses[IDLE_POLLS - 1] == 60
     assert set(pauses[IDLE_POLLS:]) == {1}
 

@@ -41,7 +41,7 @@ def test_a_weak_fallback_has_its_epsilon_and_remedies_that_work():
     assert select_fallback(list_study_notices(masked_study(sites=6, epsilon=3.5))) == []
     assert select_fallback(list_study_notices(masked_study(sites=6, epsilon=4.0, colluding=2))) == []
     # The notice belongs to the proposal, and is not added to the study's result.
-    assert select_fallback(add_study_notices(settings, found=[])) == []
+    assert select_fallback(add_study_notices(settings, result_notices=[])) == []
 
 
 def test_tolerating_more_collusion_is_not_suggested_for_three_sites():

@@ -69,5 +69,5 @@ def sum_round(learn, settings, round_=0, state=None):
     """Return a client's sum before noise."""
     model = model_file(settings, state or learner_of(settings).initial_state(), {})
     agreement = Agreement(federation="study", task="table")
-    assignment = Assignment(agreement, settings, round_, model, mechanism=None, saves=NO_CHECKPOINTS)
+    assignment = Assignment(agreement, settings, round_, model, mechanism=None, checkpointer=NO_CHECKPOINTS)
     return learn(assignment).difference[SUM]

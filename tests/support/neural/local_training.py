@@ -23,4 +23,4 @@ def make_local_training(folder: Path, settings: FederationSettings, client: str 
 def make_assignment(settings: FederationSettings, model: bytes) -> Assignment:
     """Return birch's assignment to train `model` in round 0."""
     agreement = client_settings("birch", settings).agreement[0]
-    return Assignment(agreement, settings, round=0, model=model, mechanism=None, saves=NO_CHECKPOINTS)
+    return Assignment(agreement, settings, round=0, model=model, mechanism=None, checkpointer=NO_CHECKPOINTS)

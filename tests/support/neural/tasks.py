@@ -43,7 +43,9 @@ def trainer(task, settings, deployed=False):
     """Return alder's local training. With `deployed`, it logs its warnings about the data, as at a real site."""
     random = np.random.default_rng(0)
     client = client_settings("alder", settings)
-    return LocalTraining(client, Path(), random.standard_normal, random.random, load=lambda *_: task, tells=deployed)
+    return LocalTraining(
+        client, Path(), random.standard_normal, random.random, load=lambda *_: task, logs_data_warnings=deployed
+    )
 
 
 def assignment(settings, model, round_=0, is_first=False):

@@ -184,7 +184,7 @@ def test_arrow_splits_a_line_as_the_plain_splitter_does(seed):
     accepted_lines = 0
     for _ in range(700):
         line = "".join(draw.choices(['"', '"', ",", ",", "a", " ", "é", "\\", "\ufeff"], k=draw.randrange(1, 8)))
-        columns = split_lines(line + "\n", ",", quoting=True, width=2, places=[0, 1])
+        columns = split_lines(line + "\n", ",", quoting=True, width=2, positions=[0, 1])
         if columns:
             assert [column.texts()[0] for column in columns] == delimited.split_row(line, ","), line
             accepted_lines += 1

@@ -241,7 +241,7 @@ def test_audited_epsilon_is_within_the_claim():
             settings,
             normals=sources.standard_normal,
             uniforms=sources.random,
-            own=own_model,
+            own_model=own_model,
         )
         return float(difference["weight"][0, 0])
 

@@ -136,7 +136,7 @@ def take_dp_sgd_steps(*arguments, own):
         micro_batch=16,
     )
     # With zeros in place of random numbers, there is no noise.
-    return dp_sgd(*arguments, settings, normals=np.zeros, uniforms=np.zeros, own=own)
+    return dp_sgd(*arguments, settings, normals=np.zeros, uniforms=np.zeros, own_model=own)
 
 
 @pytest.mark.parametrize("train", [take_one_step, take_dp_sgd_steps])

@@ -239,7 +239,7 @@ def test_evaluation_runs_after_all_federations_end():
     participation = Participation(federation.client("birch"), alone=True, at_end=evaluate)
     assert participation.poll()
     assert measured == []
-    assert participation.run_until_done(every=0)
+    assert participation.run_until_done(poll_seconds=0)
     assert measured == ["orchard"]
 
 

@@ -175,7 +175,7 @@ def test_gradient_norms_are_per_example_and_unclipped():
         rows.append((sequence, 0))
         # Each position adds the gradient (value, 0) for the weights, and 1 for the bias.
         expected_norms.append(math.hypot(value, 1) * length)
-    norms = measure_gradient_norms(task, torch.nn.Linear(2, 1), rows, most=9, device="cpu")
+    norms = measure_gradient_norms(task, torch.nn.Linear(2, 1), rows, max_examples=9, device="cpu")
     assert sorted(norms) == pytest.approx(sorted(expected_norms))
 
 
