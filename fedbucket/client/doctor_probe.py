@@ -50,7 +50,7 @@ def make_responder(
     source_folder = Path(__file__).parent
     return ProbeResponder(
         home=client.state,
-        permissions=lambda: _permissions(client),
+        permissions=lambda: _list_permissions(client),
         checks=checks,
         side=source_folder,
         clock=clock,
@@ -58,13 +58,13 @@ def make_responder(
     )
 
 
-def _permissions(client: Client) -> Iterator[Permission]:
+def _list_permissions(client: Client) -> Iterator[Permission]:
     """Yield the permissions that the client needs and, with `granted=False`, the permissions that it must lack."""
     for agreement in client.settings.agreement:
         if client.inbox is not None:
             yield Permission(client.inbox, "list", keys.tickets(agreement.federation))
             yield Permission(client.inbox, "create in", keys.tickets(agreement.federation), granted=False)
-        yield from _parent_permissions(client.settings.id, agreement.federation, client.open_parent(agreement))
+        yield from _list_parent_permissions(client.settings.id, agreement.federation, client.open_parent(agreement))
 
     for membership in client.settings.consortium:
         study = keys.study_name(membership.name, "probe")  # stands for any study, and need not exist
@@ -73,7 +73,7 @@ def _permissions(client: Client) -> Iterator[Permission]:
             yield Permission(client.inbox, "list", keys.tickets(study))
             yield Permission(client.inbox, "create in", keys.tickets(study), granted=False)
         yield Permission(parent, "list", keys.public(membership.name))
-        yield from _parent_permissions(client.settings.id, study, parent)
+        yield from _list_parent_permissions(client.settings.id, study, parent)
 
     if client.settings.approvals is not None:
         approvals = open_store(client.settings.approvals, client.settings.identity)
@@ -105,8 +105,11 @@ def _check_membership(client: Client, membership: Membership) -> Finding:
         members = read_members(parent, name)
     except FedbucketError as error:
         return describe_failure(check, error, todo)
-    if members is None or members.id != membership.id or members.signing_keys.get(client.settings.id) != own_key:
-        return Finding(check=check, sound=False, came="the member list lacks this site's signing key", todo=todo)
+    not_admitted = Finding(check=check, sound=False, came="the member list lacks this site's signing key", todo=todo)
+    if members is None or members.id != membership.id:
+        return not_admitted
+    if members.signing_keys.get(client.settings.id) != own_key:
+        return not_admitted
     return Finding(check=check, sound=True, came=f"admitted; fingerprint {members.fingerprint}")
 
 
@@ -168,7 +171,7 @@ def check_final_deletion(masking_keys: Store) -> Iterator[Finding]:
         yield Finding(check=check, sound=True, came="no versioning, soft delete or retention was reported")
 
 
-def _parent_permissions(client: str, federation: str, parent: Store) -> Iterator[Permission]:
+def _list_parent_permissions(client: str, federation: str, parent: Store) -> Iterator[Permission]:
     """Yield the permissions that a client must have, and must lack, in the parent bucket.
 
     They follow docs/specification/architecture.md. Only permissions that can be tested without harm are included.

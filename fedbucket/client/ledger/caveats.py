@@ -23,7 +23,7 @@ from fedbucket.protocol.stores import Store, exists
 
 
 def describe_caveats(state: Store, snapshot: LedgerSnapshot, chain: Chain, delta: float) -> list[str]:
-    """Return the caveats of a ledger in `snapshot`. The store is read only if a federation is not yet cached."""
+    """Return the caveats of a ledger in `snapshot`. Only an uncached federation causes requests to the store."""
     entries = snapshot.entries
     dataset = chain.genesis.dataset
     # `copied_settings` is a cache of the federations that earlier calls have seen, by the digest of their settings.

@@ -82,7 +82,8 @@ def draw_round_slots(rows: int, declared_examples: int, share: float, uniforms: 
     sample = np.flatnonzero(is_sampled)
     slots = random_slots(len(sample), capacity, uniforms)
     is_filled = slots != PADDING_SLOT
-    slots[is_filled] = sample[slots[is_filled]]  # replace each position in the sample by its row's index
+    positions_in_sample = slots[is_filled]
+    slots[is_filled] = sample[positions_in_sample]  # replace each position by its row's index
     return slots
 
 

@@ -103,7 +103,8 @@ class Root:
         shutil.rmtree(self.folder / "modules", ignore_errors=True)
         for source in [*_INFRA.glob("modules/*/*.tf"), *_INFRA.glob("modules/*/*.sh")]:
             _write_text(self.folder / source.relative_to(_INFRA), source.read_text(encoding="utf-8"))
-        _heading, _, body = example.read_text(encoding="utf-8").partition("\n")
+        # main.tf is the example with another first line, and with the paths of the copied modules.
+        _first_line, _, body = example.read_text(encoding="utf-8").partition("\n")
         body = body.replace('"../../modules/', '"./modules/')
         _write_text(self.folder / "main.tf", _HEADING + body)
         _write_json(self.folder / _VARIABLES, variables)

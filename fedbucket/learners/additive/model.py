@@ -32,7 +32,7 @@ class FittedSite(NamedTuple):
     Attributes:
         rows: the site's training rows; 0 if the site answered no fitting round.
         standard_error: the standard error of `effect`.
-        effect: the site's offset from the average site's intercept, shape (outputs,).
+        effect: the site's difference from the average site's intercept, shape (outputs,).
     """
 
     rows: float
@@ -89,7 +89,7 @@ class AdditiveModel:
         ranges: shape (columns, 2): the learned range of each term, the target last; zeros for a category.
         fitted_rounds: how many fitting rounds were completed.
         pair_tensors: the `PAIR_TENSORS` of a model with interactions.
-        site_effects: each client's offset from the intercept of the average site, shape (outputs,).
+        site_effects: each client's difference from the intercept of the average site, shape (outputs,).
         site: the client for which the model predicts; None for the average site.
         ceiling: a cap on the score under the log link. Effects multiply there, so several large effects could give an
             absurd prediction.
@@ -162,7 +162,7 @@ class AdditiveModel:
         for (first_index, second_index), weights in zip(columns, stored.pair_weights, strict=True):
             first = self.terms[first_index]
             second = self.terms[second_index]
-            # An offset is the exposure column. Its effect is fixed, so it takes part in no interaction.
+            # `is_offset` marks the exposure column. Its effect is fixed, so it takes part in no interaction.
             if weights.any() and not first.is_offset and not second.is_offset:
                 pairs.append(Pair(first, second, basis[first.nodes] @ weights, basis[second.nodes]))
         return pairs
@@ -176,10 +176,10 @@ class AdditiveModel:
     def target_distribution(self) -> tuple[Floats, Floats]:
         """The values of a numeric target within its learned range, and the share of the rows at each."""
         target = terms_of(self.table)[-1]
-        rows = self.mass[target.nodes][:-1]  # the last node is for missing values
-        rows = rows.clip(min=1e-12)  # prevents a division by 0
+        row_counts = self.mass[target.nodes][:-1]  # the last node is for missing values
+        row_counts = row_counts.clip(min=1e-12)  # prevents a division by 0
         low, high = self.ranges[-1]
-        return target.knots(self.knots).clip(low, high), rows / rows.sum()
+        return target.knots(self.knots).clip(low, high), row_counts / row_counts.sum()
 
     @property
     def target_moments(self) -> tuple[float, float]:

@@ -34,7 +34,10 @@ class Position:
 
     @property
     def is_at_nodes(self) -> bool:
-        """Whether no row needs interpolation. A category shows this by using one array as `lower` and `upper`."""
+        """Whether interpolation can be skipped.
+
+        This is true for a categorical column, for which `Term.locate` passes the same array as `lower` and `upper`.
+        """
         return self.lower is self.upper
 
     def interpolate(self, at_nodes: Floats) -> Floats:
@@ -119,7 +122,7 @@ class Term:
         values = within_agreed_range(self.column, rows[self.name])
         missing = np.flatnonzero(np.isnan(values))
         values = np.clip(values, knots[0], knots[-1])
-        values[missing] = knots[0]  # a placeholder that gives the fraction 0; their node is set below
+        values[missing] = knots[0]  # a placeholder that gives the fraction 0; the real node is set below
 
         # The index of a value's lower node is the number of inner knots below the value. Counting them is faster
         # than a binary search, which mispredicts its branches.
@@ -131,7 +134,8 @@ class Term:
         # Turn the values into fractions of their intervals, in place.
         widths = np.diff(knots)
         values -= knots.take(lower)
-        values /= np.where(widths > 0, widths, np.inf).take(lower)  # between equal knots, the fraction is 0
+        divisors = np.where(widths > 0, widths, np.inf)  # between equal knots, this gives the fraction 0
+        values /= divisors.take(lower)
         lower[missing] = upper[missing] = KNOTS  # the index of the node for missing values
         return Position(lower, upper, fraction=values)
 

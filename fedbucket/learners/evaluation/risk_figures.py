@@ -78,18 +78,21 @@ def count_expected(total: RiskCounts) -> Estimate:
     The interval covers the noise and the binning. It extends mainly upwards, because the last bin is open-ended,
     whereas no prediction lies below its bin's lower edge.
     """
-    rows = total.counts[0].sum(axis=0)  # from shape (2, bins) to (bins,)
-    binning_sd = float(np.linalg.norm(total.bins.risk_sds * np.maximum(rows, 0)))
+    rows_by_bin = total.counts[0].sum(axis=0)  # from shape (2, bins) to (bins,)
+    binning_sd = float(np.linalg.norm(total.bins.risk_sds * np.maximum(rows_by_bin, 0)))
     offset = _shrink_offset(total.risk_offset, binning_sd)
     # A bin's rows are the sum of two noised counts, hence the factor √2.
     noise_sd = math.sqrt(2) * total.noise_sd * float(np.linalg.norm(total.bins.risks))
-    expected = float(total.bins.risks @ rows) + offset.value
+    expected = float(total.bins.risks @ rows_by_bin) + offset.value
     low, high = estimate_from_sd(expected, math.hypot(noise_sd, offset.error)).ends
 
-    sum_at_lower_edges = float(total.bins.edges @ rows[1:])  # the first bin's lower edge is 0
+    # The sum would be smallest if every prediction lay at its bin's lower edge. Use that sum as a floor for the
+    # estimate and, after allowing for its noise, for the interval.
+    sum_at_lower_edges = float(total.bins.edges @ rows_by_bin[1:])  # the first bin's lower edge is 0
     noise_margin = _SIGNIFICANT_SDS * math.sqrt(2) * total.noise_sd * float(np.linalg.norm(total.bins.edges))
     lowest_plausible = sum_at_lower_edges - noise_margin
-    value = max((low + high) / 2, sum_at_lower_edges)
+    midpoint = (low + high) / 2  # equals `expected`, up to rounding
+    value = max(midpoint, sum_at_lower_edges)
     low = max(low, lowest_plausible)
     high = max(high, value + (value - low))  # the interval extends at least as far up as down
     return estimate_from_bounds(value, low, high)
@@ -115,8 +118,10 @@ def _estimate_mean_auc(total: RiskCounts, largest_error: float) -> Estimate | st
     # An output is visible if its numbers of positive and of negative rows both stand out from the noise.
     bin_count = total.counts.shape[2]  # the counts have the shape (outputs, 2, bins)
     min_rows = _SIGNIFICANT_SDS * total.noise_sd * math.sqrt(bin_count)
-    is_visible = (total.counts.sum(axis=2) > max(min_rows, _EMPTY_COUNT)).all(axis=1)
-    if is_visible.sum() <= len(is_visible) / 2:
+    rows_by_outcome = total.counts.sum(axis=2)
+    is_visible = (rows_by_outcome > max(min_rows, _EMPTY_COUNT)).all(axis=1)
+    most_are_visible = is_visible.sum() > len(is_visible) / 2
+    if not most_are_visible:
         return TOO_FEW
     estimates_by_output = [_estimate_auc(counts, total) for counts in total.counts[is_visible]]
     aucs, variances, binning_sds = np.array(estimates_by_output).T
@@ -154,8 +159,8 @@ def _estimate_auc(counts: Floats, total: RiskCounts) -> tuple[float, float, floa
     rarer_rows = float(rows_by_outcome.min())
     variance += (0.5 / rarer_rows) ** 2
     rows_sd = max(total.noise_sd * math.sqrt(counts.shape[1]), _TINY)
-    # If the rarer outcome is barely visible, the AUC is reported mainly when noise has raised its count.
-    # The interval is widened to allow for that selection.
+    # `_estimate_mean_auc` uses an output only if its counts stand out from the noise. A small count passes that test
+    # mainly when noise has raised it, so widen the interval to allow for this selection.
     variance *= find_selection_factor(rarer_rows / rows_sd) ** 2
 
     auc, binning_sd = _correct_for_ties(binned_auc, negatives, positives, total.bins.widths)
@@ -193,9 +198,9 @@ def _estimate_log_loss(total: RiskCounts, row_cells: Floats, counts: Floats, noi
     """Return the mean log loss, or why it is withheld. `row_cells` is the mask from `_select_row_cells`."""
     binning_sds = row_cells * total.bins.loss_sds * np.maximum(counts, 0)
     offset = _shrink_offset(total.loss_offset, float(np.linalg.norm(binning_sds)))
-    loss = estimate_ratio(
-        row_cells * total.bins.losses, row_cells, counts, np.full(counts.shape, noise_variance), offset, sampled=True
-    )
+    loss_per_row = row_cells * total.bins.losses
+    variances = np.full(counts.shape, noise_variance)
+    loss = estimate_ratio(loss_per_row, row_cells, counts, variances, offset, sampled=True)  # total loss / rows
     if loss is None:
         return TOO_FEW
     is_useful = loss.width <= _WIDEST_LOSS * max(loss.value, 1) and loss.value > 0
@@ -206,9 +211,8 @@ def _predicted_over_observed(total: RiskCounts, counts: Floats, noise_variance: 
     """Return the expected number of events divided by the observed number, or why that ratio is withheld."""
     binning_sds = total.bins.risk_sds * np.maximum(counts.sum(axis=0), 0)  # `counts` has the shape (2, bins)
     offset = _shrink_offset(total.risk_offset, float(np.linalg.norm(binning_sds)))
-    ratio = estimate_ratio(
-        total.bins.risks, _POSITIVES, counts, np.full(counts.shape, noise_variance), offset, sampled=True
-    )
+    variances = np.full(counts.shape, noise_variance)
+    ratio = estimate_ratio(total.bins.risks, _POSITIVES, counts, variances, offset, sampled=True)
     if ratio is None:
         return TOO_FEW
     if ratio.error <= _LARGEST_RATIO_ERROR * max(ratio.value, 1):

@@ -61,13 +61,13 @@ def present_counts(settings: FederationSettings, summary: Mapping[str, Any]) -> 
     margin_text = f" (±{SPACE}{format_margin(margin)})" if margin else ""
     if eligible.persons:
         persons = format_count(estimate_from_sd(eligible.persons[ALL_SITES], 0.0))
-        after = f" of {persons} persons{margin_text} are eligible."
+        sentence_end = f" of {persons} persons{margin_text} are eligible."
     else:
-        after = f"{margin_text} are eligible."
+        sentence_end = f"{margin_text} are eligible."
     table = _tabulate_eligible(eligible, summary, names)
     return StudyResult(
         "Count",
-        Answer("", total, after),  # "": no text before the emphasised total
+        Answer("", total, sentence_end),  # "": no text before the emphasised total
         exhibits=(table,),
         methods=methods,
         last_stage="Eligible",
@@ -137,7 +137,7 @@ def _state_answer(table: TableOne) -> Answer:
     baseline = table.baseline
     names = table.names
     total, sizes = _read_sizes(baseline)
-    rows = describe_count(total, names.nouns)
+    total_text = describe_count(total, names.nouns)
     groups = []
     for level, size in sizes.items():
         size_low, _ = size.ends
@@ -152,12 +152,12 @@ def _state_answer(table: TableOne) -> Answer:
         share = format_percent(min(sizes[smaller].value / total.value, 1.0))
         if total.error:
             share = f"about {share}"
-        return Answer(f"Of {rows}, ", f"{share} had {names.condition(baseline.by, smaller)}", ".")
+        return Answer(f"Of {total_text}, ", f"{share} had {names.condition(baseline.by, smaller)}", ".")
 
     by_phrase = ""
     if baseline.by and groups:
         by_phrase = f", in {count(len(groups), 'group')} by {names.phrase(baseline.by)}"
-    return Answer("The table describes ", rows, f" in {count(len(table.columns), 'characteristic')}{by_phrase}.")
+    return Answer("The table describes ", total_text, f" in {count(len(table.columns), 'characteristic')}{by_phrase}.")
 
 
 def _list_warnings(
@@ -174,9 +174,15 @@ def _list_warnings(
         for reason, columns in baseline.list_withheld():
             labels = join_first_few([names.label(column) for column in columns])
             yield Notice("withheld", f"Figures of {labels}{where} are withheld ({NOT_GIVEN}): {reason}.")
+    yield from _warn_of_clipped_means(baselines["baseline"], names)
+    for name, baseline in baselines.items():
+        yield from _warn_of_clipped_groups(baseline, names, has_overall_column=name == "baseline")
 
+
+def _warn_of_clipped_means(baseline: BaselineTable, names: Names) -> Iterator[Notice]:
+    """Warn of the overall means for which a notable share of the values was clipped."""
     clipped = []
-    for line in baselines["baseline"].lines:
+    for line in baseline.lines:
         overall_cell = line.cells[0]
         clipped_share_low = overall_cell.outside_low or 0.0  # the lower end of the share's interval
         if clipped_share_low > _NOTABLE_CLIPPING and names.label(line.column) not in clipped:
@@ -187,8 +193,6 @@ def _list_warnings(
             f"The mean of {join_first_few(clipped)} is computed from clipped values: over 1{SPACE}% lie outside the "
             "range that the methods paragraph gives.",
         )
-    for name, baseline in baselines.items():
-        yield from _warn_of_clipped_groups(baseline, names, has_overall_column=name == "baseline")
 
 
 def _warn_of_clipped_groups(baseline: BaselineTable, names: Names, has_overall_column: bool) -> Iterator[Notice]:
@@ -270,14 +274,26 @@ def _tabulate_eligible(eligible: Eligible, summary: Mapping[str, Any], names: Na
     return Table("eligible", f"Eligible {names.nouns}", head, tuple(rows), notes, axis)
 
 
+def _read_level_counts(baseline: BaselineTable, column: str, fallback: Estimate) -> dict[str, Estimate]:
+    """Return the count of each level of a categorical column, over all groups.
+
+    `fallback` replaces a missing count. Counts are never withheld, so only a damaged summary needs it.
+    """
+    counts = {}
+    for line in baseline.lines:
+        if line.column == column:
+            overall_cell = line.cells[0]
+            counts[line.level] = overall_cell.estimate or fallback
+    return counts
+
+
 def _list_bins(name: str, column: Mapping[str, Any], baseline: BaselineTable, noise_sd: float) -> dict[str, Estimate]:
     """Return a column's counts by bin, consistent with the baseline table."""
     total, sizes = _read_sizes(baseline)
     if noise_sd and name == baseline.by:  # the bins of the grouping column are the groups
         return sizes
     if noise_sd and column["kind"] == "category":
-        # The first cell covers all groups. A count is never withheld, so `or total` only narrows the type.
-        return {line.level: line.cells[0].estimate or total for line in baseline.lines if line.column == name}
+        return _read_level_counts(baseline, name, fallback=total)
 
     values = np.array(list(column["counts"].values()))
     if noise_sd:
@@ -291,9 +307,9 @@ def _list_bins(name: str, column: Mapping[str, Any], baseline: BaselineTable, no
 
 
 def _list_histograms(
-    statistics: Mapping[str, Any], baseline: BaselineTable, names: Names, counting: tuple[str, ...]
+    statistics: Mapping[str, Any], baseline: BaselineTable, names: Names, counting_notes: tuple[str, ...]
 ) -> Iterator[Table]:
-    """Yield a table of counts by bin for each column. `counting` has the notes that define a count."""
+    """Yield a table of counts by bin for each column. `counting_notes` explain what is counted."""
     noise_sd = statistics["error"]
     head: tuple[str, ...] = ("Value", capitalize_first(names.nouns))
     if noise_sd:
@@ -304,8 +320,8 @@ def _list_histograms(
         rows = []
         counts = _list_bins(name, column, baseline, noise_sd)
         for label, size in counts.items():
-            # A long table omits the counts that are within two standard deviations of 0.
-            if len(counts) < _LONG_HISTOGRAM_BINS or size.value > 2 * noise_sd:
+            exceeds_noise = size.value > 2 * noise_sd
+            if len(counts) < _LONG_HISTOGRAM_BINS or exceeds_noise:
                 rows.append(_make_bin_row(label, size, is_exact=not noise_sd))
         notes = []
         if column["quantiles"]:
@@ -314,7 +330,7 @@ def _list_histograms(
             omitted = "those with a count of at most twice the noise's SD" if noise_sd else "the empty ones"
             notes.append(f"Of {len(counts)} bins, {omitted} are left out.")
         caption = f"Distribution of {names.with_unit(name)}"
-        yield Table(f"histogram-{number}", caption, head, tuple(rows), (*notes, *counting), axis)
+        yield Table(f"histogram-{number}", caption, head, tuple(rows), (*notes, *counting_notes), axis)
 
 
 def _make_bin_row(label: str, size: Estimate, is_exact: bool) -> Row:

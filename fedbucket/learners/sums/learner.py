@@ -80,7 +80,12 @@ def study_of(settings: FederationSettings) -> StudyParameters:
     noise_sd = sample_noise_sd / coverage
     rows = sum(entry.examples for entry in settings.client)
     return StudyParameters(
-        settings.table, settings.rounds, rows, noise_sd, tuple(settings.roster), count_pair_rounds(settings)
+        table=settings.table,
+        rounds=settings.rounds,
+        rows=rows,
+        noise_sd=noise_sd,
+        sites=tuple(settings.roster),
+        pair_rounds=count_pair_rounds(settings),
     )
 
 
@@ -135,7 +140,8 @@ class SumLearner(ABC):
     def select_scored(self, state: State, rows: Columns) -> Columns:
         """Return the rows that the state's model can score. The decision on a row depends only on that row.
 
-        For example, a validation drops a row if the model would take the logarithm of a negative input.
+        For example, a study that validates an existing model drops a row if that model would take the logarithm of a
+        negative input.
         """
         return rows
 
@@ -207,7 +213,9 @@ class SumLearner(ABC):
     def sanitize(self, state: State) -> State:
         """Return the state as finite float64 arrays; raises InvalidTensorFile for unexpected names or shapes."""
         shapes = {name: tensor.shape for name, tensor in state.items()}
-        mismatches = sorted(name for name in {*shapes, *self._shapes} if shapes.get(name) != self._shapes.get(name))
+        expected_shapes = self._shapes
+        all_names = shapes.keys() | expected_shapes.keys()
+        mismatches = sorted(name for name in all_names if shapes.get(name) != expected_shapes.get(name))
         if mismatches:
             examples = ", ".join(map(repr, mismatches[:5]))
             raise InvalidTensorFile(

@@ -60,6 +60,7 @@ def prepare_run(
 
 
 def _require_local_sources(federation: FederationFolder) -> None:
+    """Raise SettingsError if the test set, or a client's data or encoder, is in a real bucket."""
     sources = {"local.toml": [federation.local.test]}
     sources |= {f"{name}.toml": [client.data, client.encoder] for name, client in federation.clients.items()}
     for file, values in sources.items():

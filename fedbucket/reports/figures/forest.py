@@ -52,8 +52,9 @@ class ForestPlot:
     def draw_cell(self, row: Row) -> Markup:
         """Draw a row's point and interval. Screen readers skip the drawing, because the table has its numbers."""
         parts = []
-        if self.axis.axis.reference is not None:
-            x = self.axis.across(self.axis.axis.reference)
+        reference = self.axis.axis.reference
+        if reference is not None:
+            x = self.axis.across(reference)
             parts.append(tag("line", x1=x, x2=x, y1=0, y2="100%", class_="zero"))
         if row.mark is not None:
             parts += draw_mark(row.mark, self.axis, y="50%")
@@ -66,17 +67,18 @@ class ForestPlot:
         rows = [Row(table.head[0], headings, is_strong=True), *table.rows]
         labels = [shorten_name(row.label, _LONGEST_LABEL) for row in rows]
         numbers = [row.cells[table.plotted] if row.cells else "" for row in rows]
-        left = gutter_width(labels) + _INDENT
-        right = round(max(map(len, numbers)) * LETTER) + _NUMBERS_GAP
+        left_margin = gutter_width(labels) + _INDENT
+        numbers_width = round(max(map(len, numbers)) * LETTER)  # LETTER is the width of one character
+        right_margin = numbers_width + _NUMBERS_GAP
         height = _ROW_HEIGHT * len(table.rows)
         parts = self.axis.draw_below(height)
         for index, (row, label, number) in enumerate(zip(rows, labels, numbers, strict=True)):
             y = _ROW_HEIGHT * (index - 0.5)  # the row's middle; row 0 is the heading, which lies above y = 0
             style = "name strong" if row.is_strong else "name"
             indent = _INDENT if row.is_indented else 0
-            parts.append(text(label, x=indent - left, y=y + TEXT_DROP, class_=style))
-            parts.append(text(number, x="100%", dx=right, y=y + TEXT_DROP, class_=f"{style} end"))
+            parts.append(text(label, x=indent - left_margin, y=y + TEXT_DROP, class_=style))
+            parts.append(text(number, x="100%", dx=right_margin, y=y + TEXT_DROP, class_=f"{style} end"))
             if row.mark is not None:
                 parts += draw_mark(row.mark, self.axis, y)
         drawing = canvas(table.caption, "A forest plot with its numbers.", height + AXIS_HEIGHT, parts)
-        return Chart(drawing, left=left, right=right, top=_ROW_HEIGHT)
+        return Chart(drawing, left=left_margin, right=right_margin, top=_ROW_HEIGHT)

@@ -54,7 +54,7 @@ def _run_round(
     """Run one round from a model of `num_weights` zeros, with or without the canary, and return the new model."""
     assert mechanism.canary_norm is not None, "only a mechanism with one release per round is tested with canaries"
     private_keys = {name: X25519PrivateKey.generate() for name in mechanism.settings.roster}
-    settings = _with_keys(mechanism.settings, private_keys)
+    settings = _make_audit_settings(mechanism.settings, private_keys)
     parent = _start_parent(settings, num_weights)
     if has_canary:
         canary = mechanism.canary_norm
@@ -120,15 +120,17 @@ def _make_client(
     return replace(audited_client, open_key=lambda _: key)
 
 
-def _with_keys(settings: FederationSettings, private_keys: Mapping[str, X25519PrivateKey]) -> FederationSettings:
+def _make_audit_settings(
+    settings: FederationSettings, private_keys: Mapping[str, X25519PrivateKey]
+) -> FederationSettings:
     """Return the settings with the audit's own masking keys, and with plain FedAvg.
 
     The audit reads the sum from the next global model, and a server optimizer would distort it.
     """
-    mean = FedAvg(name="fedavg", weights=getattr(settings.strategy, "weights", "examples"))
+    plain_fedavg = FedAvg(name="fedavg", weights=getattr(settings.strategy, "weights", "examples"))
     roster = tuple(
         entry.model_copy(update={"key": public_line(private_keys[entry.id]), "inbox": None})
         for entry in settings.client
     )
-    changed = settings.model_copy(update={"client": roster, "strategy": mean})
+    changed = settings.model_copy(update={"client": roster, "strategy": plain_fedavg})
     return FederationSettings.from_bytes(changed.to_bytes(), settings.name)

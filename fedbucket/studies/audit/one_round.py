@@ -91,8 +91,9 @@ def audit_round(
     delta = mechanism.privacy.delta
 
     canary_bound = None
-    has_single_release = mechanism.canary_norm is not None
-    if not has_single_release:
+    # DP-SGD has no canary norm, and neither has a round that samples its examples.
+    is_one_gaussian_release = mechanism.canary_norm is not None
+    if not is_one_gaussian_release:
         log.info("skipping the canary test: it needs a single release per round, but each step draws its own sample")
     elif settings.secure_aggregation is None:
         canary_bound = audit(_canary_game(mechanism, client, normals), trials, delta, canary_confidence)
@@ -110,9 +111,9 @@ def audit_round(
             layer_probes = list(make_probes(_ROWS, _PROBES, seed=seed))
             general_probes = list(stateful_probes(_GENERAL_ROWS))
             game = _training_game(mechanism, client, layer_probes, normals, uniforms)
-            training_bound = audit(game, trainings, delta, training_confidence, gaussian=has_single_release)
+            training_bound = audit(game, trainings, delta, training_confidence, gaussian=is_one_gaussian_release)
             game = _training_game(mechanism, client, general_probes, normals, uniforms)
-            general_bound = audit(game, trainings, delta, training_confidence, gaussian=has_single_release)
+            general_bound = audit(game, trainings, delta, training_confidence, gaussian=is_one_gaussian_release)
 
     return Audited(
         unit=mechanism.privacy.unit,
@@ -162,8 +163,9 @@ def _has_training_games(mechanism: Mechanism) -> bool:
 
     They do not if noise is added only after several local steps, because that guarantee needs a convex model.
     """
-    has_release_per_step = mechanism.canary_norm is None  # as DP-SGD has
-    noises_every_step = has_release_per_step or mechanism.settings.train.local_epochs == 1
+    # DP-SGD and the other mechanisms that sample their examples have no canary norm, and add noise to every step.
+    samples_examples = mechanism.canary_norm is None
+    noises_every_step = samples_examples or mechanism.settings.train.local_epochs == 1
     return mechanism.privacy.unit == "example" and noises_every_step
 
 
@@ -195,8 +197,8 @@ class _NeighbouringData:
     """A probe, and the two neighbouring data sets on which it is trained.
 
     Attributes:
-        difference: the difference of the two noiseless updates, as a vector. It is 0 where a weight is so large that
-            even its rounding error in float64 exceeds the noise.
+        difference: the difference of the two noiseless updates, as a vector. It is set to 0 where a weight is so large
+            that the noise is smaller than the distance to the next float64.
     """
 
     def __init__(

@@ -22,7 +22,7 @@ def stop_federation(store: Store, name: str, url: str) -> str | None:
         url: the URL of `store`.
 
     Returns:
-        None, or the error if the caller has permission to request the stop but not to commit the model.
+        None on success, or the error's message if the caller may request the stop but not commit the model.
     """
     request_stop(store, read_settings(store, name))
     default_time_limit = ParentSettings(bucket=url).time_limit

@@ -23,7 +23,7 @@ def _describe_facts(settings: FederationSettings) -> Iterator[str]:
     assert table is not None, "only tables have a schema"
     for name, column in table.columns.items():
         role = "target" if name == table.target else "column"
-        yield f"{role} {name!r}: {_describe_column(column)}{_quote_labels(column)}"
+        yield f"{role} {name!r}: {_describe_column(column)}{_describe_label_and_unit(column)}"
     if table.survival is not None:
         times = ", ".join(map(format_compact, table.survival.grid))
         yield f"the time grid of {table.survival.time!r}: {times}"
@@ -71,6 +71,6 @@ def _describe_numeric_settings(column: Numeric) -> Iterator[str]:
         yield f"scale {column.scale}"
 
 
-def _quote_labels(column: Numeric | Category | Date) -> str:
+def _describe_label_and_unit(column: Numeric | Category | Date) -> str:
     texts = column.model_dump(include={"label", "unit"})
     return "".join(f"; {setting} {text!r}" for setting, text in texts.items())

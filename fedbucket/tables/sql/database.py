@@ -1,4 +1,7 @@
-"""A read-only connection to a site's database, for `fedbucket extract`. Error messages never show the password."""
+"""Connect to a site's database for `fedbucket extract`, read-only if the database supports that.
+
+Passwords are redacted from error messages.
+"""
 
 import re
 from collections.abc import Iterator
@@ -72,18 +75,18 @@ class Database:
             FedbucketError: the driver is missing, or the database reports an error, also inside the block.
         """
         engine = self._create_engine()
-        stage = "cannot connect to the database"
+        error_prefix = "cannot connect to the database"
         try:
             with ExitStack() as cleanup, engine.connect() as connection, read_only_session(connection):
                 if connection.dialect.name == "duckdb":
                     confine_duckdb(connection, cleanup.enter_context(private_scratch()))
-                stage = "the query failed"
+                error_prefix = "the query failed"
                 yield connection
         except SQLAlchemyError as error:
             cause = error.orig if isinstance(error, DBAPIError) else error
-            raise FedbucketError(f"{stage}: {_clarify(self._redact(cause))}") from None
+            raise FedbucketError(f"{error_prefix}: {_clarify(self._redact(cause))}") from None
         except (TypeError, ValueError, OverflowError) as error:  # drivers raise these for an unknown option or value
-            raise FedbucketError(f"{stage}: {self._redact(error)}") from None
+            raise FedbucketError(f"{error_prefix}: {self._redact(error)}") from None
         finally:
             engine.dispose()
 

@@ -28,7 +28,7 @@ from fedbucket.ui.notebook.arguments import naming_arguments, reword_flags
 
 _SILENT_SECONDS = 3  # a shorter run shows no progress
 # Advice to edit the [file] section of a client.toml, which a data frame does not have.
-_DECLARATION = re.compile(
+_FILE_SECTION_ADVICE = re.compile(
     r"declare (a `factor`|`levels`|`missing[^`]*`) in \[file\.[^\]]*\]( of the client\.toml of \S+)?"
 )
 _LIBRARIES = ("fedbucket", "sklearn", "joblib")  # `warn_caller` skips the stack frames of these packages
@@ -83,7 +83,7 @@ class Study:
         assert prepared.trial is not None, "a study that is prepared from tables has a folder to write"
         self._trial = prepared.trial  # the content of the study's folder, still in memory
         self._request = request
-        self._precision = prepared.precision
+        self._precision_forecast = prepared.precision
         self.settings = prepared.settings
         self.notices = tuple(self._adapt(notice) for notice in prepared.notices)
         self.sites = dict(prepared.trial.sites.ids)
@@ -92,18 +92,18 @@ class Study:
     def _adapt(self, notice: Notice) -> Notice:
         """Reword a notice for Python: flags become arguments, and a data frame's file name becomes its site's name."""
         notice = notice.reworded(reword_flags)
-        files = self._trial.sites.held_rows  # the tables that have no file yet, by their future file names
-        if not files:
+        in_memory_tables = self._trial.sites.held_rows  # keyed by the names that their files will get
+        if not in_memory_tables:
             return notice
         if notice.code == "no-usable-rows":
             return replace(notice, remedy="Check the inclusion criteria, and its missing values.")
-        alternatives = "|".join(re.escape(name) for name in files)
+        alternatives = "|".join(re.escape(name) for name in in_memory_tables)
         # Match whole file names only: not directly after a letter, digit, underscore, apostrophe or hyphen.
-        file_name = re.compile(rf"(?<![\w'-])({alternatives})\b")
+        file_name_pattern = re.compile(rf"(?<![\w'-])({alternatives})\b")
 
         def reword_for_frames(text: str) -> str:
-            text = _DECLARATION.sub("recode the column in the data frame", text)
-            return file_name.sub(lambda match: Path(match[0]).stem, text)
+            text = _FILE_SECTION_ADVICE.sub("recode the column in the data frame", text)
+            return file_name_pattern.sub(lambda match: Path(match[0]).stem, text)
 
         return notice.reworded(reword_for_frames)
 
@@ -112,7 +112,7 @@ class Study:
         lines = [f"{self.settings.name}: {headline}"]
         lines += [f"  {name:<9}{value}" for name, value in list_fields(self._trial).items()]
         lines += [f"  Left out {text}" for text in list_left_out(self._trial.proposal)]
-        lines += [*notes, self._precision or "", *(notice.line for notice in self.notices)]
+        lines += [*notes, self._precision_forecast or "", *(notice.line for notice in self.notices)]
         return "\n".join(one_line(reword_flags(line)) for line in lines if line)
 
     def run(

@@ -17,7 +17,7 @@ from fedbucket.learners.sums.learner import State, Total
 from fedbucket.learners.sums.link import measure_tweedie_loss
 from fedbucket.tables.rows.encoding import Floats
 
-MAGNITUDES = "magnitudes"
+MAGNITUDES = "magnitudes"  # the kind of this round in the plan
 CENTRES = 2.0 ** np.arange(-40, 61)  # the geometric centre of each bin
 _EDGES = math.sqrt(2) * CENTRES[:-1]  # the geometric mean of each two neighbouring centres
 _WINDOW_BINS = 5  # bins that are added up to find the bulk of the amounts
@@ -27,7 +27,8 @@ _SIGNIFICANT_WINDOW_SDS = 4.0  # for a window of bins
 _SIGNIFICANT_BIN_SDS = 5.0  # for a single bin anywhere
 _SIGNIFICANT_NEIGHBOUR_SDS = 1.5  # for a bin beside an occupied one
 
-_MIN_NOISE = 1e-3  # in rows: a floor for the noise's standard deviation, which is 0 without DP
+_MIN_NOISE_SD = 1e-3  # in rows: a floor for the noise's standard deviation, which is 0 without DP
+_MAX_LOG_MEAN = 200.0  # keeps `math.exp` from overflowing
 _TINY = 1e-100  # keeps a divisor, or the argument of a logarithm, above 0
 
 # `_fit_log_normal_tail` uses two quantiles of the positive amounts: the *top*, and the lower *shoulder*.
@@ -76,11 +77,12 @@ class Amounts(NamedTuple):
         """Return the share of the total that a cap on each amount removes, if the tail is log-normal."""
         log_sd = max(self.log_sd, _MIN_LOG_SD)
         cap_z_score = (math.log(max(cap, _TINY)) - self.log_median) / log_sd
-        log_normal_mean = math.exp(min(self.log_median + log_sd**2 / 2, 200.0))  # the limit prevents an overflow
+        log_normal_mean = math.exp(min(self.log_median + log_sd**2 / 2, _MAX_LOG_MEAN))
         # E[max(amount − cap, 0)] of a log-normal amount.
         excess = log_normal_mean * _NORMAL.cdf(log_sd - cap_z_score) - cap * _NORMAL.cdf(-cap_z_score)
-        lost = max(self.positive_share * excess, 0.0)
-        return lost / (lost + max(self.mean, _TINY))  # both per row; `mean` stands for the part that the cap keeps
+        lost_per_row = max(self.positive_share * excess, 0.0)
+        kept_per_row = max(self.mean, _TINY)  # approximated by the mean amount
+        return lost_per_row / (lost_per_row + kept_per_row)
 
     def choose_cap(self, mean: float, rows_per_noise: float, noise_limits: tuple[float, float]) -> float:
         """Return the cap on each amount that best balances a sum's noise against the bias from capping.
@@ -92,15 +94,17 @@ class Amounts(NamedTuple):
             noise_limits: the lowest and highest noise level to consider, as fractions of the total amount.
         """
 
-        def find_cap(noise: float) -> float:
+        def find_cap(noise_share: float) -> float:
             # The noise's share of the total is cap / (mean × rows_per_noise). Solve that for the cap.
-            return mean * min(max(noise * rows_per_noise, _SMALLEST_CAP), LARGEST_CAP)
+            return mean * min(max(noise_share * rows_per_noise, _SMALLEST_CAP), LARGEST_CAP)
 
-        def estimate_error(noise: float) -> float:
-            return math.hypot(noise, _TAIL_CAUTION * self.estimate_lost_share(find_cap(noise)))
+        def estimate_error(noise_share: float) -> float:
+            lost_share = self.estimate_lost_share(find_cap(noise_share))
+            return math.hypot(noise_share, _TAIL_CAUTION * lost_share)
 
-        noise_levels = np.linspace(*noise_limits, _CAP_STEPS).tolist()
-        return find_cap(min(noise_levels, key=estimate_error))
+        noise_shares = np.linspace(*noise_limits, _CAP_STEPS).tolist()
+        best_share = min(noise_shares, key=estimate_error)
+        return find_cap(best_share)
 
 
 def count_magnitudes(amounts: Floats, weights: Floats) -> Floats:
@@ -113,7 +117,7 @@ def count_magnitudes(amounts: Floats, weights: Floats) -> Floats:
 def denoise_magnitudes(total: Total) -> Floats:
     """Return the counts of the bins that hold rows, and 0 for the others. All are 0 if noise hides the amounts."""
     counts = total.values
-    noise_sd = max(total.noise_sd, _MIN_NOISE)
+    noise_sd = max(total.noise_sd, _MIN_NOISE_SD)
     windows = np.convolve(counts, np.ones(_WINDOW_BINS), "same")  # the sum of the window around each bin
     is_occupied = counts > _SIGNIFICANT_BIN_SDS * noise_sd
     is_plausible = counts > _SIGNIFICANT_NEIGHBOUR_SDS * noise_sd
@@ -136,7 +140,8 @@ def describe_amounts(counts: Floats, rows: float, noise_sd: float) -> Amounts:
     # Compute the moments. Element 0 stands for the rows whose target is 0.
     positives = float(counts.sum())
     values = np.append(0.0, np.minimum(CENTRES, _OUTLIER_CAP * math.exp(log_top)))
-    shares = np.append(max(rows - positives, 0.0), counts) / max(rows, positives)
+    zero_rows = max(rows - positives, 0.0)  # noise can make `positives` exceed `rows`
+    shares = np.append(zero_rows, counts) / max(rows, positives)
     mean = float(shares @ values)
     # The variance and the deviance are those of value / mean. `_MIN_LOG_SD` adds the spread within a bin.
     variance = float(shares @ (values / mean - 1) ** 2) + _MIN_LOG_SD**2

@@ -71,12 +71,13 @@ def personalize_module(
     folds = split_folds(groups, _FOLDS)
     load_into(module, global_model)
     seed_torch(0)
-    tuner = _FineTuner(task, module.to(device), dataset, min(batch_size or _BATCH_SIZE, _BATCH_SIZE), device)
+    rows_per_step = min(batch_size or _BATCH_SIZE, _BATCH_SIZE)
+    tuner = _FineTuner(task, module.to(device), dataset, rows_per_step, device)
 
     scale = tuner.fit_scale(np.arange(rows))
     best = _search_candidates(tuner, scale, folds, is_overdue)
     if best is None:
-        weights = tuner.start
+        weights = tuner.global_weights
         description = UNCHANGED
     else:
         weights = best.weights
@@ -110,9 +111,9 @@ def _search_candidates(
     tuner: "_FineTuner", scale: int, folds: Sequence[tuple[Indices, Indices]], is_overdue: Callable[[], bool]
 ) -> _Candidate | None:
     """Return the candidate with the lowest validation loss; None if no candidate beats the global model."""
-    best = _Candidate(steps=0, loss=inf, weights=tuner.start)
+    best = _Candidate(steps=0, loss=inf, weights=tuner.global_weights)
 
-    def validate(fold_weights: Sequence[Tensor]) -> float:
+    def sum_validation_loss(fold_weights: Sequence[Tensor]) -> float:
         fold_losses = []
         for weights, (_, held_out) in zip(fold_weights, folds, strict=True):
             fold_losses.append(len(held_out) * tuner.loss(weights, held_out))
@@ -124,14 +125,14 @@ def _search_candidates(
         # The folds are fine-tuned side by side: each run yields its weights once per candidate.
         fold_runs = [tuner.fine_tune(scale, training_rows) for training_rows, _ in folds]
         for steps, *fold_weights in zip(tuner.list_steps(), *fold_runs, strict=True):
-            loss = validate(fold_weights)
+            loss = sum_validation_loss(fold_weights)
             if loss < best.loss:
                 best = _Candidate(steps, loss, torch.stack(fold_weights).mean(dim=0))
             yield loss
             if is_overdue():
                 return
 
-    global_loss = validate([tuner.start] * len(folds))
+    global_loss = sum_validation_loss([tuner.global_weights] * len(folds))
     # `choose_candidate` stops reading losses once they no longer improve, so later candidates are never trained.
     beats_global_model = choose_candidate(global_loss, try_candidates()) is not None
     return best if beats_global_model else None
@@ -149,7 +150,7 @@ class _FineTuner:
         self._parameters = [weight for weight in module.parameters() if weight.requires_grad]
         self._sizes = [weight.numel() for weight in self._parameters]
         self._random = torch.Generator().manual_seed(0)
-        self.start = _flatten([weight.detach() for weight in self._parameters])
+        self.global_weights = _flatten([weight.detach() for weight in self._parameters])
 
     def fine_tune(self, scale: int, rows: Indices) -> Iterator[Tensor]:
         """Fine-tune on `rows` with DoG, and yield the averaged weights at each step count of `list_steps`.
@@ -202,7 +203,7 @@ class _FineTuner:
     def fit_scale(self, rows: Indices) -> int:
         """Return the factor on the last trainable layer's weights. It is doubled while the loss on `rows` falls."""
         scale = 1
-        best_loss = self.loss(self.start, rows)
+        best_loss = self.loss(self.global_weights, rows)
         while scale < _LARGEST_SCALE:
             loss = self.loss(self._rescale(2 * scale), rows)
             if not loss < best_loss:  # also true for NaN
@@ -212,7 +213,7 @@ class _FineTuner:
         return scale
 
     def _rescale(self, scale: int) -> Tensor:
-        """Return the initial weights, with the last trainable layer's weights multiplied by `scale`."""
+        """Return the global weights, with the last trainable layer's weights multiplied by `scale`."""
         last_layer_ids = set()
         for layer in self._module.modules():
             ids = {id(weight) for weight in layer.parameters(recurse=False) if weight.requires_grad}
@@ -220,7 +221,7 @@ class _FineTuner:
                 last_layer_ids = ids
 
         parts = []
-        for parameter, part in zip(self._parameters, torch.split(self.start, self._sizes), strict=True):
+        for parameter, part in zip(self._parameters, torch.split(self.global_weights, self._sizes), strict=True):
             parts.append(part * scale if id(parameter) in last_layer_ids else part)
         return torch.cat(parts)
 
@@ -229,8 +230,10 @@ class _FineTuner:
         size = min(self._batch_size, len(rows))
         while True:
             order = torch.randperm(len(rows), generator=self._random).numpy()
-            for end in range(size, len(rows) + 1, size):
-                yield rows[order[end - size : end]].tolist()
+            shuffled_rows = rows[order]
+            for batch in range(len(rows) // size):
+                start = batch * size
+                yield shuffled_rows[start : start + size].tolist()
 
     def _gradients(self, weights: Tensor, rows: Indices, steps: int) -> Iterator[Tensor]:
         """Yield the gradients of random batches at `weights`, which the caller updates in between."""

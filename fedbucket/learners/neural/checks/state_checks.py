@@ -47,7 +47,8 @@ def depends_on_order(general: GeneralPath, rows: Sequence[Row]) -> bool:
     with keep_generators(), warnings.catch_warnings(action="ignore"):
         forwards = [general.run(sketch, row, _SEED_KEY) for row in rows]
         backwards = [general.run(sketch, row, _SEED_KEY) for row in reversed(rows)]
-    return any(_differ(first, second) for first, second in zip(forwards, reversed(backwards), strict=True))
+    sketches_by_row = zip(forwards, reversed(backwards), strict=True)
+    return any(_differ(first, second) for first, second in sketches_by_row)
 
 
 def find_changed_buffers(general: GeneralPath, rows: Iterable[Row]) -> set[str]:

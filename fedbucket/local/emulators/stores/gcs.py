@@ -53,7 +53,7 @@ _HTTP_CANCELLED = 499
 class CheckingHandler(RequestHandler):  # type: ignore[misc]
     """Handles one connection. It checks each request as Cloud Storage does, before gcp-storage-emulator serves it.
 
-    In the methods below, "the emulator" is that library, and `serve` is its handler for the request's HTTP method.
+    In the methods below, "the emulator" is that library, and `delegate` is its handler for the request's HTTP method.
     """
 
     protocol_version = "HTTP/1.1"
@@ -98,7 +98,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
     def do_DELETE(self) -> None:
         self._serve_under_lock(super().do_DELETE)
 
-    def _serve_under_lock(self, serve: Any, headers_only: bool = False) -> None:
+    def _serve_under_lock(self, delegate: Any, headers_only: bool = False) -> None:
         """Read the whole request, build the response in memory under the lock, and send it after releasing the lock."""
         length = int(self.headers.get("Content-Length") or 0)
         in_chunks = self.headers.get("Transfer-Encoding") == "chunked"
@@ -114,7 +114,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         self.wfile = answer
         try:
             with self.lock:
-                self._answer(serve, body)
+                self._answer(delegate, body)
         finally:
             self.rfile, self.wfile = connection
 
@@ -130,31 +130,31 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         with self.lock:
             self.served.update({"requests": 1, "bytes_in": len(body), "bytes_out": len(response)})
 
-    def _answer(self, serve: Any, body: bytes) -> None:
+    def _answer(self, delegate: Any, body: bytes) -> None:
         url = urlsplit(self.path)
         query = dict(parse_qsl(url.query))
         listing = _LISTING.fullmatch(url.path)
         if url.path == _COUNTERS_PATH:
             self._respond(200, dict(self.served))
         elif self.command == "GET" and listing:
-            self._list(listing[1], query)
+            self._list(bucket=listing[1], query=query)
         elif query.get("upload_id"):
-            self._continue_upload(serve, query["upload_id"], body)
+            self._continue_upload(delegate, query["upload_id"], body)
         else:
-            self._answer_object_request(serve, url.path, query, body)
+            self._answer_object_request(delegate, url.path, query, body)
 
-    def _answer_object_request(self, serve: Any, path: str, query: dict[str, str], body: bytes) -> None:
-        """Check a request's object name, preconditions and range, and pass it to the emulator's handler `serve`."""
+    def _answer_object_request(self, delegate: Any, path: str, query: dict[str, str], body: bytes) -> None:
+        """Check a request's object name, preconditions and range, and pass it to the emulator's handler `delegate`."""
         target = target_of(path, query, body)
         if target is None:
-            serve()
+            delegate()
             return
         _, name, _ = target
         if not is_name(name):
             self._refuse(HTTPStatus.BAD_REQUEST)
             return
         if query.get("uploadType") == "resumable":
-            self._start_upload(serve, target)
+            self._start_upload(delegate, target)
             return
 
         error_status = self._check_preconditions(target) or self._check_sources(sources_of(path, query, body))
@@ -167,20 +167,20 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
 
         if query.get("uploadType") == "media" and not body:
             self._rewrite_empty_upload()
-        completed_body = with_destination(path, body)
-        if completed_body != body:
-            self._set_body(completed_body)
-        serve()
+        body_with_destination = with_destination(path, body)  # changes only a request that composes objects
+        if body_with_destination != body:
+            self._set_body(body_with_destination)
+        delegate()
 
-    def _start_upload(self, serve: Any, target: Target) -> None:
+    def _start_upload(self, delegate: Any, target: Target) -> None:
         """Start a resumable upload. Its preconditions are checked when it ends."""
         earlier_sessions = set(self.storage.resumable)
         announced_length = self.headers.get("X-Upload-Content-Length")
-        serve()
+        delegate()
         for session in set(self.storage.resumable) - earlier_sessions:
             self.sessions[session] = (target, announced_length)
 
-    def _continue_upload(self, serve: Any, session: str, body: bytes) -> None:
+    def _continue_upload(self, delegate: Any, session: str, body: bytes) -> None:
         """Answer a request of a resumable upload."""
         received = self.storage.get_resumable_byte_count(session)
         if self.command == "DELETE":
@@ -191,9 +191,9 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         elif session not in self.storage.resumable:
             self._refuse(HTTPStatus.NOT_FOUND)
         else:
-            self._receive_chunk(serve, session, received, body)
+            self._receive_chunk(delegate, session, received, body)
 
-    def _receive_chunk(self, serve: Any, session: str, received: int, body: bytes) -> None:
+    def _receive_chunk(self, delegate: Any, session: str, received: int, body: bytes) -> None:
         """Accept the next chunk of a resumable upload, of which `received` bytes have arrived.
 
         A chunk that leaves a gap, or holds no new bytes, is answered with the range that has arrived.
@@ -219,7 +219,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         if start < received:  # drop the bytes that have already arrived
             self._set_body(body[received - start :])
             self._set_header("Content-Range", content_range.replace(f" {start}-", f" {received}-"))
-        serve()
+        delegate()
 
     def _check_upload_end(self, session: str, length: int) -> HTTPStatus | None:
         """Return the status with which the end of a resumable upload is refused; None if it is accepted."""
@@ -285,6 +285,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         return None
 
     def _check_sources(self, sources: Iterable[Target]) -> HTTPStatus | None:
+        """Check the preconditions on the objects that a request copies or composes."""
         for source in sources:
             bucket, name, _ = source
             if not self._find_resource(bucket, name):

@@ -67,12 +67,12 @@ def export_cards(cards: Mapping[str, dict[str, Any]], out: Path) -> None:
 
 def write_replies(root: Root, members: Members, parent: str) -> None:
     """Write a reply for each member whose cloud is not the parent's: an invitation with the member's access details."""
-    cards, settings = root.read_outputs("cards", "settings")
+    cards, parent_toml = root.read_outputs("cards", "settings")
     members_in_root = {path.stem for path in root.folder.glob("cards/*.json")}
     if cards.keys() != members_in_root:
         raise root.not_applied()
     with replacing(root.folder / "parent.toml") as file:
-        file.write_bytes(settings.encode())
+        file.write_bytes(parent_toml.encode())
     grantees = ", ".join(sorted(cards)) or "nobody"
     click.echo(f"The last apply granted permissions to: {grantees}.")
 

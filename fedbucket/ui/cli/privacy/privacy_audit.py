@@ -50,19 +50,19 @@ def command(federation: Path, client: str | None, trials: int, confidence: float
         settings = read_federation(federation)
         audits = _audit_rounds(settings, client or settings.roster[0], trials, confidence)
         refuted_audits = [audit for audit in audits if not audit.claim_holds]
-        # The summary shows the round with the largest claimed ε, among the refuted rounds if there are any.
-        worst = max(refuted_audits or audits, key=lambda audit: audit.claimed)
+        # The summary is the round with the largest claimed ε, among the refuted rounds if there are any.
+        summary = max(refuted_audits or audits, key=lambda audit: audit.claimed)
 
         if as_json:
-            content = _to_json(worst)
+            content = _to_json(summary)
             if settings.uses_sums:
                 content["rounds"] = [_to_json(audit) for audit in audits]
             click.echo(json.dumps(content, indent=2))
         else:
             for audit in audits:
                 click.echo(_describe_audit(audit, trials))
-            click.echo("the claim stands" if worst.claim_holds else "the claim is refuted: the mechanism is broken")
-        if not worst.claim_holds:
+            click.echo("the claim stands" if summary.claim_holds else "the claim is refuted: the mechanism is broken")
+        if not summary.claim_holds:
             raise SystemExit(1)
 
 
