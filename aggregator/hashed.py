@@ -35,9 +35,9 @@ class HashedObject:
         self._store = store
         self._digests = bytearray()
         object_hash = hashlib.sha256()
-        read_bytes = _BLOCKS_PER_READ * _BLOCK_BYTES
-        for begin in range(0, self.info.size, read_bytes):
-            data = self._read(begin, min(begin + read_bytes, self.info.size))
+        bytes_per_read = _BLOCKS_PER_READ * _BLOCK_BYTES
+        for begin in range(0, self.info.size, bytes_per_read):
+            data = self._read(begin, min(begin + bytes_per_read, self.info.size))
             object_hash.update(data)
             self._digests += _hash_blocks(data)
         self.sha256 = object_hash.hexdigest()

@@ -88,12 +88,12 @@ class _Server(ThreadingHTTPServer):
     request_queue_size = 64
 
     def handle_error(self, *_: object) -> None:
-        """Print no traceback when a client disconnects."""
+        """Print no traceback for any failed request, since clients may disconnect at any time."""
 
 
 class _Proxy(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    wbufsize = -1  # buffer the response; the default writes each piece at once
+    wbufsize = -1  # use a buffer of the standard size; the default writes each piece at once
     sites: Mapping[str, Site]
     context: ssl.SSLContext
     host = ""  # the target of the CONNECT tunnel, if there is one
@@ -182,7 +182,14 @@ def _certificate(
     week = datetime.timedelta(days=7)
     identifier = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key())
     return (
-        x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number(), now - week, now + week)
+        x509.CertificateBuilder(
+            issuer_name=issuer,
+            subject_name=subject,
+            public_key=key.public_key(),
+            serial_number=x509.random_serial_number(),
+            not_valid_before=now - week,
+            not_valid_after=now + week,
+        )
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(identifier, critical=False)
     )

@@ -71,7 +71,7 @@ class Workspace:
         self.shift_square = 0.0
 
     def square(self, values: Values) -> float:
-        """Return the sum of squares of `values`. It overwrites `block`."""
+        """Return the sum of squares of `values`. This overwrites the buffer `self.block`."""
         total = 0.0
         for begin in range(0, len(values), BLOCK):
             part = values[begin : begin + BLOCK]

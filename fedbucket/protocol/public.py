@@ -1,4 +1,7 @@
-"""Read a federation's public objects: its settings, its models and whether it has ended."""
+"""Read a federation's public objects: its settings, its models and whether it has ended.
+
+*Masks* are the random values with which secure aggregation hides each client's update.
+"""
 
 import json
 from collections.abc import Container, Iterable
@@ -21,7 +24,7 @@ from fedbucket.protocol.weights.layout import TensorCache
 FINAL = "final"  # model metadata: the reason why the run ends with this model
 BASE = "base"  # model metadata: the SHA-256 of the task's frozen weights, which are never uploaded
 BUFFERS = "buffers"  # model metadata: a JSON list of the tensors that a server optimizer only averages
-BEFORE = "before"  # model metadata, if rounds sample their clients: the SHA-256 of the previous model
+BEFORE = "before"  # model metadata, if `round.sample` is set: the SHA-256 of the previous model
 DISPUTED = "disputed"  # model metadata: the clients that this model's round excludes after a dispute about masks
 
 
@@ -102,9 +105,9 @@ def participants(store: Store, settings: FederationSettings, round_: int) -> lis
 
 
 @lru_cache(maxsize=16)  # every client of a round makes the same call
-def _draw_sample(clients: tuple[str, ...], sample: int, seed: str) -> tuple[str, ...]:
+def _draw_sample(clients: tuple[str, ...], size: int, seed: str) -> tuple[str, ...]:
     by_hash = sorted(clients, key=lambda client: sha256(f"{seed}/{client}".encode()))
-    return tuple(sorted(by_hash[:sample]))
+    return tuple(sorted(by_hash[:size]))
 
 
 def read_disputed_clients(model: WeightFile) -> list[str]:

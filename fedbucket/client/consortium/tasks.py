@@ -41,10 +41,11 @@ def list_task_files(folder: Path) -> dict[str, str]:
     A task's files may lie in tasks/ itself or in a subfolder. Only these tasks may be run in a preflight, the trial
     run that precedes a person's approval.
     """
-    tasks = folder / "tasks"
-    modules_in_subfolders = sorted(tasks.glob("*/*.py"))
-    children = sorted(tasks.glob("*"))
-    return _list_tasks(folder, [tasks, *modules_in_subfolders, *children])  # a whole folder can be one task
+    tasks_folder = folder / "tasks"
+    modules_in_subfolders = sorted(tasks_folder.glob("*/*.py"))
+    children = sorted(tasks_folder.glob("*"))
+    candidates = [tasks_folder, *modules_in_subfolders, *children]  # a whole folder can be one task
+    return _list_tasks(folder, candidates)
 
 
 def list_approvable_files(folder: Path) -> dict[str, str]:

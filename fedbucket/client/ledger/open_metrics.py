@@ -29,7 +29,9 @@ def select_open_metrics(chain: Chain, releases: Iterable[ReleaseHeader]) -> set[
     """Return the federations of those releases whose metrics the ledger has not charged."""
     names = set()
     for header in releases:
-        charge = chain.charges.get(header.entry or "")
+        if not header.entry:  # the release names no ledger entry
+            continue
+        charge = chain.charges.get(header.entry)
         # A charge has one event for the update's noise, and a second if a metric is noised too. With only one event,
         # any metrics in the release were therefore sent without noise.
         if charge is not None and len(charge.events) == 1 and header.has_metrics:

@@ -17,20 +17,21 @@ def s3_policies(parent: str, members: Members) -> dict[str, str]:
         return {}
 
     # The policy templates have the placeholders BUCKET, FEDERATION and CLIENT.
-    # With a URL such as s3://bucket/prefix, every object path needs the prefix, but the bare bucket must not get it.
-    # All paths in a client's template are under FEDERATION, so the prefix goes there. The parent's template has other
-    # paths too, such as BUCKET/probe-*, so there the prefix goes after every "BUCKET/".
+    # In the parent's template, "BUCKET" alone names the bucket, and "BUCKET/" starts an object's path. With a URL such
+    # as s3://bucket/prefix, only the paths get the prefix.
     root = f"{bucket}/{prefix}/" if prefix else f"{bucket}/"
-    parent_values = {"BUCKET/": root, "FEDERATION": members.consortium, "BUCKET": bucket}
+    parent_values = {"BUCKET": bucket, "BUCKET/": root, "FEDERATION": members.consortium}
     policies = {"parent.json": _fill("parent", parent_values)}
 
+    # In a client's template, all paths are under FEDERATION, so that placeholder gets the prefix.
     folder = f"{prefix}/{members.consortium}".lstrip("/")  # the prefix may be empty
     for client in members.signing_keys:
         policies[f"client-{client}.json"] = _fill("client", {"BUCKET": bucket, "FEDERATION": folder, "CLIENT": client})
     return policies
 
 
-def _fill(role: str, names: dict[str, str]) -> str:
-    """Replace the placeholders in a role's template. If several match at one position, the first in `names` wins."""
+def _fill(role: str, values: dict[str, str]) -> str:
+    """Replace the placeholders in a role's template. If several match at one position, the longest wins."""
     template = (files("fedbucket.deployment.cloud") / f"s3-{role}-policy.json").read_text(encoding="utf-8")
-    return re.sub("|".join(names), lambda match: names[match[0]], template)
+    longest_first = sorted(values, key=len, reverse=True)
+    return re.sub("|".join(longest_first), lambda match: values[match[0]], template)

@@ -51,7 +51,8 @@ class GradientFunction:
             try:
                 gradient_tree = self.gradients(weights_copy, batch_copy, seeds.copy())
             except KeyError as error:
-                if self.weight_template is None and any("/" in name for name in weights):
+                has_nested_names = any("/" in name for name in weights)  # such as "dense/kernel"
+                if self.weight_template is None and has_nested_names:
                     error.add_note("The weights are a flat dict. For nested ones, pass like=params.")
                 raise
 

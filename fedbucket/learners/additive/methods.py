@@ -36,7 +36,7 @@ def read_figures(table: Table, state: State) -> Evaluation:
 
 def estimate_study_noise(table: Table, state: State) -> float:
     """Estimate `StudyParameters.noise_sd` from the noise that the evaluation has recorded; 0 before the evaluation."""
-    # The study's noise is that of a round that spends the whole privacy budget. Solve this approximation for it:
+    # The study's noise is what a single round would get if it spent the whole privacy budget. Approximately,
     #     recorded noise = study's noise × √(parts / last_round_share) / weight.
     # The last round has only a share of the budget, which it divides among `parts`, such as the classes' histograms.
     # Under the log link, the clients also multiply their sums by `weight`.

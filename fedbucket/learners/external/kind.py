@@ -45,12 +45,13 @@ class ExternalKind(TaskKind):
         untrained = list_untrained(self.settings, weights)
         metadata = {"federation": self.settings.name, "round": "0"} | make_buffer_metadata(self.settings, untrained)
         lacks_names = "arr_0" in weights  # NumPy's name for the first unnamed array
+        has_server_optimizer = self.settings.strategy.keeps_state
         if self.settings.protects_examples:
             if not list_trained(self.settings, weights):
                 raise TaskError(f"{init}: train.untrained leaves no weight to train")
             metadata |= read_base(init.read_bytes())  # the digest of the model's frozen weights, if it has any
-        elif self.settings.strategy.keeps_state and lacks_names and not untrained:
-            # The strategy has a server optimizer, which must skip running statistics such as batch norm's variances.
+        elif has_server_optimizer and lacks_names and not untrained:
+            # The server optimizer must skip running statistics such as batch norm's variances.
             notice = Notice(
                 "unchecked-weights",
                 f"the tensors of {init} have no names, so running statistics cannot be recognised",

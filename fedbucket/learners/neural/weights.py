@@ -74,12 +74,13 @@ def load_given_weights(
     state = {name: tensor for name, tensor in module.state_dict().items() if name not in base}
     arrays = _with_tied_names(given, state, find_ties(module), task)
 
-    differences = _describe_differences(arrays, state)
+    extra = sorted(arrays.keys() - state.keys())
+    missing = sorted(state.keys() - arrays.keys())
+    if extra or missing:
+        differences = [f"only in the file: {extra}", f"only in the model: {missing}"]
+    else:
+        differences = _describe_differences(arrays, state)
     if differences:
-        extra = sorted(arrays.keys() - state.keys())
-        missing = sorted(state.keys() - arrays.keys())
-        if extra or missing:
-            differences = [f"only in the file: {extra}", f"only in the model: {missing}"]
         lines = "\n".join(f"  {line}" for line in differences)
         raise TaskError(
             f"the given weights do not match model() in {task}:\n{lines}\n"
@@ -172,8 +173,10 @@ def views_of(state: Mapping[str, torch.Tensor]) -> dict[str, NDArray[Any]]:
 
 def _with_spectral_vectors(module: Module, arrays: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
     """Add fixed starting vectors for the power iterations of spectral normalisation, where the file has none."""
-    shapes = {name: module.get_buffer(name).shape for name in list_spectral_vectors(module) - arrays.keys()}
-    starts = {name: torch.randn(shape, generator=torch.Generator().manual_seed(0)) for name, shape in shapes.items()}
+    starts = {}
+    for name in list_spectral_vectors(module) - arrays.keys():
+        generator = torch.Generator().manual_seed(0)
+        starts[name] = torch.randn(module.get_buffer(name).shape, generator=generator)
     return {**arrays, **views_of(starts)}
 
 
@@ -184,6 +187,7 @@ def _copy_into(arrays: Mapping[str, NDArray[Any]], state: Mapping[str, torch.Ten
 
 
 def _describe_differences(arrays: Mapping[str, NDArray[Any]], state: Mapping[str, torch.Tensor]) -> list[str]:
+    """Return a line for each tensor that one side lacks, that differs in shape, or that only one side has as floats."""
     lines = []
     for name in sorted(arrays.keys() | state.keys()):
         escaped_name = escape_invisible(name)  # the name comes from the parent, and is not trusted

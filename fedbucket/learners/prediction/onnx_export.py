@@ -86,11 +86,13 @@ def describe_inputs(model: TableModel, declared: FileFormat | None = None) -> It
         codes = _list_missing_codes(declared, name)
         if isinstance(column, Numeric):
             unit = f" in {column.unit}" if column.unit else ""
-            if (in_file.factor, in_file.offset) != (1, 0):
+            if in_file.factor != 1 or in_file.offset != 0:
                 unit = f" in the site's unit (the graph computes value × {in_file.factor:g} + {in_file.offset:g})"
             accepted = f"float64{unit}; NaN is missing"
         elif isinstance(column, Category):
-            levels = ", ".join(map(repr, dict.fromkeys([*(in_file.levels or ()), *column.levels])))
+            site_levels = in_file.levels or ()
+            distinct_levels = dict.fromkeys([*site_levels, *column.levels])
+            levels = ", ".join(map(repr, distinct_levels))
             cases = " (also in lower, upper or title case)" if accepts_other_spellings else ""
             accepted = f"string, one of {levels}{cases}; other spellings may count as an unknown category"
         else:
@@ -125,14 +127,14 @@ def _parse_column(
 ) -> str:
     """Add the nodes that parse an input. They give level indices, numbers or ordinal days, by the column's kind."""
     if isinstance(column, Category):
-        spellings = _list_spellings(name, column, version, declared)
-        return graph.look_up(graph.strip(name), spellings, default=len(column.levels))
+        index_by_spelling = _index_spellings(name, column, version, declared)
+        return graph.look_up(graph.strip(name), index_by_spelling, default=len(column.levels))
     in_file = declared.column(name)
     codes = _list_missing_codes(declared, name)
     if isinstance(column, Numeric):
         thousands = thousands_mark(declared, name)
         values = _replace_missing_codes(graph, name, [parse_number(code, thousands) for code in codes])
-        if (in_file.factor, in_file.offset) != (1, 0):
+        if in_file.factor != 1 or in_file.offset != 0:
             values = graph.op("Add", graph.op("Mul", values, float(in_file.factor)), float(in_file.offset))
         return graph.op("Where", graph.op("IsInf", values), np.nan, values)
 
@@ -157,8 +159,21 @@ def _replace_missing_codes(graph: Graph, values: str, codes: Sequence[float]) ->
     return values
 
 
-def _list_spellings(name: str, column: Category, version: int, declared: FileFormat) -> dict[str, int]:
-    """Map each accepted spelling of a level to the level's index.
+def _index_spellings(name: str, column: Category, version: int, declared: FileFormat) -> dict[str, int]:
+    """Map each accepted spelling to its level's index, by parsing the spellings as `predict` parses a column."""
+    spellings = _list_spellings(name, column, version, declared)
+    if version > 1:
+        block = RawBlock({name: RawColumn(spellings)}, separator="")
+        parsed = parse_raw({name: column}, block, declared)
+        indices = parse_level_indices(column, parsed[name])
+    else:
+        indices = parse_level_indices(column, spellings)
+    unknown_index = len(column.levels)  # the index of a text that matches no level
+    return {text: index for text, index in zip(spellings, indices.tolist(), strict=True) if index < unknown_index}
+
+
+def _list_spellings(name: str, column: Category, version: int, declared: FileFormat) -> list[str]:
+    """Return the texts that may stand for a level or for a missing value, sorted.
 
     The graph can only look texts up, so the spellings are enumerated. They include "1.0" to "1.000000" for the level
     "1". Schema version 2 adds lower, upper and title case, each in the Unicode forms NFC and NFD.
@@ -173,20 +188,13 @@ def _list_spellings(name: str, column: Category, version: int, declared: FileFor
         letter_choices = zip(text, text.upper(), strict=True)
         spellings.update("".join(letters) for letters in product(*letter_choices))
 
-    cells: Sequence[str] = sorted(spellings)
     if version > 1:
         _, indices_by_key = index_levels(column.levels)
         spellings |= indices_by_key.keys()
         for text in list(spellings):
             for variant in (text, text.lower(), text.upper(), text.title(), text.capitalize()):
                 spellings |= {normalize("NFC", variant), normalize("NFD", variant)}
-        # Parse each spelling as `predict` would, so that the graph gives it the same level.
-        block = RawBlock({name: RawColumn(sorted(spellings))}, separator="")
-        parsed = parse_raw({name: column}, block, declared)
-        cells = parsed[name]  # still iterates as the texts, but also carries their parsed levels
-    indices = parse_level_indices(column, cells).tolist()
-    unknown_index = len(column.levels)  # the index of a text that matches no level
-    return {text: index for text, index in zip(cells, indices, strict=True) if index < unknown_index}
+    return sorted(spellings)
 
 
 def within_agreed_range(graph: Graph, column: Numeric | Date, values: str, fill: float) -> tuple[str, str]:

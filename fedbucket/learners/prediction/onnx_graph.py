@@ -49,7 +49,9 @@ class Graph:
 
     def strip(self, texts: str) -> str:
         """Return texts of shape (n,) without spaces at either end."""
-        parts = self._split(texts, widest="x", maxsplit=0)  # splitting at whitespace also strips it
+        # ONNX has no operator for this, but StringSplit strips whitespace even if it makes no split.
+        one_part_text = "x"
+        parts = self._split(texts, widest=one_part_text, maxsplit=0)
         return self._part(parts, 0)
 
     def partition(self, texts: str, separator: str) -> tuple[str, str]:

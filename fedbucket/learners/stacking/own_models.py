@@ -141,7 +141,8 @@ def fit_pooled_boosting(table: Table, sites: Sequence[tuple[Columns, Indices]], 
 def _choose_folds(persons: Indices) -> list[tuple[Indices, Indices]]:
     """Return the training and validation indices of as many folds as it takes to validate `_ENOUGH_ROWS` rows."""
     folds = split_folds(persons, _FOLDS)
-    needed_folds = math.ceil(_ENOUGH_ROWS * _FOLDS / len(persons))  # `persons` has one entry per row
+    num_rows = len(persons)
+    needed_folds = math.ceil(_ENOUGH_ROWS * _FOLDS / num_rows)  # each fold validates about num_rows / _FOLDS rows
     return folds[:needed_folds]
 
 

@@ -65,6 +65,7 @@ class StatisticsKind(ReportKind):
         statistics = read_statistics(store, self, round_)
         if statistics is None:
             return {}
+        # Repeat these fields at the top level, where other kinds of study have them too.
         common_names: list[str] = ["eligible", "row_flow", "tables"]
         common_fields = {name: statistics[name] for name in common_names if name in statistics}
         return {"statistics": statistics, **common_fields}
@@ -100,8 +101,7 @@ class CountsKind(ReportKind):
         sites = read_sites(state, self.settings.roster)
         total = read_count(state)
         answered = {site: site_state for site, site_state in sites.items() if site_state is not None}
-        # A site that did not answer has the count None.
-        counts = dict.fromkeys(sites) | {site: read_count(site_state) for site, site_state in answered.items()}
+        counts = {site: read_count(answered[site]) if site in answered else None for site in sites}
         persons = None
         # Persons are counted beside rows only without differential privacy.
         if self.table.person and not self.settings.uses_dp:
@@ -109,7 +109,7 @@ class CountsKind(ReportKind):
             persons[ALL_SITES] = read_persons(state)
 
         fields = describe_counts(counts, total, self.unit, self.table.outcome, persons)
-        fields["reading"] = f"{self.describe().model}."
+        fields["reading"] = f"{self.describe().model}."  # the study's headline, as a sentence
         flow = self.describe_rows(store, round_, state, {"used": total}, used=counts)
         return fields | flow | {"tables": [*fields["tables"], *flow["tables"]]}
 

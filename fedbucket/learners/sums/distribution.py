@@ -28,6 +28,8 @@ _ABSOLUTE_EXTENSIONS = 10.0 ** np.arange(-2, 7)  # distances of new outer edges,
 MAX_NEW_CELLS = 2 * len(_ABSOLUTE_EXTENSIONS)  # the most cells that one refinement adds outside its cuts
 _MIN_NOISE_SD = 1e-6  # in rows: stands in for no noise, so that one formula serves both cases
 _MIN_MASS = _MIN_NOISE_SD**2  # in rows: keeps estimates positive, and is negligible beside even the smallest noise
+_NEGLIGIBLE_ROWS = 0.01  # a tail with so little mass is negligible even without noise
+_CERTAIN_SDS = 10  # a count this many standard deviations from 0 leaves no doubt whether its bin is occupied
 _CANDIDATE_SIZES = 24  # the number of grid points in the log-uniform prior on an occupied bin's row count
 
 
@@ -55,9 +57,11 @@ class Distribution:
         """Return at most `bins` + 1 round numbers that divide the rows about evenly, with more cuts in sparse tails."""
         # Bins of equal mass would leave few cuts in the tails. Blend in √(mass × width), which favours wide cells.
         spread = np.sqrt(self.mass * np.diff(self.edges))
-        blended_cdf = _cumulative(
-            (1 - _SPREAD_WEIGHT) * self.mass / self.mass.sum() + _SPREAD_WEIGHT * spread / spread.sum()
-        )
+        mass_part = (1 - _SPREAD_WEIGHT) * self.mass / self.mass.sum()
+        spread_part = _SPREAD_WEIGHT * spread / spread.sum()
+        blended_cdf = _cumulative(mass_part + spread_part)
+
+        # Each cut is a round number from a small interval around its ideal position.
         shares = np.linspace(0, 1, bins + 1)
         lows = np.interp(shares - _CUT_TOLERANCE / bins, blended_cdf, self.edges)
         highs = np.interp(shares + _CUT_TOLERANCE / bins, blended_cdf, self.edges)
@@ -80,7 +84,7 @@ class Distribution:
         expected = np.maximum(np.diff(self.rows_below(cuts)), _MIN_MASS)
         edges = np.union1d(self.edges, cuts)
         cell_starts = edges[:-1]
-        last_cut_before = np.searchsorted(cuts, cell_starts, "right") - 1
+        last_cut_before = np.searchsorted(cuts, cell_starts, side="right") - 1
         bin_of_cell = np.clip(last_cut_before, 0, len(expected) - 1)
         factors = denoise_counts(inner_counts, expected, noise_sd) / expected
         mass = np.diff(self.rows_below(edges)) * factors[bin_of_cell]
@@ -122,7 +126,7 @@ def from_grid(grid: Floats, counts: Floats, noise_sd: float, rows: int) -> Distr
         candidates = np.where(is_zero, 0.0, occupancy)
         is_occupied |= (candidates == candidates.max()) & (candidates > _MIN_FALLBACK_OCCUPANCY)
     # The bin on each side of an occupied bin gets mass too. Exact zeros imply no nearby values, so skip their bin.
-    occupied_nearby = np.convolve(is_occupied & ~is_zero, np.ones(3), "same")  # counted over a window of three bins
+    occupied_nearby = np.convolve(is_occupied & ~is_zero, np.ones(3), mode="same")  # in a window of three bins
     is_neighbour = occupied_nearby > 0
     has_mass = is_occupied | is_neighbour
 
@@ -164,8 +168,10 @@ def occupied_span(counts: Floats, noise_sd: float) -> tuple[int, int]:
 
 
 def _count_leading_empty_bins(counts: Floats, noise_sd: float) -> int:
-    thresholds = _SIGNIFICANT_SDS * noise_sd * np.sqrt(np.arange(1, len(counts) + 1))  # for sums of 1, 2, … bins
-    is_significant = (counts > thresholds[0]) | (np.cumsum(counts) > thresholds)
+    bin_threshold = _SIGNIFICANT_SDS * noise_sd
+    summed_bins = np.arange(1, len(counts) + 1)
+    total_thresholds = bin_threshold * np.sqrt(summed_bins)  # the noise in a sum of n bins grows as √n
+    is_significant = (counts > bin_threshold) | (np.cumsum(counts) > total_thresholds)
     return int(np.argmax(is_significant))  # the first significant bin; 0 if there is none
 
 
@@ -203,8 +209,9 @@ def _likelihood_ratios(counts: Floats, noise_sd: float, rows: int) -> Floats:
     sizes = np.geomspace(noise_sd, max(rows, 2 * noise_sd), _CANDIDATE_SIZES)
     relative_gap = math.log(sizes[1] / sizes[0])
     sds = np.hypot(noise_sd, sizes * relative_gap)  # widened to cover the gaps between the sizes
-    z_if_empty = np.clip(counts / noise_sd, -10, 10)[:, None]  # beyond these limits, the answer is certain
-    z_if_occupied = (z_if_empty * noise_sd - sizes) / sds  # shape (bins, sizes)
+    z_if_empty = np.clip(counts / noise_sd, -_CERTAIN_SDS, _CERTAIN_SDS)[:, None]
+    clipped_counts = z_if_empty * noise_sd
+    z_if_occupied = (clipped_counts - sizes) / sds  # shape (bins, sizes)
     # The ratio of two normal densities at the count: N(size, sd²) if occupied, over N(0, noise_sd²) if empty.
     ratios_by_size = noise_sd / sds * np.exp((z_if_empty**2 - z_if_occupied**2) / 2)
     return np.asarray(ratios_by_size.mean(axis=1))
@@ -240,7 +247,8 @@ def _positive_normal_mean(centre: float) -> float:
 
 def _trim(edges: Floats, mass: Floats, noise_sd: float) -> Distribution:
     """Return the distribution without the outer cells whose mass is negligible."""
-    negligible = min(max(noise_sd / 2, 0.01), mass.sum() / 50)  # half the noise, but at most 2 % of the rows
+    undetectable_mass = max(noise_sd / 2, _NEGLIGIBLE_ROWS)
+    negligible = min(undetectable_mass, mass.sum() / 50)  # trim at most 2 % of the rows from each end
     mass_up_to = np.cumsum(mass)
     mass_from = np.cumsum(mass[::-1])[::-1]
     inner_cells = np.flatnonzero((mass_up_to > negligible) & (mass_from > negligible))

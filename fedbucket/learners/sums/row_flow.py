@@ -114,7 +114,8 @@ class FlowCountingLearner(SumLearner):
         rounds = list(self.learner.plan)
         for round_ in self._counting_rounds:
             planned = rounds[round_]
-            # `undeclared` exempts the counts from the parent's check of an upload's norm against the declared rows.
+            # The parent checks an upload's norm against the number of rows that the site declared. That number may
+            # omit the left-out rows, so `undeclared` exempts the counts from the check.
             rounds[round_] = replace(planned, size=planned.size + len(FATES), undeclared=len(FATES))
         return tuple(rounds)
 
@@ -142,7 +143,9 @@ class FlowCountingLearner(SumLearner):
         return np.append(fit_sum, self._max_row_norm * self._count_weights * counts)
 
     def finish_sum(self, round_: int, total: Floats) -> Floats:
-        fit_sum, counts = np.split(total, [self.learner.plan[round_].size])
+        fit_size = self.learner.plan[round_].size
+        fit_sum = total[:fit_size]
+        counts = total[fit_size:]
         return np.append(self.learner.finish_sum(round_, fit_sum), counts)
 
     def advance(self, round_: int, state: State, total: Total | None) -> State:

@@ -125,6 +125,7 @@ class ValidationKind(ReportKind):
         return Description(headline, tuple(details), notices)
 
     def list_splits(self) -> list[SplitBy]:
+        """Return the divisions of the rows whose sizes a site reviews: by group, by outcome, and by both."""
         by = section_of(self.table).by
         splits = []
         if by:
@@ -144,17 +145,18 @@ class ValidationKind(ReportKind):
         sites: dict[str, Findings | None] = {}
         for site, site_state in read_sites(state, self.settings.roster).items():
             sites[site] = None if site_state is None else learner.report(site_state)
+        group_labels = self._name_groups(learner.groups)
         results = ValidationResults(
             overall=learner.report(state),
             sites=sites,
-            groups={name: learner.report(state, index) for index, name in self._name_groups(learner.groups).items()},
+            groups={label: learner.report(state, position) for position, label in group_labels.items()},
             unit=self.unit,
             notes=tuple(self._list_notes(state)),
             caveats=(TOO_NARROW,) if ignores_persons(self.settings) else (),
         )
 
         fields = results.to_fields()
-        fields["reading"] = f"{self.describe().model}."
+        fields["reading"] = f"{self.describe().model}."  # the study's headline, as a sentence
         fields |= store_notices(self._list_notices(state, results))
         used_by_site = {site: findings.rows.within(minimum=0) for site, findings in sites.items() if findings}
         flow = self.describe_rows(store, round_, state, {"used": results.overall.rows.within(minimum=0)}, used_by_site)
@@ -228,7 +230,9 @@ class ValidationKind(ReportKind):
     def _describe_overlap(self) -> Iterator[Notice]:
         """Warn if sites of this study trained the pinned model, or if its training sites are unknown."""
         pinned = section_of(self.table).model
-        trained_at = pinned.trained_at if pinned else ()
+        if pinned is None:
+            return
+        trained_at = pinned.trained_at
         if trained_at is None:
             yield Notice(
                 "training-overlap",

@@ -37,7 +37,7 @@ class FederatedCredential(ClientAssertionCredential):
 
 
 def _reduce_to_code(error: ClientAuthenticationError) -> AzureError:
-    """Return an error that keeps only the error code in the text of `error`, or a retryable error if there is none."""
+    """Return a new error with only the code that `error` mentions. If it mentions none, return a retryable error."""
     code = re.search(rf"AADSTS\d+|{NO_GOOGLE_TOKEN}|{NO_AZURE_TOKEN}", str(error))
     if code is None:
         return ServiceResponseError("an unexpected response: Entra ID may be unavailable")

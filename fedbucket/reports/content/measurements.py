@@ -135,7 +135,7 @@ def describe_run_identity(recorded: Recorded) -> dict[str, str]:
 def list_data(recorded: Recorded) -> Iterator[DataTable]:
     """Yield the content of every CSV file of a run: its settings, metrics and ledgers, and its result's own tables."""
     yield DataTable("parameters", ("name", "value"), list(format_settings(recorded.parameters).items()))
-    rows = [(point.round, point.name, point.client, point.value) for point in measurements(recorded.run)]
+    rows = [(metric.round, metric.name, metric.client, metric.value) for metric in measurements(recorded.run)]
     yield DataTable("metrics", ("round", "metric", "client", "value"), rows)
     yield DataTable("privacy", Account._fields, list_privacy_costs(recorded))
     yield from recorded.result.data

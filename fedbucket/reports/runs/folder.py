@@ -86,7 +86,8 @@ class FederationFolder:
 
     def task_path(self, client: str) -> Path:
         """Return the file of the task that `client` has agreed to."""
-        return task_file(self.client_folder, consent.require_agreement(self.clients[client], self.settings.name).task)
+        agreement = consent.require_agreement(self.clients[client], self.settings.name)
+        return task_file(self.client_folder, agreement.task)
 
     @property
     def kind(self) -> ModelKind:
@@ -100,7 +101,7 @@ class RunFolder:
 
     Attributes:
         home: the folder of another run whose private state and ledgers this run shares. Usually None.
-        named_state: the clients whose private state is the `state` named in their client.toml. The run charges
+        named_state: the settings of the clients that use the `state` named in their client.toml. The run charges
             their real ledgers. Other clients get a scratch ledger in the run's folder.
         is_lasting: whether its buckets persist after the run.
     """
@@ -169,7 +170,7 @@ class RunFolder:
         self.private.chmod(0o700)  # also for a run that an earlier version started
 
     def check_capacity(self, size: int) -> None:
-        """Check that the buckets can hold `size` bytes.
+        """Let a subclass check that its buckets can hold `size` bytes.
 
         For example, `MemoryRun` raises RunStopped if `size` exceeds this machine's memory.
         A run on disk needs no check, because it loses no data if the disk fills up.

@@ -1,6 +1,7 @@
 """The loop of `fedbucket client run` for a consortium member: poll for studies, send decisions and answer rounds.
 
-A study is *closed* once the member has recorded its end in private state. `AS_INTENDED` is the exit status 0.
+A study is *closed* once the member has recorded its end in private state. Each step of a poll returns an exit
+status, which is `AS_INTENDED` (0) on success.
 """
 
 import logging
@@ -207,7 +208,7 @@ class MemberLoop:
             if self._logged_errors.get(name) != message:
                 log.error("%s: %s; retrying at every poll", name, message)
             self._logged_errors[name] = message
-            self._problems[name] = Problem(subject=name, message=str(error), retry_at=0.0)
+            self._problems[name] = Problem(subject=name, message=str(error), retry_at=0.0)  # no waiting time
             return FAILED
         self._logged_errors.pop(name, None)  # if the error returns, log it again
         return status

@@ -57,7 +57,7 @@ def start() -> str:
     """Show the form for the earlier study with the most columns; without an earlier study, ask for a file."""
     store = open_store(current_party().source)
     names = list_consortiums(store)
-    is_consortium_known = len(names) == 1 or request.args.get("consortium")
+    is_consortium_known = len(names) == 1 or bool(request.args.get("consortium"))
     if not is_consortium_known:
         return render("choose_consortium.html", consortiums=names)
     consortium = _open_consortium()
@@ -87,11 +87,12 @@ def check() -> str | tuple[str, int]:
 
         name = read_field("new_name") or _suggest_name(consortium)
         prepared = _prepare(consortium, source, name)
-        addresses = (url_for("new_study.propose"), url_for("new_study.check"))
+        publish_url = url_for("new_study.propose")
+        edit_url = url_for("new_study.check")
         fields = [(key, value) for key, value in request.form.items(multi=True) if key != "new_name"]
         # `chosen_name` is published. `new_name` is what the user typed, possibly nothing, for a return to the form.
         fields += [("chosen_name", name), ("new_name", read_field("new_name"))]
-        return proposals.render_preview(consortium.store, prepared, addresses, fields)
+        return proposals.render_preview(consortium.store, prepared, (publish_url, edit_url), fields)
     except StoreError:
         raise
     except (FedbucketError, ValueError) as error:

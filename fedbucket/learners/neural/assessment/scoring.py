@@ -65,13 +65,15 @@ def score_constant(task: Task, module: Module, trained: Dataset[Any], dataset: D
         class_scores, _ = task.align_classes(output, batch.targets)
         log_shares = _log_shares(training_targets, classes=class_scores.shape[1])
         tally = tally_split(task, module, dataset, "cpu", constant=log_shares)
-        return ConstantScores(**dict(_score_tally(task, dataset, tally)), answer="majority class")
+        scores = _score_tally(task, dataset, tally)
+        return ConstantScores(**dict(scores), answer="majority class")
     output, target = predictions(task, module, dataset, "cpu")
     if not isinstance(output, torch.Tensor) or not isinstance(target, torch.Tensor):
         # With several outputs or targets, it is unknown which output predicts which target. The constant is then the
         # model's mean output.
         mean = map_tensors(_repeat_mean, _replace_scalars_with_nan(output))
-        return ConstantScores(**dict(_score_with_own_metrics(task, dataset, mean, target)), answer="mean")
+        scores = _score_with_own_metrics(task, dataset, mean, target)
+        return ConstantScores(**dict(scores), answer="mean")
     training_targets = _join_targets(task, trained)
     with task.blamed("a constant answer"):
         constant = _best_constant(task, output, target, training_targets)
@@ -97,7 +99,7 @@ def _replace_scalars_with_nan(output: Any) -> Any:
 
     A scalar summarises the model's output on all rows, so it would be wrong for a subset or for a constant answer.
     """
-    return map_tensors(lambda tensor: tensor if tensor.ndim else torch.tensor(math.nan), output)
+    return map_tensors(lambda tensor: torch.tensor(math.nan) if tensor.ndim == 0 else tensor, output)
 
 
 def _best_constant(
@@ -182,7 +184,8 @@ def _jackknife(examples: torch.Tensor, measure: Callable[[torch.Tensor | None], 
     # The groups are random, because rows may be sorted. The seed is fixed, because models are compared group by group.
     example_count = int(examples.max()) + 1
     order = torch.randperm(example_count, generator=torch.Generator().manual_seed(0))
-    row_groups = (order % _JACKKNIFE_GROUPS)[examples]
+    example_groups = order % _JACKKNIFE_GROUPS
+    row_groups = example_groups[examples]
     group_count = min(example_count, _JACKKNIFE_GROUPS)
     if example_count == 1:  # leaving out the only example would leave nothing to measure
         group_count = 0

@@ -88,19 +88,20 @@ def _depends_on_other_rows(operation: Callable[[Tensor], Tensor], dtype: torch.d
     even = slice(0, None, 2)
     odd = slice(1, None, 2)
     perturbed_rows = rows.copy()
-    perturbed_rows[:, odd] = np.array(_EXTREME_VALUES)[:, None, None]
+    for group, extreme_value in enumerate(_EXTREME_VALUES):
+        perturbed_rows[group, odd] = extreme_value
 
     original = _apply(operation, torch.tensor(rows, dtype=dtype, device=device)).cpu().numpy()
     perturbed = _apply(operation, torch.tensor(perturbed_rows, dtype=dtype, device=device)).cpu().numpy()
-    return not np.array_equal(original[:, even], perturbed[:, even], equal_nan=True)
+    return not np.array_equal(original[..., even, :], perturbed[..., even, :], equal_nan=True)
 
 
-def _apply(operation: Callable[[Tensor], Tensor], rows: Tensor) -> Tensor:
-    """Return the operation's results and a gradient, stacked: shape (2, all rows, width)."""
-    rows = rows.reshape(-1, _WIDTH).requires_grad_()
+def _apply(operation: Callable[[Tensor], Tensor], groups: Tensor) -> Tensor:
+    """Run all groups as one batch. Return the results and a gradient, stacked: shape (2, groups, rows, width)."""
+    rows = groups.reshape(-1, _WIDTH).requires_grad_()
     with torch.enable_grad():
         results = operation(rows)
         # Weight the columns unequally, because the plain sum of a softmax or a layer norm has a zero gradient.
         weighted = (results * torch.arange(1, _WIDTH + 1, device=rows.device)).sum()
     (gradient,) = torch.autograd.grad(weighted, rows)
-    return torch.stack([results.detach(), gradient])
+    return torch.stack([results.detach(), gradient]).reshape(2, *groups.shape)

@@ -67,8 +67,8 @@ class SiteForest:
 
     def describe(self) -> Iterator[str]:
         """Yield the summary as a sentence, if the main input has a single term."""
-        if len(self.by_term) == len(self.summaries) == 1:
-            ((term, summary),) = self.summaries.items()
+        if len(self.by_term) == 1 and self.summaries:
+            term, summary = next(iter(self.summaries.items()))
             effect = self.terms.format_effect(self.terms.per_step(term, summary.mean))
             heterogeneity = format_percent(summary.i_squared)
             yield f"Random-effects summary of {summary.sites} sites: {effect}, I² = {heterogeneity}."

@@ -109,15 +109,7 @@ def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Mode
     if (folder.path / "buckets").is_dir():
         store, name = parent_bucket(str(folder.path), federation)
         settings, model = read_newest_model(client, store, name)
-        # The holdout key depends on which privacy ledger the run has charged. A trial run spends no real budget: it
-        # charges a scratch ledger in the run's own folder.
-        has_scratch_ledger = any(folder.state(client.id).list(keys.LEDGERS))
-        if not has_scratch_ledger:  # the run has charged the real ledgers, or none
-            return _ModelToAdapt(client, settings, model)
-        if _is_emulated(folder):  # its sites took the key from their scratch ledgers
-            holdout_key = derive_holdout_key(settings, client, folder.state(client.id))
-            return _ModelToAdapt(client, settings, model, holdout_key)
-        return _ModelToAdapt(client, settings, model, folder.trial_holdout_key(client.id, settings))
+        return _ModelToAdapt(client, settings, model, _find_holdout_key(folder, client, settings))
 
     summary = read_recorded_run(str(folder.path)).fields  # a simulated run has only its results
     settings = summary.parse_settings(str(folder.summary))
@@ -126,6 +118,20 @@ def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Mode
     has_averaged_updates = set(summary.never_averaged) != set(settings.roster)
     require_usable(client, settings, has_averaged_updates)
     return _ModelToAdapt(client, settings, folder.model.read_bytes(), folder.trial_holdout_key(client.id, settings))
+
+
+def _find_holdout_key(folder: RunFolder, client: ClientSettings, settings: FederationSettings) -> bytes | None:
+    """Return the key by which a run with buckets held out the client's rows; None for the client's own key.
+
+    The key depends on which privacy ledger the run has charged. A trial run spends no real budget: it charges a
+    scratch ledger in the run's own folder.
+    """
+    has_scratch_ledger = any(folder.state(client.id).list(keys.LEDGERS))
+    if not has_scratch_ledger:  # the run has charged the real ledgers, or none
+        return None
+    if _is_emulated(folder):  # emulated sites derive the key from their scratch ledgers
+        return derive_holdout_key(settings, client, folder.state(client.id))
+    return folder.trial_holdout_key(client.id, settings)
 
 
 def _is_emulated(folder: RunFolder) -> bool:
