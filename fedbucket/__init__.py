@@ -133,9 +133,10 @@ def run(
         run = fedbucket.run("study", changes={"privacy.epsilon": 2.0})
         print(run.summary["metrics"]["federated"])
     """
+    # These are imported here, so that `import fedbucket` is fast.
     from fedbucket.extras import require_extra, wrap_user_errors
     from fedbucket.learners.kinds import kind_of
-    from fedbucket.protocol.errors import SettingsError  # imported here, so that `import fedbucket` is fast
+    from fedbucket.protocol.errors import SettingsError
     from fedbucket.reports.runs.folder import read_folder
     from fedbucket.reports.runs.run import Run, warn_of_ending
 

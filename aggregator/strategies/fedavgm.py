@@ -25,7 +25,8 @@ def optimizer(strategy: FedAvgM, model: WeightFile, before: WeightFile | None) -
 
     def advance(moments: Moments, delta: Values) -> tuple[Moments, Values]:
         """Return the new m twice: as the optimizer's state, shape (weights, 1), and as the direction of the step."""
-        velocity = strategy.momentum * moments[:, 0] + delta
+        previous_velocity = moments[:, 0]
+        velocity = strategy.momentum * previous_velocity + delta
         return velocity[:, None], velocity
 
     initial_moments = (0.0,)

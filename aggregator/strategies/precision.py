@@ -16,17 +16,14 @@ is solved for τ², which is 0 if noise alone explains the observed spread. All 
 releases.
 """
 
-from collections.abc import Sequence
-from functools import partial, reduce
+from collections.abc import Iterable, Sequence
+from functools import reduce
 from operator import add
 
 from fedbucket.protocol.privacy.noise import noise_sd
 from fedbucket.protocol.records import StoredUpdate
 from fedbucket.protocol.settings import FederationSettings
 
-# Plain left-to-right addition. The built-in `sum` of floats differs between Python versions, and `math.fsum` raises if
-# a Byzantine client's norm makes the total overflow.
-_sum = partial(reduce, add)
 # The mean takes integer weights (docs/specification/decisions/0003), so the inverse variances ("precisions") are scaled
 # to between 1 and this value.
 _MAX_WEIGHT = 2**20
@@ -60,3 +57,13 @@ def weights(settings: FederationSettings, members: Sequence[StoredUpdate], moved
     for inverse_size, noise_variance in zip(inverse_sizes, noise_variances, strict=True):
         precisions.append(1 / (heterogeneity * inverse_size + noise_variance))
     return [max(1, round(_MAX_WEIGHT * precision / max(precisions))) for precision in precisions]
+
+
+def _sum(values: Iterable[float]) -> float:
+    """Add the values from left to right.
+
+    The built-in `sum` of floats differs between Python versions, and `math.fsum` raises if a Byzantine client's norm
+    makes the total overflow.
+    """
+    total: float = reduce(add, values)
+    return total

@@ -110,5 +110,5 @@ def is_attempt_running(state: Store, federation: str, round_: int, time_limit: f
     signs_of_life += state.list(keys.checkpoints(federation, round_))
     if not any(info.is_younger_than(time_limit) for info in signs_of_life):
         return False
-    newest_sign = max(signs_of_life, key=lambda info: info.created)
+    newest_sign = max(signs_of_life, key=lambda info: info.created)  # in a tie, `max` returns the first
     return not is_shutdown_checkpoint(state, newest_sign.key)

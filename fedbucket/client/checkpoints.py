@@ -164,7 +164,7 @@ class Checkpoints:
         self._state = state
         self._federation = federation
         self._round = round_
-        self._identity = training
+        self._compute_identity = training
         self._pace = pace
         self._started_at = started_at
         self._saved_at = started_at
@@ -172,7 +172,7 @@ class Checkpoints:
 
     def with_identity(self, **training: str | Callable[[], str]) -> "Checkpoints":
         def identify() -> dict[str, str]:
-            identity = dict(self._identity())
+            identity = dict(self._compute_identity())
             for name, value in training.items():
                 identity[name] = value() if callable(value) else value
             return identity
@@ -189,7 +189,12 @@ class Checkpoints:
 
     @cached_property
     def _identifying_metadata(self) -> dict[str, str]:
-        return {"form": _FORMAT_VERSION, "federation": self._federation, "round": str(self._round), **self._identity()}
+        return {
+            "form": _FORMAT_VERSION,
+            "federation": self._federation,
+            "round": str(self._round),
+            **self._compute_identity(),
+        }
 
     def latest(self) -> Checkpoint | None:
         for key in reversed(self._list_checkpoints()):

@@ -75,8 +75,10 @@ def _compute_roc(predicted: Floats, is_event: NDArray[np.bool_]) -> tuple[tuple[
 
 
 def _compute_calibration(predicted: Floats, is_event: NDArray[np.bool_]) -> tuple[CalibrationBin, ...]:
+    """Return the predicted and the observed event rate in bins between quantiles of the predictions."""
     bin_count = int(np.clip(len(predicted) // _ROWS_PER_BIN, 1, _MAX_BINS))
-    inner_edges = np.quantile(predicted, np.linspace(0, 1, bin_count + 1)[1:-1])
+    inner_shares = np.linspace(0, 1, bin_count + 1)[1:-1]  # without 0 and 1
+    inner_edges = np.quantile(predicted, inner_shares)
     bin_indices = np.searchsorted(inner_edges, predicted)
     return tuple(
         _summarize_bin(predicted[bin_indices == index], is_event[bin_indices == index])

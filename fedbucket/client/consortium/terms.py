@@ -85,8 +85,9 @@ def study_client(member: Member, settings: FederationSettings, approval: Approva
 
 
 def _count_approved_rounds(member: Member, settings: FederationSettings, approval: Approval, opening: Opening) -> int:
-    """Return how many rounds, from the first, both this member and a quorum have approved."""
-    rounds_with_quorum = count_rounds_with_quorum(settings, (decision.rounds for decision in opening.ready.values()))
+    """Return the number of initial rounds that both this member and a quorum have approved."""
+    rounds_by_member = [decision.rounds for decision in opening.ready.values()]
+    rounds_with_quorum = count_rounds_with_quorum(settings, rounds_by_member)
     limits = [approval.rounds, rounds_with_quorum]
     if member.id in opening.ready:
         # The signed decision is a limit too. After restoring a backup that lacks the first approval, a person may have
@@ -98,16 +99,17 @@ def _count_approved_rounds(member: Member, settings: FederationSettings, approva
 def _check_opening(settings: FederationSettings, approval: Approval, opening: Opening) -> None:
     """Raise ConsentRefused unless enough confirmed members have signed that they are ready for this study."""
     signing_keys = approval.members.signing_keys if approval.members else {}
-    forged = []
+    unverified_clients = []
     for client, decision in opening.ready.items():
         is_ready = decision.answer == "ready" and client in settings.roster
         if not is_ready or not is_valid_decision(decision, client, settings, signing_keys):
-            forged.append(client)
+            unverified_clients.append(client)
 
     needed = settings.needed_to_start
     problem = None
-    if forged:
-        problem = f"has decisions or masking keys that were not signed for this study by {', '.join(forged)}"
+    if unverified_clients:
+        names = ", ".join(unverified_clients)
+        problem = f"has decisions or masking keys that were not signed for this study by {names}"
     elif len(opening.ready) < needed:
         problem = f"starts the study with {len(opening.ready)} ready sites; expected at least {needed}"
     elif not can_give_model(settings, (decision.rounds for decision in opening.ready.values())):

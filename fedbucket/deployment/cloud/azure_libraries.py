@@ -25,6 +25,7 @@ _NEEDED_PROGRAM = "torch_shm_manager"  # importing torch needs this program; the
 _UNUSED_ARROW = re.compile(r"pyarrow/(.*flight.*|libarrow_s3\..*|_s3fs\..*|libarrow_python\w*\.so(\.\d+\.\d+\.\d+)?)")
 _STRIPPED_FILES = re.compile(re.escape(LIBRARY_FOLDER) + r"(torch/lib|pyarrow)/[^/]+\.so[.\d]*")
 _ELF64_MAGIC = b"\x7fELF\x02\x01"  # the first bytes of a 64-bit little-endian ELF file
+_ELF64_HEADER_BYTES = 64
 
 
 def list_library_files(folder: Path, *, needs_torch: bool = True, is_idle: bool = False) -> Iterator[tuple[str, Path]]:
@@ -68,10 +69,11 @@ def strip_symbols(name: str, content: bytes) -> bytes:
             end = max(end, offset + length)
     except struct.error:
         raise SettingsError(name, ["is damaged: run deploy/azure-libraries.sh again"]) from None
-    # The section headers are cut off, so zero the header fields that point to them: e_shoff (bytes 40 to 47), and
-    # e_shnum and e_shstrndx (bytes 60 to 63).
-    header = content[:40] + bytes(8) + content[48:60] + bytes(4)
-    return b"".join([header, memoryview(content)[64:end]])
+    # The section headers are cut off, so zero the header fields that point to them.
+    header = bytearray(content[:_ELF64_HEADER_BYTES])
+    header[40:48] = bytes(8)  # e_shoff
+    header[60:64] = bytes(4)  # e_shnum and e_shstrndx
+    return b"".join([header, memoryview(content)[_ELF64_HEADER_BYTES:end]])
 
 
 def _is_needed(name: PurePath) -> bool:

@@ -168,9 +168,13 @@ class Participation:
     def once(self) -> int:
         """Poll once, and return an exit status that describes the client's own latest answers.
 
-        The status is `NOT_AVERAGED` if, in any federation, the client's latest answer skipped the round or was
-        rejected, or the newest ticket reports that it was not averaged. If a federation has ended in failure, the
-        status is `outcome_status`.
+        The status is the first of these that applies, or else `AS_INTENDED`:
+
+        - `FAILED`, if the poll met an error.
+        - `PAUSED`, if training paused or the process is shutting down.
+        - `outcome_status`, if a federation did not end as intended.
+        - `NOT_AVERAGED`, if the client's latest answer in any federation skipped the round, was rejected, or was left
+          out of the average.
         """
         self._was_interrupted = False
         federations = list(self._active)
@@ -268,7 +272,8 @@ class Participation:
         answer = None
         if newest is not None:
             client = self._client_for_attempt(name, newest)
-            answer = sweep_federation(client, agreement, logs_waiting=name not in self._failed)
+            failed_earlier = name in self._failed
+            answer = sweep_federation(client, agreement, logs_waiting=not failed_earlier)
         self._table_errors.pop(name, None)
 
         if answer is not None:
@@ -410,7 +415,7 @@ class Participation:
         """Raise LedgerError if the agreement allows DP but the client has no ledger."""
         allows_privacy = any(mechanism != "none" for mechanism in agreement.mechanisms)
         if allows_privacy and not self._has_ledger:
-            Ledger(self._client.state, self._client.settings.dataset).read()
+            Ledger(self._client.state, self._client.settings.dataset).read()  # raises if the ledger is missing
             self._has_ledger = True
 
 
@@ -434,8 +439,8 @@ def describe_spending(client: Client, settings: FederationSettings, *, after_upd
     spent = epsilon_of_repeated(events, budget.delta)
     spent_if_unmasked = epsilon_of_repeated_without_masks(events, budget.delta)
 
-    terms = f"({budget.in_words}){if_masks_fail(spent_if_unmasked, budget.in_words)}"
-    total = f"; ε = {spent:.4g} of {budget.epsilon:g} is spent on {dataset!r} {terms}"
+    unmasked_note = if_masks_fail(spent_if_unmasked, budget.in_words)
+    total = f"; ε = {spent:.4g} of {budget.epsilon:g} is spent on {dataset!r} ({budget.in_words}){unmasked_note}"
     return "; ".join([total, *describe_caveats(client.state, snapshot, chain, budget.delta)])
 
 

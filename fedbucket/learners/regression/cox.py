@@ -33,8 +33,9 @@ def partial_likelihood(
         return PartialLikelihood(0.0, np.zeros((len(weights), len(weights))), np.zeros_like(matrix))
     matrix = matrix - matrix.mean(axis=0)  # centring leaves the likelihood unchanged, and reduces cancellation error
     linear = matrix @ weights
-    linear = np.maximum(linear - linear.max(), -_LOG_SPAN)
-    hazards = np.exp(linear)
+    # Only ratios of hazards matter, so the largest hazard is scaled to 1, which prevents overflow.
+    log_hazards = np.maximum(linear - linear.max(), -_LOG_SPAN)
+    hazards = np.exp(log_hazards)
 
     # Sort the events by time, and group the tied ones. `group` has each event's index in `event_times`.
     event_rows = event_rows[np.argsort(times[event_rows], kind="stable")]
@@ -59,15 +60,15 @@ def partial_likelihood(
     totals = at_risk[group] - departed[:, None] * tied_totals[group]
     s0 = totals[:, :1]
     s1 = totals[:, 1:]
-    means = s1 / s0  # x̄
-    log_likelihood = float(linear[event_rows].sum() - np.log(s0[:, 0]).sum())
+    means = s1 / s0  # x̄, the hazard-weighted mean of the inputs in each event's risk set
+    log_likelihood = float(log_hazards[event_rows].sum() - np.log(s0[:, 0]).sum())
 
     # Accumulate the baseline hazard dΛ = 1 / S₀ (column 0) and x̄·dΛ over each row's time at risk.
     increments = np.column_stack([np.ones(len(event_rows)), means]) / s0
     before_first_event = np.zeros(increments.shape[1])
     by_time = np.vstack([before_first_event, np.cumsum(sum_ties(increments), axis=0)])
     cumulative = by_time[last_time_number]
-    # At its own event time, a row is at risk only with the weight 1 − departed, so take back the rest.
+    # At its own event time, a row is at risk only with the weight 1 − departed, so subtract the excess.
     cumulative[event_rows] -= sum_ties(departed[:, None] * increments)[group]
     expected = hazards[:, None] * cumulative
     expected_events = expected[:, :1]  # Σ hazard·dΛ

@@ -8,7 +8,7 @@ from fedbucket.learners.statistics.baseline_cells import UNNAMED, BaselineTable
 Differences = dict[tuple[str, str, str], float | None]
 """Standardised differences (second group minus first), keyed by a line's column, statistic and level.
 
-A difference is None if neither group varies.
+A difference is None if neither group varies, or if a group has no estimate.
 """
 
 
@@ -17,8 +17,10 @@ def find_compared_groups(baseline: BaselineTable) -> list[int]:
     # Group 0 is normally "all", the total of the others. A table by site has a site's name there, and is not compared.
     if not baseline.exact or baseline.by is None or baseline.groups[0] != "all":
         return []
-    unnamed = (*UNNAMED, "(missing)")
-    indices = [index for index, name in enumerate(baseline.groups) if index > 0 and not name.endswith(unnamed)]
+    catch_all_suffixes = (*UNNAMED, "(missing)")
+    indices = [
+        index for index, name in enumerate(baseline.groups) if index > 0 and not name.endswith(catch_all_suffixes)
+    ]
     return indices if len(indices) == 2 else []
 
 
@@ -49,8 +51,9 @@ def standardise_differences(baseline: BaselineTable) -> Differences:
 
 
 def _bernoulli_variance(share: float) -> float:
-    is_constant = not 1e-12 < share < 1 - 1e-12  # the share is 0 or 1, up to rounding error
-    return 0.0 if is_constant else share * (1 - share)
+    if 1e-12 < share < 1 - 1e-12:
+        return share * (1 - share)
+    return 0.0  # the share is 0 or 1, up to rounding error
 
 
 def list_data(differences: Differences) -> list[DataTable]:

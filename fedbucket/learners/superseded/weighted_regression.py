@@ -69,7 +69,7 @@ class PrivateLearner(SumLearner):
         self._table = study.table
         self._design = Design(study.table)
         self._sums = PrivateSums(self._design)
-        self._terms = len(self._design.terms)
+        self._term_count = len(self._design.terms)
         unscaled = {name: self._design.numbers[name] for name in study.table.unscaled}
         self._ranges = RangeFinder(study, unscaled, _RANGES_SHARE)
         self._first_fit = study.table.range_rounds + 1  # the Gram round follows the range rounds
@@ -88,13 +88,13 @@ class PrivateLearner(SumLearner):
         for shares in self._budgets:
             size = sum(shares.sizes(self._sums.parameters))
             fits.append(SumRound(FIT, size, rest * sum(shares)))
-        gram = SumRound("gram", packed_size(self._terms) + _TOTALS, rest * _GRAM_ROUND_SHARE)
+        gram = SumRound("gram", packed_size(self._term_count) + _TOTALS, rest * _GRAM_ROUND_SHARE)
         return (*ranges, gram, *fits, *curves)
 
     @cached_property
     def _budgets(self) -> list[RoundShares]:
         """The budget of each part of each fitting round, as a share of what remains after the ranges and the curves."""
-        information_rounds = range(0, self._early_rounds, 2)
+        information_rounds = range(0, self._early_rounds, 2)  # every other early round measures the information
         budgets = []
         for index in range(self._early_rounds):
             information = 0.0
@@ -113,10 +113,10 @@ class PrivateLearner(SumLearner):
     def initial_state(self) -> State:
         size = self._sums.parameters
         fit_tensors = {
-            "fit.whitening": np.eye(self._terms) / self._sums.typical_norm,
+            "fit.whitening": np.eye(self._term_count) / self._sums.typical_norm,
             "fit.weights": np.zeros(size),
             "fit.cap": np.ones(1),
-            "fit.information": np.eye(size) * self.study.rows / self._terms,
+            "fit.information": np.eye(size) * self.study.rows / self._term_count,
             "fit.verdict": np.array([float(FitStatus.INCOMPLETE)]),
             "fit.late": np.array([0.0, 0.0, 1.0]),  # the rounds, noise variance and coverage: see `WeightedState`
         }
@@ -166,43 +166,55 @@ class PrivateLearner(SumLearner):
         return {**state, "design.centres": centres, "design.scales": scales}
 
     def _initialize_fit(self, state: State, total: Total) -> State:
-        """Return the whitening that gives rows a norm of about 1, and the fit of the intercept alone."""
+        """Return the fit's starting point from the Gram round: the whitening, and a model with only an intercept."""
         # Clients scale each part of the sum by the square root of its share, so undo that.
-        gram = unpack_symmetric(total.values[:-_TOTALS], self._terms) / np.sqrt(GRAM_SHARE)
+        gram = unpack_symmetric(total.values[:-_TOTALS], self._term_count) / np.sqrt(GRAM_SHARE)
         counted_rows, response, exposure = total.values[-_TOTALS:] / np.sqrt(TOTAL_SHARE)
         noise_sd = total.noise_sd / np.sqrt(TOTAL_SHARE)
         rows = max(counted_rows, 3 * noise_sd, 1.0)  # noise can make the count tiny or negative, and it is a divisor
-
-        eigenvalues, eigenvectors = np.linalg.eigh(gram)
-        noise_norm = _spectral_norm(total.noise_sd / np.sqrt(GRAM_SHARE), self._terms)
-        eigenvalues = _denoise(eigenvalues, noise_norm) + 1e-9 * rows  # above 0 even without noise
-        variances = eigenvalues * self._sums.typical_norm**2 / rows  # clients divide each row by `typical_norm`
-        # Give each direction the mean square 1 / terms, so that a row's squares add up to about 1.
-        whitening = eigenvectors / np.sqrt(variances * self._terms) @ eigenvectors.T
+        whitening = self._compute_whitening(gram, total.noise_sd / np.sqrt(GRAM_SHARE), rows)
 
         intercept, mean = self._fit_intercept(state, response, max(exposure, noise_sd, 1e-9), rows, noise_sd)
         weights = np.zeros(self._sums.parameters)
-        coefficients = intercept * np.eye(self._terms)[0]  # term 0 is the intercept, and all slopes are 0
-        weights[: self._terms] = np.linalg.solve(whitening, coefficients)
+        intercept_only = np.eye(self._term_count)[0]  # 1 for the intercept, which is term 0, and 0 for every slope
+        coefficients = intercept * intercept_only
+        weights[: self._term_count] = np.linalg.solve(whitening, coefficients)
 
-        # Estimate the trace of one row's information under the model without inputs. For a whitened row of norm 1, it
-        # is the response's variance times the row's weight, and that weight is 1 / the largest possible residual.
-        family = self._table.family
-        if family is None:  # a survival model
-            # The variance is the cumulative hazard H = exp(intercept), and the largest residual is max(H, 1).
-            # Their ratio is min(H, 1).
-            trace = float(np.exp(min(intercept, 0)))
-        else:
-            trace = float((families.variance_of(family, mean) / self._sums.largest_residual(mean))[0])
-        family_factor = 0.5 if family == "binomial" else 1
+        trace = self._estimate_row_trace(intercept, mean)
+        family_factor = 0.5 if self._table.family == "binomial" else 1
         _, largest_response = self._sums.response_range
         return {
             "fit.whitening": whitening,
             "fit.weights": weights,
             "fit.cap": np.clip(np.sqrt([trace * _LARGEST_TRACE * family_factor]), *CAPS),
-            "fit.information": np.eye(self._sums.parameters) * rows * trace / self._terms,
+            "fit.information": np.eye(self._sums.parameters) * rows * trace / self._term_count,
             "model.counts": np.array(FitCounts(counted_rows, responses=response * largest_response)),
         }
+
+    def _compute_whitening(self, gram: Floats, noise_sd: float, rows: float) -> Floats:
+        """Return the whitening matrix: a scaled inverse square root of the denoised Gram matrix."""
+        eigenvalues, eigenvectors = np.linalg.eigh(gram)
+        noise_norm = _spectral_norm(noise_sd, self._term_count)
+        eigenvalues = _denoise(eigenvalues, noise_norm) + 1e-9 * rows  # above 0 even without noise
+        variances = eigenvalues * self._sums.typical_norm**2 / rows  # clients divide each row by `typical_norm`
+        # Give each direction the mean square 1 / terms, so that a row's squares add up to about 1.
+        scaled_eigenvectors = eigenvectors / np.sqrt(variances * self._term_count)
+        whitening: Floats = scaled_eigenvectors @ eigenvectors.T
+        return whitening
+
+    def _estimate_row_trace(self, intercept: float, mean: Floats) -> float:
+        """Estimate the trace of one row's information under the model without inputs.
+
+        For a whitened row of norm 1, the trace is the response's variance times the row's weight. That weight is
+        1 / the largest possible residual.
+        """
+        family = self._table.family
+        if family is None:  # a survival model
+            # The variance is the cumulative hazard H = exp(intercept), and the largest residual is max(H, 1).
+            # Their ratio is min(H, 1).
+            return float(np.exp(min(intercept, 0)))
+        (trace,) = families.variance_of(family, mean) / self._sums.largest_residual(mean)
+        return float(trace)
 
     def _fit_intercept(
         self, state: State, response: float, exposure: float, rows: float, noise_sd: float
@@ -225,15 +237,15 @@ class PrivateLearner(SumLearner):
 
     def _fit(self, round_: int, state: State, total: Total) -> State:
         """Return the state after one Newton step. The last round also estimates the covariance."""
-        parts = self._shares_of_round(round_)
+        shares = self._shares_of_round(round_)
         full_total = total.extrapolated
         size = self._sums.parameters
-        score, information, meat, dispersion_sums = _split_sums(full_total.values, parts, size)
+        score, information, meat, dispersion_sums = _split_sums(full_total.values, shares, size)
         is_late = round_ - self._first_fit >= self._early_rounds
         state = dict(state)
-        if parts.information:
+        if shares.information:
             state |= self._read_information(
-                state, information, full_total.noise_sd / np.sqrt(parts.information), is_late
+                state, information, full_total.noise_sd / np.sqrt(shares.information), is_late
             )
 
         fit = WeightedState(state)
@@ -241,7 +253,7 @@ class PrivateLearner(SumLearner):
         inverse = np.linalg.pinv(fit.information + penalty, hermitian=True)
         penalized_score = score - penalty @ fit.weights
         step = inverse @ penalized_score
-        score_sd = full_total.noise_sd / np.sqrt(parts.score)
+        score_sd = full_total.noise_sd / np.sqrt(shares.score)
         if not is_late:
             return state | {"fit.weights": fit.weights + self._damp(step, penalized_score, score_sd)}
 
@@ -252,9 +264,9 @@ class PrivateLearner(SumLearner):
             "fit.weights": fit.weights + step / late_rounds,
             "fit.late": np.array([late_rounds, noise_variance, min(fit.late_coverage, total.coverage)]),
         }
-        if parts.meat:  # only the last round measures it
-            if parts.dispersion:
-                dispersion = _estimate_dispersion(dispersion_sums, full_total.noise_sd / np.sqrt(parts.dispersion))
+        if shares.meat:  # only the last round measures it
+            if shares.dispersion:
+                dispersion = _estimate_dispersion(dispersion_sums, full_total.noise_sd / np.sqrt(shares.dispersion))
             else:
                 dispersion = 1.0
             state |= self._estimate_covariance(
@@ -267,7 +279,7 @@ class PrivateLearner(SumLearner):
         noise_share = len(score) * score_sd**2 / max(float(score @ score), 1e-300)
         step = step * max(_MIN_STEP_FACTOR, 1 - noise_share)
         # A whitened term has the mean square 1 / terms, so this is the typical change in a row's linear predictor.
-        length = float(np.linalg.norm(step) / np.sqrt(self._terms))
+        length = float(np.linalg.norm(step) / np.sqrt(self._term_count))
         return step / max(1.0, length / _LONGEST_STEP)
 
     def _read_information(self, state: State, packed: Floats, noise_sd: float, is_late: bool) -> dict[str, Floats]:
@@ -282,14 +294,14 @@ class PrivateLearner(SumLearner):
         eigenvalues, eigenvectors = np.linalg.eigh(measured)
         if not is_late:
             eigenvalues = np.maximum(eigenvalues, 0) + noise_norm / 2
-            return {"fit.information": eigenvectors * eigenvalues @ eigenvectors.T}
+            return {"fit.information": _rebuild_matrix(eigenvalues, eigenvectors)}
 
         eigenvalues = np.maximum(eigenvalues, noise_norm / 2)
-        smallest_eigenvalue = np.linalg.eigvalsh(measured[: self._terms, : self._terms])[0]
-        is_clear = smallest_eigenvalue > _spectral_norm(cap * noise_sd, self._terms)
-        verdict = FitStatus.CONVERGED if is_clear else FitStatus.TOO_NOISY
+        smallest_eigenvalue = np.linalg.eigvalsh(measured[: self._term_count, : self._term_count])[0]
+        is_above_noise = smallest_eigenvalue > _spectral_norm(cap * noise_sd, self._term_count)
+        verdict = FitStatus.CONVERGED if is_above_noise else FitStatus.TOO_NOISY
         return {
-            "fit.information": eigenvectors * eigenvalues @ eigenvectors.T,
+            "fit.information": _rebuild_matrix(eigenvalues, eigenvectors),
             "fit.verdict": np.array([float(verdict)]),
         }
 
@@ -303,7 +315,7 @@ class PrivateLearner(SumLearner):
         # PIECE_SCALE × weight, and the ridge penalises the square of that change. The 1 keeps a ridge at low noise.
         penalty = np.eye(self._sums.parameters) * _PIECE_RIDGE * PIECE_SCALE**2 * (1 + self.study.noise_sd)
         slopes = fit.whitening[1:]  # maps the whitened weights to all coefficients except the intercept
-        penalty[: self._terms, : self._terms] = ridge * slopes.T @ slopes
+        penalty[: self._term_count, : self._term_count] = ridge * slopes.T @ slopes
         return penalty
 
     def _estimate_covariance(
@@ -316,16 +328,17 @@ class PrivateLearner(SumLearner):
         """
         fit = WeightedState(state)
         # Clients multiply the meat by least_bound / cap, so that each row adds a norm of at most 1. Undo that.
+        # `least_bound` is 1 / the largest weight that a row can have.
         unscaled_meat = meat * fit.cap / self._sums.least_bound
         # If clients were absent, the score was extrapolated from a share of the rows, which raises its variance.
         sampling_covariance = unscaled_meat / fit.late_coverage
         eigenvalues, eigenvectors = np.linalg.eigh(sampling_covariance)
         noise_variance = fit.late_noise_variance / fit.late_rounds**2  # of the mean of the late scores
-        score_covariance = eigenvectors * (np.maximum(eigenvalues, 0) + noise_variance) @ eigenvectors.T
-        bread = fit.whitening @ inverse[: self._terms]  # shape (terms, parameters)
+        score_covariance = _rebuild_matrix(np.maximum(eigenvalues, 0) + noise_variance, eigenvectors)
+        bread = fit.whitening @ inverse[: self._term_count]  # shape (terms, parameters)
         covariance = bread @ score_covariance @ bread.T
 
-        last_step = np.abs(fit.whitening @ step[: self._terms])
+        last_step = np.abs(fit.whitening @ step[: self._term_count])
         # Allow each coefficient one standard error, plus six standard deviations of this round's noise in its step.
         allowed_step = np.sqrt(np.diag(covariance)) + 6 * score_sd * np.linalg.norm(bread, axis=1)
         status = fit.verdict
@@ -338,23 +351,23 @@ class PrivateLearner(SumLearner):
 
     def _estimate_blur(self, fit: WeightedState, inverse: Floats) -> float:
         """Return the root mean square of the noise in the linear predictors."""
-        inverse_norm = np.linalg.norm(inverse[: self._terms, : self._terms])
+        inverse_norm = np.linalg.norm(inverse[: self._term_count, : self._term_count])
         # The mean late score has noise of SD √late_noise_variance / late_rounds. `inverse_norm` converts that to the
         # norm of the noise in the weights, and 1 / √terms is the typical size of a whitened term.
-        blur = np.sqrt(fit.late_noise_variance / self._terms) / fit.late_rounds * inverse_norm
+        blur = np.sqrt(fit.late_noise_variance / self._term_count) / fit.late_rounds * inverse_norm
         # Also estimate the blur from the total count, which noise is less likely to overstate than the information.
         if self._table.family == "poisson":
             _, largest_response = self._sums.response_range
             signal = max(fit.counts.responses / largest_response, 1e-9)
             # The formula above, for an information of signal / terms in every direction: `inverse_norm` is then
             # √terms × terms / signal.
-            blur = max(blur, np.sqrt(fit.late_noise_variance) / fit.late_rounds * self._terms / signal)
+            blur = max(blur, np.sqrt(fit.late_noise_variance) / fit.late_rounds * self._term_count / signal)
         return float(blur)
 
     def _derive_model(self, state: State) -> dict[str, Floats]:
         """Return the `model.*` tensors that follow from the whitened weights."""
         fit = WeightedState(state)
-        term_weights, piece_weights = np.split(fit.weights, [self._terms])
+        term_weights, piece_weights = np.split(fit.weights, [self._term_count])
         updates = {"model.coefficients": fit.whitening @ term_weights}
         # NOT_CONVERGED is only the initial status. INCOMPLETE marks estimates that have no covariance yet.
         if fit.status == FitStatus.NOT_CONVERGED:
@@ -377,6 +390,11 @@ def _split_sums(values: Floats, shares: RoundShares, parameters: int) -> list[Fl
     return parts
 
 
+def _rebuild_matrix(eigenvalues: Floats, eigenvectors: Floats) -> Floats:
+    """Return the symmetric matrix V·diag(λ)·Vᵀ that has the eigenvalues λ and the eigenvectors V."""
+    return (eigenvectors * eigenvalues) @ eigenvectors.T
+
+
 def _spectral_norm(noise_sd: float, size: int) -> float:
     """Return the typical largest eigenvalue of the noise in an unpacked symmetric matrix.
 
@@ -392,13 +410,13 @@ def _denoise(eigenvalues: Floats, noise_norm: float) -> Floats:
     An eigenvalue above `noise_norm` is corrected for the noise's upward bias. The others cannot be told from noise, so
     they share the remaining trace equally.
     """
-    is_clear = eigenvalues > noise_norm
+    is_above_noise = eigenvalues > noise_norm
     # Noise moves a large eigenvalue λ to about λ + noise_norm² / (4λ). Solve that for λ.
     debiased = (eigenvalues + np.sqrt(np.maximum(eigenvalues**2 - noise_norm**2, 0))) / 2
-    clear_eigenvalues = np.where(is_clear, debiased, 0.0)
-    mean_of_others = (eigenvalues.sum() - clear_eigenvalues.sum()) / max(np.count_nonzero(~is_clear), 1)
+    large_eigenvalues = np.where(is_above_noise, debiased, 0.0)
+    mean_of_others = (eigenvalues.sum() - large_eigenvalues.sum()) / max(np.count_nonzero(~is_above_noise), 1)
     # Heuristic limits keep that common value positive, and below every corrected eigenvalue.
-    return np.where(is_clear, clear_eigenvalues, np.clip(mean_of_others, noise_norm / 40, noise_norm / 2))
+    return np.where(is_above_noise, large_eigenvalues, np.clip(mean_of_others, noise_norm / 40, noise_norm / 2))
 
 
 def _estimate_dispersion(sums: Floats, noise_sd: float) -> float:

@@ -89,7 +89,7 @@ class Schedule:
         self.rounds = rounds
         self.outputs = len(table.classes) if len(table.classes) > 2 else 1
         channels_per_output = 2 if table.classes else 1  # the residual and, for classes, the second derivative
-        self.channels = self.outputs * channels_per_output + 1
+        self.channels = self.outputs * channels_per_output + 1  # the 1 is for the row count
         self.started, self.rate = _choose_pace(rounds)
         self.trees = self.started * rounds
 
@@ -133,13 +133,14 @@ class Schedule:
 
         If even the minimum is too many, `_draw_columns` drops columns from the draws that are too wide.
         """
-        fixed_widths = count_input_bins(table, numeric_bins=0)  # 0 marks a numeric column, whose width is chosen here
+        category_widths = [width for width in count_input_bins(table, numeric_bins=0) if width > 0]
+        numeric_count = len(table.features) - len(category_widths)
         for bins in range(_MAX_BINS, _MIN_BINS, -1):
-            widths = [bins if width == 0 else width for width in fixed_widths]
+            widths = category_widths + [bins] * numeric_count
             widest = sorted(widths, reverse=True)[: self._columns_per_draw]
             if sum(widest) <= self._bins_per_node:
                 return bins
-        return max(2, min(_MIN_BINS, int(self._bins_per_node)))
+        return max(2, min(_MIN_BINS, int(self._bins_per_node)))  # at least one bin besides that for missing values
 
     def _draw_columns(self, tree: int, level: int) -> tuple[int, ...]:
         """Draw a level's columns from a hash, so that all parties get the same ones."""
@@ -156,7 +157,7 @@ class Schedule:
     def _require_columns_to_fit(self, table: Table) -> None:
         for name, bins in zip(table.features, self.bins, strict=True):
             if bins > self._bins_per_node:
-                max_levels = self._bins_per_node - 1
+                max_levels = self._bins_per_node - 1  # one bin is for unlisted levels
                 problem = (
                     f"with {len(table.classes)} classes, an upload of boosted trees has room for {max_levels} "
                     f"levels of a column, and this one needs {bins - 1}: merge levels or classes, or ignore the column"

@@ -66,7 +66,8 @@ class TreesTableModel(TableModel):
         columns = self.predictor.forest.columns
         is_used = columns != UNUSED
         gains = TreesState(self.state).gains[: len(columns)]
-        by_input = np.bincount(columns[is_used], np.maximum(gains[is_used], 0), len(self.table.features))
+        split_gains = np.maximum(gains[is_used], 0)
+        by_input = np.bincount(columns[is_used], weights=split_gains, minlength=len(self.table.features))
         total_gain = max(by_input.sum(), 1e-300)  # above 0 even if no tree has a split
         shares = by_input / total_gain
         by_name = dict(zip(self.table.features, shares.tolist(), strict=True))
@@ -162,7 +163,12 @@ def _read_evaluation(model: BoostedTrees, state: State) -> Evaluation:
 def _list_notices(model: BoostedTrees, evaluation: Evaluation) -> tuple[Notice, ...]:
     if (model.forest.columns == UNUSED).all():
         return (_NO_SPLITS,)
-    name, score_of_constant = ("auc", 0.5) if model.table.classes else ("r2", 0.0)
+    if model.table.classes:
+        name = "auc"
+        score_of_constant = 0.5
+    else:
+        name = "r2"
+        score_of_constant = 0.0
     if name not in evaluation.metrics:
         return ()
     lower_confidence_limit, _ = evaluation.metrics[name].ends

@@ -132,11 +132,17 @@ class LocalCloud:
         federation = self.federation
         results.copy_buckets(self._placement, run)
         emulated = {"emulated": {"parent": self._placement.parent, "clients": self._placement.places}}
-        if not federation.settings.is_external:
-            with Pool(federation, run) as pool:
-                results.write_rounds(federation, run, pool, self._started_at)
-                return write_results(federation, run, pool, Progress(None, 0), emulated)  # None: print no progress
+        if federation.settings.is_external:
+            return self._save_results_from_bucket(emulated)
+        with Pool(federation, run) as pool:
+            results.write_rounds(federation, run, pool, self._started_at)
+            silent_progress = Progress(out=None, rounds=0)
+            return write_results(federation, run, pool, silent_progress, emulated)
 
+    def _save_results_from_bucket(self, extra_fields: dict[str, Any]) -> dict[str, Any]:
+        """Write the results of a study that the sites' own scripts trained, with `extra_fields` in its summary."""
+        run = self._run
+        federation = self.federation
         # Read the emulated bucket, because the local copy lacks the objects' creation times.
         content, lines = read_bucket(open_store(self.parent_bucket), federation.settings.name)
         summary = parse_run_summary(content)
@@ -144,7 +150,7 @@ class LocalCloud:
         final = keys.Model(federation.settings.name, summary.rounds)
         run.model.write_bytes(run.parent.read(str(final), limit=ANY_SIZE))
         summary.update(save_best_model(run, federation.settings.name))
-        summary.update(emulated)
+        summary.update(extra_fields)
         summary.privacy.update(read_ledgers(federation, run))
         run.rounds.write_text("".join(json.dumps(line) + "\n" for line in lines), encoding="utf-8")
         write_run_summary(run.summary, summary)
@@ -159,7 +165,7 @@ class LocalCloud:
         """Write environment.sh and, if users train with their own scripts, client settings with throwaway ledgers."""
         run = self._run
         settings = self.federation.settings
-        run.environment_file.touch(0o600)  # Azurite's key is in it
+        run.environment_file.touch(0o600)  # it may hold the key of the Azure emulator
         exports = [f"export {name}={shlex.quote(value)}\n" for name, value in self.variables.items()]
         run.environment_file.write_text("".join(exports), encoding="utf-8")
         if not settings.is_external:

@@ -65,7 +65,7 @@ def _parse_fields(match: re.Match[str]) -> dict[str, Any]:
 
 
 # A key with a federation has two layouts: one for a stand-alone federation, and one for a consortium's study.
-_KINDS: tuple[type[Key], ...] = get_args(Key)
+_KINDS: tuple[type[Key], ...] = get_args(Key)  # the classes in the union
 _STUDY_KINDS = [kind for kind in _KINDS if "{federation}" in kind.pattern]
 _GRAMMAR = [(_compile_pattern(kind.pattern), kind) for kind in _KINDS]
 _STUDY_GRAMMAR = [(_compile_pattern(study_pattern(kind.pattern)), kind) for kind in _STUDY_KINDS]

@@ -44,7 +44,8 @@ _PERCENTAGE_POINTS_NOTE = "Differences in accuracy are in percentage points."
 
 def tabulate_means(run: RunFacts, name: str) -> Table:
     """Return every model's value of one metric, on average over the sites and on the test set."""
-    results = {capitalize_first(OWN_ROWS): MetricComparison(name, average_sites(run, name), gains={})}
+    site_means = MetricComparison(name, average_sites(run, name), gains={})
+    results = {capitalize_first(OWN_ROWS): site_means}  # by the heading of each evaluation set
     if name in run.results:
         results[f"A common set of {describe_test_set(run)}"] = run.results[name]
 
@@ -77,8 +78,9 @@ def list_test_tables(run: RunFacts) -> Iterator[Table]:
         return
     models = _list_models(run.results.values(), MODEL_ORDER)
     headings = dict(zip(models, _model_headings(run, models), strict=True))
-    for model in headings.keys() & LOCAL_MODELS:
-        headings[model] += " (mean)"
+    for model in models:
+        if model in LOCAL_MODELS:
+            headings[model] += " (mean)"
     rows = tuple(Row(label(name), _format_values(result, models)) for name, result in run.results.items())
 
     notes = []
@@ -140,7 +142,7 @@ def tabulate_sites(run: RunFacts, name: str) -> Table:
             high = None if gain.high is None else scale * gain.high
             mark = Mark(scale * gain.gain, low, high)
             cells.append(format_gain(name, gain))
-        elif gains:
+        elif gains:  # other sites have a gain, so the table has that column
             cells.append(NOT_GIVEN)
         rows.append(Row(client.client, tuple(cells), mark))
 
@@ -266,6 +268,6 @@ def _model_headings(run: RunFacts, models: Iterable[str]) -> list[str]:
 
 
 def _metric_heading(name: str) -> str:
-    if name == "r2":
+    if name == "r2":  # a symbol keeps its case
         return label(name)
     return capitalize_first(label(name))

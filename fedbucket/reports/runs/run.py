@@ -186,7 +186,7 @@ class Run:
         table = summary.settings.get("table")
         if table and "task" not in summary.model_fields_set:  # a summary from a bucket has no field `task`
             return validate(Table, table, self.place)
-        if summary.task is None:  # it was given as functions, or the run was read from a bucket
+        if summary.task is None:  # the task was given as functions, or the run was read from a bucket
             raise TaskError(f"{self.place}: does not record its task: pass its file, or its functions, as `task`")
         path = run_path(self.place) / summary.task
         if self._has_changed(path):

@@ -12,6 +12,7 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.wording import count, format_compact, join_first_few, make_id
 
 _WITHOUT_SITE = "Left out for lack of a site"
+_MAX_LISTED_NAMES = 10
 
 
 def list_site_notices(
@@ -50,8 +51,9 @@ def warn_of_similar_names(names: Iterable[str]) -> Iterator[Notice]:
             by_id.setdefault(make_id(name), []).append(repr(name))
     for similar in by_id.values():
         if len(similar) > 1:
+            sentence = f"{join_first_few(similar, _MAX_LISTED_NAMES)} count as different sites."
             remedy = "If they are one site, spell them alike."
-            yield Notice("doubtful-column", f"{join_first_few(similar, 10)} count as different sites.", remedy=remedy)
+            yield Notice("doubtful-column", sentence, remedy=remedy)
 
 
 def combine_epsilon(epsilon: float, delta: float, sites: int, is_masked: bool) -> float:

@@ -83,8 +83,9 @@ class Tally:
         # page start stands for `_PAGE` records, so every `pages_per_range`-th start, in sorted order, begins a range.
         pages_per_range = _BUFFERED_VALUES // _PAGE
         page_starts = np.sort(np.concatenate([run.page_starts for run in self._runs]))
-        bounds = list(np.unique(page_starts[::pages_per_range]))
-        for low, high in zip(bounds, [*bounds[1:], None], strict=True):
+        range_starts = list(np.unique(page_starts[::pages_per_range]))
+        range_ends = [*range_starts[1:], None]
+        for low, high in zip(range_starts, range_ends, strict=True):
             records = np.concatenate([self._read_range(run, low, high) for run in self._runs])
             values, indices = np.unique(records["value"], return_inverse=True)
             yield values, np.bincount(indices, weights=records["count"]).astype(np.int64)
@@ -167,5 +168,6 @@ def find_quantiles(values: Sequence[float], counts: Sequence[int], shares: Seque
     ranks = np.array(shares) * (sum(counts) - 1)
     below = find_ranked(counted, np.floor(ranks))
     above = find_ranked(counted, np.ceil(ranks))
-    interpolated = below + (above - below) * (ranks % 1)
+    fractional_parts = ranks % 1
+    interpolated = below + (above - below) * fractional_parts
     return [float(quantile) for quantile in interpolated]

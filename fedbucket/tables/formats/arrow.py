@@ -20,13 +20,13 @@ from fedbucket.tables.formats.limits import MAX_CELL
 from fedbucket.tables.formats.progress import Advance
 from fedbucket.tables.formats.raw import BLOCK_ROWS, Indices, RawColumn, RawTable, typed_text
 
-_BLOCK_BYTES = 2**25  # bytes of Parquet that are decoded at a time
-_CACHED_BYTES = 2**17  # bytes of CSV that are parsed at a time, so that they stay in the CPU cache
-_MIN_PARSED_LINES = 256  # if rows are wide, more than `_CACHED_BYTES` are parsed at a time, to reach this many lines
+_PARQUET_BLOCK_BYTES = 2**25  # bytes of Parquet that are decoded at a time
+_CSV_BLOCK_BYTES = 2**17  # bytes of CSV that are parsed at a time, so that they stay in the CPU cache
+_MIN_PARSED_LINES = 256  # if rows are wide, a CSV block is enlarged to about this many lines
 _BUFFER_BYTES = 2**16  # per column of Parquet; without a buffer, a whole row group is read at once
 _TICKS_PER_DAY = {"s": 86_400, "ms": 86_400e3, "us": 86_400e6, "ns": 86_400e9}
-_TRIAL_CELLS = 64
-_MAX_DECLARED_LEVELS = 10_000
+_TRIAL_CELLS = 64  # cells that are cast to numbers as a trial, before the whole column
+_MAX_DECLARED_LEVELS = 10_000  # the order of the levels is not recorded for a category with more levels
 
 
 class ArrowColumn(RawColumn):
@@ -79,6 +79,7 @@ class ArrowText(ArrowColumn):
         return ArrowText(compute.if_else(has_time, dates, cells))
 
     def _without_oversized(self) -> Any:
+        """Return the cells, with null in place of each that has more than `MAX_CELL` characters."""
         longest_bytes = compute.max(compute.binary_length(self._cells)).as_py() or 0
         if longest_bytes <= MAX_CELL:
             return self._cells
@@ -125,10 +126,10 @@ class ArrowNumbers(ArrowColumn):
 
 def _normalise_number(text: str) -> str:
     """Return a number as `typed_text` does. An integer keeps all digits, since it may be an identifier."""
-    whole, _, fraction = text.partition(".")
-    is_integer = whole.removeprefix("-").isdigit() and not fraction.strip("0")
     if not text:
         return ""
+    whole, _, fraction = text.partition(".")
+    is_integer = whole.removeprefix("-").isdigit() and not fraction.strip("0")
     if is_integer:
         return whole
     return typed_text(float(text))
@@ -158,7 +159,7 @@ def split_lines(
     # Arrow refuses a row that is longer than `block_size`. The caller then splits the lines itself.
     first_line_bytes = data.find(b"\n")
     bytes_for_min_lines = min(_MIN_PARSED_LINES * first_line_bytes, len(data) + 1)
-    block_size = max(_CACHED_BYTES, bytes_for_min_lines)
+    block_size = max(_CSV_BLOCK_BYTES, bytes_for_min_lines)
     quote = '"' if quoting else False
     try:
         table = csv.read_csv(
@@ -214,8 +215,8 @@ def open_parquet(path: Path) -> RawTable:
             with parquet.ParquetFile(
                 path, coerce_int96_timestamp_unit="ms", buffer_size=_BUFFER_BYTES, pre_buffer=False
             ) as file:
-                size = _choose_block_rows(file.metadata, set(wanted))
-                for batch in file.iter_batches(size, columns=list(dict.fromkeys(wanted)), use_threads=False):
+                block_rows = _choose_block_rows(file.metadata, set(wanted))
+                for batch in file.iter_batches(block_rows, columns=list(dict.fromkeys(wanted)), use_threads=False):
                     yield [_wrap_with_levels(batch.column(name), name in categoricals) for name in wanted]
                     rows_read += len(batch)
                     advance(rows_read / max(file.metadata.num_rows, 1))
@@ -260,10 +261,11 @@ def _choose_block_rows(metadata: Any, wanted: set[str]) -> int:
         return BLOCK_ROWS
     group = metadata.row_group(0)
     columns = map(group.column, range(group.num_columns))
-    size = sum(column.total_uncompressed_size for column in columns if column.path_in_schema in wanted)
-    if size <= _BLOCK_BYTES:
+    group_bytes = sum(column.total_uncompressed_size for column in columns if column.path_in_schema in wanted)
+    if group_bytes <= _PARQUET_BLOCK_BYTES:
         return BLOCK_ROWS
-    return int(np.clip(group.num_rows * _BLOCK_BYTES // size, 1, BLOCK_ROWS))
+    rows_that_fit = group.num_rows * _PARQUET_BLOCK_BYTES // group_bytes
+    return int(np.clip(rows_that_fit, 1, BLOCK_ROWS))
 
 
 def _wrap_column(cells: Any) -> RawColumn:

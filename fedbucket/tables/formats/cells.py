@@ -6,12 +6,12 @@ Older studies, with `[table] version = 1`, read their rows by these rules. Propo
 
 import math
 import re
-from datetime import date, datetime
+from datetime import datetime
 from functools import lru_cache
 
-_UNKNOWN = {"", "na", "n/a", "nan", "null", "<na>", "#n/a", "?"}  # markers of a missing value in any column
+_MISSING_MARKERS = {"", "na", "n/a", "nan", "null", "<na>", "#n/a", "?"}  # these apply to every column
 # A numeric column has further markers. In a category, they are valid values, as in "severity: none".
-_ABSENT = _UNKNOWN | {"none", "nil", "-", "."}
+_NUMERIC_MISSING_MARKERS = _MISSING_MARKERS | {"none", "nil", "-", "."}
 # A number with grouped digits. A plain 1.234 is a decimal number, and does not match.
 _THOUSANDS = re.compile(
     r"""
@@ -43,7 +43,7 @@ def is_identifier_name(column: str) -> bool:
 
 def is_absent(cell: str) -> bool:
     """Return whether a cell of a numeric column is empty or a common missing-value marker."""
-    return cell.strip().lower() in _ABSENT
+    return cell.strip().lower() in _NUMERIC_MISSING_MARKERS
 
 
 def cell_to_number(cell: str) -> float:
@@ -71,7 +71,7 @@ def cell_to_day(cell: str, form: str | None) -> float:
 def cell_to_level(cell: str) -> str:
     """Return a cell as a category level: 1.0 becomes 1, True becomes true, and a missing-value marker is empty."""
     text = cell.strip()
-    if text.lower() in _UNKNOWN:
+    if text.lower() in _MISSING_MARKERS:
         return ""
     whole = _INTEGER_AS_FLOAT.fullmatch(text)
     if whole:  # pandas writes integers as floats if their column has missing values
@@ -106,4 +106,4 @@ def _parse_day(text: str, form: str | None) -> float:
             parsed = datetime.fromisoformat(text)
     except ValueError:
         return math.nan
-    return float(date.toordinal(parsed))
+    return float(parsed.toordinal())

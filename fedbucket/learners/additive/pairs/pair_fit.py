@@ -106,10 +106,11 @@ class PairFit:
         has_overshot = descent_after < -_OVERSHOOT_SHARE * descent_before
         step_size = fit.step_size
         momentum = _MOMENTUM
+        stored_gradient = gradient
         if has_overshot:
             step_size /= 2
             momentum = 0.0
-            gradient *= 0.0  # it is stored below, and 0 turns off the next round's test for an overshoot
+            stored_gradient = 0.0 * gradient  # with a zero gradient, the next round cannot detect an overshoot
 
         iterate = fit.lookahead + step_size * direction
         burn_in = self._steps // 3  # the average leaves out the first third of the steps
@@ -118,7 +119,7 @@ class PairFit:
             "pairs.weights": iterate,
             "pairs.ahead": iterate + momentum * (iterate - fit.iterate),
             "pairs.average": fit.average_iterate + (iterate - fit.average_iterate) / averaged_steps,
-            "pairs.gradient": gradient,
+            "pairs.gradient": stored_gradient,
             "pairs.rate": np.array([step_size]),
             "pairs.steps": np.array([fit.steps + 1]),
         }
@@ -181,7 +182,7 @@ class PairFit:
             left_variances, left = spectra[first]
             right_variances, right = spectra[second]
             curvature = estimate_curvature(pair_scales[index] ** 2 * np.outer(left_variances, right_variances))
-            rotated = left.T @ parts.pairs[index] @ right  # all of shape (WIDTH, WIDTH)
+            rotated = left.T @ parts.pairs[index] @ right  # the pair's gradient in the eigenbases of its two inputs
             parts.pairs[index] = left @ (rotated / curvature) @ right.T
 
         for index, (variances, directions) in enumerate(spectra):

@@ -34,12 +34,12 @@ def measure_gradient_norms(
     generator = torch.Generator().manual_seed(0)
     order = torch.randperm(len(cast(Sized, dataset)), generator=generator)
     rows = lazy_rows(task, dataset, device, micro_batch)
-    general = GeneralPath(module, task.loss, load_base)
+    general_path = GeneralPath(module, task.loss, load_base)  # runs the model on one example at a time
 
     norms = []
     with task.blamed("training"), keep_generators():
         for index in order[:max_examples].tolist():
             seed = str(index).encode()  # for random layers, such as dropout
-            gradient = general.run(general.differentiate, rows.load(index), key=seed)
+            gradient = general_path.run(general_path.differentiate, rows.load(index), key=seed)
             norms.append(measure_norm(gradient))
     return norms

@@ -199,13 +199,14 @@ def one_step(
         ValueError: more examples than were declared, or a number out of its range.
     """
     learning_rate = require_positive("learning_rate", learning_rate)
-    rate = learning_rate / require_positive_integer("declared_examples", declared_examples)
+    example_count = require_positive_integer("declared_examples", declared_examples)
+    rate_per_example = learning_rate / example_count
     _require_at_most_declared(inputs, declared_examples)
     local_sums = bind_rows(model, loss, clip_norm, micro_batch, inputs, targets, own_model)
     sum_clipped = distribute_sums(local_sums) if distribute_sums else local_sums
     # No sample is given, so `slots` index the rows directly.
     clipped_sums = sum_clipped(None, slots, checkpointer).tensors
-    return {name: -rate * total.cpu().numpy() for name, total in clipped_sums.items()}
+    return {name: -rate_per_example * total.cpu().numpy() for name, total in clipped_sums.items()}
 
 
 def _require_at_most_declared(inputs: Tensor | LazyRows, declared_examples: int) -> None:

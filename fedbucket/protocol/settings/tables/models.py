@@ -20,8 +20,8 @@ from fedbucket.protocol.settings.tables.validation import Validation, Validation
 NEWEST_METHOD = 2  # the highest value of `table.method`
 NEWEST_SOLVER = 2  # the highest value of `table.solver`
 COUNTS_EPSILON = 0.5  # the default ε of a study that only counts rows
-STATISTICS_EPSILON = 1.0
-VALIDATION_EPSILON = 2.0
+STATISTICS_EPSILON = 1.0  # the default ε of descriptive statistics
+VALIDATION_EPSILON = 2.0  # the default ε of a validation study
 BINNING_ROUNDS = 2  # the rounds in which boosted trees find their bins
 _MARGINAL_ROUNDS = 1  # the round in which the additive model counts each input's marginal distribution
 

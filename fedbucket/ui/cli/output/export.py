@@ -157,6 +157,7 @@ def _export_onnx(run: str, federation: str | None, out: str | None, client: Path
     client_file = find_client_file(run, client)  # --client, or else RUN if that is a client.toml
     if client_file is not None:
         model = model.at_site(read_client(client_file).id)
+    # A [file] section is applied only if --client names it. `list_unapplied` warns of one that is ignored.
     read_for_study = partial(read_client_for, federation=model.federation)
     file_format = read_for_study(client).file if client else None
     content = to_onnx(model, file_format)
@@ -211,6 +212,6 @@ def _choose_output(run: str, form: str, out: str | None) -> Path:
 
 
 def _default_folder(run: str, form: str) -> str | None:
-    if form == "mlflow":
+    if form == "mlflow":  # MLflow has its own default location
         return None
     return str(run_path(run) / form)

@@ -91,6 +91,7 @@ def command(
             if horizon is not None:
                 baseline_rows = _find_baseline_hazard_rows(table_model, client_file, study, scratch)
                 table_model = table_model.at_horizon(horizon, baseline_rows)
+            # A [file] section is applied only if --client names it. Warn of one that is ignored.
             read_for_study = partial(read_client_for, federation=study)
             for warning in list_unapplied(model, client, table_model.table, read_for_study):
                 echo_notice(Notice("unapplied-format", warning))
@@ -117,7 +118,7 @@ def command(
 def _suggest_remedy(model: TableModel) -> str:
     """Return the advice for a column that is mostly out of range or unreadable."""
     remedy = "Convert the column"
-    if model.table.version > 1:  # version 1 does not apply a [file] section
+    if model.table.version > 1:  # a schema of version 1 does not apply a [file] section
         remedy += _DECLARATION_ADVICE
     return remedy
 
@@ -148,6 +149,7 @@ def _require_safe_output(out: Path | None, inputs: Iterable[Path | None]) -> Non
 
 
 def _open_source(table: Path | str, client: Path | None, study: str | None, scratch: Path) -> Source:
+    """Return the table to score as a local source, with the `[file]` section of `client` if one is given."""
     settings = read_client_for(client, study) if client else None
     if isinstance(table, str):  # a bucket's URL
         identities = settings.identity if settings else ()
