@@ -45,7 +45,7 @@ class SolvedModel:
         return len(self.data)
 
     def write(self, out: Out, workers: int, state_out: Out = discard) -> None:
-        """Write the file."""
+        """Pass the model's file to `out`. The other arguments exist only to match `NextModel.write`."""
         out(self.data)
 
     def summary(self, *_: Any) -> Summary:
@@ -136,14 +136,14 @@ def _unmask(inputs: Inputs, sum_round: SumRound) -> NDArray[np.float64]:
     from fedbucket.protocol.masking.streams import add_mask  # needs cryptography, which only masked federations install
 
     fixed_point = sum_fixed_point(inputs.settings, sum_round)
-    words = np.zeros(sum_round.size, fixed_point.unsigned)
+    integer_total = np.zeros(sum_round.size, fixed_point.unsigned)
     for file in inputs.files:
         (masked,) = file.read([Piece("masked", 0, sum_round.size)])
-        words += masked
+        integer_total += masked
     for mask in inputs.masks or ():
-        add_mask(words, mask.kind, mask.secret, first=0, sign=-mask.sign)
-    # The unsigned additions wrap around. Read as signed integers, the words are the total in multiples of the step.
-    return words.view(fixed_point.signed).astype(np.float64) * fixed_point.step
+        add_mask(integer_total, mask.kind, mask.secret, first=0, sign=-mask.sign)
+    # The unsigned additions wrap around. Read as signed integers, the result is the total in multiples of the step.
+    return integer_total.view(fixed_point.signed).astype(np.float64) * fixed_point.step
 
 
 def _read_state(model: WeightFile) -> State:

@@ -87,7 +87,7 @@ class LocalFederation:
         self._answered_clients: defaultdict[int, set[str]] = defaultdict(set)  # by round: who has a receipt
         self._timer_due = 0.0
         self._timer_failures: Counter[str] = Counter()  # consecutive failures
-        self._deaths = 0  # how often a worker process has died since a job last returned
+        self._worker_deaths = 0  # how often a worker process has died since a job last returned
         self._pending_at_death: set[Future[JobResult]] = set()  # the jobs that were pending when a worker last died
 
     def run(self, init: bytes | None) -> None:
@@ -165,8 +165,8 @@ class LocalFederation:
             for client in self._run.named_state:
                 Ledger(self._run.state(client.id), client.dataset).read()  # raises if it is missing or damaged
         with_real_ledger = {client.id for client in self._run.named_state}
-        others = {name: client for name, client in self._clients.items() if name not in with_real_ledger}
-        create_ledgers(others, self._run.state)
+        other_clients = {name: client for name, client in self._clients.items() if name not in with_real_ledger}
+        create_ledgers(other_clients, self._run.state)
 
     def _report_existing_run(self, newest: int) -> None:
         """Report that the folder holds a run: a user who has changed the task or the data may expect a new one."""
@@ -238,7 +238,7 @@ class LocalFederation:
             job = self._pool.submit("evaluate", round_ + 1)
             self._evaluation_jobs[job] = round_
         else:
-            self._close_round(round_, {})  # {}: no metrics
+            self._close_round(round_, metrics={})
 
     def _close_round(self, round_: int, metrics: Metrics) -> None:
         self._journal.close(round_, metrics)
@@ -267,7 +267,7 @@ class LocalFederation:
         except ExceptionGroup as error:
             self._record_timer_result("the coordinator", "; ".join(map(str, error.exceptions)))
         else:
-            self._record_timer_result("the coordinator", None)  # None: no error
+            self._record_timer_result("the coordinator", error=None)
         newest = self._parent.models.find_newest(self._store, self._settings.name) or 0
         asked = set(participants(self._store, self._settings, newest))
         for client in self._settings.roster:
@@ -386,14 +386,14 @@ class LocalFederation:
             if future in self._pending_at_death:
                 return None  # already counted: one death fails all pending jobs of its pool
             self._pending_at_death = {*self._client_jobs, *self._evaluation_jobs}
-            self._deaths += 1
-            if self._deaths >= MAX_ATTEMPTS:
+            self._worker_deaths += 1
+            if self._worker_deaths >= MAX_ATTEMPTS:
                 raise RunStopped(
                     "worker processes keep dying: either they run out of memory (reduce train.batch_size, or "
                     "micro_batch in the sites' settings), or the task terminates them"
                 ) from error
             return None
-        self._deaths = 0
+        self._worker_deaths = 0
         return outcome
 
     def _retry(self, delivery: Delivery[ObjectCreated], error: str) -> None:

@@ -86,10 +86,10 @@ def write_results(
     """
     settings = federation.settings
     finished = _read_finished(run, settings)
-    lines = read_rounds(run.rounds)
-    run_seconds = _measure_seconds(lines)
+    rounds = read_rounds(run.rounds)
+    run_seconds = _measure_seconds(rounds)
     ending = outcome(run.parent, settings, finished.round, finished.reason)
-    ending = replace(ending, measurable=is_measurable(lines))
+    ending = replace(ending, measurable=is_measurable(rounds))
     run.model.write_bytes(run.parent.read(finished.model, limit=ANY_SIZE))
 
     comparison = NOTHING  # an untrained model is not scored
@@ -298,7 +298,7 @@ def _read_totals(state: Store, dataset: str, budget: Budget) -> LedgerTotals:
     chain = Ledger(state, dataset).chain()
     events = events_of(chain.charges.values())
     caveats = (
-        find_true_bound(state, chain, budget.delta),
+        find_true_bound(state, chain, budget.delta),  # the corrected ε, if an outdated hold-out rule charged too little
         describe_without_dp(list_without_dp(state, dataset)),
         describe_open_metrics(list_open_metrics(state, chain)),
     )

@@ -31,9 +31,10 @@ def parse_first_value(text: str, start: int) -> tuple[Any, int]:
     return _parse_strictly(text, partial(json.JSONDecoder(**_HOOKS).raw_decode, text, start))
 
 
-def _parse_strictly(text: str, read: Callable[[], _T]) -> _T:
+def _parse_strictly(text: str, parse: Callable[[], _T]) -> _T:
+    """Call `parse`, which parses `text`, and raise ValueError for a lone surrogate or too deep nesting."""
     try:
-        value = read()
+        value = parse()
         if "\\u" in text:  # only an escape can produce a lone surrogate
             json.dumps(value, ensure_ascii=False).encode()  # raises UnicodeEncodeError, a ValueError, if there is one
     except RecursionError as error:

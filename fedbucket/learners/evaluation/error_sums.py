@@ -18,6 +18,9 @@ from fedbucket.tables.rows.encoding import Floats
 _ERROR_EDGES = 2.0 ** (np.arange(47) / 2 - 4)  # the first round's standardised bin edges: 2⁻⁴ to 2¹⁹, by factors of √2
 # One weight for each of `ErrorMoments.sums`. Their squares add up to 1, which keeps a row's vector within norm 1.
 _WEIGHTS = np.sqrt([0.06, 0.1, 0.3, 0.44, 0.1])
+_ROWS_INDEX = 0  # positions in `ErrorMoments.sums`
+_SQUARED_ERRORS_INDEX = 3
+_CLIPPED_ROWS_INDEX = 4
 _DEFAULT_LIMIT = 3.0  # the clipping limit if the first round is void
 _NOISY_LIMIT = 2.0  # the clipping limit if noise hides every bin of the first round
 _MAX_CLIPPED_SHARE = 0.015  # the limit may clip up to this share of the rows
@@ -48,15 +51,15 @@ class ErrorMoments:
 
     @property
     def rows(self) -> Estimate:
-        return self._estimate(0)
+        return self._estimate(_ROWS_INDEX)
 
     @property
     def squared_errors(self) -> Estimate:
-        return self._estimate(3)
+        return self._estimate(_SQUARED_ERRORS_INDEX)
 
     @property
     def clipped_rows(self) -> Estimate:
-        return self._estimate(4)
+        return self._estimate(_CLIPPED_ROWS_INDEX)
 
     def _estimate(self, index: int) -> Estimate:
         return estimate_from_sd(float(self.sums[index]), float(self.noise_sds[index]))
@@ -68,7 +71,7 @@ class ErrorSums:
     size = len(_ERROR_EDGES) + 1  # the number of bins in the first round
 
     def initial_state(self) -> State:
-        """Return the tensors before the first round."""
+        """Return the tensors before the first round. `threshold` holds the limit, and `counts` the five sums."""
         return {
             "evaluation.threshold": np.array([_DEFAULT_LIMIT]),
             "evaluation.counts": np.zeros(len(_WEIGHTS)),
@@ -86,15 +89,15 @@ class ErrorSums:
         with np.errstate(over="ignore", invalid="ignore"):
             finite_values = np.nan_to_num([observed, observed - predicted])
             deviations, errors = np.clip(finite_values, -LARGEST_VALUE, LARGEST_VALUE)
-        sizes = np.maximum(np.abs(deviations), np.abs(errors))
+        magnitudes = np.maximum(np.abs(deviations), np.abs(errors))
         if index == 0:
-            return np.bincount(np.searchsorted(_ERROR_EDGES, sizes), weights, self.size).astype(np.float64)
+            return np.bincount(np.searchsorted(_ERROR_EDGES, magnitudes), weights, self.size).astype(np.float64)
 
         limit = max(EvaluationState(state).threshold, MIN_LIMIT)
         deviations = np.clip(deviations / limit, -1, 1)
         errors = np.clip(errors / limit, -1, 1)
-        is_clipped = sizes > limit
-        sums = np.array([np.ones(len(sizes)), deviations, deviations**2, errors**2, is_clipped]) @ weights
+        is_clipped = magnitudes > limit
+        sums = np.array([np.ones(len(magnitudes)), deviations, deviations**2, errors**2, is_clipped]) @ weights
         return np.pad(sums * _WEIGHTS, (0, self.size - len(sums)))  # both rounds' vectors have the same length
 
     def step(self, index: int, state: State, total: Total) -> State:

@@ -186,7 +186,7 @@ def _to_tensor(part: Any) -> torch.Tensor:
         if not hasattr(part, "to_numpy"):
             return torch.as_tensor(part)
         values = part.to_numpy()
-        if values.ndim == 1 and values.dtype.kind in "biu":
+        if values.ndim == 1 and values.dtype.kind in "biu":  # Boolean, signed integer or unsigned integer
             return torch.from_numpy(values.astype(np.int64))
         return torch.from_numpy(values.astype(np.float64, order="C")).to(torch.get_default_dtype())
     except (TypeError, ValueError) as error:
@@ -196,13 +196,14 @@ def _to_tensor(part: Any) -> torch.Tensor:
 
 
 def _make_builder(model: Any, *, reinitialise: bool = False) -> Callable[[], Any]:
-    """Return a function that copies `model` if it is a module, or calls `model` if it is a function."""
+    """Return a function that builds the model: `model` itself if it is a function, or else one that copies it."""
     if has_keras_layers(model):
         raise TaskError("a copy of a Keras model can rename its weights: pass the function that builds it instead")
     if not callable(model):
         raise TaskError(f"model: expected a torch.nn.Module or a function that builds one, got {type(model).__name__}")
     if not isinstance(model, Module):
-        return partial(model)
+        build_model: Callable[[], Any] = model
+        return build_model
     snapshot = _copy_module(model).cpu()
     if reinitialise:
         _reinitialise(snapshot)

@@ -77,7 +77,7 @@ class Estimates(Document):
         rows: the number of rows used. With differential privacy, this count and `cases` include noise.
         cases: the number of events or positive cases in those rows, or the sum of a count outcome.
         log_likelihood, deviance, aic, dispersion: goodness-of-fit statistics, for a fit without noise (see `Goodness`).
-        spreads: how far each numeric input typically lies from its centre.
+        spreads: for each numeric input, the typical distance of its values from their centre.
         curve_rows: the number of rows in each survival curve's group.
         by_site: with `table.per_site`, each site's own estimates.
     """

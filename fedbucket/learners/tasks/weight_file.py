@@ -23,8 +23,8 @@ _CONVERSION_ADVICE = (
     "s.save_file(torch.load('FILE.pt', weights_only=True), 'weights.safetensors')\", which executes no code from the "
     "file"
 )
-_MAX_ITEM_SIZE = 8  # bytes of a number
-_HEADER_BYTES = 2**14  # the limit for the header of an array in an archive; NumPy accepts 10,000
+_MAX_BYTES_PER_NUMBER = 8
+_MAX_HEADER_BYTES = 2**14  # the limit for the header of an array in an archive; NumPy accepts 10,000 bytes
 
 
 class LazyTensors(Mapping[str, NDArray[Any]]):
@@ -137,7 +137,7 @@ def _outline_member(archive: ZipFile, member: ZipInfo) -> NDArray[Any] | None:
     if member.compress_type not in (ZIP_STORED, ZIP_DEFLATED):
         raise InvalidTensorFile(f"{member.filename!r} is not compressed as NumPy does it: save it with numpy.savez")
     with archive.open(member) as file:
-        start = file.read(_HEADER_BYTES)
+        start = file.read(_MAX_HEADER_BYTES)
     if not start.startswith(_NPY_MAGIC):
         return None
     header = BytesIO(start)
@@ -148,7 +148,7 @@ def _outline_member(archive: ZipFile, member: ZipInfo) -> NDArray[Any] | None:
         read_header = npy.read_array_header_2_0
     shape, _, dtype = read_header(header)
     is_number = dtype.kind in "biuf"  # Boolean, signed integer, unsigned integer or float
-    if not is_number or dtype.itemsize > _MAX_ITEM_SIZE:
+    if not is_number or dtype.itemsize > _MAX_BYTES_PER_NUMBER:
         return None
     return _outline(shape, dtype)
 

@@ -78,7 +78,7 @@ class ClassSums(OutcomeSums):
         one_hot = np.eye(risks.shape[1])[outcomes]
         # Each row's Brier score. Halving the sum over the classes keeps it within 1.
         errors = np.minimum(np.square(risks - one_hot).sum(axis=1) / 2, 1)
-        # The squares give the Brier score's variance.
+        # The squares give the Brier score's variance. With DP, `_estimate_brier` uses an upper bound instead.
         squares = 0.0 if self.is_noised else np.square(errors) @ rows.weights
         evaluation = self._evaluation.sum_rows(_MEASURING_ROUND, state, risks, outcomes, rows.weights)
         parts = [
@@ -123,7 +123,8 @@ class ClassSums(OutcomeSums):
             figures |= _allow_for_few_events(figures, events.value, others.value)
             ratio, poolable = compare_events(events, count_expected(binned), rows.value)
             events_low, _ = events.ends
-            if events_low >= FEW_EVENTS:  # with many events, the inverted ratio has the narrower interval
+            if events_low >= FEW_EVENTS:
+                # The evaluation estimates the reciprocal ratio. With many events, that gives the narrower interval.
                 ratio = _invert(evaluation.metrics.get("predicted_over_observed")) or ratio
             figures["observed_over_expected"] = ratio
 
@@ -145,7 +146,8 @@ class ClassSums(OutcomeSums):
         outcomes = rows.values[self.table.target].astype(np.intp)
         if not self._is_binary:
             return risks, outcomes
-        return np.column_stack([1 - risks, risks]), (outcomes == event_of(self.table)).astype(np.intp)
+        is_event = outcomes == event_of(self.table)
+        return np.column_stack([1 - risks, risks]), is_event.astype(np.intp)
 
     def _estimate_brier(self, errors: Estimate, squares: float, rows: Estimate) -> Figure:
         """Return the mean squared error of the risk. With more than two classes, it is summed over the classes.

@@ -56,9 +56,9 @@ def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dic
         rounds = [_read_round(store, settings, round_, objects) for round_ in range(newest)]
 
     finished = None
-    is_running_study = consortium_status is not None and not consortium_status.finished
+    status_says_running = consortium_status is not None and not consortium_status.finished
     # If the study finished after its status was read, `newest` may be stale, so still report it as running.
-    if keys.Finished(federation) in objects and not is_running_study:
+    if keys.Finished(federation) in objects and not status_says_running:
         key = str(keys.Finished(federation))
         finished = Finished.from_bytes(store.read(key), key)
 
@@ -89,9 +89,9 @@ def read_assessment(store: Store, settings: FederationSettings, round_: int) -> 
 
 
 def _list_objects(store: Store, federation: str, *, only_public: bool) -> _Objects:
-    list_prefix = keys.public if only_public else keys.everything
+    prefix = keys.public(federation) if only_public else keys.everything(federation)
     objects = {}
-    for info in store.list(list_prefix(federation)):
+    for info in store.list(prefix):
         key = keys.parse(info.key)
         if key is not None and getattr(key, "federation", None) == federation:
             objects[key] = info

@@ -29,6 +29,9 @@ from fedbucket.wording import SPACE
 
 _MARGIN = 0.04  # the share of the data's range that is added on each side
 _MAX_TICKS = 6
+_MIN_RATIO_TICKS = 3
+_MAX_FALLBACK_TICKS = 5  # linear ticks on a logarithmic axis
+_MAX_YEAR_TICKS = 5
 _LABEL_GAP = 8  # px between a vertical axis's labels and the plot
 _TITLE_BASELINE = 38  # px from the bottom of a plot to the baseline of the axis's title
 _SMALLEST_RELATIVE_SPAN = 1e-9  # data that differ by less, relative to their size, are drawn as one value
@@ -174,16 +177,16 @@ def _ratio_ticks(low: float, high: float) -> list[float]:
     """Return the ticks of a logarithmic axis, from the narrowest set in `_RATIO_TICKS` that fits it.
 
     A set fits if it covers the axis and puts at most `_MAX_TICKS` ticks on it. Linear ticks are used instead if no set
-    fits, or if fewer than three of the set's ticks lie on the axis.
+    fits, or if fewer than `_MIN_RATIO_TICKS` of the set's ticks lie on the axis.
     """
     for candidates in _RATIO_TICKS:
         inside = [value for value in candidates if low <= value <= high]
         is_covered = candidates[0] / _RATIO_OVERHANG <= low and high <= _RATIO_OVERHANG * candidates[-1]
         if is_covered and len(inside) <= _MAX_TICKS:
-            if len(inside) >= 3:
+            if len(inside) >= _MIN_RATIO_TICKS:
                 return inside
             break
-    return [value for value in ticks(low, high, max_ticks=5) if value > 0]
+    return [value for value in ticks(low, high, _MAX_FALLBACK_TICKS) if value > 0]
 
 
 def _date_ticks(low: float, high: float) -> list[tuple[float, str]]:
@@ -192,7 +195,7 @@ def _date_ticks(low: float, high: float) -> list[tuple[float, str]]:
     last_year = _to_date(high).year
     years = []
     if last_year > first_year:
-        years = [int(year) for year in ticks(first_year, last_year, max_ticks=5) if year == int(year)]
+        years = [int(year) for year in ticks(first_year, last_year, _MAX_YEAR_TICKS) if year == int(year)]
     if len(years) > 1:
         return [(float(date(year, 1, 1).toordinal()), str(year)) for year in years]
     inset = (high - low) / 6  # a full date is too wide to be centred on an end of the axis

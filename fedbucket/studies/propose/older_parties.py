@@ -23,7 +23,8 @@ class OptionalFeature(NamedTuple):
     Attributes:
         name: its description, which completes the sentence "The study leaves out …".
         paths: its settings. If the coordinator sets one of them, the feature stays.
-        strip: a function that removes the feature from the settings' JSON content, in place. None deletes `paths`.
+        strip: a function that removes the feature from the settings' JSON content, in place. Without one, the
+            settings in `paths` are deleted.
     """
 
     name: str
@@ -87,8 +88,8 @@ def adapt_to_older_parties(
         return settings, []
     oldest = min(outdated.values(), key=parse_version)
     optional = [feature for feature in OPTIONAL if set(feature.paths).isdisjoint(chosen)]
-    for size in range(1, len(optional) + 1):
-        for features in combinations(optional, size):
+    for removed_count in range(1, len(optional) + 1):
+        for features in combinations(optional, removed_count):
             with suppress(SettingsError):  # another setting may need one of these features
                 reduced = _leave_out(settings, features)
                 if not is_older(oldest, required_version(reduced)):

@@ -230,7 +230,7 @@ def _prepare_for_members(basis: FromDraft | FromStudy, request: StudyRequest) ->
     if isinstance(basis, FromStudy):
         derivation = derive_study(basis.store, basis.members, basis.study, request)
         plan = derivation.plan
-        base = derivation.earlier
+        derived_from = derivation.earlier
         file = None
     else:
         table_name = request.choose_table(basis.draft)
@@ -240,7 +240,7 @@ def _prepare_for_members(basis: FromDraft | FromStudy, request: StudyRequest) ->
             offers = []
         plan = plan_first_study(basis.draft, str(basis.file or "the new study"), basis.members, request, offers)
         derivation = Derivation(basis.earlier, plan) if basis.earlier else None
-        base = None
+        derived_from = None
         file = basis.file
 
     liveness = read_liveness(basis.store, plan.settings, required_version(plan.settings))
@@ -254,7 +254,7 @@ def _prepare_for_members(basis: FromDraft | FromStudy, request: StudyRequest) ->
     prepared = prepared.with_notices([*plan.notices, *version_notices])
     if derivation is not None and derivation.weakening is not None:
         prepared = prepared.with_notices([derivation.weakening])
-    return _add_study_model(prepared, request, basis.store, base, file)
+    return _add_consortium_model(prepared, request, basis.store, derived_from, file)
 
 
 def _find_init(settings: FederationSettings, request: StudyRequest, file: Path | None) -> Path | None:
@@ -284,18 +284,22 @@ def _add_model(prepared: PreparedStudy, request: StudyRequest, file: Path | None
     return _with_model(prepared, starting.first_model(request.task, settings, init))
 
 
-def _add_study_model(
-    prepared: PreparedStudy, request: StudyRequest, store: Store, base: FederationSettings | None, file: Path | None
+def _add_consortium_model(
+    prepared: PreparedStudy,
+    request: StudyRequest,
+    store: Store,
+    derived_from: FederationSettings | None,
+    file: Path | None,
 ) -> PreparedStudy:
     """Return a consortium's study with its initial model.
 
     The model comes from the first of these sources that applies:
     1. A file of weights, named in the request or found beside `file`.
     2. The request's task, unless the study is derived and its model 0 embeds a file, such as a model to validate.
-    3. `proposing.default_model`, which takes such an embedded file from the request's analysis or from `base`.
+    3. `proposing.default_model`, which takes such an embedded file from the request's analysis or `derived_from`.
 
     Args:
-        base: the study that it is derived from, if any. Its initial model is reused if that still suits the settings.
+        derived_from: the earlier study, if any. Its initial model is reused if that still suits the settings.
         file: the draft's federation.toml, beside which initial weights are looked for.
     """
     settings = prepared.settings
@@ -303,14 +307,14 @@ def _add_study_model(
     assert settings.study is not None, "a consortium's study has a [study] section"
     if settings.study.task_sha256 is not None and request.task in BUILT_IN.values():
         raise RequestError("task", "these settings name a custom task; start from a federation.toml without it")
-    inherits_embedded_file = base is not None and bool(embedded_name)
+    inherits_embedded_file = derived_from is not None and bool(embedded_name)
     starts_from_task = request.task is not None and not inherits_embedded_file
     if _find_init(settings, request, file) or starts_from_task:
         return _add_model(prepared, request, file)
     embedded_content = None
     if request.analysis and embedded_name:
         embedded_content = request.analysis.files.get(embedded_name)
-    model = proposing.default_model(store, settings, base, embedded_content)
+    model = proposing.default_model(store, settings, derived_from, embedded_content)
     if model is None:
         raise RequestError(
             "task", "is missing: the study's task module computes its initial weights. Use `fedbucket start … --task`"

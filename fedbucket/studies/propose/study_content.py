@@ -40,7 +40,7 @@ _DERIVED_SETTINGS = {
     "study.task_sha256": "--task",
     "study.table": "--table",
 }
-_TRAINING_ONLY = ("train", "strategy", "stop", "metrics")
+_LOCAL_TRAINING_SECTIONS = ("train", "strategy", "stop", "metrics")
 
 
 def build_content(
@@ -155,13 +155,13 @@ def _propose_analysis(content: Mapping[str, Any], source: str, request: StudyReq
         return {}
     if "table" not in content:
         raise SettingsError(source, ["table: is missing: this kind of study needs the agreed columns"])
-    changed = deepcopy(dict(content))
+    changed_content = deepcopy(dict(content))
     for path, value in request.changes.items():
         if path.startswith(("privacy", "table.columns.")):  # the proposal depends on these
-            apply_change(changed, path, deepcopy(value), source)
+            apply_change(changed_content, path, deepcopy(value), source)
 
-    schema = validate(Table, changed["table"], f"{source}: [table]")
-    scope = replace(request.scope.matched_with(schema.columns), is_private=_is_private(changed.get("privacy")))
+    schema = validate(Table, changed_content["table"], f"{source}: [table]")
+    scope = replace(request.scope.matched_with(schema.columns), is_private=_is_private(changed_content.get("privacy")))
     if scope.include is not None:
         schema = schema.model_copy(update={"include": parse_criteria(schema, scope.include)})
     request.analysis.check(scope)
@@ -173,7 +173,7 @@ def _propose_analysis(content: Mapping[str, Any], source: str, request: StudyReq
 
 def _without_training(original: Mapping[str, Any], model: Any) -> dict[str, Any]:
     """Return the content without the settings of local training, and without others that `model` cannot have."""
-    content = {name: value for name, value in original.items() if name not in _TRAINING_ONLY}
+    content = {name: value for name, value in original.items() if name not in _LOCAL_TRAINING_SECTIONS}
     privacy = content.get("privacy")
     if model in SUM_MODELS and isinstance(privacy, dict) and privacy.get("mechanism") == "ornstein-uhlenbeck":
         content["privacy"] = privacy | {"sampling_probability": None}  # only local training samples rows

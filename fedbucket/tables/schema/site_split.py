@@ -69,7 +69,7 @@ def divide_by_column(whole: Sites, column: str) -> Division:
     if column not in whole.names:
         raise RequestError("site", f"expected one of the columns {join_first_few(whole.names, 10)}, got {column!r}")
     texts = _list_site_names(whole, column)
-    spellings: dict[str, str] = {}
+    spellings: dict[str, str] = {}  # the first spelling of each site's name, by its normalised form
     for text in texts:
         if not level_key(text):
             continue
@@ -116,6 +116,7 @@ def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callab
     """Divide a table at random into sites with about equally many rows or persons.
 
     Args:
+        sites: the number of sites.
         person: the column that identifies persons, whose rows go to the same site. With "" there is no such column,
             and None searches for one.
         permute: returns a random permutation of range(n).
@@ -127,7 +128,7 @@ def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callab
         persons = find_persons(whole, whole.names, person)
     if whole.is_large:
         # Without persons, a large table has enough rows for any allowed number of sites.
-        names = _number_sites(sites, units=persons.count if persons else MAX_SITES)
+        names = _make_site_names(sites, units=persons.count if persons else MAX_SITES)
         column = persons.column if persons else whole.names[0]  # without persons, only the column's length is used
         deal = partial(_deal_block, sites=sites, permute=permute, has_persons=persons is not None)
         return _divide_on_disk(whole, names, column, deal)
@@ -142,7 +143,7 @@ def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callab
         _, person_indices = np.unique(identifiers, return_inverse=True)
         units = np.where(identifiers == "", row_count + row_numbers, person_indices)
     distinct_units, unit_of_row = np.unique(units, return_inverse=True)
-    names = _number_sites(sites, len(distinct_units))
+    names = _make_site_names(sites, len(distinct_units))
     site_of_unit = permute(len(distinct_units)) % sites
     return _divide_in_memory(whole, names, site_of_unit[unit_of_row])
 
@@ -164,7 +165,7 @@ def _deal_block(cells: RawColumn, *, sites: int, permute: Callable[[int], Indice
     return np.where(persons.missing, site_of_row, site_of_person[persons.key_indices])
 
 
-def _number_sites(sites: int, units: int) -> list[str]:
+def _make_site_names(sites: int, units: int) -> list[str]:
     """Return the names site-1, site-2, …; raises RequestError unless `units` rows or persons allow so many sites."""
     max_sites = min(MAX_SITES, units)
     if not 2 <= sites <= max_sites:
@@ -208,7 +209,7 @@ def _divide_on_disk(
     lease = Lease(root, uuid4().hex)
     separator = detection.survey.separator
     paths = [lease.path / f"site-{site}" for site in range(len(names))]
-    sizes = np.zeros(len(names), np.int64)
+    rows_per_site = np.zeros(len(names), np.int64)
     with explaining_disk_errors(root), ExitStack() as stack:
         files = [_open_site_file(path, separator) for path in paths]
         for file in files:
@@ -219,11 +220,11 @@ def _divide_on_disk(
             assigned_sites = site_of_row[site_of_row != _NO_SITE]
             for site in np.unique(assigned_sites).tolist():
                 files[site].append(rows.filter(site_of_row == site))
-            sizes += np.bincount(assigned_sites, minlength=len(names))
-    if not sizes.all():
+            rows_per_site += np.bincount(assigned_sites, minlength=len(names))
+    if not rows_per_site.all():
         raise RequestError("sites", f"this table has too few persons for {len(names)} sites: choose fewer")
     contents = {name: ScratchTable(path, lease) for name, path in zip(names, paths, strict=True)}
-    return _build_division(detection, contents, rows_without_site=detection.survey.rows - int(sizes.sum()))
+    return _build_division(detection, contents, rows_without_site=detection.survey.rows - int(rows_per_site.sum()))
 
 
 def _open_site_file(path: Path, separator: str) -> CsvFile | ParquetFolder:
@@ -262,9 +263,9 @@ def _load(source: Source, names: Sequence[str]) -> Any:
     shards = list_shards(Path(source))
     is_single_file = shards == [Path(source)]
     if is_single_file and detect_kind(shards[0]) == "parquet":
-        places = {name: place for place, name in enumerate(read_names(source))}
+        positions = {name: position for position, name in enumerate(read_names(source))}
         with parquet.ParquetFile(source, coerce_int96_timestamp_unit="ms") as file:
-            return file.read().select([places[name] for name in names])
+            return file.read().select([positions[name] for name in names])
     blocks = [block.columns for block in read_raw(source, names)]
     if not blocks:
         raise TaskError(f"{source}: expected rows, got only a header")

@@ -40,7 +40,7 @@ from fedbucket.ui.console.form_choices import (
 )
 from fedbucket.ui.console.study_source import DraftSource
 
-_WITHOUT_FIELD = ("ridge", "robust", "ties")  # a regression's settings that the form has no field for
+_REGRESSION_SETTINGS_WITHOUT_FIELD = ("ridge", "robust", "ties")
 # A regression's `version` selects its fitting method. Without DP, this version fails on terms whose effects it cannot
 # tell apart, whereas the newer version 4 withholds their estimates.
 _OLDER_VERSION = 2
@@ -155,13 +155,15 @@ class StudyForm:
         schema = self.source.schema
         draft = self.source.draft
         is_other_model = self.kind == "prediction" and self._read("method") not in ("", schema.model)
-        if not self.is_drafted_kind or self.kind == AS_DRAFTED or is_other_model:
-            return {}
+        if self.kind == AS_DRAFTED:
+            return {}  # `narrow_draft` keeps the draft's whole analysis
+        if not self.is_drafted_kind or is_other_model:
+            return {}  # the draft's settings belong to a different analysis
 
         section = draft["table"].get(schema.model, {})
         names = list(section)
         if schema.is_regression:  # the form's fields determine a regression's other settings
-            names = [name for name in names if name in _WITHOUT_FIELD]
+            names = [name for name in names if name in _REGRESSION_SETTINGS_WITHOUT_FIELD]
         settings = {f"table.{schema.model}.{name}": section[name] for name in names}
         if schema.survival is not None and tuple(self._read_grid()) == schema.survival.grid:
             settings["table.survival.fine_grid"] = schema.survival.fine_grid
@@ -359,16 +361,16 @@ class StudyForm:
         """Return the options for validating an earlier study's model, a published score or a column of predictions."""
         subject = self._read("validated")  # SCORE, COLUMN or an earlier study's name
         horizon = self._read_number("horizon")
-        values: dict[str, Any] = {"by": self._read_column("by"), "per_site": self.is_per_site, "horizon": horizon}
+        options: dict[str, Any] = {"by": self._read_column("by"), "per_site": self.is_per_site, "horizon": horizon}
         if subject not in (SCORE, COLUMN):
-            return values | {"study": subject}
-        values["event"] = "=".join(self._read_event())
-        values["time"] = self._read_column("time") if horizon else None
+            return options | {"study": subject}
+        options["event"] = "=".join(self._read_event())
+        options["time"] = self._read_column("time") if horizon else None
         if subject == SCORE:
-            return values | {"score": _parse_score(self._read("score"), self.source.schema)}
+            return options | {"score": _parse_score(self._read("score"), self.source.schema)}
         if self._read_column("predictions") is None:
             raise RequestError("column", "choose the column with the predictions")
-        return values | {"column": self._read_column("predictions")}
+        return options | {"column": self._read_column("predictions")}
 
     def _read_outcome(self) -> str:
         if self.kind == "prediction":
@@ -453,6 +455,7 @@ def _drop_other_columns(table: dict[str, Any], kept_columns: list[str]) -> None:
 
 
 def _count_levels(column: object) -> int:
+    """Return the number of a column's levels; 0 for a kind of column that has none."""
     return len(getattr(column, "levels", ()))
 
 

@@ -165,6 +165,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         return calibrate(self.event.noise_multiplier, sensitivity, self.privacy.theta, self.privacy.time)
 
     def _debias_factor(self, process: OrnsteinUhlenbeck, dimension: int) -> float:
+        """Return the factor by which the noised update is multiplied, as `privacy.debias` selects it."""
         # If rounds sample the rows, assume a sample of the expected size.
         update_bound = self.update_bound * self.privacy.round_sampling_rate
         return release_scale(

@@ -44,7 +44,10 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
         slope = relative_slope / 2.0  # a classification's slope is at most 1/2, so the clients doubled it
         typical_weight = _TYPICAL_LOG_ODDS
     else:
-        slope = relative_slope / (THRESHOLD_FACTOR * fit.threshold)
+        # A regression's residual is divided by the clipping threshold, so an unclipped row has the slope 1 / threshold.
+        # The clients counted each such row as 1.
+        clipping_threshold = THRESHOLD_FACTOR * fit.threshold
+        slope = relative_slope / clipping_threshold
         typical_weight = _TYPICAL_DEVIATIONS
     gains, gain_sds = _estimate_gains(sums, fit, total, residual_squares, slope, typical_weight)
 

@@ -35,7 +35,7 @@ def choose_references(table: Table, rows: Columns | None = None, ordered: Collec
         if not isinstance(column, Category) or column.reference is not None:
             continue
         if complete is None:
-            counts = np.ones(len(column.levels), np.int64)
+            counts = np.ones(len(column.levels), np.int64)  # treat all levels as equally frequent
         else:
             counts = np.bincount(complete.values[name], minlength=len(column.levels))
         row_counts = {column.levels[index]: int(counts[index]) for index in table.included_levels(name)}
@@ -51,18 +51,18 @@ def choose_references(table: Table, rows: Columns | None = None, ordered: Collec
 def _choose_level(row_counts: Mapping[str, int], is_ordered: bool) -> str:
     """Return the natural reference level, or else the first level. If it is too rare, return the most frequent one."""
     levels = list(row_counts)
-    largest = max(row_counts, key=lambda level: row_counts[level])
+    most_frequent = max(row_counts, key=lambda level: row_counts[level])
     natural = find_baseline(levels)
     if not natural:
         natural = levels[0] if is_ordered else _find_lowest_grade(levels)
     if natural is None:
-        if row_counts[levels[0]] >= _MIN_ARBITRARY_RATIO * row_counts[largest]:
+        if row_counts[levels[0]] >= _MIN_ARBITRARY_RATIO * row_counts[most_frequent]:
             return levels[0]
-        return largest
+        return most_frequent
     # Of two levels, keep the natural one even if it is rare: reversing the comparison would gain no precision.
-    if len(levels) == 2 or row_counts[natural] >= _MIN_NATURAL_RATIO * row_counts[largest]:
+    if len(levels) == 2 or row_counts[natural] >= _MIN_NATURAL_RATIO * row_counts[most_frequent]:
         return natural
-    return largest
+    return most_frequent
 
 
 def _find_lowest_grade(levels: Sequence[str]) -> str | None:
@@ -83,6 +83,6 @@ def _rank_grade(level: str) -> tuple[int, list[float]]:
     with_hyphens = level.replace("\N{MINUS SIGN}", "-")
     numbers = [float(text) for text in _NUMBER.findall(with_hyphens)]
     if not numbers:
-        # Roman numerals all get the same key. They come after "stage 0", and keep the order in which they are listed.
+        # A level without digits has a Roman numeral. Rank them all as 1: after "stage 0", and in their listed order.
         numbers = [1.0]
     return priority, numbers

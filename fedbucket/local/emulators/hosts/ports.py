@@ -7,14 +7,13 @@ import time
 
 _START_TIMEOUT = 60.0  # seconds until a process must listen; on two busy cores, a start takes about 10 s
 # Stay below the ephemeral ports. An outgoing connection could otherwise take a port while its process is restarting.
-_LOWEST_PORT = 20_000
-_HIGHEST_PORT = 32_000
+_PORTS = range(20_000, 32_000)
 
 
 def free_port() -> int:
     """Return a loopback port on which nothing listens."""
     while True:
-        port = random.SystemRandom().randrange(_LOWEST_PORT, _HIGHEST_PORT)
+        port = random.SystemRandom().choice(_PORTS)
         with socket.socket() as probe:
             try:
                 probe.bind(("127.0.0.1", port))

@@ -32,10 +32,10 @@ def command(parent: str, federation: str | None, before: int | None, keep: int |
     update until the run finishes. Deletions are recorded first in rounds/R/pruned.json. `fedbucket verify` then reports
     the round as "pruned", because its model cannot be recomputed. Rerun to resume after an interruption.
     """
-    round_selectors = [value for value in (before, keep) if value is not None]
-    if federation is None and round_selectors:
+    given_round_options = [value for value in (before, keep) if value is not None]
+    if federation is None and given_round_options:
         raise click.UsageError("name the study to prune with --study NAME")
-    if federation is not None and len(round_selectors) != 1:
+    if federation is not None and len(given_round_options) != 1:
         raise click.UsageError("pass either --before ROUND or --keep NUMBER to select the rounds to prune")
     with plain_errors():
         if is_client_file(parent):

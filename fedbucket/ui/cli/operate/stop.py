@@ -7,7 +7,7 @@ from fedbucket.studies.monitor.stopping import ask_to_stop, describe_ending, sto
 from fedbucket.ui.cli.naming import PARENT, STUDY, NamingCommand
 from fedbucket.ui.cli.terminal import is_interactive, plain_errors
 
-_PENDING = (
+_STOP_PENDING_MESSAGE = (
     "The aggregator commits the final model at its next sweep. It first completes any round that was already closing. "
     "`fedbucket status` shows when the study has ended."
 )
@@ -42,4 +42,4 @@ def command(parent: str, federation: str | None, yes: bool) -> None:
         if access_error:
             click.echo(f"The final model could not be committed from here: {access_error}", err=True)
         ending = describe_ending(store, name)
-        click.echo(f"{name}: {ending}" if ending else _PENDING)
+        click.echo(f"{name}: {ending}" if ending else _STOP_PENDING_MESSAGE)
