@@ -11,6 +11,7 @@ from typing import Protocol
 
 _NOT_FINITE = "not finite"
 _MAX_ID_LENGTH = 63
+_MAX_DECIMALS = 6  # `significant` uses the compact format for a number that needs more decimals
 SPACE = "\N{NO-BREAK SPACE}"
 DASH = "\N{EM DASH}"
 WITHOUT_NOISE = {
@@ -74,7 +75,7 @@ def format_gain(metric_name: str, gain: Difference) -> str:
         texts = [format_points(value) for value in values]
     else:  # two significant digits of the largest number, and as many decimals for the others
         largest = max(abs(value) for value in values)
-        decimals = _count_decimals(largest or 1, digits=2)
+        decimals = _count_decimals(largest or 1, digits=2)  # `largest` is 0 for a gain of 0 whose interval is NaN
         if gain.low is not None and gain.high is not None and gain.low < gain.high:
             while round(gain.low, decimals) == round(gain.high, decimals):  # the ends must differ
                 decimals += 1
@@ -89,6 +90,7 @@ def better_or_worse(metric_name: str, gain: Difference) -> str:
     """Return a gain with its direction in words: better by 6.6 (2.1 to 11.0), or worse by 1.9 (−0.1 to 3.9)."""
     if gain.gain >= 0:
         return f"better by {format_gain(metric_name, gain).lstrip('+')}"
+    # Negating an interval swaps its ends.
     low = None if gain.high is None else -gain.high
     high = None if gain.low is None else -gain.low
     loss = SimpleNamespace(gain=-gain.gain, low=low, high=high)
@@ -115,7 +117,7 @@ def significant(value: float, digits: int = 3) -> str:
     if not math.isfinite(value):
         return _NOT_FINITE
     decimals = _count_decimals(value, digits)
-    if decimals <= 6:
+    if decimals <= _MAX_DECIMALS:
         return f"{value:.{decimals}f}"
     return format_compact(value)
 
@@ -163,7 +165,7 @@ def duration(seconds: float | None) -> str:
     if seconds is None:
         return DASH
     if seconds < 99.5:  # use seconds unless they would round to 100 or more
-        digits = 2 if seconds < 9.95 else 3  # add a third digit if two would round to 10 or more
+        digits = 2 if seconds < 9.95 else 3  # keeps one decimal: 9.9 s, but 10.0 s
         return f"{significant(seconds, digits)}{SPACE}s"
     minutes, rest = divmod(round(seconds), 60)
     if minutes < 60:

@@ -20,9 +20,9 @@ from fedbucket.aggregator.strategies.stripes import BLOCK, Rule, Values, Workspa
 from fedbucket.protocol.weights.file import Piece, WeightFile
 
 STRIPE_ELEMENTS = 2**19  # 4 MiB of accumulators: large enough for few requests, small enough for a shared CPU cache
+_STRIPE_DIVISOR = 2  # an optimizer step holds more arrays than a mean, so its stripes are smaller by this factor
 
 Weighted = tuple[WeightFile, int]  # an update and its integer weight
-_STRIPE_DIVISOR = 2  # an optimizer step holds more arrays than a mean, so its stripes are smaller by this factor
 
 
 def mean_of(members: Sequence[Weighted]) -> Rule:
@@ -54,8 +54,9 @@ def weighted_mean(inputs: Inputs, weights: str) -> Rule:
 def stepped_mean(inputs: Inputs, weights: str, optimizer: Optimizer) -> AggregationPlan:
     """Plan one step of the server optimizer from the global model towards the weighted mean of a round's updates."""
     mean = weighted_mean(inputs, weights)
+    stripe_elements = mean.elements // _STRIPE_DIVISOR
     # `reach` is the largest allowed L2 distance of the mean from the global model.
-    rule = Rule(mean.combine, mean.elements // _STRIPE_DIVISOR, step=optimizer.step, reach=mean.reach)
+    rule = Rule(mean.combine, stripe_elements, step=optimizer.step, reach=mean.reach)
     return AggregationPlan(rule, optimizer=optimizer)
 
 

@@ -14,9 +14,10 @@ def memory_bytes(groups: Path = Path("/sys/fs/cgroup")) -> int:
     """
     available = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     for name in _LIMIT_FILES:
-        if not os.access(groups / name, os.R_OK):
+        limit_file = groups / name
+        if not os.access(limit_file, os.R_OK):
             continue
-        limit = (groups / name).read_text("ascii").strip()
+        limit = limit_file.read_text("ascii").strip()
         if limit.isdecimal():  # "max" means no limit
             available = min(available, int(limit))
     return available

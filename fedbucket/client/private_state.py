@@ -124,14 +124,15 @@ class PrivateFolder(FileStore):
 
     def _require_no_link(self, path: str) -> None:
         """Raise StoreError if `path` passes through a symbolic link, whose target others might control."""
-        part = str(self.root)
-        below_root = path[len(part) :]  # such as "/ledger/data"
+        root = str(self.root)
+        below_root = path[len(root) :]  # such as "/ledger/data"
         _, *names_below_root = below_root.split("/")
+        prefix = root
         for name in names_below_root:
-            part = f"{part}/{name}"
-            if Path(part).is_symlink():
+            prefix = f"{prefix}/{name}"
+            if Path(prefix).is_symlink():
                 raise StoreError(
-                    f"{part}: a symbolic link, which private state does not follow; replace the link with its target"
+                    f"{prefix}: a symbolic link, which private state does not follow; replace the link with its target"
                 )
 
 

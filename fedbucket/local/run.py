@@ -116,15 +116,15 @@ def run_federation(
         lock_run(run),
         _sharing_accountant_cache(run),
         _deleting_blocks(folder, run),
-        _create_executor(folder, run, tasks, own_process) as pool,
+        _create_executor(folder, run, tasks, own_process) as executor,
     ):
         if not exists(run.parent, str(keys.Finished(settings.name))):
-            pool.prepare(partial(_precompute_epsilons, settings, folder.clients))
-        initial_model = pool.call("first_model", init.resolve()) if init else None
-        LocalFederation(folder, run, pool, queue, progress).run(initial_model)
+            executor.prepare(partial(_precompute_epsilons, settings, folder.clients))
+        initial_model = executor.call("first_model", init.resolve()) if init else None
+        LocalFederation(folder, run, executor, queue, progress).run(initial_model)
 
         extra_fields = _NO_TASK_FILE if tasks is not None else None
-        summary = write_results(folder, run, pool, progress, extra_fields, announce, report=report)
+        summary = write_results(folder, run, executor, progress, extra_fields, announce, report=report)
         _remove_working_files(run, settings)  # last, because the baselines still read the cached embeddings
         return run, summary
 
@@ -212,7 +212,7 @@ def composed_guarantee(settings: FederationSettings, runs: int) -> tuple[float, 
     mechanisms = (mechanism_of(settings, settings.roster[0], round_) for round_ in range(settings.total_rounds))
     on_training_rows = [mechanism for mechanism in mechanisms if mechanism and not mechanism.held_out]
     events_of_one_run = [event for mechanism in on_training_rows for event in mechanism.events]
-    events = events_of_one_run * runs
+    events = events_of_one_run * runs  # repeats the list
     total = epsilon(events, guarantee.delta)
     unmasked = epsilon_without_masks(events, guarantee.delta)
     return total, f"ε = {total:.4g} ({guarantee.in_words}){if_masks_fail(unmasked, guarantee.in_words)}"

@@ -27,6 +27,7 @@ from fedbucket.learners.kinds import task_needs_torch
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.task_files import MAIN_MODULE, REQUIREMENTS, TaskFiles, is_task, read_task_files
 
+_FEDBUCKET_FOLDER = Path(__file__).parents[2]
 # The aliases map old module paths to current ones. They are packed because users' tasks may import the old paths.
 _SHARED_FILES = (
     "__init__.py",
@@ -200,7 +201,7 @@ def _list_source_files(cloud: str, side: str, requirements: str = REQUIREMENTS) 
         elif file.is_file() and file.name not in {"__init__.py", *PIN_FILES.values()}:
             yield file.name, file
     for name in _SHARED_FILES:
-        yield f"fedbucket/{name}", Path(__file__).parents[2] / name
+        yield f"fedbucket/{name}", _FEDBUCKET_FOLDER / name
     for name in _PACKAGES[side]:
         folder = _find_package_folder(name)
         for source in sorted(folder.rglob("*.py")):
@@ -216,15 +217,15 @@ def _find_package_folder(name: str) -> Path:
     return Path(next(iter(spec.submodule_search_locations or ())))
 
 
-def _write_zip(path: Path, files: list[_Entry], extra_requirements: bytes) -> None:
+def _write_zip(path: Path, entries: list[_Entry], extra_requirements: bytes) -> None:
     with ZipFile(path, "w") as zip_:
-        for name, file in sorted(files, key=lambda entry: entry[0]):
+        for name, source in sorted(entries, key=lambda entry: entry[0]):
             info = ZipInfo(name, _EPOCH)
             info.external_attr = _ZIP_FILE_MODE
-            if isinstance(file, bytes):
-                content = file
+            if isinstance(source, bytes):
+                content = source
             else:
-                content = strip_symbols(name, file.read_bytes())
+                content = strip_symbols(name, source.read_bytes())
             if name == REQUIREMENTS:
                 content += extra_requirements
             # zlib's output differs between machines, so everything but the bundled libraries is stored uncompressed.

@@ -1,8 +1,11 @@
 """The calibration rounds of the classifier on embeddings. `HeadLearner` runs them after the fit.
 
 The fit clips residuals, which makes the classifier overconfident and lowers a rare class's probability. Calibration
-multiplies all scores by one factor, and adds one bias per class. A row's *confidence* is its largest probability. The
-factor makes the mean confidence match the accuracy. Each bias makes a class's mean probability match its frequency.
+multiplies all scores by one factor, whose logarithm is stored as `log_scale`, and adds one bias per class.
+
+A row's *confidence* is its largest probability. The factor makes the mean confidence match the accuracy. Each bias
+makes a class's mean probability match its frequency.
+
 Both updates are scaled by a Kalman gain, so they move less when the noise is large.
 """
 
@@ -23,7 +26,7 @@ from fedbucket.tables.rows.encoding import Floats
 _GAP_WEIGHT = math.sqrt(0.3)
 _RESIDUAL_WEIGHT = math.sqrt(0.275)
 _SLOPE_WEIGHT = math.sqrt(1.2)
-_FIRST_SCALE = 0.6  # the factor before the first calibration round
+_FIRST_FACTOR = 0.6  # the factor before the first calibration round
 _FIRST_VARIANCE = 0.25  # the initial variance of the factor's logarithm
 _DRIFT_VARIANCE = 0.02  # the Kalman filter's process noise: each round adds it to the variance of that logarithm
 _CONFIDENCE_SLOPE = 0.2  # the assumed derivative of a row's confidence with respect to the factor's logarithm
@@ -39,7 +42,7 @@ def size(classes: int) -> int:
 def initial_state(classes: int) -> State:
     """Return the tensors before the first round."""
     return {
-        "model.log_scale": np.array([math.log(_FIRST_SCALE)]),
+        "model.log_scale": np.array([math.log(_FIRST_FACTOR)]),
         "model.bias": np.zeros(classes),
         "calibrate.variance": np.array([_FIRST_VARIANCE]),
     }
@@ -74,9 +77,9 @@ def step(state: State, total: Total, rows: float) -> State:
     gap_noise_sd = total.noise_sd / _GAP_WEIGHT
     measurement_variance = (gap_noise_sd / gap_slope) ** 2
     gain = variance / (variance + measurement_variance)
-    scale_step = np.clip(gain * gap / gap_slope, -_LONGEST_STEP, _LONGEST_STEP)
+    log_scale_step = np.clip(gain * gap / gap_slope, -_LONGEST_STEP, _LONGEST_STEP)
     return {
-        "model.log_scale": np.array([current.log_scale - scale_step]),
+        "model.log_scale": np.array([current.log_scale - log_scale_step]),
         "model.bias": current.bias - _compute_bias_steps(total),
         "calibrate.variance": np.array([variance * (1 - gain) + _DRIFT_VARIANCE]),
     }
@@ -93,6 +96,6 @@ def _compute_bias_steps(total: Total) -> Floats:
     centred_residuals = residuals - residuals.mean()
     # The Newton step, residual / slope, times the Kalman gain for a measurement of variance residual_variance / slope².
     damped_steps = centred_residuals * slopes / (slopes**2 + residual_variances / _BIAS_VARIANCE)
-    # All biases move at once, and lowering one class raises the others. Without this factor, the steps would overshoot.
+    # All biases move at once, and lowering one class raises the others. Shorten the steps, or they would overshoot.
     steps: Floats = damped_steps * (classes - 1) / classes
     return np.clip(steps, -_LONGEST_STEP, _LONGEST_STEP)

@@ -124,8 +124,8 @@ def propose_encoder(
 
     target_counts = count_values(sites, target, person)[target]
     classes = _choose_classes(sites, target, target_counts)
-    side = _measure_images(sites, column) if reads == "image" else None
-    encoder = pin_encoder(request.name or DEFAULT_ENCODERS[reads], reads, column, side)
+    image_side = _measure_images(sites, column) if reads == "image" else None
+    encoder = pin_encoder(request.name or DEFAULT_ENCODERS[reads], reads, column, image_side)
     columns = _propose_criteria_columns(sites, target, person, include)
     ignored = {name: "is not read by the encoder" for name in other_columns if name not in (target, person, *columns)}
     content = {
@@ -143,7 +143,7 @@ def propose_encoder(
     table = validate(Table, content, str(sites.files[0]))
     return SchemaProposal(
         table,
-        ignored=ignored | sites.partial,
+        ignored=ignored | sites.partial,  # `partial` has the unusable columns, such as those that a file lacks
         rare=rare_classes,
         unknown=target_counts.absent,  # the number of rows without a target
         doubtful=doubtful,

@@ -32,6 +32,8 @@ _OFFSET_WEIGHTS = np.sqrt([0.06, 0.02])  # for the log loss and for the risk
 
 _LARGEST_LOSS = -math.log(MIN_PROBABILITY)
 _MIN_REACH = 2.5  # a log loss within this distance of its bin's typical loss is never clipped
+_OCCUPIED_NOISE_SDS = 4  # a bin is occupied if its count exceeds this many standard deviations of noise
+_COUNT_TOLERANCE = 1e-3  # for rounding error in the count of an empty bin
 
 
 @dataclass(frozen=True)
@@ -174,20 +176,27 @@ def _read_offset_bounds(state: State, bins: RiskBins) -> Floats:
 def _find_reach(counts: Floats, noise_sd: float, bins: RiskBins) -> float:
     """Return a bound on the offsets in log loss.
 
-    It is the worst loss in any significantly occupied bin of the first round, minus the largest typical loss in the new
-    `bins`.
+    The worst predictions fall into the outermost bins, which have the largest typical loss. So the bound is the worst
+    loss in any occupied bin of the first round, minus the largest typical loss in the second round.
+
+    Args:
+        counts: the first round's histograms, shape (outputs, 2, bins).
+        bins: the second round's bins.
     """
-    # A bin is occupied if its count exceeds four standard deviations of noise, plus a tolerance for rounding.
-    # `counts` has the shape (outputs, 2, bins), and summing over the outputs multiplies the noise by √outputs.
-    is_occupied = counts.sum(axis=0) > 4 * noise_sd * math.sqrt(len(counts)) + 1e-3
+    num_outputs = len(counts)
+    # Summing over the outputs multiplies the noise by √outputs.
+    threshold = _OCCUPIED_NOISE_SDS * noise_sd * math.sqrt(num_outputs) + _COUNT_TOLERANCE
+    is_occupied = counts.sum(axis=0) > threshold
+
     # The log loss of a very wrong prediction is about the magnitude of its log-odds, and `GRID` has the bins' edges in
-    # log-odds. So a bin's worst loss is about its upper edge for a row without the outcome, and minus its lower edge
-    # for a row with it. `_LARGEST_LOSS` stands in for the missing edge of an outer bin.
-    worst_without_outcome = np.append(GRID, _LARGEST_LOSS)
-    worst_with_outcome = np.append(_LARGEST_LOSS, -GRID)
-    worst_losses = np.array([worst_without_outcome, worst_with_outcome])
+    # log-odds. So a bin's worst loss is about its upper edge for a row of another class, and minus its lower edge
+    # for a row of the scored class. `_LARGEST_LOSS` stands in for the missing edge of an outer bin.
+    worst_of_other_classes = np.append(GRID, _LARGEST_LOSS)
+    worst_of_scored_class = np.append(_LARGEST_LOSS, -GRID)
+    worst_losses = np.array([worst_of_other_classes, worst_of_scored_class])
     largest_typical_losses = bins.losses.max(axis=1, keepdims=True)
     excess = np.where(is_occupied, worst_losses - largest_typical_losses, 0.0)
-    if len(counts) > 1:  # with more than two classes, only a row's own class has a loss
-        return float(excess[1].max())
+    if num_outputs > 1:  # with more than two classes, only a row's own class has a loss
+        _, excess_of_scored_class = excess
+        return float(excess_of_scored_class.max())
     return float(excess.max())

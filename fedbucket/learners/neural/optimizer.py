@@ -61,8 +61,12 @@ class LocalOptimizer:
     @torch.no_grad()
     def step(self) -> None:
         """Take one step along the gradients."""
-        trained = {index: weight for index, weight in enumerate(self._parameters) if weight.grad is not None}
-        gradients = [weight.grad for weight in trained.values() if weight.grad is not None]  # filtered again for mypy
+        trained = {}
+        gradients = []
+        for index, parameter in enumerate(self._parameters):
+            if parameter.grad is not None:
+                trained[index] = parameter
+                gradients.append(parameter.grad)
         if self._kind == "sgd":
             self._step_sgd(trained, gradients)
         else:

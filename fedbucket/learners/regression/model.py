@@ -30,7 +30,7 @@ _NEARLY_INSEPARABLE_SHARE = 0.95  # above it, an interval that is already withhe
 
 _MIN_INFORMATION = 0.1  # the floor for the eigenvalues of the whitened information per row, which should be near 1
 _PLAUSIBLE_SCALES = 6  # a value is reported as unusual if |value − centre| / scale exceeds this
-_LARGEST_LOG = 700  # its exponential is still a finite float
+_LARGEST_LOG = 700  # logarithms are capped here, because exp(710) overflows a float
 
 
 class Goodness(NamedTuple):
@@ -152,8 +152,8 @@ class RegressionModel:
         if self.table.survival:
             parameters -= 1  # Cox's model has no intercept
         if self.table.family == "gaussian":
-            # Both equal the residual sum of squares. Convert it from the standardised target to the target's own units.
-            deviance = pearson = deviance * self.tensors.target_scale**2
+            deviance *= self.tensors.target_scale**2  # from the standardised target to the target's own units
+            pearson = deviance  # in this family, both are the residual sum of squares
             if not 0 < deviance < math.inf:
                 return None
             # The normal log-likelihood at its maximum is −n/2 · (log(2πσ²) + 1), with σ² = deviance / n.
@@ -175,7 +175,7 @@ class RegressionModel:
             low = centre - _PLAUSIBLE_SCALES * scale
             high = centre + _PLAUSIBLE_SCALES * scale
             source = self.design.source(name)
-            if source != name:  # the input is a logarithm
+            if source != name:  # the input is the logarithm of the column `source`
                 low = math.exp(min(low, _LARGEST_LOG))
                 high = math.exp(min(high, _LARGEST_LOG))
             ranges[source] = range_ends(column) if column.range else (low, high)
@@ -202,7 +202,7 @@ class RegressionModel:
         parts = defaultdict[tuple[str, ...], float](float)
         term_values = design.matrix(self.state, self._add_site_column(row))[0]  # the matrix has a single row
         effects = term_values * self.tensors.coefficients
-        for term, effect in zip(design.terms[1:], effects[1:].tolist(), strict=True):
+        for term, effect in zip(design.terms[1:], effects[1:].tolist(), strict=True):  # term 0 is the intercept
             columns = [design.source(factor.column) for factor in term if factor.column != SITE]
             distinct_columns = tuple(dict.fromkeys(columns))
             parts[distinct_columns] += effect
@@ -227,7 +227,7 @@ class RegressionModel:
         offset = families.offset_of(self.design, parsed)
         offset_or_nan = np.where(np.isfinite(offset), offset, np.nan)  # an exposure of 0 has the offset −∞
         mean = families.mean_of(family, linear + offset_or_nan)
-        if family == "binomial":
+        if family == "binomial":  # `mean` is the probability of the positive class
             if self.table.positive_class == self.table.classes[0]:
                 return np.column_stack([mean, 1 - mean])
             return np.column_stack([1 - mean, mean])

@@ -15,7 +15,7 @@ from fedbucket.learners.sums.per_site import list_sites, read_sites
 # If a site's fit has not converged, a term still gets an estimate if its own last step and its standard error are below
 # these limits. Both are in standardised units.
 _LARGEST_STEP = 1e-3
-_LARGEST_ERROR = 5.0  # a larger error means that separation has left no information on the term
+_LARGEST_STANDARD_ERROR = 5.0  # a larger one means that separation has left no information on the term
 
 _MIN_VARIANCE = 1e-20  # a smaller variance of a coefficient counts as 0
 
@@ -42,15 +42,15 @@ def estimate_by_site(model: RegressionModel) -> Iterator[SiteEstimate]:
             # Convert from standardised units to those of the input and the target.
             scale = float(fit.target_scale * design.to_own_units(state)[index, index])
             value = scale * float(fit.coefficients[index])
-            error = scale * math.sqrt(fit.covariance[index, index])
-            yield SiteEstimate(site=site, term=term, rows=rows, estimate=value, standard_error=error)
+            standard_error = scale * math.sqrt(fit.covariance[index, index])
+            yield SiteEstimate(site=site, term=term, rows=rows, estimate=value, standard_error=standard_error)
 
 
 def _find_problem(site_model: RegressionModel, index: int) -> str | None:
     """Return why a site has no estimate of the term `index`, or None if it has one."""
     fit = ExactState(site_model.state)
     rows = fit.counts.rows
-    events = fit.counts.responses
+    events = fit.counts.responses  # the sum of the target, which counts events unless the family is Gaussian
     if not rows:
         return "no usable rows"
     if site_model.table.family != "gaussian" and not events:
@@ -68,7 +68,7 @@ def _find_problem(site_model: RegressionModel, index: int) -> str | None:
     # `accepted_coefficients` is where the last Newton step started.
     step = abs(fit.coefficients[index] - fit.accepted_coefficients[index])
     is_collinear_or_separated = bool(fit.flagged[index])
-    has_settled = step < _LARGEST_STEP and variance < _LARGEST_ERROR**2 and not is_collinear_or_separated
+    has_settled = step < _LARGEST_STEP and variance < _LARGEST_STANDARD_ERROR**2 and not is_collinear_or_separated
     if site_model.status == FitStatus.CONVERGED or has_settled:
         return None
     if site_model.status == FitStatus.SEPARATED:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 WEIGHTS = "stack.weights"
 _INTERCEPT = "stack.intercept"
+_OTHER_SITE_CODE = "mean-intercept"  # the code of a notice that the predictions are not for the user's own site
 
 
 @dataclass(frozen=True)
@@ -86,14 +87,15 @@ class StackedTableModel(TableModel):
     is_row_independent = True
 
     def at_site(self, client: str) -> TableModel:
-        other_notices = tuple(notice for notice in self.notices if notice.code != "mean-intercept")
+        """Return the same model, with a warning if it was personalised for a site other than `client`."""
+        notices = [notice for notice in self.notices if notice.code != _OTHER_SITE_CODE]
         is_same_site = self.client in (client, make_id(str(client)))  # `client` may be an id or a name
-        if self.client is None or is_same_site:
-            return replace(self, notices=other_notices, warnings=())
-        sentence = f"The model was personalised for {self.client}, and predicts for that site instead of {client}."
-        remedy = "Use the study's model, or personalise the study's model at your own site."
-        notice = Notice("mean-intercept", sentence, remedy=remedy)
-        return replace(self, notices=(*other_notices, notice), warnings=())
+        if self.client is not None and not is_same_site:
+            sentence = f"The model was personalised for {self.client}, and predicts for that site instead of {client}."
+            remedy = "Use the study's model, or personalise the study's model at your own site."
+            notices.append(Notice(_OTHER_SITE_CODE, sentence, remedy=remedy))
+        # `TableModel` merges `warnings` with `notices`, so the old warnings would bring a removed notice back.
+        return replace(self, notices=tuple(notices), warnings=())
 
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:

@@ -50,28 +50,28 @@ def split_full_bins(edges: Floats, learned: Distribution, max_edges: int) -> Flo
 
     Equal bins alone would put every quartile of a skewed column into the first bin.
     """
-    least_width = NARROW * float(np.diff(edges).max())
-    least_rows = learned.mass.sum() / max_edges  # `mass` has the estimated rows in each interval
+    min_width = NARROW * float(np.diff(edges).max())
+    min_rows = learned.mass.sum() / max_edges  # `mass` has the estimated rows in each interval
     for _ in range(max_edges - len(edges)):
-        cut = _cut_fullest_bin(edges, learned, least_rows, least_width)
+        cut = _cut_fullest_bin(edges, learned, min_rows, min_width)
         if cut is None:
             break
         edges = np.union1d(edges, [cut])
     return edges
 
 
-def _cut_fullest_bin(edges: Floats, learned: Distribution, least_rows: float, least_width: float) -> float | None:
+def _cut_fullest_bin(edges: Floats, learned: Distribution, min_rows: float, min_width: float) -> float | None:
     """Return a cut in the fullest bin that has enough rows and can be split; None if there is none."""
     rows = np.diff(learned.rows_below(edges))
     for index in np.argsort(-rows, kind="stable"):
-        if rows[index] > least_rows:
-            cut = _find_cut(learned, edges[index], edges[index + 1], least_width)
+        if rows[index] > min_rows:
+            cut = _find_cut(learned, edges[index], edges[index + 1], min_width)
             if cut is not None:
                 return cut
     return None
 
 
-def _find_cut(learned: Distribution, low: float, high: float, least_width: float) -> float | None:
+def _find_cut(learned: Distribution, low: float, high: float, min_width: float) -> float | None:
     """Return a value that about halves the rows of a bin; None if it cannot be split.
 
     An edge of the learned distribution is preferred, because those edges enclose the values that many rows share.
@@ -81,6 +81,7 @@ def _find_cut(learned: Distribution, low: float, high: float, least_width: float
         rows_below_middle = learned.rows_below(np.array([low, high])).mean()
         distances = np.abs(learned.rows_below(inner) - rows_below_middle)
         return float(inner[np.argmin(distances)])
-    if high - low <= least_width:
+    width = high - low
+    if width <= min_width:
         return None
-    return round_between(low + 0.35 * (high - low), low + 0.65 * (high - low))  # a round number near the middle
+    return round_between(low + 0.35 * width, low + 0.65 * width)  # a round number near the middle

@@ -69,7 +69,8 @@ class RangeFinder:
         # `step` multiplies a column's counts, and with them their noise, by its scale. All columns share one
         # resolution, which is chosen for the noisiest column: the one with the largest scale.
         self._has_fine_grid = study.rows > _FINE_GRID_ROWS_PER_NOISE * largest_scale * study.noise_at(grid_share)
-        rows_per_bin = _ROWS_PER_NOISE * largest_scale * study.noise_at(refinement_share) + 1  # 1 without noise
+        # The added row keeps the size of a bin above 0 in a study without noise.
+        rows_per_bin = _ROWS_PER_NOISE * largest_scale * study.noise_at(refinement_share) + 1
         self._bins = int(np.clip(study.rows / rows_per_bin, _MIN_BINS, _MAX_BINS))
 
     def initial_state(self) -> State:
@@ -99,21 +100,21 @@ class RangeFinder:
         noise_sds = self._scales * total.noise_sd
         estimates = []
         columns = zip(self._read_estimates(state), _RangeState(state).cuts, counts, noise_sds, strict=True)
-        for previous, padded_cuts, histogram, noise_sd in columns:
+        for previous, padded_cuts, padded_histogram, noise_sd in columns:
             cuts = np.unique(padded_cuts)
             # The padding repeats the last cut. Drop the empty bins between its copies, and keep the bin above them.
-            histogram = np.append(histogram[: len(cuts)], histogram[-1])
+            histogram = np.append(padded_histogram[: len(cuts)], padded_histogram[-1])
             if previous is None:
                 counts_within_grid = histogram[1:-1]  # without the open-ended bin at each end
                 estimates.append(from_grid(cuts, counts_within_grid, noise_sd, self._rows))
             else:
                 estimates.append(previous.refine(cuts, histogram, noise_sd))
+
+        masses = [np.pad(estimate.mass, (0, _MAX_CELLS - len(estimate.mass))) for estimate in estimates]
         return {
             "ranges.cuts": np.array([pad(estimate.cuts(self._bins), _MAX_CUTS) for estimate in estimates]),
             "ranges.edges": np.array([pad(estimate.edges, _MAX_CELLS + 1) for estimate in estimates]),
-            "ranges.mass": np.array(
-                [np.pad(estimate.mass, (0, _MAX_CELLS - len(estimate.mass))) for estimate in estimates]
-            ),
+            "ranges.mass": np.array(masses),
         }
 
     def distributions(self, state: State) -> dict[str, Distribution]:

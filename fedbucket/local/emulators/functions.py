@@ -136,17 +136,17 @@ def start_functions(
     instances: int = 1,
 ) -> list[Process]:
     """Start the functions of an unpacked package, triggered by `bucket` and by a timer every `period` seconds."""
-    _, _, name = bucket.partition("://")
+    _, _, bucket_name = bucket.partition("://")
     if cloud == "gcp":
         host = running.enter_context(gcp_function(source, "on_object", environment, log, instances))
         timer = running.enter_context(gcp_function(source, "on_timer", environment, log))
-        router.subscribe(PubSub(name, host))
+        router.subscribe(PubSub(bucket_name, host))
         router.timer(timer, "/", period)
         return [host, timer]
     # The app needs a schedule, but the emulated host ignores it: the router fires the timer.
     settings = {"FEDBUCKET_QUEUE": _QUEUE, "FEDBUCKET_TIMER": "0 */5 * * * *"}
     host = running.enter_context(azure_function(source, {**environment, **settings}, log))
-    router.subscribe(StorageQueue(name, host, _QUEUE))
+    router.subscribe(StorageQueue(bucket_name, host, _QUEUE))
     router.timer(host, "/admin/functions/on_timer", period)
     return [host]
 
@@ -157,8 +157,8 @@ def _lease_scratch(running: ExitStack) -> dict[str, str]:
     The folder holds the party's copies of its data, and gunicorn's socket.
     """
     folder = running.enter_context(private_scratch())
-    # A client's `scratch` setting can name another folder, to which a note in this one points. Follow such notes, to
-    # delete the copies that a killed client has left there.
+    # A client's `scratch` setting can put its copies in another folder. The client then records that folder's path in
+    # this one, so that `delete_abandoned` can delete the copies even if the client was killed.
     running.callback(delete_abandoned, scratch_root(folder))
     return dict.fromkeys(("TMPDIR", "FEDBUCKET_SCRATCH", "XDG_RUNTIME_DIR"), str(folder))
 

@@ -173,9 +173,10 @@ class StepView:
         self.inner.read_into(info.key, 0, memoryview(head), info.version)
         return bytes(head)
 
-    def _cache_if_small(self, key: str, version: Hashable, content: bytes) -> None:
+    def _cache_if_small(self, key: str, cached_as: Hashable, content: bytes) -> None:
+        """Cache a small object unless it is secret. `cached_as` is its version, or the token `_this_step`."""
         if len(content) <= SMALL_OBJECT and not _is_secret(key):
-            self._cache.add((self.url, key, version), bytes(content))
+            self._cache.add((self.url, key, cached_as), bytes(content))
 
 
 def _is_secret(key: str) -> bool:

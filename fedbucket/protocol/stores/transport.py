@@ -12,6 +12,8 @@ from requests.adapters import HTTPAdapter
 from fedbucket.protocol.stores.network_faults import reject_proxy_page
 from fedbucket.protocol.stores.retries import SMALL_BODY
 
+_POOL_SIZE = 64  # the most connections per host that are kept for reuse
+
 
 class StreamingAdapter(HTTPAdapter):
     """Sends a large request body in blocks, each under the read timeout.
@@ -43,5 +45,5 @@ class StreamingAdapter(HTTPAdapter):
 def stream_uploads(session: Session) -> Session:
     """Mount a `StreamingAdapter` on the session, and return the session."""
     for scheme in ("http://", "https://"):
-        session.mount(scheme, StreamingAdapter(pool_maxsize=64))
+        session.mount(scheme, StreamingAdapter(pool_maxsize=_POOL_SIZE))
     return session

@@ -30,12 +30,14 @@ class TableFindings:
     """The findings on a client's table. They have no noise, so they must stay with the client.
 
     Attributes:
-        fitness: how well the table matches the schema. Its own `checked` has the counts as they were read.
-        checked: the table's counts. A held-out row that the evaluation cannot use is counted as a training row.
+        fitness: how well the table matches the schema. `fitness.checked` has the table's counts as they were read.
+        checked: the same counts, except that a held-out row that the evaluation cannot use counts as a training row.
         usable_rows: how many rows enter a sum; None if they were not counted.
         cells: the groups of rows that an exact study sums over. All rows come first, then the groups by rising size.
-        declared, as_declared: the client's declared size, and whether it suits the table.
-        row_dependence: how the task lets one row affect others.
+        declared: the number of rows or persons that the client has declared.
+        as_declared: whether the table's size is consistent with `declared`.
+        unreadable_files: maps the path of each unreadable input file to the reason.
+        row_dependence: a notice if the task lets one row affect other rows.
     """
 
     client: str
@@ -99,23 +101,23 @@ class TableFindings:
         """
         settings = self.settings
         fitness = self.fitness
-        counts = self.fitness.checked
+        counts_as_read = fitness.checked
         is_private_check = fitness.warnings is not None  # set only by `judge_table`, the check for private studies
         if self.table.version == 1 and not is_private_check:
             # Schema version 1 encodes an unknown category as "other", so only other kinds of column can be unfit.
             is_unfit = any(self.table.columns[name].kind != "category" for name in self.invalid_columns)
         else:
             is_unfit = bool(fitness.problems)
-        if is_unfit or counts.missing_columns or self.row_dependence or self.small_cells:
+        if is_unfit or counts_as_read.missing_columns or self.row_dependence or self.small_cells:
             return False
-        if self.declared is not None and not settings.may_train_on(self.client, counts.trained):
+        if self.declared is not None and not settings.may_train_on(self.client, counts_as_read.trained):
             return False
-        if counts.trained > 0 or is_private_check:
+        if counts_as_read.trained > 0 or is_private_check:
             return True
         # No row is left to train on, but a model that is fitted from sums can still send empty sums.
         if not settings.uses_sums:
             return False
-        return counts.rows > 0 or settings.uses_dp  # with DP, even an empty table fits
+        return counts_as_read.rows > 0 or settings.uses_dp  # with DP, even an empty table fits
 
     @property
     def epsilon_of_most_rows(self) -> float | None:

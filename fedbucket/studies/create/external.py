@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.proposals.defaults import MIN_MASKED_CLIENTS
+from fedbucket.learners.proposals.defaults import CLIP_NORM, MIN_MASKED_CLIENTS
 from fedbucket.learners.tasks.initial_weights import given_weights, read_base
 from fedbucket.learners.tasks.tensor_roles import find_shared_memory, group_tied_names
 from fedbucket.protocol.errors import FedbucketError, SettingsError
@@ -174,8 +174,9 @@ def _format_training(request: ExternalRequest) -> list[str]:
     else:
         clipped_quantity = "(trained − global weights)"
     clip_norm_line = f"clip_norm = {request.clip_norm}         # the largest L2 norm of {clipped_quantity}"
-    # `format_privacy` writes a clip norm of 1.0, which is replaced with the requested one.
-    privacy = format_privacy(request.epsilon, request.unit).replace("clip_norm = 1.0", clip_norm_line)
+    # `format_privacy` writes the default clip norm, which is replaced with the requested one.
+    privacy = format_privacy(request.epsilon, request.unit)
+    privacy = privacy.replace(f"clip_norm = {CLIP_NORM}", clip_norm_line)
     if request.unit == "example":
         rate = PRIVATE_WITHOUT_TEMPLATE.server_rate
         return [FULL_BATCH_SECTIONS.format(more_training=tensor_roles, rate=rate, privacy=privacy)]
@@ -194,7 +195,7 @@ def _format_federation(name: str, request: ExternalRequest, public_keys: Mapping
         if public_keys:
             quorum = len(request.examples)
         else:
-            quorum = len(request.examples) // 2 + 1
+            quorum = len(request.examples) // 2 + 1  # a majority
     sections = [
         _FEDERATION.format(name=name, trainer=EXTERNAL, initial=INITIAL_WEIGHTS, rounds=request.rounds, quorum=quorum),
         *_format_training(request),

@@ -51,6 +51,7 @@ def protect_task(
 
     Args:
         texts: the content of the template's files, by file name.
+        private: the template's mechanism and hyperparameters for private training.
         public_keys: each client's public masking key; empty for no secure aggregation.
         share: the share of the examples in each step; None for the default.
     """

@@ -154,7 +154,9 @@ def draft_trial(
     """
     check_identifier(path.name)
     _require_new(path)
-    if isinstance(files, OneTable) and request.reads_images and not getattr(request, "text", None):
+    # An encoder's request has `reads_images` set even if it classifies texts.
+    classifies_images = request.reads_images and not getattr(request, "text", None)
+    if isinstance(files, OneTable) and classifies_images:
         option = "site" if files.site else "sites"
         raise RequestError(option, "images cannot be divided among sites: give one folder per site")
     input_columns = request.only_inputs or scope.columns
@@ -172,7 +174,7 @@ def draft_trial(
         if trial_sites.ids and proposal.persons:  # `ids` is empty if the sites were given as a list of files
             sites_per_person = count_sites_per_person(sites.sources, proposal.persons.column)
         proposal, federation_text, private_keys = _draft_federation(
-            path, proposal, request, scope, epsilon=epsilon, masked=masked, clients=trial_sites.labels, checked=checked
+            path, proposal, request, scope, epsilon=epsilon, masked=masked, labels=trial_sites.labels, checked=checked
         )
         settings = validate(FederationSettings, tomllib.loads(federation_text), str(path / "federation.toml"))
         proposal = note_sampling(proposal, sites, checked)
@@ -205,14 +207,15 @@ def _draft_federation(
     scope: Scope,
     epsilon: float | None,
     masked: bool | None,
-    clients: Mapping[str, str],
+    labels: Mapping[str, str],
     checked: Mapping[str, Checked],
 ) -> tuple[SchemaProposal, str, Mapping[str, str]]:
     """Return the proposal adapted to the roster, its federation.toml, and the clients' private masking keys.
 
     Args:
-        clients: maps each client's id to the name by which error messages refer to its table.
+        labels: maps each client's id to the name by which error messages refer to its table.
     """
+    clients = list(labels)
     model = proposal.table.model
     if not scope.is_private:
         epsilon = None
@@ -220,7 +223,7 @@ def _draft_federation(
         epsilon = choose_epsilon(model)
     protects_persons = scope.is_private and bool(proposal.table.person)
     unit = choose_unit(protects_persons, model)
-    examples = {name: declared_examples(file, checked[name], proposal.table, unit) for name, file in clients.items()}
+    examples = {client: declared_examples(labels[client], checked[client], proposal.table, unit) for client in clients}
     table = request.adapt_to_roster(proposal.table, examples, scope.is_private)
     proposal = _flag_duplicate_inputs(replace(proposal, table=table), checked)
 
@@ -228,7 +231,7 @@ def _draft_federation(
     private_keys: dict[str, str] = {}
     public_keys: dict[str, str] = {}
     if _uses_secure_aggregation(masked, len(clients), table):
-        private_keys, public_keys = generate_keys(list(clients))
+        private_keys, public_keys = generate_keys(clients)
         # The fallback quorum applies if secure aggregation is turned off later. Without one, the quorum is unchanged.
         if kind_named(model).keeps_full_quorum:
             fallback_quorum = None
@@ -297,9 +300,9 @@ def _format_local(table: Table, rows_without_site: int, sites_per_person: int) -
     return "\n".join(lines + body)
 
 
-def _uses_secure_aggregation(masked: bool | None, clients: int, table: Table) -> bool:
+def _uses_secure_aggregation(masked: bool | None, num_clients: int, table: Table) -> bool:
     """Return whether to use secure aggregation. `masked` is the user's choice, and None means wherever possible."""
-    is_possible = can_mask(clients, table.per_site)
+    is_possible = can_mask(num_clients, table.per_site)
     if masked and not is_possible:
         raise RequestError("masked", "secure aggregation needs at least three sites, and excludes results per site")
     if masked is False:
@@ -307,11 +310,11 @@ def _uses_secure_aggregation(masked: bool | None, clients: int, table: Table) ->
     return is_possible
 
 
-def _choose_quorum(table: Table, clients: int) -> int:
+def _choose_quorum(table: Table, num_clients: int) -> int:
     """Return the quorum without secure aggregation. A study of all rows, such as a regression, needs every site."""
     if table.holds_out_rows:
-        return min(_DEFAULT_QUORUM, clients)
-    return clients
+        return min(_DEFAULT_QUORUM, num_clients)
+    return num_clients
 
 
 def _require_new(folder: Path) -> None:
@@ -362,15 +365,15 @@ def _check_site(client: str, source: Source, table: Table) -> Checked:
 
 def _describe_copies(checked: Mapping[str, Checked], table: Table) -> dict[str, str]:
     """Return a warning, keyed by the encoder's column, if texts or images repeat within a site or between sites."""
-    within = sum(site.copies for site in checked.values())
+    within_sites = sum(site.copies for site in checked.values())
     sites_per_content = Counter(content for site in checked.values() for content in site.contents)
-    between = sites_per_content.total() - len(sites_per_content)  # a text or image at k sites is k − 1 copies
-    if table.encoder is None or not (within or between):
+    between_sites = sites_per_content.total() - len(sites_per_content)  # a text or image at k sites is k − 1 copies
+    if table.encoder is None or not (within_sites or between_sites):
         return {}
-    copies = count(within + between, "identical copy", "identical copies")
+    copies = count(within_sites + between_sites, "identical copy", "identical copies")
     doubt = f"has {copies} of other {table.encoder.reads}s, which count as separate rows"
-    if between:
-        doubt += f" ({between:,} between sites, so one site may train on what another holds out)"
+    if between_sites:
+        doubt += f" ({between_sites:,} between sites, so one site may train on what another holds out)"
     return {table.encoder.column: f"{doubt}: remove any that are mistakes"}
 
 

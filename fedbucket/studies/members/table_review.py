@@ -47,9 +47,9 @@ def review_table(member: Member, settings: FederationSettings, *, with_query: bo
         with_query: also read the digest of the query that extracted the table. It is skipped for an unreadable table.
     """
     label = settings.study.table if settings.study else None
-    name = find_table_name(member.client.settings, settings)
-    if name:
-        client = member.client.settings.with_table(name)
+    table_name = find_table_name(member.client.settings, settings)
+    if table_name:
+        client = member.client.settings.with_table(table_name)
         current = _read_current_table(member, settings, with_query)
         review = TableReview(label, current, client.person, renamed=_list_renamed(client, settings))
     else:

@@ -40,7 +40,7 @@ _MIN_SITE_ROWS = 30  # the means of smaller sites are not compared
 
 def is_count(name: str, counts: ValueCounts) -> bool:
     """Return whether a column looks like a count: integers 0 to k, whose frequencies decline after their mode."""
-    rows_by_value = {cell_to_number(text): count for text, count in counts.words.items()}
+    rows_by_value = {cell_to_number(text): rows for text, rows in counts.words.items()}
     if _CLASS_NAME.search(name):
         return False
     if not all(0 <= value <= _LARGEST_COUNT and value.is_integer() for value in rows_by_value):
@@ -54,7 +54,8 @@ def is_count(name: str, counts: ValueCounts) -> bool:
     if sum(frequencies) < (1 - _STRAY_SHARE) * total:
         return False
     # A count with excess zeros has a second peak, so also test the frequencies without the zeros.
-    return _has_declining_tail(frequencies, total) or _has_declining_tail([0, *frequencies[1:]], total)
+    without_zeros = [0, *frequencies[1:]]
+    return _has_declining_tail(frequencies, total) or _has_declining_tail(without_zeros, total)
 
 
 def _has_declining_tail(frequencies: Sequence[int], total: int) -> bool:

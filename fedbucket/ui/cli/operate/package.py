@@ -106,17 +106,17 @@ def _has_libraries(path: Path) -> bool:
     return has_libraries
 
 
-def _report_azure_client(client: Path, tasks: tuple[Path, ...], libraries: Path | None) -> None:
+def _report_azure_client(client_zip: Path, tasks: tuple[Path, ...], libraries: Path | None) -> None:
     """Print the package's size, and the libraries that it may lack."""
     for requirements in list_requirements(tasks):
         click.echo(f"Azure does not install {requirements}: hand it to deploy/azure-libraries.sh.", err=True)
     if libraries is None:
         return
 
-    size_warning = describe_excess(client)
+    size_warning = describe_excess(client_zip)
     if size_warning is None:
-        size, _ = measure_unpacked(client)
-        click.echo(f"{client} has {size / 1e6:.0f} MB when it is unpacked.")
+        size, _ = measure_unpacked(client_zip)
+        click.echo(f"{client_zip} has {size / 1e6:.0f} MB when it is unpacked.")
     else:
         echo_notice(Notice("cloud-setup", size_warning))
     if not (libraries / "pyarrow").is_dir():
