@@ -65,7 +65,11 @@ def _has_content(settings: ClientSettings, folder: Path) -> bool | None:
     # Unlike pathlib, `os.path.exists` does not raise for text that is too long for a path.
     if not (is_table or is_path or os.path.exists(path)):  # noqa: PTH110
         return None
+    return _has_nonempty_file(path)
 
+
+def _has_nonempty_file(path: Path) -> bool:
+    """Return whether `path` is a non-empty file, or a folder that contains one."""
     files: Iterable[Path]
     if path.is_dir():
         files = (entry for entry in path.rglob("*") if entry.is_file())
@@ -82,7 +86,8 @@ def _has_nonempty_object(store: Store, name: str) -> bool:
     """Return whether any data object is non-empty. One byte is read, to test the permission too."""
     for info in require_objects(store, name).values():
         if info.size:
-            store.read_into(info.key, 0, memoryview(bytearray(1)), info.version)
+            first_byte = memoryview(bytearray(1))
+            store.read_into(info.key, 0, first_byte, info.version)
             return True
     return False
 

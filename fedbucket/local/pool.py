@@ -148,10 +148,10 @@ def _choose_context(federation: FederationFolder) -> BaseContext:
     if sys.platform != "linux" or not _can_create_socket():
         return get_context("spawn")
     context = get_context("forkserver")
-    shared = [workers.__name__, "numpy.random", *federation.kind.preloads]
+    modules = [workers.__name__, "numpy.random", *federation.kind.preloads]
     if federation.settings.uses_dp:
-        shared.append("scipy.special")  # otherwise each worker would import it when it first draws noise
-    context.set_forkserver_preload([*shared, "fedbucket.local.preload"])  # no effect once the server runs
+        modules.append("scipy.special")  # otherwise each worker would import it when it first draws noise
+    context.set_forkserver_preload([*modules, "fedbucket.local.preload"])  # no effect once the server runs
     return context
 
 

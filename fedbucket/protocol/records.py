@@ -213,6 +213,8 @@ class UnmaskRequest(Message):
 class Shares(Document):
     """One client's shares of the masks that one member left in the sum; in an `Outcome`, the secrets themselves.
 
+    The masks between two members cancel in the sum. A member's own mask remains, as do its masks with absent clients.
+
     Attributes:
         own: the share of the secret of the member's own mask (b in the specification).
         pairs: for each absent client, the share of the secret that the member has in common with that client.
@@ -247,7 +249,8 @@ class Outcome(Document):
         void_because: why there is no sum: no quorum, too few answers, invalid shares or a stop; None if there is a sum.
         disputes: the disputes of all void rounds so far, each as (dealer, complainant). One of the two is at fault, but
             nobody can tell which.
-        suspects: the clients whose silence voided a round in which their opponent was excluded.
+        suspects: the clients to exclude first in a dispute. A client becomes a suspect if its opponent was excluded
+            from a round, and that round was still void, with no answer from the client.
         faulty: all clients so far whose shares did not reconstruct their committed secret, which anyone can verify.
         forgiven: whether the void round revealed a new fault, so that it does not count towards ending the run.
         frozen_by: the id of the event that decided it.

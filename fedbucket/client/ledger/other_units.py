@@ -21,7 +21,7 @@ def describe_other_unit_spending(state: Store, budget: Budget) -> list[str]:
     lines = []
     for dataset in sorted({entry.dataset for entry in entries}):
         chain = Ledger(state, dataset).chain()
-        genesis = chain.genesis
+        genesis = chain.genesis  # the ledger's first entry, which fixes its privacy unit
         if budget.unit == "person":
             is_other_unit = genesis.unit != "person"
         else:
@@ -33,8 +33,9 @@ def describe_other_unit_spending(state: Store, budget: Budget) -> list[str]:
         spent = epsilon(events_of(chain.charges.values()), budget.delta)
         terms = format_guarantee(genesis.unit, genesis.adjacency, budget.delta)
         line = f"{dataset}: spent ε = {spent:.4g} ({terms})"
-        holdout_caveat = find_true_bound(state, chain, budget.delta)
-        if holdout_caveat:
-            line += f"; {holdout_caveat}"
+        # If an outdated hold-out rule has undercharged some studies, show the corrected ε too.
+        corrected_bound = find_true_bound(state, chain, budget.delta)
+        if corrected_bound:
+            line += f"; {corrected_bound}"
         lines.append(line)
     return lines

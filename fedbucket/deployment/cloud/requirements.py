@@ -29,8 +29,8 @@ PIN_FILES = {"tables": "requirements-tables.txt", "torch": REQUIREMENTS, "encode
 PYTHONS = {"gcp": "3.12", "azure": "3.13"}  # as in infra/modules/functions-*
 
 _COMMENT = re.compile(r"(^|\s)#.*")
-# Matches a line that includes another file (-r, -c), or that installs from a local path, with or without -e.
-_LOCAL_REFERENCE = re.compile(r"(-r|-c|--requirement|--constraint)|(-e\s*|--editable[\s=]+)?(\.|/|~|file:)")
+_INCLUDED_FILE = re.compile(r"-r|-c|--requirement|--constraint")
+_LOCAL_PATH = re.compile(r"(-e\s*|--editable[\s=]+)?(\.|/|~|file:)")  # such as ../library or -e ./library
 _URL = re.compile(r"[\w+]+://")  # such as https:// or git+ssh://
 _ADVICE = (
     "Remove or relax these lines. A study's digest covers its task's requirements.txt, so ask the coordinator for a "
@@ -120,7 +120,7 @@ def _list_lines(path: Path) -> Iterator[str]:
 
 def _parse_line(text: str) -> Requirement | None:
     """Return a line's requirement; None for an option or a URL. Raises ValueError if the line cannot be installed."""
-    if _LOCAL_REFERENCE.match(text):
+    if _INCLUDED_FILE.match(text) or _LOCAL_PATH.match(text):
         raise ValueError("names a local file or folder, which is not part of the package")
     if "--hash" in text:
         raise ValueError("has a hash, so pip would require a hash for every other library too")

@@ -167,12 +167,12 @@ def _fill_tied_names(arrays: Arrays, tied: Mapping[str, str]) -> Arrays:
     """Return the arrays with each tied weight under all of its names, if it was given under at least one name."""
     filled = dict(arrays)
     # Copy from any given alias to the weight's first name, and then from there to all other aliases.
-    for name, first_name in tied.items():
-        if name in filled:
-            filled.setdefault(first_name, filled[name])
-    for name, first_name in tied.items():
+    for alias, first_name in tied.items():
+        if alias in filled:
+            filled.setdefault(first_name, filled[alias])
+    for alias, first_name in tied.items():
         if first_name in filled:
-            filled.setdefault(name, filled[first_name])
+            filled.setdefault(alias, filled[first_name])
     return filled
 
 

@@ -1,4 +1,4 @@
-"""Personalises an additive model by stacking it with a site's own models (Breiman, "Stacked Regressions", 1996)."""
+"""Personalise an additive model by stacking it with a site's own models (Breiman, "Stacked Regressions", 1996)."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -25,6 +25,8 @@ from fedbucket.tables.rows.training_rows import read_training_rows
 _PRIOR_WEIGHTS = np.array([1.0, 0.0, 0.0])
 _WEIGHT_PENALTY = 4.0  # the inverse variance of a weight's normal prior
 _INTERCEPT_PENALTY = 0.25  # the inverse variance of the intercept's normal prior
+_MIN_DISPERSION = 1e-100
+_MIN_RELATIVE_SCALE = 1e-6  # as a share of the target's standard deviation
 _MODEL_NAMES = ("federated", "own additive", "own boosted trees")
 
 
@@ -37,18 +39,19 @@ def personalize_additive(federated: AdditiveModel, local_models: OwnModels) -> t
     table = federated.table
     targets = rows[table.target]
     if table.classes:
-        weights, intercept = _weigh_scores(scores, partial(measure_loss, targets=targets))
+        weights, intercept = _fit_weights(scores, partial(measure_loss, targets=targets))
     elif table.has_log_link:
-        weights, intercept = _weigh_log_rates(scores, read_offsets(table, local_models.validated), targets[:, None])
+        offsets = read_offsets(table, local_models.validated)
+        weights, intercept = _fit_log_link_weights(scores, offsets, targets[:, None])
     else:
-        weights, intercept = _weigh_values(scores, targets)
+        weights, intercept = _fit_numeric_weights(scores, targets)
 
     stack = Stack(federated, local_models.additive, local_models.boosting, weights, intercept)
     if table.has_log_link:
         assert local_models.fitted is not None, "the log link needs the rows that fit_own_models keeps"
-        shift = find_balancing_shift(
-            stack.outputs(local_models.fitted.values), local_models.fitted.values[table.target]
-        )
+        # Shift the intercept, so that the predictions for the training rows add up to their targets.
+        training_rows = local_models.fitted.values
+        shift = find_balancing_shift(stack.outputs(training_rows), training_rows[table.target])
         stack = replace(stack, intercept=intercept + shift)
     formula = " + ".join(f"{weight:.2f} × {part}" for weight, part in zip(weights, _MODEL_NAMES, strict=True))
     return Personalized(stack.to_tensors(), formula, local_models.rows), stack
@@ -67,7 +70,7 @@ def personalize_on_table(
     return StackedTableModel(stack, NOT_COVERED, is_fitted=True, client=site)
 
 
-def _weigh_log_rates(scores: Floats, offsets: Floats, amounts: Floats) -> tuple[Floats, Floats]:
+def _fit_log_link_weights(scores: Floats, offsets: Floats, amounts: Floats) -> tuple[Floats, Floats]:
     """Return the stacking weights and intercept under the log link.
 
     They minimise the penalised Tweedie loss. The loss is first divided by the smallest of the models' dispersions.
@@ -77,16 +80,16 @@ def _weigh_log_rates(scores: Floats, offsets: Floats, amounts: Floats) -> tuple[
     _, residuals, curvatures = measure_tweedie_loss(scores + offsets, amounts)  # shape (models, n, 1)
     # At a dispersion of 1, a residual's expected square equals its expected curvature, so their ratio estimates it.
     dispersions = (residuals**2).sum(axis=1) / curvatures.sum(axis=1)
-    dispersion = max(float(dispersions.min()), 1e-100)  # above 0 even if a model fits perfectly
+    dispersion = max(float(dispersions.min()), _MIN_DISPERSION)  # above 0 even if a model fits perfectly
 
     def measure(stacked: Floats) -> tuple[float, Floats]:
         losses, slopes, _ = measure_tweedie_loss(stacked + offsets, amounts)
         return float(losses.sum()) / dispersion, slopes / dispersion
 
-    return _weigh_scores(scores, measure)
+    return _fit_weights(scores, measure)
 
 
-def _weigh_values(scores: Floats, targets: NDArray[Any]) -> tuple[Floats, Floats]:
+def _fit_numeric_weights(scores: Floats, targets: NDArray[Any]) -> tuple[Floats, Floats]:
     """Return the stacking weights and intercept of a numeric target, by non-negative least squares.
 
     That solver finds the exact optimum even if one model's predictions are far off.
@@ -97,7 +100,7 @@ def _weigh_values(scores: Floats, targets: NDArray[Any]) -> tuple[Floats, Floats
     residuals = centred_targets - centred  # shape (models, n)
     best_residual_sd = residuals.std(axis=1).min()
     # The scale must stay above 0 even if a model fits perfectly, or if the target is constant.
-    scale = max(best_residual_sd, 1e-6 * centred_targets.std())
+    scale = max(best_residual_sd, _MIN_RELATIVE_SCALE * centred_targets.std())
     if scale == 0:
         scale = 1.0
 
@@ -111,7 +114,7 @@ def _weigh_values(scores: Floats, targets: NDArray[Any]) -> tuple[Floats, Floats
     return weights, targets.mean() - weights @ means
 
 
-def _weigh_scores(scores: Floats, measure: Callable[[Floats], tuple[float, Floats]]) -> tuple[Floats, Floats]:
+def _fit_weights(scores: Floats, measure: Callable[[Floats], tuple[float, Floats]]) -> tuple[Floats, Floats]:
     """Return the non-negative weights and the intercept with the least penalised loss.
 
     Args:
@@ -127,9 +130,9 @@ def _weigh_scores(scores: Floats, measure: Callable[[Floats], tuple[float, Float
 
     def objective(parameters: Floats) -> tuple[float, Floats]:
         model_weights, score_shift = np.split(parameters, [models])
-        stacked = np.tensordot(model_weights, centred, 1) + base_score + score_shift
+        stacked = np.tensordot(model_weights, centred, axes=1) + base_score + score_shift
         loss, residuals = measure(stacked)
-        weight_gradient = np.tensordot(centred, residuals)  # summed over rows and outputs
+        weight_gradient = np.tensordot(centred, residuals, axes=2)  # summed over rows and outputs
         shift_gradient = residuals.sum(axis=0)
         gradient = np.append(weight_gradient, shift_gradient)
         from_prior = parameters - prior

@@ -63,7 +63,8 @@ def present_pairs(pairs: Sequence[PairEffect], table: Table, names: Names) -> tu
     if not pairs:
         return [], []
     rows = chain.from_iterable(pair.values for pair in pairs)
-    colour_limit = max(abs(value) for row in rows for value in row) or 1.0
+    largest_effect = max(abs(value) for row in rows for value in row)
+    colour_limit = largest_effect or 1.0  # the colour scale needs a range even if every effect is 0
     plots = tuple(_plot_pair(pair, colour_limit, table, names) for pair in pairs)
     caption = f"What each pair of columns adds to {_describe_score(table, names)}, beyond their own effects"
     leading = [Figure("interactions", caption, plots[:_LEADING_PAIRS], (_PAIRS_NOTE,))]

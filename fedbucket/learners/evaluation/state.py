@@ -17,7 +17,8 @@ class EvaluationState(StateView):
     edges = TensorField("evaluation.edges")  # the edges of the next round's bins of predicted risk
     counted_edges = TensorField("evaluation.counted_at")  # the edges that `counts` belongs to
     loss_reach = Scalar("evaluation.reach")  # the bound at which a row's offset in log loss is clipped
-    offsets = TensorField("evaluation.offsets")  # (2, 2): for loss and for risk, the summed offset and its noise's SD
+    # Shape (2, 2): a row for the loss and one for the risk, each with the summed offset and the SD of its noise.
+    offsets = TensorField("evaluation.offsets")
 
     # Regression.
     threshold = Scalar("evaluation.threshold")  # the size at which standardised errors are clipped

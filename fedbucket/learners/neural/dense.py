@@ -72,7 +72,7 @@ class DenseModel:
         for name, weights in self.input_weights().items():
             column = self.table.columns[name]
             if isinstance(column, Category):
-                scores = scores + weights[rows[name]]
+                scores = scores + weights[rows[name]]  # selecting a level's weights equals one-hot encoding
             else:
                 scores = scores + _encode(column, rows[name]) @ weights
         for weight, bias in self.layers[1:]:
@@ -116,7 +116,8 @@ def _encode(column: Numeric | Category | Date, values: Floats) -> Floats:
     assert not isinstance(column, Category), "categories are not encoded: they index the weights directly"
     low, high = range_ends(column)
     clipped = within_agreed_range(column, values)
-    inputs = [np.nan_to_num((2 * clipped - low - high) / (high - low))]
+    scaled = (2 * clipped - low - high) / (high - low)
+    inputs = [np.nan_to_num(scaled)]
     if column.missing == "column":
         inputs.append(np.isnan(values))
     return np.column_stack(inputs)

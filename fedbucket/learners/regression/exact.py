@@ -46,10 +46,11 @@ _CONVERGED_STEP = 1e-6
 # A smaller eigenvalue of the information matrix, scaled to a unit diagonal, counts as 0.
 _SINGULAR_EIGENVALUE = 1e-11
 _ALIASED_SHARE = 1e-6  # a term is aliased if its squared projection on the information's null space exceeds this
-# Under separation, a coefficient grows without limit and the steps stop shrinking. This is diagnosed if a step…
-_EARLY_ROUNDS = 5  # …comes after this many rounds, in which any fit may take large steps,
-_DIVERGING_STEP = 0.3  # …is larger than this, in standardised units,
-_SLOW_DECAY = 0.7  # …and exceeds this share of the previous step.
+# Under *separation*, the inputs predict some outcomes perfectly, so a coefficient grows without limit. It is diagnosed
+# if, after the early rounds, a step is still large and has hardly shrunk.
+_EARLY_ROUNDS = 5  # any fit may take large steps in this many rounds
+_DIVERGING_STEP = 0.3  # a step above this, in standardised units, is large
+_SLOW_DECAY = 0.7  # a step above this share of the previous step has hardly shrunk
 _LIKELIHOOD_TOLERANCE = 1e-9  # a smaller relative decrease of the likelihood is treated as rounding error
 _NOT_COMPARABLE = -1.0  # a value of `LastStep.rows` that equals no real row count
 _LARGEST_DIGIT = 2.0**40  # no honest total of digits is larger
@@ -82,9 +83,9 @@ class ExactLearner(SumLearner):
         self._table = study.table
         self._design = Design(study.table)
         self.adds_up = study.table.survival is None  # Cox's risk sets cannot be summed block by block
-        self._terms = len(self._design.terms)
+        self._term_count = len(self._design.terms)
         first_fitted = 1 if study.table.survival else 0  # term 0 is the intercept, which Cox's model lacks
-        self._fitted_terms = slice(first_fitted, self._terms)
+        self._fitted_terms = slice(first_fitted, self._term_count)
         self._standardised_columns = list(self._design.numbers)
         if study.table.family == "gaussian":
             self._standardised_columns.append(study.table.target)
@@ -96,7 +97,7 @@ class ExactLearner(SumLearner):
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
         matrices = 2 if self._has_meat else 1  # the information, and optionally the sandwich's meat
-        fit_size = _HEAD_SIZE + self._terms + matrices * packed_size(self._terms) + self._goodness_size
+        fit_size = _HEAD_SIZE + self._term_count + matrices * packed_size(self._term_count) + self._goodness_size
         moments_size = 2 * len(self._standardised_columns) + 1  # see `_sum_moments`
         sizes = [("moments", moments_size)] * MOMENT_ROUNDS
         sizes += [(FIT, fit_size)] * self.study.rounds
@@ -106,7 +107,7 @@ class ExactLearner(SumLearner):
 
     def initial_state(self) -> State:
         return model_tensors(self._design, is_noised=False) | {
-            "fit.accepted": np.zeros(self._terms),
+            "fit.accepted": np.zeros(self._term_count),
             "fit.last": np.zeros(len(LastStep._fields)),
             "fit.is_centred": np.zeros(1),
         }
@@ -172,17 +173,17 @@ class ExactLearner(SumLearner):
         fit = ExactState(state)
         counts, sums = total[:-1].reshape(-1, 2).T  # one pair per column; the last element is the number of rows
         means = sums / np.maximum(counts, 1)
-        inputs = len(self._design.numbers)
+        input_count = len(self._design.numbers)
         has_target = self._table.family == "gaussian"  # its moments follow those of the inputs
         if not fit.is_centred:
             target_centre = means[-1] if has_target else fit.target_centre
             target = np.array([target_centre, fit.target_scale])
-            return {"design.centres": means[:inputs], "design.target": target, "fit.is_centred": np.ones(1)}
+            return {"design.centres": means[:input_count], "design.target": target, "fit.is_centred": np.ones(1)}
 
         variances = means  # this round has summed squared deviations
         scales = np.where(variances > 0, np.sqrt(np.abs(variances)), 1.0)
         target_scale = scales[-1] if has_target else fit.target_scale
-        return {"design.scales": scales[:inputs], "design.target": np.array([fit.target_centre, target_scale])}
+        return {"design.scales": scales[:input_count], "design.target": np.array([fit.target_centre, target_scale])}
 
     def _sum_likelihood(self, state: State, rows: Columns, incomplete: int) -> Floats:
         """Return a site's sum for a fitting round: the fields of `_LikelihoodSums`, as one vector.
@@ -197,14 +198,14 @@ class ExactLearner(SumLearner):
         person_count = 0
         if self._table.person and len(persons):
             person_count = persons.max() + 1  # indices start at 0
-        person_scores = np.zeros((person_count, self._terms))
+        person_scores = np.zeros((person_count, self._term_count))
         responses = families.response_of(self._design, state, rows.values)
 
         log_likelihood = 0.0
-        gradient = np.zeros(self._terms)
+        gradient = np.zeros(self._term_count)
         goodness = np.zeros(_GOODNESS_SIZE)
-        information = np.zeros((self._terms, self._terms))
-        meat = np.zeros((self._terms, self._terms))
+        information = np.zeros((self._term_count, self._term_count))
+        meat = np.zeros((self._term_count, self._term_count))
         start = 0
         for chunk in self._list_chunks(rows, responses):
             chunk_rows = slice(start, start + len(chunk))
@@ -269,29 +270,29 @@ class ExactLearner(SumLearner):
         if fit.fitted_rounds:
             linear = matrix @ coefficients + offset
             mean = families.mean_of(family, linear)
-            unexplained = np.zeros(len(rows))
+            starting_linear = np.zeros(len(rows))
         else:  # iteratively reweighted least squares starts at means near the responses, which saves several rounds
             starting_means = {"binomial": (response + 0.5) / 2, "poisson": response + 0.1, "gaussian": response}
             mean = starting_means[family]
             linear = families.link_of(family, mean)
             # The coefficients are still 0, so the first step must also fit this starting value of the linear predictor.
-            # Adding variance × unexplained to the residuals turns the Newton step into that weighted least-squares fit.
-            unexplained = linear - offset
+            # Adding variance × starting_linear to the residuals makes the Newton step that weighted least-squares fit.
+            starting_linear = linear - offset
 
         variance = families.variance_of(family, mean)
-        scores = matrix * (response - mean + variance * unexplained)[:, None]
+        scores = matrix * (response - mean + variance * starting_linear)[:, None]
         information = matrix.T @ (variance[:, None] * matrix)
         return families.log_likelihood(family, response, linear), information, scores
 
     def _unpack(self, total: Floats) -> _LikelihoodSums:
-        ends = [_HEAD_SIZE, _HEAD_SIZE + self._terms, len(total) - self._goodness_size]
+        ends = [_HEAD_SIZE, _HEAD_SIZE + self._term_count, len(total) - self._goodness_size]
         head, gradient, matrices, goodness = np.split(total, ends)
         *counts, log_likelihood = head
-        packed_information, packed_meat = np.split(matrices, [packed_size(self._terms)])
-        information = unpack_symmetric(packed_information, self._terms)
+        packed_information, packed_meat = np.split(matrices, [packed_size(self._term_count)])
+        information = unpack_symmetric(packed_information, self._term_count)
         meat = None
         if self._has_meat:
-            meat = unpack_symmetric(packed_meat, self._terms)
+            meat = unpack_symmetric(packed_meat, self._term_count)
         return _LikelihoodSums(FitCounts(*counts), log_likelihood, gradient, information, meat, goodness)
 
     @cached_property
@@ -302,10 +303,10 @@ class ExactLearner(SumLearner):
     def _take_step(self, fit: ExactState, sums: _LikelihoodSums) -> dict[str, Floats]:
         """Check that the model is identified, and then take a Newton step."""
         counts = sums.counts
-        updates = {"model.counts": np.array(counts), "model.flagged": np.zeros(self._terms)}
+        updates = {"model.counts": np.array(counts), "model.flagged": np.zeros(self._term_count)}
         inverse, aliased, rank = self._invert(sums.information + np.diag(self._ridge))
         # Aliased terms that are withheld use no degrees of freedom.
-        parameters = rank if self._withholds_aliased else self._terms
+        parameters = rank if self._withholds_aliased else self._term_count
         lacks_events = self._table.family != "gaussian" and counts.responses <= 0
         if counts.rows <= parameters or lacks_events:
             return updates | _status_tensor(FitStatus.TOO_FEW_ROWS)
@@ -333,12 +334,18 @@ class ExactLearner(SumLearner):
         return updates | self._newton_step(fit, sums, inverse, blocking_terms, parameters)
 
     def _newton_step(
-        self, fit: ExactState, sums: _LikelihoodSums, inverse: Floats, aliased: NDArray[np.bool_], parameters: int
+        self,
+        fit: ExactState,
+        sums: _LikelihoodSums,
+        inverse: Floats,
+        blocking_terms: NDArray[np.bool_],
+        parameters: int,
     ) -> dict[str, Floats]:
         """Return the next coefficients and the status. A previous step that lowered the likelihood is halved.
 
         Args:
             inverse: the pseudo-inverse of the penalised information matrix.
+            blocking_terms: marks the terms that became aliased during the fit, which is a sign of separation.
             parameters: the number of parameters, for the residual degrees of freedom.
         """
         is_first = not fit.fitted_rounds
@@ -355,9 +362,9 @@ class ExactLearner(SumLearner):
         step = inverse @ (sums.gradient - self._ridge * fit.coefficients)
         size = float(np.abs(step).max())
         is_diverging = fit.fitted_rounds >= _EARLY_ROUNDS and size > max(_DIVERGING_STEP, _SLOW_DECAY * last.size)
-        if aliased.any() or is_diverging:
+        if blocking_terms.any() or is_diverging:
             is_growing = np.abs(step) > size / 4  # the terms that move at over a quarter of the fastest term's speed
-            flagged = aliased | is_growing
+            flagged = blocking_terms | is_growing
             updates = _status_tensor(FitStatus.SEPARATED) | {"model.flagged": flagged.astype(np.float64)}
         elif size < _CONVERGED_STEP and not is_first:
             updates = _status_tensor(FitStatus.CONVERGED)
@@ -403,12 +410,13 @@ class ExactLearner(SumLearner):
         eigenvalues, eigenvectors = np.linalg.eigh(unit_diagonal)
         is_nonzero = eigenvalues > _SINGULAR_EIGENVALUE
 
+        # The pseudo-inverse is Σ v·vᵀ / λ over the non-zero eigenvalues λ, with each eigenvector v scaled back.
         directions = scales[:, None] * eigenvectors[:, is_nonzero]  # shape (fitted terms, rank)
         inverse = np.zeros_like(information)
         inverse[self._fitted_terms, self._fitted_terms] = (directions / eigenvalues[is_nonzero]) @ directions.T
 
         null_space = eigenvectors[:, ~is_nonzero]  # shape (fitted terms, fitted terms − rank)
-        aliased = np.zeros(self._terms, np.bool_)
+        aliased = np.zeros(self._term_count, np.bool_)
         aliased[self._fitted_terms] = np.square(null_space).sum(axis=1) > _ALIASED_SHARE
         return inverse, aliased, int(is_nonzero.sum())
 

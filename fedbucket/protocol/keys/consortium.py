@@ -13,7 +13,7 @@ from fedbucket.protocol.keys.patterns import BaseKey, study_name
 
 @dataclass(frozen=True, order=True)
 class Members(BaseKey):
-    """The `number`-th member list of a consortium, from 0. The newest one applies to new studies."""
+    """The `number`-th member list of a consortium, counted from 0. The newest one applies to new studies."""
 
     pattern = "{consortium}/public/members.{number:06d}.json"
     consortium: str
@@ -143,7 +143,7 @@ class Installed(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Offer(BaseKey):
-    """A member's `number`-th offer of a table, from 0.
+    """A member's `number`-th offer of a table, counted from 0.
 
     The key ends in ".unmask.json" only because the IAM conditions of existing deployments allow that suffix.
     """
@@ -167,7 +167,7 @@ class KeptOffer(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class TableApproval(BaseKey):
-    """In a client's approval store: the `number`-th table, from 1, that a person has reviewed for a study."""
+    """In a client's approval store: a table that a person has reviewed for a study. `number` counts from 1."""
 
     pattern = "{federation}/approvals/table.{number:04d}.json"
     federation: str
@@ -176,7 +176,7 @@ class TableApproval(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class SeenTable(BaseKey):
-    """In private state: the table as the client first read it.
+    """In private state: a record of the table as the client first read it.
 
     It stands in for the `TableApproval` with the same `number`, and is stored only if that record is missing or does
     not identify the query.

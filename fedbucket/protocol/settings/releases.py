@@ -96,13 +96,13 @@ def required_version(settings: FederationSettings, embedded_tables: Sequence[Tab
     Example:
         `required_version(settings)` is "0.2.0", and "0.3.0" once `table.noun` is set.
     """
+    settings_as_json = json.loads(settings.to_bytes())
+    tables_as_json = [json.loads(table.to_bytes()) for table in embedded_tables]
     for release, schema in read_schemas().items():
         definitions = schema["$defs"]
-        if not _satisfies(json.loads(settings.to_bytes()), schema, definitions):
+        if not _satisfies(settings_as_json, schema, definitions):
             continue
-        if not all(
-            _satisfies(json.loads(table.to_bytes()), definitions["Table"], definitions) for table in embedded_tables
-        ):
+        if not all(_satisfies(table, definitions["Table"], definitions) for table in tables_as_json):
             continue
         if not any(is_refused(settings) for is_refused in RELAXED_RULES.get(release, ())):
             return release

@@ -19,8 +19,8 @@ class StrategySettings(Document):
     """The interface of all strategies' settings.
 
     Attributes:
-        keeps_state: whether it carries optimizer state from one round to the next.
-        takes_sums: whether it needs only the weighted sum of all updates.
+        keeps_state: whether the strategy carries optimizer state from one round to the next.
+        takes_sums: whether the strategy needs only the weighted sum of all updates.
     """
 
     keeps_state: ClassVar[bool] = False
@@ -101,7 +101,7 @@ class TrimmedMean(StrategySettings):
 
 
 class MultiKrum(StrategySettings):
-    """The mean of those updates that have the nearest neighbours (Blanchard et al. 2017)."""
+    """The mean of the updates that are closest to their nearest neighbours (Blanchard et al. 2017)."""
 
     takes_sums: ClassVar[bool] = False
     name: Literal["multi-krum"]

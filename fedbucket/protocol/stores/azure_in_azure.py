@@ -22,6 +22,7 @@ def credential(tenant: str, client: str) -> FederatedCredential:
     identity = ManagedIdentityCredential(client_id=identity_id, connection_timeout=CONNECT, read_timeout=READ)
 
     def fetch_assertion() -> str:
+        """Return the managed identity's token. If Azure refuses, raise an error that omits Azure's own message."""
         with suppress(AzureError, ValueError):
             return str(identity.get_token(f"{AUDIENCE}/.default").token)
         raise ClientAuthenticationError(NO_AZURE_TOKEN)

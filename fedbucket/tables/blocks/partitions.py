@@ -26,7 +26,7 @@ from fedbucket.tables.rows.holdout import DuplicateCounter, UInt64s, hash_rows_b
 from fedbucket.tables.rows.left_out import USED, LeftOut, count_left_out, find_statuses
 from fedbucket.tables.rows.parsing import ParsedCells
 
-_TRANSPOSED_ROWS = 512  # records that are transposed at a time, so that they stay in the CPU cache
+_ROWS_PER_TRANSPOSE = 512  # few enough to stay in the CPU cache
 
 
 class Partition(NamedTuple):
@@ -58,10 +58,10 @@ class Partition(NamedTuple):
                 cells = _list_cells(records)
                 column_count = len(plan.cell_types)
                 parsed = dict(zip(plan.cell_types, cells[:column_count], strict=True))
-                codes = dict(zip(plan.categories, cells[column_count:], strict=True))
+                text_hashes = dict(zip(plan.categories, cells[column_count:], strict=True))
                 duplicate_indices = duplicates.index(cells)
                 records[:, IS_HELD_OUT] = hold_out_by_content(
-                    plan.table, parsed, codes, plan.holdout_key, duplicate_indices
+                    plan.table, parsed, text_hashes, plan.holdout_key, duplicate_indices
                 )
             yield records
 
@@ -84,7 +84,7 @@ class Partitioner:
     def add(self, block: Block) -> None:
         """Add the next rows of the table."""
         plan = self._plan
-        statuses = find_statuses(self._plan.table, block)
+        statuses = find_statuses(plan.table, block)
         self.statuses += np.bincount(statuses, minlength=len(self.statuses))
         is_used = statuses == USED
         used_records = _make_records(plan, block, is_used)
@@ -203,8 +203,8 @@ def _make_records(plan: RowPlan, block: Block, is_used: np.ndarray) -> UInt64s:
 def _list_cells(records: UInt64s) -> list[Floats]:
     """Return the records' cells by column."""
     cells = np.empty((records.shape[1] - FIRST_CELL, len(records)), np.uint64)
-    for start in range(0, len(records), _TRANSPOSED_ROWS):
-        rows = slice(start, start + _TRANSPOSED_ROWS)
+    for start in range(0, len(records), _ROWS_PER_TRANSPOSE):
+        rows = slice(start, start + _ROWS_PER_TRANSPOSE)
         cells[:, rows] = records[rows, FIRST_CELL:].T
     return list(cells.view(np.float64))
 

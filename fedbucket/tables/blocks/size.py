@@ -21,7 +21,11 @@ def rows_within(values: int, columns: int) -> int:
 
 
 def is_large(source: str | Path, columns: int, most_values: int | None = None) -> bool:
-    """Return whether `columns` columns of a table hold too many values for memory; raises TaskError if unreadable."""
+    """Return whether `columns` columns of a table hold too many values for memory; raises TaskError if unreadable.
+
+    Args:
+        most_values: how many values fit into memory; by default, `limits.LARGE_VALUES`.
+    """
     path = Path(source)
     # A "statistical" file is one from SAS, SPSS or Stata.
     if path.is_file() and path.stat().st_size < _SMALL_FILE_BYTES and detect_kind(path) in ("workbook", "statistical"):

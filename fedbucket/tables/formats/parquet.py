@@ -1,4 +1,4 @@
-"""Read Parquet files of `[table] version = 1` by row groups, as text cells like those of a CSV file."""
+"""Read a Parquet file as text cells, like those of a CSV file, for studies that set `version = 1` in `[table]`."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence

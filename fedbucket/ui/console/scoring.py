@@ -162,16 +162,23 @@ def _describe_early_end(store: Store, settings: FederationSettings) -> str | Non
         completed_rounds -= 1
     else:  # the study ended because its last `VOID_ROUNDS` rounds were void
         completed_rounds -= VOID_ROUNDS
-    plan = kind_of(settings).plan  # the planned rounds; only a model that is fitted from sums has them
+    return f"The study ended early: {REASONS[reason]}. Its model {_describe_defects(settings, completed_rounds)}."
+
+
+def _describe_defects(settings: FederationSettings, completed_rounds: int) -> str:
+    """Return what a model lacks after `completed_rounds`, as a phrase such as "is unfinished"."""
+    plan = kind_of(settings).plan
+    if not plan:  # only a model that is fitted from sums has a plan of its rounds
+        return "is unfinished"
+    # The rounds on held-out rows only evaluate. Training is complete if no other kind of round was left.
+    is_training_complete = all(planned.held_out for planned in plan[completed_rounds:])
+    was_evaluated = any(planned.held_out for planned in plan[:completed_rounds])
     defects = []
-    # The rounds on held-out rows only evaluate. The model is complete if no other kind of round was left.
-    is_training_complete = plan and all(planned.held_out for planned in plan[completed_rounds:])
     if not is_training_complete:
         defects.append("is unfinished")
-    if plan and not any(planned.held_out for planned in plan[:completed_rounds]):
+    if not was_evaluated:
         defects.append("was never evaluated")
-    state = " and ".join(defects) or "may be unfinished"
-    return f"The study ended early: {REASONS[reason]}. Its model {state}."
+    return " and ".join(defects) or "may be unfinished"
 
 
 def _open_upload(path: Path, model: TableModel) -> tuple[Source, list[str]]:
@@ -224,6 +231,7 @@ def _at_horizon(model: TableModel, scratch: Path) -> TableModel:
 
 
 def _score(model: TableModel, rows: Source, keep: list[str]) -> tuple[str, InputCheck]:
+    """Return the predictions as CSV text with the columns `keep` copied in, and the check of the input values."""
     predictions = io.StringIO(newline="")
     check = write_predictions(model, rows, keep, predictions)
     return predictions.getvalue(), check
@@ -252,7 +260,7 @@ def _find_known_ranges(model: TableModel) -> dict[str, tuple[float, float]]:
     unit. Such a range is not shown.
     """
     ranges = {name: ends for name, ends in model.ranges.items() if all(map(math.isfinite, ends))}
-    if not model.table.is_regression:
+    if not model.table.is_regression:  # neither a GLM nor a survival model
         return ranges
     return {name: ends for name, ends in ranges.items() if getattr(model.table.columns[name], "range", None)}
 
@@ -306,6 +314,7 @@ def _render_scores(name: str, model: TableModel, predictions: str, check: InputC
 
 
 def _find_scratch() -> str | None:
+    """Return the folder for temporary files that a member's client.toml names, if any."""
     party = current_party()
     if party.is_member:
         return read_client(party.client_file).scratch

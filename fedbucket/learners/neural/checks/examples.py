@@ -89,7 +89,7 @@ def list_data_warnings(
     if guarantee is not None and guarantee.unit == "example":
         dependence_warning = check_row_independence(task, source)  # raises, or returns a warning or None
         warnings.append(dependence_warning)
-    return [note for note in warnings if note]
+    return [warning for warning in warnings if warning]
 
 
 def require_stable_split(task: Task, source: str, dataset: Dataset[Any]) -> None:
@@ -134,18 +134,21 @@ def _distinct_rows(tensor: Tensor) -> set[bytes]:
     return {row.tobytes() for row in tensor.double().numpy()}
 
 
-def _describe_wrong_count(task: Task, source: str, present: int, entry: ClientEntry) -> str | None:
-    """Describe a wrong declared count. A count that includes the held-out examples is accepted."""
-    if entry.fits(present):
+def _describe_wrong_count(task: Task, source: str, actual: int, entry: ClientEntry) -> str | None:
+    """Return a warning if the declared number of examples is far from the `actual` number of training examples.
+
+    A declared number that includes the held-out examples is accepted.
+    """
+    if entry.fits(actual):
         return None
     with suppress(TaskError):  # a task needs no validation split if the study shares no metrics
         held_out = task.data(source, "validation")
-        if held_out is not None and entry.fits(present, len(cast(Sized, held_out))):
+        if held_out is not None and entry.fits(actual, len(cast(Sized, held_out))):
             return None
-    if present > entry.examples:
+    if actual > entry.examples:
         effect = f"only the first {entry.examples} are used; declare more, or remove the extra examples"
     else:
         effect = "its weight in the average is the declared count"
     return (
-        f"{entry.examples} examples are declared ([[client]], examples), but there are {present} to train on: {effect}"
+        f"{entry.examples} examples are declared ([[client]], examples), but there are {actual} to train on: {effect}"
     )

@@ -28,8 +28,8 @@ def multi_head_attention(taps: "Taps", *args: Any, **kwargs: Any) -> tuple[Tenso
 
     # The calls of contiguous() copy the input and the output as torch does. A model may rely on those copies: it may
     # change the input in place, or call view() on the output.
-    # The query has the shape (time, batch, width), and `projected` (batch, time, 3 × width).
-    projected = taps.linear(call.query.contiguous().transpose(0, 1), call.in_proj_weight, call.in_proj_bias)
+    batch_first = call.query.contiguous().transpose(0, 1)  # shape (batch, time, width)
+    projected = taps.linear(batch_first, call.in_proj_weight, call.in_proj_bias)  # shape (batch, time, 3 × width)
     heads = call.num_heads
     mask = _combine_masks(call)
     dropout = call.dropout_p if call.training else 0.0

@@ -64,23 +64,23 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
     """
     products = [gradient for gradient in gradients if isinstance(gradient, Product)]
     others = [gradient for gradient in gradients if not isinstance(gradient, Product)]
-    factors = torch.zeros(len(present), dtype=torch.float64)
-    squares = torch.zeros_like(factors)
+    clip_factors = torch.zeros(len(present), dtype=torch.float64)
+    squared_norms = torch.zeros_like(clip_factors)
     for gradient in others:
-        squares += gradient.squared_norms()
+        squared_norms += gradient.squared_norms()
 
     group = _GroupSum(sums, products)
     max_norm = target * (1 - SLACK)
     for slots in torch.split(torch.arange(len(present)), _SLOTS_PER_GROUP):
         occupied_slots = slots[present[slots]]
         for slot in occupied_slots.tolist():
-            total_square, factor = group.add(slot, other_square=float(squares[slot]), max_norm=max_norm)
-            squares[slot] = total_square
-            factors[slot] = factor
+            total_squared_norm, factor = group.add(slot, float(squared_norms[slot]), max_norm)
+            squared_norms[slot] = total_squared_norm
+            clip_factors[slot] = factor
         group.flush()
 
-    finite = squares.isfinite()
-    add_finite(sums, others, finite, factors)
+    finite = squared_norms.isfinite()
+    add_finite(sums, others, finite, clip_factors)
     return int((present & ~finite).sum())
 
 
@@ -110,11 +110,11 @@ class _GroupSum:
         self._gradient_parts = self._view_by_parameter(self._gradient)
         self._group_sum_parts = self._view_by_parameter(self._group_sum)
 
-    def add(self, slot: int, other_square: float, max_norm: float) -> tuple[float, float]:
+    def add(self, slot: int, other_squared_norm: float, max_norm: float) -> tuple[float, float]:
         """Add one example's clipped gradient, if it is finite. Return its total squared norm and its clipping factor.
 
         Args:
-            other_square: the example's squared gradient norm in all other parameters.
+            other_squared_norm: the example's squared gradient norm in all other parameters.
         """
         for product, deltas_by_slot, inputs_by_slot in self._layers:
             # The weight's gradient is δᵀ·inputs. `rows` takes a batch, which here holds a single example.
@@ -123,19 +123,19 @@ class _GroupSum:
             if product.bias is not None:
                 torch.sum(deltas_by_slot[slot], dim=1, out=self._gradient_parts[product.bias])
 
-        square = self._squared_norm()
+        squared_norm = self._squared_norm()
         scale = 1.0
-        if isinf(square):  # the gradient may be finite although its squares overflow, so scale it down and try again
+        if isinf(squared_norm):  # the gradient may be finite although its squares overflow, so scale it down and retry
             self._gradient /= _OVERFLOW_SCALE
-            square = self._squared_norm()
+            squared_norm = self._squared_norm()
             scale = _OVERFLOW_SCALE
-        total_square = other_square + square * scale**2
-        if not isfinite(total_square):
-            return total_square, 0.0
+        total_squared_norm = other_squared_norm + squared_norm * scale**2
+        if not isfinite(total_squared_norm):
+            return total_squared_norm, 0.0
 
-        factor = max_norm / max(max_norm, sqrt(total_square))
+        factor = max_norm / max(max_norm, sqrt(total_squared_norm))
         self._group_sum.add_(self._gradient, alpha=factor * scale)
-        return total_square, factor
+        return total_squared_norm, factor
 
     def flush(self) -> None:
         """Add the group's sum to the float64 sums, and start a new group."""

@@ -95,10 +95,11 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
     ending = _describe_adjustment(terms, inputs=len(design.inputs) - 1)
     terms_by_effect = sorted(effects, key=lambda term: effects[term].value)
     if len(terms_by_effect) > 1:
-        # A main effect is a term with a single factor, which `[0]` selects.
         lowest, *_, highest = terms_by_effect
-        first = f"{terms.format_effect(effects[lowest], CI)} for {terms.level(lowest[0])}"
-        last = f"{terms.format_effect(effects[highest])} for {terms.level(highest[0])}"
+        lowest_level = terms.level(lowest[0])  # a term is a tuple of factors, and a main effect has only one
+        highest_level = terms.level(highest[0])
+        first = f"{terms.format_effect(effects[lowest], CI)} for {lowest_level}"
+        last = f"{terms.format_effect(effects[highest])} for {highest_level}"
         before = f"Against {subject} = {terms.reference(main)}, the {terms.measure}s for {outcome} ranged "
         withheld_count = len(terms.main_effects(main)) - len(effects)
         if withheld_count:
@@ -106,7 +107,8 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
         return Answer(before, f"from {first} to {last}", ending)
 
     (term,) = terms_by_effect
-    value, interval = terms.format_effect(effects[term], CI).split(" ", 1)
+    formatted_effect = terms.format_effect(effects[term], CI)  # such as "1.52 (95% CI …)"
+    value, interval = formatted_effect.split(" ", 1)
     contrast = _describe_contrast(terms, term, subject)
     if not terms.estimates.ratio:
         unit = names.unit(design.table.target)

@@ -42,13 +42,9 @@ def command(parent: str, once: bool, every: int | None, until: str | None = None
     """
     log_to_terminal()
     with plain_errors():
-        if Path(parent).is_file():
-            content = read_toml(Path(parent))
-        else:
-            content = {"bucket": parent}
-        aggregator = deployed(validate(ParentSettings, content, parent))
+        aggregator = deployed(_read_parent_settings(parent))
         finished_before = []
-        with suppress(StoreUnavailable):  # the polls report it, and retry
+        with suppress(StoreUnavailable):  # `run_parent` reports an unavailable store, and retries
             finished_before = list_finished(aggregator.store)
             if until is not None and find_study(aggregator.store, until) is None:
                 log.warning("%s: no such study was found yet; check the name after --until", until)
@@ -62,3 +58,12 @@ def command(parent: str, once: bool, every: int | None, until: str | None = None
                 return
             raise SystemExit(report_federations(aggregator.store, [study]))
         raise SystemExit(report_outcomes(aggregator.store, finished_before))
+
+
+def _read_parent_settings(parent: str) -> ParentSettings:
+    """Return the settings for `parent`, which is the path of a parent.toml or the URL of a bucket."""
+    if Path(parent).is_file():
+        content = read_toml(Path(parent))
+    else:
+        content = {"bucket": parent}
+    return validate(ParentSettings, content, parent)

@@ -31,6 +31,7 @@ MAX_LINES = 15
 """The maximum number of lines of a run's results, not counting warnings. Only the table is shortened to meet it."""
 _MAX_TABLE_LINES = 7
 _MAX_METRICS = 3  # metrics side by side
+_METRICS_PER_SPLIT_TABLE = 2
 _INDENT = " " * len("Privacy  ")
 
 
@@ -136,15 +137,15 @@ def _abridge_subjects(subjects: Sequence[str]) -> str:
 
 def _list_next_steps(folder: RunFolder, recorded: Recorded) -> Iterator[str]:
     yield one_line(f"Report   {relative_path(folder.report)}")
-    run = shlex.quote(str(relative_path(folder.path)))
+    run_path = shlex.quote(str(relative_path(folder.path)))
     settings = read_settings(recorded.summary)
     kind = None if settings is None else kind_of(settings)
     if recorded.result.answer is None:
-        step = f"status {run}"
+        step = f"status {run_path}"
     elif kind is not None and kind.can_predict and kind.holds_out_rows:
-        step = f"predict {run} NEW.csv --out predictions.csv"
+        step = f"predict {run_path} NEW.csv --out predictions.csv"
     else:
-        step = f"export {run} --to docx"
+        step = f"export {run_path} --to docx"
     yield one_line(f"next: fedbucket {step}")
 
 
@@ -163,11 +164,11 @@ def results_table(title: str, constant: str, results: Mapping[str, MetricCompari
         constant: the name of the constant baseline.
         results: the models' values and gains, by metric.
     """
-    if len(results) > _MAX_METRICS:  # too wide: make one table per two metrics
+    if len(results) > _MAX_METRICS:  # too wide, so split the table
         entries = list(results.items())
         lines = []
-        for start in range(0, len(entries), 2):
-            lines += results_table(title, constant, dict(entries[start : start + 2]))
+        for start in range(0, len(entries), _METRICS_PER_SPLIT_TABLE):
+            lines += results_table(title, constant, dict(entries[start : start + _METRICS_PER_SPLIT_TABLE]))
         return lines
 
     header = [title]
