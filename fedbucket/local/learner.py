@@ -109,7 +109,7 @@ class LocalSites:
         others = [self._site(client) for client in self._roster[1:]]
 
         def score(site: Site[Any], test: str | None) -> Scores | None:
-            pooled_with = others if test else ()  # on the common test set, the constant is fitted on all sites
+            pooled_with = others if test else ()
             return site.score_constant(pooled_with, test)
 
         return self._score_each_set(self._roster, score)

@@ -78,5 +78,5 @@ def _has_disjoint_sets(state: Store, dataset: str, name: str) -> bool:
     if exists(state, str(keys.DisjointSets(dataset, name))):
         return True
     if not exists(state, str(keys.Settings(name))):
-        return False
+        return False  # the rule is unknown, so assume that it is unsafe
     return not can_cost_both_totals(read_settings(state, name))

@@ -51,7 +51,7 @@ class OrnsteinUhlenbeck:
     sigma: float
 
     def __post_init__(self) -> None:
-        _checked_exponent(self.theta, self.time)
+        _require_valid_exponent(self.theta, self.time)
         require_positive("sigma", self.sigma)
 
     @property
@@ -89,7 +89,7 @@ def calibrate(
         ValueError: a parameter is out of its range or not finite.
     """
     debiased_sd = require_positive("noise_multiplier", noise_multiplier) * require_positive("sensitivity", sensitivity)
-    _checked_exponent(theta, time)
+    _require_valid_exponent(theta, time)
     return OrnsteinUhlenbeck(theta, time, debiased_sd / _debiased_sd_per_sigma(theta, time))
 
 
@@ -132,7 +132,7 @@ def release_scale(
     return factors[debias]
 
 
-def _checked_exponent(theta: float, time: float) -> float:
+def _require_valid_exponent(theta: float, time: float) -> float:
     """Validate θ and t, and return 2θt; raises ValueError."""
     exponent = 2 * require_non_negative("theta", theta) * require_positive("time", time)
     if exponent > _MAX_EXPONENT:
@@ -142,7 +142,7 @@ def _checked_exponent(theta: float, time: float) -> float:
 
 def _debiased_sd_per_sigma(theta: float, time: float) -> float:
     # √((e^x − 1)/(2θ)) = √(t·(e^x − 1)/x) with x = 2θt; expm1 keeps it exact down to the Brownian limit x = 0.
-    exponent = _checked_exponent(theta, time)
+    exponent = _require_valid_exponent(theta, time)
     if exponent == 0:
         return math.sqrt(time)
     return math.sqrt(time * (math.expm1(exponent) / exponent))

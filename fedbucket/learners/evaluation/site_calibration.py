@@ -66,7 +66,7 @@ def find_miscalibration(table: Table, parts: Iterable[tuple[Floats, Columns]]) -
     log_odds_ratios = 2 * np.log(np.tan(predicted_angles) / np.tan(observed_angles))  # the odds are tan²(angle)
     z_scores[np.abs(log_odds_ratios) <= math.log(_NOTABLE_RATIO)] = 0.0  # too small to matter
 
-    # Of two classes, judge the positive one. Of more, judge the class with the clearest gap.
+    # With two classes, judge the second, which is the positive class. Otherwise judge the class with the clearest gap.
     index = 1 if len(table.classes) == 2 else int(z_scores.argmax())
     if z_scores[index] <= _SIGNIFICANT_Z:
         return None
@@ -121,7 +121,7 @@ def warn_of_miscalibration(
         with_figures: whether to state the exact means. Only the site itself may see them. A local run must pass False,
             because its warnings are exported with the results.
     """
-    sites = [bias.describe(site, with_figures) for site, bias in by_site.items() if bias]
+    sites = [gap.describe(site, with_figures) for site, gap in by_site.items() if gap is not None]
     detail = "" if with_figures else "This was checked without noise."
     if sites:
         return [Notice("miscalibrated", f"The model is miscalibrated at {series(sites)}.", detail, remedy)]

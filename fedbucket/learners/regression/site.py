@@ -33,8 +33,9 @@ class RegressionSite(SumSite):
         notices = []
         log_terms = design.inputs.keys() - self.table.columns.keys()  # any input that is not a column is log(COLUMN)
         for term in sorted(log_terms):
-            arguments = (design.values_of(design.source(term), part.training.values) for part in rows.parts())
-            excluded = sum(int((values <= 0).sum()) for values in arguments)
+            column = design.source(term)
+            values_by_part = (design.values_of(column, part.training.values) for part in rows.parts())
+            excluded = sum(int((values <= 0).sum()) for values in values_by_part)
             if excluded:
                 doubt = f"The term {term!r} leaves out the rows with 0 or less, which can bias the estimates."
                 detail = f"This affects {excluded:,} of this site's {rows.counts.training:,} rows."

@@ -31,11 +31,13 @@ _TARGET_SUM_SIZE = 2**17
 # Limits on the number of parts into which a round cuts a bracket. Five rounds then find five to nine decimal digits.
 _PARTS_LIMITS = (64, 512)
 _EXACT_WIDTH = 1e-7  # a bracket up to this relative width counts as a single value
-# Why a quantile is withheld.
-_UNSETTLED = "the rounds that search for this quantile were void, or different sites answered them"
+_EXACT_WIDTH_AT_ZERO = 1e-290  # an absolute width, because a bracket around 0 is never narrow relative to its ends
+_WITHHELD_REASON = "the rounds that search for this quantile were void, or different sites answered them"
 _MOMENTS = 3  # a column's count, its mean and its sum of squared deviations
 _MEAN = 1  # the mean's index among the moments
-_SIDES = 2  # a quantile has a bracket for the value below it (side 0), and one for the value above it (side 1)
+_SIDES = 2  # a quantile has a bracket for the value below it, and one for the value above it
+_BELOW = 0
+_ABOVE = 1
 _LARGEST_TOTAL = 2.0**40  # a larger total of digits or counts cannot come from honest sites
 
 
@@ -79,8 +81,12 @@ class ExactStatisticsLearner(HistogramLearner):
         return self.sum_rows(round_, self.sanitize(state), split.training)
 
     def finish_sum(self, round_: int, total: Floats) -> Floats:
+        # A large table is summed in blocks of rows, and adding up the blocks' digits can make a digit too large.
+        # Converting the digits to ordinary numbers and back carries the excess into the next digit.
         digits, counts = np.split(total, [self._moments_end])
-        return np.append(widen(narrow(digits)), counts)  # propagates the carries from adding the blocks' digits
+        moments = narrow(digits)
+        carried_digits = widen(moments)
+        return np.append(carried_digits, counts)
 
     def advance(self, round_: int, state: State, total: Total | None) -> State:
         state = self.sanitize(state)
@@ -105,10 +111,10 @@ class ExactStatisticsLearner(HistogramLearner):
                     edges = self._cut_stored_bracket(state, (row_set, column, *index))
                     counts_below[row_set, column, *index] = np.searchsorted(values, edges)
 
-        counts = []
+        histograms = []
         if self.plan[round_].kind == "histograms":
-            counts = [self._count_histograms(state, group) for group in groups]
-        return np.concatenate([widen(moments.ravel()), counts_below.ravel(), *counts])
+            histograms = [self._count_histograms(state, group) for group in groups]
+        return np.concatenate([widen(moments.ravel()), counts_below.ravel(), *histograms])
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         """Update the moments and narrow the brackets. Then choose the histograms' edges, or store their counts."""
@@ -116,7 +122,7 @@ class ExactStatisticsLearner(HistogramLearner):
             return {}
         previous = StatisticsState(state)
         values = np.clip(total.values, -_LARGEST_TOTAL, _LARGEST_TOTAL)
-        digits, counts_below, counts = np.split(values, [self._moments_end, self._search_end])
+        digits, counts_below, histograms = np.split(values, [self._moments_end, self._search_end])
 
         # The sums are of deviations from the previous means.
         moment_totals = narrow(digits).reshape(*self._shape, _MOMENTS)
@@ -131,13 +137,13 @@ class ExactStatisticsLearner(HistogramLearner):
         for index in np.ndindex(self._brackets_shape):
             row_set, column, quantile, side = index
             position = (sizes[row_set, column] - 1) * QUANTILES[quantile]
-            rank = math.floor(position) if side == 0 else math.ceil(position)
+            rank = math.floor(position) if side == _BELOW else math.ceil(position)
             brackets[index] = narrow_bracket(self._cut_stored_bracket(state, index), counts_below[index], rank)
 
         updates = {"exact.moments": moments, "exact.brackets": brackets}
         if self.plan[round_].kind == "quantiles":
             return updates | {"statistics.edges": self._choose_edges(brackets)}
-        groups = counts.reshape(len(self.groups), -1)
+        groups = histograms.reshape(len(self.groups), -1)
         return updates | {"statistics.groups": groups, "statistics.counts": groups.sum(axis=0)}
 
     def summarise(self, state: State, members: list[int]) -> dict[str, NumberSummary]:
@@ -159,13 +165,13 @@ class ExactStatisticsLearner(HistogramLearner):
     def _choose_edges(self, brackets: Floats) -> Floats:
         """Return equal bins over the agreed range, or from the first to the last quantile of all rows."""
         edges = []
-        # Row set 0 is all rows. `by_quantile[q, side]` brackets the value below (side 0) or above (side 1) quantile q.
-        for column, by_quantile in zip(self._numeric.values(), brackets[0], strict=True):
+        overall_brackets = brackets[0]  # row set 0 is all rows; shape (numeric columns, quantiles, sides, 2)
+        for column, by_quantile in zip(self._numeric.values(), overall_brackets, strict=True):
             if column.range is not None:
                 edges.append(agreed_edges(column))
                 continue
-            first = read_bracket(*by_quantile[0, 0].tolist())
-            last = read_bracket(*by_quantile[-1, 1].tolist())
+            first = read_bracket(*by_quantile[0, _BELOW].tolist())
+            last = read_bracket(*by_quantile[-1, _ABOVE].tolist())
             low, high = sorted([first.value, last.value])
             if high == low:
                 high = low + max(abs(low), 1.0)
@@ -179,9 +185,9 @@ def _summarise(moments: Floats, brackets: Floats) -> NumberSummary:
     if rows < 0.5:  # no rows; the count is a float
         return NumberSummary(NO_ROWS, dict.fromkeys(QUANTILES, NO_ROWS), sd=NO_ROWS)
     quantiles = {}
-    for share, neighbours in zip(QUANTILES, brackets, strict=True):
-        position = (rows - 1) * share
-        quantiles[share] = _interpolate(neighbours, fraction=position % 1)
+    for probability, neighbours in zip(QUANTILES, brackets, strict=True):
+        position = (rows - 1) * probability
+        quantiles[probability] = _interpolate(neighbours, fraction=position % 1)
     sd: Figure = "a single row"
     if rows > 1.5:  # at least two rows; the count is a float
         sd = estimate_from_sd(math.sqrt(max(squares, 0) / (rows - 1)), 0.0)
@@ -191,14 +197,13 @@ def _summarise(moments: Floats, brackets: Floats) -> NumberSummary:
 def _interpolate(brackets: Floats, fraction: float) -> Figure:
     """Return a quantile from the brackets of the two values beside it."""
     if np.abs(brackets).max() >= WIDEST:
-        return _UNSETTLED
+        return _WITHHELD_REASON
     neighbours = [read_bracket(low, high) for low, high in brackets.tolist()]
     # Interpolate the value and both ends of its interval alike.
     below, above = np.array([(neighbour.value, *neighbour.ends) for neighbour in neighbours])
     value, low, high = (below + fraction * (above - below)).tolist()
     quantile = estimate_from_bounds(value, low, high)
-    # Report a negligibly narrow interval as exact. A bracket around 0 is never narrow relative to its own ends, so it
-    # needs the absolute tolerance of 1e-290.
-    if high - low <= _EXACT_WIDTH * np.abs(brackets).max() + 1e-290:
+    negligible_width = _EXACT_WIDTH * np.abs(brackets).max() + _EXACT_WIDTH_AT_ZERO
+    if high - low <= negligible_width:
         return quantile.model_copy(update={"error": 0.0})
     return quantile

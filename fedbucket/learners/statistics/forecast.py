@@ -31,33 +31,35 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
     count_margin = Z * learner.count_scale * study.noise_at(learner.plan[-1].share)
 
     margin_points = {"overall": 100 * count_margin / study.rows}
-    by = table.baseline.by if table.baseline else None  # the column that defines the groups
+    group_column = table.baseline.by if table.baseline else None
+    # The overall count adds up one independently noised count per group, so it has √groups times the noise of each.
+    # The groups may include an extra one for values that the schema does not list.
+    overall_to_group_noise = math.sqrt(len(learner.groups))
     group_factor = 1.0  # the ratio of a group's margin to the overall margin
-    if by is not None:
-        # Assume that the rows are divided equally among the column's levels, which multiplies the margin by their
-        # number. But one group's count has less noise than the overall count, which adds up the noise of all groups.
-        level_count = len(table.included_levels(by))
-        group_count = len(learner.groups)  # may include an extra group for values that the schema does not list
-        group_factor = level_count / math.sqrt(group_count)
+    if group_column is not None:
+        # Assume that each of the column's k levels has 1/k of the rows, which multiplies a percentage's margin by k.
+        level_count = len(table.included_levels(group_column))
+        group_factor = level_count / overall_to_group_noise
         margin_points["in groups of equal size"] = margin_points["overall"] * group_factor
     if table.per_site:
         fewest_rows = min(entry.examples for entry in settings.client)
-        # One site's count has 1 / √sites of the noise in a count over all sites.
+        # One site's count has 1 / √sites of the noise in a count over all sites. If there are groups, this is the
+        # margin of one group within the site.
         site_margin = 100 * group_factor * count_margin / math.sqrt(len(settings.client)) / fewest_rows
         margin_points["at the smallest site"] = site_margin
 
     is_wide = max(margin_points.values()) > _WIDE_POINTS
-    if by is not None:
+    if group_column is not None:
         # A small group has the same noise as any other group, but its count is divided by fewer rows.
-        small_group_margin = margin_points["overall"] / math.sqrt(len(learner.groups)) / _SMALL_GROUP
+        small_group_margin = margin_points["overall"] / overall_to_group_noise / _SMALL_GROUP
         margin_points["in a group with a tenth of the rows"] = small_group_margin
         is_wide |= small_group_margin > _WIDE_POINTS_IN_SMALL_GROUP
 
     margins = ", ".join(f"±{format_margin(min(value, 100))} {where}" for where, value in margin_points.items())
-    criteria = ""
+    caveat = ""
     if table.include:
-        criteria = ", and more if the inclusion criteria leave fewer rows than declared"
-    sentence = f"Expect margins, in percentage points, of about {margins}{criteria}."
+        caveat = ", and more if the inclusion criteria leave fewer rows than declared"
+    sentence = f"Expect margins, in percentage points, of about {margins}{caveat}."
     if not is_wide:
         return Forecast(sentence)
     remedy = f"Ways to narrow the margins: {'; '.join(_list_remedies(settings, table))}."

@@ -68,9 +68,11 @@ def fit_boosting(
 ) -> tuple[BoostedTrees, Floats]:
     """Return the trees fitted to all rows, and the out-of-fold scores of the validation rows.
 
+    For a numeric target, the scores are in the target's unit. Under the log link, they are logarithms of the amount per
+    unit of exposure.
+
     Args:
-        validated: the validation rows of each fold. The returned scores follow this order. For a numeric target, they
-            are in the target's unit. Under the log link, they are logarithms of the amount per unit of exposure.
+        validated: the validation rows of each fold. The returned scores follow this order.
     """
     cuts = _place_cuts(table, rows, effort.rows_per_cut)
     random = default_rng(seed)
@@ -78,21 +80,16 @@ def fit_boosting(
     observed, centre, scale = _encode_targets(table, rows)
 
     # Fit 0 uses all rows, and fit k leaves out fold k. All fits grow side by side.
-    fits = 1 + len(validated)
+    fit_count = 1 + len(validated)
     validation_rows = np.concatenate(validated)
-    validation_fits = np.repeat(np.arange(1, fits), [len(fold) for fold in validated])
+    validation_fits = np.repeat(np.arange(1, fit_count), [len(fold) for fold in validated])
     out_of_fold = (validation_fits, validation_rows)  # indexes each row in the fit that leaves it out
-    is_fitted = np.ones((fits, len(rows)), bool)
+    is_fitted = np.ones((fit_count, len(rows)), bool)
     is_fitted[out_of_fold] = False
 
     intercepts = np.array([_choose_intercept(table, observed[fit_rows]) for fit_rows in is_fitted])
-    # A row's offset is the logarithm of its exposure, such as its time under observation, or 0 without exposures.
-    # `_encode_targets` scaled the amounts to a mean of 1. Scale the exposures likewise, so that the intercept 0 is a
-    # good start, and compensate for that in `centre`.
-    offsets = read_offsets(table, rows)
-    log_exposure = float(np.log(np.exp(offsets).mean()))
-    offsets -= log_exposure
-    centre -= log_exposure
+    offsets, log_mean_exposure = _read_scaled_offsets(table, rows)
+    centre -= log_mean_exposure  # the returned model takes unscaled exposures
     scores = intercepts[:, None, :] + offsets  # shape (fits, n, outputs)
     if table.classes:
         targets = rows.values[table.target][validation_rows]
@@ -105,8 +102,8 @@ def fit_boosting(
     while len(trees) < effort.most_trees and not _has_stalled(losses, effort.patience):
         residuals, curvatures = _differentiate(table, scores, observed)
         sample = _draw_sample(table, is_fitted, residuals, curvatures, random)
-        leaves, splits = grow_trees(binned, sample, fits, random)  # `leaves` has the shape (fits, n)
-        leaves += LEAVES * np.arange(fits)[:, None]  # number the leaves of all fits consecutively
+        leaves, splits = grow_trees(binned, sample, fit_count, random)  # `leaves` has the shape (fits, n)
+        leaves += LEAVES * np.arange(fit_count)[:, None]  # number the leaves of all fits consecutively
         newton_steps = _compute_newton_steps(leaves, is_fitted, residuals, curvatures)
         values = round_increments(effort.rate * newton_steps)  # shape (fits × LEAVES, outputs)
         scores += values.take(leaves, axis=0)
@@ -122,6 +119,18 @@ def fit_boosting(
         model = _match_observed_total(model, rows)
     # Take the exposures out of the scores, and undo the standardisation of the target.
     return model, model.centre + scale * (best_scores - offsets[validation_rows])
+
+
+def _read_scaled_offsets(table: Table, rows: Columns) -> tuple[Floats, float]:
+    """Return the rows' offsets with the exposures scaled to a mean of 1, and the logarithm of the original mean.
+
+    A row's offset is the logarithm of its exposure, such as its time under observation, or 0 without exposures.
+    `_encode_targets` scales the amounts to a mean of 1 as well, so the intercept 0 is a good start.
+    """
+    offsets = read_offsets(table, rows)
+    log_mean_exposure = float(np.log(np.exp(offsets).mean()))
+    offsets -= log_mean_exposure
+    return offsets, log_mean_exposure
 
 
 def _match_observed_total(model: BoostedTrees, rows: Columns) -> BoostedTrees:
@@ -148,10 +157,10 @@ def _has_stalled(losses: Sequence[float], patience: int) -> bool:
 
 def _place_cuts(table: Table, rows: Columns, rows_per_cut: int) -> Floats:
     """Return one row of cuts per numeric or date input. The rows are padded to equal length with `LARGEST`."""
-    numbers = {name: column for name, column in table.features.items() if not isinstance(column, Category)}
+    numeric_inputs = {name: column for name, column in table.features.items() if not isinstance(column, Category)}
     max_cuts = int(np.clip(len(rows) // rows_per_cut, _MIN_CUTS, _MAX_CUTS))
-    cuts = np.full((len(numbers), max_cuts), LARGEST)
-    for padded_cuts, (name, column) in zip(cuts, numbers.items(), strict=True):
+    cuts = np.full((len(numeric_inputs), max_cuts), LARGEST)
+    for padded_cuts, (name, column) in zip(cuts, numeric_inputs.items(), strict=True):
         if name == table.exposure_column:
             continue  # the exposure is an offset, so it gets no cuts to split on
         values = as_float32(column, rows.values[name])

@@ -7,7 +7,7 @@ Terraform configuration, with the cloud identities and buckets that the other pa
 import codecs
 import json
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Literal, Self, TypeVar
 
 from pydantic import Field, JsonValue
 
@@ -19,6 +19,7 @@ from fedbucket.protocol.settings.fields import ConsortiumName, Sha256, StoreUrl
 
 Endpoint = Annotated[str, Field(pattern=r"^https?://[A-Za-z0-9._~:/\[\]-]+$")]  # no user, password or query
 Region = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$")]
+_Document = TypeVar("_Document", bound=Document)
 
 _LARGEST_FILE = 2**24  # bytes; a schema of a thousand columns has less than 2**20
 
@@ -43,7 +44,7 @@ class Invitation(Message):
     table: Table | None = None
     privacy: Privacy | None = None
     cloud: dict[str, JsonValue] | None = None
-    checksum: Sha256 = "0" * 64
+    checksum: Sha256 = "0" * 64  # a placeholder until `with_checksum` is called
 
     @property
     def guarantee(self) -> Guarantee | None:
@@ -72,7 +73,7 @@ class Card(Message):
     id: Sha256
     member: MemberEntry
     cloud: dict[str, JsonValue] | None = None
-    signature: Signature = "0" * 128
+    signature: Signature = "0" * 128  # a placeholder until the card is signed
 
 
 def canonical_json_bytes(data: bytes, seal: str) -> bytes:
@@ -88,7 +89,6 @@ def canonical_json_bytes(data: bytes, seal: str) -> bytes:
 def read_invitation(path: Path) -> Invitation:
     """Return the invitation in a file; raises InvalidDocument if it is damaged or another kind of file."""
     remedy = "Ask the coordinator for the file that `fedbucket invite` wrote. Nothing was changed"
-    invitation: Invitation
     invitation, data = _read(path, Invitation, "an invitation", remedy)
     if invitation.checksum != sha256(canonical_json_bytes(data, "checksum")):
         raise InvalidDocument(f"{path}: the checksum does not match, so the invitation was damaged or edited. {remedy}")
@@ -100,14 +100,13 @@ def read_card(path: Path) -> Card:
     from fedbucket.protocol.consortium.signatures import is_signed  # needs the extra "secure"
 
     remedy = "Ask the member for the file that `fedbucket join` wrote. Nothing was changed"
-    card: Card
     card, data = _read(path, Card, "a member's card", remedy)
     if not is_signed(card.member.signing_key, canonical_json_bytes(data, "signature"), card.signature):
         raise InvalidDocument(f"{path}: the signature does not match, so the card was damaged or edited. {remedy}")
     return card
 
 
-def _read(path: Path, kind: type[Document], expected: str, remedy: str) -> tuple[Any, bytes]:
+def _read(path: Path, kind: type[_Document], expected: str, remedy: str) -> tuple[_Document, bytes]:
     """Return the document in a file, and its bytes. `expected` and `remedy` go into the InvalidDocument error."""
     with path.open("rb") as file:
         data = file.read(_LARGEST_FILE).removeprefix(codecs.BOM_UTF8)

@@ -68,7 +68,7 @@ def open_store(url: str, identities: "Sequence[Identity]" = ()) -> PrunableStore
 
 
 def _example_with_prefix(scheme: urls.Scheme) -> str:
-    if scheme.extra:  # only cloud buckets need an optional install extra
+    if scheme.is_cloud:
         return f"{scheme.example}[/prefix]"
     return scheme.example
 

@@ -41,6 +41,11 @@ class Scheme:
     tenant_trust: str | None = None
 
     @property
+    def is_cloud(self) -> bool:
+        """Whether such a bucket is in a cloud. Only cloud buckets need an SDK, and so an extra."""
+        return self.extra is not None
+
+    @property
     def trusts(self) -> tuple[str, ...]:
         """All kinds of `[[identity]]` that give access to such a bucket."""
         return tuple(kind for kind in (self.trust, self.tenant_trust) if kind is not None)
@@ -83,7 +88,7 @@ def split(url: str) -> tuple[Scheme, str, str] | None:
     if scheme is None:
         return None
     path = url.removeprefix(f"{scheme.name}://")
-    if scheme.extra is None:  # not a cloud bucket, so the URL has no prefix
+    if not scheme.is_cloud:  # only a cloud URL can have a prefix
         return scheme, path, ""
     match = re.fullmatch(f"(?P<bucket>{scheme.bucket})(?:/(?P<prefix>.*))?", path.rstrip("/"), re.DOTALL)
     if match is None or not _PATH.fullmatch(path):
@@ -94,7 +99,7 @@ def split(url: str) -> tuple[Scheme, str, str] | None:
 def in_bucket(url: str) -> tuple[str, str] | None:
     """Split the URL of an object or prefix in a cloud bucket into (bucket URL, name); None for any other text."""
     scheme = scheme_of(url)
-    if scheme is None or scheme.extra is None:
+    if scheme is None or not scheme.is_cloud:
         return None
     match = re.fullmatch(f"(?P<bucket>{scheme.name}://{scheme.bucket})/(?P<name>.+)", url)
     if match is None:
@@ -113,8 +118,7 @@ def whole_bucket() -> str:
     patterns = []
     for scheme in SCHEMES:
         if scheme.shared:
-            is_cloud = scheme.extra is not None
-            optional_slash = "/?" if is_cloud else ""
+            optional_slash = "/?" if scheme.is_cloud else ""
             patterns.append(f"{scheme.name}://{scheme.bucket}{optional_slash}")
     return "|".join(patterns)
 

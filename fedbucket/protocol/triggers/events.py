@@ -22,6 +22,7 @@ _AZURE_CREATED = "Microsoft.Storage.BlobCreated"
 _S3_CREATED = "ObjectCreated:"
 _S3_TEST = "s3:TestEvent"  # sent once, when a notification is configured
 _MAX_QUOTED = 80  # characters of a value in a message
+_SHORTENED_LENGTH = 77  # characters that are kept of a longer value
 
 _AZURE_ACCOUNT = re.compile(r".*/storageAccounts/([a-z0-9]{3,24})", re.IGNORECASE | re.ASCII)
 _AZURE_BLOB = re.compile(r"/blobServices/default/containers/([^/]+)/blobs/(.+)", re.DOTALL)
@@ -132,8 +133,8 @@ def _from_event_grid(events: Any) -> Iterator[ObjectCreated]:
         source_field = "source" if is_cloud_event else "topic"
         if _read_text(event, type_field, "an Event Grid event") != _AZURE_CREATED:
             continue
-        account = _match(_AZURE_ACCOUNT, event, source_field).group(1)
-        container, key = _match(_AZURE_BLOB, event, "subject").groups()
+        account = _match_field(_AZURE_ACCOUNT, event, source_field).group(1)
+        container, key = _match_field(_AZURE_BLOB, event, "subject").groups()
         yield ObjectCreated(
             bucket=f"{account.lower()}/{container}",
             key=key,
@@ -169,18 +170,18 @@ def _require_list(value: Any, what: str) -> Sequence[Any]:
     return value
 
 
-def _read_text(container: Any, field: str, what: str) -> str:
-    value = _require_mapping(container, what).get(field)
+def _read_text(container: Any, name: str, what: str) -> str:
+    value = _require_mapping(container, what).get(name)
     if not isinstance(value, str) or not value:
-        raise InvalidEvent(f"{what}: expected text in {field!r}, got {_quote(value)}")
+        raise InvalidEvent(f"{what}: expected text in {name!r}, got {_quote(value)}")
     return value
 
 
-def _match(pattern: re.Pattern[str], event: Mapping[str, Any], field: str) -> re.Match[str]:
-    text = _read_text(event, field, "an Event Grid event")
+def _match_field(pattern: re.Pattern[str], event: Mapping[str, Any], name: str) -> re.Match[str]:
+    text = _read_text(event, name, "an Event Grid event")
     match = pattern.fullmatch(text)
     if match is None:
-        raise InvalidEvent(f"an Event Grid event: expected {field!r} like {pattern.pattern}, got {_quote(text)}")
+        raise InvalidEvent(f"an Event Grid event: expected {name!r} like {pattern.pattern}, got {_quote(text)}")
     return match
 
 
@@ -203,4 +204,4 @@ def _quote(value: Any) -> str:
     text = repr(value)
     if len(text) <= _MAX_QUOTED:
         return text
-    return text[: _MAX_QUOTED - 3] + "…"
+    return text[:_SHORTENED_LENGTH] + "…"

@@ -1,7 +1,8 @@
 """The report's table of secure aggregation: in each round, whose updates were summed, who unmasked the sum, and faults.
 
 Each site *deals* shares of its secrets to the other sites. After a round closes, the sites send these shares to the
-coordinator, which uses them to remove the masks from the sum.
+coordinator, which uses them to remove the masks from the sum. `UnmaskingFacts.counted` lists the sites whose shares
+were used.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def masked_rounds(run: RunFacts) -> list[MaskedRound]:
             number=round_.number,
             void=round_.void,
             masked=_name_clients(round_.cohort, run.clients),
-            unmasked=_name_clients(unmasking.counted, run.clients),  # those whose shares removed the masks
+            unmasked=_name_clients(unmasking.counted, run.clients),
             after=duration(_seconds_to_unmask(unmasking)),
             faults="; ".join(_list_faults(unmasking)),
         )

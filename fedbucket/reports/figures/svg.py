@@ -59,7 +59,7 @@ class Scale:
     high: float
 
     def share(self, value: float) -> float:
-        """Return a value's position, from 0 at `low` to 1 at `high`. It is 0.5 for NaN, or if `low` equals `high`."""
+        """Return a value's position, from 0 at `low` to 1 at `high`. It is 0.5 for NaN, or if `high` ≤ `low`."""
         low = clamp(self.low)
         high = clamp(self.high)
         if isnan(value) or high <= low:
@@ -154,11 +154,11 @@ def spread_labels(positions: Sequence[float], gap: float) -> list[float]:
     order = sorted(range(len(positions)), key=lambda index: positions[index])
     placed = list(positions)
     for _ in range(_SPREAD_PASSES):
-        for low, high in pairwise(order):
-            overlap = gap - (placed[high] - placed[low])
+        for index, next_index in pairwise(order):
+            overlap = gap - (placed[next_index] - placed[index])
             if overlap > 0:
-                placed[low] -= overlap / 2
-                placed[high] += overlap / 2
+                placed[index] -= overlap / 2
+                placed[next_index] += overlap / 2
     return placed
 
 

@@ -29,6 +29,7 @@ from fedbucket.tables.formats.reading import WESTERN, match_signature
 SEPARATORS = ",;\t|"
 _CHUNK_CHARACTERS = 2**23  # about this many characters are split into cells at a time
 _MAX_CONTINUED_HEADER = 2**16  # characters; beyond them, an open quotation mark no longer continues the header
+# The function that opens each compressed format, by the first bytes of the file.
 _COMPRESSED: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh91AY": bz2.open, b"\xfd7zXZ": lzma.open}
 _BYTE_ORDER_MARKS = {
     codecs.BOM_UTF8: "utf-8-sig",
@@ -76,7 +77,7 @@ def open_text(path: Path, encoding: str | None, stored: IO[bytes] | None = None)
         codec = match_signature(head, _BYTE_ORDER_MARKS) or encoding
         # In UTF-16, each ASCII character has one zero byte: the second in little-endian order, and else the first.
         if codec is None and len(head) == 4 and head.count(0) == 2:
-            codec = "utf-16-le" if head[0] else "utf-16-be"
+            codec = "utf-16-be" if head[0] == 0 else "utf-16-le"
         error_handler = WESTERN if codec in (None, "utf-8-sig") else "replace"
         with io.TextIOWrapper(file, codec or "utf-8", error_handler) as text:
             yield text
@@ -192,14 +193,14 @@ def open_delimited(path: Path, declared: FileFormat) -> RawTable:
 
 def _read_chunks(path: Path, file: IO[str]) -> Iterator[str]:
     """Yield whole lines, each with its line break."""
-    total = 0
+    characters_read = 0
     while text := file.read(_CHUNK_CHARACTERS):
         rest = file.readline(MAX_ROW)
         text += rest
         if len(rest) == MAX_ROW:
             raise LimitExceeded(f"{path}: expected lines of at most {MAX_ROW:,} characters, got a longer one")
-        total += len(text)
-        if total > MAX_TEXT:
+        characters_read += len(text)
+        if characters_read > MAX_TEXT:
             raise LimitExceeded(f"{path}: expected at most {MAX_TEXT:,} characters: export fewer columns, or Parquet")
         if not text.endswith("\n"):
             text = text.removesuffix("\x1a") + "\n"  # DOS ends a file with Ctrl-Z
@@ -211,18 +212,18 @@ class _RowSplitter:
 
     Args:
         width: the number of columns in the header.
-        line: the number of the header's last line.
+        header_line: the number of the header's last line.
         skipped: receives the malformed lines that are left out.
     """
 
     def __init__(
-        self, path: Path, declared: FileFormat, separator: str, width: int, line: int, skipped: list[Skipped]
+        self, path: Path, declared: FileFormat, separator: str, width: int, header_line: int, skipped: list[Skipped]
     ) -> None:
         self._path = path
         self._declared = declared
         self._separator = separator
         self._width = width
-        self._line_number = line
+        self._line_number = header_line
         self._skipped = skipped
         self._pending: list[str] = []  # the lines of a row whose quoted cell is not closed yet
         self._pending_size = 0
@@ -288,6 +289,7 @@ class _RowSplitter:
             raise self._line_error(first_line, self._describe_problem(cells))
 
     def _fits_header(self, cells: list[str]) -> bool:
+        """Return whether a row has a cell for each column, and any further cells are blank."""
         surplus = "".join(cells[self._width :])
         return len(cells) >= self._width and not surplus.strip()
 
@@ -316,5 +318,5 @@ class _RowSplitter:
         first_line = self._line_number - len(self._pending) + 1
         return self._line_error(first_line, "a quoted cell is never closed: remove the stray quote")
 
-    def _line_error(self, line: int, problem: str) -> TaskError:
-        return TaskError(f"{self._path}, line {line}: {problem}")
+    def _line_error(self, line_number: int, problem: str) -> TaskError:
+        return TaskError(f"{self._path}, line {line_number}: {problem}")

@@ -27,6 +27,7 @@ from fedbucket.tables.rows.holdout import HELD_OUT
 # The errors and the totals each get half of the second round's budget. A part's share is the square of its weight.
 PART_WEIGHT = math.sqrt(0.5)
 _OBSERVED_TOTAL_WEIGHT = WEIGHTS[2]  # `sum_totals` starts with the rows, the predicted total and the observed total
+_SMALLEST_SCALE = 1e-100  # prevents a division by 0
 _NOISE_LIMITS = (0.025, 0.06)  # the acceptable relative noise in the observed total
 _TOTAL_TOLERANCE = 0.1  # the relative error of a predicted total that needs no warning
 # Warn if a log-normal tail would have more than this share of the total above the cap. The limit is low because real
@@ -59,7 +60,7 @@ class AmountEvaluationSums:
         predicted = AdditiveModel.from_state(table, state).outputs(rows.values)[:, 0]
         observed = rows.values[table.target]
         centre = AmountState(state).mean_amount
-        scale = max(Amounts.from_state(state).deviation, 1e-100)  # the floor prevents a division by 0
+        scale = max(Amounts.from_state(state).deviation, _SMALLEST_SCALE)
         scaled_predicted = (predicted - centre) / scale
         scaled_observed = (observed - centre) / scale
         errors = self._errors.sum_rows(index, state, scaled_predicted, scaled_observed, rows.weights)
@@ -113,8 +114,8 @@ def warn_of_total(table: Table, state: State, evaluation: Evaluation) -> Iterato
     """Yield the most serious reason why the predictions may not add up to the observed total, if there is one."""
     subject = f"The predictions of {table.target!r}"
     fit = AmountState(state)
-    ratio = evaluation.metrics.get(RATIO)
-    low, high = (0.0, math.inf) if ratio is None else ratio.ends  # the interval of predicted / observed total
+    total_ratio = evaluation.metrics.get(RATIO)  # the predicted total divided by the observed total
+    low, high = (0.0, math.inf) if total_ratio is None else total_ratio.ends
     min_factor, max_factor = _SETTLED_FACTORS
     is_settled = min_factor < fit.last_level_factor < max_factor
 

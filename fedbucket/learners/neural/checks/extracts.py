@@ -155,7 +155,7 @@ def _extract_folder(source: Path) -> tuple[Extract, int]:
     """
     files = sorted(file for file in source.rglob("*") if file.is_file())
     suffix_counts = Counter(file.suffix for file in files)
-    suffix = max(suffix_counts, key=suffix_counts.__getitem__)
+    suffix = max(suffix_counts, key=lambda candidate: suffix_counts[candidate])
     if suffix_counts[suffix] < _MIN_FILES:
         raise ValueError(f"{source} does not have one file per example")
     stride = math.ceil(suffix_counts[suffix] / EXTRACT_ROWS)
@@ -174,14 +174,14 @@ def _extract_folder(source: Path) -> tuple[Extract, int]:
     return write, len(rows)
 
 
-def _order_rows(arrays: Sequence[NDArray[Any]], rows: int) -> NDArray[np.int64]:
+def _order_rows(arrays: Sequence[NDArray[Any]], row_count: int) -> NDArray[np.int64]:
     """Return the row indices of equally long arrays, with the most extreme rows first.
 
     Above `EXTRACT_ROWS` rows the original order is kept, because only small extracts get leave-one-out checks.
     """
-    flat = [array.reshape(rows, -1) for array in arrays if array.dtype.kind in "iuf"]  # integers and floats only
-    if not flat or rows > EXTRACT_ROWS:
-        return np.arange(rows)
+    flat = [array.reshape(row_count, -1) for array in arrays if array.dtype.kind in "iuf"]  # integers and floats only
+    if not flat or row_count > EXTRACT_ROWS:
+        return np.arange(row_count)
     table = np.concatenate(flat, axis=1).astype(np.float64)  # shape (rows, numbers per row)
     has_values = ~np.isnan(table).all(axis=0)
     return _extreme_first(table[:, has_values])

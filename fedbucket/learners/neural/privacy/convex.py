@@ -126,10 +126,10 @@ def _max_initial_norm(shape: tuple[int, ...], learning_rate: float, steps: int, 
 
     in every step. The result is the largest such R, minus the distance that training can move the weights.
     """
-    classes, width = shape
+    classes, input_count = shape  # k and d
     # All errors are per step and in units of u. The divisor 4 is 2 for the two data sets, times 2 for the second order.
     allowed_error = ROUNDING_ALLOWANCE * learning_rate * SOFTMAX_LIPSCHITZ / declared / (4 * _UNIT_ROUNDOFF)
     summation_error = learning_rate * SOFTMAX_LIPSCHITZ * (declared + classes + 8)
-    error_per_norm = 1 + 4 * learning_rate * (width + 8)  # the first two errors, divided by R
+    error_per_norm = 1 + 4 * learning_rate * (input_count + 8)  # the first two errors, divided by R
     max_movement = steps * learning_rate * SOFTMAX_LIPSCHITZ  # how much R can grow during training
     return (allowed_error - summation_error) / error_per_norm - max_movement

@@ -63,10 +63,10 @@ def refresh_buffers(model: nn.Module) -> None:
     for derived in _find_derived(model):
         with keep_generators():
             seed_generators(b"buffers")  # a fixed seed, in case a parametrisation draws random numbers
-            _iterate(derived)
+            _update_until_settled(derived)
 
 
-def _iterate(derived: _DerivedBuffers) -> None:
+def _update_until_settled(derived: _DerivedBuffers) -> None:
     """Update the buffers until they converge, at most `_MAX_ITERATIONS` times."""
     for _ in range(_MAX_ITERATIONS):
         before = [derived.layer.get_buffer(name).clone() for name in derived.names]

@@ -13,6 +13,7 @@ from fedbucket.local.emulators.events.notifications import Notification, queue_m
 from fedbucket.local.emulators.hosts.functions import Host
 
 SCALE = 1 / 200  # for example, Pub/Sub's first wait of 10 s becomes 50 ms
+_MAX_DOUBLINGS = 30  # limits the exponent of a growing wait, so that it cannot overflow
 
 
 class Subscription(Protocol):
@@ -92,7 +93,7 @@ class PubSub:
     def wait(self, attempt: int, age: float, failed: Failed) -> float | None:
         if attempt >= self.tries:
             return None
-        doublings = min(attempt - 1, 30)  # limited, so that the power cannot overflow
+        doublings = min(attempt - 1, _MAX_DOUBLINGS)
         return min(self.longest, self.first * 2.0**doublings)
 
 

@@ -80,7 +80,7 @@ def _range_conflicts(table: Table, setting: str, column: Numeric | Date) -> Iter
 
 
 def _name_conflicts(table: Table) -> Iterator[str]:
-    # `learned` names the columns whose range or levels were taken from a client's data.
+    # `table.learned` names the columns whose range or levels were taken from a client's data.
     unknown = [name for name in table.learned if name not in table.columns]
     if unknown:
         yield f"table.learned: expected names of [table.columns], got {', '.join(unknown)}"
@@ -112,7 +112,11 @@ def _task_conflicts(table: Table) -> Iterator[str]:
 
 
 def _criteria_conflicts(table: Table) -> Iterator[str]:
-    """Check the inclusion criteria. Unless a study only describes rows, two classes and each reference must remain."""
+    """Check the inclusion criteria.
+
+    They must keep at least two classes of the target, and each column's reference level, unless the study is purely
+    descriptive.
+    """
     for name, criterion in table.include.items():
         column = table.columns.get(name)
         if column is None:

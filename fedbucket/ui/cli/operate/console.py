@@ -52,7 +52,7 @@ def command(source: str, port: int, no_browser: bool, origin: str | None, until_
             click.echo("Keep this link to yourself. Ctrl-C stops the console. Studies keep running.")
             if not no_browser:
                 webbrowser.open(console.issue_single_use_link())
-            Event().wait()
+            Event().wait()  # block until Ctrl-C
 
 
 @contextmanager
