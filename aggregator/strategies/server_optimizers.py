@@ -109,12 +109,14 @@ def make_adaptive_optimizer(
 
     Args:
         second: the update of the second moment, as a function from (v, Δ²) to the new v.
+        model: the round's global model.
+        before: the optimizer's state after the last non-void round; None for the first step.
     """
 
     def advance(moments: Moments, delta: Values) -> tuple[Moments, Values]:
-        new_moments = np.empty_like(moments)
         m, v = moments.T
-        new_m, new_v = new_moments.T  # views, which fill `new_moments`
+        new_moments = np.empty_like(moments)
+        new_m, new_v = new_moments.T  # views of its two columns, so the next two lines fill `new_moments`
         new_m[:] = strategy.beta_1 * m + (1 - strategy.beta_1) * delta
         new_v[:] = second(v, delta * delta)
         direction = new_m / (np.sqrt(new_v) + strategy.tau)

@@ -24,7 +24,7 @@ from fedbucket.tables.formats.image_folders import MANIFESTS, is_image_name
 from fedbucket.tables.formats.limits import MAX_IMAGE
 from fedbucket.tables.formats.sources import Source
 
-_PART_ROWS = 2000  # the cache stores its new digests as one object, a "part", whenever it has this many
+_DIGESTS_PER_PART = 2000  # the cache stores its new digests as one object, a "part", whenever it has this many
 _HASH_BYTES = 32
 
 
@@ -55,7 +55,7 @@ class DigestCache:
         if stamp not in self._digests:
             self._digests[stamp] = digest
             self._unsaved.append(stamp + digest)
-        if len(self._unsaved) >= _PART_ROWS:
+        if len(self._unsaved) >= _DIGESTS_PER_PART:
             self.save()
 
     def load(self) -> None:

@@ -36,11 +36,11 @@ def check_clients(pool: Executor, roster: Sequence[str]) -> int:
             clients_by_note.setdefault(note, []).append(client)
     for note, clients in clients_by_note.items():
         log.warning("%s: %s", series(clients), note)
-    mistakes = [f"{series(clients)}: {error}" for error, clients in clients_by_error.items()]
-    if not mistakes:
-        mistakes = _compare_models(results)
-    if mistakes:
-        raise RunStopped("\n".join([*mistakes, "The run did not start. Fix the errors above and rerun."]))
+    problems = [f"{series(clients)}: {error}" for error, clients in clients_by_error.items()]
+    if not problems:
+        problems = _compare_models(results)
+    if problems:
+        raise RunStopped("\n".join([*problems, "The run did not start. Fix the errors above and rerun."]))
     weight_count = sum(prod(shape) for shape in results[roster[0]].shapes.values())
     return _FLOAT32_BYTES * weight_count
 
@@ -53,7 +53,10 @@ def require_identical_task_copies(tasks: Mapping[str, Path]) -> None:
         if path not in copies:
             continue
         main_module = copies[path].code
-        first = first_client_by_code.setdefault(main_module, client)  # the first client with the same main module
+        if main_module not in first_client_by_code:
+            first_client_by_code[main_module] = client
+            continue
+        first = first_client_by_code[main_module]
         actual = copies[path].others  # the supporting files, by name
         expected = copies[tasks[first]].others
         names = sorted(name for name in actual.keys() & expected.keys() if actual[name] != expected[name])
@@ -71,10 +74,11 @@ def _compare_models(results: Mapping[str, PreflightResult]) -> list[str]:
     problems = []
     for client in others:
         shapes = results[client].shapes
-        names = [name for name in sorted({*expected_shapes, *shapes}) if expected_shapes.get(name) != shapes.get(name)]
-        if names:
+        all_names = sorted({*expected_shapes, *shapes})
+        differing = [name for name in all_names if expected_shapes.get(name) != shapes.get(name)]
+        if differing:
             details = ", ".join(
-                f"{name}: {shapes.get(name, 'absent')}, not {expected_shapes.get(name, 'absent')}" for name in names
+                f"{name}: {shapes.get(name, 'absent')}, not {expected_shapes.get(name, 'absent')}" for name in differing
             )
             problems.append(f"{client}: its task's model() is not that of {first}: {details}")
         elif results[client].frozen != results[first].frozen:

@@ -34,8 +34,8 @@ from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 from fedbucket.tables.formats.progress import show_reading
 
-_SAVE_EVERY = 60  # seconds between checkpoints: the most training that an interrupted run repeats
-_PERMANENT = (ConsentRefused, PrivacyError, SettingsError, TaskError)  # a retry would fail in the same way
+_CHECKPOINT_SECONDS = 60  # the time between checkpoints: the most training that an interrupted run repeats
+_PERMANENT_ERRORS = (ConsentRefused, PrivacyError, SettingsError, TaskError)  # a retry would fail in the same way
 
 
 class Worker:
@@ -45,17 +45,17 @@ class Worker:
         self.learner = learner
         self._federation = federation
         self._run = run
-        self._created: list[str] = []
+        self._created_keys: list[str] = []
         self._contents = ContentCache()  # one for all clients, so that its memory does not grow with their number
         self._clients = {name: self._build_client(client) for name, client in federation.clients.items()}
 
     def attempt(self, method: str, *arguments: Any) -> JobResult:
         """Call `answer` or a method of the learner, and return its result or its error."""
-        self._created = []
+        self._created_keys = []
         started = time.time()
 
         def outcome(value: Any = None, error: str | None = None, permanent: bool = False) -> JobResult:
-            return JobResult(self._created, started, time.time(), value, error, permanent)
+            return JobResult(self._created_keys, started, time.time(), value, error, permanent)
 
         if method == "answer":
             function = self.answer
@@ -65,14 +65,14 @@ class Worker:
             prefix = ""
         try:
             return outcome(function(*arguments))
-        except _PERMANENT as error:
+        except _PERMANENT_ERRORS as error:
             return outcome(error=f"{prefix}{error}", permanent=True)
         except FedbucketError as error:
             return outcome(error=f"{prefix}{type(error).__name__}: {error}")
         except MemoryError:
             return outcome(error=prefix + OUT_OF_MEMORY, permanent=True)
         except ExceptionGroup as group:
-            permanent_errors = [error for error in group.exceptions if isinstance(error, _PERMANENT)]
+            permanent_errors = [error for error in group.exceptions if isinstance(error, _PERMANENT_ERRORS)]
             message = "; ".join(str(error) for error in permanent_errors or group.exceptions)
             return outcome(error=prefix + message, permanent=bool(permanent_errors))
 
@@ -86,8 +86,8 @@ class Worker:
     def _build_client(self, settings: ClientSettings) -> Client:
         return Client(
             settings=settings,
-            # `attempt` replaces the list `_created` for each job, so the callback must look it up on each call.
-            open_parent=lambda _: NotifyingStore(self._run.parent, lambda key: self._created.append(key)),
+            # `attempt` replaces the list `_created_keys` for each job, so the callback must look it up on each call.
+            open_parent=lambda _: NotifyingStore(self._run.parent, lambda key: self._created_keys.append(key)),
             inbox=self._run.inbox(settings.id),
             state=self._run.state(settings.id),
             learn=self.learner.training_of(settings.id),
@@ -95,7 +95,7 @@ class Worker:
             # A sweep waits `time_limit` seconds for training that may still be running. A local run needs no such
             # wait, because it starts sweeps only while no client job runs.
             time_limit=0,
-            pace=Pace(time.monotonic, _SAVE_EVERY),
+            pace=Pace(time.monotonic, _CHECKPOINT_SECONDS),
             open_key=partial(open_key, self._federation.client_folder, os.environ),
             contents=self._contents,
         )

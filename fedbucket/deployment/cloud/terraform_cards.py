@@ -117,7 +117,7 @@ def check_client_card(card: Card) -> dict[str, Any]:
         SettingsError: the Terraform card is invalid, or names a different id or inbox than the member's card.
     """
     member = card.member
-    source = f"the card of {card.member.id}"
+    source = f"the card of {member.id}"
     cloud = validate(ClientCard, card.cloud or {}, source)
     if cloud.client not in (None, member.id):
         raise SettingsError(source, [f"cloud.client: expected {member.id}, got {cloud.client}"])

@@ -17,7 +17,7 @@ _TICKET_WRITERS = 16
 
 
 def deployed(settings: ParentSettings) -> Parent:
-    """Return the parent for these settings, with its bucket; raises StoreError, SettingsError."""
+    """Return the parent for these settings, with its bucket opened; raises StoreError or SettingsError."""
 
     @cache  # opening a client's bucket requests credentials
     def open_inbox(url: str) -> Store:

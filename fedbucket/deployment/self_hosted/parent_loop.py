@@ -26,7 +26,9 @@ log = logging.getLogger(__name__)
 _TRANSIENT_ERRORS = (StoreUnavailable, VersionMismatch, MemoryError, ConnectionError, TimeoutError)
 _SCAN_PAUSE = 10.0  # the minimum number of seconds between two scans for misnamed uploads
 _SCAN_SHARE = 0.01  # the maximum fraction of the running time that these scans may take
-_INBOX_GROUP = re.compile(r"\b\d+ sites\b")  # matches the message of an ExceptionGroup of failed inboxes
+# The aggregator raises failed writes to clients' inboxes as one ExceptionGroup. Unlike its other groups, such a group
+# counts sites in its message, as in "round 2 could not be opened for 3 sites".
+_INBOX_GROUP = re.compile(r"\b\d+ sites\b")
 
 
 @dataclass(frozen=True)
@@ -111,12 +113,12 @@ def run_parent(
             nothing_failed = False
         else:
             strays.run_if_due(unfinished)
-            if not is_done:
-                _raise_if_all_blocked(unfinished)
+            if is_done:
+                _log_failures(unfinished)
+                return True
+            _raise_if_all_blocked(unfinished)
             _log_failures(unfinished)
             nothing_failed = not any(unfinished.values())
-            if is_done:
-                return True
         if once:
             return nothing_failed
         has_progressed = cache.progress != earlier_progress
@@ -134,6 +136,8 @@ def finish_stopped(parent: Parent, name: str) -> None:
     is_final = final_reason(open_model(parent.store, name, round_)) is not None
     if not is_final and not exists(parent.store, str(keys.Cohort(name, round_))):
         rounds.aggregate(parent, name, round_, f"stop:{time.time()}")
+
+    # The step above may have committed a newer model.
     round_ = newest_model(parent.store, name) or 0
     if final_reason(open_model(parent.store, name, round_)) is not None:
         rounds.publish(parent, name, round_)
@@ -254,7 +258,7 @@ def _sweep_federation(parent: Parent, name: str) -> list[Failure]:
     try:
         rounds.sweep(parent, f"timer:{time.time()}", only=[name])
     except ExceptionGroup as group:
-        return list(dict.fromkeys(_list_failures(group, in_inbox=False)))
+        return list(dict.fromkeys(_list_failures(group, in_inbox=False)))  # without duplicates
     return []
 
 

@@ -18,7 +18,7 @@ _TOLERANCE = 1e-5  # the fit stops once a step predicts a smaller decrease in lo
 
 def fit_without_noise(table: Table, rows: Columns) -> AdditiveModel:
     """Return the model fitted to convergence on `rows`."""
-    return fit_sites_without_noise(table, {"": rows})
+    return fit_sites_without_noise(table, {"": rows})  # a single site, which needs no id
 
 
 def fit_sites_without_noise(table: Table, sites: Mapping[str, Columns]) -> AdditiveModel:
@@ -32,7 +32,9 @@ def fit_sites_without_noise(table: Table, sites: Mapping[str, Columns]) -> Addit
     for round_, planned in enumerate(learner.plan):
         fit = AdditiveState(state)
         has_converged = fit.fitted_rounds > 1 and fit.remaining_loss < _TOLERANCE
-        if planned.held_out or (planned.kind == FIT and has_converged):
+        if planned.held_out:
+            continue
+        if planned.kind == FIT and has_converged:
             continue
         total = np.zeros(planned.size)
         for site, split in splits.items():

@@ -41,7 +41,7 @@ def fit_baseline(table: Table, rows: Columns) -> Head | None:
     best_weights = head.weights
     weights = head.weights
     for ridge in _RIDGES:
-        weights = _minimize(features[~is_validation], targets[~is_validation], ridge, weights)
+        weights = _minimize(features[~is_validation], targets[~is_validation], ridge, start=weights)
         loss, _ = _compute_loss_and_gradient(weights, features[is_validation], targets[is_validation], ridge=0.0)
         if loss >= best_loss:  # the ridges descend, so the remaining ones are expected to overfit even more
             break
@@ -79,13 +79,19 @@ def _minimize(features: Floats, targets: NDArray[Any], ridge: float, start: Floa
 def _compute_loss_and_gradient(
     weights: Floats, features: Floats, targets: NDArray[Any], ridge: float
 ) -> tuple[float, Floats]:
-    """Return the summed log loss with its penalty, and the gradient. The intercept is hardly penalised."""
-    scores = features @ weights  # (n, features) @ (features, classes)
+    """Return the summed log loss with its penalty, and the gradient. The intercept is hardly penalised.
+
+    Args:
+        weights: shape (features, classes).
+        features: shape (rows, features).
+        targets: each row's class index.
+    """
+    scores = features @ weights
     row_indices = np.arange(len(targets))
-    scores -= scores.max(axis=1, keepdims=True)
+    scores -= scores.max(axis=1, keepdims=True)  # prevents overflow, and does not change the softmax
     log_probabilities = scores - np.log(np.exp(scores).sum(axis=1, keepdims=True))
     residuals = np.exp(log_probabilities)
-    residuals[row_indices, targets] -= 1
+    residuals[row_indices, targets] -= 1  # the probabilities minus the one-hot targets
 
     penalty_factors = np.append(np.ones(len(weights) - 1), _INTERCEPT_PENALTY)  # the last row has the intercepts
     penalty_gradient = ridge * weights * penalty_factors[:, None]

@@ -21,6 +21,7 @@ GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, rando
 TWISTER_WORDS = slice(3, 627)
 
 _BYTES_PER_WORD = 4
+_NUMPY_SEED_WORDS = 8  # 256 bits
 _FRESH_STATE = torch.Generator().get_state().numpy().view(np.int64)  # a valid state, as a template for seeding
 
 
@@ -56,7 +57,7 @@ def seed_generators(key: bytes, model_generators: Sequence[Any] = ()) -> None:
 
 def seed_numpy_and_python(key: bytes) -> None:
     """Seed the global generators of NumPy and Python from a secret key."""
-    np.random.seed(_derive_words(key + b"/numpy", words=8))
+    np.random.seed(_derive_words(key + b"/numpy", _NUMPY_SEED_WORDS))
     random.seed(key + b"/python")
 
 
@@ -71,17 +72,19 @@ def _seed_generator(generator: Any, key: bytes) -> None:
     if isinstance(generator, torch.Generator):
         _seed_torch(generator, key)
     elif isinstance(generator, np.random.Generator):
-        seeded = type(generator.bit_generator)(_derive_words(key, words=8))
+        algorithm = type(generator.bit_generator)  # such as PCG64
+        seeded = algorithm(_derive_words(key, _NUMPY_SEED_WORDS))
         generator.bit_generator.state = seeded.state
     elif isinstance(generator, np.random.RandomState):
-        generator.seed(_derive_words(key, words=8))
+        generator.seed(_derive_words(key, _NUMPY_SEED_WORDS))
     else:
         generator.seed(key)
 
 
 def _seed_torch(generator: torch.Generator, key: bytes) -> None:
     if generator.device.type != "cpu":
-        generator.manual_seed(int.from_bytes(_derive_words(key, words=2).tobytes()))
+        seed = int.from_bytes(_derive_words(key, words=2).tobytes())  # 64 bits
+        generator.manual_seed(seed)
         return
     state = _FRESH_STATE.copy()  # set the whole state, because manual_seed() uses only 32 bits
     state[TWISTER_WORDS] = _derive_words(key, TWISTER_WORDS.stop - TWISTER_WORDS.start)

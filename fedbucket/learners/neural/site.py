@@ -88,6 +88,7 @@ class NeuralSite(Site[Module]):
 
     @property
     def schema(self) -> Table | None:
+        """The agreed `[table]` section if the study uses the built-in table task; None for any other task."""
         if self._kind.task == BUILT_IN["table"]:
             return self.settings.table
         return None
@@ -188,8 +189,8 @@ class NeuralSite(Site[Module]):
         trained with Adam, and the model with the lower training loss is returned.
         """
         sites = (self, *others)
-        ids = [site.id for site in sites]
-        candidates = [train or baseline_training_settings(self.settings, ids)]
+        site_ids = [site.id for site in sites]
+        candidates = [train or baseline_training_settings(self.settings, site_ids)]
         if train is None and not others:
             memory_settings = candidates[0].model_dump(include={"micro_batch", "precision"})
             candidates.append(ADAM.model_copy(update=memory_settings))
@@ -207,17 +208,17 @@ class NeuralSite(Site[Module]):
             modules.append(train_to_convergence(self._task, datasets, candidate, seed, self._device, limit))
             time_limits.append(limit)
 
-        best = 0
+        best_index = 0
         if len(modules) > 1:
             losses = [self._training_loss(module, datasets[0]) for module in modules]
-            best = losses.index(min(losses))
-        if time_limits[best].is_over:
+            best_index = losses.index(min(losses))
+        if time_limits[best_index].is_over:
             log.warning(
                 "the baseline of %s was stopped after %d s, before it converged: it could be better",
-                series(ids),
+                series(site_ids),
                 seconds,
             )
-        return modules[best]
+        return modules[best_index]
 
     @renamed_arguments(most="max_examples")
     def measure_gradient_norms(self, data: bytes, max_examples: int) -> list[float]:
@@ -257,6 +258,7 @@ class NeuralSite(Site[Module]):
         return take_first(rows, self.settings.declared(self.id).examples)
 
     def _evaluation_rows(self, test: str | None) -> Dataset[Any] | None:
+        """Return the test set `test` or, without one, the site's held-out rows; None if no rows are held out."""
         if test is not None:
             return self._test_set(test)
         held_out = self._task.data(self.source, "validation", self.settings.declared(self.id).validation_examples)

@@ -62,16 +62,16 @@ class RegressionKind(SumKind):
     def describe(self) -> Description:
         table = self.table
         if table.has_only_curves:
-            model = "Survival curves"
+            model_name = "Survival curves"
         else:
-            model, _ = METHOD_NAMES[table.family]
+            model_name, _ = METHOD_NAMES[table.family]
         notices = [*self.reconstruction_notices, *warn_of_event_times(self.settings)]
         if table.per_site:
             notices.append(describe_own_fits(table))
         elif table.regression.site_effects:
             is_private = self.settings.uses_dp
             notices.append(NOISED_SITE_DISCLOSURE if is_private else SITE_DISCLOSURE)
-        return Description(f"{model} of {table.target!r}, on all complete rows", notices=tuple(notices))
+        return Description(f"{model_name} of {table.target!r}, on all complete rows", notices=tuple(notices))
 
     def list_splits(self) -> list[SplitBy]:
         """Return the categories by which the sums are split, so that a site can check for groups with too few rows."""
@@ -104,7 +104,10 @@ class RegressionKind(SumKind):
         known_counts: Mapping[str, Estimate],
         used: Mapping[str, Estimate | None] | None = None,
     ) -> dict[str, Any]:
-        """Return the counts of used and excluded rows for summary.json, with each site's count if it is published."""
+        """Return the counts of used and excluded rows for summary.json, with each site's count if it is published.
+
+        The sites' counts are read from `state`, so the argument `used` is ignored.
+        """
         used_by_site = {}
         for site, site_state in read_sites(state, self.settings.roster).items():
             flow = read_flow(site_state or {})

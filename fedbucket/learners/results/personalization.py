@@ -31,17 +31,21 @@ def tabulate_personalization(scores: Mapping[str, Scores]) -> Table:
     """Return each model's metrics on the held-out rows."""
     models = [model for model in (BEST_ALONE, "federated", "personalized") if model in scores]
     gain_by_metric = gains(scores["personalized"], scores["federated"])
-    common_metrics = set(gain_by_metric).intersection(*(scores[model].metrics for model in models))
+    common_metrics = set(gain_by_metric)
+    for model in models:
+        common_metrics.intersection_update(scores[model].metrics)
+
     rows = []
     for name in metric_order(common_metrics):
         values = (metric(name, scores[model].metrics[name]) for model in models)
         rows.append(Row(label(name), (*values, format_gain(name, gain_by_metric[name]))))
-    head = ("Measure", *(capitalize_first(model_label(model)) for model in models), f"Gain over federated ({CI})")
+    model_headings = [capitalize_first(model_label(model)) for model in models]
+    head = ("Measure", *model_headings, f"Gain over federated ({CI})")
     return Table("personalization", f"On {scores['federated'].rows:,} held-out rows", head, tuple(rows))
 
 
 def _phrase_comparison(gain: Gain) -> str:
-    if not gain.gain:
+    if gain.gain == 0:
         return "as good as"
     direction = "better than" if gain.gain > 0 else "worse than"
     if gain.low is None or gain.high is None:

@@ -14,13 +14,13 @@ from fedbucket.protocol.records import Metrics
 Answer = Literal["majority class", "mean"]
 
 _ERROR_METRIC_WORDS = {"mae", "mse", "msle", "mape", "smape", "nll", "bce", "ece", "wer", "cer", "brier"}
+# These also match within a word, as in "logloss" and "BCELoss".
+_ERROR_METRIC_PATTERN = re.compile("loss|error|entropy|deviance|perplexity|rmse|rmsle")
 # `students_t` uses a power series in 1/(degrees of freedom), with these coefficients.
 _T_SERIES = (1.959964, 2.372271, 2.822499, 2.555850, 1.589534)
 # With few degrees of freedom the series is too low, so these exact values replace it.
 _EXACT_T = {1: 12.706205, 2: 4.302653, 3: 3.182446, 4: 2.776445, 5: 2.570582}
 _ROUNDING_TOLERANCE = 1e-9  # a relative width below this is rounding error
-# These also match within a word, as in "logloss" and "BCELoss".
-_ERROR_METRIC_PATTERN = re.compile("loss|error|entropy|deviance|perplexity|rmse|rmsle")
 
 
 class Scores(Document):
@@ -108,8 +108,9 @@ def _gain(model: Scores, reference: Scores, metric: str) -> Gain:
     """Return the gain, with a grouped jackknife interval (Miller, 1974) from Student's t.
 
     The difference is paired, so errors that both models make cancel. On a small set, the models may agree on every row.
-    The variance is then 0, although that does not prove them equal. For accuracy, 1/(n + 2)² is therefore always added,
-    as if they had disagreed on one more row (Agresti and Min, 2005). Any other metric gets no interval in that case.
+    The variance is then 0, although that does not prove them equal. For accuracy, 1/(rows + 2)² is therefore always
+    added, as if they had disagreed on one more row (Agresti and Min, 2005). Any other metric gets no interval if the
+    variance is 0.
     """
     sign = -1 if is_error(metric) else 1
     gain = sign * (model.metrics[metric] - reference.metrics[metric])
@@ -118,8 +119,8 @@ def _gain(model: Scores, reference: Scores, metric: str) -> Gain:
         return Gain(gain=gain)
 
     pseudo_values = []
-    for model_metrics, baseline_metrics in zip(model.partial, reference.partial, strict=True):
-        partial_gain = sign * (model_metrics[metric] - baseline_metrics[metric])
+    for model_metrics, reference_metrics in zip(model.partial, reference.partial, strict=True):
+        partial_gain = sign * (model_metrics[metric] - reference_metrics[metric])
         pseudo_values.append(groups * gain - (groups - 1) * partial_gain)
     variance = stdev(pseudo_values) ** 2 / groups
     if metric == "accuracy":
@@ -142,11 +143,12 @@ def students_t(degrees: int) -> float:
 
 def average(scores: Sequence[Scores]) -> Scores:
     """Return the mean of several models' metrics on the same rows. `scores` must not be empty."""
-    partial = zip(*(model.partial for model in scores), strict=False)
+    # If any model has no jackknife metrics, their mean has none either.
+    metrics_by_group = zip(*(model.partial for model in scores), strict=False)
     return Scores(
         rows=scores[0].rows,
         metrics=_mean([model.metrics for model in scores]),
-        partial=tuple(_mean(part) for part in partial),
+        partial=tuple(_mean(metrics) for metrics in metrics_by_group),
     )
 
 

@@ -1,4 +1,7 @@
-"""Read a statistics study's result from its final global model, as the JSON content for summary.json and the report."""
+"""Read a statistics study's result from its final global model, as the JSON content for summary.json and the report.
+
+The *baseline table* describes the study's population, like the "Table 1" of a paper.
+"""
 
 from typing import Any
 
@@ -49,12 +52,12 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
         # even in a study that fits no model.
         clients = [client for client in settings.roster if "fitting" not in absences.missed.get(client, {})]
 
-    by_site = None
+    baseline_by_site = None
     site_sizes: dict[str, Estimate | None] = {}
     if kind.table.per_site:
-        by_site, site_sizes = _read_sites(statistics_study, state)
+        baseline_by_site, site_sizes = _read_sites(statistics_study, state)
     total = _read_size(baseline, "all")
-    flow = kind.describe_rows(store, round_, state, {"used": total}, site_sizes)
+    row_flow = kind.describe_rows(store, round_, state, {"used": total}, site_sizes)
     results = {
         "federation": settings.name,
         "clients": clients,
@@ -68,12 +71,12 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
             name: _describe_column(table, name, histogram)
             for name, histogram in read_histograms(statistics_study, state).items()
         },
-        **flow,
+        **row_flow,
     }
-    if by_site:
+    if baseline_by_site:
         results |= describe_counts(site_sizes, total, baseline["unit"], kind.table.outcome)
-        results["tables"] += flow["tables"]
-        results["baseline_by_site"] = by_site
+        results["tables"] += row_flow["tables"]  # add back the tables that the merge above has replaced
+        results["baseline_by_site"] = baseline_by_site
     return results
 
 

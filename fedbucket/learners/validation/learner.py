@@ -52,13 +52,13 @@ _MIN_RELATIVE_SCALE = 1e-3  # the smallest scale of a numeric outcome, as a shar
 _MEASURED_WEIGHT = math.sqrt(0.97)
 _UNFAMILIAR_WEIGHT = math.sqrt(0.03)
 _NONE_TO_COMPARE = "there are too few rows, or one of the outcomes never occurs"
-_TOTALS = "validation.totals"
-_NOISE = "validation.noise_sd"
+_TOTALS_KEY = "validation.totals"
+_NOISE_SD_KEY = "validation.noise_sd"
 
 
 class _ValidationState(StateView):
-    totals = TensorField(_TOTALS)  # the last round's total, with one row per group
-    noise_sd = Scalar(_NOISE)
+    totals = TensorField(_TOTALS_KEY)  # the last round's total, with one row per group
+    noise_sd = Scalar(_NOISE_SD_KEY)
 
 
 def _choose_sums(table: Table, is_noised: bool) -> OutcomeSums:
@@ -67,6 +67,11 @@ def _choose_sums(table: Table, is_noised: bool) -> OutcomeSums:
     if table.classes:
         return ClassSums(table, is_noised)
     return ValueSums(table, is_noised)
+
+
+def _find_rows_without_nan(outputs: Floats) -> NDArray[np.intp]:
+    has_nan = np.isnan(outputs).any(axis=1)
+    return np.flatnonzero(~has_nan)
 
 
 class ValidationLearner(SumLearner):
@@ -90,9 +95,9 @@ class ValidationLearner(SumLearner):
         self.adds_up = self._is_private or not isinstance(self._sums, SurvivalSums)
         self.groups = [0] if self._section.by is None else table.possible_levels(self._section.by)
         self._client = ""
-        self._size = self._sums.size
+        self._group_sum_size = self._sums.size
         if self._section.model is not None:
-            self._size += 1  # the count of rows with an unfamiliar input
+            self._group_sum_size += 1  # the count of rows with an unfamiliar input
         target = table.columns[table.target]
         self._ranges: RangeFinder | None = None
         if not isinstance(target, Category):
@@ -114,13 +119,13 @@ class ValidationLearner(SumLearner):
             locating_share, _ = SHARES
             rounds.append(SumRound("locate", self._sums.locating_size, locating_share * remaining_share))
         remaining_share = 1 - math.fsum(planned.share for planned in rounds)
-        return (*rounds, SumRound(FIT, len(self.groups) * self._size, remaining_share))
+        return (*rounds, SumRound(FIT, len(self.groups) * self._group_sum_size, remaining_share))
 
     def initial_state(self) -> State:
         state = dict(self._sums.initial_state())
         if self._ranges:
             state |= self._ranges.initial_state()
-        state |= {_TOTALS: np.zeros((len(self.groups), self._size)), _NOISE: np.zeros(1)}
+        state |= {_TOTALS_KEY: np.zeros((len(self.groups), self._group_sum_size)), _NOISE_SD_KEY: np.zeros(1)}
         if self._section.model is not None:
             # Zeros of the right size. `ValidationKind.initial_model` replaces them with the model's file.
             state[PINNED_MODEL_KEY] = pack_file(bytes(self._section.model.size))
@@ -132,7 +137,7 @@ class ValidationLearner(SumLearner):
         A study without noise has a single chunk, because the concordance and a baseline hazard need all rows at once.
         A site without rows gets one empty chunk, so that it checks the model like every other site.
         """
-        if self.study.noise_sd and len(rows):
+        if self._is_private and len(rows):
             return rows.chunks()
         return iter([rows])
 
@@ -141,7 +146,7 @@ class ValidationLearner(SumLearner):
         if self._section.model is None or not len(rows):
             return rows
         outputs = score_rows(self._open_model(state), rows, self._is_private)  # shape (n, outputs)
-        return rows.take(np.flatnonzero(~np.isnan(outputs).any(axis=1)))
+        return rows.take(_find_rows_without_nan(outputs))
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         """Return a round's sum over the complete rows. The last round has one sum per group, concatenated."""
@@ -152,9 +157,9 @@ class ValidationLearner(SumLearner):
             return self._ranges.sum_rows(state, rows)
 
         predictions = predict(table, state, rows, self._is_private, self._client)  # shape (n, 1) or (n, classes)
-        predicted_rows = np.flatnonzero(~np.isnan(predictions).any(axis=1))
+        predicted_rows = _find_rows_without_nan(predictions)
         # A Cox model predicts no risks at a site without a baseline hazard. Without noise, the rows are still ranked.
-        if isinstance(self._sums, SurvivalSums) and not self.study.noise_sd and not len(predicted_rows):
+        if isinstance(self._sums, SurvivalSums) and not self._is_private and not len(predicted_rows):
             return self._sum_concordance_only(self._sums, state, self.select_scored(state, rows))
         rows = rows.take(predicted_rows)
         predictions = predictions[predicted_rows]
@@ -181,7 +186,7 @@ class ValidationLearner(SumLearner):
         This is for a site without a baseline hazard, where a Cox model gives no risks. The hazard ratios still rank the
         rows, which is all that the concordance needs.
         """
-        totals = np.zeros((len(self.groups), self._size))
+        totals = np.zeros((len(self.groups), self._group_sum_size))
         if len(rows):
             hazards = score_rows(self._open_model(state), rows, is_private=False)[:, 0]
             for group, in_group in enumerate(self._list_group_masks(rows)):
@@ -198,7 +203,8 @@ class ValidationLearner(SumLearner):
         is_unfamiliar = np.zeros(len(rows), bool)
         for is_unfamiliar_in_column in find_unfamiliar(self._open_model(state), rows).values():
             is_unfamiliar |= is_unfamiliar_in_column
-        return np.append(_MEASURED_WEIGHT * measured, _UNFAMILIAR_WEIGHT * (rows.weights @ is_unfamiliar))
+        unfamiliar_count = rows.weights @ is_unfamiliar
+        return np.append(_MEASURED_WEIGHT * measured, _UNFAMILIAR_WEIGHT * unfamiliar_count)
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         kind = self.plan[round_].kind
@@ -213,17 +219,18 @@ class ValidationLearner(SumLearner):
             return {**updates, TARGET: np.array([median, scale])}
         if kind == "locate":
             return self._sums.read_location(state, total)
-        return {_TOTALS: total.values.reshape(len(self.groups), -1), _NOISE: np.array([total.noise_sd])}
+        return {_TOTALS_KEY: total.values.reshape(len(self.groups), -1), _NOISE_SD_KEY: np.array([total.noise_sd])}
 
     def report(self, state: State, group: int | None = None) -> Findings:
         """Return the findings of the group with this index in `groups`, or of all rows."""
         stored = _ValidationState(state)
         totals = stored.totals if group is None else stored.totals[[group]]  # shape (groups, size of one sum)
         values = totals.sum(axis=0)
-        noise_sd = stored.noise_sd * math.sqrt(len(totals))
+        noise_sd = stored.noise_sd * math.sqrt(len(totals))  # each group's sum has independent noise
         with np.errstate(all="ignore"):
             weight = 1.0 if self._section.model is None else _MEASURED_WEIGHT
-            findings = self._sums.report(state, Total(values[: self._sums.size] / weight, noise_sd / weight))
+            outcome_total = Total(values[: self._sums.size] / weight, noise_sd / weight)
+            findings = self._sums.report(state, outcome_total)
 
         if not noise_sd:  # `TOO_FEW` blames the noise, so an exact study needs another reason
             reworded = {name: _NONE_TO_COMPARE for name, figure in findings.figures.items() if figure == TOO_FEW}
@@ -231,7 +238,8 @@ class ValidationLearner(SumLearner):
         if self._section.model is None:
             return findings
 
-        unfamiliar_rows = estimate_from_sd(float(values[-1] / _UNFAMILIAR_WEIGHT), noise_sd / _UNFAMILIAR_WEIGHT)
+        unfamiliar_count = float(values[-1] / _UNFAMILIAR_WEIGHT)  # `_measure` appends it to the outcome's sums
+        unfamiliar_rows = estimate_from_sd(unfamiliar_count, noise_sd / _UNFAMILIAR_WEIGHT)
         share = divide_sums(unfamiliar_rows, findings.rows)
         if share is not None:
             share = share.within(0, 1)

@@ -126,12 +126,12 @@ def _compare_with_local(folder: FederationFolder, run: RunFolder, model: bytes, 
     embedded.path.mkdir()
     progress.note("running the study again without emulators, to compare the models")
     with lock_run(embedded), Pool(folder, embedded) as pool:
-        # With None as its stream, `Progress` prints nothing.
-        LocalFederation(folder, embedded, pool, Queue(chaos=None), Progress(None, 0)).run(model)
-    lines = read_rounds(embedded.rounds)
+        silent_progress = Progress(None, 0)
+        LocalFederation(folder, embedded, pool, Queue(chaos=None), silent_progress).run(model)
+    round_records = read_rounds(embedded.rounds)
     is_same_model = results.final_model(run) == results.final_model(embedded)
     return {
         # Two private runs draw different noise, so their models cannot be compared.
         "same_model_as_embedded": None if folder.settings.uses_dp else is_same_model,
-        "embedded_accuracy": lines[-1]["accuracy"] if lines else None,
+        "embedded_accuracy": round_records[-1]["accuracy"] if round_records else None,
     }

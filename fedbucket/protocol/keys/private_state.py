@@ -17,7 +17,10 @@ class Agreed(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Release(BaseKey):
-    """The bytes of an `Answer`, stored before they are uploaded."""
+    """The bytes of an `Answer`, stored before they are uploaded.
+
+    In the key, `withdrawn` becomes the file's suffix: "safetensors" or "withdrawn.json".
+    """
 
     pattern = "{federation}/releases/{round:06d}.{withdrawn}"
     federation: str

@@ -20,8 +20,12 @@ from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.masking.numbers import SECRET_BYTES
 
 _PROTOCOL = b"fedbucket/1 secagg"
-# `Binding.commitment` encodes two fields as `_encode_fields` would, but faster: the pair (secret, place) and the value.
-# This header holds four 16-bit integers: the pair's length in bytes, `secret`, `point`, and the value's length.
+# `Binding.commitment` hashes two length-prefixed fields. For speed, it packs them without `_encode_fields`:
+#
+#     field 1: its length (4), `secret`, `point`
+#     field 2: its length, `value`
+#
+# The header is everything before `value`: four 16-bit integers.
 _COMMITMENT_HEADER = struct.Struct(">4H")
 _SECRET_AND_POINT_BYTES = 4
 _SEAL_KEY_BYTES = 32
@@ -62,7 +66,7 @@ class Binding:
 
     @renamed_arguments(place="point")
     def commitment(self, dealer: str, secret: int, point: int, value: bytes) -> bytes:
-        """Return the hash of a share, or of the secret itself, 32 bytes.
+        """Return the 32-byte hash of a share, or of the secret itself.
 
         Args:
             secret: the number of the dealer's secret: 0 for its own mask, j for its pair mask with the j-th client.

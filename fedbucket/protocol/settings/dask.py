@@ -49,9 +49,9 @@ class DaskSettings(Document):
 
 def _check_scheduler(scheduler: str) -> None:
     address = urlsplit(scheduler)
-    has_host_and_port = address.scheme in ("tcp", "tls") and address.hostname and address.port
+    has_required_parts = address.scheme in ("tcp", "tls") and address.hostname and address.port
     has_nothing_else = scheduler == f"{address.scheme}://{address.netloc}" and "@" not in address.netloc
-    if not (has_host_and_port and has_nothing_else):
+    if not (has_required_parts and has_nothing_else):
         raise ValueError(f"scheduler: expected tls://HOST:PORT or tcp://127.0.0.1:PORT, got {scheduler!r}")
     if not is_protected(scheduler):
         raise ValueError(

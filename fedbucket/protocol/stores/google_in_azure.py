@@ -34,6 +34,7 @@ class GoogleInAzureCredential(FederatedCredential):
         """Return the ID token to present to Entra ID; raises Azure's error type if Google issues none."""
         with suppress(GoogleAuthError, ValueError):
             return self._fetch_id_token()
+        # Raised outside the handler, so that Google's error is not chained to this one.
         raise ClientAuthenticationError(NO_GOOGLE_TOKEN)
 
     def _fetch_id_token(self) -> str:

@@ -35,7 +35,7 @@ def find_agreed_settings(path: Path, client: ClientSettings, federation: str | N
         raise SettingsError(str(path), [problem])
     agreement = require_agreement(client, federation or names[0])
     if agreement.parent is not None:
-        with suppress(NotFound):  # it has not started
+        with suppress(NotFound):  # the federation has not started
             return read_settings(open_store(agreement.parent, client.identity), agreement.federation)
     return _read_nearby(path, agreement)
 
@@ -51,7 +51,7 @@ def _read_named_file(name: str, client: ClientSettings) -> FederationSettings:
     settings = read_federation(path)
     if client.consortium and client.agreement_on(settings.name) is None:
         return settings  # a draft, which nobody has agreed to yet
-    return _check_pin(path, settings, require_agreement(client, settings.name))
+    return _require_agreed_digest(path, settings, require_agreement(client, settings.name))
 
 
 def find_task_file(folder: Path, client: ClientSettings, settings: FederationSettings) -> Path | None:
@@ -99,7 +99,7 @@ def _read_nearby(path: Path, agreement: Agreement) -> FederationSettings:
             continue
         settings = read_federation(candidate)
         if settings.name == agreement.federation:
-            return _check_pin(candidate, settings, agreement)
+            return _require_agreed_digest(candidate, settings, agreement)
         problem = f"expected the settings of {agreement.federation}, got those of {settings.name}"
         mismatches.append(SettingsError(str(candidate), [problem]))
     if mismatches:
@@ -113,7 +113,7 @@ def _read_nearby(path: Path, agreement: Agreement) -> FederationSettings:
     raise SettingsError(str(path), [f"agreement on {agreement.federation}: {problem}"])
 
 
-def _check_pin(path: Path, settings: FederationSettings, agreement: Agreement) -> FederationSettings:
+def _require_agreed_digest(path: Path, settings: FederationSettings, agreement: Agreement) -> FederationSettings:
     """Return the settings; raises SettingsError if the agreement requires settings with a different digest."""
     if agreement.settings_sha256 not in {None, settings.sha256}:
         problem = f"has the digest {settings.sha256}, but settings_sha256 pins {agreement.settings_sha256}"

@@ -79,7 +79,7 @@ def refresh_study(member: Member, study: str) -> FederationSettings:
     The settings are first copied from the parent bucket. For a relayed member, its cloud function copies them instead.
 
     Raises:
-        UpgradeNeeded: this version cannot read them.
+        UpgradeNeeded: this version of fedbucket cannot read the settings.
     """
     if member.membership(study).relayed:
         return copies.read_copied_proposal(member, study)
@@ -171,6 +171,7 @@ def describe_confirmation(not_sent: str | None) -> str:
 
 
 def _open_client(path: Path) -> Client:
-    settings = read_client(path).model_copy(update={"device": "cpu", "inbox": None})  # neither is used here
+    # These commands neither train nor read tickets, so they need no GPU and no access to the inbox.
+    settings = read_client(path).model_copy(update={"device": "cpu", "inbox": None})
     folder = path.resolve().parent
     return deployed(settings, folder, folder, str(path), is_function=False)

@@ -38,14 +38,14 @@ def check_ledger_change(member: Member, draft: Draft, index: LedgerIndex) -> Non
         index: the user's record of which data belong to which ledger.
     """
     table = draft.table_settings
-    before = member.client.settings.list_tables().get(draft.table)
-    if before is not None and (before.dataset, before.data) == (table.dataset, table.data):
+    current = member.client.settings.list_tables().get(draft.table)
+    if current is not None and (current.dataset, current.data) == (table.dataset, table.data):
         return
 
     # The index recognises a file by its content, so it finds the file's ledgers even after the file was moved.
     indexed_ledgers: set[str] = set()
     for entry in index.find(identifying_digests(draft.folder, table.data)):
-        if entry.state == member.client.settings.state:
+        if entry.state == member.client.settings.state:  # the ledger is in this member's private state
             indexed_ledgers.update(list_unit_ledgers(entry.dataset))
 
     new_file = draft.folder / table.data
@@ -74,15 +74,15 @@ def _list_uses(member: Member) -> Iterator[_Use]:
             releases.add((charge.federation, chain.genesis.dataset))
     datasets = {client.with_table(name).dataset for name in client.list_tables()}
     for dataset in datasets:
-        for name in list_without_dp(member.state, dataset):
-            releases.add((name, dataset))
+        for federation in list_without_dp(member.state, dataset):
+            releases.add((federation, dataset))
 
-    for name, ledger in sorted(releases):
+    for federation, ledger in sorted(releases):
         bound_table = None
-        if keys.consortium_of(name):
-            bound_table = find_bound_table(member, name)
+        if keys.consortium_of(federation):
+            bound_table = find_bound_table(member, federation)
         if bound_table is not None:
-            yield _Use(name, bound_table.name, bound_table.source, bound_table.ledger)
+            yield _Use(federation, bound_table.name, bound_table.source, bound_table.ledger)
         elif ledger in list_unit_ledgers(client.dataset):
             # Agreements, and approvals from older versions, record no table. They used the default table.
-            yield _Use(name, DEFAULT_TABLE, client.data, ledger)
+            yield _Use(federation, DEFAULT_TABLE, client.data, ledger)

@@ -86,20 +86,21 @@ def read_blocks(
     if table.version == 1:
         yield from read_text_blocks(Path(source), wanted)
         return
-    # Once more than `recount_from` rows are read, a separate pass checks the whole file against `max_rows`.
+    # A table that is too large should be refused before the caller has stored gigabytes of it. So after
+    # `check_after_rows` rows, a separate pass counts all rows of the file. Smaller tables are read only once.
     rows = 0
     if is_streamed:
         max_rows = limits.MAX_ROWS
-        recount_from = max_rows
+        check_after_rows = max_rows  # nothing is stored, so an early check is not needed
     else:
         max_rows = count_rows_in_memory(len(set(wanted)))
-        recount_from = max_rows // 8  # count the whole file early, before the caller has stored gigabytes
+        check_after_rows = max_rows // 8
     for raw in read_raw(source, wanted, skipped):
         rows_before = rows
         rows += max(map(len, raw.columns.values()), default=0)
-        crosses_threshold = rows_before <= recount_from < rows
+        crosses_threshold = rows_before <= check_after_rows < rows
         if crosses_threshold:
-            check_row_limit(source, wanted[0], max_rows)  # counts the rows, and raises only above the limit
+            check_row_limit(source, wanted[0], max_rows)
         if observe is not None:
             observe(raw)
         yield parse_raw(table.columns, raw, declaration_of(source))
@@ -131,7 +132,8 @@ def read_blocks_to_score(source: str | Path, table: Table, verbatim: Sequence[st
     if table.version == 1:
         yield from read_text_blocks_to_score(Path(source), list(table.features), verbatim)
         return
-    for raw in read_raw(source, list(dict.fromkeys([*table.inputs, *verbatim]))):
+    distinct_names = list(dict.fromkeys([*table.inputs, *verbatim]))
+    for raw in read_raw(source, distinct_names):
         inputs = raw._replace(columns={name: raw.columns[name] for name in table.inputs})
         parsed = parse_raw(table.columns, inputs, declaration_of(source))
         as_written = {name: raw.columns[name].texts() for name in verbatim}
@@ -246,8 +248,9 @@ def _parse_levels(raw: RawColumn, column: Category, renamed: Mapping[str, str], 
             index = index_by_key.get(level_key(text), unlisted_index)
         level_indices.append(index)
         if index == unlisted_index:
-            keys.append(level_key(text))
-            is_empty.append(keys[-1] == "")
+            key = level_key(text)
+            keys.append(key)
+            is_empty.append(key == "")
         else:  # an agreed level such as "NA" is not missing, although `level_key` normalises it to ""
             keys.append(level_key(column.levels[index]))
             is_empty.append(column.levels[index] == "")
@@ -274,7 +277,8 @@ def index_levels(levels: tuple[str, ...]) -> tuple[dict[str, int], dict[str, int
         if not resembles_missing:
             index_by_key[key] = index
     non_empty = {key: index for key, index in index_by_key.items() if key}
-    if non_empty.keys() in ({"true", "false"}, {"yes", "no"}, {"0", "1"}):
+    is_boolean = non_empty.keys() in ({"true", "false"}, {"yes", "no"}, {"0", "1"})
+    if is_boolean:
         index_by_truth = {BOOLEAN_BY_SPELLING[key]: index for key, index in non_empty.items()}
         index_by_key |= {text: index_by_truth[truth] for text, truth in BOOLEAN_BY_SPELLING.items()}
     return index_by_text, index_by_key

@@ -81,9 +81,9 @@ def present_case(
     risks = tuple(_list_risks(model, names, outputs))
     drivers = tuple(_list_drivers(explanation, names, case)) if explanation else ()
     if risks:
-        answer = _state_risk(risks)
+        answer = _describe_risk(risks)
     else:
-        answer = _state_value(model, names, outputs[0])
+        answer = _describe_value(model, names, outputs[0])
     return CaseResult(answer, risks, explanation, drivers)
 
 
@@ -129,7 +129,7 @@ def _list_risks(model: TableModel, names: Names, outputs: list[float]) -> Iterat
             yield Risk(names.condition(model.table.target, level), probability, average)
 
 
-def _state_risk(risks: tuple[Risk, ...]) -> Answer:
+def _describe_risk(risks: tuple[Risk, ...]) -> Answer:
     risk = max(risks, key=lambda candidate: candidate.own)
     percent = format_percent(risk.own)
     if risk.average is None:
@@ -141,10 +141,10 @@ def _state_risk(risks: tuple[Risk, ...]) -> Answer:
     return Answer(f"This case’s highest probability, that of {risk.outcome}, is ", percent, f"{comparison}.")
 
 
-def _state_value(model: TableModel, names: Names, value: float) -> Answer:
+def _describe_value(model: TableModel, names: Names, value: float) -> Answer:
     if model.prediction_name == "hazard_ratio":
-        rest = " that of a case with typical numbers and reference levels. Give a horizon for a risk."
-        return Answer("This case’s hazard is ", f"{format_significant(value)} times", rest)
+        ending = " that of a case with typical numbers and reference levels. Give a horizon for a risk."
+        return Answer("This case’s hazard is ", f"{format_significant(value)} times", ending)
     target = model.table.target
     unit = f"{SPACE}{names.unit(target)}" if names.unit(target) else ""
     if model.averages:
@@ -158,14 +158,14 @@ def _list_drivers(explanation: Explanation, names: Names, case: Mapping[str, str
     """Yield the terms of a prediction, with the strongest effect first."""
     terms = explanation.terms
     strengths = {columns: max(map(abs, effects)) for columns, effects in terms.items()}
-    largest = max((abs(effects[0]) for effects in terms.values()), default=0.0)
+    largest_effect = max((abs(effects[0]) for effects in terms.values()), default=0.0)
     for columns in sorted(terms, key=lambda columns: -strengths[columns]):
         effects = terms[columns]
         inputs = tuple((names.label(name), _format_cell(names, name, case[name])) for name in columns)
         if not inputs:  # the site's effect has no column
             inputs = (("Site", "ours"),)
         figures = tuple(_format_effect(effect, explanation) for effect in effects)
-        bar = effects[0] / largest if largest else 0.0
+        bar = effects[0] / largest_effect if largest_effect else 0.0
         yield Driver(inputs, figures, bar)
 
 

@@ -10,10 +10,12 @@ from torch import Tensor, nn
 from fedbucket.learners.neural.peft.peft_models import Adapted
 from fedbucket.protocol.visible import escape_invisible
 
-_ROWS = 2  # the batch size of a layer's synthetic input
+_BATCH_SIZE = 2  # the batch size of a layer's synthetic input
 _TOKENS = 12  # the length of a synthetic text
 _TOLERANCE = 1e-4  # the allowed relative L2 error
 _MIN_TOLERANCE_EPSILONS = 4  # the tolerance is at least this many machine epsilons, which matters for half precision
+_DEFAULT_IMAGE_SIDE = 64  # in pixels, for a model whose config has no image size
+_MAX_ERROR_CHARACTERS = 200
 
 
 def find_difference(trained: Adapted, base: nn.Module, folder: Path) -> str | None:
@@ -31,7 +33,7 @@ def find_difference(trained: Adapted, base: nn.Module, folder: Path) -> str | No
         with torch.no_grad():
             return next(_list_differences(trained, loaded), None)
     except Exception as error:  # noqa: BLE001 - whatever fails here would fail for the user
-        first_line = str(error).split("\n")[0][:200]
+        first_line = str(error).split("\n")[0][:_MAX_ERROR_CHARACTERS]
         return f"PEFT cannot load or run it ({type(error).__name__}: {escape_invisible(first_line)})"
 
 
@@ -94,7 +96,7 @@ def _draw_model_inputs(base: Any) -> dict[str, Tensor]:
     generator = torch.Generator().manual_seed(0)
     config = base.config
     if base.main_input_name == "pixel_values":
-        side = getattr(config, "image_size", 64)
+        side = getattr(config, "image_size", _DEFAULT_IMAGE_SIDE)
         pixels = torch.randn((1, config.num_channels, side, side), generator=generator)
         return {"pixel_values": pixels.to(base.device, base.dtype)}
     tokens = torch.randint(config.vocab_size, (1, _TOKENS), generator=generator).to(base.device)
@@ -112,11 +114,12 @@ def _draw_layer_input(layer: nn.Module) -> Tensor | None:
         return None
     inner: Any = layer.get_base_layer()
     if isinstance(inner, nn.Conv1d | nn.Conv2d | nn.Conv3d):
-        receptive_field = [size * step for size, step in zip(inner.kernel_size, inner.dilation, strict=True)]
-        shape = (_ROWS, inner.in_channels, *receptive_field)
+        # The input must be at least as large as the dilated kernel.
+        sides = [size * dilation for size, dilation in zip(inner.kernel_size, inner.dilation, strict=True)]
+        shape = (_BATCH_SIZE, inner.in_channels, *sides)
     elif isinstance(inner, nn.Linear) or type(inner).__name__ == "Conv1D":  # GPT-2's linear layer
         in_features = getattr(inner, "in_features", len(inner.weight))  # a Conv1D's weight has one row per input
-        shape = (_ROWS, _TOKENS, in_features)
+        shape = (_BATCH_SIZE, _TOKENS, in_features)
     else:
         return None
     if not inner.weight.is_floating_point():

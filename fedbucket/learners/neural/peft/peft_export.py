@@ -38,7 +38,8 @@ from fedbucket.tables.blocks.scratch import staging_folder
 # A trial export adds noise with this standard deviation in place of training, because an untrained adapter often has no
 # effect at all.
 _TRIAL_NOISE_SD = 0.05
-# Any seed other than the trained model's, because a user who loads the base gets other random weights too.
+# A user who loads the base does not get the random weights that it had in training. To imitate that, the comparison
+# builds the base with a different seed.
 _COMPARISON_SEED = 2
 
 
@@ -69,7 +70,7 @@ def save_adapter(
             with task.blamed("saving the base"):
                 save_base(build_trained_base(task, adapted), scratch, folder)
         if other_weights:
-            (scratch / OTHER_WEIGHTS).write_bytes(layout.dump(arrays_of(other_weights), {}))  # {}: no metadata
+            (scratch / OTHER_WEIGHTS).write_bytes(layout.dump(arrays_of(other_weights), metadata={}))
         (folder / OTHER_WEIGHTS).unlink(missing_ok=True)  # an earlier export may have left one
         _move_files(scratch, folder, personalized_for)
     return list(other_weights)
@@ -168,7 +169,8 @@ def _quiet() -> Iterator[None]:
 
 
 def _move_files(scratch: Path, folder: Path, personalized_for: str | None) -> None:
-    for file in [path for path in scratch.rglob("*") if path.is_file()]:
+    files = [path for path in scratch.rglob("*") if path.is_file()]
+    for file in files:
         if personalized_for is not None:
             _mark_personalized(file, personalized_for)
         target = folder / file.relative_to(scratch)

@@ -19,6 +19,7 @@ from fedbucket.tables.rows.parsing import ParsedCells, parse_raw
 from fedbucket.tables.schema.sites import Sites
 
 _MAX_CODES = 12  # a numeric column with at most this many distinct integers may hold category codes
+_MAX_SURVEYED_TEXTS = 10 * _MAX_CODES  # enough distinct texts per site to see whether there are too many codes
 _MAX_LISTED_CODES = 8  # the maximum number of codes that an error lists
 _MIN_FILLED_SHARE = 0.25  # a target that spans a smaller share of its bounds gets a remark
 _INTERVALS = 5  # the intended number of intervals in a private study's grid. Each adds a parameter, and so more noise
@@ -80,7 +81,7 @@ def propose_grid(sites: Sites, time: str) -> list[float]:
         end = 0.0
     if not end > 0:
         raise RequestError("time", f"expected times above 0 in {time!r}, got none")
-    # A round step that gives about `_INTERVALS` intervals.
+    # Choose a round number from 70 % to 140 % of the step that would give exactly `_INTERVALS` intervals.
     shortest_step = 0.7 * end / _INTERVALS
     longest_step = 1.4 * end / _INTERVALS
     step = round_between(shortest_step, longest_step)
@@ -96,8 +97,7 @@ def find_possible_codes(sites: Sites, table: Table) -> dict[str, list[float]]:
     for name in sorted(plain_numeric_inputs):
         numbers: set[float] = set()
         for cells in sites.values(name):
-            # A limited number of distinct texts is enough to see whether there are too many codes.
-            numbers.update(map(cell_to_number, islice(cells, 10 * _MAX_CODES)))
+            numbers.update(map(cell_to_number, islice(cells, _MAX_SURVEYED_TEXTS)))
         values = sorted(filter(np.isfinite, numbers))
         # With only two values, a slope fits the same model as a category.
         if 2 < len(values) <= _MAX_CODES and all(value.is_integer() for value in values):
@@ -129,7 +129,7 @@ def describe_incomplete_rows(table: Table, parts: Iterable[Columns]) -> dict[str
     if complete_rows <= terms:
         causes = []
         for name, remark in remarks.items():
-            first_clause, _, _ = remark.partition(",")
+            first_clause, _, _ = remark.partition(",")  # such as "is missing or rare in 12 rows"
             causes.append(f"{name!r} {first_clause}")
         problem = f"expected more complete rows than the {terms} terms, got {complete_rows} of {total_rows}"
         raise RequestError("inputs", f"{problem}: choose fewer columns. {'; '.join(causes)}")
@@ -181,10 +181,10 @@ def describe_loose_bounds(table: Table, parts: Iterable[Columns]) -> dict[str, s
 def _count_cells(sites: Sites, name: str) -> list[Counter[str]]:
     """Count each value of a column at each site, after normalising its spelling. Missing cells are not counted."""
     by_site = []
-    for counts, standard in zip(sites.values(name), sites.standardise(name, is_target=False), strict=True):
+    for counts, standard_spelling in zip(sites.values(name), sites.standardise(name, is_target=False), strict=True):
         cells = Counter[str]()
         for text, rows in counts.items():
-            if not is_absent(standard[text]):
-                cells[standard[text]] += rows
+            if not is_absent(standard_spelling[text]):
+                cells[standard_spelling[text]] += rows
         by_site.append(cells)
     return by_site

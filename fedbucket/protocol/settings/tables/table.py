@@ -45,6 +45,7 @@ MAX_SITE_EFFECTS = 200  # a limit for the additive model, whose curvature matrix
 MIN_PATTERNS = 200
 
 
+# `exclude_if` leaves a default value out of the serialised settings, so that a new field does not change their digest.
 class Table(ModelSections):
     """The agreed schema of the clients' tables, and the model to fit, with that model's own section."""
 
@@ -118,7 +119,7 @@ class Table(ModelSections):
 
     @property
     def features(self) -> dict[str, Any]:
-        """The columns that the model sees, by name, in the order of their names. An encoder's model sees none."""
+        """The columns that the model sees, by name, sorted. Empty if the model reads an encoder's embeddings."""
         if self.encoder is not None:
             return {}
         names = self.columns.keys() - {self.target}
@@ -214,6 +215,7 @@ class Table(ModelSections):
         """The target's class whose odds or hazard a regression models. The target must have two classes."""
         if self.survival:
             return self.survival.event
+        # It is the class other than the reference level, which by default is the first.
         reference = getattr(self.columns[self.target], "reference", None)
         if reference == self.classes[1]:
             return self.classes[0]
@@ -279,7 +281,7 @@ class Table(ModelSections):
 
     @property
     def range_rounds(self) -> int:
-        """How many first rounds learn the distributions of numbers and dates."""
+        """The number of initial rounds that learn the distributions of numbers and dates."""
         return self.entry.count_range_rounds(self)
 
     @property
@@ -307,7 +309,9 @@ class Table(ModelSections):
         """Return the indices of a category's levels that the inclusion criteria admit."""
         column = self.columns[name]
         assert isinstance(column, Category), "only a category has levels"
-        admitted = self.include[name].one_of if name in self.include else None
+        admitted = None  # all levels
+        if name in self.include:
+            admitted = self.include[name].one_of
         return [index for index, level in enumerate(column.levels) if admitted is None or level in admitted]
 
     def possible_levels(self, name: str) -> list[int]:
