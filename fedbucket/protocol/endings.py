@@ -45,7 +45,7 @@ _CAUSES: Mapping[str, str] = {
     "left out": "by the strategy",
     "void": "the round gave no average; the report shows why",
 }
-_MAX_NAMED = 5  # clients named in a sentence; `status` and summary.json list all of them
+_MAX_NAMED_CLIENTS = 5  # per cause in a warning; `status` and summary.json list all of them
 
 
 @dataclass(frozen=True)
@@ -129,19 +129,23 @@ class RunOutcome:
         # If void rounds ended the run, the description of its ending already reports them.
         if self.void_at_last and self.reason != "void":
             if self.void_at_last > 1:
-                cause = f"The last {self.void_at_last} rounds were void"
+                opening = f"The last {self.void_at_last} rounds were void"
             else:
-                cause = "The last round was void"
-            yield f"{cause}: the last model is unchanged from the round before."
+                opening = "The last round was void"
+            yield f"{opening}: the last model is unchanged from the round before."
 
-    def _describe_never_averaged(self) -> str:
+    def _describe_causes(self) -> str:
+        """Return why clients were never averaged, with the clients grouped by cause."""
+        if self.reason == "stopped" and self.rounds == 1:
+            return "It was stopped in its first round"
         clients_by_cause: dict[str, list[str]] = {}
         for client, cause in self.never_averaged.items():
             clients_by_cause.setdefault(cause, []).append(client)
         groups = [f"{_list_clients(clients)}: {_explain_cause(cause)}" for cause, clients in clients_by_cause.items()]
-        details = "; ".join(groups)
-        if self.reason == "stopped" and self.rounds == 1:
-            details = "It was stopped in its first round"
+        return "; ".join(groups)
+
+    def _describe_never_averaged(self) -> str:
+        details = self._describe_causes()
         if not self.learned:
             return f"No round was averaged, so nothing was learned: the last model is the first one. {details}."
         return f"{len(self.never_averaged)} of {len(self.clients)} sites took no part in the model. {details}."
@@ -168,9 +172,9 @@ def _explain_cause(cause: str) -> str:
 
 
 def _list_clients(clients: Sequence[str]) -> str:
-    names = ", ".join(clients[:_MAX_NAMED])
-    if len(clients) > _MAX_NAMED:
-        names += f" and {len(clients) - _MAX_NAMED} more"
+    names = ", ".join(clients[:_MAX_NAMED_CLIENTS])
+    if len(clients) > _MAX_NAMED_CLIENTS:
+        names += f" and {len(clients) - _MAX_NAMED_CLIENTS} more"
     return names
 
 

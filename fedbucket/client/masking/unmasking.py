@@ -76,7 +76,7 @@ def answer(
 
 
 def _open_ledger(client: Client, settings: FederationSettings) -> str:
-    """Return the name of the ledger that records the cohorts for which the client has revealed shares.
+    """Open the ledger that records the unmasked cohorts, if necessary, and return its name.
 
     Under differential privacy, this is the data set's ledger. Otherwise, a separate ledger is created for the
     federation on first use.
@@ -112,7 +112,7 @@ def _read_fresh_ledger(client: Client, settings: FederationSettings) -> Ledger:
 
 
 def _require_upload_in_state(client: Client, parent: Store, settings: FederationSettings, round_: int) -> None:
-    """Raise LedgerError if the client's upload for the round is missing from its private state."""
+    """Raise LedgerError if the parent has the client's upload for the round, but private state has no copy of it."""
     update = keys.Answer(settings.name, client.settings.id, round_)
     release = keys.Release(settings.name, round_)
     if exists(client.state, str(release)):
@@ -139,6 +139,7 @@ def _make_party(
 
 
 def _read_own_body_digest(state: Store, federation: str, round_: int) -> str | None:
+    """Return the SHA-256 of the stored upload's masked values and commitments; None if there is no upload."""
     key = str(keys.Release(federation, round_))
     if exists(state, key):
         return open_weights(state, key).layout.metadata.get(BODY)

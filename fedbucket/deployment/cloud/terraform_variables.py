@@ -33,7 +33,7 @@ _USER_OR_GROUP = {  # by cloud: the pattern of a user or group, and its descript
 }
 _IMAGE = r"[a-z0-9-]+(\.[a-z0-9-]+)+/[\w./:@-]+"
 _REGISTRY = rf"(?i)/subscriptions/{_UUID}/resourceGroups/[^/]+/providers/Microsoft\.ContainerRegistry/registries/\w+"
-_DATA = {"gcp": ("gs://", "data_bucket"), "azure": ("az://", "data_container")}  # by cloud: (URL scheme, variable)
+_DATA_SCHEME_AND_VARIABLE = {"gcp": ("gs://", "data_bucket"), "azure": ("az://", "data_container")}
 # An Azure name may have 20 characters: this many from the party's name, and 8 random ones.
 _STEM_LENGTH = 12
 
@@ -142,11 +142,11 @@ def data_variables(record: Record, data: str, encoder: str | None = None) -> dic
 
     Raise SettingsError unless `data` is in a bucket of the root's cloud, or if `encoder` is in a different bucket.
     """
-    scheme, variable = _DATA[record.cloud]
+    scheme, variable = _DATA_SCHEME_AND_VARIABLE[record.cloud]
     location = in_bucket(data) if data.startswith(scheme) else None
     if location is None:
-        bucket = "BUCKET" if record.cloud == "gcp" else "ACCOUNT/CONTAINER"
-        problem = f"expected {scheme}{bucket}/NAME, got {data}: upload the data to a bucket in the functions' region"
+        expected = "gs://BUCKET/NAME" if record.cloud == "gcp" else "az://ACCOUNT/CONTAINER/NAME"
+        problem = f"expected {expected}, got {data}: upload the data to a bucket in the functions' region"
         raise SettingsError("--data", [problem])
     bucket, _ = location
     if encoder and "://" in encoder and not encoder.startswith(f"{bucket}/"):
@@ -189,14 +189,14 @@ def job_variables(
     if record.cloud == "gcp":
         return {"job": job | {"image": image}}
 
-    server, _, name = image.partition("/")
+    server, _, image_name = image.partition("/")
     previous_registry = job.get("registry", {})
     if not registry and previous_registry.get("server") == server:
         registry = previous_registry.get("id")
-    resource = _validate_option(
+    registry_id = _validate_option(
         "--registry", registry, _REGISTRY, "the registry's id, as `az acr show --query id` prints it"
     )
-    return {"job": job | {"image": name, "registry": {"id": resource, "server": server}}}
+    return {"job": job | {"image": image_name, "registry": {"id": registry_id, "server": server}}}
 
 
 def scratch_variables(record: Record, variables: Mapping[str, Any], gib: int | None) -> dict[str, Any]:

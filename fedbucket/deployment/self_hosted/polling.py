@@ -32,7 +32,8 @@ class Pacing:
             return self.every
         if has_progressed:
             self._waited = 0.0
-        pause = min(max(_SHARE_OF_WAIT * self._waited, SHORTEST_PAUSE), IDLE_PAUSE)
+        proportional_pause = _SHARE_OF_WAIT * self._waited
+        pause = min(max(proportional_pause, SHORTEST_PAUSE), IDLE_PAUSE)
         self._waited += pause
         return pause
 

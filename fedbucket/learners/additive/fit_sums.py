@@ -133,9 +133,9 @@ class NodeDesign:
             # A row's features are a·u + b·v, for those of two nodes u and v. The square is a²‖u‖² + b²‖v‖² + 2ab·uᵀv.
             upper_weight = position.fraction
             lower_weight = 1 - position.fraction
-            with_next_node = np.append(gram.diagonal(1), 0)  # uᵀv; 0 for the last node, which has no next one
+            adjacent_products = np.append(gram.diagonal(1), 0)  # uᵀv; 0 for the last node, which has no next one
             squares += lower_weight**2 * diagonal.take(position.lower) + upper_weight**2 * diagonal.take(position.upper)
-            squares += 2 * lower_weight * upper_weight * with_next_node.take(position.lower)
+            squares += 2 * lower_weight * upper_weight * adjacent_products.take(position.lower)
         return np.sqrt(squares)
 
     def gradient(self, residuals: Floats) -> Floats:
@@ -220,13 +220,7 @@ def fit_sum(
     else:
         derivatives = _huber_derivatives(scores, targets, state)
 
-    # Keep one column of second derivatives for each curvature matrix of this round.
-    curvatures = derivatives.curvatures  # shape (n, outputs)
-    if layout.matrices == 0:
-        curvatures = np.empty((len(curvatures), 0))
-    elif layout.matrices == 1:  # the outputs share one matrix
-        curvatures = curvatures.sum(axis=1, keepdims=True)
-
+    curvatures = _select_curvatures(derivatives.curvatures, layout.matrices)
     row_weights = rows.weights[:, None]
     if not private:
         gradient = design.gradient(row_weights * derivatives.residuals)
@@ -247,14 +241,23 @@ def fit_sum(
     capped_curvatures = np.minimum(curvatures * lengths / cap, 1.0)
     curvature = design.curvature(row_weights * capped_curvatures / lengths**2)
 
-    # A classifier whose solver needs no statistic has a `statistic_weight` of 0. It takes the cheaper second branch,
-    # whose result `pack` multiplies by 0.
-    if has_classes and layout.statistic_weight:
+    if not layout.statistic_weight:  # the solver needs no statistic
+        return layout.pack(gradient, 0.0, curvature)
+    if has_classes:
         losses = _softmax_derivatives(design.scores(fit.average_weights), targets).loss
         statistics = np.minimum(losses / LARGEST_LOG_LOSS, 1.0)
     else:
         statistics = (derivatives.residuals[:, 0] / derivatives.bound) ** 2
     return layout.pack(gradient, float(rows.weights @ statistics), curvature)
+
+
+def _select_curvatures(curvatures: Floats, matrices: int) -> Floats:
+    """Reduce second derivatives of shape (n, outputs) to one column for each curvature matrix of the round."""
+    if matrices == 0:
+        return np.empty((len(curvatures), 0))
+    if matrices == 1:  # the outputs share one matrix
+        curvatures = curvatures.sum(axis=1, keepdims=True)
+    return curvatures
 
 
 def centre_offsets(table: Table, rows: Columns, state: State) -> Floats:

@@ -79,7 +79,7 @@ class AmountState(AdditiveState):
     level_rounds = Scalar("level.completed")  # the number of completed level rounds
     last_level_factor = Scalar("level.last_factor")  # the last level round multiplied all predictions by this
     evaluation_cap = Scalar("evaluation.cap")  # the cap on an amount in `evaluation_totals`
-    evaluation_totals = TensorField("evaluation.totals")
+    evaluation_totals = TensorField("evaluation.totals")  # sums over the held-out rows, which `add_totals` reads
 
 
 class PairState(AdditiveState):
@@ -100,4 +100,4 @@ class PairState(AdditiveState):
     average_iterate = TensorField("pairs.average")
     last_pair_gradient = TensorField("pairs.gradient")  # zero after a step that overshot
     step_size = Scalar("pairs.rate")
-    steps = Scalar("pairs.steps")
+    steps = Scalar("pairs.steps")  # the number of steps taken so far

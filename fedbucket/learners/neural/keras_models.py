@@ -51,10 +51,10 @@ def enable_random_layers(model: Module) -> None:
         return
     _hooked_models.add(model)
     for layer in _list_layers(model, "Layer"):
-        names = {variable.name for variable in layer.variables}
+        variable_names = {variable.name for variable in layer.variables}
         # Skip batch normalisation: in training mode it would change its statistics, which are frozen weights.
-        has_batch_norm = "moving_mean" in names
-        is_random = SEED_NAME in names
+        has_batch_norm = "moving_mean" in variable_names
+        is_random = SEED_NAME in variable_names
         if is_random and not has_batch_norm:
             accepts_training = "training" in inspect.signature(layer.call).parameters
             layer.register_forward_pre_hook(partial(_prepare_call, model, accepts_training), with_kwargs=True)

@@ -93,7 +93,12 @@ class RegressionTableModel(TableModel):
 
     @property
     def required_inputs(self) -> tuple[str, ...]:
-        return tuple(name for name, column in self.table.features.items() if getattr(column, "missing", None) is None)
+        required = []
+        for name, column in self.table.features.items():
+            accepts_missing = getattr(column, "missing", None) is not None
+            if not accepts_missing:
+                required.append(name)
+        return tuple(required)
 
     @property
     def needs_own_rows(self) -> bool:
@@ -159,12 +164,12 @@ def _find_average_risk(estimates: Estimates, horizon: float | None) -> tuple[flo
     Returns None unless every group's survival curve has a point at that time.
     """
     survival = {point.group: point.survival for point in estimates.curves if point.time == horizon}
-    rows = {group: count for group, count in estimates.curve_rows.items() if count > 0}
-    every_group_has_estimate = bool(rows) and rows.keys() <= survival.keys()
+    group_sizes = {group: count for group, count in estimates.curve_rows.items() if count > 0}
+    every_group_has_estimate = bool(group_sizes) and group_sizes.keys() <= survival.keys()
     if not every_group_has_estimate:
         return None
-    survivors = sum(count * survival[group] for group, count in rows.items())
-    return (1 - survivors / sum(rows.values()),)
+    survivors = sum(count * survival[group] for group, count in group_sizes.items())
+    return (1 - survivors / sum(group_sizes.values()),)
 
 
 def load_regression(file: TableModelFile, source: str) -> RegressionTableModel:

@@ -31,6 +31,7 @@ ESTIMATE_COLUMNS = ("term", "estimate", "low", "high", "p")
 Cell = str | int | float | None
 _Parsed = TypeVar("_Parsed", bound=Document)
 _MAX_BARS = 20
+_MAX_NOTEBOOK_ROWS = 60
 
 
 class DataTable(NamedTuple):
@@ -48,8 +49,9 @@ class DataTable(NamedTuple):
         return DataFrame(rows, columns=list(self.columns))
 
     def _repr_html_(self) -> str:
+        html = self.frame().to_html(index=False, max_rows=_MAX_NOTEBOOK_ROWS)
         # These classes keep a notebook from typesetting the text between two dollar signs as mathematics.
-        return f'<div class="tex2jax_ignore mathjax_ignore">{self.frame().to_html(index=False, max_rows=60)}</div>'
+        return f'<div class="tex2jax_ignore mathjax_ignore">{html}</div>'
 
 
 class ResultTable(Document):

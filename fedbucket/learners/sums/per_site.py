@@ -112,7 +112,8 @@ class PerSiteLearner(SumLearner):
         sums_by_site = total.parts if total and advances_sites else {}
         for site, site_sum in sums_by_site.items():
             site_state = _read_site(state, site) if self._is_exact else common
-            site_total = replace(site_sum, values=site_sum.values[-size:])  # the second half if exact, otherwise all
+            # An exact upload is [common sum, site's own sum]. A private upload has only one sum, of length `size`.
+            site_total = replace(site_sum, values=site_sum.values[-size:])
             updates |= _prefix_with_site(site, self.learner.advance(round_, site_state, site_total))
         if is_last:
             updates[_ANSWERED] = np.array([site in sums_by_site for site in self.study.sites], np.float64)

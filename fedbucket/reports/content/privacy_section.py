@@ -134,7 +134,7 @@ def _round_up(factor: float) -> str:
 
 
 def _list_ledgers(privacy: StatedPrivacy) -> list[SpentBudget]:
-    """Return each ledger whose unit and δ are known. The spent ε is rounded up, and the remainder down."""
+    """Return each ledger whose unit and δ are known. The spent ε is rounded up."""
     ledgers = []
     for client, totals in privacy.by_client.items():
         spent = as_number(totals.epsilon_spent)
@@ -172,24 +172,24 @@ def _describe_spending(run: RunFacts, ledgers: list[SpentBudget]) -> str:
             return "What each site has spent is in its own ledger."
         return "No ledger was recorded."
     ascending = sorted(ledgers, key=lambda ledger: float(ledger.spent))
-    low = _format_spent_epsilon(ascending[0], run.stated_privacy)
-    high = _format_spent_epsilon(ascending[-1], run.stated_privacy)
+    lowest_text = _format_spent_epsilon(ascending[0], run.stated_privacy)
+    highest_text = _format_spent_epsilon(ascending[-1], run.stated_privacy)
     exhausted = [ledger.client for ledger in ledgers if ledger.left == _NOTHING_LEFT]
-    if low != high:
+    if lowest_text != highest_text:
         remark = ""
         if exhausted:
             verb = "has" if len(exhausted) == 1 else "have"
             remark = f" {join_first_few(exhausted)} {verb} nothing left."
-        return f"Sites have spent from {low} to {high}.{remark}"
+        return f"Sites have spent from {lowest_text} to {highest_text}.{remark}"
     who = "The site" if len(ledgers) == 1 else "Each site"
     if len(exhausted) == len(ledgers):
-        return f"{who} has spent its whole budget: {low}."
+        return f"{who} has spent its whole budget: {lowest_text}."
     remainders = {ledger.left for ledger in ledgers}
     remark = ""
     if len(remainders) == 1 and _NOT_LIMITED not in remainders:
         # Another study's ε can exceed this difference, because ε composes sublinearly.
         remark = f"; its spent ε can still grow by {remainders.pop()}"
-    return f"{who} has spent {low}{remark}."
+    return f"{who} has spent {lowest_text}{remark}."
 
 
 def _list_caveats(run: RunFacts) -> list[str]:

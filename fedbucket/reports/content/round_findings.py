@@ -12,7 +12,8 @@ from fedbucket.wording import all_of, count, duration, join_first_few, ranges, s
 def describe_participation(run: RunFacts) -> str:
     """Return a sentence on how many rounds averaged every site's update, and on what the other rounds lacked."""
     num_clients = len(run.clients)
-    complete_rounds = sum(len(round_.cohort) == num_clients for round_ in run.rounds if round_.cohort)
+    cohort_sizes = [len(round_.cohort) for round_ in run.rounds if round_.cohort]
+    complete_rounds = cohort_sizes.count(num_clients)
     subject = "Every round"
     if complete_rounds < len(run.rounds):
         subject = f"{complete_rounds or 'None'} of {count(len(run.rounds), 'round')}"

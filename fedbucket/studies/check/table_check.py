@@ -113,9 +113,9 @@ def _declares_whole_table(declared: int, checked: Checked, settings: FederationS
     return smallest <= declared <= largest
 
 
-def _declares_persons(entry: ClientEntry | None, checked: Checked, settings: FederationSettings) -> bool:
+def _declares_persons(entry: ClientEntry, checked: Checked, settings: FederationSettings) -> bool:
     """Return whether, in an exact study, the declared size matches the number of persons instead of rows."""
-    if entry is None or checked.trained_persons is None or not settings.sends_exact_sums:
+    if checked.trained_persons is None or not settings.sends_exact_sums:
         return False
     return entry.fits(*divide_as_declared(settings, checked.trained_persons, held_out=0))
 
@@ -232,7 +232,8 @@ def _describe_rows(findings: TableFindings) -> Iterator[str]:
         yield f"left out: {count(incomplete_rows, 'row')} with an input that is missing, unlisted or not valid"
     yield from (f"counts as missing: {path!r} {reason}" for path, reason in findings.unreadable_files.items())
     yield from _describe_invalid_cells(checked)
-    classes = [f"{level} {percent(number / (included_rows or 1))}" for level, number in checked.classes.items()]
+    class_shares = {level: rows / (included_rows or 1) for level, rows in checked.classes.items()}
+    classes = [f"{level} {percent(share)}" for level, share in class_shares.items()]
     if classes:
         yield f"classes: {series(classes)}"
     if guarantee is not None and guarantee.unit == "person":
@@ -242,7 +243,7 @@ def _describe_rows(findings: TableFindings) -> Iterator[str]:
         yield f"{persons} persons to train on ({findings.declared} declared), up to {most_rows} rows each"
         yield f"ε = {guarantee.epsilon:g} covers all rows of a person together ({guarantee.in_words})"
         return
-    if not findings.as_declared and findings.usable_rows != 0:  # `usable_rows` is None if they were not counted
+    if not findings.as_declared and findings.usable_rows != 0:  # `usable_rows` is None if the rows were not counted
         advice = "any new declaration is public: round it, and count before the inclusion criteria"
         yield f"{findings.declared} rows are declared, but there are {checked.trained} to train on: {advice}"
     if not findings.summed_persons:  # with a person column, there is no need to guess which rows belong together

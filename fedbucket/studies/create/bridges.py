@@ -32,12 +32,12 @@ def flower_task(app: str, project: Path) -> str:
     Raises:
         SettingsError: `app` is not of that form, or `project` does not exist.
     """
-    names = re.fullmatch(r"([\w.]+):(\w+)", app)
-    if not names:
+    app_match = re.fullmatch(r"([\w.]+):(\w+)", app)
+    if not app_match:
         raise SettingsError(app or "MODULE:APP", ["expected MODULE:APP, such as quickstart.client_app:app"])
     if not project.exists():
         raise SettingsError(str(project), ["is not in this folder: run the command in the folder of the Flower app"])
-    module_name, app_name = names.groups()
+    module_name, app_name = app_match.groups()
     section = read_toml(project).get("tool", {}).get("flwr", {}).get("app", {})
     run_config = dict(_flatten(section.get("config", {})))
     server_app = str(section.get("components", {}).get("serverapp", ""))

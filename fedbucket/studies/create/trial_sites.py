@@ -67,9 +67,14 @@ class TrialSites:
     rows_without_site: int = 0
 
     @property
+    def _has_named_sites(self) -> bool:
+        """Whether the sites came from named tables or from one divided table, rather than from a list of files."""
+        return bool(self.ids)
+
+    @property
     def labels(self) -> dict[str, str]:
         """The name of each client's table in errors: its file if the user gave files, and otherwise the client's id."""
-        if self.ids:
+        if self._has_named_sites:
             return {client: client for client in self.tables}
         return {client: str(table) for client, table in self.tables.items()}
 
@@ -104,7 +109,7 @@ class TrialSites:
         if in_bucket(str(table)):
             return str(table)
         path = Path(table).resolve()
-        if self.ids:  # the sites were not given as a list of files
+        if self._has_named_sites:
             return str(path)
         return os.path.relpath(path, folder.resolve() / "clients")
 
@@ -213,12 +218,14 @@ def _find_distinct_folder(path: PurePosixPath, paths: Sequence[PurePosixPath]) -
 def _make_unique(suggested_ids: Sequence[str], reserved: Sequence[str] = ()) -> list[str]:
     """Return the ids, with each empty or repeated id replaced by one like `site-3` that is not in `reserved`."""
     ids: list[str] = []
-    for number, client in enumerate(suggested_ids, start=1):
-        if not client or client in ids:
-            while f"site-{number}" in ids or f"site-{number}" in reserved:
-                number += len(suggested_ids)  # a step of 1 could take the next site's number
-            client = f"site-{number}"
-        ids.append(client)
+    for position, suggested in enumerate(suggested_ids, start=1):
+        if suggested and suggested not in ids:
+            ids.append(suggested)
+            continue
+        number = position
+        while f"site-{number}" in ids or f"site-{number}" in reserved:
+            number += len(suggested_ids)  # a step of 1 could take the next site's number
+        ids.append(f"site-{number}")
     return ids
 
 

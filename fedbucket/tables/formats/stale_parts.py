@@ -21,11 +21,11 @@ _EXPORT_AGAIN = "export the table again into an empty folder"
 
 def require_committed_parts(folder: Path, shards: Sequence[Path]) -> None:
     """Raise TaskError unless the shards below a folder are exactly the committed parts of a plain export."""
-    by_folder: dict[Path, set[str]] = {}
+    names_by_folder: dict[Path, set[str]] = {}
     for shard in shards:
-        by_folder.setdefault(shard.parent.resolve(), set()).add(shard.name)
+        names_by_folder.setdefault(shard.parent.resolve(), set()).add(shard.name)
     enclosing_folders = set()
-    for shard_folder in (folder.resolve(), *by_folder):
+    for shard_folder in (folder.resolve(), *names_by_folder):
         enclosing_folders.update([shard_folder, *shard_folder.parents])
     if any(map(_is_versioned, enclosing_folders)) or _has_iceberg_metadata(folder):
         raise TaskError(
@@ -34,7 +34,7 @@ def require_committed_parts(folder: Path, shards: Sequence[Path]) -> None:
         )
     if any(file.is_file() for file in folder.glob("**/_temporary/**/*")):
         raise TaskError(f"{folder}: parts are still in _temporary: wait for the job to finish, or {_EXPORT_AGAIN}")
-    for shard_folder, names in by_folder.items():
+    for shard_folder, names in names_by_folder.items():
         uncommitted = _list_uncommitted(shard_folder, names)
         removed_but_present = names & _list_removed(shard_folder)
         stale = sorted(uncommitted | removed_but_present)
@@ -58,8 +58,8 @@ def _has_iceberg_metadata(folder: Path) -> bool:
 def _list_uncommitted(folder: Path, names: set[str]) -> set[str]:
     """Return those of `names` that were written by a Databricks job that started, but never committed."""
     started = {marker.name.removeprefix("_started_") for marker in folder.glob("_started_*")}
-    failed = {job for job in started if not (folder / f"_committed_{job}").exists()}
-    return {name for name in names if failed.intersection(_JOB.findall(name))}
+    uncommitted_jobs = {job for job in started if not (folder / f"_committed_{job}").exists()}
+    return {name for name in names if uncommitted_jobs.intersection(_JOB.findall(name))}
 
 
 def _list_removed(folder: Path) -> set[str]:

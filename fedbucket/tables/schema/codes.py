@@ -27,9 +27,9 @@ def find_numeric_codes(sites: Sites, table: Table) -> dict[str, int]:
             continue
         has_code_name = _CODE_NAME.search(name) is not None
         texts_by_site = sites.values(name)
-        distinct = max(len(texts) for texts in texts_by_site)
-        cells = sum(texts.total() for texts in texts_by_site)
-        if not has_code_name and _ROWS_PER_CODE * distinct > cells:
+        most_distinct_at_one_site = max(len(texts) for texts in texts_by_site)
+        total_rows = sum(texts.total() for texts in texts_by_site)
+        if not has_code_name and _ROWS_PER_CODE * most_distinct_at_one_site > total_rows:
             continue  # the values repeat too rarely for codes, so they need not be parsed
         rows_by_value = sum(count_numbers(sites, name), Counter[float]())
         if len(rows_by_value) <= 2:  # two values give the same model as numbers and as categories
@@ -52,7 +52,8 @@ def _look_like_codes(rows_by_value: Counter[float]) -> bool:
     digits = len(str(values[0]))
     if digits < _MIN_DIGITS or len(str(values[-1])) != digits:
         return False
-    if sum(value % 10 in (0, 5, 9) for value in values) > _MAX_ROUND_SHARE * len(values):
+    round_values = [value for value in values if value % 10 in (0, 5, 9)]
+    if len(round_values) > _MAX_ROUND_SHARE * len(values):
         return False
     tenth = len(values) // 10
     central = values[tenth : len(values) - tenth]  # an outlier must not widen the range

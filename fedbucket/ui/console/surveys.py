@@ -82,7 +82,7 @@ def survey_member(party: ConsoleUser) -> MemberSurvey:
             without_dp=list_studies_without_dp(member),
             tables=list_member_tables(member),
             missing_charges=describe_missing_charges(member),
-            unreachable=_list_approved(member, unreadable),
+            unreachable=_list_approved_studies(member, unreadable),
         )
 
 
@@ -103,7 +103,7 @@ def list_own_studies(party: ConsoleUser) -> list[StudyDetails]:
     return survey_bucket(party).studies
 
 
-def _list_approved(member: Member, unreadable: list[str]) -> list[str]:
+def _list_approved_studies(member: Member, unreadable: list[str]) -> list[str]:
     """Return the member's approved studies in the consortiums that are named in `unreadable`."""
     names = []
     for membership in member.client.settings.consortium:

@@ -142,10 +142,11 @@ def tally_split(
 
 def metrics_of_tally(rows: Tensor) -> Metrics:
     """Return the default metrics of some rows of a `MetricCounts`; NaN if all their labels are ignored."""
-    correct, counted, *loss = rows.sum(dim=0)  # `rows` has the shape (n, 2), or (n, 3) with the loss
+    totals = rows.sum(dim=0)
+    correct, counted = totals[:2]
     metrics = {"accuracy": (correct / counted).item()}
-    if loss:
-        metrics["loss"] = (loss[0] / counted).item()
+    if len(totals) > 2:  # the optional third column is the loss
+        metrics["loss"] = (totals[2] / counted).item()
     return metrics
 
 

@@ -16,7 +16,7 @@ from fedbucket.learners.neural.per_example.slots import DEFAULT_MICRO_BATCH
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
 
-_COLLATED_BLOCK = 16  # the block size with a custom collate(); it is small, so a rare shape needs little padding
+_COLLATED_BLOCK = 16  # the default block size with a custom collate(); small, so a rare shape needs little padding
 
 
 def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int | None) -> LazyRows:
@@ -30,9 +30,9 @@ def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int |
     """
     shares_passes = task.has_own_collate and micro_batch is None
     if shares_passes:
-        block = _COLLATED_BLOCK
+        block_size = _COLLATED_BLOCK
     else:
-        block = micro_batch or DEFAULT_MICRO_BATCH
+        block_size = micro_batch or DEFAULT_MICRO_BATCH
     size: int = len(dataset)  # type: ignore[arg-type]
     is_common_length = None
     if micro_batch is None:
@@ -42,7 +42,7 @@ def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int |
         row = load_row(task, dataset, index)
         return to_device((row.inputs, row.targets), device)
 
-    return LazyRows(size, load, block, shares_passes=shares_passes, is_common=is_common_length)
+    return LazyRows(size, load, block_size, shares_passes=shares_passes, is_common=is_common_length)
 
 
 def stack_examples(task: Task, dataset: Dataset[Any]) -> tuple[Any, Any]:

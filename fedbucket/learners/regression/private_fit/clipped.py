@@ -134,11 +134,11 @@ class ClippedLearner(SumLearner):
             yield from rows.chunks()
             return
         chunk_count = len(list(rows.chunks()))
-        groups = rows.persons % chunk_count  # each row's chunk, which is the same for all rows of a person
-        compact_groups = groups.astype(np.min_scalar_type(groups.max()))  # NumPy radix-sorts small integer types
-        order = np.argsort(compact_groups, kind="stable")
-        group_ends = np.cumsum(np.bincount(groups))
-        for row_indices in np.split(order, group_ends[:-1]):
+        chunk_ids = rows.persons % chunk_count  # each row's chunk, which is the same for all rows of a person
+        compact_ids = chunk_ids.astype(np.min_scalar_type(chunk_ids.max()))  # NumPy radix-sorts small integer types
+        order = np.argsort(compact_ids, kind="stable")
+        chunk_ends = np.cumsum(np.bincount(chunk_ids))
+        for row_indices in np.split(order, chunk_ends[:-1]):
             if len(row_indices):
                 yield rows.take(row_indices)
 
@@ -175,20 +175,22 @@ class ClippedLearner(SumLearner):
         # If the totals round also counts outliers, the totals get only `sums.totals_share` of that round's budget.
         # Enlarge the round, so that the totals still get `_TOTALS_SHARE` of the fit's budget.
         totals_share = self._fit_share * _TOTALS_SHARE / sums.totals_share
-        # The later stages' shares add up to 1 − _TOTALS_SHARE. Multiplied by `rest`, they add up to what is left.
-        rest = (self._fit_share - totals_share) / (1 - _TOTALS_SHARE)
+        remaining_share = self._fit_share - totals_share
+        # The shares of the fitting rounds add up to 1 − _TOTALS_SHARE. Scale them to add up to `remaining_share`.
+        scale = remaining_share / (1 - _TOTALS_SHARE)
         for share in self._ranges.shares[: self._table.range_rounds]:
             yield "ranges", SumRound("ranges", self._ranges.size, share)
         yield "totals", SumRound("totals", sums.totals_size, totals_share)
         # The steps divide their budget in the ratio 2 : 3 : 4 : …, because later steps need more precision.
         weights = range(2, self._steps + 2)
         for weight in weights:
-            yield "histogram", SumRound(FIT, len(EDGES), rest * _HISTOGRAMS_SHARE / self._steps)
-            yield "step", SumRound(FIT, sums.moments_size(with_meat=False), rest * _STEPS_SHARE * weight / sum(weights))
-        yield "last histogram", SumRound(FIT, len(EDGES), rest * _LAST_HISTOGRAM_SHARE)
+            yield "histogram", SumRound(FIT, len(EDGES), scale * _HISTOGRAMS_SHARE / self._steps)
+            step_share = scale * _STEPS_SHARE * weight / sum(weights)
+            yield "step", SumRound(FIT, sums.moments_size(with_meat=False), step_share)
+        yield "last histogram", SumRound(FIT, len(EDGES), scale * _LAST_HISTOGRAM_SHARE)
         measurement_size = sums.moments_size(with_meat=True)
         for _ in range(self._measurements):
-            yield "measurement", SumRound(FIT, measurement_size, rest * MEASUREMENTS_SHARE / self._measurements)
+            yield "measurement", SumRound(FIT, measurement_size, scale * MEASUREMENTS_SHARE / self._measurements)
         if self._table.survival:
             yield "curves", SumRound("curves", LifeTable(self._table).size, _CURVES_SHARE)
 

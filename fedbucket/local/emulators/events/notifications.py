@@ -13,7 +13,7 @@ from urllib.parse import unquote
 
 from fedbucket.protocol.triggers.events import ObjectCreated, from_event_grid, from_gcs
 
-_TOPIC = (
+_TOPIC_PREFIX = (
     "/subscriptions/00000000-0000-0000-0000-000000000000/resourceGroups/emulator"
     "/providers/Microsoft.Storage/storageAccounts/"
 )
@@ -59,7 +59,7 @@ def object_finalized(resource: Mapping[str, Any]) -> Notification:
         "publish_time": published,
     }
     body = {"message": message, "subscription": "projects/emulator/subscriptions/objects"}
-    (created,) = from_gcs({}, body)  # {}: no HTTP headers
+    (created,) = from_gcs(headers={}, body=body)
     return Notification({"Content-Type": "application/json"}, body, created)
 
 
@@ -68,7 +68,7 @@ def blob_created(logged: Mapping[str, Any]) -> dict[str, Any]:
     _, account, container, name = unquote(logged["path"]).split("/", 3)
     copied_fields = ("api", "clientRequestId", "requestId", "contentType", "contentLength", "blobType")
     return {
-        "topic": _TOPIC + account,
+        "topic": _TOPIC_PREFIX + account,
         "subject": f"/blobServices/default/containers/{container}/blobs/{name}",
         "eventType": "Microsoft.Storage.BlobCreated",
         "id": str(uuid.uuid4()),
@@ -88,7 +88,7 @@ def blob_created(logged: Mapping[str, Any]) -> dict[str, Any]:
 def event_grid(event: Mapping[str, Any]) -> Notification:
     """Wrap an Event Grid event as a notification."""
     (created,) = from_event_grid(event)
-    return Notification({}, event, created)  # {}: no HTTP headers
+    return Notification(headers={}, body=event, created=created)
 
 
 def queue_message(event: Mapping[str, Any], copy: int, dequeue_count: int) -> dict[str, Any]:

@@ -72,21 +72,23 @@ class App:
     """
 
     def __init__(self) -> None:
-        import azure_functions_runtime as engine
+        import azure_functions_runtime as runtime
 
-        self._engine = engine
+        self._runtime = runtime
         self._loop = asyncio.new_event_loop()
         Thread(target=self._loop.run_forever, daemon=True).start()
-        engine.start_threadpool_executor()
+        runtime.start_threadpool_executor()
         init = Message(capabilities={}, function_app_directory=str(Path.cwd()))
         properties = {"host": "127.0.0.1", "protos": PROTOCOL}
-        _check(self._call_runtime(engine.worker_init_request, properties, worker_init_request=init))
+        _require_loaded(self._call_runtime(runtime.worker_init_request, properties, worker_init_request=init))
 
-        indexed = self._call_runtime(engine.functions_metadata_request, properties={}).function_metadata_results
+        indexed = self._call_runtime(runtime.functions_metadata_request, properties={}).function_metadata_results
         self.functions: dict[str, Any] = {function.name: function for function in indexed or []}
         for function in self.functions.values():
             load = Message(function_id=function.function_id, metadata=None)
-            _check(self._call_runtime(engine.function_load_request, properties={}, function_load_request=load))
+            _require_loaded(
+                self._call_runtime(runtime.function_load_request, properties={}, function_load_request=load)
+            )
 
     def bindings(self, name: str) -> list[dict[str, Any]]:
         """Return a function's trigger and outputs, as function.json would have them."""
@@ -117,7 +119,7 @@ class App:
             trace_context=Message(trace_parent="", trace_state="", attributes={}),
             retry_context=Message(retry_count=0, max_retry_count=0, exception=None),
         )
-        response = self._call_runtime(self._engine.invocation_request, properties={}, invocation_request=request)
+        response = self._call_runtime(self._runtime.invocation_request, properties={}, invocation_request=request)
         if response.result.status == StatusResult.Success:
             queues = {}
             for binding in self.bindings(name):
@@ -133,12 +135,12 @@ class App:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
 
-def _check(response: Any) -> None:
+def _require_loaded(response: Any) -> None:
     if response.result.status != StatusResult.Success:
         raise RuntimeError(f"the function app was not loaded: {response.result.exception.stack_trace}")
 
 
-def _check_bundle(app: App, settings: Mapping[str, Any]) -> None:
+def _require_extension_bundle(app: App, settings: Mapping[str, Any]) -> None:
     if "extensionBundle" not in settings and any(app.trigger(name)["type"] == "queueTrigger" for name in app.functions):
         raise RuntimeError("host.json: expected an extensionBundle, which Azure's real host needs for queue triggers")
 
@@ -245,7 +247,7 @@ def main() -> None:
         settings = {}
     Handler.encoding = settings.get("extensions", {}).get("queues", {}).get("messageEncoding", "base64")
     Handler.app = App()
-    _check_bundle(Handler.app, settings)
+    _require_extension_bundle(Handler.app, settings)
     Server(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()
 
 

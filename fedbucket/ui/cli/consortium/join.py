@@ -172,8 +172,8 @@ def command(
             confirm_same_persons(draft, same_persons)
             draft, examples = check_data(draft, invitation, examples)
             draft = join_with_limits(joining.add_stores(draft, stores))
-            card, out = _finish(draft, invitation, examples, new_ledger, out)
-            echo_lines(_next_steps(draft, invitation, card, out))
+            card, card_path = _write_member_files(draft, invitation, examples, new_ledger, out)
+            echo_lines(_next_steps(draft, invitation, card, card_path))
             return
 
         # A member with cloud functions.
@@ -191,12 +191,24 @@ def command(
 
         is_deployed = deployment.apply_root(root, _format_join_command(invite, client, new_ledger, out))
         if is_deployed:
-            draft, terraform_card = cloud_member.read_deployment(root, record, client)
-            draft = joining.add_membership(draft, invitation)  # raises if the deployment used a different invitation
-            draft = table_drafts.choose_table(draft, invitation.consortium, label=None, data=None, dataset=None)
-            card, out = _finish(draft, invitation, examples or record.examples, new_ledger, out, terraform_card)
-            steps = cloud_member.list_next_steps(root, record, card, out, shlex.quote(str(client)))
-            echo_lines(steps)
+            _finish_cloud_member(root, record, client, invitation, examples or record.examples, new_ledger, out)
+
+
+def _finish_cloud_member(
+    root: Root,
+    record: Record,
+    client: Path,
+    invitation: Invitation,
+    examples: int | None,
+    new_ledger: bool,
+    out: Path | None,
+) -> None:
+    """Write the member's files from the deployed settings, and print the next steps."""
+    draft, terraform_card = cloud_member.read_deployment(root, record, client)
+    draft = joining.add_membership(draft, invitation)  # raises if the deployment used a different invitation
+    draft = table_drafts.choose_table(draft, invitation.consortium, label=None, data=None, dataset=None)
+    card, card_path = _write_member_files(draft, invitation, examples, new_ledger, out, terraform_card)
+    echo_lines(cloud_member.list_next_steps(root, record, card, card_path, shlex.quote(str(client))))
 
 
 def _format_join_command(invite: Path, client: Path, new_ledger: bool, out: Path | None) -> str:
@@ -248,7 +260,7 @@ def _prepare_root(
     return record
 
 
-def _finish(
+def _write_member_files(
     draft: Draft,
     invitation: Invitation,
     examples: int | None,

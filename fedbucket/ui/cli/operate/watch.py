@@ -48,16 +48,16 @@ def command(run: str, federation: str | None, once: bool, web: bool) -> None:
         poll_seconds = choose_poll_interval(store)
         if web:
             _serve(run, federation, poll_seconds)
-        live = sys.stdout.isatty() and not once
+        is_live = sys.stdout.isatty() and not once
         try:
             while True:
                 view = watch.poll()
                 client_lines = describe_own_part(run, store, name)
-                if live:
+                if is_live:
                     click.echo(_CLEAR_SCREEN + _fit_to_terminal(view, client_lines))
                 else:
                     click.echo("\n".join([format_view(view), *client_lines]))
-                if not live or view.status.finished:
+                if not is_live or view.status.finished:
                     break
                 time.sleep(poll_seconds)
         except KeyboardInterrupt:  # the normal way to stop watching
@@ -131,7 +131,8 @@ def _fit_to_terminal(view: View, client_lines: Sequence[str] = ()) -> str:
 
 
 def _wrap_lines(text: str, columns: int) -> list[str]:
+    width = columns - 1  # some terminals add a line break after a line that fills the last column
     lines = []
     for line in text.splitlines():
-        lines += wrap(line, columns - 1, subsequent_indent="    ")
+        lines += wrap(line, width, subsequent_indent="    ")
     return lines
