@@ -334,7 +334,7 @@ def _measure_stripe(update: WeightFile, model: WeightFile, pieces: list[Piece]) 
         _check_finite(values, pieces, model)
         model_values = _concatenate(list(model.read(pieces)))
         squared_distance = 0.0
-        for begin in range(0, len(values), BLOCK):
+        for begin in range(0, len(values), BLOCK):  # in parts small enough for the processor's cache
             block = values[begin : begin + BLOCK].astype(np.float64)
             block -= model_values[begin : begin + BLOCK]
             squared_distance += float(np.square(block, out=block).sum())

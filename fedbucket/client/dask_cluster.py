@@ -100,8 +100,8 @@ class Cluster:
 
     def _check_workers(self) -> dict[str, int]:
         """Check each worker's encryption and version, and return its number of threads by its address."""
-        workers = self._wait_for_workers()
-        for address in workers:
+        threads_by_address = self._wait_for_workers()
+        for address in threads_by_address:
             if not is_protected(address):
                 raise ClusterError(
                     f"the Dask worker {address} has no TLS and is not on the loopback interface, so it would expose "
@@ -120,13 +120,13 @@ class Cluster:
             else:
                 software = "no fedbucket"
             raise _make_mismatch_error(f"the Dask worker {address}", software, f"fedbucket {__version__}")
-        return workers
+        return threads_by_address
 
     def _wait_for_workers(self) -> dict[str, int]:
         """Wait until the cluster has a worker, and return each worker's number of threads by its address."""
         if self.client.status != "running":
             raise ConnectionError("the scheduler is gone")
-        while not (workers := self.client.nthreads()):
+        while not (threads_by_address := self.client.nthreads()):
             # An adaptive cluster starts workers only when a task is waiting, so submit a dummy task. It must carry no
             # data, because the new workers have not been checked yet.
             dummy_task = self.client.submit(int, pure=False)
@@ -134,7 +134,7 @@ class Cluster:
                 self.client.wait_for_workers(1, timeout=self._settings.timeout)
             finally:
                 dummy_task.release()
-        return dict(workers)
+        return dict(threads_by_address)
 
     def _wait_for(self, future: Any) -> Any:
         """Return a task's result, however long it takes. Check after each timeout that the cluster still works."""

@@ -62,7 +62,7 @@ def update_file(
     Args:
         normals: standard normals for the noise.
         account: charges the round before any noise is drawn; None without DP.
-        masks: builds the masked file; None to upload the weights themselves.
+        masks: builds the masked file; None without secure aggregation.
 
     Raises:
         BudgetExceeded, LedgerError: the round could not be charged.
@@ -72,13 +72,13 @@ def update_file(
     difference = learned.difference
     if account is not None:
         metadata[ENTRY] = account.charge(sha256(model))
-        if masks:
+        if masks is not None:
             difference, statement = account.mechanism.release_share(difference, normals)
         else:
             difference, statement = account.mechanism.release(difference, normals)
         unverified_device = learned.unverified_device
         if unverified_device is not None:
-            statement = statement | {"unshown_device": unverified_device}
+            statement = statement | {"unshown_device": unverified_device}  # the stored format keeps the old name
         metadata["privacy"] = json.dumps(statement | account.spent(), sort_keys=True)
         if learned.correct is not None:
             metrics = {"accuracy": account.accuracy(learned.correct, normals)}

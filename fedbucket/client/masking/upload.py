@@ -135,8 +135,8 @@ def deal_shares(
     """Return each client's row of shares, and the commitments to all shares and secrets.
 
     Args:
-        secrets: the secret of the client's own mask, then the pair secret with each client on the roster (0 for the
-            client itself).
+        secrets: secret number 0 generates the client's own mask, and secret number k is its pair secret with client k.
+            The entry for a pair with the client itself is a placeholder.
     """
     num_clients = len(party.settings.client)
     own_number = party.settings.roster.index(party.client) + 1  # clients are numbered from 1
@@ -144,7 +144,8 @@ def deal_shares(
     commitments = np.zeros((num_clients + 1, num_clients + 1, HASH_BYTES), np.uint8)
     rows = [bytearray() for _ in range(num_clients)]
     for secret_number, secret in enumerate(secrets):
-        if secret_number == own_number:  # the client has no pair with itself, so deal zeros
+        is_pair_with_itself = secret_number == own_number
+        if is_pair_with_itself:  # there is no such mask, so deal zeros
             shares = [bytes(SHARE_BYTES)] * num_clients
         else:
             parts = split(secret, threshold(party.settings), num_clients, random_bytes)

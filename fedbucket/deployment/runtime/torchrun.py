@@ -48,7 +48,7 @@ _OPEN_STORE = (
 
 @dataclass(frozen=True)
 class Launch:
-    """This process's rank and the number of ranks, over all machines and on its own machine (`local_`)."""
+    """This process's rank and the number of ranks (`size`). The `local_` fields count only its own machine."""
 
     rank: int
     size: int
@@ -84,7 +84,7 @@ def choose_rendezvous(launch: Launch, settings: Torchrun, environment: Mapping[s
     # The variable holds the path RUN/attempt_N/RANK/error.json. Only this user may have access to the folder RUN.
     attempt_folder = Path(environment.get("TORCHELASTIC_ERROR_FILE", "")).parent.parent
     run_folder = attempt_folder.parent
-    is_path_too_short = run_folder == attempt_folder
+    is_path_too_short = run_folder == attempt_folder  # "." and "/" are their own parents
     if is_path_too_short or not _is_private(run_folder):
         problem = "expected torchrun's private log folder: start the ranks with torchrun, without --log-dir /dev/null"
         raise SettingsError("TORCHELASTIC_ERROR_FILE", [problem])

@@ -130,7 +130,8 @@ class EncoderSite(SumSite):
 
     def _list_cells(self) -> list[str]:
         """Return the texts or image paths of all rows."""
-        rows = join_columns(list(self._read_split()))
+        split = self._read_split()
+        rows = join_columns([split.training, split.held_out])
         cells: list[str] = rows.values[self._encoder.column].tolist()
         return cells
 
@@ -157,7 +158,7 @@ class EncoderSite(SumSite):
         # determines both its split and its embedding.
         source = self.source
         split = self._read_split(source)
-        rows = self._embed(join_columns(list(split)), source)
+        rows = self._embed(join_columns([split.training, split.held_out]), source)
         # `join_columns` drops the rows' person ids, so add them again.
         if split.training.persons is not None and split.held_out.persons is not None:
             rows = replace(rows, persons=np.concatenate([split.training.persons, split.held_out.persons]))

@@ -5,7 +5,6 @@ is its settings as a dict, before validation. *Codes* are the levels of a catego
 as diagnosis codes.
 """
 
-from bisect import bisect_left
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -262,11 +261,16 @@ def _limit_codes(proposal: SchemaProposal) -> SchemaProposal:
             columns[name] = columns[name].model_copy(update={"levels": tuple(sorted(levels[:count]))})
         return proposal.table.model_copy(update={"columns": columns})
 
-    most_codes = max(len(levels) for levels in proposal.codes.values())
-    counts = range(most_codes)
-    # Bisect for the smallest number of codes per column that makes the table too wide. `lo=2` keeps at least one code.
-    too_many = bisect_left(counts, x=True, lo=2, key=lambda count: _is_too_wide(with_top_codes(count)))
-    return replace(proposal, table=with_top_codes(too_many - 1))
+    # Bisect for the largest number of codes per column that fits. At least one code is kept.
+    kept = 1
+    too_many = max(len(levels) for levels in proposal.codes.values())
+    while too_many - kept > 1:
+        middle = (kept + too_many) // 2
+        if _is_too_wide(with_top_codes(middle)):
+            too_many = middle
+        else:
+            kept = middle
+    return replace(proposal, table=with_top_codes(kept))
 
 
 def _is_too_wide(table: Table) -> bool:

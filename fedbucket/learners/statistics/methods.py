@@ -19,6 +19,8 @@ def choose_learner(study: StudyParameters) -> HistogramLearner:
 
 def split_fixed_bins(table: Table, counts: Floats) -> dict[str, tuple[Floats, Floats]]:
     """Split the vector that the superseded `task = "statistics"` releases into each column's bin edges and counts."""
-    return {
-        name: (layout.edges, counts[layout.start : layout.start + layout.size]) for name, layout in bins(table).items()
-    }
+    histograms = {}
+    for name, layout in bins(table).items():
+        column_counts = counts[layout.start : layout.start + layout.size]
+        histograms[name] = (layout.edges, column_counts)
+    return histograms

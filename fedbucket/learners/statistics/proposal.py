@@ -112,7 +112,7 @@ def _propose_columns(sites: Sites, scope: Scope, groups: Sequence[str]) -> Schem
 
     # The column with the fewest values is the least likely to be an identifier.
     for target in sorted(candidates, key=count_distinct_values):
-        with suppress(RequestError):
+        with suppress(RequestError):  # if this column cannot be a target, try the next one
             task = "classification" if target in groups else None
             return propose(sites, target, DEFAULT_MODEL, scope.person, groups, task)
     raise RequestError("columns", "expected at least one category or number to describe")

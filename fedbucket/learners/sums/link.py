@@ -33,6 +33,7 @@ def read_offsets(table: Table, rows: Columns) -> Floats:
     """Return the logarithm of each row's exposure, shape (n, 1); zeros for a model without an exposure column."""
     if table.exposure_column is None:
         return np.zeros((len(rows), 1))
+    # `fmax` replaces a zero, negative or missing exposure by a tiny one, whose logarithm is finite.
     exposures = np.fmax(rows.values[table.exposure_column], np.exp(-LARGEST_LOG))
     return np.asarray(np.log(exposures)[:, None], np.float64)
 

@@ -22,7 +22,7 @@ from fedbucket.tables.rows.encoding import Floats
 Indices = NDArray[np.intp]
 LEAVES = SPLITS + 1
 UNUSED = -1  # the column of a split that was not made
-INCREMENT_STEP = 2.0**-24  # increments are multiples of it, so that their sums are exact in any order
+INCREMENT_STEP = 2.0**-24  # the unit to which increments are rounded, so that their sums are exact in any order
 
 _WORD_BITS = 48  # one float64 stores the sides of this many bins, one bit each
 _LARGEST_INCREMENT = 2.0**14
@@ -97,7 +97,7 @@ class Forest:
             leaves=integers("leaves", 0, np.arange(SPLITS)),  # before split s, a tree has the leaves 0 to s
             steps=split_steps,
             sides=integers("sides", 0, 2**_WORD_BITS - 1).astype(np.uint64),
-            increments=round_increments(stored.increments[trees]) * is_made[:, :, None, None],
+            increments=round_increments(stored.increments[trees]) * is_made[:, :, None, None],  # 0 unless made
             intercept=round_increments(stored.intercept),
         )
 
@@ -112,7 +112,7 @@ class Forest:
         increments = self.increments
         if steps is not None:
             is_made = self.steps < steps
-            increments = increments * is_made[:, :, None, None]
+            increments = increments * is_made[:, :, None, None]  # later splits add 0
         trees = np.arange(len(self.columns))
         values = np.zeros((len(self.columns), LEAVES, len(self.intercept)))
         for split in range(SPLITS):

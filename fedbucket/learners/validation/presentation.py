@@ -113,13 +113,13 @@ class _ValidationView:
     notes: Mapping[str, tuple[str, ...]]
 
     @property
-    def leading(self) -> list[str]:
+    def leading_figures(self) -> list[str]:
         """The names in `_LEADING_FIGURES` that apply to this outcome, including those whose value is withheld."""
         overall = self.findings.overall
         return [name for name in _LEADING_FIGURES if name in overall.metrics or name in overall.withheld]
 
     @property
-    def interval(self) -> str:
+    def interval_label(self) -> str:
         """The label of the confidence intervals in headings and sentences."""
         if ignores_persons(self.names.settings):
             return f"too narrow {CI}"
@@ -129,15 +129,15 @@ class _ValidationView:
         """Return the result's opening sentence, which reports up to two figures."""
         overall = self.findings.overall
         rows = describe_count(overall.rows, self.names.nouns)
-        reported = [name for name in self.leading if name in overall.metrics] or list(overall.metrics)
+        reported = [name for name in self.leading_figures if name in overall.metrics] or list(overall.metrics)
         if not reported:
             return Answer(f"With {rows}, ", "no figure can be given", ".")
         first, *others = reported
         # Separate the value from the interval that follows it.
-        value, ending = _format(first, overall.metrics[first], self.interval).split(" ", 1)
+        value, ending = _format_figure(first, overall.metrics[first], self.interval_label).split(" ", 1)
         if others:
             second = others[0]
-            ending += f", and {_phrase(second)} was {_format(second, overall.metrics[second])}"
+            ending += f", and {_phrase(second)} was {_format_figure(second, overall.metrics[second])}"
         return Answer(f"In {rows}, ", f"{_phrase(first)} was {value}", f" {ending}.")
 
     def _estimates_by_site(self, name: str) -> dict[str, Estimate]:
@@ -146,7 +146,7 @@ class _ValidationView:
 
     def describe_sites(self) -> Iterator[str]:
         """Yield the range of each leading figure over the sites, with a caveat if it may be due to chance or noise."""
-        for name in self.leading:
+        for name in self.leading_figures:
             estimates = self._estimates_by_site(name)
             if len(estimates) > 1:
                 lowest, *_, highest = sorted(estimates, key=lambda site: estimates[site].value)
@@ -165,7 +165,7 @@ class _ValidationView:
         for site, ratio in self._estimates_by_site(name).items():
             low, high = ratio.ends
             if high < 1 / _MISCALIBRATION_FACTOR or low > _MISCALIBRATION_FACTOR:
-                far_off.append(f"{_format(name, ratio)} at {site}")
+                far_off.append(f"{_format_figure(name, ratio)} at {site}")
         if far_off and len(self.findings.sites) > 1:
             yield Notice(
                 "miscalibrated",
@@ -183,7 +183,7 @@ class _ValidationView:
 
         parts = {"overall": self.findings.overall}
         parts |= {f"at {site}": part for site, part in self.findings.sites.items() if part}
-        for name in (*self.leading, "mae", "rmse"):
+        for name in (*self.leading_figures, "mae", "rmse"):
             places_by_reason: dict[str, list[str]] = {}
             for place, part in parts.items():
                 if name in part.withheld:
@@ -194,7 +194,7 @@ class _ValidationView:
                 )
 
     def list_exhibits(self) -> Iterator[Exhibit]:
-        yield self._tabulate("validation", "Performance", {f"Estimate ({self.interval})": self.findings.overall})
+        yield self._tabulate("validation", "Performance", {f"Estimate ({self.interval_label})": self.findings.overall})
         for name, pooled in self.findings.random_effects.items():
             yield self._tabulate_forest(name, pooled)
         risk_groups = self.findings.overall.calibration
@@ -247,17 +247,17 @@ class _ValidationView:
                 label = f"Random-effects mean, without {join_first_few(missing)}"
             else:
                 label = "Random-effects mean"
-            rows.append(Row(label, ("", _format(name, pooled.mean)), _mark(pooled.mean), is_strong=True))
+            rows.append(Row(label, ("", _format_figure(name, pooled.mean)), _mark(pooled.mean), is_strong=True))
         table_name = f"{name.replace('_', '-')}-by-site"
         axis = Axis(
             _heading(name),
             "log" if name == "observed_over_expected" else "linear",
             reference=_IDEAL_VALUES.get(name),
         )
-        head = ("Site", capitalize_first(self.names.nouns), f"{_heading(name)} ({self.interval})")
-        return Table(
-            table_name, f"{_heading(name)} by site", head, tuple(rows), self.notes.get(table_name, ()), axis, plotted=1
-        )
+        head = ("Site", capitalize_first(self.names.nouns), f"{_heading(name)} ({self.interval_label})")
+        notes = self.notes.get(table_name, ())
+        estimate_cell = 1  # a row's cells are its size and its estimate
+        return Table(table_name, f"{_heading(name)} by site", head, tuple(rows), notes, axis, plotted=estimate_cell)
 
     def _tabulate_calibration(self, name: str, parts: Mapping[str, Part | None]) -> Table:
         """Return the predicted and observed risk in each risk group, under a heading for each named part."""
@@ -270,12 +270,18 @@ class _ValidationView:
             for group in risk_groups:
                 if is_private:
                     size = f"{group.rows:,.0f}"
-                else:
-                    size = format_count(estimate_from_sd(group.rows, 0.0))
+                else:  # `format_count` marks a small exact count as unsafe to publish
+                    exact_count = estimate_from_sd(group.rows, 0.0)
+                    size = format_count(exact_count)
                 risk_range = f"{100 * group.predicted_from:.3g} to {100 * group.predicted_below:.3g}{SPACE}%"
                 cells = (size, format_percent(group.predicted, 1), format_share(group.observed))
                 rows.append(Row(risk_range, cells, is_indented=bool(label)))
-        head = ("Predicted risk", capitalize_first(self.names.nouns), "Mean predicted", f"Observed ({self.interval})")
+        head = (
+            "Predicted risk",
+            capitalize_first(self.names.nouns),
+            "Mean predicted",
+            f"Observed ({self.interval_label})",
+        )
         return Table(name, capitalize_first(name.replace("-", " ")), head, tuple(rows), self.notes.get(name, ()))
 
 
@@ -317,7 +323,7 @@ def _phrase(name: str) -> str:
     return f"the {label}"
 
 
-def _format(name: str, estimate: Estimate, interval_name: str = "") -> str:
+def _format_figure(name: str, estimate: Estimate, interval_name: str = "") -> str:
     if name in _FORMATTED_AS_RATIOS:
         return format_ratio(estimate, interval_name)
     if name.startswith(("sensitivity", "specificity")) or name.endswith("_risk"):
@@ -340,7 +346,7 @@ def _format_cell(name: str, part: Part | None) -> str:
     if part is None:
         return NOT_GIVEN
     if name in part.metrics:
-        return _format(name, part.metrics[name])
+        return _format_figure(name, part.metrics[name])
     return WITHHELD
 
 

@@ -74,7 +74,7 @@ class Guarantee(Document, ABC):
 
     @property
     def weighs_releases(self) -> bool:
-        """Whether the parent can weight releases by precision: each is an unbiased update with known noise."""
+        """Whether the parent can weight releases by inverse variance: each is unbiased, and has known noise."""
         return False
 
     @property
@@ -99,7 +99,7 @@ class Guarantee(Document, ABC):
         return None
 
     def epsilon_after(self, share: float) -> float | None:
-        """Return the ε, at the same δ, of a client that sent updates in this fraction of rounds; None if unknown."""
+        """Return the ε, at the same δ, of a client that took part in a fraction `share` of rounds; None if unknown."""
         return None
 
     @abstractmethod

@@ -21,6 +21,8 @@ from fedbucket.reports.runs.lock import is_interrupted
 
 # A client charges its privacy ledger before it uploads. So even a rejected update has cost the open round's ε.
 _CHARGED_STATES = {"uploaded", "accepted", "rejected"}
+_FOLDER_POLL_SECONDS = 1
+_BUCKET_POLL_SECONDS = 15
 
 
 @dataclass(frozen=True)
@@ -43,7 +45,9 @@ class View:
 
 def choose_poll_interval(store: Store) -> int:
     """Return the seconds between polls: short for a folder, longer for a cloud bucket, which bills each request."""
-    return 1 if store.url.startswith("file:") else 15
+    if store.url.startswith("file:"):
+        return _FOLDER_POLL_SECONDS
+    return _BUCKET_POLL_SECONDS
 
 
 def status_of(store: Store, federation: str, run: RunFolder | None) -> Status:

@@ -91,18 +91,17 @@ def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str
 def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
     """Yield the guarantee, the use of secure aggregation, what the results disclose, and what ε does not cover."""
     statement = privacy_statement(settings)
-    secure = settings.secure_aggregation
     if settings.guarantee is None:
         yield NO_PRIVACY
     else:
         yield f"Differential privacy: {statement.guarantee}."
         yield _explain_epsilon(settings.guarantee, can_cost_both_totals(settings))
-    if secure is None:
+    if settings.secure_aggregation is None:
         yield "Secure aggregation is off: the coordinator sees each site's own update."
     else:
         yield (
             "Secure aggregation is on: the coordinator sees only sums of updates, provided that it colludes with "
-            f"at most {secure.colluding} of the sites."
+            f"at most {settings.secure_aggregation.colluding} of the sites."
         )
         if settings.guarantee is not None and not settings.shares_noise:
             yield "Each site adds all of its noise, so ε is the same if secure aggregation fails."

@@ -8,6 +8,7 @@ import csv
 import math
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import date
 from typing import Any
 
@@ -66,17 +67,17 @@ def with_criteria(table: Table, conditions: Sequence[str]) -> Table:
 
 def parse_criteria(table: Table, conditions: Sequence[str]) -> dict[str, Criterion]:
     """Return conditions as criteria by column; raises RequestError."""
-    settings: dict[str, dict[str, Any]] = {}
+    fields_by_column: dict[str, dict[str, Any]] = {}
     for condition in conditions:
         try:
             name, parsed = _parse_condition(table, condition.strip())
         except ValueError as error:
             raise RequestError("include", f"{condition!r}: {error}") from None
-        earlier = settings.get(name, {})
+        earlier = fields_by_column.get(name, {})
         if parsed.keys() & earlier.keys():
             raise RequestError("include", f"{condition!r}: {name!r} already has such a condition: keep one")
-        settings[name] = earlier | parsed
-    return {name: Criterion(**fields) for name, fields in settings.items()}
+        fields_by_column[name] = earlier | parsed
+    return {name: Criterion(**fields) for name, fields in fields_by_column.items()}
 
 
 def _parse_condition(table: Table, condition: str) -> tuple[str, dict[str, Any]]:
@@ -118,7 +119,7 @@ def _parse_levels(column: Category, operator: str, text: str) -> tuple[str, ...]
         raise ValueError(f"expected levels among {', '.join(map(repr, column.levels))}, got {unknown[0]!r}")
     if operator in ("=", "in"):
         return tuple(level for level in column.levels if level in named_levels)
-    return tuple(level for level in column.levels if level and level not in named_levels)
+    return tuple(level for level in column.levels if level != "" and level not in named_levels)
 
 
 def _split_list(text: str) -> list[str]:
@@ -131,16 +132,14 @@ def _split_list(text: str) -> list[str]:
 
 
 def _parse_bound(column: Numeric | Date, text: str) -> float | date:
-    try:
-        if isinstance(column, Date):
-            return date.fromisoformat(text)
-        bound = float(text)
-        if math.isfinite(bound):
-            return bound
-    except ValueError:
-        pass
     if isinstance(column, Date):
+        with suppress(ValueError):
+            return date.fromisoformat(text)
         expected = "a date such as 2026-12-31"
     else:
+        with suppress(ValueError):
+            bound = float(text)
+            if math.isfinite(bound):
+                return bound
         expected = "a number"
     raise ValueError(f"expected {expected}, got {text!r}; give each condition separately")

@@ -37,13 +37,13 @@ def find_event(levels: Sequence[str]) -> str | None:
     if len(levels) != 2:
         return None
     first, second = levels
-    for event, other in ((first, second), (second, first)):
-        if _EVENTS.fullmatch(_simplify(event)) and _NON_EVENTS.fullmatch(_simplify(other)):
-            return event
-        if _negates(other, event):
-            if _NON_EVENTS.fullmatch(_simplify(event)):  # "not healthy" is the event, and "healthy" is not
+    for candidate, other in ((first, second), (second, first)):
+        if _EVENTS.fullmatch(_simplify(candidate)) and _NON_EVENTS.fullmatch(_simplify(other)):
+            return candidate
+        if _negates(other, candidate):
+            if _NON_EVENTS.fullmatch(_simplify(candidate)):  # "not healthy" is the event, and "healthy" is not
                 return other
-            return event
+            return candidate
 
     # A few names are clear enough to decide alone, even if the other level's name is unknown.
     cases = [level for level in levels if _simplify(level) in ("case", "cases", "dead", "death", "died", "deceased")]

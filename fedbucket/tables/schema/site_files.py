@@ -48,21 +48,21 @@ class ParquetFolder:
     def __init__(self, path: Path) -> None:
         path.mkdir(0o700)
         self._path = path
-        self._parts = 0
-        self._groups = 0
+        self._num_parts = 0
+        self._groups_in_part = 0
         self._writer: Any = None
 
     def append(self, rows: Any) -> None:
         """Write more rows."""
-        if self._writer is None or self._groups == _GROUPS_PER_PART or self._writer.schema != rows.schema:
+        if self._writer is None or self._groups_in_part == _GROUPS_PER_PART or self._writer.schema != rows.schema:
             self.close()
-            part = self._path / f"part-{self._parts:06}.parquet"
+            part = self._path / f"part-{self._num_parts:06}.parquet"
             part.touch(0o600)
             self._writer = parquet.ParquetWriter(part, rows.schema)
-            self._groups = 0
-            self._parts += 1
+            self._groups_in_part = 0
+            self._num_parts += 1
         self._writer.write_table(rows)
-        self._groups += 1
+        self._groups_in_part += 1
 
     def close(self) -> None:
         """Complete the last file."""

@@ -16,24 +16,29 @@ from sqlalchemy import Connection
 
 from fedbucket.tables.sql.session import MYSQL_DIALECTS
 
+# Positions in a column's description (PEP 249).
+_TYPE_CODE = 1
+_INTERNAL_SIZE = 3
+
 _POSTGRESQL_TEMPORAL = (1082, 1083, 1114, 1184, 1186, 1266)  # date, time, timestamp, timestamptz, interval, timetz
 _INFINITE = ("infinity", "-infinity")
-_POSTGRESQL_INTERVAL = "1186"
+_POSTGRESQL_INTERVAL = 1186
 _MYSQL_DATES = (7, 10, 12, 14)  # the protocol's codes of TIMESTAMP, DATE, DATETIME and NEWDATE
 _MYSQL_BIT = 16
+_MYSQL_MAX_BIT_WIDTH = 64
 # PostgreSQL's dates and times that Python cannot represent: infinity, 24:00, years after 9999, and years BC.
 _BEYOND_PYTHON = re.compile(r"-?infinity|24:00:00.*|\d{5,}-.*|.* BC")
 
 
 def choose_cleaner(dialect: str, column: Sequence[Any]) -> Callable[[Any], Any] | None:
     """Return the function that corrects each cell of a column with this PEP 249 description, if it needs one."""
-    type_code = column[1]
+    type_code = column[_TYPE_CODE]
     if dialect == "postgresql" and type_code in _POSTGRESQL_TEMPORAL:
         return _drop_infinite
     if dialect in MYSQL_DIALECTS and type_code in _MYSQL_DATES:
         return _drop_invalid_date
     if dialect in MYSQL_DIALECTS and type_code == _MYSQL_BIT:
-        width = column[3] or 64  # the description's internal size, or else the largest width of a BIT column
+        width = column[_INTERNAL_SIZE] or _MYSQL_MAX_BIT_WIDTH
         return partial(_read_bits, width)
     if dialect == "duckdb" and str(type_code).upper().startswith(("DATE", "TIMESTAMP")):
         return _drop_extreme_date
@@ -44,9 +49,9 @@ def choose_cleaner(dialect: str, column: Sequence[Any]) -> Callable[[Any], Any] 
 
 def is_calendar_interval(dialect: str, column: Sequence[Any]) -> bool:
     """Return whether a column's intervals can have months and years, which its driver converts to days."""
-    type_code = str(column[1])
+    type_code = str(column[_TYPE_CODE])
     if dialect == "postgresql":
-        return type_code == _POSTGRESQL_INTERVAL
+        return type_code == str(_POSTGRESQL_INTERVAL)
     return dialect == "duckdb" and type_code == "INTERVAL"
 
 

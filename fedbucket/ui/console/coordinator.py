@@ -1,5 +1,6 @@
 """The coordinator's console pages: the overview, stopping a study, and deriving a new study from an earlier one."""
 
+from http import HTTPStatus
 from typing import Any
 
 from flask import Blueprint, abort, request, url_for
@@ -72,9 +73,10 @@ def derive(name: str) -> str | tuple[str, int]:
         fields = list(request.form.items(multi=True))
         return proposals.render_preview(store, prepared, (publish_url, edit_url), fields, changes)
     except StoreError:
-        raise
+        raise  # the bucket failed, which is not a mistake in the form
     except (FedbucketError, ValueError) as error:
-        return render("derive.html", **template_values, error=proposals.describe_mistake(error)), 422
+        page = render("derive.html", **template_values, error=proposals.describe_mistake(error))
+        return page, HTTPStatus.UNPROCESSABLE_ENTITY
 
 
 @pages.post("/studies/<name>/propose")

@@ -1,4 +1,4 @@
-"""Finds the PEFT adapter in a task's model, however it was attached, and reads and writes its weights."""
+"""Find the PEFT adapter in a task's model, however it was attached, and read and write its weights."""
 
 from collections.abc import Mapping
 from copy import deepcopy
@@ -66,6 +66,7 @@ class Adapted:
         saved = get_peft_model_state_dict(self.model, adapter_name=self.name)
         if not self.is_wrapped:
             saved = {_FILE_PREFIX + name: tensor for name, tensor in saved.items()}
+        # Prompt learning holds the base model directly. Other methods wrap it, which adds "model." to its names.
         prefix = "base_model." if self.config.is_prompt_learning else _FILE_PREFIX
         addresses = {tensor.data_ptr() for tensor in saved.values()}  # PEFT renames tensors, so match them by memory
         heads = _HEADS.get(self.config.task_type, ())  # PEFT expects them in the file, trained or not
@@ -97,7 +98,7 @@ class Adapted:
         config.inference_mode = True
         config.base_model_name_or_path = self.base_name
         auto_mapping = None
-        if config.task_type is None:
+        if config.task_type is None:  # PEFT then needs the base's class to load the model automatically
             base_class = type(self.base)
             auto_mapping = {"base_model_class": base_class.__name__, "parent_library": base_class.__module__}
         config.save_pretrained(str(folder), auto_mapping_dict=auto_mapping)

@@ -94,7 +94,9 @@ def sums_clipped_gradients(settings: FederationSettings) -> bool:
     guarantee = settings.guarantee
     if guarantee is None or guarantee.unit != "example":
         return False
-    return guarantee.mechanism == "dp-sgd" or settings.train.local_epochs == 1
+    if guarantee.mechanism == "dp-sgd":
+        return True
+    return settings.train.local_epochs == 1  # Ornstein-Uhlenbeck training clips gradients only if it takes one step
 
 
 def private_rows(
@@ -119,8 +121,8 @@ def check_model_for_privacy(task: Task, module: Module, mechanism: Mechanism) ->
 
 
 def _find_method(mechanism: Mechanism) -> Method:
-    for kind, method in METHODS.items():
-        if isinstance(mechanism, kind):
+    for mechanism_class, method in METHODS.items():
+        if isinstance(mechanism, mechanism_class):
             return method
     raise UnsupportedModel(
         f'privacy.mechanism "{mechanism.privacy.mechanism}" cannot protect single examples of a PyTorch task: '

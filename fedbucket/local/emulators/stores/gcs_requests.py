@@ -47,7 +47,7 @@ def target_of(path: str, query: dict[str, str], body: bytes) -> Target | None:
         return bucket, query["name"], query
 
     # Both a resumable upload's first request and a multipart body begin with the object's resource.
-    start = max(0, body.find(b"{"))
+    start = max(0, body.find(b"{"))  # skip the headers of the first part, if there are any
     text = body[start : start + _MAX_RESOURCE_BYTES].decode(errors="replace")
     try:
         resource, _ = json.JSONDecoder().raw_decode(text)
