@@ -67,8 +67,9 @@ def _unmask_stripe(
     work.shift_square = work.square(new_values)
     start = 0
     for old_values in inputs.model.read(pieces, work.incoming):
-        new_values[start : start + len(old_values)] += old_values
-        start += len(old_values)
+        stop = start + len(old_values)
+        new_values[start:stop] += old_values
+        start = stop
 
     # The masks hide a corrupt update, so only the norm of the sum can reveal it. The limit on that norm comes from DP's
     # clipping. Without DP there is no limit, and such an update could overflow the model's dtype. Clip, because an

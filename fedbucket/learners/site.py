@@ -1,7 +1,9 @@
 """The interface to a site's work in a study: reading its data, computing its updates and evaluating models locally.
 
-Each kind of model has a subclass of `Site`. A site's *own models* are two local-only models that it can fit to a table,
-whatever the study's kind: an additive model and boosted trees. They serve as baselines and for personalisation.
+Each *kind* of model, such as a regression or a neural network, is served by a subclass of `Site`.
+
+A site's *own models* are two local-only models that it can fit to a table, whatever the study's kind: an additive model
+and boosted trees. They serve as baselines and for personalisation.
 """
 
 from abc import ABC, abstractmethod
@@ -232,7 +234,7 @@ class Site(ABC, Generic[Model]):
         """The additive model and the boosted trees, fitted to the site's training rows; raises TooFewRows."""
         from fedbucket.learners.stacking.own_models import fit_own_models  # only tables need it
 
-        assert self.schema is not None, "see has_own_models"
+        assert self.schema is not None, "the caller must check has_own_models first"
         return fit_own_models(self.schema, *self.read_training_rows())
 
     def find_own_models(self) -> "OwnModels | None":
@@ -244,7 +246,7 @@ class Site(ABC, Generic[Model]):
 
     def read_training_rows(self, with_held_out: bool = False) -> tuple[Columns, Indices]:
         """Return the training rows of the site's table, and the index of each row's person."""
-        assert self.schema is not None, "see has_own_models"
+        assert self.schema is not None, "the caller must check has_own_models first"
         key = self._find_holdout_key()
         person = self.access.client.person
         return read_training_rows(self.source, self.schema, key, person, with_held_out=with_held_out)

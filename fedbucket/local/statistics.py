@@ -94,8 +94,8 @@ def count(folder: FederationFolder, home: Path, settings: FederationSettings, sh
 
 def read_counts(parent: Store, settings: FederationSettings) -> Counted:
     """Read a finished statistics study from a parent bucket; raises RunStopped if its last round was void."""
-    last = newest_model(parent, settings.name) or 0
-    summary = read_summary(parent, settings.name, last - 1)  # round r produces model r + 1
+    last_model = newest_model(parent, settings.name) or 0
+    summary = read_summary(parent, settings.name, last_model - 1)  # round r produces model r + 1
     if summary is None or not summary.averaged:
         withdrawn = ", ".join(summary.withdrawn) if summary else ""
         if withdrawn:
@@ -103,7 +103,7 @@ def read_counts(parent: Store, settings: FederationSettings) -> Counted:
         else:
             why = "too few sites answered"
         raise RunStopped(f"{settings.name}: nothing was counted: {why}")
-    model = parent.read(str(keys.Model(settings.name, last)), limit=ANY_SIZE)
+    model = parent.read(str(keys.Model(settings.name, last_model)), limit=ANY_SIZE)
     return Counted(layout.load(model), summary.averaged)
 
 
@@ -142,11 +142,13 @@ def describe(
     study = _plan_study(folder.settings, epsilon, baseline, home, per_site=per_site, only_counts=only_counts)
     counted = count(folder, home, study.settings, show)
     table = study.table if only_counts else apply_private_ranges(study, counted.state)
-    # With DP, a client without its own private state is charged to a throwaway ledger.
-    scratch_ledgers = [name for name, client in folder.clients.items() if client.state is None and study.guarantee]
+    scratch_ledgers = []
+    if study.guarantee:  # with DP, a client without its own private state is charged to a throwaway ledger
+        scratch_ledgers = [name for name, client in folder.clients.items() if client.state is None]
     run = RunFolder(home / study.settings.name)
     content = _build_content(run.parent, study, table)
-    content |= {"federation": f"{folder.settings.name}-counts", "scratch_ledgers": scratch_ledgers}
+    display_name = f"{folder.settings.name}-counts"  # the study's own name contains a digest
+    content |= {"federation": display_name, "scratch_ledgers": scratch_ledgers}
     recorded = _record_local_run(run, study, content, folder.local)
     page = _write_result(recorded, home)
     if table != study.table:
@@ -205,8 +207,8 @@ def describe_published(parent: Store, federation: str, out: Path) -> Statistics:
         raise SettingsError(federation, ["expected a study that `fedbucket start --statistics` proposed"])
     finished = find(parent, str(keys.Finished(federation)), Finished)
     if finished is None or finished.round < settings.total_rounds:
-        state = "ended before its counts were complete" if finished else "has not finished"
-        raise RunStopped(f"{federation} {state}: see `fedbucket status`")
+        problem = "ended before its counts were complete" if finished else "has not finished"
+        raise RunStopped(f"{federation} {problem}: see `fedbucket status`")
     read_counts(parent, settings)  # raises if nothing was counted
     study = Counting(settings, settings.table, settings.guarantee, count_error(settings))
     content = _build_content(parent, study, settings.table) | {"scratch_ledgers": []}
@@ -278,18 +280,18 @@ def _build_content(parent: Store, study: Counting, table: Table) -> dict[str, An
 def _read_figures(parent: Store, study: Counting) -> dict[str, Any]:
     """Return the figures of a finished study. A study that only counts rows has no columns."""
     kind = sum_kind_of(study.settings)
-    last = study.settings.total_rounds
+    last_model = study.settings.total_rounds
     if kind.table.model == "counts":
         clients = read_counts(parent, study.settings).clients
         criteria = describe_criteria(study.table.include)
         absent = [client for client in study.settings.roster if client not in clients]
-        return kind.read_results(parent, last) | {
+        return kind.read_results(parent, last_model) | {
             "federation": study.settings.name,
             "clients": list(clients),
             "not_counted": absent,
             "columns": {},
             "inclusion_criteria": criteria or None,
         }
-    figures = read_statistics(parent, kind, last, study.table)
+    figures = read_statistics(parent, kind, last_model, study.table)
     assert figures is not None, "`read_counts` has found the counts"
     return figures

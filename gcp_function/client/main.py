@@ -31,9 +31,9 @@ def steps() -> Steps[Any]:
 @cache
 def side() -> dispatch.Side:
     """Return the client's handlers with their stores opened. This runs once per instance, when a step needs it."""
-    from fedbucket.deployment.runtime.client_side import side
+    from fedbucket.deployment.runtime.client_side import side as open_side
 
-    return side(os.environ, Path(__file__).parent, Path(gettempdir()) / "data")
+    return open_side(os.environ, Path(__file__).parent, Path(gettempdir()) / "data")
 
 
 @functions_framework.http

@@ -18,9 +18,9 @@ from fedbucket.protocol.errors import ConsentRefused
 from fedbucket.protocol.privacy.promise import TotalEpsilon, can_cost_both_totals
 from fedbucket.protocol.settings import Budget, ClientSettings, FederationSettings, Guarantee
 
-# The name of a ledger may have 63 characters. A data set name that is longer than this constant is replaced by its
+# The name of a ledger may have at most 63 characters. A data set name that is longer than this is replaced by its
 # hash, to leave room for a suffix such as "-example-replace-one".
-_LONGEST_STEM = 40
+_MAX_DATASET_NAME = 40
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ def list_unit_ledgers(dataset: str) -> set[str]:
 
 
 def _name_unit_ledger(dataset: str, unit: str, adjacency: str) -> str:
-    if len(dataset) <= _LONGEST_STEM:
+    if len(dataset) <= _MAX_DATASET_NAME:
         stem = dataset
     else:
         stem = sha256(dataset.encode())[:16]
@@ -186,7 +186,7 @@ def reserve_cost(member: Member, settings: FederationSettings, approval: Approva
     """Reserve the approved rounds of a study in the ledger that pays; raises BudgetExceeded, LedgerError."""
     payer = paying_settings(member.client.settings, settings, approval.other_budget)
     if settings.uses_dp and payer.budget is not None:  # only a study with DP has a cost
-        planned = plan_spending(member.id, settings)[: approval.rounds]  # all rounds if that is None
+        planned = plan_spending(member.id, settings)[: approval.rounds]  # a limit of None approves all rounds
         same_persons = list_same_persons(payer)
         spendings = [replace(spending, same_persons=same_persons) for spending in planned]
         Ledger(member.state, payer.dataset, member.client.entries).reserve(payer.budget, spendings)

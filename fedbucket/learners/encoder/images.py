@@ -24,7 +24,8 @@ _SCALE_16_TO_8_BITS = np.float32(65_535 / 255)
 
 def require_pillow() -> None:
     """Raise TaskError unless images can be decoded here."""
-    require_library(Path("images"), "PIL", "encoders")
+    name_in_error = Path("images")  # the check concerns no particular file
+    require_library(name_in_error, "PIL", "encoders")
 
 
 def read_image_file(path: Path) -> bytes:

@@ -56,7 +56,7 @@ def evaluate_errors(total: ErrorMoments, scale: float = 1.0, largest_error: floa
         scale: the factor that converts `total.limit` to the target's unit.
         largest_error: the standard error beyond which r² is withheld.
     """
-    rows = total.rows
+    rows = total.rows  # an estimate, because the number of rows may be noised too
     clipped_share = divide_sums(total.clipped_rows, rows)
     if clipped_share is None or rows.value < _MIN_ROWS:
         return gather_metrics({}, rows)  # {}: all metrics are withheld
@@ -101,13 +101,13 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
     select_residual = np.array([1.0, 0])
     select_total = np.array([0.0, 1])
     unexplained = estimate_ratio(select_residual, select_total, sums, variances, added=extra_uncertainty)
-    if unexplained is None:
+    if unexplained is None:  # the divisor cannot be told from 0
         return TOO_FEW
 
     least_unexplained, most_unexplained = unexplained.ends
     r2 = estimate_from_bounds(1 - unexplained.value, 1 - most_unexplained, 1 - least_unexplained)
-    # Report r² only if its standard error, about a quarter of the interval's width, is small enough.
-    if r2.width > 4 * largest_error:
+    largest_width = 4 * largest_error  # a 95 % interval is about four standard errors wide
+    if r2.width > largest_width:
         return TOO_WIDE
     r2 = _allow_for_long_tails(r2, _estimate_tail_variance(total, total_squares))
     r2 = _allow_for_outliers(r2, total_squares, estimate_lost_squares(total))

@@ -119,7 +119,7 @@ class LocalTraining:
         if self._logs_data_warnings:
             self._log_data_warnings(task, source, examples, assignment)
 
-        dataset = take_first(examples, declared.examples)
+        dataset = take_first(examples, declared.examples)  # at most the number that the client has declared
         try:
             return self._evaluate_and_train(task, source, dataset, assignment)
         except UnsupportedModel:
@@ -132,9 +132,11 @@ class LocalTraining:
             raise
 
     def _log_data_warnings(self, task: Task, source: str, examples: Dataset[Any], assignment: Assignment) -> None:
+        """Check the data once per federation in this process, and the task only in the client's first round."""
         settings = assignment.settings
         if settings.name not in self._checked_federations:
-            for note in list_data_warnings(task, source, examples, settings, settings.declared(self._client.id)):
+            declared = settings.declared(self._client.id)
+            for note in list_data_warnings(task, source, examples, settings, declared):
                 log.warning("%s: %s", self._client.id, note)
             # Record this only after the checks have passed, so that a failing check raises again at every attempt.
             self._checked_federations.add(settings.name)

@@ -49,7 +49,9 @@ def link_of(family: Family, mean: Floats) -> Floats:
     """Apply the link function, which converts means to linear predictors."""
     if family == "binomial":
         return np.log(mean / (1 - mean))
-    return np.log(mean) if family == "poisson" else mean
+    if family == "poisson":
+        return np.log(mean)
+    return mean
 
 
 def variance_of(family: Family, mean: Floats) -> Floats:

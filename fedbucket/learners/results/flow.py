@@ -37,7 +37,7 @@ CHANGED_ROWS = Notice(
     "Repeat the study, and refresh tables only between studies.",
 )
 # A count enters the share of left-out rows only if it exceeds this many standard deviations of its noise.
-_SIGNIFICANT_SDS = 4.0
+_LEFT_OUT_SDS = 4.0
 _MALFORMED_SDS = 5  # malformed lines are shown only if their count exceeds this many standard deviations
 _MAX_COLUMNS = 5  # the maximum number of columns that are listed beside a reason
 _MARGINS_NOTE = (
@@ -146,8 +146,9 @@ def can_occur(settings: FederationSettings, fate: str, count: Estimate) -> bool:
 def add_counts(counts: Iterable[Estimate]) -> Estimate:
     """Return the sum of counts with independent noise.
 
-    A negative noised count may have been raised to 0. The value adds up the raised counts, so that no total is smaller
-    than its parts. The interval is built around the sum of the original counts, as far as they can be recovered.
+    Noise can make a count negative, and such a count may have been raised to 0 for the report. The value adds up the
+    raised counts, so that no total is smaller than its parts. The interval is built around the sum of the original
+    counts, as far as they can be recovered.
     """
     counts = list(counts)
     recovered_total = sum(_undo_clipping(count) for count in counts)
@@ -172,7 +173,7 @@ def _undo_clipping(count: Estimate) -> float:
 def measure_left_out_share(settings: FederationSettings, counts: Mapping[str, Estimate]) -> Estimate | None:
     """Return the share of the included rows that was left out; None unless it clearly exceeds the noise."""
     possible = [count for fate, count in counts.items() if fate in AFTER_INCLUSION and can_occur(settings, fate, count)]
-    lost = [count for count in possible if count.value > _SIGNIFICANT_SDS * count.error]
+    lost = [count for count in possible if count.value > _LEFT_OUT_SDS * count.error]
     if not lost:
         return None
     total = add_counts(lost)
@@ -226,16 +227,16 @@ def build_flow(
     lacks_held_out = settings.table.holds_out_rows and "held_out" not in counts
 
     def describe_stage(label: str, remaining: Iterable[Estimate], reasons: Mapping[str, str]) -> Stage:
-        leaving = []
+        exclusions = []
         for fate, reason in reasons.items():
             if fate in counts:
                 labels = [names.label(name) for name in columns_by_fate.get(fate, ())]
-                leaving.append((name_reason(reason, labels), format_count(counts[fate], with_margin=True)))
+                exclusions.append((name_reason(reason, labels), format_count(counts[fate], with_margin=True)))
         if lacks_held_out:  # a total without the held-out rows would be too low
             total = ""
         else:
             total = format_count(add_counts(remaining), with_margin=True)
-        return Stage(label, total, tuple(leaving))
+        return Stage(label, total, tuple(exclusions))
 
     later_reasons = AFTER_INCLUSION | {"held_out": "Held out for evaluation"}
     if settings.table.include:

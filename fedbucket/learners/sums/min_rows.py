@@ -133,16 +133,16 @@ class _Tally:
                 counted = counted.take(~is_missing)
                 self._has_missing_values = True
         for cell in _group_by(counted, split.columns):
-            levels = tuple(int(cell.values[name][0]) for name in split.columns)  # equal in all rows of the cell
-            self._sizes[levels] += _count_units(cell)
+            level_indices = tuple(int(cell.values[name][0]) for name in split.columns)  # equal in all rows of the cell
+            self._sizes[level_indices] += _count_units(cell)
 
     def list_cells(self, table: Table, unit: str) -> Iterator[CountedRows]:
         split = self._split
         if split.number is not None and not self._has_missing_values:
             return  # no value is missing, so the cells would duplicate the same split without `number`
         number_conditions = [] if split.number is None else [f"a value in {split.number}"]
-        for levels, size in sorted(self._sizes.items()):
-            labels = [_find_level(table, name, level) for name, level in zip(split.columns, levels, strict=True)]
+        for level_indices, size in sorted(self._sizes.items()):
+            labels = [_find_level(table, name, index) for name, index in zip(split.columns, level_indices, strict=True)]
             if _UNLISTED in labels and not split.counts_unlisted:
                 continue
             level_conditions = map(_name_level, split.columns, labels)

@@ -63,6 +63,7 @@ def counts_differ(earlier: State, later: State) -> bool:
 
 def _read_counts(store: Store, study: str, model: int) -> State:
     """Read only the row counts and their coverage from global model number `model`."""
+    # The tensor FLOW has two rows, the counts and their noise, and a column for each fate, such as "used".
     counts_and_noise_sds = Piece(FLOW, start=0, count=2 * len(FATES))
     coverage = Piece(FLOW_COVERAGE, start=0, count=1)
     values = read_all(open_model(store, study, model), [counts_and_noise_sds, coverage])

@@ -98,7 +98,7 @@ def derive_seed(*parts: str | int) -> int:
     """Return a seed of 63 bits that depends on all of `parts`, and on nothing else."""
     text = "/".join(map(str, parts))
     digest = hashlib.sha256(text.encode()).digest()
-    return int.from_bytes(digest[:8], "big") >> 1
+    return int.from_bytes(digest[:8], "big") >> 1  # drop one of the 64 bits, to fit a signed 64-bit integer
 
 
 @contextmanager
@@ -144,7 +144,10 @@ def require_usable_metrics(task: HasPath, metrics: Metrics, stop: StopSettings, 
         name: value for name, value in metrics.items() if abs(value) >= LARGEST_METRIC or len(name) > MAX_METRIC_NAME
     }
     if invalid or len(metrics) > MAX_METRICS:
-        received = invalid or len(metrics)  # the invalid metrics or, if there are only too many, their number
+        if invalid:
+            received = str(invalid)
+        else:  # there are only too many
+            received = str(len(metrics))
         raise TaskError(
             f"{task.path}: {call} gave {received}, expected numbers below {LARGEST_METRIC:g} in "
             f"magnitude, at most {MAX_METRICS}, with names of at most {MAX_METRIC_NAME} characters. These limits apply "

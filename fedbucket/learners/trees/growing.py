@@ -118,7 +118,8 @@ def _adapt_rate(schedule: Schedule, state: State, training: _Losses, has_squared
     # prediction that is lost, b × rate / a, is proportional to the rate. Rescale the rate so that this share becomes
     # 1 − `_TARGET_DECREASE_SHARE`.
     lost_share = 1 - actual_decrease / predicted_decrease
-    factor = min(_MAX_RATE_FACTOR, (1 - _TARGET_DECREASE_SHARE) / max(lost_share, 1e-9))
+    lost_share = max(lost_share, 1e-9)  # keeps the divisor positive if the loss fell at least as much as predicted
+    factor = min(_MAX_RATE_FACTOR, (1 - _TARGET_DECREASE_SHARE) / lost_share)
     return float(np.clip(rate * factor, schedule.rate / _MAX_SLOWDOWN, schedule.rate))
 
 
@@ -132,7 +133,7 @@ def _record_losses(state: State, step: int, training: _Losses, held_out: _Losses
     measured_steps = TreesState(state).measured_steps.copy()
 
     def extend_curve(column: int, sums: _Losses) -> None:
-        if not measured_steps[column]:
+        if measured_steps[column] == 0:  # the curve starts at the first measured loss
             losses[:, column] = sums.earlier_loss / sums.rows
         # Entry k is the loss after k steps. Move the later entries too, so that the next point starts from this one.
         losses[step:, column] += (sums.loss - sums.earlier_loss) / sums.rows
@@ -144,7 +145,8 @@ def _record_losses(state: State, step: int, training: _Losses, held_out: _Losses
         extend_curve(HELD_OUT, held_out)
 
     best_step = step
-    if step and measured_steps[HELD_OUT]:
+    has_held_out_curve = measured_steps[HELD_OUT] != 0
+    if step > 0 and has_held_out_curve:
         held_out_losses = losses[1 : step + 1, HELD_OUT]  # without entry 0, because at least one step is kept
         newest_first = np.flip(held_out_losses)  # `argmin` takes the first minimum, and the latest should win a tie
         steps_since_best = int(newest_first.argmin())

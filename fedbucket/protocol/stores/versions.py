@@ -40,7 +40,7 @@ class Listing(NamedTuple):
 
 def list_versions(store: Store, prefix: str) -> Listing:
     """Return the current keys and versions under `prefix`."""
-    backend = store.inner if isinstance(store, StepView) else store
+    backend = store.inner if isinstance(store, StepView) else store  # a `StepView` wraps a store with a cache
     if isinstance(backend, MemoryStore):  # a long simulation would spend most of its time on building `ObjectInfo`s
         return Listing(*backend.list_versions(prefix))
     listing = Listing([], [])

@@ -15,6 +15,8 @@ from fedbucket.protocol.errors import AlreadyExists, LedgerError, StoreError
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import FederationSettings
 
+_NO_CONSORTIUM = ""
+
 
 def find_uncharged(member: Member, must_reach: str | None = None) -> list[Uncharged]:
     """Return the studies whose charges are missing from the member's ledgers.
@@ -37,7 +39,7 @@ def find_uncharged(member: Member, must_reach: str | None = None) -> list[Unchar
 
 def describe_missing_charges(member: Member) -> str | None:
     """Return a warning if charges are known to be missing. An unreachable bucket is no error here."""
-    return describe_uncharged(find_uncharged(member, must_reach=""))
+    return describe_uncharged(find_uncharged(member, must_reach=_NO_CONSORTIUM))
 
 
 def ask_to_restore(studies: list[Uncharged]) -> str:

@@ -10,6 +10,7 @@ from fedbucket.learners.kinds import kind_named
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import Table
 from fedbucket.tables.blocks.streaming import stream_rows
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.exclusions import OutcomeLosses, warn_of_many_exclusions
@@ -43,14 +44,8 @@ def note_left_out_rows(
                 losses[client].add(rows, usable)
         empty_sites = [client for client, site in losses.items() if not site.usable]
     if len(empty_sites) == len(sources):
-        if table.is_regression:
-            expected = f"rows with all inputs and a value in {table.target!r}"
-        else:
-            expected = f"rows with a value in {table.target!r}"
-        if table.include:
-            expected += " that meet the inclusion criteria"
         files = ", ".join(str(source) for source in sources.values())
-        raise TaskError(f"{files}: expected {expected}, got none to train on")
+        raise TaskError(f"{files}: expected {_describe_usable_rows(table)}, got none to train on")
 
     notices = [*pooled_losses.warn(), *warn_of_many_exclusions(table, list(checked.values()), pooled_losses.lost)]
     if not notices:  # the total can hide one site's large loss
@@ -62,6 +57,16 @@ def note_left_out_rows(
             ]
     notices += _warn_of_targets(proposal, checked, has_warned=bool(notices))
     return replace(proposal, without_rows=empty_sites, notices=(*proposal.notices, *notices))
+
+
+def _describe_usable_rows(table: Table) -> str:
+    if table.is_regression:
+        description = f"rows with all inputs and a value in {table.target!r}"
+    else:
+        description = f"rows with a value in {table.target!r}"
+    if table.include:
+        description += " that meet the inclusion criteria"
+    return description
 
 
 def _warn_of_targets(proposal: SchemaProposal, checked: Mapping[str, Checked], has_warned: bool) -> Iterator[Notice]:

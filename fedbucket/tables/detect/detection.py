@@ -99,6 +99,7 @@ def detect(
     detection.is_needed = proposed.declared.model_dump() != source.declared.model_dump()
     if table is None:
         numeric_columns = [name for name in survey.values if survey.holds_numbers(name, share=0.5)]
+        # Without a schema, any other column may hold dates, and none has an agreed format.
         date_formats: dict[str, str | None] = {name: None for name in survey.values if name not in numeric_columns}
     else:
         _detect_encoding(detection, table)
@@ -149,35 +150,40 @@ def _resolve_ambiguous_numbers(
         original: the declaration before any decimal mark was detected.
         has_no_clue: whether neither the declaration, the other columns nor the separator suggest a decimal mark.
     """
-    ambiguous = {kind.removeprefix("?"): text for kind, text in evidence.items() if kind.startswith("?")}
-    if not ambiguous:
+    example_by_mark = {kind.removeprefix("?"): text for kind, text in evidence.items() if kind.startswith("?")}
+    ambiguous_marks = set(example_by_mark)
+    if not ambiguous_marks:
         return
     separator = detection.survey.separator
     proven_marks = evidence.keys() & {".", ","}
     # Only a file with semicolons casts doubt on the point in 1.234. The comma in 1,234 is doubtful in any file.
-    is_unclear = has_no_clue and (separator == ";" or "," in ambiguous)
+    is_unclear = has_no_clue and (separator == ";" or "," in ambiguous_marks)
     uses_both_marks = proven_marks == {".", ","}
     if uses_both_marks or is_unclear:
-        guess = "," if separator == ";" and "," in ambiguous else "."
-        example = next(iter(ambiguous.values()))
+        guess = "," if separator == ";" and "," in ambiguous_marks else "."
+        example = next(iter(example_by_mark.values()))
         reason = f"has {example!r}, whose mark may be a decimal or a thousands mark"
         detection.ambiguous[name] = Ambiguity(reason, "decimal", guess)
         return
 
-    # If the column proves its own decimal mark, check that the file's declaration reads the ambiguous cells to match.
-    # For example, 1,5 proves a decimal comma, so 1,234 in that column must not be read as 1234.
-    is_read_as_thousands = thousands_mark(detection.declared, name, separator) in ambiguous
-    # A mark other than the proven decimal mark groups digits.
-    should_read_as_thousands = any(mark not in proven_marks for mark in ambiguous)
-    is_misread = is_read_as_thousands != should_read_as_thousands
-    if proven_marks and is_misread:
-        detection.declare(name, decimal=proven_marks.pop())
+    if proven_marks:
+        (decimal_mark,) = proven_marks
+        if _is_misread(ambiguous_marks, decimal_mark, thousands_mark(detection.declared, name, separator)):
+            detection.declare(name, decimal=decimal_mark)
 
     old_mark = thousands_mark(original, name, separator)
     new_mark = thousands_mark(detection.declared, name, separator)
-    affects_ambiguous_cells = old_mark in ambiguous or new_mark in ambiguous
+    affects_ambiguous_cells = old_mark in ambiguous_marks or new_mark in ambiguous_marks
     if old_mark != new_mark and affects_ambiguous_cells:
         detection.is_needed = True
+
+
+def _is_misread(ambiguous_marks: set[str], decimal_mark: str, declared_thousands_mark: str) -> bool:
+    """Return whether the declaration reads a column's ambiguous cells contrary to the column's proven decimal mark."""
+    is_read_as_thousands = declared_thousands_mark in ambiguous_marks
+    if ambiguous_marks == {decimal_mark}:  # beside 1,5, the cell 1,234 must not be read as 1234
+        return is_read_as_thousands
+    return not is_read_as_thousands  # beside 1,5, the cell 1.234 must be read as 1234
 
 
 def _collect_decimal_evidence(texts: Counter[str], least_cells: int) -> dict[str, str]:
@@ -336,10 +342,11 @@ def _note_sentinel(detection: Detection, name: str) -> None:
         return
     low = min(others)
     high = max(others)
+    half_range = (high - low) / 2
     codes = []
     for value in sorted(numbers.keys() & _SENTINELS):
-        distance = max(low - value, value - high)
-        if distance > (high - low) / 2:
+        distance_outside_range = max(low - value, value - high)
+        if distance_outside_range > half_range:
             codes.append(f'"{value:g}"')
     if codes:
         detection.notes[name] = (

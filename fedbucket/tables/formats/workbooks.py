@@ -59,7 +59,7 @@ def read_sheet(path: Path, sheet: str | None) -> list[list[Any]]:
         return list(worksheet.to_python(skip_empty_area=False))
 
 
-def _find_first_filled(rows: Sequence[Sequence[Any]]) -> int | None:
+def _find_first_nonempty_row(rows: Sequence[Sequence[Any]]) -> int | None:
     for index, row in enumerate(rows):
         if any(cell != "" for cell in row):
             return index
@@ -69,7 +69,7 @@ def _find_first_filled(rows: Sequence[Sequence[Any]]) -> int | None:
 def open_workbook(path: Path, declared: FileFormat) -> RawTable:
     """Open the declared sheet of a workbook; raises TaskError."""
     rows = read_sheet(path, declared.sheet)[declared.title_lines :]
-    header_index = _find_first_filled(rows)
+    header_index = _find_first_nonempty_row(rows)
     if header_index is None:
         raise TaskError(f"{path}: expected a table, got an empty sheet: declare `sheet` in [file] of client.toml")
 
@@ -99,7 +99,8 @@ def open_statistical(path: Path, declared: FileFormat) -> RawTable:
 
     def read(positions: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
         wanted = [names[position] for position in positions]
-        values, metadata = load(usecols=list(dict.fromkeys(wanted)))
+        distinct_names = list(dict.fromkeys(wanted))
+        values, metadata = load(usecols=distinct_names)
         labels = metadata.variable_value_labels if declared.value_labels else {}
         num_rows = len(values[wanted[0]])
         for start in range(0, num_rows, BLOCK_ROWS):

@@ -83,6 +83,7 @@ def list_options(request_class: type[ModelRequest]) -> dict[str, Option]:
 
 
 def _name_argument(option: Option) -> str:
+    """Return an option's name in Python, which is a plural if the option is repeatable."""
     name = option.name.removeprefix("--").replace("-", "_")
     if not option.is_repeatable:
         return name
@@ -133,7 +134,7 @@ def build_request(request_class: type[ModelRequest], model: str | None, given: M
 
 def convert_value(name: str, option: Option, value: Any) -> Any:
     """Return a value as the command line would have parsed it; raises RequestError."""
-    if isinstance(value, Mapping):
+    if isinstance(value, Mapping):  # {"sex": "f"} stands for the command line's sex=f
         pairs = [f"{column}={level}" for column, level in value.items()]
         value = pairs[0] if len(pairs) == 1 else pairs
     if not option.is_repeatable and option.length == 1:
@@ -199,7 +200,7 @@ def _map_flags() -> dict[str, str]:
     for request_class in list_request_classes():
         for name, option in list_options(request_class).items():
             usages[option.name] = f"{name}=True" if option.type is bool else f"{name}="
-            _, _, negative_flag = option.flag.partition("/")
+            _, _, negative_flag = option.flag.partition("/")  # as in "--per-site/--no-per-site"
             if negative_flag:
                 usages[negative_flag] = f"{name}=False"
     return usages

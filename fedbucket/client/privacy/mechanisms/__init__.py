@@ -41,10 +41,10 @@ def mechanism_of(settings: FederationSettings, client: str, round_: int = 0) -> 
     if guarantee is None:
         return None
     try:
-        planned = planned_round(settings, round_)
+        sum_round = planned_round(settings, round_)  # None if the sites upload trained weights
         mechanism: Mechanism
-        if planned:
-            mechanism = make_sum_mechanism(planned, settings, guarantee, client)
+        if sum_round:
+            mechanism = make_sum_mechanism(sum_round, settings, guarantee, client)
         else:
             make_mechanism = MECHANISMS[type(guarantee)]
             mechanism = make_mechanism(settings, guarantee, client)

@@ -123,18 +123,18 @@ def compute_loss(task: Task, module: Module, parts: Sequence[Batch], device: str
 
 
 def _is_pair_of_tensors(example: Any) -> bool:
-    return type(example) is tuple and len(example) == 2 and all(type(part) is Tensor for part in example)
+    return type(example) is tuple and len(example) == 2 and all(type(element) is Tensor for element in example)
 
 
 def _lists_as_tensors(value: Any) -> Any:
     """Return a value with each list of numbers, such as a tokenizer's output, as one tensor."""
     if isinstance(value, Mapping):
-        return {key: _lists_as_tensors(part) for key, part in value.items()}
+        return {key: _lists_as_tensors(element) for key, element in value.items()}
     if isinstance(value, list) and all(isinstance(leaf, int | float) for leaf in list_leaves(value)):
         return torch.tensor(value)
     if isinstance(value, tuple | list):
-        parts = [_lists_as_tensors(part) for part in value]
+        elements = [_lists_as_tensors(element) for element in value]
         if hasattr(value, "_fields"):  # a named tuple
-            return type(value)(*parts)
-        return tuple(parts)
+            return type(value)(*elements)
+        return tuple(elements)
     return value

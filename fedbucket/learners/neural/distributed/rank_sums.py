@@ -51,6 +51,7 @@ def open_round(ranks: Ranks, assignment: Assignment, table: str, source: str) ->
 
 
 def _request_all(ranks: Ranks, frames: Frames) -> None:
+    """Send one packed request to every other rank."""
     with suppress(RankLost):  # the next sum raises it again, where a checkpoint can be saved
         for rank in range(1, ranks.size):
             ranks.request(rank, frames)
@@ -82,6 +83,7 @@ def divide_slots(start: int, stop: int, micro_batch: int, ranks: int) -> list[sl
         >>> [(span.start, span.stop) for span in divide_slots(0, 400, 64, 2)]
         [(0, 192), (192, 400)]
     """
+    # With fewer micro-batches than ranks, the first ranks get one each, and the others get none.
     batches_per_rank = max(1, (stop - start) / (ranks * micro_batch))
     edges = []
     for rank in range(ranks):
@@ -142,8 +144,9 @@ class DividedSums:
             spans = divide_slots(progress["slots"], stop, micro_batch, self._ranks.size)
             with save_if_rank_is_lost(checkpointer, take_snapshot):
                 self._compare_setups()
-                part, non_finite = self._sum_spans(rows, spans, unsent_weights)
-            total += part  # added after all ranks have replied, so that a checkpoint has all of these spans or none
+                spans_total, non_finite = self._sum_spans(rows, spans, unsent_weights)
+            # Add only after all ranks have replied, so that a checkpoint has all of these spans or none.
+            total += spans_total
             progress["slots"] = stop
             progress["non_finite"] += non_finite
             unsent_weights = []
@@ -166,8 +169,8 @@ class DividedSums:
         total, non_finite = self._local_sums.sum_span(rows[spans[0]], len(rows))
         self._row_error = self._local_sums.lazy.error or self._row_error
         for rank in busy_ranks:
-            reply, (part,) = self._read_reply(rank)
-            total += torch.from_numpy(part.view(np.float64)).to(total.device)
+            reply, (sum_bytes,) = self._read_reply(rank)
+            total += torch.from_numpy(sum_bytes.view(np.float64)).to(total.device)
             non_finite += reply.non_finite
             if reply.row_error is not None:
                 self._row_error = TaskError(f"rank {rank}: {reply.row_error}")

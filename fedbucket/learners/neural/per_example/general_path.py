@@ -116,10 +116,12 @@ class GeneralPath:
         num_failed = 0
         with keep_generators():
             for slot, row in rows.items():
-                gradient = self.run(self.differentiate, row, key + b"/%d" % slot)
+                row_key = key + b"/%d" % slot
+                gradient = self.run(self.differentiate, row, row_key)
                 norm = measure_norm(gradient)
                 if gradient is not None and math.isfinite(norm):
-                    total.add_(gradient, alpha=clip_norm / max(norm, clip_norm))
+                    clip_factor = clip_norm / max(norm, clip_norm)
+                    total.add_(gradient, alpha=clip_factor)
                 else:
                     num_failed += 1
         return num_failed

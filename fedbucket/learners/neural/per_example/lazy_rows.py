@@ -46,8 +46,8 @@ from fedbucket.learners.neural.snapshots import resume, snapshot
 from fedbucket.protocol.errors import UnsupportedModel
 from fedbucket.protocol.privacy.checks import require_positive
 
-_SHARED_SLOTS = 512  # the maximum number of slots whose rows share passes; no checkpoint can be saved in between
-_SHARED_BYTES = 2**24  # the memory limit for loaded rows that wait for their pass
+_MAX_SHARED_SLOTS = 512  # the maximum number of slots whose rows share passes; no checkpoint can be saved in between
+_MAX_WAITING_BYTES = 2**24  # the memory limit for loaded rows that wait for their pass
 _GENERAL_BLOCK = 16  # the number of rows on the general path between two chances to save a checkpoint
 _SPAN_BATCHES = 4  # the number of micro-batches in a span; a checkpoint can be saved only between spans
 
@@ -127,7 +127,7 @@ class LazyRows:
 
             # Rows on the general path share no pass, so they need not wait for later blocks.
             has_only_singles = not waiting and len(singles) >= _GENERAL_BLOCK
-            is_full = block.stop - work_start >= _SHARED_SLOTS or waiting_bytes >= _SHARED_BYTES
+            is_full = block.stop - work_start >= _MAX_SHARED_SLOTS or waiting_bytes >= _MAX_WAITING_BYTES
             is_last = block.stop == len(slots)
             if has_only_singles or is_full or is_last or not self.shares_passes:
                 yield Work(block.stop, _join_passes(waiting), singles)
@@ -256,7 +256,8 @@ class LazyClippedGradients:
 @renamed_arguments(own="own_model")
 def choose_paths(general: GeneralPath, own_model: OwnModel, rows: LazyRows) -> Callable[[Row], bool]:
     """Return a function that decides whether a row takes the vectorised path."""
-    if rows.block < LANES:  # the smallest batch that `micro_batches` makes; it splits a smaller block into single rows
+    # Vectorised kernels process `LANES` rows at once, so the rows of a smaller block all take the general path.
+    if rows.block < LANES:
         return lambda _: False
     return PathChooser(general, own_model, rows.is_common).is_vectorised
 
@@ -297,7 +298,7 @@ class RowSums:
         first_batch = next(micro_batches(slots=requested_size, micro_batch=requested_size))
         micro_batch = first_batch.stop - first_batch.start
         if self.rows.shares_passes:
-            return micro_batch, _SHARED_SLOTS
+            return micro_batch, _MAX_SHARED_SLOTS
         return micro_batch, _SPAN_BATCHES * max(micro_batch, _GENERAL_BLOCK)
 
     def sum_span(self, slots: Slots, all_slots: int) -> tuple[torch.Tensor, int]:

@@ -10,7 +10,7 @@ from fedbucket.learners.neural.per_example.general_path import Row
 
 # The arguments (low, high, integer) of `make_synthetic_row`. Integer tensors are tried with both 0 and 1: a length or a
 # mask must be 1 to select anything, but 0 is the only valid index into a table with one entry.
-_VALUES = (
+_ROW_VARIANTS = (
     (0, 0, 0),  # zeros
     (0, 0, 1),
     (-1, 0, 0),  # negative floats
@@ -38,4 +38,4 @@ def make_synthetic_row(like: Row, low: float = 0.1, high: float = 0.9, integer: 
 
 def vary_synthetic_rows(like: Row) -> Iterator[Row]:
     """Yield rows of zeros, and of negative, ordinary and large values. A task need not accept all of them."""
-    return (make_synthetic_row(like, low, high, integer) for low, high, integer in _VALUES)
+    return (make_synthetic_row(like, low, high, integer) for low, high, integer in _ROW_VARIANTS)

@@ -32,6 +32,10 @@ from fedbucket.wording import capitalize_first
 
 _DAYS_PER_YEAR = 365.25
 _DAYS_PER_QUARTER = _DAYS_PER_YEAR / 4
+_DAYS_PER_WEEK = 7.0
+# An input whose spread lies between these limits has a step of 1.
+_SMALL_SPREAD = 0.1
+_LARGE_SPREAD = 5
 _LARGEST_LOG = 700.0  # its exponential is still a finite float
 
 
@@ -116,11 +120,11 @@ class TermTable:
         if isinstance(column, Date):
             if spread > _DAYS_PER_QUARTER:
                 return EffectUnit(_DAYS_PER_YEAR, "per year")
-            return EffectUnit(7.0, "per week")
-        if 0.1 <= spread < 5:
+            return EffectUnit(_DAYS_PER_WEEK, "per week")
+        if _SMALL_SPREAD <= spread < _LARGE_SPREAD:
             size = 1.0
-        else:  # the largest power of ten up to twice the spread: a spread of 7 gives 10, and 0.03 gives 0.01
-            size = 10.0 ** -decimals_for(2 * spread)
+        else:
+            size = _round_down_to_power_of_ten(2 * spread)  # a spread of 7 gives 10, and 0.03 gives 0.01
         amount = format_number(size, decimals_for(size))
         unit = self.names.unit(name)
         if unit is None:
@@ -202,6 +206,11 @@ class TermTable:
         return f"{label}, {self.level(factor)} vs {self.reference(factor.column)}"
 
 
+def _round_down_to_power_of_ten(number: float) -> float:
+    decimals = decimals_for(number)  # the decimal place of the leading digit: 2 for 0.04, and −1 for 70
+    return 10.0**-decimals
+
+
 def tabulate_coefficients(estimates: Estimates, notes: tuple[str, ...]) -> Table:
     """Return every coefficient per unit and on the scale of the link, with the intercept."""
     head: tuple[str, ...] = ("Term", "Coefficient", "Standard error", CI, "p")
@@ -219,16 +228,16 @@ def tabulate_coefficients(estimates: Estimates, notes: tuple[str, ...]) -> Table
 def _format_coefficient(row: Coefficient) -> tuple[str, ...]:
     """Return the cells for the estimate, the standard error, the interval, the p-value and the ratio."""
 
-    def write(value: float | None) -> str:
+    def format_cell(value: float | None) -> str:
         if value is None:
             return NOT_GIVEN
         return format_significant(value, 4)
 
     if row.low is None:
-        return write(row.estimate), NOT_GIVEN, WITHHELD, NOT_GIVEN, NOT_GIVEN
+        return format_cell(row.estimate), NOT_GIVEN, WITHHELD, NOT_GIVEN, NOT_GIVEN
     p_value = NOT_GIVEN if row.p_value is None else format_p(row.p_value)
     ratio = NOT_GIVEN
     if row.ratio is not None:
-        ratio = f"{write(row.ratio)} ({write(row.ratio_low)} to {write(row.ratio_high)})"
-    interval = f"{write(row.low)} to {write(row.high)}"
-    return write(row.estimate), write(row.standard_error), interval, p_value, ratio
+        ratio = f"{format_cell(row.ratio)} ({format_cell(row.ratio_low)} to {format_cell(row.ratio_high)})"
+    interval = f"{format_cell(row.low)} to {format_cell(row.high)}"
+    return format_cell(row.estimate), format_cell(row.standard_error), interval, p_value, ratio

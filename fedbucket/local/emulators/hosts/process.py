@@ -61,7 +61,7 @@ class Process:
 
     @property
     def exit_status(self) -> int | None:
-        """The exit status of a process that has ended by itself; None if it is running, or was killed here."""
+        """The exit status of a process that has ended; None while it runs, before `start` and after `kill`."""
         if self._process is not None:
             return self._process.poll()
         return None

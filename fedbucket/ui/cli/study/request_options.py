@@ -190,5 +190,7 @@ def _make_type(option: Option) -> Any:
         return click.Choice(option.choices)
     if (option.at_least, option.above, option.below) == (None, None, None):
         return option.type
-    lowest = option.at_least if option.above is None else option.above
-    return click.FloatRange(lowest, option.below, min_open=option.above is not None, max_open=option.below is not None)
+    has_maximum = option.below is not None
+    if option.above is not None:
+        return click.FloatRange(option.above, option.below, min_open=True, max_open=has_maximum)
+    return click.FloatRange(option.at_least, option.below, max_open=has_maximum)
