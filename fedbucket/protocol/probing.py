@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 Trigger = Literal["event", "timer"]
 _HOUR = 3600.0
-# Seconds for all permission tests. A call by the timer needs the rest of its time to find and do missed work.
+# Seconds for all permission tests. They must leave a timer-triggered function time to catch up on missed events.
 _TIME_LIMIT = 60.0
 _FIX_NETWORK = "check the network path to this bucket, and rerun: its permissions could not be tested"
 _FIX_BUCKETS = (

@@ -17,7 +17,7 @@ from fedbucket.protocol.settings.tables.models import NEWEST_SOLVER
 __all__ = ["CalibrationBin", "Estimate", "Evaluation", "list_notices", "list_warnings", "read_evaluation"]
 
 _TOO_FEW_HELD_OUT = "too few held-out rows to evaluate the model under this noise"
-_USEFUL_MARGIN = 0.2  # the gain in AUC or r² over a constant prediction from which a model is useful
+_USEFUL_MARGIN = 0.2  # a model counts as useful if its AUC or r² exceeds that of a constant prediction by this much
 _IMPRECISE_EVALUATION = Notice(
     "imprecise-evaluation",
     "The evaluation is too imprecise to tell this model from a constant, or from a good one.",
@@ -65,6 +65,7 @@ def list_warnings(table: Table, state: State) -> list[str]:
 
 
 def _warn_of_convergence(table: Table, state: State) -> list[Notice]:
+    """Warn if the training loss has risen, or if the last step was still large."""
     increase = find_loss_increase(state)
     if increase is not None:
         earlier_loss, last_loss = increase

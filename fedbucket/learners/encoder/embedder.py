@@ -33,7 +33,7 @@ REPORTED_ROWS = 500  # progress is logged each time that this many new embedding
 
 
 def find_unreadable(encoder: Encoder, cells: Sequence[str], base: Path | RemoteImages) -> dict[str, str]:
-    """Map each cell that cannot be embedded to the reason. This decodes every image, but needs no encoder."""
+    """Map each cell that cannot be embedded to the reason. This decodes every image, but loads no network."""
     if encoder.reads == "image":
         require_pillow()
     reasons = {}
@@ -134,14 +134,16 @@ class Embedder:
         if stamp is not None and not isinstance(base, Path):  # an image from a bucket
             return self.add_downloaded(stamp, content), True
 
-        # The content may be cached without this stamp. A text has no stamp, so its digest serves as one.
+        # The same content may already be cached under another stamp, so look it up by its digest.
         digest = _digest_content(content)
+        if stamp is None:  # as for a text
+            stamp = digest
         cached = self._cache.get(digest)
         if cached is not None:
-            self._cache.remember(stamp or digest, cached)
+            self._cache.remember(stamp, cached)
             return cached, False
         embedding = self._compute(content)
-        self._cache.add(digest, stamp or digest, embedding)
+        self._cache.add(digest, stamp, embedding)
         return embedding, True
 
     def _compute(self, content: bytes) -> NDArray[np.float32]:

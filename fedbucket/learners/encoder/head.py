@@ -18,7 +18,7 @@ from fedbucket.tables.rows.columns import Columns, Parsed
 from fedbucket.tables.rows.encoding import Floats
 
 INTERCEPT = 0.1  # the value of the constant feature, whose weights act as the intercepts
-_MAX_LOG_SCALE = 5
+_MAX_LOG_SCALE = 5  # keeps `Head.scale` between e⁻⁵ and e⁵
 
 
 def encoder_of(table: Table) -> Encoder:

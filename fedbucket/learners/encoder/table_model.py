@@ -76,7 +76,7 @@ class EncoderTableModel(TableModel):
         embeddings = embedder.embed(cells.tolist(), self.image_folder)
         outputs = self.predictor.outputs({encoder.column: embeddings})
 
-        unscored = cells[np.isnan(outputs[:, 0])].tolist()
+        unscored = cells[_is_unscored(outputs)].tolist()
         reasons = find_unreadable(encoder, unscored, self.image_folder)
         check.add(block, {encoder.column: cells})
         descriptions = []
@@ -87,7 +87,12 @@ class EncoderTableModel(TableModel):
         return self.order_outputs(outputs)
 
     def decide(self, outputs: Floats) -> NDArray[Any]:
-        return np.where(np.isnan(outputs[:, 0]), "", super().decide(outputs))  # a row without outputs gets no class
+        return np.where(_is_unscored(outputs), "", super().decide(outputs))
+
+
+def _is_unscored(outputs: Floats) -> NDArray[np.bool_]:
+    """Mark the rows without an embedding. All their probabilities are NaN, so only the first is checked."""
+    return np.asarray(np.isnan(outputs[:, 0]))
 
 
 def load_head(file: TableModelFile, source: str) -> EncoderTableModel:

@@ -135,11 +135,10 @@ class RoundTrainer:
                 own_model=own_model,
             )
             if self._ranks is not None:
-                sha256 = digest_rows(inputs, targets)
-                setup = describe_setup(task, module, micro_batch, sha256)
-                examples = replace(
-                    examples, distribute_sums=partial(DividedSums, self._ranks, module, setup), sha256=sha256
-                )
+                rows_digest = digest_rows(inputs, targets)
+                setup = describe_setup(task, module, micro_batch, rows_digest)
+                distribute_sums = partial(DividedSums, self._ranks, module, setup)
+                examples = replace(examples, distribute_sums=distribute_sums, sha256=rows_digest)
             return train_privately(mechanism, module, examples)
 
     def _train_whole_update(

@@ -53,7 +53,8 @@ class InputCheck:
         self._excluded_rows += rows - int(meets_criteria(self._table, parsed, rows).sum())
         for name, column in self._table.features.items():
             if isinstance(column, Category):
-                unusable_rows = np.flatnonzero(parsed[name] == len(column.levels))  # the index of "none of the levels"
+                unlisted_index = len(column.levels)  # a cell that matches no level is parsed as this index
+                unusable_rows = np.flatnonzero(parsed[name] == unlisted_index)
             else:
                 unusable_rows = np.flatnonzero(np.isnan(parsed[name]))
                 is_later = self._find_later_dates(name, parsed[name])

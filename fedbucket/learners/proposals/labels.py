@@ -62,7 +62,7 @@ def _check_unit(name: str, column: dict[str, Any], unit: str) -> None:
 def describe_changed_units(before: Table, after: Table) -> dict[str, str]:
     """Return a remark on each column whose unit has changed.
 
-    This happens, for example, if a validation study gives a column another unit than the model that it validates.
+    This happens, for example, if a validation study and the model that it validates state different units.
     """
     remarks = {}
     for name, column in before.columns.items():

@@ -19,7 +19,7 @@ PERSONALIZED_NOTE = (
 
 
 def worst_first(clients: Sequence[ClientResult], metric: str) -> list[ClientResult]:
-    """Sort the clients by their gain over their local-only models, smallest first."""
+    """Sort the clients by their gain over their local-only models, smallest first. Unmeasured clients come last."""
     gains = gains_of(clients, metric)
     by_name = sorted(clients, key=lambda entry: entry.client)
     measured = [entry for entry in by_name if entry.client in gains]
@@ -39,6 +39,12 @@ def _count_significant_losses(losses: Sequence[Gain]) -> int:
     return sum(1 for gain in losses if gain.high is not None and gain.high < 0)
 
 
+def _format_significant_count(significant_count: int) -> str:
+    """Return a remark such as " (two of them significantly)"."""
+    how_many = count(significant_count, singular="of them", plural="of them")
+    return f" ({how_many} significantly)"
+
+
 def describe_worse_off_clients(clients: Sequence[ClientResult], metric: str) -> str:
     """Describe which clients do better with a local-only model, before and after personalisation.
 
@@ -48,13 +54,18 @@ def describe_worse_off_clients(clients: Sequence[ClientResult], metric: str) -> 
     gains = [entry.personalized_gains[metric] for entry in clients if metric in entry.personalized_gains]
     if not federated_text or not gains:
         return federated_text
+    uncapitalized_text = federated_text[0].lower() + federated_text[1:]
+    return f"Without personalisation, {uncapitalized_text} {_describe_personalized(clients, gains, metric)}"
 
+
+def _describe_personalized(clients: Sequence[ClientResult], gains: Sequence[Gain], metric: str) -> str:
+    """Return a sentence on the `gains` of the personalised models: how many are losses, and their mean."""
     losses = [gain for gain in gains if gain.gain < 0]
     is_tested = any(loss.high is not None for loss in losses)
     significant_count = _count_significant_losses(losses)
     significance = ""
     if significant_count:
-        significance = f" ({count(significant_count, singular='of them', plural='of them')} significantly)"
+        significance = _format_significant_count(significant_count)
     elif is_tested:
         significance = " (not significantly)"
     if losses:
@@ -70,9 +81,7 @@ def describe_worse_off_clients(clients: Sequence[ClientResult], metric: str) -> 
         baseline = "the better local model"
     else:
         baseline = "local-only"
-    uncapitalized_text = federated_text[0].lower() + federated_text[1:]
     return (
-        f"Without personalisation, {uncapitalized_text} "
         f"With personalisation{among}, {sites_do} better local-only{significance}, "
         f"and the unweighted mean gain over {baseline} is {mean_gain}."
     )
@@ -101,13 +110,14 @@ def _describe_losers(gains: Mapping[str, Gain], metric: str) -> str:
     elif significant_count == len(losers):
         significance = " (significantly)"
     elif significant_count:
-        significance = f" ({count(significant_count, singular='of them', plural='of them')} significantly)"
+        significance = _format_significant_count(significant_count)
     else:
         significance = " (not significantly)"
 
     labels = []
     for client in losers:
-        without_interval, _, _ = format_gain(metric, gains[client]).partition(" (")
+        with_interval = format_gain(metric, gains[client])  # such as "−2.7 (−4.1 to −1.3)"
+        without_interval, _, _ = with_interval.partition(" (")
         labels.append(f"{client} ({without_interval})")
     sites_do = capitalize_first(count(len(losers), "site does", "sites do"))
     return f"{sites_do} better with a local-only model{significance}: {join_first_few(labels)}. {conclusion}"

@@ -184,7 +184,10 @@ class SumKind(ModelKind):
         return self.purposes.get(round_kind, f"for {round_kind}")
 
     def forecast(self, event_rate: float | None = None) -> Forecast:
-        """Forecast the precision if the share `event_rate` of the rows has the outcome; None assumes a typical rate."""
+        """Forecast the precision if the share `event_rate` of the rows has the outcome; None assumes a typical rate.
+
+        By default, the forecast is empty.
+        """
         return Forecast()
 
     def is_fitted(self, store: Store, round_: int) -> bool:
@@ -199,8 +202,8 @@ class SumKind(ModelKind):
         model = self.load(file, self._name_in_errors)
         if not model.is_fitted:
             return model.results
-        held_out = getattr(model.evaluation, "row_count", None)
-        known_counts = {"held_out": held_out} if held_out else {}
+        held_out_count = getattr(model.evaluation, "row_count", None)
+        known_counts = {"held_out": held_out_count} if held_out_count else {}
         flow = self.describe_rows(store, round_, file.state, known_counts)
         results = model.results
         tables = [*results.get("tables", ()), *flow["tables"]]
@@ -305,7 +308,8 @@ class SumKind(ModelKind):
         study = StudyParameters(self.table, self.settings.rounds, rows=max(len(rows), 1), noise_sd=0.0)
         learner = self.make_learner(study)
         unweighted = Columns(rows.values, np.ones(len(rows)))
-        state = run_in_memory(learner, Split(training=unweighted, held_out=rows.take(slice(0))))
+        no_rows = rows.take(slice(0))
+        state = run_in_memory(learner, Split(training=unweighted, held_out=no_rows))
         return self.read_predictor(self.table, state)
 
     def mark_rows(self, rows: Columns, client: str) -> Columns:

@@ -14,7 +14,7 @@ from fedbucket.learners.results.pooling import Pooled, Scale, pool
 from fedbucket.learners.results.stored_tables import Cell, ResultTable
 from fedbucket.learners.validation.outcomes import RESULT_DEPENDENT_REASONS, Figure, Findings, PredictionGroup
 from fedbucket.protocol.notices import Notice
-from fedbucket.wording import series
+from fedbucket.wording import capitalize_first, series
 
 _LABELS = {
     "auc": "AUC",
@@ -58,11 +58,11 @@ class ValidationResults:
 
     def list_warnings(self) -> Iterator[Notice]:
         """Warn of each site with many unfamiliar inputs. If no single site has many, check all rows together."""
-        # Each key is the phrase that names the place in the warning, such as " at north". It is empty for all rows.
-        shares_by_place = _find_often_unfamiliar({f" at {site}": findings for site, findings in self.sites.items()})
-        if not shares_by_place:
-            shares_by_place = _find_often_unfamiliar({"": self.overall})
-        for place, share in shares_by_place.items():
+        shares = _find_often_unfamiliar(self.sites)
+        if not shares:
+            shares = _find_often_unfamiliar({_ALL_ROWS: self.overall})
+        for part, share in shares.items():
+            place = "" if part == _ALL_ROWS else f" at {part}"
             yield Notice(
                 "unfamiliar-inputs",
                 f"About {100 * share.value:.0f} % of the {self.unit}{place} have an input that is missing, "
@@ -73,7 +73,9 @@ class ValidationResults:
 
     def to_fields(self) -> dict[str, Any]:
         """Return the fields `validation` and `tables`, which hold the same numbers."""
-        pooled = {name: self.summarise(name) for name in self.overall.figures if name in _POOLING_SCALES and self.sites}
+        pooled: dict[str, Pooled | None] = {}
+        if self.sites:
+            pooled = {name: self.summarise(name) for name in self.overall.figures if name in _POOLING_SCALES}
         fields = {
             "overall": _to_json(self.overall),
             "sites": {site: _to_json(findings) for site, findings in self.sites.items()},
@@ -145,7 +147,7 @@ class ValidationResults:
                 only_this_figure[site] = findings._replace(figures={name: findings.figures[name]})
 
         label = name_figure(name)
-        heading = label if name == "r2" else label[0].upper() + label[1:]  # the symbol r² stays lower case
+        heading = label if name == "r2" else capitalize_first(label)  # the symbol r² stays lower case
         return ResultTable(
             name=f"{name.replace('_', '-')}-by-site",
             title=f"{heading} by site",
@@ -195,6 +197,7 @@ class ValidationResults:
         """
         if any(reason in RESULT_DEPENDENT_REASONS for reason in self._list_missing(name).values()):
             return None
+        # If a figure's interval is far from symmetric, `poolable` holds an approximation to pool instead.
         figures = (findings.poolable.get(name, findings.figures[name]) for findings in self.sites.values() if findings)
         pooled = pool([figure for figure in figures if isinstance(figure, Estimate)], _POOLING_SCALES[name])
         if pooled is None:
@@ -218,7 +221,7 @@ def _cap_interval_at_one(pooled: Pooled) -> Pooled:
 def _extend_interval_down(pooled: Pooled, overall: Estimate) -> Pooled:
     """Extend the interval of the pooled ratio of observed to expected events to the lower end of `overall`.
 
-    The ratio is pooled on the log scale, where 0 has no value. Event counts near 0 are therefore increased before
+    The ratio is pooled on the log scale, where 0 is undefined. Event counts near 0 are therefore increased before
     pooling. If all sites have such counts, the pooled mean is too high.
     """
     low, high = pooled.mean.ends
@@ -230,11 +233,11 @@ def _extend_interval_down(pooled: Pooled, overall: Estimate) -> Pooled:
 def _find_often_unfamiliar(parts: Mapping[str, Findings | None]) -> dict[str, Estimate]:
     """Return the shares of rows with unfamiliar inputs that significantly exceed `MAX_UNFAMILIAR`."""
     shares = {}
-    for place, findings in parts.items():
+    for part, findings in parts.items():
         if findings and findings.unfamiliar:
             share_low, _ = findings.unfamiliar.ends
             if share_low > MAX_UNFAMILIAR:
-                shares[place] = findings.unfamiliar
+                shares[part] = findings.unfamiliar
     return shares
 
 

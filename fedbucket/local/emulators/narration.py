@@ -25,7 +25,7 @@ class Narrator:
     def __init__(self, parent: Store, settings: FederationSettings) -> None:
         self._parent = parent
         self._settings = settings
-        self._counts: Counter[tuple[str, int]] = Counter()
+        self._counts: Counter[tuple[str, int]] = Counter()  # by kind of event and round
         self._answers: set[keys.Answer] = set()
         self._open_round = 0
 
@@ -118,7 +118,7 @@ class LogFollower:
 
     def __init__(self, logs: Path) -> None:
         self._logs = logs
-        self._offsets: Counter[Path] = Counter()
+        self._offsets: Counter[Path] = Counter()  # the bytes of each log that have been read
         self._reported_lines: set[str] = set()
 
     def read_new(self) -> Iterator[tuple[bool, str]]:

@@ -26,8 +26,8 @@ def format_promised_epsilon(settings: FederationSettings) -> str | None:
     guarantee = settings.guarantee
     if guarantee is None:
         return None
-    fallback = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
-    return f"ε = {guarantee.epsilon:g} ({guarantee.in_words}){fallback}"
+    fallback_clause = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
+    return f"ε = {guarantee.epsilon:g} ({guarantee.in_words}){fallback_clause}"
 
 
 def epsilon_if_masks_fail(settings: FederationSettings) -> float | None:

@@ -244,13 +244,13 @@ class ClientSettings(Document):
 
     @model_validator(mode="after")
     def _check_agreements(self) -> Self:
-        names = Counter(agreement.federation for agreement in self.agreement)
-        duplicates = [name for name, count in names.items() if count > 1]
+        agreement_counts = Counter(agreement.federation for agreement in self.agreement)
+        duplicates = [name for name, count in agreement_counts.items() if count > 1]
         if duplicates:
             raise ValueError(f"agreement: expected one per study, got several for {', '.join(duplicates)}")
         if len({membership.name for membership in self.consortium}) < len(self.consortium):
             raise ValueError("consortium: expected every name once")
-        studies = [name for name in names if consortium_of(name)]
+        studies = [name for name in agreement_counts if consortium_of(name)]
         if studies:
             raise ValueError(f"agreement: {studies[0]} is a study of a consortium: use `fedbucket approve` instead")
         return self

@@ -252,7 +252,7 @@ class FederationSettings(Message):
 
     @classmethod
     def from_bytes(cls, data: bytes, source: str) -> Self:
-        """Parse federation.json, and keep the digest of its bytes; raises InvalidDocument."""
+        """Parse federation.json, and keep its bytes as `published`; raises InvalidDocument."""
         settings = super().from_bytes(data, source)
         settings._published = data
         return settings

@@ -69,7 +69,7 @@ class FileFormat(Document):
 
     @field_validator("thousands")
     @classmethod
-    def _check_marks(cls, mark: str | None, info: ValidationInfo) -> str | None:
+    def _check_thousands_mark(cls, mark: str | None, info: ValidationInfo) -> str | None:
         if mark is not None and mark == info.data.get("decimal"):
             raise ValueError("expected a mark that differs from the decimal mark")
         return mark

@@ -18,11 +18,15 @@ from fedbucket.reports.figures.plots import draw_figure
 from fedbucket.reports.figures.svg import Chart, canvas, tag, text
 from fedbucket.reports.render.text import plain_text
 
+_CHARTS_PER_ROW = 2
+_WIDE_PLOT = 520  # px, for a figure with a single plot
+_NARROW_PLOT = 300  # px
 _MARGIN = 16  # px
 _LINE_HEIGHT = 18  # px
 _TITLE_LETTER_WIDTH = 7  # px
 _TITLE_BASELINE = 12  # px from the top of a title's line
 # The flow diagram, in px. An arrow leads down from each stage's box, and a side box counts the rows that drop out.
+_FLOW_WIDTH = 600
 _STAGE_HEIGHT = 48
 _LABEL_BASELINE = 20  # from the top of a stage's box
 _COUNT_BASELINE = 38
@@ -85,17 +89,17 @@ def list_files(result: StudyResult, with_details: bool = True) -> Iterator[tuple
         if content is not None:
             yield f"{exhibit.name}.svg", exhibit.caption, content
     if result.flow is not None:
-        diagram = _compose(result.flow.title, [("", _draw_flow(result.flow))], plot_width=600)
+        diagram = _compose(result.flow.title, [("", _draw_flow(result.flow))], plot_width=_FLOW_WIDTH)
         yield "flow.svg", result.flow.title, diagram
 
 
 def draw_exhibit(exhibit: Exhibit) -> str | None:
     """Return a figure or a forest plot as the text of an SVG file; None for a plain table."""
     if isinstance(exhibit, Figure):
-        plot_width = 520 if len(exhibit.plots) == 1 else 300
+        plot_width = _WIDE_PLOT if len(exhibit.plots) == 1 else _NARROW_PLOT
         return _compose(exhibit.caption, draw_figure(exhibit), plot_width)
     if exhibit.is_forest:
-        return _compose(exhibit.caption, [("", ForestPlot(exhibit).draw_whole())], plot_width=300)
+        return _compose(exhibit.caption, [("", ForestPlot(exhibit).draw_whole())], plot_width=_NARROW_PLOT)
     return None
 
 
@@ -110,8 +114,8 @@ def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int)
     top = _MARGIN
     if len(charts) == 1:  # the caption serves as the chart's title
         charts = [("", chart) for _, chart in charts]
-    for start in range(0, len(charts), 2):
-        row = charts[start : start + 2]
+    for start in range(0, len(charts), _CHARTS_PER_ROW):
+        row = charts[start : start + _CHARTS_PER_ROW]
         titles = [wrap(plain_text(title), column_width // _TITLE_LETTER_WIDTH) for title, _ in row]
         title_height = _LINE_HEIGHT * max(map(len, titles))
         plot_top = top + title_height + max(chart.top for _, chart in row)
@@ -121,7 +125,7 @@ def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int)
             _add_title(root, titles[column], x, top)
             heights.append(_add_chart(root, chart, x + left, plot_top, plot_width))
         top = plot_top + max(heights) + _MARGIN
-    width = _MARGIN + column_width * min(len(charts), 2)
+    width = _MARGIN + column_width * min(len(charts), _CHARTS_PER_ROW)
     root.attrib |= {"width": str(width), "height": str(top), "viewBox": f"0 0 {width} {top}"}
     return f'<?xml version="1.0" encoding="UTF-8"?>\n{tostring(root, encoding="unicode")}\n'
 
@@ -193,26 +197,34 @@ def _draw_flow(flow: Flow) -> Chart:
         parts.append(text(stage.label, x=_TEXT_INDENT, y=y + _LABEL_BASELINE))
         parts.append(text(stage.count, x=_TEXT_INDENT, y=y + _COUNT_BASELINE, class_="strong"))
         y += _STAGE_HEIGHT
-        if number == len(flow.stages):
-            break
-
-        reasons = []
-        for reason, count in stage.exclusions:
-            reasons += wrap(f"{reason}: {count}", _REASON_LENGTH)
-        arrow_length = _LINE_HEIGHT * len(reasons) + _SHORTEST_ARROW
-        tip = y + arrow_length
-        head_top = tip - _ARROWHEAD_LENGTH
-        head_left = _ARROW_X - _ARROWHEAD_HALF_WIDTH
-        head_right = _ARROW_X + _ARROWHEAD_HALF_WIDTH
-        parts.append(tag("line", x1=_ARROW_X, x2=_ARROW_X, y1=y, y2=tip, class_="box"))
-        parts.append(tag("polygon", points=f"{head_left},{head_top} {head_right},{head_top} {_ARROW_X},{tip}"))
-        if stage.exclusions:
-            middle = y + arrow_length / 2
-            box_height = arrow_length - 2 * _SIDE_BOX_MARGIN
-            box_top = y + _SIDE_BOX_MARGIN
-            parts.append(tag("line", x1=_ARROW_X, x2=_SIDE_BOX_X, y1=middle, y2=middle, class_="box"))
-            parts.append(tag("rect", x=_SIDE_BOX_X, y=box_top, width=_SIDE_BOX_WIDTH, height=box_height, class_="box"))
-        for line, reason in enumerate(reasons):
-            parts.append(text(reason, x=_SIDE_BOX_X + _TEXT_INDENT, y=y + _REASON_BASELINE + _LINE_HEIGHT * line))
-        y = tip
+        if number < len(flow.stages):
+            reasons = []
+            for reason, count in stage.exclusions:
+                reasons += wrap(f"{reason}: {count}", _REASON_LENGTH)
+            arrow_length = _LINE_HEIGHT * len(reasons) + _SHORTEST_ARROW
+            parts += _draw_arrow(y, arrow_length)
+            if reasons:
+                parts += _draw_side_box(reasons, y, arrow_length)
+            y += arrow_length
     return Chart(canvas(flow.title, "A flow diagram with its counts.", y, parts), left=0, right=0)
+
+
+def _draw_arrow(top: int, length: int) -> Iterator[Markup]:
+    """Draw the arrow that leads down to the next stage."""
+    tip = top + length
+    head_top = tip - _ARROWHEAD_LENGTH
+    head_left = _ARROW_X - _ARROWHEAD_HALF_WIDTH
+    head_right = _ARROW_X + _ARROWHEAD_HALF_WIDTH
+    yield tag("line", x1=_ARROW_X, x2=_ARROW_X, y1=top, y2=tip, class_="box")
+    yield tag("polygon", points=f"{head_left},{head_top} {head_right},{head_top} {_ARROW_X},{tip}")
+
+
+def _draw_side_box(lines: Sequence[str], arrow_top: int, arrow_length: int) -> Iterator[Markup]:
+    """Draw a box with `lines` of text, connected to the middle of an arrow."""
+    middle = arrow_top + arrow_length / 2
+    box_height = arrow_length - 2 * _SIDE_BOX_MARGIN
+    box_top = arrow_top + _SIDE_BOX_MARGIN
+    yield tag("line", x1=_ARROW_X, x2=_SIDE_BOX_X, y1=middle, y2=middle, class_="box")
+    yield tag("rect", x=_SIDE_BOX_X, y=box_top, width=_SIDE_BOX_WIDTH, height=box_height, class_="box")
+    for number, line in enumerate(lines):
+        yield text(line, x=_SIDE_BOX_X + _TEXT_INDENT, y=arrow_top + _REASON_BASELINE + _LINE_HEIGHT * number)

@@ -88,7 +88,16 @@ def _create_document(title: str, is_wide: bool) -> WordDocument:
     return document
 
 
+def _measure_text_area(document: WordDocument) -> tuple[int, int]:
+    """Return a page's width and height within its margins, in EMU (Word's unit of length)."""
+    (section,) = document.sections
+    assert section.page_width is not None, "`_create_document` sets it"
+    assert section.page_height is not None, "`_create_document` sets it"
+    return section.page_width - 2 * _MARGIN, section.page_height - 2 * _MARGIN
+
+
 def _add_table(document: WordDocument, table: Table, number: int) -> None:
+    """Add a table with its caption and notes. A wide table is split into parts that each repeat the labels."""
     value_columns = len(table.head) - 1  # the first column holds the rows' labels
     for start in range(0, max(value_columns, 1), _MAX_VALUE_COLUMNS):
         caption = f"Table {number}. {table.caption}"
@@ -106,9 +115,8 @@ def _add_figures(document: WordDocument, result: StudyResult) -> None:
         return
     from fedbucket.reports.render.word_figures import add_picture
 
-    (section,) = document.sections
-    max_width = (section.page_width or 0) - 2 * _MARGIN
-    max_height = (section.page_height or 0) - 2 * _MARGIN - _CAPTION_HEIGHT
+    max_width, text_height = _measure_text_area(document)
+    max_height = text_height - _CAPTION_HEIGHT
     notes = {f"{exhibit.name}.svg": exhibit.notes for exhibit in result.exhibits if isinstance(exhibit, Figure)}
     for number, (name, caption, svg) in enumerate(list_files(result, with_details=False), start=1):
         document.add_paragraph(plain_text(f"Figure {number}. {caption}"), "Caption")
@@ -137,8 +145,7 @@ def _add_grid(document: WordDocument, table: Table, columns: slice) -> None:
 
 def _set_column_widths(document: WordDocument, grid: Grid, row_texts: Sequence[Sequence[str]]) -> None:
     """Divide the page's width among the columns of `grid`, given the text of each row's cells."""
-    (section,) = document.sections
-    available = (section.page_width or 0) - 2 * _MARGIN
+    available, _ = _measure_text_area(document)
     cells_by_column = list(zip_longest(*row_texts, fillvalue=""))
     column_texts = ["\n".join(cells) for cells in cells_by_column[: len(grid.columns)]]
     for column, width in zip(grid.columns, _share_width(column_texts, available), strict=True):
@@ -192,7 +199,7 @@ def _share_width(columns: Sequence[str], available: int) -> list[int]:
         shares.append(max(excess, 0) + 1)  # at least 1, so that the total is never zero
 
     spare = available - sum(minimums)
-    if spare < 0:
+    if spare < 0:  # the page is too narrow, so all columns shrink by the same factor
         return [available * width // sum(minimums) for width in minimums]
     return [width + spare * share // sum(shares) for width, share in zip(minimums, shares, strict=True)]
 

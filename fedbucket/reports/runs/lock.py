@@ -44,7 +44,7 @@ def lock_run(run: RunFolder) -> Iterator[None]:
 
 
 def is_interrupted(run: RunFolder) -> bool:
-    """Return whether the run was started, but no process holds its lock now."""
+    """Return whether the run was started, but no process holds its lock now. It may have finished."""
     try:
         with (run.path / _LOCK_FILE).open() as file:
             flock(file, LOCK_SH | LOCK_NB)  # held until the file is closed; shared, so that others can check too

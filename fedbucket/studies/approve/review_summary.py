@@ -30,11 +30,11 @@ LEAVES = "Leaves us"
 COSTS = "Costs"
 FIT = "Data fit"
 
-_PURPOSE_WORDS = 16  # a longer purpose is cut
-_NAME_WORDS = 6  # a longer name of the coordinator is cut
-_NAMED_COLUMNS = 30  # the most columns that one list names
-_WITHOUT_DP = ("no-privacy", "reconstruction")  # the notice codes of a study without differential privacy
-_SITE_EFFECTS = ("site-effects", "noised-site-effects")  # the notice codes of a model that shows each site's outcomes
+_MAX_PURPOSE_WORDS = 16  # a longer purpose is cut
+_MAX_NAME_WORDS = 6  # a longer name of the coordinator is cut
+_MAX_NAMED_COLUMNS = 30  # the most columns that one list names
+_NO_DP_CODES = ("no-privacy", "reconstruction")  # notices of a study without differential privacy
+_SITE_EFFECT_CODES = ("site-effects", "noised-site-effects")  # notices of a model that shows each site's outcomes
 _LETTERS_PER_WORD = 12  # turns a limit on words into one on characters, so that text without spaces is cut too
 
 
@@ -74,7 +74,7 @@ class ReviewSummary:
     def danger(self) -> Notice | None:
         """The notice of a study without differential privacy, which comes before all else."""
         for notice in self.notices:
-            if notice.code in _WITHOUT_DP:
+            if notice.code in _NO_DP_CODES:
                 return notice
         return None
 
@@ -92,10 +92,10 @@ def summarize_study(settings: FederationSettings, notices: Sequence[Notice] | No
     assert study is not None, "only a study is reviewed"
     coordinator = study.coordinator
     if coordinator:
-        coordinator = f"“{shorten(coordinator, _NAME_WORDS)}”"
+        coordinator = f"“{shorten(coordinator, _MAX_NAME_WORDS)}”"
     return ReviewSummary(
         kind=name_kind(settings),
-        purpose=f"“{shorten(study.purpose, _PURPOSE_WORDS)}”",
+        purpose=f"“{shorten(study.purpose, _MAX_PURPOSE_WORDS)}”",
         coordinator=coordinator,
         notices=without_repeats([*notices, *warn_of_custom_code(settings)]),
         facts={
@@ -124,7 +124,7 @@ def name_kind(settings: FederationSettings) -> str:
 
 
 def shorten(text: str, most_words: int) -> str:
-    """Return a text on one line, cut with an ellipsis after `most_words` words."""
+    """Return a text on one line, cut with an ellipsis after `most_words` words, or sooner if they are long."""
     words = text.split()
     most_letters = most_words * _LETTERS_PER_WORD
     line = " ".join(words[:most_words])
@@ -152,7 +152,7 @@ def _name_columns(table: Table) -> Iterator[str]:
         roles = {"Inputs": table.inputs, "Also read": sorted(others)}
     for role, names in roles.items():
         if names:
-            yield f"{role}: {join_first_few([repr(name) for name in names], _NAMED_COLUMNS)}."
+            yield f"{role}: {join_first_few([repr(name) for name in names], _MAX_NAMED_COLUMNS)}."
     if table.person is not None:
         yield f"Person column: {table.person!r}."
 
@@ -184,7 +184,7 @@ def _describe_updates(settings: FederationSettings) -> SummaryLine:
 def _describe_visible_updates(settings: FederationSettings) -> str:
     if settings.secure_aggregation is None:
         return "ours separately"
-    if any(notice.code in _SITE_EFFECTS for notice in kind_of(settings).describe().notices):
+    if any(notice.code in _SITE_EFFECT_CODES for notice in kind_of(settings).describe().notices):
         return "their total over members, which shows our own outcome rate"
     return "only their total over members"
 
@@ -231,10 +231,10 @@ def _describe_cost(review: Review, payment: Payment, guarantee_text: str) -> Sum
         key = f"The total rises to ε = {format_spent(cost.after)}"
         return SummaryLine(key, f" from {format_spent(cost.committed)}; {budget} is {payment.budget.epsilon:g}.", notes)
     if cost.after > payment.budget.epsilon:
-        left = "more than is left"
+        remainder_text = "more than is left"
     else:
-        left = f"leaving {format_left(cost.share_after)}"
-    return SummaryLine(f"{format_percent(cost.share)} of {budget}", f", {left}.", notes)
+        remainder_text = f"leaving {format_left(cost.share_after)}"
+    return SummaryLine(f"{format_percent(cost.share)} of {budget}", f", {remainder_text}.", notes)
 
 
 def _list_caveats(balance: Balance) -> Iterator[str]:
@@ -248,7 +248,10 @@ def _list_caveats(balance: Balance) -> Iterator[str]:
 
 
 def _describe_fit(review: Review) -> SummaryLine:
-    """Return the line on whether the member's data fit the study, or why they were not checked."""
+    """Return the line on whether the member's data fit the study, or why they were not checked.
+
+    The line follows the heading "Data fit", so "they" and "them" in it refer to the data.
+    """
     checks = review.checks
     assert checks is not None, "the caller has checked that"
     if review.settings.is_external:

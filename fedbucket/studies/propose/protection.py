@@ -20,8 +20,8 @@ _ROUNDING_TOLERANCE = 1e-6
 def list_weakenings(earlier: FederationSettings, derived: FederationSettings) -> list[str]:
     """Return one line for each way in which `derived` protects a client's data less than `earlier`.
 
-    A larger ε does not count if the new kind of study has a larger default ε, and ε is within it. For example, a
-    model needs a larger ε than the cohort count that preceded it.
+    A larger ε does not count if the new kind of study has a larger default ε, and ε is at most that default. For
+    example, a model needs a larger ε than the cohort count that preceded it.
     """
     comparable = _align_epsilon(earlier, derived)
     lines = [*_describe_weaker_masks(earlier, derived), *_describe_weaker_fallback(earlier, comparable, derived)]
@@ -70,14 +70,14 @@ def _reveals_sites(earlier: FederationSettings, derived: FederationSettings) -> 
     may_reveal_sites = derived.secure_aggregation and _has_site_effects(derived) and not _has_site_effects(earlier)
     if not may_reveal_sites:
         return False
-    table = earlier.table
-    if table is not None and table.per_site and table.model in REGRESSIONS:
+    old_table = earlier.table
+    if old_table is not None and old_table.per_site and old_table.model in REGRESSIONS:
         return False  # a per-site regression has already shown each site's whole fit
     if not derived.uses_dp:  # without DP, the site effects are exact
         return True
     # Private models have noised site effects by default. So these count as a weakening only if the earlier study was
     # a private model without them, and not if it was a report or had no differential privacy.
-    follows_report = table is not None and table.entry.is_report
+    follows_report = old_table is not None and old_table.entry.is_report
     return earlier.guarantee is not None and not follows_report
 
 

@@ -17,7 +17,8 @@ QUERY_KEY = "fedbucket.query_sha256"
 # The key, the field header 0x18, the length 0x40 (64 characters), and the digest.
 _PAIR = re.compile(re.escape(QUERY_KEY.encode()) + rb"\x18\x40([0-9a-f]{64})")
 _MAGIC = b"PAR1"
-_TRAILER_BYTES = 8  # bytes at the end of a file: the footer's length, and the magic number
+_LENGTH_BYTES = 4
+_TRAILER_BYTES = _LENGTH_BYTES + len(_MAGIC)  # a file ends with the footer's length and the magic number
 _MAX_CACHED = 100_000
 _digests: dict[tuple[str, str, str, int], str | None] = {}  # a cache, by bucket URL, key, version and size
 
@@ -65,11 +66,12 @@ def combine_digests(digests: set[str | None]) -> str | None:
 
 
 def _find_digest(read: Callable[[int, int], bytes], size: int) -> str | None:
+    """Search the footer of a file of `size` bytes. `read(offset, length)` returns a part of the file."""
     if size < _TRAILER_BYTES:
         return None
     trailer = read(size - _TRAILER_BYTES, _TRAILER_BYTES)
-    footer_length = int.from_bytes(trailer[:4], "little")
-    if trailer[4:] != _MAGIC or footer_length > size - _TRAILER_BYTES:
+    footer_length = int.from_bytes(trailer[:_LENGTH_BYTES], "little")
+    if not trailer.endswith(_MAGIC) or footer_length > size - _TRAILER_BYTES:
         return None
     footer = read(size - _TRAILER_BYTES - footer_length, footer_length)
     matches: list[bytes] = _PAIR.findall(footer)

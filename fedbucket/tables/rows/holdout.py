@@ -25,8 +25,8 @@ from numpy.typing import NDArray
 HELD_OUT = 5  # on average, one row in five is held out
 
 UInt64s = NDArray[np.uint64]
-_HASHED_ROWS = 16_384  # rows that are hashed at a time, so that they stay in the CPU cache
-_PACKED_ROWS = 2_048  # rows that are packed into messages at a time, for the same reason
+_HASH_BATCH_ROWS = 16_384  # rows that are hashed at a time, so that they stay in the CPU cache
+_PACK_BATCH_ROWS = 2_048  # rows that are packed into messages at a time, for the same reason
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # the increment of SplitMix64
 
 
@@ -78,8 +78,8 @@ class DuplicateCounter:
 
 def _pack_rows(columns: Sequence[NDArray[Any]], indices: UInt64s | None = None) -> Iterator[bytes]:
     """Yield each row as bytes: 8 little-endian bytes per cell, and 8 more for the row's entry in `indices`, if any."""
-    for start in range(0, len(columns[0]), _PACKED_ROWS):
-        part = slice(start, start + _PACKED_ROWS)
+    for start in range(0, len(columns[0]), _PACK_BATCH_ROWS):
+        part = slice(start, start + _PACK_BATCH_ROWS)
         words = [_bits(column[part]) for column in columns]
         if indices is not None:
             words.append(indices[part])
@@ -124,8 +124,8 @@ def hash_rows_by_key(columns: Sequence[NDArray[Any]], key: bytes) -> UInt64s:
 
 def _hash_rows(columns: Sequence[NDArray[Any]], seed: int = 0) -> UInt64s:
     hashes = np.full(len(columns[0]), seed, np.uint64)
-    for start in range(0, len(hashes), _HASHED_ROWS):
-        part = slice(start, start + _HASHED_ROWS)
+    for start in range(0, len(hashes), _HASH_BATCH_ROWS):
+        part = slice(start, start + _HASH_BATCH_ROWS)
         for column in columns:
             hashes[part] = _mix(hashes[part] ^ _bits(column[part]))
     return hashes

@@ -40,9 +40,10 @@ from fedbucket.tables.schema.value_counts import (
 ROW_NUMBER = "is an identifier: it counts the rows"
 MANY_CODES = "different values, more than a category has by default"
 _MAX_INTEGER_CLASSES = 10  # a target with at most this many distinct integers is a category
+_MAX_ROWS_PER_IDENTIFIER = 10  # with this many rows per value or more, a name alone does not make an identifier
 _DATE_EXAMPLES = 200  # distinct texts of each file on which a shared date format is tried
 
-# Repeats tell integer measurements from row numbers: measurements repeat by chance, and row numbers do not.
+# Repeats distinguish integer measurements from row numbers: measurements repeat by chance, and row numbers do not.
 # If chance would give at least this many repeats but a column has none (probability e⁻²⁰ or less), it numbers the rows.
 _UNLIKELY_REPEATS = 20
 _MAX_SPAN_PER_ROW = 100  # row numbers may have gaps, but their range is at most this multiple of the number of rows
@@ -89,7 +90,7 @@ def propose_target(file: Path, name: str, counts: ValueCounts, task: str | None 
             f"{file}: expected a target of numbers, or of at most {MAX_CLASSES} classes; {name!r} has {distinct:,} "
             "different texts: name another column",
         )
-    # The two largest classes define the study's question, so they are published with fewer persons than other levels.
+    # The two largest classes define the study's question, so `MIN_EVIDENCE` persons suffice to publish each of them.
     # `holders` counts the persons who have a value, and `common` lists the values that enough persons share.
     largest_classes = {text for text, _ in counts.words.most_common(2) if counts.holders(text) >= MIN_EVIDENCE}
     common = sorted({*counts.common(), *largest_classes} - {""})  # an empty cell is a missing value, and not a class
@@ -125,7 +126,7 @@ def propose_input(
     is_measured = are_measurements(counts.words) or is_measurement(name, counts, files)
     is_unnamed_first_column = name == default_column_name(1)  # typical of a data frame's exported index
     has_identifier_name = is_identifier_name(name) and not is_measured
-    has_many_values = distinct > counts.present / 10 and distinct > MIN_EVIDENCE
+    has_many_values = distinct > counts.present / _MAX_ROWS_PER_IDENTIFIER and distinct > MIN_EVIDENCE
     if has_many_values and (has_identifier_name or is_unnamed_first_column):
         return "is an identifier, by its name"
     if not is_measured and holds_identifiers(name, list(counts.words)):
@@ -230,6 +231,7 @@ def adapt_to_sums(column: dict[str, Any], counts: ValueCounts) -> dict[str, Any]
 
 
 def without_range(column: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of a column's settings without `range`."""
     return {name: value for name, value in column.items() if name != "range"}
 
 
@@ -271,9 +273,10 @@ def is_measurement(name: str, counts: ValueCounts, files: int) -> bool:
         return False
     if not find_number_range(counts):
         return False
-    rows = {text: count for text, count in counts.words.items() if not math.isnan(cell_to_number(text))}
-    values = [cell_to_number(text) for text in rows]
-    low, lower_quartile, upper_quartile, high = find_quantiles(values, list(rows.values()), [0.01, 0.25, 0.75, 0.99])
+    rows_by_text = {text: count for text, count in counts.words.items() if not math.isnan(cell_to_number(text))}
+    values = [cell_to_number(text) for text in rows_by_text]
+    row_counts = list(rows_by_text.values())
+    low, lower_quartile, upper_quartile, high = find_quantiles(values, row_counts, [0.01, 0.25, 0.75, 0.99])
     if COUNTED.search(name):
         return bool(high < _MIN_PHONE_NUMBER)  # a "cell number" may be a telephone number
     has_repeats = max(counts.words.values()) > files  # each file may number its rows from 1

@@ -172,7 +172,9 @@ class Commands(click.Group):
             summaries.update(commands)
         names = [name for name in self.list_commands(context) if name.startswith(incomplete)]
         words = [CompletionItem(name, help=summaries[self._prefix + name]) for name in names]
-        return words + click.Command.shell_complete(self, context, incomplete)
+        # `super()` would import the matching commands. The method of `click.Command` completes only the options.
+        options = click.Command.shell_complete(self, context, incomplete)
+        return words + options
 
 
 def load_command(name: str) -> click.Command:

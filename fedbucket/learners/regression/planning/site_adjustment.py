@@ -23,7 +23,7 @@ from fedbucket.tables.blocks.streaming import StoredRows
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-# A smaller eigenvalue of the terms' covariance, scaled by their variances over all sites, counts as 0.
+# An eigenvalue of the terms' covariance counts as 0 below this. Each term is scaled to variance 1 over all sites.
 _SINGULAR_EIGENVALUE = 1e-10
 _ALIASED_SHARE = 1e-6  # a term is aliased if its squared projection on the covariance's null space exceeds this
 _UNADJUSTED = "The model is not adjusted for site, so differences between sites can confound its estimates."
@@ -57,7 +57,7 @@ def find_inseparable_inputs(table: Table, sites: Sequence[StoredRows]) -> list[s
         )
 
     def scatter(group: Sequence[StoredRows]) -> Floats:
-        """Return Σ (x − mean)·(x − mean)ᵀ over the rows of a group of sites."""
+        """Return the scatter matrix, Σ (x − mean)·(x − mean)ᵀ, over the rows of a group of sites."""
         means = sum(term_sums_by_site[site] for site in group) / sum(rows_by_site[site] for site in group)
         centred = (design.matrix(state, chunk.values) - means for chunk in _read_chunks(design, group))
         return np.asarray(sum(matrix.T @ matrix for matrix in centred))
@@ -65,7 +65,7 @@ def find_inseparable_inputs(table: Table, sites: Sequence[StoredRows]) -> list[s
     pooled_scatter = scatter(list(rows_by_site))
     within_scatter = np.zeros_like(pooled_scatter)
     for site, row_count in rows_by_site.items():
-        if _has_varying_outcome(design, state, site, row_count):
+        if _is_informative(design, state, site, row_count):
             within_scatter += scatter([site])
 
     sums_of_squares = np.diag(pooled_scatter)
@@ -82,7 +82,7 @@ def _read_chunks(design: Design, sites: Sequence[StoredRows]) -> Iterator[Column
             yield from design.complete_rows(rows).chunks()
 
 
-def _has_varying_outcome(design: Design, state: State, site: StoredRows, row_count: int) -> bool:
+def _is_informative(design: Design, state: State, site: StoredRows, row_count: int) -> bool:
     """Return whether a site's rows carry information on the slopes.
 
     They do not if the site has no events or, in a logistic regression, only events. Its own intercept would then fit

@@ -51,11 +51,11 @@ def command(client: Path, yes: bool) -> None:
             click.echo(f"{name}: {len(releases)} removed")
 
 
-def _prune_working_files(path: Path, client: ClientSettings, state: PrunableStore, skip_confirmation: bool) -> None:
+def _prune_working_files(path: Path, settings: ClientSettings, state: PrunableStore, skip_confirmation: bool) -> None:
     """Delete the embeddings and checkpoints of each study in which the client no longer takes part."""
     for folder in list(state.folders()):
         for name, files in retention.list_working_files(state, folder).items():
-            if _is_running(path, client, name):
+            if _is_running(path, settings, name):
                 continue
             total_size = size(sum(info.size for info in files))
             click.echo(f"{name}: its embeddings and checkpoints ({total_size}) would be removed")
@@ -65,31 +65,31 @@ def _prune_working_files(path: Path, client: ClientSettings, state: PrunableStor
             click.echo(f"{name}: embeddings and checkpoints removed")
 
 
-def _is_running(path: Path, client: ClientSettings, name: str) -> bool:
+def _is_running(path: Path, settings: ClientSettings, name: str) -> bool:
     """Return whether the client may still answer a round of a federation."""
-    if client.membership_of(keys.consortium_of(name)) is not None:
+    if settings.membership_of(keys.consortium_of(name)) is not None:
         member = open_member(path)
         if has_ended(member, name):  # by the member's own records: it may have left the study
             return False
         return not is_known_to_be_over(member, name)  # by the study's state
-    if client.agreement_on(name) is None:
+    if settings.agreement_on(name) is None:
         return False
-    store = open_federation(client, name, str(path))
+    store = open_federation(settings, name, str(path))
     return not exists(store, str(keys.Finished(name)))
 
 
-def _list_federations(client: ClientSettings, source: str) -> Iterator[tuple[str, Store, str]]:
+def _list_federations(settings: ClientSettings, source: str) -> Iterator[tuple[str, Store, str]]:
     """Yield the name of each of the client's studies, the bucket with its models, and the name of its ledger.
 
     Args:
         source: the path of client.toml.
     """
-    for agreement in client.agreement:
-        yield agreement.federation, open_store(parent_url(agreement, source), client.identity), client.dataset
-    for name in list_own_studies(client):
-        store = open_federation(client, name, source)
+    for agreement in settings.agreement:
+        yield agreement.federation, open_store(parent_url(agreement, source), settings.identity), settings.dataset
+    for name in list_own_studies(settings):
+        store = open_federation(settings, name, source)
         bound_table = find_bound_table(open_member(Path(source)), name)
         if bound_table:
             yield name, store, bound_table.ledger
         else:
-            yield name, store, ledger_for(client, read_settings(store, name))
+            yield name, store, ledger_for(settings, read_settings(store, name))

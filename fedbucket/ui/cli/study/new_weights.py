@@ -76,7 +76,8 @@ def check_weight_options(context: click.Context) -> None:
         name = parameter.name or ""
         is_given = context.get_parameter_source(name) == click.core.ParameterSource.COMMANDLINE
         # click can report a variadic argument without values as given on the command line.
-        if not is_given or context.params[name] == () or name in _ALWAYS_ALLOWED:
+        is_empty = context.params.get(name) == ()
+        if not is_given or is_empty or name in _ALWAYS_ALLOWED:
             continue
         if has_weights and name not in _ONLY_WITH_WEIGHTS:
             raise click.UsageError(f"{parameter.get_error_hint(context)} cannot be combined with --weights")
