@@ -76,7 +76,8 @@ def _holdup_before_start(store: Store, settings: FederationSettings, status: Sta
     # The opening states whether the study starts. It is None while clients that have not decided are still awaited.
     opening = decide_opening(settings, decisions, is_late=False, stopped=False)
     if opening is None:
-        return _Holdup(Blocking("decision", decisions.silent, status.age, status.deadline), parent_due)
+        undecided_clients = decisions.silent
+        return _Holdup(Blocking("decision", undecided_clients, status.age, status.deadline), parent_due)
     offline_clients = list_awaited(store, settings, opening)  # they have approved, but stopped sending heartbeats
     if offline_clients:
         return _Holdup(Blocking("heartbeat", offline_clients, status.age, status.deadline), parent_due)
@@ -112,14 +113,14 @@ def _holdup_in_open_round(store: Store, settings: FederationSettings, status: St
         return _Holdup(parent_due=max(delays))
 
     has_quorum = num_usable >= status.quorum
-    limit = status.deadline if has_quorum else settings.longest_wait
-    if status.age >= limit:
-        closing_delay = status.age - limit
+    wait_limit = status.deadline if has_quorum else settings.longest_wait
+    if status.age >= wait_limit:
+        closing_delay = status.age - wait_limit
         if has_quorum:
             # An answer after the deadline may have completed the quorum, so count from the newest answer if later.
             closing_delay = min([closing_delay, *answer_ages])
         delays.append(closing_delay)
-    return _Holdup(Blocking("update", awaited, status.age, limit), max(delays, default=None))
+    return _Holdup(Blocking("update", awaited, status.age, wait_limit), max(delays, default=None))
 
 
 def _holdup_after_cohort(store: Store, settings: FederationSettings, round_: int, cohort_age: float) -> _Holdup:
@@ -148,15 +149,15 @@ def _holdup_after_cohort(store: Store, settings: FederationSettings, round_: int
     if len(request_ages) < len(clients):  # the parent has not sent all requests yet
         return _Holdup(parent_due=cohort_age)
 
-    limit = unmask_deadline(store, settings)
+    wait_limit = unmask_deadline(store, settings)
     blocking = None
     if silent_clients:
-        blocking = Blocking("shares", silent_clients, max(request_ages, default=cohort_age), limit)
+        blocking = Blocking("shares", silent_clients, max(request_ages, default=cohort_age), wait_limit)
     if len(answer_ages) >= threshold(settings):
         # There are enough answers. The silent clients are still listed, because an answer may turn out to be invalid.
         return _Holdup(blocking, parent_due=min(answer_ages))
-    if cohort_age >= limit:
-        return _Holdup(blocking, parent_due=cohort_age - limit)
+    if cohort_age >= wait_limit:
+        return _Holdup(blocking, parent_due=cohort_age - wait_limit)
     return _Holdup(blocking)
 
 

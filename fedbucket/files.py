@@ -21,7 +21,10 @@ def replacing(path: Path, is_private: bool = False) -> Iterator[Path]:
     target = path if is_special else path.resolve()
     with ExitStack() as stack:
         try:
-            folder = stack.enter_context(private_scratch() if is_special else staging_folder(target.parent))
+            if is_special:
+                folder = stack.enter_context(private_scratch())
+            else:
+                folder = stack.enter_context(staging_folder(target.parent))
         except OSError as error:  # name the user's path in the error, instead of the temporary folder
             raise OSError(error.errno, error.strerror, str(path)) from error
         draft = folder / "draft"

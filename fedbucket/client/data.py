@@ -175,7 +175,8 @@ def mirror(
         only: the paths to download; every other file is then empty. None downloads all.
     """
     versions = "\n".join(f"{path} {info.version}" for path, info in objects.items())
-    copies_folder = _copies_folder(store, name, cache, is_outline=only is not None)
+    is_partial = only is not None
+    copies_folder = _copies_folder(store, name, cache, is_partial=is_partial)
     copy = copies_folder / sha256(versions.encode())
     if copy.exists():
         return copy
@@ -197,16 +198,20 @@ def list_copies(data: str, cache: Path, identities: Sequence[Identity] = ()) -> 
     bucket, name = location
     store = open_store(bucket, identities)
     folders = [
-        _copies_folder(store, name, cache, is_outline=False),
-        _copies_folder(store, name, cache, is_outline=True),
+        _copies_folder(store, name, cache, is_partial=False),
+        _copies_folder(store, name, cache, is_partial=True),
     ]
     return [folder for folder in folders if folder.exists()]
 
 
-def _copies_folder(store: Store, name: str, cache: Path, *, is_outline: bool) -> Path:
-    """Return the folder for all versions of a copy. In an outline, files that were not downloaded are empty."""
+def _copies_folder(store: Store, name: str, cache: Path, *, is_partial: bool) -> Path:
+    """Return the folder for all versions of a copy.
+
+    Args:
+        is_partial: whether the copy is partial, with empty files in place of the objects that were not downloaded.
+    """
     identity = f"{store.url}/{name}"
-    if is_outline:
+    if is_partial:
         identity += " (outline)"
     return cache / sha256(identity.encode())
 

@@ -44,7 +44,7 @@ def _explain_unavailable(device: str) -> str | None:
         return f"torch {torch.__version__} finds no Apple GPU here; install a build for macOS"
     count = torch.cuda.device_count()
     _, _, index = device.partition(":")
-    if int(index or 0) < count:
+    if int(index or 0) < count:  # plain "cuda" needs at least one device
         return None
     return (
         f"torch {torch.__version__} finds {count} CUDA devices here; check the driver (nvidia-smi), install a CUDA "

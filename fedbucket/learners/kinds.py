@@ -56,13 +56,15 @@ def kind_named(name: str) -> type[ModelKind]:
 
 def request_named(model: str | None) -> type["ModelRequest"]:
     """Return the request class for a value of `table.model`. None selects the default model."""
-    name = REQUESTS.get(model or "", _DEFAULT_REQUEST)
+    name = _DEFAULT_REQUEST if model is None else REQUESTS.get(model, _DEFAULT_REQUEST)
     return cast(type["ModelRequest"], resolve_name(f"fedbucket.learners.{name}"))
 
 
 def list_request_classes() -> tuple[type["ModelRequest"], ...]:
     """Return the distinct request classes, with the default model's class first."""
-    return tuple(dict.fromkeys(request_named(model) for model in (None, *REQUESTS)))
+    default_class = request_named(None)
+    other_classes = [request_named(model) for model in REQUESTS]
+    return tuple(dict.fromkeys([default_class, *other_classes]))
 
 
 def kind_of_task(task: TaskCode) -> type[TaskKind]:

@@ -44,7 +44,8 @@ class DiskLimit:
         """
         model_bytes = self._run.parent.stat(str(keys.Model(self._federation, newest))).size
         allowed_rounds = self._count_allowed_rounds(model_bytes)
-        if newest - allowed_rounds <= self._pruned_below:
+        stored_rounds = newest - self._pruned_below
+        if stored_rounds <= allowed_rounds:
             return None
         is_first_time = self._pruned_below == 0
         # Prune down to three quarters of the limit. Pruning reads every ledger, so it should not run in every round.
@@ -69,5 +70,5 @@ class DiskLimit:
         for client, settings in self._clients.items():
             state = self._run.state(client)
             releases = retention.list_removable_releases(state, parent, self._federation)
-            old = [info for round_, info in releases.items() if round_ < first_kept_round]
-            retention.prune_releases(state, settings.dataset, old)
+            old_releases = [info for round_, info in releases.items() if round_ < first_kept_round]
+            retention.prune_releases(state, settings.dataset, old_releases)

@@ -67,7 +67,7 @@ _UNSIGNED = "0" * 128  # a placeholder with the length of an Ed25519 signature i
 
 def handle(member: Member, event: ObjectCreated) -> None:
     """Run the step that a new object in the client's inbox triggers, for a study or a stand-alone federation."""
-    federation = getattr(keys.parse(event.key), "federation", "")
+    federation = getattr(keys.parse(event.key), "federation", "")  # "" if the object belongs to no federation
     if keys.consortium_of(federation) is None:
         rounds.handle(member.client, event)
         return
@@ -340,7 +340,8 @@ def _decide(member: Member, settings: FederationSettings, approval: Approval) ->
         return _sign_decision(member, approval, "declined")
 
     require_version(member.state, settings.name)
-    # Check that the table exists before binding it. A missing table would be recorded as having no SQL query.
+    # An approval is bound to its table, including the SQL query that made the table, if any. Check first that the table
+    # exists, because a missing table would be recorded as having no query.
     member.check_header(settings)
     require_bound_table(member, settings)
     task = find_task(detect_installed(member), settings)

@@ -149,14 +149,18 @@ class Prices(Document):
     def price_job(self, where: CloudName, job: Job) -> tuple[JobPrices, float]:
         """Return a cloud's job prices and this job's dollars per second; raises SettingsError if one is missing."""
         prices: JobPrices | None = getattr(self, where).job
-        is_gpu_unpriced = job.gpu and prices is not None and prices.gpu_second is None
-        if prices is None or is_gpu_unpriced:
-            missing = f"{where}.job" if prices is None else f"{where}.job.gpu_second"
-            raise SettingsError("prices", [f"{missing}: is missing: add it to a copy of {PRICES}, and use --prices"])
+        if prices is None:
+            raise _missing_price_error(f"{where}.job")
         per_second = prices.vcpu * prices.vcpu_second + prices.gib * prices.gib_second
-        if job.gpu and prices.gpu_second is not None:
+        if job.gpu:
+            if prices.gpu_second is None:
+                raise _missing_price_error(f"{where}.job.gpu_second")
             per_second += prices.gpu_second
         return prices, per_second
+
+
+def _missing_price_error(setting: str) -> SettingsError:
+    return SettingsError("prices", [f"{setting}: is missing: add it to a copy of {PRICES}, and use --prices"])
 
 
 @dataclass(frozen=True)
@@ -221,10 +225,10 @@ def estimate_round(
     clouds = find_client_clouds(recorded, default=clients)
     is_private = settings.get("privacy", {}).get("mechanism", "none") != "none"
     is_masked = settings.get("secure_aggregation") is not None
-    total = _CostTotals(prices, parent, clouds, REQUESTS[is_private, is_masked], is_timed=is_timed(recorded), job=job)
+    totals = _CostTotals(prices, parent, clouds, REQUESTS[is_private, is_masked], is_timed=is_timed(recorded), job=job)
     for line in recorded.rounds:
-        total.add(line)
-    yield from total.items(len(recorded.rounds))
+        totals.add(line)
+    yield from totals.items(len(recorded.rounds))
 
 
 def estimate_idle_month(
@@ -341,7 +345,7 @@ class _CostTotals:
                 self._add_item("clients", step, "GiB-seconds", memory * seconds, dollars)
 
     def items(self, rounds: int) -> Iterator[Item]:
-        """Yield each item's mean per round."""
+        """Yield each item's mean per round. The reverse alphabetical order puts "parent" before "clients"."""
         for (payer, what, unit), (count, dollars) in sorted(self._sums.items(), reverse=True):
             quantity = f"{_format_quantity(count / rounds)} {unit}".strip()
             yield Item("a round", payer, what, quantity, dollars / rounds)

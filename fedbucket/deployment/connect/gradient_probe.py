@@ -33,7 +33,8 @@ def probing(function: GradientFunction, weights: Arrays, columns: Arrays) -> Ite
     synthetic_weights = _draw_weights(function, weights, random)
     halves = np.array_split(random.permutation(function.batch_size), 2)
 
-    for trial_weights in (weights, synthetic_weights):
+    def check_independence(trial_weights: Arrays) -> NDArray[np.float64]:
+        """Run the test with these weights, and return the gradients of `batch`."""
         expected = function(trial_weights, batch, seeds)
         # Replace half of the batch by other examples. The gradients of the unchanged half must stay the same.
         for unchanged_rows in halves:
@@ -42,9 +43,13 @@ def probing(function: GradientFunction, weights: Arrays, columns: Arrays) -> Ite
                 column[unchanged_rows] = batch[name][unchanged_rows]
             actual = function(trial_weights, mixed_batch, seeds)
             _require_equal(actual[unchanged_rows], expected[unchanged_rows])
+        return expected
+
+    check_independence(weights)
+    gradients_before = check_independence(synthetic_weights)
     yield
-    # `expected` is from the last trial above, which used the synthetic weights.
-    _require_equal(function(synthetic_weights, batch, seeds), expected)
+    gradients_after = function(synthetic_weights, batch, seeds)
+    _require_equal(gradients_after, gradients_before)
 
 
 def _draw_batch(columns: Arrays, size: int, random: np.random.Generator) -> Arrays:

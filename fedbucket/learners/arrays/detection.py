@@ -13,14 +13,14 @@ from fedbucket.protocol.task_files import is_task, main_module
 def is_array_task(task: Path | Mapping[str, Callable[..., Any]]) -> bool:
     """Return whether a task file, or a task's functions, make a NumPy task; False for a file that cannot be read."""
     if isinstance(task, Mapping):
-        return _has_array_names(task)
+        return _defines_array_task(task)
     try:
         return is_task(task) and _is_array_source(main_module(task).read_bytes())
     except OSError:
         return False
 
 
-def _has_array_names(names: Collection[str]) -> bool:
+def _defines_array_task(names: Collection[str]) -> bool:
     # A PyTorch task, which has model() and data(), may also have a helper called initial_weights.
     return "initial_weights" in names and not ("model" in names and "data" in names)
 
@@ -35,4 +35,4 @@ def _is_array_source(source: bytes) -> bool:
     except (SyntaxError, ValueError):
         return True  # loading it then reports the syntax error, and not that torch is missing
     defined_names = {symbol.get_name() for symbol in symbols if symbol.is_assigned() or symbol.is_imported()}
-    return _has_array_names(defined_names)
+    return _defines_array_task(defined_names)

@@ -168,8 +168,9 @@ def load_array_task(path: Path, table: Table | None = None, approved_sha256: str
 
 def array_task_of(functions: Mapping[str, Callable[..., Any]]) -> ArrayTask:
     """Return the NumPy task that is made of `functions`, named as in a task file; raises TaskError."""
-    has_valid_names = set(_REQUIRED) <= set(functions) <= {*_REQUIRED, *_OPTIONAL}
-    if not has_valid_names or not all(map(callable, functions.values())):
+    missing_names = set(_REQUIRED) - set(functions)
+    unknown_names = set(functions) - {*_REQUIRED, *_OPTIONAL}
+    if missing_names or unknown_names or not all(map(callable, functions.values())):
         raise TaskError(
             'tasks: expected the functions "initial_weights" and "train", and optionally "evaluate" and "load_model", '
             f"got {sorted(functions)}"
@@ -195,14 +196,14 @@ def dump_initial_model(task: ArrayTask, settings: FederationSettings, given: Wei
         numbered = {f"arr_{index}": name for index, name in enumerate(weights)}
         # If the task itself uses the numbered names, match by name, because its order may differ.
         if given.keys() == numbered.keys() and given.keys() != weights.keys():
-            given = {name: given[number] for number, name in numbered.items()}
+            given = {name: given[numbered_name] for numbered_name, name in numbered.items()}
         problem = f"the given weights are not those of initial_weights() in {task.path}"
         weights = conform_weights(given, weights, problem, "expected a file with the same names and shapes")
         non_finite = list_non_finite(weights)
         if non_finite:
             raise TaskError(f"{problem}: {non_finite} are too large for their dtype")
-    buffers = make_buffer_metadata(settings, list_untrained(settings, weights))
-    return layout.dump(weights, {"federation": settings.name, "round": "0"} | buffers)
+    buffer_metadata = make_buffer_metadata(settings, list_untrained(settings, weights))
+    return layout.dump(weights, {"federation": settings.name, "round": "0"} | buffer_metadata)
 
 
 def _seed_globals(seed: int) -> None:

@@ -79,7 +79,8 @@ class TableModel:
     is_row_independent: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
-        notices = without_repeats([*self.notices, *(Notice("recorded", text) for text in self.warnings)])
+        warning_notices = [Notice("recorded", text) for text in self.warnings]
+        notices = without_repeats([*self.notices, *warning_notices])
         object.__setattr__(self, "notices", notices)
         object.__setattr__(self, "warnings", tuple(list_warning_texts(notices)))
 

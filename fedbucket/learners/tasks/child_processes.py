@@ -1,8 +1,8 @@
 """Lets processes that a task spawns, such as the workers of a DataLoader, import the task's modules.
 
 A spawned process finds modules only through `sys.path`. While the task trains, `sys.path` therefore includes a private
-folder with one generated module, which has the task's name and contains the task's checked code. The task's own files
-are not read again.
+folder with one generated module, which is named like the task's top-level module and contains the code that was
+already loaded. The task's own files are not read again.
 """
 
 import sys
@@ -43,8 +43,8 @@ def share_with_children(task: ImportedTask | None) -> Iterator[None]:
     # modules, in case a later load of the task has replaced them.
     sys.modules.update(task.modules)
     source = task.source  # `source.others` holds the task's files other than its main module
-    table = task.table.to_bytes() if task.table else None
-    arguments = (str(source.path.absolute()), source.code, dict(source.others), source.is_approved, table)
+    table_bytes = task.table.to_bytes() if task.table else None
+    arguments = (str(source.path.absolute()), source.code, dict(source.others), source.is_approved, table_bytes)
     with private_scratch() as folder:
         # `!a` writes the arguments as a Python literal in ASCII.
         code = f"from {__name__} import import_task\nimport_task(*{arguments!a})\n"

@@ -33,12 +33,12 @@ def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
     bins = count_bins(table, state["cuts"])
     expected_trees = max(len(state["columns"]), 1)  # at least one, so that a file without trees fails the shape check
     split_shape = (expected_trees, SPLITS)
-    outputs = len(table.classes) if len(table.classes) > 2 else 1
+    outputs = len(table.classes) if len(table.classes) > 2 else 1  # a binary or numeric target has one score
     numeric_inputs = sum(not isinstance(column, Category) for column in table.features.values())
     shapes: dict[str, tuple[int, ...]] = {
         "columns": split_shape,
         "leaves": split_shape,
-        "sides": (*split_shape, count_words(bins)),
+        "sides": (*split_shape, count_words(bins)),  # one bit per bin, packed into words
         "increments": (*split_shape, 2, outputs),  # for the left and the right side
         "intercept": (outputs,),
         "cuts": (numeric_inputs, state["cuts"].shape[1]),

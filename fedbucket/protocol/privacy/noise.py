@@ -21,7 +21,7 @@ def noise_sd(settings: FederationSettings, num_examples: int) -> float:
     if sampled is not None and sampled.noise_multiplier is not None:
         multiplier = sampled.noise_multiplier
     else:
-        mu = gaussian_mu(guarantee.epsilon, guarantee.delta)
+        mu = gaussian_mu(guarantee.epsilon, guarantee.delta)  # the same guarantee in Gaussian DP
         multiplier = release_multiplier(mu, settings.rounds, settings.metrics.noise_multiplier)
     sd = multiplier * guarantee.sensitivity(settings.train, num_examples)
     return float(f"{sd:.9g}")

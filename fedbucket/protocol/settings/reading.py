@@ -1,4 +1,4 @@
-"""Read settings from TOML files or the environment, and report every problem at once."""
+"""Read settings from TOML files or the environment, and report invalid fields together in one error."""
 
 import json
 import re
@@ -88,7 +88,7 @@ def apply_change(content: dict[str, Any], name: str, value: Any, source: str) ->
 
     The mechanism "none" has no parameters, so choosing it drops the previous mechanism's parameters.
     """
-    if (name, value) == ("privacy.mechanism", "none"):
+    if name == "privacy.mechanism" and value == "none":
         content.pop("privacy", None)
     section = content
     key, rest = _split_path(name, section)
@@ -138,7 +138,7 @@ def validate(kind: type[_Settings], content: Mapping[str, Any], source: str, tex
     if kind is not FederationSettings:
         return _validate_document(kind, content, source, text)
 
-    content = without_markers(content, source)
+    content = without_markers(content, source)  # drops the keys that mark secure aggregation as optional
     content = with_default_learning_rate(content)
     content = resolve_site_effects(content)
     content = _with_calibration(content, source, text)
@@ -180,7 +180,9 @@ def _check_calibration(settings: FederationSettings, source: str) -> None:
     """
     if not settings.samples_rounds or find_spec("dp_accounting") is None:
         return
-    mistakes = list(list_false_claims(settings)) or list(list_stale_figures(settings))
+    mistakes = list(list_false_claims(settings))  # an understated ε
+    if not mistakes:
+        mistakes = list(list_stale_figures(settings))  # a calibrated setting that is larger than needed
     if mistakes:
         remedy = f"Remove {' and '.join(CALIBRATED)} from [privacy], and they are computed again"
         raise SettingsError(source, [f"{mistakes[0]}. {remedy}"])

@@ -35,7 +35,7 @@ class TrainSettings(Document):
     warmup_rounds: Annotated[int, Field(ge=0)] = Field(0, exclude_if=lambda rounds: rounds == 0)
     """The first rounds, over which the learning rate rises linearly."""
     micro_batch: Count | None = Field(None, exclude_if=lambda size: size is None)
-    """A step's gradient is accumulated over at most so many examples at a time; None computes it at once."""
+    """A step's gradient is accumulated over at most this many examples at a time; None computes it at once."""
     precision: Literal["full", "bfloat16"] = Field("full", exclude_if=lambda kind: kind == "full")
     """With "bfloat16", forward passes run under autocast. The weights keep their dtype."""
     batch_norm: BatchNormChoice = Field("auto", exclude_if=lambda choice: choice == "auto")

@@ -113,7 +113,8 @@ class MemoryStore:
 
     def remove(self, key: str) -> None:
         with self._lock:
-            if self._objects.pop(check_key(key), None) is not None:
+            removed = self._objects.pop(check_key(key), None)
+            if removed is not None:
                 del self._keys[bisect_left(self._keys, key)]
 
     def _find_range(self, prefix: str) -> slice:

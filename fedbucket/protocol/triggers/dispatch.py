@@ -97,22 +97,24 @@ def on_timer(side: Callable[[], Side]) -> None:
         party.sweep(event_id)
 
 
-def _dispatch(bucket: str, event: ObjectCreated, steps: Callable[[], Steps[Any]], side: Callable[[], Side]) -> None:
+def _dispatch(
+    bucket: str, event: ObjectCreated, steps: Callable[[], Steps[Any]], open_party: Callable[[], Side]
+) -> None:
     """Run the step that an object triggers, answer it if it is a probe, or report it if it is a misnamed upload."""
     key = keys.parse(event.key)
     if key is not None:
         step = steps().get(type(key))
         if step is not None:
             with _logged(step.name, event=event.id, attempt=event.attempt, **asdict(key)):
-                _handle(bucket, event, _open_side(side))
+                _handle(bucket, event, _open_side(open_party))
             return
 
     probe = keys.parse_probe_name(event.key)
     if probe is not None:
         with _logged("probe", event=event.id, attempt=event.attempt):
-            _answer_probe(bucket, probe, _open_side(side))
-    elif keys.is_unknown_upload(event.key) and _serves_bucket(bucket, side()):  # a misnamed upload
-        side().report_stray(event.key)
+            _answer_probe(bucket, probe, _open_side(open_party))
+    elif keys.is_unknown_upload(event.key) and _serves_bucket(bucket, open_party()):  # a misnamed upload
+        open_party().report_stray(event.key)
 
 
 def _handle(bucket: str, event: ObjectCreated, side: Side) -> None:

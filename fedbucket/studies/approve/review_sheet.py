@@ -57,7 +57,8 @@ def write_draft_sheet(
 
 def _without_local_data(notice: Notice) -> Notice:
     """Return the notice without its detail if that detail quotes the local data."""
-    if notice.code in FOLDED_ON_SHEET:
+    quotes_local_data = notice.code in FOLDED_ON_SHEET
+    if quotes_local_data:
         return replace(notice, detail="")
     return notice
 
@@ -76,8 +77,8 @@ def _write(path: Path, settings: FederationSettings, client: str | None, section
     """Write the sections and an annex with the complete settings. `client` is None for a draft."""
     from fedbucket.reports.render.html import fill  # imports Jinja
 
-    complete = describe_study(settings, brief=False)
-    annex = {heading: complete[heading] for heading in _ANNEX_HEADINGS if complete[heading]}
+    full_description = describe_study(settings, brief=False)
+    annex = {heading: full_description[heading] for heading in _ANNEX_HEADINGS if full_description[heading]}
     exceptions = privacy_statement(settings).outside
     if exceptions:
         annex["Outside the guarantee"] = [f"{subject}: {explanation}." for subject, explanation in exceptions]

@@ -32,7 +32,8 @@ def deployed_federation(path: Path, cards: Path) -> Path:
     if not inboxes:
         raise SettingsError(str(cards), ["expected the sites' cards, each named after its site: hospital-a.json"])
     clients = "\n".join(_format_entry(client, inbox) for client, inbox in inboxes.items())
-    text = fill("federation.toml", name=path.name, quorum=str(min(_DEFAULT_QUORUM, len(inboxes))), clients=clients)
+    quorum = min(_DEFAULT_QUORUM, len(inboxes))
+    text = fill("federation.toml", name=path.name, quorum=str(quorum), clients=clients)
     validate(FederationSettings, tomllib.loads(text), str(cards))
     path.mkdir(parents=True)
     (path / "federation.toml").write_text(text, encoding="utf-8")

@@ -33,31 +33,34 @@ def choose_table(draft: Draft, consortium: str, label: str | None, data: str | N
     """
     settings = draft.settings
     tables = settings.list_tables()
-    current = _find_current_table(settings, consortium, label)
+    current_name = _find_current_table(settings, consortium, label)
     if data == "":
         source = ""
     elif data is not None:
         source = locate_data(draft, data)
     else:
-        if not current and label in tables:  # the label is not offered yet, but a table has that name
-            current = label
-        if current is None:
+        if not current_name and label in tables:  # the label is not offered yet, but a table has that name
+            current_name = label
+        if current_name is None:
             raise SettingsError("--data", [f"is missing: {draft.path} has no table {label!r} yet"])
-        source = tables[current].data
+        source = tables[current_name].data
 
     # 1. Select a table that already has these data and this ledger, preferably the current one.
     with_same_data = [name for name, table in tables.items() if is_same_source(draft.folder, table.data, source)]
     matches = [name for name in with_same_data if dataset in (None, tables[name].dataset)]
-    if current is not None and current in matches:
-        return replace(draft, table=current)
+    if current_name is not None and current_name in matches:
+        return replace(draft, table=current_name)
     if matches:
         return replace(draft, table=matches[0])
 
     # 2. Change the current table, if nothing else uses it and no other table has these data.
-    is_in_other_table = any(name != current for name in with_same_data)
-    use = (consortium, label)
-    if current is not None and not is_in_other_table and not _is_used_elsewhere(settings, current, use, dataset):
-        return replace(draft, table=current).with_table_values({"data": source, "dataset": dataset})
+    is_in_other_table = any(name != current_name for name in with_same_data)
+    if (
+        current_name is not None
+        and not is_in_other_table
+        and not _is_used_elsewhere(settings, current_name, use=(consortium, label), dataset=dataset)
+    ):
+        return replace(draft, table=current_name).with_table_values({"data": source, "dataset": dataset})
 
     # 3. Add a table, unless these data already have another ledger.
     if with_same_data:
@@ -66,7 +69,7 @@ def choose_table(draft: Draft, consortium: str, label: str | None, data: str | N
             f"{source} is the table {name!r}, whose ledger is {tables[name].dataset!r}. Another ledger would "
             "grant a second budget for the same persons. Nothing was changed"
         )
-    ledger = dataset or tables[current or DEFAULT_TABLE].dataset
+    ledger = dataset or tables[current_name or DEFAULT_TABLE].dataset
     if ledger == settings.dataset:
         ledger = None  # the default needs no setting
     new_name = _choose_free_name(label or consortium, tables)

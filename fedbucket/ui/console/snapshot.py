@@ -55,7 +55,7 @@ class Snapshot:
 
     def folders(self) -> Iterator[str]:
         if self._folders is None:
-            self._folders = [*self._store.folders()]
+            self._folders = list(self._store.folders())
         return iter(self._folders)
 
     def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
@@ -126,7 +126,7 @@ class Snapshot:
             return None
         group = enclosing_groups[0]
         with suppress(Refused, PermissionError):
-            self._listings[group] = [*self._store.list(group)]
+            self._listings[group] = list(self._store.list(group))
             return self._listings[group]
         # The listing was refused, so do not try it again. The caller may still be allowed to read single objects.
         self._groups = [other for other in self._groups if other != group]

@@ -71,7 +71,7 @@ def _rank_state(row: StudyRow) -> tuple[int, str]:
 ORDERS: dict[str, Callable[[StudyRow], Any]] = {
     "purpose": lambda row: row.title.casefold(),
     "kind": lambda row: row.kind,
-    "date": lambda row: -(row.details.proposed_at or 0.0),
+    "date": lambda row: -(row.details.proposed_at or 0.0),  # newest first
     "state": _rank_state,
 }
 

@@ -23,8 +23,8 @@ _MAX_SLOTS = 1024  # per micro-batch, unless the client asks for more
 _MAX_ACTIVATIONS = 2**20  # elements of a micro-batch's inputs and layer outputs; more would not fit into the CPU cache
 _MAX_GRADIENT_ELEMENTS = 2**25  # per micro-batch, in case its gradients must be formed in full
 # Up to these sizes, a model gets twice the default micro-batch.
-_MODEST_ACTIVATIONS = 2**18
-_MODEST_WEIGHTS = 2**21
+_MODEST_ACTIVATIONS = 2**18  # elements per example, including attention scores
+_MODEST_WEIGHTS = 2**21  # trained weights
 
 
 def usual_micro_batch(model: nn.Module, layers: Mapping[str, Layer], row: int) -> int:
@@ -44,7 +44,9 @@ def usual_micro_batch(model: nn.Module, layers: Mapping[str, Layer], row: int) -
         return DEFAULT_MICRO_BATCH  # the activations of an untapped layer, such as a frozen encoder, are unknown
 
     weight_count = sum(weight.numel() for weight in model.parameters() if weight.requires_grad)
-    activations = row + sum(layer.shape.numel() for layer in layers.values())
+    input_elements = row
+    output_elements = sum(layer.shape.numel() for layer in layers.values())
+    activations = input_elements + output_elements  # per example
     # A layer with T output vectors per example may feed an attention matrix of T² scores.
     attention_scores = sum(layer.shape[:-1].numel() ** 2 for layer in layers.values())
     size = DEFAULT_MICRO_BATCH

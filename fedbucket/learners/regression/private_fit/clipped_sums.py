@@ -71,10 +71,10 @@ class _Rows:
     squeeze: Floats
 
     def vectors(self) -> Iterator[Floats]:
-        """Yield each piece's whitened terms, shape (parameters, n).
+        """Yield the rows' whitened design vectors for each piece, shape (parameters, n).
 
-        In a piece, a row's terms are its inputs x followed by the piece's indicator e. The whitening W is linear, so
-        the two parts can be whitened separately and added: W·(x, e) = W·(x, 0) + W·(0, e).
+        A design vector is a row's terms x followed by the piece's one-hot vector e. The whitening W is linear, so
+        W·(x, e) is the sum of W·(x, 0), which is in `inputs`, and W·(0, e), which is in `indicators`.
         """
         return (self.inputs + indicator for indicator in self.indicators)
 
@@ -189,13 +189,13 @@ class ClippedSums:
         caps = Caps(*np.clip(ClippedState(state).caps, 1 / _MAX_MAGNITUDE, _MAX_MAGNITUDE))
         evaluated = self._evaluate(state, rows)
         scores = evaluated.scores()  # shape (parameters, units)
-        squares = _squared_norms(scores)
-        divisors = np.maximum(np.sqrt(squares), caps.score)  # max(C, ‖s‖)
+        squared_norms = _squared_norms(scores)
+        divisors = np.maximum(np.sqrt(squared_norms), caps.score)  # max(C, ‖s‖)
         score_sum = scores @ (evaluated.weights / divisors)
 
         # Shrink each unit's matrices into the room that its clipped score leaves.
-        room = np.sqrt(np.maximum(1 - squares / np.square(divisors), 0))  # √(1 − ‖a‖²)
-        meat_norms = squares / caps.meat if with_meat else 0.0
+        room = np.sqrt(np.maximum(1 - squared_norms / np.square(divisors), 0))  # √(1 − ‖a‖²)
+        meat_norms = squared_norms / caps.meat if with_meat else 0.0
         matrix_norms = np.hypot(evaluated.traces() / caps.information, meat_norms)
         shrinkage = np.minimum(1, room / np.maximum(matrix_norms, 1 / _MAX_MAGNITUDE))
         unit_weights = evaluated.weights * shrinkage
@@ -239,14 +239,14 @@ class ClippedSums:
         family = self.design.table.family or "poisson"  # a survival model has no family
         fit = ClippedState(state)
         whitening = np.clip(fit.whitening, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
-        point = np.clip(fit.point, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
+        coefficients = np.clip(fit.point, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
 
         # One product gives the whitened terms and, in its last row, the linear predictor without the intercepts.
         terms = self.design.balanced_matrix(state, rows.values)[1:]  # without the intercept: shape (slopes, n)
-        whitening_and_slopes = np.vstack([whitening[:, :slopes], point[:slopes]])
+        whitening_and_slopes = np.vstack([whitening[:, :slopes], coefficients[:slopes]])
         products = _multiply(whitening_and_slopes, terms)  # shape (parameters + 1, n)
         whitened_terms = products[:-1]
-        intercepts = point[slopes:, None]
+        intercepts = coefficients[slopes:, None]
         linear = products[-1] + intercepts  # shape (pieces, n)
         responses, exposures = self._outcomes(state, rows)
         if family != "gaussian":
@@ -277,11 +277,11 @@ def _multiply(matrix: Floats, columns: Floats) -> Floats:
     from scipy.sparse import csr_array  # imported lazily: the parent has no SciPy
 
     factors = csr_array(matrix)
-    count = columns.shape[1]
-    product = np.empty((len(matrix), count))
+    column_count = columns.shape[1]
+    product = np.empty((len(matrix), column_count))
     tile = np.zeros((len(columns), _TILE_ROWS))
-    for start in range(0, count, _TILE_ROWS):
-        width = min(_TILE_ROWS, count - start)
+    for start in range(0, column_count, _TILE_ROWS):
+        width = min(_TILE_ROWS, column_count - start)
         tile[:, :width] = columns[:, start : start + width]
         product[:, start : start + width] = (factors @ tile)[:, :width]
     return product

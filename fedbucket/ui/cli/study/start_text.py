@@ -41,7 +41,7 @@ def format_disclosures(settings: FederationSettings, facts: Sequence[str]) -> It
 
 
 def format_details(settings: FederationSettings, model: bytes) -> Iterator[str]:
-    """Yield the details of --verbose: what ε does not cover, the noise, an absence's effect, and the duration."""
+    """Yield what --verbose adds: what ε does not cover, the noise, what happens if a site is absent, the duration."""
     exceptions = [f"{subject}: {reason}" for subject, reason in privacy_statement(settings).outside]
     yield from format_list("Not covered by ε, in detail:", exceptions)
     noise = starting.describe_noise_level(settings, model)
