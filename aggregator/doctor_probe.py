@@ -21,7 +21,7 @@ def make_responder(parent: Parent, clock: Callable[[], float], environment: Mapp
     return ProbeResponder(
         home=parent.store,
         permissions=lambda: _permissions(parent),
-        checks=lambda: (),
+        checks=lambda: (),  # the parent has no further checks
         side=source_folder,
         clock=clock,
         alerts=read_alerts_flag(environment),

@@ -195,7 +195,8 @@ def record(parent: Parent, key: keys.Answer) -> None:
         log.warning("%s: rejected, %s: %s", key, receipt.code, receipt.detail)
     with suppress(AlreadyExists):  # the first receipt wins
         version = parent.store.create(receipt_key, receipt.to_bytes())
-        parent.cache.find(parent.store.url, receipt_key, version, lambda: receipt)  # caches it, which saves a read
+        # `find` caches what its function returns, so this instance need not read the new receipt back.
+        parent.cache.find(parent.store.url, receipt_key, version, lambda: receipt)
 
 
 def aggregate(parent: Parent, federation: str, round_: int, event_id: str) -> None:
@@ -217,7 +218,7 @@ def aggregate(parent: Parent, federation: str, round_: int, event_id: str) -> No
     if settings.secure_aggregation is None:
         must_aggregate = frozen.is_responsibility_of(event_id, parent.time_limit)
     else:
-        must_aggregate = _unmask(parent, settings, frozen, event_id)
+        must_aggregate = _advance_unmasking(parent, settings, frozen, event_id)
     if must_aggregate:
         log.info("%s: round %d closes: aggregating %d updates", federation, round_, len(cohort.members))
         _publish_rejections(parent.store, cohort)
@@ -244,7 +245,8 @@ def sweep(parent: Parent, event_id: str, only: Sequence[str] | None = None) -> N
         federations = list(only)
 
     failures: list[Exception] = []
-    for federation in federations:  # each consortium's studies are appended to the list during the loop
+    # For a consortium, `_advance` returns its studies. They are appended to the list, so this loop visits them too.
+    for federation in federations:
         with collect_failures(failures):
             federations += _advance(parent, federation, event_id)
 
@@ -427,7 +429,7 @@ def _read_stop(store: Store, federation: str) -> Stop | None:
     return find(store, str(keys.Stop(federation)), Stop)
 
 
-def _unmask(parent: Parent, settings: FederationSettings, frozen: Frozen[Cohort], event_id: str) -> bool:
+def _advance_unmasking(parent: Parent, settings: FederationSettings, frozen: Frozen[Cohort], event_id: str) -> bool:
     """Return whether the cohort's unmasking outcome is decided and this call must aggregate it.
 
     Until then, the call that is responsible for the cohort sends the unmasking requests.

@@ -137,7 +137,8 @@ def decide_opening(
     elif _has_too_few_rounds(settings, round_limits):
         outcome = "declined"
         # A client that approved only some rounds is recorded as having declined, with the reason "budget".
-        declined = declined | {client: "budget" for client, decision in decisions.ready.items() if decision.rounds}
+        clients_with_limit = [client for client, decision in decisions.ready.items() if decision.rounds]
+        declined = declined | dict.fromkeys(clients_with_limit, "budget")
     elif decisions.silent and not is_late:
         return None
     elif len(decisions.ready) >= needed:
@@ -228,7 +229,10 @@ def list_departed(store: Store, federation: str, round_: int, clients: Collectio
 
 
 def record_departures(store: Store, federation: str, round_: int, unanswered: Collection[str]) -> list[Receipt]:
-    """Write and return a "withdrawn" receipt for each departed client in `unanswered`, so that the round can close."""
+    """Write and return a "withdrawn" receipt for each departed client in `unanswered`, so that the round can close.
+
+    If a client's update was recorded in the meantime, that receipt stays in the store instead of the returned one.
+    """
     departed = list_departed(store, federation, round_, unanswered)
     receipts = [Receipt(federation=federation, round=round_, client=client, outcome="withdrawn") for client in departed]
     for receipt in receipts:
@@ -238,7 +242,7 @@ def record_departures(store: Store, federation: str, round_: int, unanswered: Co
 
 
 def abandon_if_blocked(store: Store, settings: FederationSettings, round_: int, overdue: Sequence[str] = ()) -> None:
-    """Request a stop if too few clients remain for a quorum, so that the others spend no budget on void rounds.
+    """Request a stop if too few clients remain for a quorum, so that they spend no budget on void rounds.
 
     Args:
         overdue: clients that have not answered within `study.wait`.

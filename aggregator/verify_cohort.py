@@ -61,15 +61,13 @@ def find_discrepancies(store: Store, settings: FederationSettings, cohort: Cohor
 
 
 def _recompute_cohort(
-    settings: FederationSettings, cohort: Cohort, participants: list[str], receipts: dict[str, Receipt]
+    settings: FederationSettings, cohort: Cohort, asked: list[str], receipts: dict[str, Receipt]
 ) -> Cohort | None:
     if cohort.stopped:
         # `frozen_by` is the id of the event that closed the round. It cannot be recomputed, so it is copied.
-        return discard(
-            settings, cohort.round, participants, receipts, cohort.frozen_by, abandoned=bool(cohort.abandoned)
-        )
+        return discard(settings, cohort.round, asked, receipts, cohort.frozen_by, abandoned=bool(cohort.abandoned))
     # A cohort does not record when its round closed, so assume that every deadline had passed.
-    return close(settings, cohort.round, participants, receipts, age=settings.longest_wait, frozen_by=cohort.frozen_by)
+    return close(settings, cohort.round, asked, receipts, age=settings.longest_wait, frozen_by=cohort.frozen_by)
 
 
 def find_ending_discrepancy(store: Store, settings: FederationSettings) -> str | None:

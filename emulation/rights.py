@@ -40,7 +40,7 @@ class Grant:
 
     def covers(self, principal: str, action: Action, bucket: str, name: str) -> bool:
         """Return whether this permission allows `principal` that action."""
-        if (principal, bucket) != (self.principal, self.bucket):
+        if principal != self.principal or bucket != self.bucket:
             return False
         if self.action == "own":
             return True

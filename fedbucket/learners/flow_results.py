@@ -31,6 +31,7 @@ _LABELS = {
 }
 # A site gets a warning if it leaves out more than this share of its included rows.
 _MAX_LEFT_OUT_SHARE = 0.1
+_MIN_LEFT_OUT_ROWS = 0.5  # a smaller count rounds to no rows
 _SIGNIFICANT_SDS = 3.0  # standard deviations of noise
 _MAX_NAMED_SITES = 10  # the most sites that a warning names; the table lists every site
 
@@ -61,15 +62,7 @@ def describe_flow(
     if not columns:
         columns = list_columns(settings) if settings.table else {}
 
-    site_warnings = []
-    empty_sites = []
-    for site, site_counts in (sites or {}).items():
-        site_warning = _warn_of_left_out_rows(settings, site, site_counts, columns)
-        if site_warning:
-            site_warnings.append(site_warning)
-        used_rows = site_counts["used"]
-        if used_rows.value == 0 and used_rows.error == 0:  # a noised count of 0 would prove nothing
-            empty_sites.append(site)
+    site_warnings, empty_sites = _check_sites(settings, sites or {}, columns)
 
     stored_counts = None
     if counts is not None:
@@ -177,6 +170,22 @@ def _list_site_notes(absences: Absences | None, is_counted: bool, is_local: bool
         yield "The counts are those of the sites in the last fitting round."
 
 
+def _check_sites(
+    settings: FederationSettings, sites: Mapping[str, Mapping[str, Estimate]], columns: Mapping[str, Sequence[str]]
+) -> tuple[list[str], list[str]]:
+    """Return the warnings about sites that left out many rows, and the names of the sites that used no row."""
+    site_warnings = []
+    empty_sites = []
+    for site, site_counts in sites.items():
+        site_warning = _warn_of_left_out_rows(settings, site, site_counts, columns)
+        if site_warning:
+            site_warnings.append(site_warning)
+        used_rows = site_counts["used"]
+        if used_rows.value == 0 and used_rows.error == 0:  # a noised count of 0 would prove nothing
+            empty_sites.append(site)
+    return site_warnings, empty_sites
+
+
 def _warn_of_left_out_rows(
     settings: FederationSettings, site: str, counts: Mapping[str, Estimate], columns: Mapping[str, Sequence[str]]
 ) -> str | None:
@@ -192,7 +201,7 @@ def _warn_of_left_out_rows(
     included_rows = total_left_out.value + counts["used"].value
     lower_bound, _ = total_left_out.ends
     # Warn only if the left-out rows clearly exceed the tolerated share, and round to at least one row.
-    if lower_bound <= max(_MAX_LEFT_OUT_SHARE * included_rows, 0.5):
+    if lower_bound <= max(_MAX_LEFT_OUT_SHARE * included_rows, _MIN_LEFT_OUT_ROWS):
         return None
 
     share = format_percent(total_left_out.value / included_rows)

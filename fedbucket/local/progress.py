@@ -43,7 +43,7 @@ class Progress:
         self._metrics: Metrics = {}
         self._drawn_at = 0.0
         self._logged_stages: set[str] = set()
-        self._logged_part = 0  # the latest fifth of the run that has been logged
+        self._logged_part = 0  # the latest of the `_LOGGED_PARTS` parts that has been logged
 
     def answered(self, round_: int, clients: Collection[str], asked: Sequence[str]) -> None:
         """Show which of the asked clients have answered, in the order of `asked`."""
@@ -112,8 +112,8 @@ class Progress:
             return _DEFAULT_COLUMNS
         return columns - 1  # a letter in the last column makes some terminals wrap
 
-    def _describe_metrics_and_time(self, done: int, now: float) -> str:
-        """Return the latest metrics and the estimated time left, after `done` rounds."""
+    def _describe_metrics_and_time(self, rounds_done: int, now: float) -> str:
+        """Return the latest metrics and the estimated time left, after `rounds_done` rounds."""
         names = list(self._metrics)[:_MAX_METRICS]
         if "accuracy" in self._metrics:
             names = ["accuracy"]
@@ -121,10 +121,11 @@ class Progress:
         if self._first_answer is None:
             return metrics
         first_round, first_time = self._first_answer
-        if done <= first_round:
+        if rounds_done <= first_round:
             return metrics
-        seconds_per_round = (now - first_time) / (done - first_round)
-        minutes, seconds = divmod(int(seconds_per_round * (self._rounds - done)), 60)
+        seconds_per_round = (now - first_time) / (rounds_done - first_round)
+        seconds_left = int(seconds_per_round * (self._rounds - rounds_done))
+        minutes, seconds = divmod(seconds_left, 60)
         return f"{metrics}  {minutes}:{seconds:02d} left"
 
     def _write(self, text: str) -> None:

@@ -111,7 +111,7 @@ class Charge(Document):
 
 
 class Released(Document):
-    """The release that a charge paid for is in private state, and may now be uploaded.
+    """The release that a charge paid for is stored in the client's private state, and may now be uploaded.
 
     Attributes:
         charge: the SHA-256 of the charge's entry.
@@ -269,7 +269,9 @@ class Chain:
 
     def _list_unpaid(self, settings_sha256: str, rounds: ReservedRounds) -> range:
         """Return the reserved rounds after the study's last charge. Earlier rounds that it missed are left out."""
-        next_round = self.last_rounds.get(settings_sha256, -1) + 1
+        next_round = 0
+        if settings_sha256 in self.last_rounds:
+            next_round = self.last_rounds[settings_sha256] + 1
         return range(max(rounds.first, next_round), rounds.first + rounds.count)
 
     def add(self, data: bytes, source: str) -> None:

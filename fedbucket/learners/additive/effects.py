@@ -22,6 +22,8 @@ _TAIL_SHARE = 0.01  # the share of the rows that is left out at each end of a cu
 _DOUBTFUL_ROWS = 400  # this many estimated rows at either end of a column may be only noise
 _MAX_DOUBTFUL_SHARE = 0.25  # the rows between the quartiles are never treated as noise
 _TUKEY_FENCE = 1.5  # interquartile ranges beyond a quartile
+_MIN_MASS = 1e-9  # above 0, so that the knots' ranks increase strictly
+_COLLAPSED_WIDTH = 1e-6  # a plotted range has collapsed if the fences leave at most this share of its width
 
 
 def list_effects(model: AdditiveModel, closed: Collection[str] = ()) -> list[Effect]:
@@ -122,7 +124,7 @@ def _central_knots(model: AdditiveModel, term: Term) -> Floats:
     Noise spreads some mass far beyond the data. So a tail of few rows is drawn only up to Tukey's fence.
     """
     knots = term.knots(model.knots)
-    mass = np.maximum(model.mass[term.nodes][:KNOTS], 1e-9)  # above 0, so that the ranks increase strictly
+    mass = np.maximum(model.mass[term.nodes][:KNOTS], _MIN_MASS)
     ranks = (np.cumsum(mass) - mass / 2) / mass.sum()  # half of a knot's own rows count as below it
     doubtful_share = np.clip(_DOUBTFUL_ROWS / mass.sum(), _TAIL_SHARE, _MAX_DOUBTFUL_SHARE)
     outer_low, outer_high = np.interp([_TAIL_SHARE, 1 - _TAIL_SHARE], ranks, knots)
@@ -133,7 +135,7 @@ def _central_knots(model: AdditiveModel, term: Term) -> Floats:
     fence = _TUKEY_FENCE * (upper_quartile - lower_quartile)
     low = np.clip(lower_quartile - fence, outer_low, inner_low)
     high = np.clip(upper_quartile + fence, inner_high, outer_high)
-    if high - low <= 1e-6 * (outer_high - outer_low):
+    if high - low <= _COLLAPSED_WIDTH * (outer_high - outer_low):
         # Most rows have one value, so the range has collapsed. Ignore the fences, and plot the tails too.
         low = outer_low
         high = outer_high

@@ -24,6 +24,7 @@ _PENALTY_LIMITS = (1e-3, 1e5)
 _JITTER = 1e-6  # added to every penalty, so that the curvature is invertible even where there is no penalty
 _MIN_RESIDUAL_VARIANCE = 1e-6
 _PRIOR_VARIANCE = 0.1  # the assumed variance of a weight before any data, relative to the residual variance
+_PRIOR_DEGREES = 1.0  # the degrees of freedom that this prior counts as
 _LOSS_TOLERANCE = 1e-3  # a step that raises the penalised loss by a larger share is halved
 _UNKNOWN_LOSS = 0.0  # stored before the first step, and after a round from which clients were absent
 _PENALTY_UPDATES = 3  # iterations per round, each on the same quadratic approximation of the loss
@@ -110,16 +111,19 @@ class ExactNewton(Newton):
         """Apply MacKay's update: a group's penalty is the residual variance divided by the variance of its weights."""
         groups = self._groups
         # Sum over each group's features. Feature 0, the constant, is in no group.
-        squares = np.bincount(groups, (weights[1:] ** 2).sum(axis=1))  # `weights` has the shape (features, outputs)
-        degrees = np.bincount(groups, freedom[1:])
+        group_squares = np.bincount(groups, (weights[1:] ** 2).sum(axis=1))  # axis 1 is the outputs
+        group_degrees = np.bincount(groups, freedom[1:])
 
         # The groups alternate between two kinds: even groups are trends (kind 0), and odd groups are bends (kind 1).
-        kinds = np.arange(len(squares)) % 2
-        # A variance is a sum of squares per degree of freedom. Each kind's variance is shrunk towards the prior, which
-        # counts as one degree, and each group's variance is shrunk towards that of its kind.
-        kind_squares = np.bincount(kinds, squares) + _PRIOR_VARIANCE * residual_variance
-        kind_variances = kind_squares / (np.bincount(kinds, degrees) + 1)
-        group_variances = (squares + _POOLED_DEGREES * kind_variances[kinds]) / (degrees + _POOLED_DEGREES)
+        kinds = np.arange(len(group_squares)) % 2
+        # A variance is a sum of squares per degree of freedom. Shrink each kind's variance towards the prior.
+        kind_squares = np.bincount(kinds, group_squares) + _PRIOR_DEGREES * _PRIOR_VARIANCE * residual_variance
+        kind_degrees = np.bincount(kinds, group_degrees) + _PRIOR_DEGREES
+        kind_variances = kind_squares / kind_degrees
+
+        # Shrink each group's variance towards that of its kind.
+        pooled_squares = group_squares + _POOLED_DEGREES * kind_variances[kinds]
+        group_variances = pooled_squares / (group_degrees + _POOLED_DEGREES)
         group_penalties = np.clip(residual_variance / group_variances, *_PENALTY_LIMITS)
         return np.append(0.0, group_penalties[groups])  # the constant is not penalised
 

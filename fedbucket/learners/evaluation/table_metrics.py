@@ -87,22 +87,27 @@ def score_outputs(outputs: Floats, targets: NDArray[Any]) -> Scores:
     # The fractional part of i × 0.618… picks the group of row i.
     fractions = (np.arange(rows) * _INVERSE_GOLDEN_RATIO) % 1
     groups = (fractions * _JACKKNIFE_GROUPS).astype(int)
-    left_out = np.unique(groups) if rows > 1 else ()
-    partial = tuple(measure(outputs[groups != group], targets[groups != group]) for group in left_out)
-    return Scores(rows=rows, metrics=measure(outputs, targets), partial=partial)
+    jackknife_metrics = []
+    if rows > 1:
+        for left_out_group in np.unique(groups):
+            is_kept = groups != left_out_group
+            jackknife_metrics.append(measure(outputs[is_kept], targets[is_kept]))
+    return Scores(rows=rows, metrics=measure(outputs, targets), partial=tuple(jackknife_metrics))
 
 
 def score_constant(table: Table, trained: Iterable[Columns], rows: Columns) -> ConstantScores:
     """Score a constant prediction on `rows`: the class frequencies or mean target of the training rows `trained`."""
     training_targets = (part.values[table.target] for part in trained)
     if table.classes:
-        counts = np.sum([np.bincount(part, minlength=len(table.classes)) for part in training_targets], axis=0)
-        counts = counts + 0.5  # so that an unseen class has a probability above 0
+        counts_per_part = [np.bincount(part, minlength=len(table.classes)) for part in training_targets]
+        counts = np.sum(counts_per_part, axis=0) + 0.5  # so that an unseen class has a probability above 0
         constant = counts / counts.sum()
     else:
-        total, size = np.sum([(part.sum(), len(part)) for part in training_targets], axis=0)
+        sums_and_sizes = [(part.sum(), len(part)) for part in training_targets]
+        total, size = np.sum(sums_and_sizes, axis=0)
         constant = np.array([total / max(size, 1)])
-    scores = score_outputs(np.tile(constant, (len(rows), 1)), rows.values[table.target])
+    outputs = np.tile(constant, (len(rows), 1))
+    scores = score_outputs(outputs, rows.values[table.target])
     return ConstantScores(**dict(scores), answer="majority class" if table.classes else "mean")
 
 

@@ -82,7 +82,8 @@ def initial_model(
         omitted_names |= list_spectral_vectors(module)
     require_finite_weights(module)
 
-    weights = views_of({name: tensor for name, tensor in module.state_dict().items() if name not in omitted_names})
+    published_tensors = {name: tensor for name, tensor in module.state_dict().items() if name not in omitted_names}
+    weights = views_of(published_tensors)
     parameter_names = {name for name, _ in module.named_parameters(remove_duplicate=False)}
     buffers = list_floating(module).keys() - parameter_names - omitted_names
     buffers |= list_declared_untrained(settings, weights)

@@ -140,10 +140,10 @@ class _ResumedSampler(BatchSampler):
     """
 
     def __init__(
-        self, dataset: Dataset[Any], batch_size: int, order: torch.Generator, skip: int, drop_last: bool
+        self, dataset: Dataset[Any], batch_size: int, generator: torch.Generator, skip: int, drop_last: bool
     ) -> None:
-        super().__init__(RandomSampler(dataset, generator=order), batch_size, drop_last)  # type: ignore[arg-type]
-        self.order = order
+        super().__init__(RandomSampler(dataset, generator=generator), batch_size, drop_last)  # type: ignore[arg-type]
+        self.generator = generator
         self._skip = skip
 
     def __iter__(self) -> Iterator[list[int]]:
@@ -161,7 +161,7 @@ def _differentiate_batches(
 ) -> Iterator[tuple[float, int]]:
     """Compute each batch's gradient into the weights' `grad`, and yield the batch's mean loss and size."""
     if settings.micro_batch is None:  # no gradient accumulation
-        for parts in load_batches(task, dataset, batch_sampler=sampler, generator=sampler.order):
+        for parts in load_batches(task, dataset, batch_sampler=sampler, generator=sampler.generator):
             module.zero_grad()
             with use_precision(settings, device):
                 loss = compute_loss(task, module, parts, device)
@@ -171,7 +171,7 @@ def _differentiate_batches(
     # Draw the indices through a DataLoader here too. A DataLoader consumes random numbers from the generator, so
     # without it the batches would differ from the batches of a run without `micro_batch`.
     indices: Any = range(len(cast(Sized, dataset)))
-    for batch_indices in DataLoader(indices, batch_sampler=sampler, generator=sampler.order, collate_fn=list):
+    for batch_indices in DataLoader(indices, batch_sampler=sampler, generator=sampler.generator, collate_fn=list):
         module.zero_grad()
         mean_loss = accumulate_gradient(task, module, dataset, batch_indices, settings, device)
         penalty = _proximal_penalty(module, initial_weights, settings.proximal_mu)

@@ -1,4 +1,4 @@
-"""What each input adds to one row's prediction, for a model that is a sum of terms."""
+"""The contribution of each input to one row's prediction, for a model that is a sum of terms."""
 
 from collections.abc import Mapping
 from typing import Literal, NamedTuple

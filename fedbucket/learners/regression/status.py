@@ -56,5 +56,6 @@ def model_tensors(design: Design, is_noised: bool) -> dict[str, Floats]:
         tensors["model.withheld"] = np.zeros(terms)
         tensors["model.goodness"] = np.zeros(3)  # the log-likelihood, the deviance and Pearson's χ²
     if survival is not None:
-        tensors |= {"model.log_hazards": np.zeros(len(survival.grid))} | LifeTable(design.table).initial_state()
+        tensors["model.log_hazards"] = np.zeros(len(survival.grid))
+        tensors |= LifeTable(design.table).initial_state()
     return tensors

@@ -92,15 +92,16 @@ def reconcile_counts(
     values = np.array([[count.rows.value for count in level] for level in counts])  # shape (levels, 1 + groups)
     z_scores = values / np.array([[count.rows.error for count in level] for level in counts])
     is_present = z_scores.max(axis=1) > threshold
-    is_used = np.ones(len(counts), np.bool_)
+    may_have_rows = np.ones(len(counts), np.bool_)
     # Leave the residual level empty unless it is present, or its count in all rows is significant. A column's only
     # level is exempt, because it must take all rows.
     if residual is not None and len(counts) > 1:
-        is_used[residual] = is_present[residual] or z_scores[residual, 0] > Z
-    values = _project_table(values, np.array([size.value for size in sizes]), is_used)
+        is_total_significant = z_scores[residual, 0] > Z  # the 95 % critical value, without Bonferroni's correction
+        may_have_rows[residual] = is_present[residual] or is_total_significant
+    projected = _project_table(values, np.array([size.value for size in sizes]), may_have_rows)
 
     reconciled = []
-    for level, level_values, present in zip(counts, values.tolist(), is_present.tolist(), strict=True):
+    for level, level_values, present in zip(counts, projected.tolist(), is_present.tolist(), strict=True):
         cells = zip(level, level_values, sizes, strict=True)
         reconciled.append([_replace_count(count, value, size, present) for count, value, size in cells])
     return reconciled
@@ -112,17 +113,17 @@ def project_counts(values: Floats, total: float) -> Floats:
     return np.asarray(np.maximum(values + shift, 0))
 
 
-def _project_table(values: Floats, sizes: Floats, is_used: NDArray[np.bool_]) -> Floats:
+def _project_table(values: Floats, sizes: Floats, may_have_rows: NDArray[np.bool_]) -> Floats:
     """Project counts of shape (levels, 1 + groups) onto the constraints.
 
     The levels' totals in column 0 are projected first. Otherwise, raising each group's negative count to 0 would
     inflate the total of a rare level.
     """
     projected = np.zeros_like(values)
-    level_totals = project_counts(values[is_used, 0], sizes[0])
-    projected[is_used, 0] = level_totals
+    level_totals = project_counts(values[may_have_rows, 0], sizes[0])
+    projected[may_have_rows, 0] = level_totals
     if len(sizes) > 1:
-        projected[is_used, 1:] = _project_cells(values[is_used, 1:], level_totals, group_totals=sizes[1:])
+        projected[may_have_rows, 1:] = _project_cells(values[may_have_rows, 1:], level_totals, group_totals=sizes[1:])
     return np.where(projected < _ROUNDING_ERROR, 0.0, projected)
 
 

@@ -78,8 +78,10 @@ def output_perturbation_sensitivity(
     Raises:
         ValueError: η > 2/β, or a number is out of its range.
     """
-    if require_positive("learning_rate", learning_rate) > 2 / require_positive("smoothness", smoothness):
-        raise ValueError(f"learning_rate: expected at most 2/smoothness = {2 / smoothness:g}, got {learning_rate!r}")
+    step_size = require_positive("learning_rate", learning_rate)
+    max_step_size = 2 / require_positive("smoothness", smoothness)
+    if step_size > max_step_size:
+        raise ValueError(f"learning_rate: expected at most 2/smoothness = {max_step_size:g}, got {learning_rate!r}")
     gradient_bound = require_positive("lipschitz", lipschitz)
     per_step = one_step_sensitivity(learning_rate, gradient_bound, declared_examples, adjacency)
     return require_positive_integer("steps", steps) * per_step

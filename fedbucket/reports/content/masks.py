@@ -4,7 +4,7 @@ Each client, as a *dealer*, gives the other clients shares of its secrets. After
 coordinator an *answer* with the shares that are needed to remove the masks from the sum.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from fedbucket.aggregator.next_model import read_last_outcome, read_outcome
@@ -52,17 +52,17 @@ def summarize_unmasking(
         "counted": sorted(outcome.answers),
         "seconds": seconds,
         "void_because": summary.void_because,
-        "refused": _list_refused(store, settings, outcome, seconds),
+        "refused": _list_refused(store, settings, outcome, answering_clients=seconds.keys()),
         "disputes": [list(pair) for pair in outcome.disputes if pair not in known_disputes],
         "faulty": [client for client in outcome.faulty if client not in known_faulty],
     }
 
 
 def _list_refused(
-    store: Store, settings: FederationSettings, outcome: Outcome, answer_seconds: Mapping[str, float]
+    store: Store, settings: FederationSettings, outcome: Outcome, answering_clients: Iterable[str]
 ) -> list[str]:
     """Return the clients whose answers are invalid. A valid answer that came too late is not a fault."""
-    unused = [client for client in answer_seconds if client not in outcome.answers]
+    unused = [client for client in answering_clients if client not in outcome.answers]
     if not unused:
         return []
     from fedbucket.aggregator.unmasking import open_unmasking, read_answers  # lazy: needs an optional library

@@ -22,8 +22,9 @@ from fedbucket.reports.figures.timeline import describe_slowest_clients, find_ty
 from fedbucket.reports.render.downloads import has_docx_extra, list_downloads
 from fedbucket.reports.render.html import fill
 
-# Matches "ε = 4" and "δ = 1e-5", or an interval in brackets such as "(95 % CI 0.8 to 1.2)".
-_UNBROKEN = re.compile(r"[εδ] = [^\s;,)]+|\([^()]{0,24}\d to [^()]{1,12}\)")
+_PRIVACY_PARAMETER = r"[εδ] = [^\s;,)]+"  # such as "ε = 4" or "δ = 1e-5"
+_SHORT_INTERVAL = r"\([^()]{0,24}\d to [^()]{1,12}\)"  # such as "(95 % CI 0.8 to 1.2)"
+_UNBROKEN = re.compile(f"{_PRIVACY_PARAMETER}|{_SHORT_INTERVAL}")
 
 
 def render(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]], pause: int | None = None) -> str:
@@ -83,5 +84,5 @@ def _describe_protocol(run: RunFacts, summary: Mapping[str, Any]) -> dict[str, A
         "facts": list_facts(summary),
         "long_list": LONG_LIST,
         "schedule": kind.describe_rounds() if kind else None,
-        "predicts_tables": bool(uses_sums and kind and kind.can_predict),
+        "predicts_tables": uses_sums and kind is not None and kind.can_predict,
     }

@@ -11,7 +11,7 @@ from fedbucket.protocol.settings.sampling import calibrate_rounds
 MIN_SAMPLED = 10_000  # declared examples; below this, full batches are cheap and sampling costs accuracy
 _SHARES = (0.1, 0.2, 0.3, 0.5)
 _MIN_PASSES = 10  # expected passes over the data, in all rounds together
-_LARGEST_RISE = 1.5  # the factor by which sampling may raise the ε that holds if secure aggregation fails
+_MAX_EPSILON_RATIO = 1.5  # the factor by which sampling may raise the ε that holds if secure aggregation fails
 
 
 def add_sampling(text: str, share: float | None) -> str:
@@ -42,7 +42,7 @@ def propose_share(settings: FederationSettings) -> float:
     """Return the sampling probability to propose for a full-batch study, or 1 for no sampling.
 
     It is the smallest of `_SHARES` that gives enough passes over the data, and does not raise the ε that holds if
-    secure aggregation fails by more than the factor `_LARGEST_RISE`. No sampling is proposed for fewer than
+    secure aggregation fails by more than the factor `_MAX_EPSILON_RATIO`. No sampling is proposed for fewer than
     `MIN_SAMPLED` examples, or if dp_accounting is not installed.
     """
     examples = sum(entry.examples for entry in settings.client)
@@ -54,6 +54,6 @@ def propose_share(settings: FederationSettings) -> float:
             continue
         if unsampled_epsilon is None:  # no noise is shared, so ε does not depend on secure aggregation
             return share
-        if calibrate_rounds(settings, share)["epsilon_if_masks_fail"] <= _LARGEST_RISE * unsampled_epsilon:
+        if calibrate_rounds(settings, share)["epsilon_if_masks_fail"] <= _MAX_EPSILON_RATIO * unsampled_epsilon:
             return share
     return 1.0

@@ -170,7 +170,8 @@ def measure_table(draft: Draft) -> tuple[Draft, Size]:
     with private_scratch(choose_download_scratch(settings)) as cache:
         file = client_source(draft.folder, settings, cache)
         declared_source = Source.of(file, declaration_of(file))
-        source, survey = survey_rows(detect_header(declared_source), _choose_one_column)
+        source_with_header = detect_header(declared_source)
+        source, survey = survey_rows(source_with_header, _choose_one_column)
         persons = None
         if settings.person is not None:
             persons = _count_persons(source, settings.person)

@@ -185,8 +185,9 @@ class _CellCounts:
         self._totals.update(_count_rows(self._table, block))
         for name, column in self._table.columns.items():
             possible_range = _find_possible_range(self._table, name)
-            counts_negatives = name == self._table.target and (self._table.has_log_link or self._table.never_negative)
-            invalid = _count_invalid_cells(column, block[name], self._strays[name], possible_range, counts_negatives)
+            is_target = name == self._table.target
+            separate_negatives = is_target and (self._table.has_log_link or self._table.never_negative)
+            invalid = _count_invalid_cells(column, block[name], self._strays[name], possible_range, separate_negatives)
             self._invalid[name].update(invalid)
             if isinstance(column, Category):
                 indices = parse_level_indices(column, block[name])
@@ -255,7 +256,7 @@ def _may_identify(table: Table, name: str) -> bool:
 
 
 def _count_rows(table: Table, block: Block) -> Mapping[str, int]:
-    """Count a block's rows: in total, left out by reason, and per class."""
+    """Count a block's rows: in total, left out by reason, and per class (under the key "class LEVEL")."""
     labelled = has_target(table, block)
     included = is_included(table, block)
     totals = {
@@ -277,14 +278,14 @@ def _count_invalid_cells(
     cells: Sequence[str],
     strays: Counter[str],
     possible_range: tuple[float, float] | None,
-    counts_negatives: bool,
+    separate_negatives: bool,
 ) -> dict[str, int]:
     """Count the missing, outside and unreadable cells, and add the unrecognised texts to `strays`.
 
     Args:
         possible_range: the range that the column's role allows, which replaces its plausible or agreed range.
-        counts_negatives: count negative numbers as "negative" instead of "outside". They then cannot make the table
-            fail the check.
+        separate_negatives: count negative numbers as "negative" instead of "outside". They then cannot make the
+            table fail the check.
     """
     if isinstance(cells, ParsedCells):
         missing = cells.missing
@@ -300,7 +301,7 @@ def _count_invalid_cells(
         numbers = parse_values(column, cells)
         is_stray = np.isnan(numbers) & ~missing
         counts = {"unreadable": int(is_stray.sum())}
-        if counts_negatives:
+        if separate_negatives:
             counts["negative"] = int((numbers < 0).sum())
             numbers = numbers[numbers >= 0]
         counts |= _count_range_violations(column, numbers, possible_range)
@@ -338,7 +339,9 @@ def _widen_range(column: Numeric | Date, low: float, high: float) -> tuple[float
     the range at one person's value (see `verdict.py`).
     """
     if isinstance(column, Date):
-        return _DAYS_PER_DECADE * np.floor(low / _DAYS_PER_DECADE), _DAYS_PER_DECADE * np.ceil(high / _DAYS_PER_DECADE)
+        wide_low = _DAYS_PER_DECADE * np.floor(low / _DAYS_PER_DECADE)
+        wide_high = _DAYS_PER_DECADE * np.ceil(high / _DAYS_PER_DECADE)
+        return wide_low, wide_high
     return -_round_up_to_power(-low), _round_up_to_power(high)  # negating before and after rounds `low` down
 
 

@@ -15,9 +15,9 @@ from fedbucket.loopback import is_loopback_host
 from fedbucket.protocol.errors import SettingsError
 
 COOKIE = "fedbucket-console"
-_POLICY = "default-src 'none'; base-uri 'none'; frame-ancestors 'none'; "
-_PAGE_POLICY = _POLICY + "form-action 'self'; style-src 'self'; script-src 'self'; connect-src 'self'"
-_DOCUMENT_POLICY = _POLICY + "form-action 'none'; style-src 'unsafe-inline'"  # a report has its styles inline
+_BASE_POLICY = "default-src 'none'; base-uri 'none'; frame-ancestors 'none'; "
+_PAGE_POLICY = _BASE_POLICY + "form-action 'self'; style-src 'self'; script-src 'self'; connect-src 'self'"
+_DOCUMENT_POLICY = _BASE_POLICY + "form-action 'none'; style-src 'unsafe-inline'"  # a report has its styles inline
 _HEADERS = {
     "Cache-Control": "no-store",
     "Cross-Origin-Opener-Policy": "same-origin",
@@ -47,12 +47,12 @@ class Guard:
         self._session = make_token(32)
         self.prefix = f"/{make_token(12)}"
         self._make_token = make_token
-        self._single_use: list[str] = []
+        self._single_use_secrets: list[str] = []
 
     def issue_single_use_secret(self) -> str:
         """Return a secret to open the browser with. It works only once, because other users can read command lines."""
         secret = self._make_token(32)
-        self._single_use.append(secret)
+        self._single_use_secrets.append(secret)
         return secret
 
     def protect(self, app: Flask) -> None:
@@ -96,8 +96,8 @@ class Guard:
     def _exchange_secret(self) -> Response:
         """Check the link's secret, set the session cookie, and redirect to the overview."""
         candidate = request.args.get("secret", "")
-        if any(_is_equal(candidate, secret) for secret in self._single_use):
-            self._single_use.clear()
+        if any(_is_equal(candidate, secret) for secret in self._single_use_secrets):
+            self._single_use_secrets.clear()
         elif not _is_equal(candidate, self.secret):
             abort(403, _USE_LINK)
         response = redirect(f"{self.prefix}/", 303)

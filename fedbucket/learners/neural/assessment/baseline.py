@@ -65,7 +65,7 @@ def baseline_training_settings(settings: FederationSettings, clients: list[str])
     expected_batch_size = None
     if settings.guarantee:
         expected_batch_size = settings.guarantee.expected_batch(examples)
-    return settings.train.model_copy(update={"batch_size": expected_batch_size or settings.train.batch_size})
+    return train.model_copy(update={"batch_size": expected_batch_size or train.batch_size})
 
 
 @restores_loss
@@ -79,7 +79,8 @@ def train_to_convergence(
 ) -> Module:
     """Return the task's model, trained on all of `datasets` until the training loss stops falling.
 
-    If training diverges, the best earlier weights are returned. If `stops` ends it, the current weights are returned.
+    The loss is checked every ten epochs, and the model keeps the weights of the last check that showed progress. If
+    `stops` ends training, it keeps its current weights.
 
     Args:
         settings: optimizer, learning rate and batch size. FedProx's `proximal_mu` is ignored.

@@ -63,9 +63,13 @@ def copy_trained(model: nn.Module) -> OwnModel:
 
 def is_typical_length(length: int) -> bool:
     """Return whether data are commonly cut or padded to a length: 2ᵏ, 3·2ᵏ or a multiple of 50."""
-    power_of_two = length & -length  # the largest power of two that divides the length
-    odd_factor = length // power_of_two
-    return odd_factor in (1, 3) or length % 50 == 0
+    if _is_power_of_two(length) or length % 50 == 0:
+        return True
+    return length % 3 == 0 and _is_power_of_two(length // 3)
+
+
+def _is_power_of_two(number: int) -> bool:
+    return number.bit_count() == 1
 
 
 def is_padded_length(length: int) -> bool:
