@@ -1,4 +1,4 @@
-"""The last two rounds: the model's predictions for held-out rows, summed by `learners.evaluation`."""
+"""Evaluate an additive model on held-out rows in a study's last two rounds, with the sums of `learners.evaluation`."""
 
 from fedbucket.learners.additive.fit_sums import standardize
 from fedbucket.learners.additive.model import AdditiveModel

@@ -112,7 +112,7 @@ def _name_columns(table: Table, labels: list[Any]) -> list[str]:
 
 def _list_values(values: Any) -> Any:
     """Return a column as a sequence of plain values, without a Series' index."""
-    values = getattr(values, "array", values)
+    values = getattr(values, "array", values)  # a pandas Series keeps its values in `array`
     is_stream = hasattr(values, "__arrow_c_stream__")
     has_arrow_dtype = hasattr(getattr(values, "dtype", None), "pyarrow_dtype")
     if not is_stream and not has_arrow_dtype:

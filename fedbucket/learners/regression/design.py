@@ -39,7 +39,8 @@ class Factor(NamedTuple):
 
     Attributes:
         level: for a category, the index of the level that the factor indicates. For a number, it is `_VALUE` for the
-            number itself, or `_IS_MISSING` for the indicator of a missing value.
+            number itself, or `_IS_MISSING` for the indicator of a missing value. For the column `SITE`, it is the
+            site's index in `Design.sites`.
     """
 
     column: str
@@ -58,6 +59,8 @@ class Factor(NamedTuple):
 
 Term = tuple[Factor, ...]
 """A product of factors. The intercept has none."""
+
+_INTERCEPT: Term = ()
 
 Standardise = Callable[[Factor], tuple[float, float]]
 """Returns a factor's centre and scale."""
@@ -104,8 +107,7 @@ class Design:
     @cached_property
     def terms(self) -> list[Term]:
         """The intercept, the main effects, interactions and site effects; raises SettingsError if they are too many."""
-        intercept: Term = ()
-        terms = [intercept]
+        terms = [_INTERCEPT]
         for name, column in self.inputs.items():
             terms += [(factor,) for factor in self.factors_of(name)]
             missing_term = (Factor(self.source(name), _IS_MISSING),)
@@ -123,7 +125,7 @@ class Design:
     @cached_property
     def is_intercept(self) -> NDArray[np.bool_]:
         """A mask of the terms that are the intercept or a site's effect."""
-        return np.array([all(factor.column == SITE for factor in term) for term in self.terms])
+        return np.array([term == _INTERCEPT or self.is_site_effect(term) for term in self.terms])
 
     @cached_property
     def has_number(self) -> NDArray[np.bool_]:
@@ -284,7 +286,7 @@ class Design:
         transform = np.zeros((len(self.terms), len(self.terms)))
         for index, term in enumerate(self.terms):
             # `expansion` holds (plain term, weight) pairs. It starts as the constant 1, which is the intercept.
-            expansion: list[tuple[Term, float]] = [((), 1.0)]
+            expansion: list[tuple[Term, float]] = [(_INTERCEPT, 1.0)]
             for factor in term:  # (x − centre)/scale is the sum of x/scale and −centre/scale
                 centre, scale = standardise(factor)
                 with_factor = [((*part, factor), weight / scale) for part, weight in expansion]

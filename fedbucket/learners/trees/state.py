@@ -17,7 +17,7 @@ class TreesState(StateView):
     """The bins, the statistics of the splits, and the progress of the fit."""
 
     spans = TensorField("bins.spans")  # (numeric columns, spans, 3): each span's two ends and its number of cells
-    cuts = TensorField("model.cuts")  # (numeric inputs, bins − 2): the boundaries between bins
+    cuts = TensorField("model.cuts")  # (numeric inputs, bins − 2): the boundaries; one bin is for missing values
     ranges = TensorField("model.ranges")  # (numeric inputs, 2): the lower and upper end of the counted values
     target_centre = Scalar("model.target", 0)
     target_scale = Scalar("model.target", 1)

@@ -14,6 +14,7 @@ from fedbucket.tables.rows.encoding import Floats
 _VERSION = (2, 0, 0)  # the release of XGBoost that defines this format
 _NO_PARENT = 2**31 - 1
 _NO_CHILD = -1
+_CATEGORICAL_SPLIT = 1  # a `split_type`; 0 is a numeric split
 _MIN_LEAF_WEIGHT = 1e-6  # SHAP divides by the nodes' weights, so none may be 0
 _NAME_REPLACEMENTS = str.maketrans("[]<", "()_")  # XGBoost rejects [, ] and < in feature names
 
@@ -26,8 +27,8 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
         attributes: texts to store in the file's attributes, beside `levels` and `classes`.
     """
     table = model.table
-    outputs = len(model.forest.intercept)
-    inputs = model.table.features
+    num_outputs = len(model.forest.intercept)
+    inputs = table.features
     if table.classes:
         centre = 0.0
         scale = -1.0 if table.reverses_outputs else 1.0  # swapping two classes negates the log-odds
@@ -38,7 +39,7 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
     # Each exported tree scores one output, so the trees cycle through the outputs. The first cycle holds the intercept.
     trees = [_constant_tree(centre + scale * value) for value in model.forest.intercept.tolist()]
     for tree in list_trees(model):
-        for output in range(outputs):
+        for output in range(num_outputs):
             leaf_values = scale * tree.values[:, output]
             trees.append(_convert_tree(tree, leaf_values.tolist(), state))
     for number, converted in enumerate(trees):
@@ -53,8 +54,8 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
     levels = {name: column.levels for name, column in inputs.items() if isinstance(column, Category)}
     booster = {
         "gbtree_model_param": {"num_parallel_tree": "1", "num_trees": str(len(trees))},
-        "iteration_indptr": list(range(0, len(trees) + 1, outputs)),
-        "tree_info": [number % outputs for number in range(len(trees))],
+        "iteration_indptr": list(range(0, len(trees) + 1, num_outputs)),
+        "tree_info": [number % num_outputs for number in range(len(trees))],
         "trees": trees,
     }
     learner = {
@@ -65,7 +66,7 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
         "learner_model_param": {
             "base_score": "0.5" if table.classes else "0",  # for classes, a probability whose logit is 0
             "boost_from_average": "0",
-            "num_class": str(outputs if outputs > 1 else 0),
+            "num_class": str(num_outputs if num_outputs > 1 else 0),
             "num_feature": str(len(inputs)),
             "num_target": "1",
         },
@@ -142,7 +143,7 @@ def _convert_tree(tree: Tree, leaf_values: list[float], state: State) -> dict[st
         fields["default_left"][index] = int(node.missing_goes_left)
         fields["loss_changes"][index] = float(TreesState(state).gains[tree.number, link.number])
         if node.threshold is None:  # a category
-            fields["split_type"][index] = 1
+            fields["split_type"][index] = _CATEGORICAL_SPLIT
             fields["categories_nodes"].append(index)
             fields["categories_segments"].append(len(fields["categories"]))
             fields["categories_sizes"].append(len(node.right_levels))

@@ -29,7 +29,7 @@ from fedbucket.learners.neural.privacy.private_training import digest_rows, priv
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.tensor_digests import digest_of
 from fedbucket.learners.neural.training import fit
-from fedbucket.protocol.settings import ClientSettings, DpSgdPrivacy, FederationSettings
+from fedbucket.protocol.settings import ClientSettings, DpSgdPrivacy, FederationSettings, Guarantee
 from fedbucket.protocol.settings.privacy import count_steps
 
 _FIRST_ROWS = 16  # the size of the first timed sample
@@ -68,16 +68,12 @@ class RoundTimer:
             seconds_per_row = self._time_per_row(partial(self._fit, module), rows, _count_rows(rows))
             return RoundTime(setup_seconds + seconds_per_row * _count_rows(rows) * train.local_epochs, [])
 
-        sum_rows = partial(self._sum_clipped, module, own_model)
-        # A trial sum reports which path it took. Batches also spend time on padding, but the general path does not.
-        uses_general_path = sum_rows(_sample_evenly(rows, min(_FIRST_ROWS, declared)))
+        sum_rows = partial(self._run_trial_sum, module, own_model)
+        # The path matters, because batches also spend time on padding, but the general path does not.
+        trial_rows = _sample_evenly(rows, min(_FIRST_ROWS, declared))
+        uses_general_path = self._mostly_takes_general_path(module, own_model, trial_rows)
         if isinstance(privacy, DpSgdPrivacy) or self.settings.samples_rounds:
-            if isinstance(privacy, DpSgdPrivacy):
-                sampling_probability = privacy.sampling_probability
-                steps = count_steps(train.local_epochs, sampling_probability)
-            else:
-                sampling_probability = privacy.round_sampling_rate
-                steps = 1
+            sampling_probability, steps = _plan_sampled_steps(privacy, train.local_epochs)
             if uses_general_path:
                 slots = ceil(sampling_probability * _count_rows(rows))
             else:
@@ -135,8 +131,12 @@ class RoundTimer:
         train = limit_micro_batch(self.settings.train, self.client.micro_batch)
         fit(self.task, module, sample, train, seed=0, epochs=1, device=self.client.device, private=is_private)
 
-    def _sum_clipped(self, module: Module, own_model: OwnModel, sample: Dataset[Any]) -> bool:
-        """Sum the sample's clipped gradients, and return whether most rows took the general path."""
+    def _mostly_takes_general_path(self, module: Module, own_model: OwnModel, sample: Dataset[Any]) -> bool:
+        general_path_count = self._run_trial_sum(module, own_model, sample)
+        return general_path_count > _count_rows(sample) / 2
+
+    def _run_trial_sum(self, module: Module, own_model: OwnModel, sample: Dataset[Any]) -> int:
+        """Sum the sample's clipped gradients, discard the sum, and return how many rows took the general path."""
         slots = np.arange(count_slots(_count_rows(sample)))
         slots[_count_rows(sample) :] = PADDING_SLOT
         with self.task.blamed("training"):
@@ -144,8 +144,7 @@ class RoundTimer:
             clip_norm = 1.0  # its value does not affect the time
             sum_rows = bind_rows(module, self.task.loss, clip_norm, self.client.micro_batch, inputs, targets, own_model)
             sum_rows(sample=None, slots=slots, checkpointer=NO_CHECKPOINTS)
-        general_path_count = sum_rows.lazy.singles
-        return general_path_count > _count_rows(sample) / 2
+        return sum_rows.lazy.singles
 
     def _digest(self, sample: Dataset[Any]) -> str:
         with self.task.blamed("data()"):
@@ -157,6 +156,13 @@ class RoundTimer:
         start = self.clock()
         release(np.zeros(_NOISE_DRAWS), noise_sd=1.0, normals=system_normals)
         return (self.clock() - start) * weight_count / _NOISE_DRAWS
+
+
+def _plan_sampled_steps(privacy: Guarantee, local_epochs: int) -> tuple[float, int]:
+    """Return the sampling probability of each step, and the number of steps per round."""
+    if isinstance(privacy, DpSgdPrivacy):
+        return privacy.sampling_probability, count_steps(local_epochs, privacy.sampling_probability)
+    return privacy.round_sampling_rate, 1
 
 
 def _count_rows(rows: Dataset[Any]) -> int:

@@ -27,8 +27,8 @@ from fedbucket.tables.rows.encoding import Floats
 # A term with a larger standard error is withheld, because the normal approximation fails. The error is on the log or
 # logit scale. It refers to one level of a category, or to a change in a numeric input by its `scale`.
 LARGEST_ERROR = 0.4
-# The same limit, after adding the allowance for a long tail. That allowance is itself noisy, so `LARGEST_ERROR` would
-# pass mainly the fits that underestimate it, and their intervals are too narrow.
+# The limit on the standard error that includes the allowance for a long tail. It is looser, because that allowance is
+# noisy: `LARGEST_ERROR` would pass mainly the fits that underestimate the allowance, whose intervals are too narrow.
 _LARGEST_TAIL_ERROR = 0.7
 _LARGEST_REACH = 1000.0  # all intervals are withheld if an input has outliers beyond this multiple of its scale
 _MAX_UNMEASURED_SHARE = 0.5  # a share of a term's variance; see `_judge_terms`
@@ -61,10 +61,8 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     to_terms = _to_terms(sums)
     from_balanced = design.from_balanced()  # the fit standardises the indicators, and this converts back to 0 and 1
 
-    # The sampling covariance is the sandwich bread·meat·breadᵀ, with the meat's negative eigenvalues set to 0.
     bread = to_terms @ solution.bread  # shape (terms, parameters): maps a whitened score to a step in the terms
-    eigenvalues, eigenvectors = np.linalg.eigh(solution.meat)  # the meat is the covariance of the whitened score
-    sampling = bread @ (eigenvectors * np.maximum(eigenvalues, 0)) @ (bread @ eigenvectors).T
+    sampling = _sandwich_covariance(bread, solution.meat)
     # A few clipped rows can bias a numeric term unnoticed, so its variance from the noise is doubled.
     numeric_inflation = np.where(np.outer(design.has_number, design.has_number), 2, 1)
     noise = bread @ solution.noise @ bread.T * numeric_inflation
@@ -83,7 +81,7 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     if sums.allows_for_tail and _has_lost_information(fit):
         withheld[withheld == Withheld.GIVEN] = Withheld.NO_INFORMATION
 
-    # `reach` is how far out each term's outliers lie.
+    # `reach` is how far out the outliers lie, for each term except the intercept.
     if (fit.reach > _LARGEST_REACH).any():  # many rows are clipped away, which can bias every term
         withheld[:] = Withheld.OUTLIERS
     if not is_gaussian:
@@ -99,6 +97,16 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     point = _shrink(sums, solution, withheld_slopes, slope_covariance)
     withheld = _withhold_dependents(design, state, withheld)
     return publish_point(sums, state, point) | {"model.covariance": covariance, "model.withheld": withheld}
+
+
+def _sandwich_covariance(bread: Floats, meat: Floats) -> Floats:
+    """Return bread·meat·breadᵀ, where the meat is the covariance of the whitened score.
+
+    Noise can give the meat negative eigenvalues. They are set to 0 first.
+    """
+    eigenvalues, eigenvectors = np.linalg.eigh(meat)  # meat = eigenvectors·diag(eigenvalues)·eigenvectorsᵀ
+    scaled_eigenvectors = eigenvectors * np.maximum(eigenvalues, 0)
+    return np.asarray(bread @ scaled_eigenvectors @ (bread @ eigenvectors).T)
 
 
 def _to_terms(sums: ClippedSums) -> Floats:
@@ -151,7 +159,7 @@ def _judge_terms(design: Design, covariance: Floats, step: Floats, bread: Floats
     It has NO_INFORMATION if at least `_MAX_UNMEASURED_SHARE` of its variance comes from the `unmeasured` directions,
     in which the noise exceeds the information. That share assumes a whitened score of equal variance in all directions.
     """
-    withheld = np.zeros(len(step))
+    withheld = np.full(len(step), Withheld.GIVEN, dtype=np.float64)
     if design.table.family != "gaussian":
         is_precise = np.diag(covariance) + np.square(step) < LARGEST_ERROR**2
         withheld[~is_precise] = Withheld.TOO_WIDE
