@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.records import Outcome
 
-_MAX_FAULTY = 10  # the largest set of faulty clients that is searched (2^10 branches); no federation tolerates more
+_MAX_FAULTY = 10  # the largest set of faulty clients that is searched for, which limits the search to 2^10 branches
 
 Dispute = tuple[str, str]
 
@@ -89,7 +89,7 @@ def disputes_of(missing_shares: Mapping[str, int], refused: Mapping[str, Collect
     """
     disputes: set[Dispute] = set()
     for dealer, complainants in refused.items():
-        # With their shares, the dealer's masks could have been removed.
+        # The complaints count only if shares are missing, and the complainants' shares would have been enough.
         if 0 < missing_shares[dealer] <= len(complainants):
             disputes.update((dealer, client) for client in complainants)
     return disputes

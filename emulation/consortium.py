@@ -49,7 +49,9 @@ STUDIES: Mapping[str, str] = {  # each study's arguments to `fedbucket start`
     "stricter": "--from readmission --name stricter --set privacy.epsilon=2",
 }
 _BUCKET_SETTINGS = ("state", "inbox", "approvals", "masking_keys")  # the client settings that each name a bucket
+_CONSORTIUM = "cardio"
 _ROWS = 400
+_POLL_INTERVAL = 0.3  # seconds
 _TIMER_PERIOD = 2.0  # seconds between two firings of a function's timer
 _STEP_TIMEOUT = 300.0  # seconds for one step, on a busy machine
 _MARKER_FILE = ".emulated-consortium"  # marks a folder as an earlier run's, which the next run may delete
@@ -162,7 +164,7 @@ def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: Stu
     """
     root = _prepare_folder(out.resolve())
     outcome = Outcome()
-    subject = subject or StudySetup()
+    setup = subject or StudySetup()
     with Router(chaos=None, dead_letters=root / "dead-letters.jsonl") as router, ExitStack() as running:
         cloud_variables = {
             **running.enter_context(emulation.gcs(router.gcs_object)),
@@ -171,14 +173,14 @@ def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: Stu
         running.enter_context(in_environment(cloud_variables))
         no_google = running.enter_context(_refusing_google(outcome.refused_requests))
         parties = _Parties(root, no_google)
-        fingerprint = _form_consortium(parties, subject)
+        fingerprint = _form_consortium(parties, setup)
 
         hosts = []
         for party in ("parent", *MEMBERS):
-            hosts += _deploy(root, party, cloud_variables, router, running, encoders=subject.encoders)
+            hosts += _deploy(root, party, cloud_variables, router, running, encoders=setup.encoders)
         # Each member has offered its table "births". Wait until its functions have copied that offer to the parent.
         for client in MEMBERS:
-            _wait_for(PARENT, str(keys.Offer("cardio", client, "births", number=0)), root)
+            _wait_for(PARENT, str(keys.Offer(_CONSORTIUM, client, "births", number=0)), root)
 
         drafted_studies = {study: options for study, options in studies.items() if "--from" not in options}
         derived_studies = {study: options for study, options in studies.items() if "--from" in options}
@@ -212,26 +214,26 @@ def _prepare_folder(root: Path) -> Path:
     return root
 
 
-def _form_consortium(parties: _Parties, subject: StudySetup) -> str:
+def _form_consortium(parties: _Parties, setup: StudySetup) -> str:
     """Form the consortium with `invite`, `join`, `offer` and `admit`, and return the member list's fingerprint.
 
     This also creates the buckets and the client settings, which Terraform does in a real deployment.
     """
     make_bucket(PARENT)
-    (parties.root / "parent/federation.toml").write_text(tomli_w.dumps(subject.draft), encoding="utf-8")
+    (parties.root / "parent/federation.toml").write_text(tomli_w.dumps(setup.draft), encoding="utf-8")
     (parties.root / "parent/births.toml").write_text(tomli_w.dumps(_BIRTHS_DRAFT), encoding="utf-8")
-    parties.run("parent", f"invite federation.toml --name cardio --parent {PARENT} --yes")
-    invitation = read_invitation(parties.root / "parent/cardio.invitation.json")
+    parties.run("parent", f"invite federation.toml --name {_CONSORTIUM} --parent {PARENT} --yes")
+    invitation = read_invitation(parties.root / f"parent/{_CONSORTIUM}.invitation.json")
     for seed, client in enumerate(MEMBERS):
         for purpose in (*_BUCKET_SETTINGS, "data"):
             make_bucket(bucket_of(client, purpose))
         data_bucket = bucket_of(client, "data")
         settings = {"id": client, "time_limit": f"{TIME_LIMIT}s"}
-        settings |= subject.upload(data_bucket, seed)
+        settings |= setup.upload(data_bucket, seed)
         settings |= {purpose: bucket_of(client, purpose) for purpose in _BUCKET_SETTINGS}
         draft = joining.Draft(parties.root / client / "client.toml", tomli_w.dumps(settings))
         joining.add_membership(draft, invitation, relayed=True).write()
-        parties.run(client, "join ../parent/cardio.invitation.json --budget 10")
+        parties.run(client, f"join ../parent/{_CONSORTIUM}.invitation.json --budget 10")
 
         open_store(data_bucket).create("births.csv", b"preterm,ventilated\n" + b"no,no\nyes,yes\n" * 80)
         parties.run(client, f"offer client.toml --table births --data {data_bucket}/births.csv --yes")
@@ -273,13 +275,13 @@ def _deploy(
 def _approve(parties: _Parties, study: str, fingerprint: str) -> None:
     """Wait until each member's functions have copied the proposal into its state bucket, and approve it there."""
     for client in MEMBERS:
-        _wait_for(bucket_of(client, "state"), proposal_key(keys.study_name("cardio", study)), parties.root)
+        _wait_for(bucket_of(client, "state"), proposal_key(keys.study_name(_CONSORTIUM, study)), parties.root)
         parties.run(client, f"approve client.toml {study} --yes --fingerprint {fingerprint}")
 
 
 def _wait_for_ending(root: Path, study: str) -> Finished:
     """Wait until every member's functions have recorded the end of a study, and return how it ended."""
-    name = keys.study_name("cardio", study)
+    name = keys.study_name(_CONSORTIUM, study)
     for client in MEMBERS:
         _wait_for(bucket_of(client, "state"), str(keys.Closed(name)), root)
     key = str(keys.Finished(name))
@@ -293,7 +295,7 @@ def _wait_for(bucket: str, key: str, root: Path) -> None:
     while not exists(store, key):
         if time.monotonic() > deadline:
             raise RunStopped(f"{key} did not appear in {store.url}: see {root}/*/functions.log")
-        time.sleep(0.3)
+        time.sleep(_POLL_INTERVAL)
 
 
 @contextmanager

@@ -47,7 +47,7 @@ def require_same_person_column(chain: Chain, spending: Spending) -> None:
     if first.person == spending.person:
         return
     # A site can declare that differently named columns of its tables identify the same persons.
-    equivalent_columns = spending.same_persons
+    equivalent_columns = spending.same_persons  # their names, normalised by `name_key`
     if first.person and spending.person and name_key(first.person) in equivalent_columns:
         return
     raise LedgerError(

@@ -144,6 +144,7 @@ def _best_threshold(scores_in: NDArray[np.float64], scores_out: NDArray[np.float
 
 def _lower_bound(successes: NDArray[np.int64] | np.int64, trials: int, tail: float) -> NDArray[np.float64]:
     """Return the rate at which `successes` or more occur with the probability `tail` (Clopper and Pearson, 1934)."""
+    # Without successes, the beta distribution is undefined, and the bound is 0.
     bound = beta.ppf(tail, np.maximum(successes, 1), trials - successes + 1)
     return np.where(successes > 0, bound, 0.0)
 

@@ -101,7 +101,7 @@ def _find_smallest_multiplier(is_enough: Callable[[float], bool], guess: float, 
 
 
 def _bracket_downwards(is_enough: Callable[[float], bool], upper: float, stride: float) -> tuple[float, float]:
-    """Lower a sufficient z in growing strides, and return an interval that contains the smallest sufficient z."""
+    """Lower a sufficient z in growing strides, and return two values that enclose the smallest sufficient z."""
     while upper > _SMALLEST_MULTIPLIER:
         lower = max(upper / stride, _SMALLEST_MULTIPLIER)
         if not is_enough(lower):
@@ -112,7 +112,7 @@ def _bracket_downwards(is_enough: Callable[[float], bool], upper: float, stride:
 
 
 def _bracket_upwards(is_enough: Callable[[float], bool], lower: float, stride: float) -> tuple[float, float]:
-    """Raise an insufficient z in growing strides, and return an interval that contains the smallest sufficient z."""
+    """Raise an insufficient z in growing strides, and return two values that enclose the smallest sufficient z."""
     while True:
         upper = min(lower * stride, _LARGEST_MULTIPLIER)
         if is_enough(upper):

@@ -1,4 +1,8 @@
-"""The privacy statement of a federation: the guarantee, and what lies outside it. Every output takes it from here."""
+"""The privacy statement of a federation: the guarantee, and what lies outside it. Every output takes it from here.
+
+In a study that is fitted from sums, training and evaluation may each spend the total ε, because they normally read
+different rows. A row that is both trained on and held out bears the cost of *both totals*.
+"""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

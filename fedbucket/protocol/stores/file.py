@@ -236,7 +236,7 @@ def _read_settled_status(read_status: Callable[[], os.stat_result]) -> os.stat_r
     for _ in range(round(_LINK_TIMEOUT / _POLL_INTERVAL)):
         if status.st_nlink == 1:  # the temporary name is gone
             break
-        age = time.time() - status.st_ctime  # noqa: TID251 - the store's clock
+        age = time.time() - status.st_ctime  # noqa: TID251 - the system's clock sets the ctime
         if age > _LINK_TIMEOUT:
             break
         time.sleep(_POLL_INTERVAL)

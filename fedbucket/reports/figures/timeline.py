@@ -67,8 +67,8 @@ def describe_slowest_clients(round_: ReportedRound) -> str:
     for span in round_.spans:
         if span.client is not None and span.step not in PARENT_STEPS:
             seconds[span.client] = seconds.get(span.client, 0.0) + span.end - span.start
-    longest = sorted(seconds, key=lambda client: seconds[client], reverse=True)[:3]
-    return ", ".join(f"{client} {duration(seconds[client])}" for client in longest)
+    slowest_clients = sorted(seconds, key=lambda client: seconds[client], reverse=True)[:3]
+    return ", ".join(f"{client} {duration(seconds[client])}" for client in slowest_clients)
 
 
 @renamed_arguments(each="round_")

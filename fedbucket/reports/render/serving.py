@@ -59,4 +59,4 @@ def page_server(read_records: Callable[[], Recorded], pause: int) -> ThreadingHT
         def log_message(self, *_: object) -> None:
             """Log no requests."""
 
-    return LoopbackServer(0, Handler)
+    return LoopbackServer(port=0, handler=Handler)

@@ -54,7 +54,7 @@ class Preflight:
                 )
             labels = {notice.sentence: notice.label for notice in self.notices}
             for message in self.messages:
-                label = labels.get(capitalize_first(message), "note")
+                label = labels.get(capitalize_first(message), "note")  # `_to_notices` capitalised the sentences
                 yield f"{label}: {message}"
         else:
             yield f"preflight {self.outcome}: {'; '.join(self.messages)}"
@@ -122,7 +122,7 @@ def _check_and_time(site: Site[Any]) -> Preflight:
     total_seconds = None
     if estimate is not None:
         round_seconds = float(f"{estimate.seconds:.2g}")  # two significant digits
-        total_seconds = round(round_seconds * site.settings.rounds, 3)
+        total_seconds = round(round_seconds * site.settings.rounds, 3)  # removes floating-point error
         if estimate.seconds > deadline:
             notes.append(f"a round may take longer than round.deadline, {duration(deadline)}: agree on more time")
         notes += estimate.notes

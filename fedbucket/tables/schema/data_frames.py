@@ -22,7 +22,7 @@ def format_frame(frame: Any, argument: str) -> bytes:
     Raises:
         RequestError: `frame` is not a data frame, has no rows, or repeats a column name.
     """
-    pandas = sys.modules.get("pandas")
+    pandas = sys.modules.get("pandas")  # pandas is optional, and a caller with a pandas frame has imported it
     if pandas is not None and isinstance(frame, pandas.DataFrame):
         require_readable_width(argument, len(frame.columns))
         table = _convert_pandas(frame, argument)

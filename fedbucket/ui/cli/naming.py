@@ -46,6 +46,7 @@ class NamingCommand(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Rewrite `--parent` and `--study` as positional arguments, where the command declares them as such."""
+        # `PARENT`, `RUN` and `STUDY_ARGUMENT` are recognised by the option that their metavar shows.
         metavars = " ".join(param.metavar or "" for param in self.params if isinstance(param, click.Argument))
         words = list(args)
         if "--parent" in metavars:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 
-# Windows has no SIGHUP.
+# Windows has no SIGHUP. This module must still import there, so that the command can say that Windows is unsupported.
 _ENDING_SIGNALS = [number for number in signal.Signals if number.name in ("SIGINT", "SIGTERM", "SIGHUP")]
 _SIGNAL_EXIT_OFFSET = 128  # a shell reports this plus the number of the signal that ended a program
 
@@ -66,6 +66,8 @@ def ignore_further_signals() -> None:
 def _is_unwinding() -> bool:
     """Return whether a KeyboardInterrupt is being handled, possibly as the context of another exception."""
     error = sys.exception()
-    while error is not None and not isinstance(error, KeyboardInterrupt):
+    while error is not None:
+        if isinstance(error, KeyboardInterrupt):
+            return True
         error = error.__context__
-    return error is not None
+    return False

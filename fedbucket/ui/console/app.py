@@ -27,7 +27,7 @@ _EXPLANATIONS = {
     413: f"The console takes up to {UPLOAD_MEGABYTES} MB. `fedbucket predict` scores a file of any size.",
     500: "This is a fault in fedbucket. The console's terminal has the details.",
 }
-_FORMATS = (keep_whole, format_epsilon, format_left, format_percent, format_spent)
+_TEMPLATE_FUNCTIONS = (keep_whole, format_epsilon, format_left, format_percent, format_spent)
 assets = Blueprint("assets", __name__)
 
 
@@ -49,7 +49,7 @@ def create_app(source: str, guard: Guard) -> Flask:
     app.jinja_env.filters.update(
         name_controls=name_controls, day=format_day, sentence=capitalize_first, full_stop=full_stop
     )
-    app.jinja_env.globals.update({function.__name__: function for function in _FORMATS})
+    app.jinja_env.globals.update({function.__name__: function for function in _TEMPLATE_FUNCTIONS})
     app.jinja_env.globals.update(name_controls=name_controls)
 
     guard.protect(app)

@@ -73,7 +73,7 @@ def read_recorded(name: str) -> Recorded:
 def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
     """Return a study's report or progress. An unreadable study gets a page on which a member can still leave it."""
     party = current_party()
-    is_member_study = party.is_member and consortium_of(name)
+    is_member_study = party.is_member and bool(consortium_of(name))
     decision = None
     if is_member_study:
         decision = read_own_decision(open_member(party.client_file), name)

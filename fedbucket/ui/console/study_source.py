@@ -64,7 +64,7 @@ class DraftSource:
 
 def list_schemas(studies: Sequence[StudyDetails]) -> list[FederationSettings]:
     """Return the studies that have agreed columns, the newest first."""
-    newest_first = sorted(studies, key=lambda details: -(details.proposed_at or 0.0))
+    newest_first = sorted(studies, key=lambda details: details.proposed_at or 0.0, reverse=True)
     return [details.settings for details in newest_first if details.settings and details.settings.table]
 
 
@@ -96,7 +96,7 @@ def from_upload(upload: FileStorage, members: Members) -> DraftSource:
         upload.save(path)
         is_json = path.read_bytes().lstrip(BOM_UTF8 + b" \t\r\n").startswith(b"{")
         try:
-            draft = _read_invited(path, members) if is_json else _read_draft(path)
+            draft = _draft_from_invitation(path, members) if is_json else _read_draft(path)
         except FedbucketError as error:
             message = str(error).replace(str(path), upload.filename or "the file")
             raise RequestError("upload", message) from error
@@ -113,7 +113,7 @@ def parse_uploaded_draft(text: str) -> DraftSource:
     return DraftSource(draft)
 
 
-def _read_invited(path: Path, members: Members) -> dict[str, Any]:
+def _draft_from_invitation(path: Path, members: Members) -> dict[str, Any]:
     """Return a minimal draft with the columns and the privacy settings of the consortium's invitation."""
     invitation = read_invitation(path)
     if invitation.id != members.id:

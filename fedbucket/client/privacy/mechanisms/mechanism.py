@@ -104,7 +104,10 @@ class Mechanism(ABC):
 
     @property
     def whole_step(self) -> "Mechanism":
-        """A variant with one full-batch step per round. An audit uses its update to choose the direction to test."""
+        """This mechanism without sampling. Subclasses that sample examples return a variant with one full-batch step.
+
+        An audit trains with it to find the direction in which a test record, the *canary*, moves the update.
+        """
         return self
 
     @property

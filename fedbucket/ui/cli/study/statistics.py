@@ -68,9 +68,9 @@ def command(
         from fedbucket.reports.runs.lookup import parent_bucket
 
         if federation is not None and not only_counts:
-            expected = forecast(federation, epsilon, baseline, per_site)
-            lines = [] if as_json else wrap(expected.precision or "")
-            lines += format_notices(expected.notices)  # also with --json, whose result lacks these warnings
+            margin_forecast = forecast(federation, epsilon, baseline, per_site)
+            lines = [] if as_json else wrap(margin_forecast.precision or "")
+            lines += format_notices(margin_forecast.notices)  # also with --json, whose result lacks these warnings
             if only_forecast:
                 echo_lines(lines or ["Without differential privacy, the figures are exact."])
                 return
