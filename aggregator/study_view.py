@@ -67,13 +67,13 @@ def study_status(store: Store, settings: FederationSettings) -> Status:
         round_status = _status_before_rounds(store, settings, opening)
 
     stop = find(store, str(keys.Stop(name)), Stop)
-    missing = list(stop.missing) if stop and stop.missing else []
+    missing_clients = list(stop.missing) if stop and stop.missing else []
     decisions = _read_standings(store, settings, opening, readable)
     liveness = None
     if not copied and not round_status.finished:
         liveness = read_liveness(store, settings)
     return replace(
-        round_status, limited=limited, copied=copied, decisions=decisions, liveness=liveness, missing=missing
+        round_status, limited=limited, copied=copied, decisions=decisions, liveness=liveness, missing=missing_clients
     )
 
 
@@ -119,15 +119,15 @@ def _read_standings(
     clients = settings.roster if opening else readable
     standings = []
     for client in clients:
-        code = decisions.declined.get(client)
+        reason = decisions.declined.get(client)
         has_started = opening is not None and client in opening.ready
-        if code is None and has_started and client in readable:
-            code = departure_reason(store, settings.name, client)
+        if reason is None and has_started and client in readable:
+            reason = departure_reason(store, settings.name, client)
 
-        if code in {"withdrawn", "expired", "invalid"}:
-            standings.append(Standing(client, code))
-        elif code is not None:
-            standings.append(Standing(client, "declined", code))
+        if reason in {"withdrawn", "expired", "invalid"}:
+            standings.append(Standing(client, reason))
+        elif reason is not None:
+            standings.append(Standing(client, "declined", reason))
         elif client in decisions.silent:
             standings.append(Standing(client, "undecided"))
         else:

@@ -57,7 +57,10 @@ class Party:
     @cached_property
     def _public_keys(self) -> Mapping[str, str]:
         """Each client's public key, in the text form of the settings."""
-        agreed_keys = self.study_keys or {entry.id: entry.key or "" for entry in self.settings.client}
+        if self.study_keys:
+            agreed_keys = self.study_keys
+        else:
+            agreed_keys = {entry.id: entry.key or "" for entry in self.settings.client}
         if agreed_keys[self.client] != public_line(self.key):
             raise ConsentRefused(
                 f"{self.client}: the private key does not match {agreed_keys[self.client]}, its public key in the "

@@ -11,7 +11,7 @@ from fedbucket.protocol.settings import FederationSettings
 # Rules of thumb for warnings. A model that passes them can still be poor, because the mean gradient is usually much
 # shorter than the clip norm.
 _MIN_SIGNAL_TO_NOISE = 0.5
-_USUAL_GRADIENT = 10.0  # one example's gradient seldom has a larger L2 norm, so a larger clip norm mostly adds noise
+_USUAL_GRADIENT_NORM = 10.0  # an example's gradient seldom exceeds it, so a larger clip norm mostly adds noise
 _MAX_DRIFT = 1.0  # the limit on `StepNoise.drift`; most weights of a network are well below 1
 
 
@@ -70,7 +70,7 @@ class StepNoise:
         sentence = "The noise will probably swamp the signal."
         ratio = self.signal_to_noise(dimension) if dimension else math.inf
         # `ratio` assumes gradients as large as the clip norm, which a generous clip norm makes too optimistic.
-        ratio_for_usual_gradients = ratio * _USUAL_GRADIENT / self.clip_norm
+        ratio_for_usual_gradients = ratio * _USUAL_GRADIENT_NORM / self.clip_norm
         if ratio < _MIN_SIGNAL_TO_NOISE:
             detail = f"Over all steps, the noise is at least {1 / ratio:.2g} times as large."
             remedy = "Train fewer weights (a head or an adapter on a frozen model), or use more examples or a larger ε."

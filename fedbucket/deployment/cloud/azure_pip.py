@@ -47,7 +47,8 @@ def install_libraries(
         # Our pins list every transitive dependency. A task's requirements may not, so pip must then resolve them.
         command.append("--no-deps")
     command += [f"--requirement={file}" for file in files]
-    command.append(f"--target={cache / 'partial'}")
-    if subprocess.run(command, check=False).returncode:
+    unfinished = cache / "partial"  # renamed on success, so that an interrupted installation is never reused
+    command.append(f"--target={unfinished}")
+    if subprocess.run(command, check=False).returncode != 0:
         raise SettingsError("pip", ["failed: fix the error above and rerun, or pass a folder with --libraries"])
-    return (cache / "partial").rename(installed)
+    return unfinished.rename(installed)

@@ -63,12 +63,12 @@ class HealthFolder:
     @classmethod
     def of_client(cls, client_file: Path, environment: Mapping[str, str]) -> Self:
         """Return the folder in the user's XDG state directory."""
-        home = Path(environment.get("XDG_STATE_HOME") or Path.home() / ".local/state")
+        state_home = Path(environment.get("XDG_STATE_HOME") or Path.home() / ".local/state")
         name = sha256(bytes(client_file.resolve()))[:_NAME_DIGITS]
-        return cls(home / "fedbucket/clients" / name)
+        return cls(state_home / "fedbucket/clients" / name)
 
     def read(self) -> Health | None:
-        """Return the last report; None if this user has not run the client on this machine."""
+        """Return the last report; None if it is unreadable, or if this user has not run the client on this machine."""
         try:
             return Health.from_bytes((self.path / "health.json").read_bytes(), str(self.path))
         except (OSError, InvalidDocument):
@@ -164,9 +164,9 @@ class Pauses:
         while seconds > 0:
             time.sleep(min(seconds, SHORTEST_PAUSE))
             seconds -= SHORTEST_PAUSE
-            earlier = self._latest_stamps
+            previous_stamps = self._latest_stamps
             self._latest_stamps = self._read_stamps()
-            has_settled = earlier == self._latest_stamps  # a table that is still being copied must not be read
+            has_settled = previous_stamps == self._latest_stamps  # do not read a table that is still being copied
             has_changed = self._latest_stamps != self._stamps_at_last_attempt
             may_be_fixed = has_changed and has_settled
             if self._folder.is_retry_requested() or may_be_fixed:

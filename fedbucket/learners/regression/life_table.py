@@ -118,19 +118,21 @@ class LifeTable:
 
     def _curve(self, counts: Floats, noise_sd: float) -> list[SurvivalPoint]:
         """Return one group's curve. The delta method gives the variance of log S: Greenwood's formula, plus noise."""
-        intervals = len(self.grid) - 1
         points = list[SurvivalPoint]()
         cumulative_hazard = 0.0
         gradient = np.zeros(len(counts))  # the derivative of the cumulative hazard with respect to each count
         count_variances = np.maximum(counts, 0) + noise_sd**2  # a Poisson count's variance, plus the noise
-        # The first `intervals` cells are events, and cell `intervals + k` has the exits at `grid[k]`. A row survives
+        # The cells are the events of each interval, followed by the exits at each time of the grid. A row survives
         # an interval if its event is in a later interval, or if it exits at the interval's end or later.
         cells = np.arange(len(counts))
+        first_exit_cell = len(self.grid) - 1  # the number of intervals
         for interval, time in enumerate(self.grid[1:].tolist()):
-            is_later_event = (cells > interval) & (cells < intervals)
-            is_later_exit = cells > intervals + interval
+            event_cell = interval
+            end_exit_cell = first_exit_cell + interval + 1  # the interval ends at grid[interval + 1]
+            is_later_event = (cells > event_cell) & (cells < first_exit_cell)
+            is_later_exit = cells >= end_exit_cell
             survives = is_later_event | is_later_exit
-            is_at_risk = survives | (cells == interval)
+            is_at_risk = survives | (cells == event_cell)
             at_risk = counts[is_at_risk].sum()
             survivors = counts[survives].sum()
             # Each cell has independent noise, so the noise in `at_risk` grows with the square root of their number.

@@ -111,7 +111,7 @@ def format_ratio(estimate: Estimate, interval_name: str = "") -> str:
     decimals = decimals_for_ratio(estimate)
     is_wide_interval = high > 2 * low
 
-    def write(number: float) -> str:
+    def format_one(number: float) -> str:
         if low > 0 and number < 10.0**-decimals:  # a positive ratio must not print as 0
             return format_number(number, decimals_for(number))
         if is_wide_interval and number >= 1e6:
@@ -120,7 +120,7 @@ def format_ratio(estimate: Estimate, interval_name: str = "") -> str:
             return format_number(number, decimals=0)
         return format_number(number, decimals)
 
-    return _append_interval(write(estimate.value), write(low), write(high), interval_name)
+    return _append_interval(format_one(estimate.value), format_one(low), format_one(high), interval_name)
 
 
 def format_percent(share: float, decimals: int = 0, sign: bool = True) -> str:
@@ -171,7 +171,7 @@ def format_count(count: Estimate, with_margin: bool = False, group_size: float =
         return f"{whole:,}"
     margin = max(margin, 1.0)
     low, high = count.ends
-    may_be_zero = low < 0.5
+    may_be_zero = low < 0.5  # the lower end rounds to 0 or less
     # Also give the interval if the text would imply a negative count, as "15 ± 20" does.
     shows_range = may_be_zero or (with_margin and round_count(count) < margin)
     if shows_range:

@@ -55,16 +55,16 @@ def pack_file(data: bytes) -> Floats:
     """Return a file as whole numbers that float64 holds exactly."""
     padding = bytes(-len(data) % _BYTES_PER_NUMBER)  # zeros that complete the last number
     groups = np.frombuffer(data + padding, np.uint8).reshape(-1, _BYTES_PER_NUMBER)
-    words = np.pad(groups, ((0, 0), (0, 8 - _BYTES_PER_NUMBER))).view("<u8")  # the high bytes are 0
-    return words[:, 0].astype(np.float64)
+    integers = np.pad(groups, ((0, 0), (0, 8 - _BYTES_PER_NUMBER))).view("<u8")  # the high bytes are 0
+    return integers[:, 0].astype(np.float64)
 
 
 def unpack_pinned(table: Table, state: State) -> bytes:
     """Return the pinned model's file; raises InvalidTensorFile if the state holds a file with a different digest."""
     pinned = section_of(table).model
     assert pinned is not None, "the study validates a model"
-    words = np.clip(state[PINNED_MODEL_KEY], 0, _LARGEST_NUMBER).astype("<u8")
-    low_bytes = words.view(np.uint8).reshape(-1, words.itemsize)[:, :_BYTES_PER_NUMBER]
+    integers = np.clip(state[PINNED_MODEL_KEY], 0, _LARGEST_NUMBER).astype("<u8")
+    low_bytes = integers.view(np.uint8).reshape(-1, integers.itemsize)[:, :_BYTES_PER_NUMBER]
     data = low_bytes.tobytes()[: pinned.size]
     if sha256(data) != pinned.sha256:
         raise InvalidTensorFile(f"the model to validate does not have the SHA-256 that the study pins, {pinned.sha256}")
@@ -113,11 +113,9 @@ def check_model(table: Table, model: TableModel, is_private: bool) -> None:
     if isinstance(agreed_outcome, Numeric) and isinstance(fitted_outcome, Numeric):
         # The study may choose the outcome's range. It sets the scale of the errors, and affects no prediction.
         fitted_columns[model_table.target] = fitted_outcome.model_copy(update={"range": agreed_outcome.range})
-    differing = [
-        name for name in (*model_table.features, model_table.target) if agreed_columns.get(name) != fitted_columns[name]
-    ]
-    if differing:
-        raise TaskError(f"the model to validate has another definition of {differing[0]!r} than the study")
+    for name in (*model_table.features, model_table.target):
+        if agreed_columns.get(name) != fitted_columns[name]:
+            raise TaskError(f"the model to validate has another definition of {name!r} than the study")
     predicts_survival = model_table.survival is not None
     validates_survival = section.time is not None
     if model_table.target != table.target or predicts_survival != validates_survival:
@@ -250,11 +248,13 @@ def _apply_score(table: Table, score: Score, rows: Columns) -> Floats:
     for name in sorted(score.kinds):  # the score's columns
         column = table.columns[name]
         values = rows.values[name]
+        # A category's coefficient is a dict with the points of each level. A numeric column's is a slope.
         coefficient = score.coefficients.get(name, 0.0)
         if isinstance(column, Category):
             by_level = coefficient if isinstance(coefficient, dict) else {}
-            level_points = np.array([by_level.get(level, 0.0) for level in column.levels] + [np.nan])  # NaN if unlisted
-            total = total + level_points[values]
+            level_points = [by_level.get(level, 0.0) for level in column.levels]
+            level_points.append(np.nan)  # the index after the last level stands for an unlisted level
+            total = total + np.array(level_points)[values]
         elif isinstance(coefficient, float):
             values = within_agreed_range(column, values)
             points = np.zeros(len(rows))

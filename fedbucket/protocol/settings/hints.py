@@ -11,8 +11,8 @@ from pydantic import BaseModel
 Path = tuple[str | int, ...]  # the location of a setting: ("client", 1, "examples")
 
 _UNKNOWN_FIELD = "no such field"
-_SECTION = re.compile(r"\s*(\[\[?)\s*([\w.-]+)\s*\]")
-_KEY = re.compile(r"\s*([\w.-]+)\s*=")
+_SECTION = re.compile(r"\s*(\[\[?)\s*([\w.-]+)\s*\]")  # such as "[privacy]" or "[[client]]"
+_KEY = re.compile(r"\s*([\w.-]+)\s*=")  # such as "epsilon ="
 _NO_PRIVACY = """privacy: is missing: every study must choose a mechanism. To turn differential privacy off:
 
     [privacy]
@@ -133,5 +133,5 @@ def _list_variants(schema: Mapping[str, Any], node: Mapping[str, Any]) -> Iterat
         yield from _list_variants(schema, schema["$defs"][name])
     for choice in node.get("oneOf", node.get("anyOf", ())):
         yield from _list_variants(schema, choice)
-    if {"properties", "items", "additionalProperties"} & set(node):
+    if "properties" in node or "additionalProperties" in node or "items" in node:
         yield node

@@ -36,7 +36,7 @@ def generate_rows(table: Table, count: int, generator: np.random.Generator, extr
                 num_codes += 1  # for a value that is not a listed level
             values[name] = generator.integers(num_codes, size=count, dtype=np.int32)
             continue
-        numbers = generator.normal(50, 20, count)
+        numbers = generator.normal(loc=50, scale=20, size=count)  # an arbitrary distribution of ordinary values
         if isinstance(column, Date):
             numbers += _RECENT_DAY
         draws = generator.random(count)  # one per cell: the lowest draws make it extreme, and the highest missing

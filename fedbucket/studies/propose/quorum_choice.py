@@ -75,9 +75,10 @@ def list_derived_quorums(
     if _needs_all_clients(content):
         return Quorums([client_count], client_count)
 
+    has_same_size = len(content["client"]) == len(earlier.client) and client_count == earlier.clients_per_round
     if earlier.secure_aggregation is None:
         masked_quorums = list(range(max(1, client_count - 1), client_count + 1))  # allow one absent client, or none
-    elif len(content["client"]) == len(earlier.client) and client_count == earlier.clients_per_round:
+    elif has_same_size:
         masked_quorums = list(range(earlier.round.quorum, client_count + 1))
     else:
         masked_quorums = [_find_closest_quorum(content, source, earlier)]
@@ -100,9 +101,9 @@ def choose_quorum(content: Mapping[str, Any], source: str, quorums: Quorums, *, 
                 return _note_changed_quorum(content, _with_quorum(content, source, quorum, masked=True))
             except SettingsError as error:
                 masking_error = error
-    is_too_small = len(content["client"]) < MIN_MASKED_CLIENTS
+    has_too_few_members = len(content["client"]) < MIN_MASKED_CLIENTS
     # A study with too few members gets a clearer error below.
-    if masking_error is not None and masked and not is_too_small:
+    if masking_error is not None and masked and not has_too_few_members:
         raise masking_error
 
     plan = _note_changed_quorum(content, _with_quorum(content, source, quorums.unmasked, masked=False))
@@ -114,7 +115,7 @@ def choose_quorum(content: Mapping[str, Any], source: str, quorums: Quorums, *, 
             "include more, or start it with --no-secure-aggregation"
         )
         raise SettingsError(source, [problem]) from masking_error
-    if is_too_small:
+    if has_too_few_members:
         reason = "it needs at least 3 sites"
     else:
         reason = "; ".join(masking_error.problems)

@@ -129,14 +129,21 @@ def detect_kind(path: Path) -> str:
         raise TaskError(f"{path}: expected a table file: {error.strerror or error}") from error
     if head.startswith(b"SQLite format 3"):
         raise TaskError(f"{path}: expected a table file, got a database: export the table as Parquet or CSV")
-    # A CSV header may start with PAR1 too, so a .csv file must also have the first byte of a Parquet page header.
-    if head.startswith(b"PAR1\x15") or (head.startswith(b"PAR1") and path.suffix.lower() != ".csv"):
+    if _is_parquet(path, head):
         return "parquet"
     if path.suffix.lower() in workbooks.STATISTICAL:
         return "statistical"
     if workbooks.is_workbook(path, head):
         return "workbook"
     return "text"
+
+
+def _is_parquet(path: Path, head: bytes) -> bool:
+    """Return whether `head`, the first bytes of a file, starts with Parquet's signature, "PAR1"."""
+    if path.suffix.lower() == ".csv":
+        # A CSV header may start with PAR1 too, so also require the first byte of a Parquet page header.
+        return head.startswith(b"PAR1\x15")
+    return head.startswith(b"PAR1")
 
 
 def open_file(path: Path, declared: FileFormat) -> RawTable:
@@ -208,6 +215,7 @@ def locate_columns(names: Sequence[str], wanted: Sequence[str], declared: FileFo
     for position, name in enumerate(names):
         by_exact_name.setdefault(name, []).append(position)
         by_normalised_name.setdefault(name_key(name), []).append(position)
+    # The site may declare that a column has another name in its file.
     local_names = {name: tidy_text(declared.column(name).name or name) for name in wanted}
     claimed_names = set(local_names.values())
     positions = {}
@@ -273,7 +281,7 @@ def _read_shard(
     for block in table.read(positions, advance):
         rows = len(block[0])
         if rows:
-            columns = dict(zip(stored_positions, block, strict=False))
+            columns = {name: block[index] for index, name in enumerate(stored_positions)}
             columns |= {name: RawColumn([value] * rows) for name, value in constants.items()}
             yield RawBlock(columns, table.separator)
     if skipped is not None:

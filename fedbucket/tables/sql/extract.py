@@ -66,17 +66,17 @@ def extract_table(
                 raise FedbucketError("the query returns no table: expected one SELECT statement")
             converter = RowConverter(connection.dialect.name, result.cursor.description)
             schema = converter.schema.with_metadata({QUERY_KEY: query.sha256})
-            rows = _write_batches(draft, schema, _fetch_batches(result, converter), on_rows)
+            row_count = _write_batches(draft, schema, _fetch_batches(result, converter), on_rows)
         warnings = read_warnings(connection)
         warnings += warn_of_privileges(connection)
-    warnings += _warn_of_conversions(converter, rows)
-    return Extract(rows, tuple(schema.names), tuple(warnings))
+    warnings += _warn_of_conversions(converter, row_count)
+    return Extract(row_count, tuple(schema.names), tuple(warnings))
 
 
-def _warn_of_conversions(converter: RowConverter, rows: int) -> Iterator[str]:
+def _warn_of_conversions(converter: RowConverter, row_count: int) -> Iterator[str]:
     for name, count in converter.dropped.items():
         if count:
-            problem = f"{count:,} of {rows:,} values are infinite or invalid dates"
+            problem = f"{count:,} of {row_count:,} values are infinite or invalid dates"
             yield f"column {name!r}: {problem}, and were written as missing"
     for name in sorted(converter.long_intervals):
         yield (
@@ -100,29 +100,29 @@ def _check_quoted_names(connection: Connection, query: Query) -> None:
 
 def _fetch_batches(result: CursorResult[Any], converter: RowConverter) -> Iterator[Any]:
     """Yield the result as Arrow batches, doubling their number of rows until a batch has about `_BATCH_BYTES`."""
-    size = _FIRST_ROWS
-    while rows := result.fetchmany(size):
+    batch_rows = _FIRST_ROWS
+    while rows := result.fetchmany(batch_rows):
         batch = converter.convert(rows)
         fitting_rows = _BATCH_BYTES * len(rows) // batch.nbytes
-        size = max(1, min(2 * size, fitting_rows))
+        batch_rows = max(1, min(2 * batch_rows, fitting_rows))
         yield batch
 
 
 def _write_batches(path: Path, schema: Any, batches: Iterator[Any], on_rows: Callable[[int], None]) -> int:
     """Write the batches in row groups of about `_GROUP_BYTES`, and return the number of rows."""
-    rows = 0
+    row_count = 0
     group = []
     with parquet.ParquetWriter(path, schema) as writer:
         for batch in batches:
             group.append(batch)
-            rows += len(batch)
-            on_rows(rows)
+            row_count += len(batch)
+            on_rows(row_count)
             if sum(pending.nbytes for pending in group) >= _GROUP_BYTES:
                 writer.write_table(pa.Table.from_batches(group))
                 group = []
         if group:
             writer.write_table(pa.Table.from_batches(group))
-    return rows
+    return row_count
 
 
 @contextmanager

@@ -92,7 +92,8 @@ def read_warnings(connection: Connection) -> list[str]:
     if connection.dialect.name not in MYSQL_DIALECTS:
         return []
     listed = connection.exec_driver_sql("SHOW WARNINGS").all()
-    messages = {code: message for _, code, message in reversed(listed)}  # reversed, so that the first one wins
+    # A later entry overwrites an earlier one, so reversing keeps the first message of each code.
+    messages = {code: message for _level, code, message in reversed(listed)}
     incomplete = messages.keys() & _INCOMPLETE_RESULT_CODES
     if incomplete:
         message = messages[incomplete.pop()]

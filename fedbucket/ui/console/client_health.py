@@ -55,10 +55,12 @@ def describe_client(party: ConsoleUser, member: Member | None, studies: Sequence
         return _describe_remote_client(headline, member, studies)
 
     now = time.time()
-    is_requested = folder.is_retry_requested()
+    is_retry_requested = folder.is_retry_requested()
     subjects_by_failure = defaultdict(list)  # a broken table fails every study with the same message
     for problem in health.problems:
-        attempt = _describe_attempt(problem, health, now, is_running=is_running, is_requested=is_requested)
+        attempt = _describe_next_attempt(
+            problem, health, now, is_running=is_running, is_retry_requested=is_retry_requested
+        )
         subjects_by_failure[problem.message, attempt].append(problem.subject)
     problems = []
     for (message, attempt), subjects in subjects_by_failure.items():
@@ -70,25 +72,27 @@ def describe_client(party: ConsoleUser, member: Member | None, studies: Sequence
 
 def _describe_process(health: Health, is_running: bool, now: float) -> SummaryLine:
     if health.polled_at is None:
-        poll = ""
+        last_poll = ""
     else:
-        poll = f" Last poll {_format_rough_duration(now - health.polled_at)} ago."
+        last_poll = f" Last poll {_format_rough_duration(now - health.polled_at)} ago."
     if is_running and health.problems:
-        return SummaryLine("fedbucket is running at our site, but has failed.", poll, tone="warn")
+        return SummaryLine("fedbucket is running at our site, but has failed.", last_poll, tone="warn")
     if is_running:
-        return SummaryLine("fedbucket is running at our site.", poll, tone="good")
+        return SummaryLine("fedbucket is running at our site.", last_poll, tone="good")
     is_recent = health.polled_at is not None and now - health.polled_at < _RECENT_POLL
     if is_recent:
         advice = "Unless it runs on a schedule, start `fedbucket client run`."
     else:
         advice = "Start `fedbucket client run`."
-    return SummaryLine("fedbucket is not running at our site.", f"{poll} {advice}", tone="warn")
+    return SummaryLine("fedbucket is not running at our site.", f"{last_poll} {advice}", tone="warn")
 
 
-def _describe_attempt(problem: Problem, health: Health, now: float, is_running: bool, is_requested: bool) -> str:
+def _describe_next_attempt(
+    problem: Problem, health: Health, now: float, is_running: bool, is_retry_requested: bool
+) -> str:
     if not is_running:
         return "Next attempt: when `fedbucket client run` starts."
-    if is_requested:
+    if is_retry_requested:
         return "Next attempt: requested. Reload this page for the outcome."
     if problem.retry_at is None:
         return "Next attempt: when the table or client.toml changes, or on request."

@@ -24,7 +24,7 @@ UPLOAD_LIMIT = UPLOAD_MEGABYTES * 10**6
 REQUEST_LIMIT = UPLOAD_LIMIT + 2**16  # bytes: an upload, and room for the form's other fields
 
 # Messages are written for the command line. These replacements name the console's buttons and boxes instead of flags.
-_CONTROLS = {
+_CONSOLE_WORDING = {
     r"use --decline (\w+)": r"decline with the reason “\1”",
     r"run `fedbucket withdraw`": "choose Withdraw on its page",
     r", and pass it with --fingerprint": "",
@@ -115,14 +115,15 @@ def show_document(html: str, name: str) -> str:
     g.is_document = True
     url = escape(url_for("study.show", name=name))
     link = f'<a href="{url}" style="color:var(--federated)">Back to the study</a>'
-    html = html.replace("</style>", "@media print { nav { display: none; } }</style>", 1)
+    hide_link_in_print = "@media print { nav { display: none; } }"
+    html = html.replace("</style>", f"{hide_link_in_print}</style>", 1)
     return html.replace("<main>", f"<main><nav><p>{link}</p></nav>", 1)
 
 
 def name_controls(message: str) -> str:
     """Reword a command's message so that it names the console's buttons and boxes instead of flags."""
-    for flag, control in _CONTROLS.items():
-        message = re.sub(flag, control, message)
+    for pattern, replacement in _CONSOLE_WORDING.items():
+        message = re.sub(pattern, replacement, message)
     return message
 
 

@@ -83,14 +83,16 @@ class Curves:
             value, interval = _format_value_and_interval(overall)
             return Answer(f"{when}, ", f"unadjusted event-free survival was {value}", f" {interval}.")
 
-        order = sorted(shares, key=lambda group: shares[group].value)
-        lowest = self.names.condition(self.survival.group, order[0])
-        highest = self.names.condition(self.survival.group, order[-1])
-        value, interval = _format_value_and_interval(shares[order[0]])
-        if len(order) == 1:
+        ranked_groups = sorted(shares, key=lambda group: shares[group].value)
+        lowest_group = ranked_groups[0]
+        highest_group = ranked_groups[-1]
+        lowest = self.names.condition(self.survival.group, lowest_group)
+        highest = self.names.condition(self.survival.group, highest_group)
+        value, interval = _format_value_and_interval(shares[lowest_group])
+        if len(shares) == 1:
             return Answer(f"{when}, ", f"unadjusted event-free survival was {value}", f" {interval} with {lowest}.")
-        other = f"{format_share(shares[order[-1]])} with {highest}"
-        if len(order) == 2:
+        other = f"{format_share(shares[highest_group])} with {highest}"
+        if len(shares) == 2:
             return Answer(
                 f"{when}, ",
                 f"unadjusted event-free survival was {value}",
@@ -177,7 +179,7 @@ class Curves:
         """Every k-th time of the grid, with k chosen from `_STRIDES` so that there are at most `_MAX_TIMES` times."""
         grid = self.survival.grid
         stride = min(stride for stride in _STRIDES if len(grid) <= stride * _MAX_TIMES)
-        return grid[stride - 1 :: stride]
+        return grid[stride - 1 :: stride]  # with a stride of 6, months 1, 2, 3, … give 6, 12, 18, …
 
     def _list_times(self) -> list[float]:
         listed_times = {*self._regular_times, self._choose_answer_time(), self.survival.horizon}
@@ -192,14 +194,14 @@ class Curves:
         common_times = [point.time for point in shortest_curve]
         if self.survival.horizon is not None and self.survival.horizon in common_times:
             return self.survival.horizon
-        mature_times = []  # never empty, because the first time qualifies
+        reliable_times = []  # never empty, because the first time qualifies
         for index, time in enumerate(common_times):
             if all(curve[index].at_risk >= _MIN_SHARE_AT_RISK * curve[0].at_risk for curve in self.groups.values()):
-                mature_times.append(time)
-        regular_mature_times = set(mature_times) & set(self._regular_times)
-        if regular_mature_times:
-            return max(regular_mature_times)
-        return mature_times[-1]
+                reliable_times.append(time)
+        regular_reliable_times = set(reliable_times) & set(self._regular_times)
+        if regular_reliable_times:
+            return max(regular_reliable_times)
+        return reliable_times[-1]
 
     def _name_with_size(self, group: str) -> str:
         if group not in self.estimates.curve_rows:

@@ -27,6 +27,7 @@ from fedbucket.local.emulators.hosts.functions import Host
 from fedbucket.protocol.triggers.events import ObjectCreated
 
 PUT_BACK = 201  # an Azure host's status when the function has succeeded and has enqueued its message again
+_NO_RESPONSE = 0  # the status of an attempt that got no HTTP response
 _TIMER_TIMEOUT = 1800.0  # seconds
 
 _Outcome = Literal["done", "again", "dead"]
@@ -73,12 +74,12 @@ class DeadLetter:
 
 @dataclass(frozen=True)
 class _Posted:
-    """A notification for one subscription, posted `at` a time on the monotonic clock."""
+    """A notification for one subscription, with the threads that deliver it."""
 
     subscription: Subscription
     workers: ThreadPoolExecutor
     notification: Notification
-    at: float
+    posted_at: float  # on the monotonic clock
 
 
 class Router:
@@ -146,7 +147,7 @@ class Router:
         Args:
             path: the URL path to post to: "/" for a GCP function, "/admin/functions/NAME" for an Azure function.
         """
-        self._start(lambda: self._tick(host, path, period))
+        self._start(lambda: self._call_periodically(host, path, period))
 
     def gcs_object(self, resource: Mapping[str, Any]) -> None:
         """Announce a new object of Cloud Storage. The GCS emulator takes this as its callback."""
@@ -194,7 +195,7 @@ class Router:
     def _call_function(self, delivery: Delivery[_Posted]) -> tuple[int, Failed | None]:
         """Return the function's HTTP status and any failure. `Chaos` may inject a failure before or after the call."""
         if delivery.failing == "before":
-            return 0, "raised"
+            return _NO_RESPONSE, "raised"
         posted = delivery.event
         request = posted.subscription.request(posted.notification, delivery.copy, delivery.attempt)
         status, failure = self._caller.post(posted.subscription.host, request)
@@ -210,7 +211,8 @@ class Router:
         now = time.monotonic()
         wait = None  # seconds until a failed delivery is retried; None if it is not retried
         if failure:
-            wait = posted.subscription.wait(delivery.attempt, now - posted.at, failure)
+            age = now - posted.posted_at
+            wait = posted.subscription.wait(delivery.attempt, age, failure)
         # A subscription is `pulled` if the function's host fetches the messages itself.
         is_put_back = posted.subscription.pulled and not failure and status == PUT_BACK
         outcome: _Outcome
@@ -253,7 +255,7 @@ class Router:
             with self._dead_letter_file.open("a") as file:
                 file.write(json.dumps(asdict(letter)) + "\n")
 
-    def _tick(self, host: Host, path: str, period: float) -> None:
+    def _call_periodically(self, host: Host, path: str, period: float) -> None:
         while not self._stopping.wait(period):
             with self._changed:
                 self._in_flight += 1

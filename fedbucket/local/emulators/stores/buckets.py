@@ -14,7 +14,7 @@ def make_bucket(url: str) -> None:
         import boto3
 
         boto3.client("s3").create_bucket(Bucket=name)
-    else:
+    else:  # Azure, where `name` is ACCOUNT/CONTAINER
         from azure.storage.blob import BlobServiceClient
 
         account = BlobServiceClient.from_connection_string(os.environ["AZURE_STORAGE_CONNECTION_STRING"])
