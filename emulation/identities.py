@@ -41,7 +41,8 @@ class Issuer:
     def sign(self, audience: str, subject: str) -> str:
         now = int(time.time())
         claims = {"iss": self.name, "aud": audience, "sub": subject, "iat": now, "exp": now + self.lifetime}
-        token = jwt.encode({**claims, "jti": uuid.uuid4().hex}, self.key)
+        claims["jti"] = uuid.uuid4().hex  # a token id, so that tokens of the same second differ
+        token = jwt.encode(claims, self.key)
         self.issued.append(token)
         return token
 
@@ -202,6 +203,7 @@ class GoogleSts:
         return _json(200, answer)
 
     def _refusal(self, request: HttpRequest) -> tuple[str, str] | None:
+        """Return the error code and description for an invalid request, or None for a valid one."""
         form = request.form
         assert request.path == "/v1/token"
         assert form["grant_type"] == "urn:ietf:params:oauth:grant-type:token-exchange"

@@ -64,7 +64,14 @@ def derive_partition_key(
 
 
 def _derive_key(settings: FederationSettings, client: ClientSettings, state: Store | None) -> bytes:
-    """Return the secret key from the ledger's nonce, or the public key if the study has no privacy or no ledger."""
+    """Return the secret key from the ledger's nonce, or the public key in the cases below.
+
+    The key is public without differential privacy, without private state, or if the study needs a ledger for another
+    privacy unit that does not exist yet.
+
+    Raises:
+        LedgerError: the client's own ledger is missing, or the study's ledger is damaged.
+    """
     guarantee = settings.guarantee
     public_key = public_holdout_key(client.id, settings.train.seed)
     if guarantee is None:

@@ -1,6 +1,7 @@
 """Decide how long one execution of a client's container job keeps polling for rounds to answer.
 
 A schedule starts the job, by default every 30 minutes. Without polling, each execution would answer only one round.
+Each poll is a *sweep*: one pass over the client's studies, which answers their open rounds.
 
 The next round needs the other members' answers too, and their schedules may be offset from this one. After answering a
 round, an execution therefore polls for up to 30 minutes, within which every other job on the default schedule starts.
@@ -40,7 +41,7 @@ class JobPolling:
         self, environment: Mapping[str, str], clock: Callable[[], float], sleep: Callable[[float], None]
     ) -> None:
         is_in_cloud = "CLOUD_RUN_JOB" in environment or "CONTAINER_APP_JOB_NAME" in environment
-        default_limit = LONG_WAIT if is_in_cloud else 0
+        default_limit = LONG_WAIT if is_in_cloud else 0  # 0: sweep once, and exit
         limit = environment.get(_LIMIT_VARIABLE, str(default_limit))
         if not limit.isdecimal():
             raise SettingsError(_LIMIT_VARIABLE, [f"expected whole seconds, such as {LONG_WAIT}, got {limit!r}"])

@@ -75,8 +75,10 @@ class SiteEffects:
         # `coverage` is the share of the declared rows that the answering sites hold.
         absent_rows = (1 - total.coverage) * self._study.rows
         row_counts[self.find_absent(total)] = absent_rows / max(len(total.absent), 1)
-        weight = math.sqrt(1 - _COUNT_SHARE)
-        marginals = replace(total, values=total.values[: -self.count] / weight, noise_sd=total.noise_sd / weight)
+
+        marginal_scale = math.sqrt(1 - _COUNT_SHARE)
+        scaled_marginals = total.values[: -self.count]
+        marginals = replace(total, values=scaled_marginals / marginal_scale, noise_sd=total.noise_sd / marginal_scale)
         return {"fit.site_rows": row_counts}, marginals
 
     def find_absent(self, total: Total) -> np.ndarray:
@@ -128,7 +130,7 @@ class SiteEffects:
             corrections: shape (sites, outputs): what fitting the pairwise interactions has added to the sites' offsets.
         """
         fit = AdditiveState(state)
-        rows = np.where(fit.site_rounds > 0, fit.site_rows, 0.0)
+        rows = np.where(fit.site_rounds > 0, fit.site_rows, 0.0)  # 0 for a site that answered no fitting round
         offsets = _INDICATOR_SCALE * fit.average_weights[self.block.features] + corrections
         total_rows = max(rows.sum(), 1e-12)  # above 0 even if no site has answered yet
         mean_offset = (rows @ offsets) / total_rows
@@ -161,7 +163,9 @@ class SiteEffects:
             slope = variance  # under the logit link, a probability's derivative equals its variance
         else:
             slope = 1.0
-            variance = min(fit.threshold / 2, 1.0) ** 2  # takes half the clipping threshold as a typical residual
+            # Assume half the clipping threshold, but at most 1, the standard deviation of a standardised target.
+            typical_residual = min(fit.threshold / 2, 1.0)
+            variance = typical_residual**2
         # The noise in a site's sum of residuals, after undoing the scaling of the residuals and the features.
         noise_sd = self._study.noise_sd * fit.threshold * fit.feature_norm / _INDICATOR_SCALE
         rows = np.maximum(rows, 1.0)

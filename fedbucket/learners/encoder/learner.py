@@ -57,7 +57,8 @@ _SAMPLING_NOISE = 0.7
 _LARGEST_STEP = 150.0  # the largest learning rate, as a factor on the mean gradient
 _USUAL_MISFIT = 0.7  # without noise, steps are lengthened when the mean squared clipped residual is below this
 _LARGEST_BOOST = 8.0  # the largest factor by which such steps are lengthened
-_NEGLIGIBLE = 1e-3  # a class with a smaller row count is treated as absent; this is also the floor of the mean misfit
+_NEGLIGIBLE_COUNT = 1e-3  # a class with at most this row count is treated as absent
+_SMALLEST_MISFIT = 1e-3  # the floor of the mean misfit, which is a divisor
 _CHUNK_ROWS = 256  # few enough rows for their intermediate arrays to stay in the CPU cache
 
 
@@ -196,8 +197,10 @@ class HeadLearner(SumLearner):
         discrepancy = noised_rows - declared
         noise_variance = (total.noise_sd / _COUNT_WEIGHT) ** 2
         prior_variance = (_DECLARED_ERROR * declared) ** 2
-        # Trust the declared count less if the noised count differs from it by more than two standard deviations.
-        prior_variance = max(prior_variance, discrepancy**2 - 4 * noise_variance)
+        # Noise can explain a discrepancy of two standard deviations, whose square is 4 × its variance. The rest is
+        # attributed to the declared count, so that a badly wrong declaration gets little weight.
+        unexplained_variance = discrepancy**2 - 4 * noise_variance
+        prior_variance = max(prior_variance, unexplained_variance)
         correction = discrepancy * prior_variance / (prior_variance + noise_variance)
         rows = max(declared + correction, 1.0)
 
@@ -229,8 +232,8 @@ class HeadLearner(SumLearner):
 
     def _descend(self, state: HeadState, total: Total, rows: float) -> State:
         """Take one momentum step. Both the noise and the number of rows limit the learning rate."""
-        # One round's noise has the standard deviation noise_sd·√(rounds / fit_share). Summing the noise of all rounds
-        # multiplies that by √rounds.
+        # Each round gets fit_share / rounds of the budget, so its noise has the standard deviation
+        # noise_sd·√(rounds / fit_share). Summing the noise of all rounds multiplies that by √rounds.
         noise = math.hypot(self.study.noise_sd, _SAMPLING_NOISE) * self.study.rounds / math.sqrt(self._fit_share)
         # Momentum multiplies each gradient's total effect by 1 / (1 − momentum), so a score ends up with the noise
         # rate × noise / (1 − momentum). That equals `_SCORE_NOISE` at the rate 1 / noise_term.
@@ -256,16 +259,17 @@ def _choose_boost(misfits: Floats, counts: Floats) -> float:
 
     Curvature and sampling noise come from the rows that do not fit yet, so well separated classes allow longer steps.
     """
-    is_present = counts > _NEGLIGIBLE
+    is_present = counts > _NEGLIGIBLE_COUNT
     misfit = 1.0
     if is_present.any():
         misfit = float(np.mean(misfits[is_present] / counts[is_present]))
-    return float(np.clip(_USUAL_MISFIT / max(misfit, _NEGLIGIBLE), 1, _LARGEST_BOOST))
+    return float(np.clip(_USUAL_MISFIT / max(misfit, _SMALLEST_MISFIT), 1, _LARGEST_BOOST))
 
 
 def _pack_triangle(matrix: Floats) -> Floats:
     """Return the upper triangle of a symmetric matrix, scaled so that it keeps the Frobenius norm."""
     rows, columns = np.triu_indices(len(matrix))
+    # An off-diagonal element occurs twice in the matrix, so its square must count twice.
     return matrix[rows, columns] * np.where(rows == columns, 1.0, math.sqrt(2))
 
 

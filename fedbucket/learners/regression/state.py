@@ -41,8 +41,9 @@ class RegressionState(StateView):
 
     centres = TensorField("design.centres")  # one per numeric input, in the order of `Design.numbers`
     scales = TensorField("design.scales")
-    target_centre = Scalar("design.target", 0)  # 0 unless the family is Gaussian
-    target_scale = Scalar("design.target", 1)  # 1 unless the family is Gaussian
+    # `design.target` holds [centre, scale]. Only the Gaussian family standardises its target.
+    target_centre = Scalar("design.target", 0)
+    target_scale = Scalar("design.target", 1)
 
     coefficients = TensorField("model.coefficients")  # (terms,), the intercept first
     covariance = TensorField("model.covariance")  # (terms, terms)

@@ -54,6 +54,7 @@ def pool(figures: Sequence[Estimate], scale: Scale) -> Pooled | None:
     degrees_of_freedom = len(figures) - 1
     fixed_effect = np.average(effects, weights=weights)
     cochran_q = float(weights @ np.square(effects - fixed_effect))
+    # effective_weight = Σw − Σw²/Σw. Dividing first keeps the squares of huge weights from overflowing.
     # Solve E[Q] = degrees_of_freedom + τ²·effective_weight for τ², the variance between the sites.
     effective_weight = float(weights.sum() - weights @ (weights / weights.sum()))
     tau_squared = max(0.0, (cochran_q - degrees_of_freedom) / max(effective_weight, _TINY))

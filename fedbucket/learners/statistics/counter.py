@@ -72,7 +72,8 @@ class HistogramLearner(SumLearner):
         if members is not None and len(members) < len(self.groups):
             selected_sums = stored.group_sums[members].sum(axis=0)  # `group_sums` has one row per group
             all_counts = selected_sums[: len(stored.counts)]  # a group's sums start with its histogram counts
-        column_counts = np.split(all_counts, np.cumsum(self._histogram_sizes)[:-1])
+        column_boundaries = np.cumsum(self._histogram_sizes)[:-1]
+        column_counts = np.split(all_counts, column_boundaries)
         padded_edges = dict(zip(self._numeric, stored.edges, strict=True))
 
         histograms = {}
@@ -81,8 +82,9 @@ class HistogramLearner(SumLearner):
             if name in padded_edges:
                 # The last edge is repeated as padding: drop the repeats, and the bins between them.
                 edges = np.unique(padded_edges[name])
-                # The last two counts are the values from the last edge on, and the missing values.
-                counts = np.append(counts[: len(edges)], counts[-2:])
+                below_last_edge = counts[: len(edges)]
+                from_last_edge, missing = counts[-2:]
+                counts = np.append(below_last_edge, [from_last_edge, missing])
             histograms[name] = ColumnCounts(edges, counts)
         return histograms
 
@@ -110,7 +112,7 @@ class HistogramLearner(SumLearner):
                 bins = np.searchsorted(np.sort(edges[name]), values, "right")
                 bins[np.isnan(values)] = size - 1  # the last bin counts the missing values
             else:
-                bins = values
+                bins = values  # a category's values are already level indices
             counts.append(np.bincount(bins, rows.weights, size))
         return np.concatenate(counts, dtype=np.float64)
 

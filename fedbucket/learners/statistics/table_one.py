@@ -31,6 +31,7 @@ from fedbucket.wording import SPACE
 _QUARTILES = ("median", "lower quartile", "upper quartile")
 _MAX_PLOTTED_LEVELS = 24
 _MAX_SERIES = 6
+_ROUNDS_TO_ONE_ROW = 0.5  # an estimated count below this rounds to 0
 
 
 @dataclass(frozen=True)
@@ -182,12 +183,10 @@ class TableOne:
         decimals = self._choose_decimals([means], sds)
         cells = [_format_cell(cell, decimals) for cell in means.cells]
         if sds is not None:
-            days = ""
-            if _holds_dates(means.cells):
-                days = " days"
+            sd_unit = " days" if _holds_dates(means.cells) else ""
             for index, sd in enumerate(sds.cells):
                 if sd.value is not None:
-                    cells[index] += f" ({_format_cell(sd, decimals)}{days})"
+                    cells[index] += f" ({_format_cell(sd, decimals)}{sd_unit})"
         label = "Mean" if sds is None else "Mean (SD)"
         return self._make_number_row(column, label, cells, [means])
 
@@ -208,7 +207,8 @@ class TableOne:
         if self.is_noised:
             cells = [*cells, self._format_widest_margin(column, _list_cells(lines))]
         cells = [*cells, *self._format_difference(lines[0])]
-        full_label = f"{self.names.with_unit(column)}: {label[0].lower()}{label[1:]}"
+        uncapitalised = label[0].lower() + label[1:]
+        full_label = f"{self.names.with_unit(column)}: {uncapitalised}"
         return Row(label, tuple(cells), is_indented=True, full_label=full_label)
 
     def _format_widest_margin(self, column: str, cells: Sequence[Cell]) -> str:
@@ -232,6 +232,7 @@ class TableOne:
     def _choose_decimals(self, lines: Sequence[BaselineLine], sds: BaselineLine | None) -> int | None:
         """Return the decimals that show at least two digits of the smallest standard deviation.
 
+        Without a positive standard deviation, they show three digits of the largest value in `lines`.
         Returns None for a noised table, in which each figure is rounded according to its own margin.
         """
         if self.is_noised:
@@ -298,18 +299,18 @@ def _format_level(cell: Cell, size: Estimate | None) -> str:
     share = cell.share_estimate
     if count is None:
         return NOT_GIVEN
-    most = math.inf
+    max_count = math.inf
     if size is not None:
         size_low, size_high = size.ends
-        if size_low >= 0.5:  # it rounds to at least 1
-            most = round_count(size)
+        if size_low >= _ROUNDS_TO_ONE_ROW:
+            max_count = round_count(size)
         else:  # the group may be empty, so its size is printed as a range from 0
-            most = size_high
-    text = format_count(count, group_size=most)
+            max_count = size_high
+    text = format_count(count, group_size=max_count)
     if share is None:
         return text
     count_low, _ = count.ends
-    if count.error and count_low < 0.5:  # the true count may be 0
+    if count.error and count_low < _ROUNDS_TO_ONE_ROW:  # the true count may be 0
         _, share_high = share.ends
         return f"{text} (0 to {math.ceil(100 * share_high)})"
     return f"{text} ({format_percent(share.value, sign=False)})"

@@ -59,19 +59,18 @@ def judge_size(
         return None
 
     obstacle = find_block_obstacle(settings, client, is_function)
-    rows = count_rows(source)
+    # If this bound exceeds a limit, `check_row_limit` counts exactly, and raises only if there are too many rows.
+    rows_upper_bound = count_rows(source)
     columns = table.read_columns
-    if obstacle:
-        max_rows = count_rows_in_memory(len(columns))
-    else:
-        max_rows = limits.MAX_ROWS
-    # `rows` is only an upper bound. `check_row_limit` counts exactly, and raises only if there are too many.
-    if rows > max_rows:
-        # The error shows this reason only for the memory limit, which applies only if there is an obstacle.
+    if obstacle is None:
+        if rows_upper_bound > limits.MAX_ROWS:
+            check_row_limit(skipping_malformed(source), columns[0], limits.MAX_ROWS)
+        return None
+
+    max_rows = count_rows_in_memory(len(columns))
+    if rows_upper_bound > max_rows:
         reason = f"this study holds all rows in memory, because {obstacle}"
         check_row_limit(skipping_malformed(source), columns[0], max_rows, reason)
-    if obstacle is None:
-        return None
     return Notice("in-memory", "This study holds the whole table in memory.", f"That is because {obstacle}.")
 
 

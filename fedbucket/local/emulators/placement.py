@@ -108,7 +108,8 @@ class Placement:
         paths = {}
         if original.encoder:
             paths["encoder"] = str(self.federation.client_folder / original.encoder)
-        if any(self.data_objects(client)):
+        has_data_in_bucket = any(self.data_objects(client))
+        if has_data_in_bucket:
             paths["data"] = f"{self.data(client)}/{self.data_file(client).name}"
         elif self.data_file(client).exists():
             paths["data"] = str(self.data_file(client))

@@ -53,8 +53,9 @@ class BucketRecorder:
 
     def _show(self, key: keys.Key | None) -> None:
         match key:
-            case keys.Model(_, round_) if round_ > 0:
-                self._progress.evaluated(round_ - 1, {})  # {}: no metrics
+            case keys.Model(_, model_number) if model_number > 0:
+                finished_round = model_number - 1  # round r produces model r + 1
+                self._progress.evaluated(finished_round, {})  # {}: no metrics
             case keys.Receipt(_, round_, client):
                 self._answers[round_].add(client)
                 self._progress.answered(round_, self._answers[round_], self._list_participants(round_))

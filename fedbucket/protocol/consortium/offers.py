@@ -38,7 +38,7 @@ class Offer(Message):
     examples: Count | None
     persons: Count | None
     offered_at: int
-    signature: Signature = "0" * 128
+    signature: Signature = "0" * 128  # a placeholder until the offer is signed
 
     @property
     def signed_text(self) -> bytes:

@@ -147,7 +147,8 @@ def _compute_unmasked_epsilon(
     threshold = secure.best_threshold(clients, quorum)
     num_honest = min_honest_clients(clients, quorum, secure.colluding, threshold)
     # The noise of `num_honest` clients adds up to the full variance, so one client has 1/√num_honest of the full sd.
-    steps = ((sampling_probability, multiplier / math.sqrt(num_honest), settings.rounds),)
+    client_multiplier = multiplier / math.sqrt(num_honest)
+    steps = ((sampling_probability, client_multiplier, settings.rounds),)
     return pld_epsilon(_UNSAMPLED_MU, steps, delta, choose_coarse_interval(_UNSAMPLED_MU, steps))
 
 

@@ -88,7 +88,7 @@ def min_honest_clients(clients: int, quorum: int, colluding: int, threshold: int
     """
     honest_clients = clients - colluding
     reports_per_omission = threshold - colluding
-    if reports_per_omission <= 0:
+    if reports_per_omission <= 0:  # the colluding clients alone reach the threshold
         return 0
     absence_reports = honest_clients * (clients - quorum)
     most_missing = absence_reports // reports_per_omission

@@ -2,7 +2,7 @@
 
 Credentials come from an identity in the settings, or else from azure-identity's DefaultAzureCredential. For the account
 that AZURE_STORAGE_CONNECTION_STRING names, that string is used instead (Azurite, sovereign clouds, access by key). A
-string without a key or a signature, such as `AccountName=a;BlobEndpoint=https://a.blob.core.chinacloudapi.cn`, sets
+string without a key or a SAS token, such as `AccountName=a;BlobEndpoint=https://a.blob.core.chinacloudapi.cn`, sets
 only the endpoint.
 
 An object's version is its ETag. Its metadata field "mark" holds the *write token*, a random value by which a writer
@@ -60,7 +60,7 @@ _QUEUE_URL = re.compile(r"https?://(?:[\d.:]+/)?(\w+)[^/]*/([\w-]+)")
 _TIMEOUTS: dict[str, Any] = {"connection_timeout": CONNECT, "read_timeout": READ}
 _CLIENT_OPTIONS: dict[str, Any] = {
     **_TIMEOUTS,
-    "retry_total": 0,
+    "retry_total": 0,  # `CloudStore` does the retries
     # Always one Put Blob request. The SDK's own block upload names blocks by index, so two writers' blocks could mix.
     "max_single_put_size": PUT_BLOB_LIMIT,
 }
@@ -322,7 +322,7 @@ def _report_denial_as_existing(blob: Any, code_if_absent: str | None = None) -> 
     try:
         yield
     except HttpResponseError as error:
-        denied: Any = error
+        denied: Any = error  # the storage SDK adds `error_code`, which the class does not declare
         if error.status_code == HTTPStatus.FORBIDDEN:
             code = "BlobAlreadyExists" if blob.exists() else code_if_absent
             if code is not None:
@@ -393,7 +393,7 @@ def _default_credential() -> DefaultAzureCredential:
 
 
 def _make_pipeline(credential: Any) -> Pipeline[HttpRequest, Any]:
-    """Return a pipeline that authorises requests as the SDK does. A signature in the URL needs no policy."""
+    """Return a pipeline that authorises requests as the SDK does. A SAS token in the URL needs no policy."""
     policies: list[Any] = []
     if hasattr(credential, "get_token"):
         policies.append(BearerTokenCredentialPolicy(credential, _SCOPE))

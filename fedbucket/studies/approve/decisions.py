@@ -122,15 +122,14 @@ def require_confirmable(member: Member, review: Review) -> None:
     """Raise ConsentRefused unless the approval can be moved to the table that the member now uses for the study."""
     name = review.settings.name
     approval = review.approval
-    payment = review.payment
     if approval is None or has_ended(member, name):
         raise ConsentRefused(f"{member.id} has no approval of {name} in force, so there is no table to confirm")
     require_approvable(review)
     if not review.table.can_confirm:
         remedy = describe_remedy(name, is_released=True)
         raise ConsentRefused(f"an update was released for {name}, so its table can no longer be changed. {remedy}")
-    # `payment` is the ledger that the study would now charge. If the study's privacy unit needs a separate ledger
-    # (`is_other`), the approval must have granted exactly that ledger's budget.
+    payment = review.payment  # the ledger that the study would now charge
+    # If the study's privacy unit needs a separate ledger (`is_other`), the approval must have granted its budget.
     if payment is not None and payment.is_other and payment.budget != approval.other_budget:
         raise ConsentRefused(
             f"nothing was recorded: the approval of {name} did not grant the budget of the ledger {payment.dataset!r}. "

@@ -89,7 +89,7 @@ def _list_table_notices(review: Review) -> Iterator[Notice]:
 
 def _list_budget_notices(review: Review) -> Iterator[Notice]:
     settings = review.settings
-    guarantee = review.settings.guarantee
+    guarantee = settings.guarantee
     if review.needs_budget and guarantee is not None:
         yield Notice(
             "no-budget", f"There is no budget for this study's unit (one {guarantee.unit}, {guarantee.adjacency})."
@@ -106,8 +106,10 @@ def _list_budget_notices(review: Review) -> Iterator[Notice]:
 def _list_changes(review: Review) -> Iterator[Notice]:
     if review.needs_fingerprint and review.members is not None and review.approval is None:
         members = list(review.members.signing_keys)
-        changes = describe_member_changes(review, max_names=len(members)) or join_first_few(members)
-        yield Notice("new-members", f"The member list is new ({changes}).")
+        detail = describe_member_changes(review, max_names=len(members))
+        if not detail:  # for example, no earlier list was confirmed
+            detail = join_first_few(members)
+        yield Notice("new-members", f"The member list is new ({detail}).")
     weakenings = _list_charged_weakenings(review)
     if weakenings and review.previous is not None:
         yield Notice("weaker-protection", f"Weaker protection than in {review.previous.name}: {'; '.join(weakenings)}.")

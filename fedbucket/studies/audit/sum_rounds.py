@@ -58,6 +58,8 @@ def audit_plan(
     Args:
         trials: the number of trials with a canary. As many are run without one.
         confidence: the probability that all lower bounds hold together.
+        normals: standard normal draws, for the mechanism's noise.
+        uniforms: uniform draws, to seed the synthetic data and the hostile models.
 
     Raises:
         SettingsError: the federation has no mechanism, or no such client.
@@ -131,7 +133,7 @@ def _audit_round(
         claimed=epsilon(mechanism.events, privacy.delta),
         confidence=confidence,
         canary_bound=bound_from_canaries,
-        trained=bound_from_sums,
+        trained=bound_from_sums,  # for a table model, one release of a sum counts as a training run
         trainings=_RELEASES,
         if_masks_fail=epsilon_without_masks(mechanism.events, privacy.delta),
         round=(round_, mechanism.planned.kind),

@@ -81,8 +81,8 @@ def read_final_model(store: Store, members: Members, study: str) -> FittedModel:
 def derive_study(store: Store, members: Members, study: str, request: StudyRequest) -> Derivation:
     """Plan a new study from the earlier study named `study` and the requested changes; raises SettingsError."""
     earlier = read_study(store, members, study)
-    digest = earlier.study.members_sha256 if earlier.study else None
-    earlier_members = read_members(store, members.consortium, digest) or members
+    members_sha256 = earlier.study.members_sha256 if earlier.study else None
+    earlier_members = read_members(store, members.consortium, members_sha256) or members
     earlier_table = earlier.study.table if earlier.study else None
     offers = []
     if request.table or earlier_table:
@@ -120,7 +120,7 @@ def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettin
         # Gaussian differential privacy. Find the sum's ε at which an unmasked update keeps the earlier fallback.
         mu = gaussian_mu(earlier_fallback, guarantee.delta) / math.sqrt(count_honest_clients(derived))
         epsilon = math.floor(100 * gaussian_epsilon(mu, guarantee.delta)) / 100  # rounded down to two decimals
-        if epsilon:  # it may have been rounded down to 0, which is not a valid setting
+        if epsilon > 0:  # it may have been rounded down to 0, which is not a valid setting
             yield f"To keep the earlier fallback, at the cost of more noise, add --set privacy.epsilon={epsilon:g}."
     added = [client for client in derived.roster if client not in earlier.roster]
     if added:

@@ -34,7 +34,7 @@ _MIN_PERSONS = 10  # the minimum number of distinct values in a person column
 _MIN_ROWS_PER_LEVEL = 12  # on average; a column with few values and this many rows each is a category
 _MIN_IDENTIFIERS = 30  # the minimum number of distinct identifiers if the column's name does not mention a person
 _SAMPLED_VALUES = 1000  # distinct values that are inspected per column
-_MAX_MEASUREMENT = 1e6  # a number of larger magnitude may be a signed hash
+_MAX_MEASUREMENT = 1e6  # a larger magnitude is ignored: hashed identifiers can be large negative numbers
 _MIN_MEASUREMENTS = 3  # fewer negative or fractional values may be missing-value codes, such as -1
 
 
@@ -108,7 +108,7 @@ def find_persons(sites: Sites, names: Sequence[str], wanted: str | None = None) 
         if _looks_like_person_ids(name, sorted(values)):
             by_values.append(name)
 
-    for candidates in (by_name, by_values):
+    for candidates in (by_name, by_values):  # a name is stronger evidence than the values
         counted = [count_persons(files, name) for name in candidates]
         plausible = [persons for persons in counted if _are_persons(sites, persons)]
         if plausible:
@@ -148,7 +148,8 @@ def count_sites_per_person(files: Sequence[str | Path], column: str) -> int:
     """Return the largest number of files that have the same identifier."""
     files_per_person = Tally()
     for file in files:
-        for identifier_hashes, _ in _tally_persons(file, column):
+        # A tally yields its distinct hashes in batches. Ignoring their row counts adds each person once per file.
+        for identifier_hashes, _row_counts in _tally_persons(file, column):
             files_per_person.add(identifier_hashes)
     return max(files_per_person.summarise().largest, 1)
 

@@ -45,6 +45,7 @@ class SumMechanism(Mechanism):
         check_fits_lattice(max_noiseless_sum_norm(self.entry.examples), self._process.debiased_sd)
 
     def release(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
+        """Return the noised sum and its privacy statement. In this mechanism, `difference` holds the sum."""
         process = self._process
         noised = release_tensors(difference, process.debiased_sd, normals)
         statement = self.statement | {
@@ -76,6 +77,7 @@ class SumMechanism(Mechanism):
 
     @property
     def _padded_sensitivity(self) -> float:
+        """The sensitivity, enlarged to allow for rounding to the noise's lattice."""
         return padded_sensitivity(self.sensitivity, self.event.own_multiplier, self.planned.size)
 
     @property

@@ -4,7 +4,7 @@ A row's features over all pairs are scaled to a length (L2 norm) of at most 1, a
 holds for any basis, pairs and weights that the parent sends, because the client computes the length from the features
 that it actually sums.
 
-A row's *slope* is the derivative of its residual with respect to its score. A *level* is a correction of a site's
+A row's *slope* is the rate at which its residual falls as its score rises. A *level* is a correction of a site's
 intercept.
 """
 
@@ -64,6 +64,7 @@ class PairSums:
     """Lays out and computes the sums of the screening rounds and of the fitting rounds.
 
     Attributes:
+        pairs: the number of pairs that are fitted.
         owners: for each screened feature, the index of the input that it belongs to.
         is_screened: a mask of shape (features, features), of the products that a screening round sums.
     """
@@ -74,7 +75,8 @@ class PairSums:
         self._num_levels = sites + 1  # one per site, and one for rows without a site
         self._table = table  # only the log link needs it
         self.pairs = count_pairs(len(terms))
-        self.owners = np.repeat(np.arange(len(terms)), [count_features(term, SCREENED) for term in terms])
+        features_per_input = [count_features(term, SCREENED) for term in terms]
+        self.owners = np.repeat(np.arange(len(terms)), features_per_input)
         self.is_screened = self.owners[:, None] < self.owners  # each pair of different inputs, once
         self.screening_size = int(self.is_screened.sum()) + 2  # with the sums of squared residuals and of slopes
         self.fitting_size = self.pairs * WIDTH**2 + len(terms) * WIDTH + self._num_levels
@@ -138,6 +140,7 @@ class PairSums:
 
         sites = rows.values.get(SITE, np.zeros(len(rows), np.int64))  # without site effects, there is only level 0
         scores = scores + weights.levels[sites]
+        # As in `screen`, zip drops the site's entry at the end of `positions`.
         for position, matrix, curve_weights in zip(positions, matrices, weights.curves, strict=False):
             scores += position.interpolate(matrix @ curve_weights[:, None])[:, 0]
         for (first, second), pair_weights in zip(pairs, weights.pairs, strict=True):
@@ -153,12 +156,12 @@ class PairSums:
         row_factors = residuals * row_scales
         # The levels correct the additive model's intercepts, and use that model's clipping threshold unchanged.
         level_residuals, _ = _compute_residuals(self._table, self._target, scores, rows, state, threshold_factor=1.0)
+        level_gradient = np.bincount(sites, rows.weights * level_residuals, minlength=self._num_levels)
+        pair_gradients = [features[first].T @ (row_factors[:, None] * features[second]) for first, second in pairs]
         gradient = PairWeights(
-            pairs=np.array([features[first].T @ (row_factors[:, None] * features[second]) for first, second in pairs]),
+            pairs=np.array(pair_gradients),
             curves=np.array([row_factors @ input_features for input_features in features]),
-            levels=np.asarray(
-                np.bincount(sites, rows.weights * level_residuals, minlength=self._num_levels), np.float64
-            ),
+            levels=np.asarray(level_gradient, np.float64),
         )
         return self.scale(state, gradient).join()
 

@@ -22,6 +22,7 @@ def load_adapter(task: Task, module: Module, folder: Path) -> None:
         TaskError: the task's model has no adapter, or one with other layers or scaling.
     """
     adapted = find_adapted(task, module)
+    # PEFT is optional, so it is imported only once the model is known to have an adapter.
     import peft
     from safetensors import SafetensorError
     from safetensors.torch import load_file

@@ -66,7 +66,7 @@ def command(
             local = LocalCloud(folder, cloud, run, init, lambda line: echo_lines([line]))
             with local.running():
                 echo_lines(_describe_start(local, run))
-                local.follow(stops_on_failure=until_finished)
+                local.follow(stops_on_failure=until_finished)  # prints events until the study ends
                 summary = local.save_results()
                 with suppress(KeyboardInterrupt):
                     echo_lines(_describe_end(local, run, summary))
