@@ -59,7 +59,7 @@ class Comparison(Document):
         return {model: by_set[set_name] for model, by_set in models.items() if set_name in by_set}
 
 
-NOTHING = Comparison(constant={}, federated={}, pooled={}, alone={})
+NOTHING = Comparison(constant={}, federated={}, pooled={}, alone={})  # a comparison without any scores
 
 
 def compare(
@@ -77,14 +77,15 @@ def compare(
     """
     if run.comparison.exists():
         stored = Comparison.from_bytes(run.comparison.read_bytes(), str(run.comparison))
-        lacks_baselines = baselines is not None and stored.federated and not stored.alone
-        if not lacks_baselines:
+        was_scored_without_baselines = bool(stored.federated) and not stored.alone
+        must_add_baselines = baselines is not None and was_scored_without_baselines
+        if not must_add_baselines:
             return stored
     constant_job = pool.submit("constant")
     federated_job = pool.submit("last_model", last)
-    by_set: ScoresBySet = value_of(federated_job)
-    comparison = Comparison(constant=value_of(constant_job), federated=dict(by_set), pooled={}, alone={})
-    if baselines is not None and by_set:
+    federated_scores: ScoresBySet = value_of(federated_job)
+    comparison = Comparison(constant=value_of(constant_job), federated=dict(federated_scores), pooled={}, alone={})
+    if baselines is not None and federated_scores:
         pooled_boosting_job = pool.submit("pooled_boosting")
         baseline_scores = _train_baselines(pool, roster, show, seconds=baselines)
         pooled_scores = baseline_scores.pop(_POOLED)  # this leaves the clients' local-only scores

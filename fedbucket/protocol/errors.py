@@ -150,7 +150,7 @@ class RequestError(SettingsError, TaskError):
         self.problem = problem
         self.related = tuple(related)
         self.problems = [f"{field}: {problem}"]
-        FedbucketError.__init__(self, self.problems[0])
+        FedbucketError.__init__(self, self.problems[0])  # bypasses the multi-line message of SettingsError
 
 
 class UnusableInput(FedbucketError, ValueError):

@@ -61,8 +61,8 @@ class RoundAccount:
         """
         entries = self._snapshot.entries
         has_cached_ledger = entries.last_seen is not None
-        # The search for the client's newest upload starts near the round `last_closed`, which saves a long listing.
-        # At a process's first check, when nothing is cached, it is None, and all rounds are listed.
+        # A process's first check searches all rounds for the client's newest upload. Once the ledger is cached, later
+        # checks search the rounds near `last_closed` first, which saves a long listing.
         last_closed = None
         if has_cached_ledger and self.round > 0:
             last_closed = self.round - 1

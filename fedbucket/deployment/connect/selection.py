@@ -27,7 +27,8 @@ class Participant:
     def __init__(self, path: Path) -> None:
         self._source = str(path)
         folder = path.resolve().parent
-        is_federation_file = {"trainer", "client"} <= read_toml(path).keys()
+        content = read_toml(path)
+        is_federation_file = "trainer" in content and "client" in content
         if is_federation_file:
             problem = (
                 "is the study's federation.toml: expected one site's settings file, as `emulate` or `join` writes it"
@@ -94,7 +95,7 @@ class Participant:
     def prepare(self, study: str) -> Client | None:
         """Send a member's decision on a study to the parent, and return the client for the study's rounds.
 
-        Return None while the study waits for approvals.
+        Return None if there is no round to answer, because the study waits for approvals or has finished.
 
         Raises:
             ConsentRefused: the member has left the study, or it has started without the member.
@@ -105,9 +106,10 @@ class Participant:
 
         relay.send_heartbeats(self._member)
         client = relay.prepare_study(self._member, study)
-        # `client` is None if the study is waiting, has finished, or runs without this member. Only the last raises.
-        if client is not None or exists(self.open_parent(study), str(keys.Finished(study))):
+        if client is not None:
             return client
+        if exists(self.open_parent(study), str(keys.Finished(study))):
+            return None
         if find_approval(self._member, study) is None or has_ended(self._member, study):
             relay.clean_up(self._member)
             raise ConsentRefused(f"{self._member.id} has left {study}, or its approval has expired; nothing was sent")

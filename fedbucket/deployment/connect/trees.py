@@ -37,7 +37,10 @@ def flatten_tree(tree: Any, tensor_names: Container[str] = (), prefix: str = "")
 
 
 def fill_tree(template: Any, arrays: Arrays, prefix: str = "") -> Any:
-    """Return a tree with the structure of `template` and the values of `arrays`; raises TaskError if one is missing."""
+    """Return a tree with the structure of `template` and the values of `arrays`; raises TaskError if one is missing.
+
+    Every mapping becomes a plain dict. Lists and tuples keep their types.
+    """
     children = {}
     for key, child in _list_children(template):
         name = f"{prefix}{key}"

@@ -89,7 +89,7 @@ def _is_running(client: Client, member: "Member | None", study: str) -> bool:
 
 
 def _list_tables_of_studies(member: "Member") -> Iterator[str]:
-    """Yield the `data` of each study whose approval is in force."""
+    """Yield the table's location (its `data` setting) for each study whose approval is in force."""
     for membership in member.client.settings.consortium:
         studies = list_studies(member.state, membership.name)
         for study in drop_closed_studies(member, membership.name, studies):

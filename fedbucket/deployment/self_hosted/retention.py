@@ -56,7 +56,7 @@ def list_removable_updates(store: Store, federation: str, before: int) -> dict[i
     for round_ in sorted(by_round):
         is_closed = keys.Model(federation, round_ + 1) in models
         if round_ < before and is_closed and round_ not in needed_rounds:
-            updates = _select_recorded(store, federation, round_, by_round[round_])
+            updates = _drop_unrecorded(store, federation, round_, by_round[round_])
             if updates:
                 removable[round_] = updates
     return removable
@@ -74,7 +74,7 @@ def prune(store: PrunableStore, federation: str, round_: int, updates: Sequence[
         record = _build_pruned_record(store, federation, round_, updates)
         with suppress(AlreadyExists):  # another operator was first, and that record applies
             store.create(str(keys.Pruned(federation, round_)), record.to_bytes())
-    recorded = _select_recorded(store, federation, round_, updates)
+    recorded = _drop_unrecorded(store, federation, round_, updates)
     for update in recorded:
         store.remove(update.key)
     return len(recorded)
@@ -157,21 +157,21 @@ def remove_heartbeats(store: PrunableStore, heartbeats: Sequence[ObjectInfo]) ->
 
 
 @cache  # a repeated call with the same arguments does nothing
-def _warn_once(state: str, federation: str) -> None:
+def _warn_once(state_url: str, federation: str) -> None:
     message = (
         "%s: could not delete its checkpoints and embeddings in %s: "
         "run `fedbucket client prune` with credentials that may delete them"
     )
-    log.warning(message, federation, state)
+    log.warning(message, federation, state_url)
 
 
-def _select_recorded(store: Store, federation: str, round_: int, updates: Sequence[ObjectInfo]) -> list[ObjectInfo]:
+def _drop_unrecorded(store: Store, federation: str, round_: int, updates: Sequence[ObjectInfo]) -> list[ObjectInfo]:
     """Return the updates that the round's `pruned.json` lists; all of them if that record does not exist yet."""
     record = read_pruned(store, federation, round_)
     if record is None:
         return list(updates)
-    names = {removed.key for removed in record.removed}
-    return [update for update in updates if update.key in names]
+    recorded_keys = {removed.key for removed in record.removed}
+    return [update for update in updates if update.key in recorded_keys]
 
 
 def _build_pruned_record(store: Store, federation: str, round_: int, updates: Sequence[ObjectInfo]) -> Pruned:

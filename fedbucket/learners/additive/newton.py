@@ -40,7 +40,7 @@ class Newton(ABC):
         self.study = study
         self.blocks = blocks
         self.target = target
-        self.features = int(blocks[-1].features.stop)
+        self.features = int(blocks[-1].features.stop)  # the number of features, including the constant
         self.outputs = count_outputs(study.table)
 
     @abstractmethod
@@ -80,6 +80,7 @@ class Newton(ABC):
 
         # The estimated rows at each class or knot of the target, without the last node (missing values).
         counts = marginals.mass[self.target.nodes][:-1]
+        target_noise_sd = noise_sds[-1]
         weights = np.zeros((self.features, self.outputs))
         centre_and_scale = np.array([0.0, 1.0])  # a classifier's target is not standardised
         output_shares = np.ones(1)
@@ -88,17 +89,19 @@ class Newton(ABC):
             # Row 0 holds the constant's weights: the classes' logits or, for two classes, the log-odds of the second.
             if self.outputs > 1:
                 weights[0] = np.log(shares)
-                output_shares = shares * (1 - shares) / (shares @ (1 - shares))  # each class's share of the variance
+                class_variances = shares * (1 - shares)
+                total_variance = shares @ (1 - shares)
+                output_shares = class_variances / total_variance
             else:
                 weights[0] = np.log(shares[1] / shares[0])
         else:
-            centre_and_scale = _centre_and_scale(self.target.knots(marginals.knots), counts, noise_sds[-1])
+            centre_and_scale = _centre_and_scale(self.target.knots(marginals.knots), counts, target_noise_sd)
 
         start = {
             "fit.basis": np.concatenate([matrix.ravel() for matrix in matrices]),
             "fit.active": np.concatenate([[1.0], *is_active]),  # the constant is always active
             "fit.length": np.array([feature_norm]),
-            "fit.rows": np.array([self._estimate_rows(counts, noise_sds[-1])]),
+            "fit.rows": np.array([self._estimate_rows(counts, target_noise_sd)]),
             "fit.target": centre_and_scale,
             "fit.output_shares": output_shares,
             "fit.weights": weights,

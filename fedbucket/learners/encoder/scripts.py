@@ -14,12 +14,13 @@ from fedbucket.wording import percent
 MULTILINGUAL_ENCODER = "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2"
 
 _HAN = "Chinese or Japanese"  # the name of the Han script in warnings. A single Han character counts as a word
+# Scripts whose name differs from the first word of their letters' Unicode names.
 _SCRIPTS = {"CJK": _HAN, "HIRAGANA": "Japanese", "KATAKANA": "Japanese", "HANGUL": "Korean"}
 _SHORTEST_WORD = 2  # letters
 # A script is known if the vocabulary has this many of its words or Han characters. The limits are above the counts
 # of English BERT, which has a few words of other scripts, and 244 Han characters.
 _ENOUGH_WORDS = 100
-_ENOUGH_CHARACTERS = 1500
+_ENOUGH_HAN_CHARACTERS = 1500
 _ENOUGH_SHARE = 0.05  # in a small vocabulary, this share of all words is enough too
 _SAMPLED_TEXTS = 1000
 _SAMPLED_CHARACTERS = 200
@@ -54,15 +55,15 @@ def list_known_scripts(tokenizer: Mapping[str, Any]) -> set[str]:
     """Return the scripts in which a tokenizer knows many words, and not just single letters."""
     words: Counter[str] = Counter()
     for token in set(_list_tokens(tokenizer)):
-        scripts = [script for script in map(_find_script, token) if script]
-        if len(set(scripts)) != 1:  # the token has no letters, or mixes scripts
+        letter_scripts = [script for script in map(_find_script, token) if script]
+        if len(set(letter_scripts)) != 1:  # the token has no letters, or mixes scripts
             continue
-        token_script = scripts[0]
-        if len(scripts) >= _SHORTEST_WORD or token_script == _HAN:
+        token_script = letter_scripts[0]
+        if len(letter_scripts) >= _SHORTEST_WORD or token_script == _HAN:
             words[token_script] += 1
     known_scripts = set()
     for script, number in words.items():
-        enough = _ENOUGH_CHARACTERS if script == _HAN else _ENOUGH_WORDS
+        enough = _ENOUGH_HAN_CHARACTERS if script == _HAN else _ENOUGH_WORDS
         if number >= min(enough, _ENOUGH_SHARE * words.total()):
             known_scripts.add(script)
     return known_scripts
@@ -72,16 +73,16 @@ def _measure_unknown(texts: Sequence[str], known_scripts: set[str]) -> tuple[flo
     """Return the share of texts that are mostly in unknown scripts, and the most common unknown script."""
     stride = max(1, len(texts) // _SAMPLED_TEXTS)
     sample = [text for text in texts[::stride] if text]
-    affected: Counter[str] = Counter()
+    texts_by_script: Counter[str] = Counter()
     for text in sample:
         beginning = unicodedata.normalize("NFKC", text[:_SAMPLED_CHARACTERS])
         letters = Counter(script for script in map(_find_script, beginning) if script)
         unknown = Counter({script: number for script, number in letters.items() if script not in known_scripts})
         if unknown.total() > letters.total() / 2:
-            affected[_most_common(unknown)] += 1
-    if not affected:
+            texts_by_script[_most_common(unknown)] += 1
+    if not texts_by_script:
         return 0.0, ""
-    return affected.total() / len(sample), _most_common(affected)
+    return texts_by_script.total() / len(sample), _most_common(texts_by_script)
 
 
 def _most_common(counts: Counter[str]) -> str:

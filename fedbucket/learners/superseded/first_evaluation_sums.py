@@ -31,11 +31,13 @@ from fedbucket.tables.rows.encoding import Floats
 MOMENTS = 4  # a regression sums rows, deviations from the centre, their squares, and squared errors
 
 _EDGE_COUNT = 31
+_BIN_COUNT = _EDGE_COUNT + 1
 _MIN_BINS = 4
 _OCCUPIED_RISK_SDS = 2.5  # a bin of risks counts as empty unless its count exceeds this many SDs of the noise
 _OCCUPIED_ERROR_SDS = 3.5  # the same limit for a bin of errors
 _LOGITS = np.linspace(-10, 10, 21)  # the first round's edges, as logits of the predicted probability
-_ERROR_EDGES = 2.0 ** (np.arange(_EDGE_COUNT) / 2 - 4)  # the edges for errors, in standard deviations of the target
+# The edges for errors, in standard deviations of the target: from 1/16 to 2048, each √2 times the one before.
+_ERROR_EDGES = 2.0 ** (np.arange(_EDGE_COUNT) / 2 - 4)
 
 
 class FirstEvaluationSums:
@@ -45,7 +47,7 @@ class FirstEvaluationSums:
         self._table = table
         self._outputs = count_outputs(table)
         # A classifier has two histograms per output. A regression has one histogram of errors.
-        self._shape = (self._outputs, 2, _EDGE_COUNT + 1) if table.classes else (_EDGE_COUNT + 1,)
+        self._shape = (self._outputs, 2, _BIN_COUNT) if table.classes else (_BIN_COUNT,)
         self.size = math.prod(self._shape)
 
     def initial_state(self) -> State:
@@ -108,11 +110,12 @@ class FirstEvaluationSums:
         """
         parts = []
         class_count = probabilities.shape[1]
-        first_scored_class = class_count - self._outputs
+        first_scored_class = class_count - self._outputs  # 1 with two classes, and otherwise 0
         for scored_class in range(first_scored_class, class_count):
             bins = np.searchsorted(edges, probabilities[:, scored_class], "right")
-            bins[classes == scored_class] += _EDGE_COUNT + 1  # the second histogram
-            parts.append(np.bincount(bins, weights, 2 * (_EDGE_COUNT + 1)))
+            # The two histograms lie end to end in one array. Move the rows of this class to the second half.
+            bins[classes == scored_class] += _BIN_COUNT
+            parts.append(np.bincount(bins, weights, 2 * _BIN_COUNT))
         return np.concatenate(parts) / math.sqrt(self._outputs)
 
 
@@ -133,20 +136,22 @@ def _next_edges(counts: Floats, noise_sd: float) -> Floats:
     limits = np.concatenate([[_LOGITS[0] - 1], _LOGITS, [_LOGITS[-1] + 1]])  # closes the two open-ended bins
     outputs = len(counts)
     rows = counts.sum(axis=(0, 1))  # per bin, over both histograms of every output
-    noise = noise_sd * math.sqrt(2 * outputs)
-    is_occupied = (rows > _OCCUPIED_RISK_SDS * noise) | (rows == rows.max())
+    rows_sd = noise_sd * math.sqrt(2 * outputs)  # each entry of `rows` adds up 2 × outputs noisy counts
+    is_occupied = (rows > _OCCUPIED_RISK_SDS * rows_sd) | (rows == rows.max())
     rows = np.where(is_occupied, np.abs(rows), 0.0) + 1e-9  # above 0, so that the CDF below can be inverted
     # The counts of a class's own rows (the positives) are too noisy, so use a bin's rows × the risk at its middle.
     # `balanced_cdf` then gives the positives and the negatives half of the weight each, however rare either is.
-    positives = rows * _expit((limits[1:] + limits[:-1]) / 2)
+    middles = (limits[1:] + limits[:-1]) / 2
+    positives = rows * _expit(middles)
     negatives = rows - positives
-    balanced_cdf = np.append(0.0, np.cumsum(positives / positives.sum() + negatives / negatives.sum())) / 2
+    bin_weights = positives / positives.sum() + negatives / negatives.sum()
+    balanced_cdf = np.append(0.0, np.cumsum(bin_weights)) / 2
 
     second_round_sd = noise_sd * math.sqrt(SHARES[0] / SHARES[1])  # SHARES has each round's share of the budget
     # Every output counted each row once, so there are rows.sum() / outputs rows. Compare that with three SDs of the
     # second round's noise. The + 1 keeps the ratio finite without noise.
     rows_per_noise = rows.sum() / outputs / (3 * second_round_sd + 1)
-    bins = int(np.clip(math.sqrt(rows_per_noise), _MIN_BINS, _EDGE_COUNT + 1))
+    bins = int(np.clip(math.sqrt(rows_per_noise), _MIN_BINS, _BIN_COUNT))
     edge_logits = np.interp(np.arange(1, bins) / bins, balanced_cdf, limits)
     return pad(_expit(edge_logits), _EDGE_COUNT)
 

@@ -79,7 +79,7 @@ class ExclusionCounts:
         if self._model is not None:
             for name, is_unfamiliar in find_unfamiliar(self._model, complete).items():
                 self._unfamiliar[name] += int(np.count_nonzero(is_unfamiliar))
-        elif table.classes and section_of(table).model is None and section_of(table).time is None:
+        elif _can_compare_events(table):
             self._observed_events += int(np.count_nonzero(complete.values[table.target] == event_of(table)))
             self._expected_events += float(predict_from_column_or_score(table, complete).sum())
 
@@ -109,6 +109,14 @@ class ExclusionCounts:
 
     def _describe_left_out(self, rows: int) -> str:
         return f"{rows:,} of {count(self.rows, 'row')}, which are left out"
+
+
+def _can_compare_events(table: Table) -> bool:
+    """Return whether a column or a score predicts a categorical outcome that has no time to event."""
+    if not table.classes:
+        return False
+    section = section_of(table)
+    return section.model is None and section.time is None
 
 
 def _list_sources(table: Table) -> list[str]:

@@ -17,7 +17,8 @@ def count_rounds_with_quorum(settings: FederationSettings, limits: Iterable[int 
     """
     total = settings.total_rounds
     quorum = settings.round.quorum
-    longest_first = sorted((min(limit or total, total) for limit in limits), reverse=True)
+    approved_rounds = [min(limit, total) if limit else total for limit in limits]
+    longest_first = sorted(approved_rounds, reverse=True)
     if len(longest_first) >= quorum:
         return min(longest_first[:quorum])  # the longest approvals form the quorum, which lasts until one of them ends
     return 0
@@ -30,7 +31,8 @@ def count_rounds_for_model(settings: FederationSettings) -> int:
     rows. A model that averages trained weights has an empty plan, and is usable after the first round.
     """
     training_rounds = [number for number, planned in enumerate(find_kind(settings).plan) if not planned.held_out]
-    return max(training_rounds, default=0) + 1
+    last_training_round = max(training_rounds, default=0)
+    return last_training_round + 1  # rounds are numbered from 0
 
 
 def can_give_model(settings: FederationSettings, limits: Iterable[int | None]) -> bool:

@@ -20,6 +20,8 @@ from fedbucket.reports.runs.client_buckets import client_bucket, is_client_file,
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.journal import read_rounds
 
+_TEST_SET = ""  # the common test set's name in comparison.json; each held-out set has its client's name
+
 
 @renamed_arguments(holding="markers")
 def run_path(run: str, markers: Sequence[str] = ("buckets", "summary.json")) -> Path:
@@ -159,7 +161,7 @@ def _combine_scores(compared: Mapping[str, Any]) -> dict[str, Scores]:
     for model in ("federated", "constant"):
         by_set = compared.get(model, {})
         if by_set:
-            test_set = by_set.get("")  # the test set has the empty name, and each held-out set has its client's name
+            test_set = by_set.get(_TEST_SET)
             entries = by_set.values() if test_set is None else [test_set]
             scores[model] = combine_scores([_parse_scores(entry) for entry in entries])
     return scores

@@ -117,7 +117,8 @@ def _describe_privacy(recorded: Recorded) -> str:
 
 def _tabulate_forest_plot(table: Table) -> DataTable:
     """Return a forest plot's estimates and intervals, on the plotted scale. Each row repeats the plot's caption."""
-    measure = table.head[table.plotted + 1]  # the first heading belongs to the rows' labels
+    _label_heading, *cell_headings = table.head
+    measure = cell_headings[table.plotted]
     rows = []
     heading = ""
     for row in table.rows:

@@ -98,7 +98,7 @@ class Review:
 
     @property
     def needs_fingerprint(self) -> bool:
-        """Whether the member list differs from the last one confirmed."""
+        """Whether the member list's fingerprint needs confirming, because it is not the last list confirmed."""
         return self.members is None or self.confirmed is None or self.members.sha256 != self.confirmed.sha256
 
     @property
@@ -308,7 +308,8 @@ def _list_refusals(
     except (ConsentRefused, LedgerError, UpgradeNeeded) as error:
         refusals.append(str(error))
     if settings.uses_dp:  # only a study with DP needs a complete ledger
-        uncharged = find_uncharged(member, must_reach=member.membership(settings.name).name)
+        consortium = member.membership(settings.name).name
+        uncharged = find_uncharged(member, must_reach=consortium)
         missing_charges = describe_uncharged(uncharged)
         if missing_charges:
             refusals.append(missing_charges)

@@ -39,13 +39,13 @@ def plan_first_study(
         entry["validation_examples"] = draft_entries.get(client, {}).get("validation_examples")
     content = build_content(draft, source, members, roster, request, offers)
 
-    has_optional_masks = are_masks_optional(draft, request.changes)
+    is_masking_optional = are_masks_optional(draft, request.changes)
     masked = request.masked  # True requires secure aggregation, False turns it off, and None uses it if possible
-    if masked is None and "secure_aggregation" in content and not has_optional_masks:
+    if masked is None and "secure_aggregation" in content and not is_masking_optional:
         masked = True
     quorums = list_draft_quorums(content, draft, len(draft_entries), request)
     plan = choose_quorum(content, source, quorums, masked=masked)
-    if has_optional_masks and masked is None:
+    if is_masking_optional and masked is None:
         plan = warn_if_unmasked(plan)
     return _drop_unaffordable(plan, content, request)
 
@@ -73,15 +73,16 @@ def plan_next_study(
     Members that the earlier study left out stay out. Check the result with `list_weakenings`.
     """
     source = f"the study derived from {earlier.name}"
-    left_out = earlier_members.signing_keys.keys() - {*earlier.roster, *request.including}
+    earlier_member_ids = earlier_members.signing_keys.keys()
+    left_out = earlier_member_ids - {*earlier.roster, *request.including}
     roster = {client: entry for client, entry in _build_roster(members, request).items() if client not in left_out}
     base = json.loads(earlier.to_bytes())
     is_same_table = request.choose_table(base) == base.get("study", {}).get("table")
     for client, entry in roster.items():
-        before = earlier.entry(client)
-        if is_same_table and before is not None:
-            entry["examples"] = max(entry["examples"] or 0, before.examples)
-            entry["validation_examples"] = before.validation_examples
+        earlier_entry = earlier.entry(client)
+        if is_same_table and earlier_entry is not None:
+            entry["examples"] = max(entry["examples"] or 0, earlier_entry.examples)
+            entry["validation_examples"] = earlier_entry.validation_examples
     if earlier.uses_sums:
         base["table"].pop("holdout", None)  # a new study must not inherit an outdated rule for holding out rows
     content = build_content(base, source, members, roster, request, offers)

@@ -23,6 +23,7 @@ from fedbucket.tables.formats.workbooks import list_sheets, read_sheet
 
 _HEADER_SEARCH_LINES = 60
 _MAX_FOOTER_LINES = 3
+_MIN_NAMED_ROWS = 3  # with fewer rows, distinct first cells are too weak a sign of row names
 
 
 def detect_header(source: Source, agreed: Sequence[str] = ()) -> Source:
@@ -44,7 +45,7 @@ def detect_header(source: Source, agreed: Sequence[str] = ()) -> Source:
 
 
 def _find_sheet(path: Path, declared: FileFormat, agreed: Sequence[str]) -> dict[str, Any]:
-    """Return the settings for the sheet whose top rows name most of the study's columns.
+    """Return the settings for the sheet whose top rows name the largest number of agreed columns.
 
     In a tie, the sheet with the most cells is chosen.
     """
@@ -64,7 +65,7 @@ def _find_sheet(path: Path, declared: FileFormat, agreed: Sequence[str]) -> dict
     top = top_rows[sheet]
     filled_columns = [index for index, cells in enumerate(zip(*top, strict=True)) if any(cells)]
     settings = _find_header([[row[index] for index in filled_columns] for row in top])
-    if sheet != sheets[0]:
+    if sheet != sheets[0]:  # the first sheet is the default
         settings["sheet"] = sheet
     return settings
 
@@ -114,9 +115,9 @@ def _find_header(rows: list[list[str]]) -> dict[str, Any]:
     filled_rows = [rows[number] for number in line_numbers]
     for index, row in enumerate(filled_rows[:-1]):  # a header needs a row below it
         if _count_filled(row) <= width / 2:
-            continue  # a title
+            continue  # a title, since a header fills most of the columns
         if _has_number(row):
-            break  # a data row
+            break  # a data row, so no header can follow
         below = filled_rows[index + 1 :]
         if len(row) < width and not _has_number(below[0]):
             continue  # probably a title too: it is short, and the next row looks like a header
@@ -139,7 +140,7 @@ def _start_with_row_names(rows: list[list[str]], width: int) -> bool:
 
     Row names must be unique. If every row ends with an empty cell, a trailing separator explains the width instead.
     """
-    if len(rows) <= 2 or any(len(row) != width for row in rows):
+    if len(rows) < _MIN_NAMED_ROWS or any(len(row) != width for row in rows):
         return False
     first_cells = {row[0] for row in rows}
     return len(first_cells) == len(rows) and any(row[-1] for row in rows)
@@ -182,7 +183,8 @@ def _list_alternatives(source: Source) -> Iterator[Source]:
     if detect_kind(first_shard) != "text":
         return
     skip_footer = {"skip_malformed": True}
-    for change in ({"quoting": False}, {"multiline": True}, skip_footer, {"multiline": True} | skip_footer):
+    multiline = {"multiline": True}
+    for change in ({"quoting": False}, multiline, skip_footer, multiline | skip_footer):
         overrides_declaration = any(setting in source.declared.model_fields_set for setting in change)
         if not overrides_declaration:
             yield Source.of(source, source.declared.model_copy(update=change))

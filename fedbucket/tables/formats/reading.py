@@ -32,6 +32,7 @@ _SCORING_ROWS = 50_000  # per block; only one block is in memory at a time
 _TRAINING_ROWS = 1024  # per block, so that its cells stay in the CPU cache while each column is parsed
 _SEPARATORS = ",;\t|"
 _BYTE_ORDER_MARKS = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
+_HEAD_BYTES = 4096  # how much of a file is read to detect its format
 _PARQUET_SIGNATURE = b"PAR1"
 _OTHER_FORMATS = {
     b"PK\x03\x04": "an Excel file or a zip",
@@ -108,16 +109,16 @@ def read_text_blocks_to_score(
 
 
 def _read_blocks(
-    path: Path, table: _OpenTable, size: int, wanted: Sequence[str] | None, verbatim: Sequence[str] = ()
+    path: Path, table: _OpenTable, block_rows: int, wanted: Sequence[str] | None, verbatim: Sequence[str] = ()
 ) -> Iterator[tuple[Block, Block]]:
-    """Yield `size` rows at a time: the `wanted` columns with decimal points, and the `verbatim` columns as written."""
+    """Yield blocks of rows: the `wanted` columns with decimal points, and the `verbatim` columns as written."""
     names, rows, has_decimal_commas = table
     positions = {name: index for index, name in enumerate(names)}
     wanted = names if wanted is None else wanted
     missing = [name for name in dict.fromkeys([*wanted, *verbatim]) if name not in positions]
     if missing:
         raise TaskError(f"{path}: {describe_missing(missing, names)}")
-    while block := list(islice(rows, size)):
+    while block := list(islice(rows, block_rows)):
         columns = list(zip(*block, strict=True))
         to_parse = {name: columns[positions[name]] for name in wanted}
         if has_decimal_commas:
@@ -151,7 +152,7 @@ def _open_table(path: Path, wanted: Sequence[str] | None = None, every_row: bool
     """
     try:
         with path.open("rb") as file:
-            head = file.read(4096)
+            head = file.read(_HEAD_BYTES)
     except OSError as error:
         raise TaskError(f"{path}: expected a CSV or Parquet file: {error.strerror or error}") from error
     if head.startswith(_PARQUET_SIGNATURE):
@@ -188,7 +189,7 @@ def _open_text(path: Path, encoding: str, every_row: bool) -> _OpenTable:
         )
     if len(names) == 1:
         separator = "\t"  # a single column: use the tab, so that a comma does not split its cells
-    rows = _read_records(path, encoding, separator, every_row, path.stat().st_size)
+    rows = _read_records(path, encoding, separator, every_row, size=path.stat().st_size)
     next(rows)  # the header
     if every_row:
         rows = _with_empty_rows(rows, len(names))

@@ -37,9 +37,12 @@ def list_training_rows(split: Split, with_held_out: bool = False) -> tuple[Colum
     parts = [split.training, split.held_out] if with_held_out else [split.training]
     rows = join_columns(parts)
     person_indices = [part.persons for part in parts if part.persons is not None]
-    persons = np.concatenate(person_indices) if person_indices else np.arange(len(rows))
+    if person_indices:
+        persons = np.concatenate(person_indices)
+    else:
+        persons = np.arange(len(rows))  # each row is a separate person
     if rows.own_persons is not None:  # codes from the person column in the site's own settings
-        # A person's index is the position of their first row.
+        # A person's index is the position of their first row. A row without an identifier keeps its index from above.
         _, first_rows, person_of_row = np.unique(rows.own_persons, return_index=True, return_inverse=True)
         lacks_identifier = rows.own_persons == 0
         persons = np.where(lacks_identifier, persons, first_rows[person_of_row])

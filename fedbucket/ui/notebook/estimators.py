@@ -133,10 +133,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         if reserved_names:
             name = reserved_names[0]
             raise UnusableInput(f"options: leave out {name!r}, because the estimator or fit() sets it")
-        if _is_tabular_predictor(self.model) and "inputs" not in arguments:
-            # Use every column of X, except those that only repeat `sites`.
-            column_by_input = dict(zip(inputs, frame.columns, strict=True))
-            usable_inputs = [name for name in inputs if not _identifies_site(frame[column_by_input[name]], sites)]
+        if _takes_default_model_options(self.model) and "inputs" not in arguments:
+            usable_inputs = _list_usable_inputs(frame, sites)
             arguments["inputs"] = usable_inputs or None  # with None, `new` chooses the inputs
         for role, values in {"target": y, "site": sites, "person": persons}.items():
             if values is not None:
@@ -162,7 +160,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         """Return `X` as a new frame with the model's column names. With `reset`, record X's columns, as in `fit`."""
         if isinstance(X, pd.DataFrame):
             frame = X.reset_index(drop=True)
-        elif hasattr(X, "__arrow_c_stream__") and hasattr(X, "schema"):
+        elif hasattr(X, "__arrow_c_stream__") and hasattr(X, "schema"):  # such as an Arrow table or a Polars frame
             frame = pa.table(X).to_pandas()
         else:
             frame = pd.DataFrame(check_array(X, dtype=None, ensure_all_finite="allow-nan")).infer_objects()
@@ -278,6 +276,7 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         FederatedClassifier(epsilon=4).fit(X, y, sites=frame.hospital).predict_proba(X)
     """
 
+    _class_places: list[int]  # the index in `classes_` of each of the model's classes, which may omit rare ones
     __metadata_request__predict_proba = {"sites": True}  # noqa: RUF012
 
     def fit(self, X: Any, y: Any, sites: Any = None, persons: Any = None, **unsupported: Any) -> Self:
@@ -289,7 +288,8 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         if len(classes) < 2:
             raise UnusableInput(f"y: expected two classes or more, got {len(classes)} class")
         levels = _name_classes(classes)
-        self._fit(X, np.array(levels, object)[codes], sites, persons, "classification")
+        level_by_row = np.array(levels, object)[codes]
+        self._fit(X, level_by_row, sites, persons, "classification")
         self._set_classes(classes, levels)
         return self
 
@@ -342,7 +342,7 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         return estimator
 
     def _set_classes(self, classes: NDArray[Any], levels: Sequence[str]) -> None:
-        """Set `classes_`, and `_class_places`: the index in `classes_` of each of the model's classes.
+        """Set `classes_` and `_class_places`, and warn of classes that the study left out.
 
         Args:
             levels: each label's name in the study's table.
@@ -400,10 +400,17 @@ def _require_no_extra_arguments(arguments: Mapping[str, Any]) -> None:
     raise TypeError(f"fit() got an unexpected keyword argument {name!r}")
 
 
-def _is_tabular_predictor(model: str | None) -> bool:
+def _takes_default_model_options(model: str | None) -> bool:
     """Return whether `model` shares the default model's options, as "trees" does and "glm" does not."""
     default_request_class = request_named(model=None)
     return request_named(model) is default_request_class
+
+
+def _list_usable_inputs(frame: pd.DataFrame, sites: Any) -> list[str]:
+    """Return the tidied name of every column, except those that only repeat `sites`."""
+    names = tidy_names(frame.columns)
+    column_by_name = dict(zip(names, frame.columns, strict=True))
+    return [name for name in names if not _identifies_site(frame[column_by_name[name]], sites)]
 
 
 def _identifies_site(column: pd.Series, sites: Any) -> bool:

@@ -79,10 +79,12 @@ class AmountRounds:
         noise_sd = self._study.noise_at(self.before_fit[0].share)
         amounts = describe_amounts(counts, fit.rows, noise_sd)
         exposure = self._estimate_exposure(state)
+        target_centre = math.log(amounts.mean / exposure)
+        target_scale = 1.0
         updates = {
             "amounts.description": np.array(amounts),
             "amounts.log_exposure": np.log([exposure]),
-            "fit.target": np.array([math.log(amounts.mean / exposure), 1.0]),  # the target's centre and scale
+            "fit.target": np.array([target_centre, target_scale]),
             CEILING: np.log([_HEADROOM * amounts.top / exposure]),  # few rows have an amount above `top`
             "level.mean": np.array([amounts.mean]),
         }
@@ -113,7 +115,10 @@ class AmountRounds:
         }
 
     def sum_level(self, state: State, predicted: Floats, amounts: Floats, weights: Floats) -> Floats:
-        """Return the sums of the residuals and of the predictions, each divided by its cap and clipped to ±1."""
+        """Return the weighted sums of the residuals (observed `amounts` − `predicted`) and of the predictions.
+
+        Each row's two values are divided by their caps, clipped to ±1, and multiplied by `_SUM_SCALES`.
+        """
         caps = np.maximum(AmountState(state).level_caps, 1e-100)  # the parent may send a cap of 0 or less
         parts = np.nan_to_num(np.column_stack([amounts - predicted, predicted]))
         bounded_parts = np.clip(parts, -caps, caps) / caps
@@ -167,4 +172,5 @@ class AmountRounds:
         term_index = list(self._terms).index(name)
         low, high = fit.ranges[term_index]
         knots = np.clip(term.knots(fit.knots), low, high)
-        return knots, fit.mass[term.nodes][:KNOTS]
+        rows_by_node = fit.mass[term.nodes]
+        return knots, rows_by_node[:KNOTS]  # without the last node, which counts missing values

@@ -12,8 +12,10 @@ from fedbucket.protocol.settings import Numeric
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-EXPOSURE_SPAN = 4.0  # the totals round caps each exposure at this multiple of the exposure column's centre
-_MAX_COUNT_BOUND = 1e12  # limits the parent's bound on a count
+EXPOSURE_SPAN = 4.0  # the first round caps each exposure at this multiple of the exposure column's centre
+# Limits on the upper end of a Poisson response's range, which comes from the study's settings and may be extreme.
+_MAX_COUNT_BOUND = 1e12
+_MIN_COUNT_BOUND = 1 / _MAX_COUNT_BOUND
 
 
 @dataclass(frozen=True)
@@ -27,7 +29,7 @@ class BoundedResponses:
         """The smallest and the largest value that `response` can return."""
         target = self.design.table.columns[self.design.table.target]
         if self.design.table.family == "poisson" and isinstance(target, Numeric) and target.range:
-            return 0.0, float(np.clip(target.range[1], 1 / _MAX_COUNT_BOUND, _MAX_COUNT_BOUND))
+            return 0.0, float(np.clip(target.range[1], _MIN_COUNT_BOUND, _MAX_COUNT_BOUND))
         if self.design.table.family == "gaussian":
             return (-1.0, 1.0)
         return (0.0, 1.0)

@@ -63,9 +63,10 @@ def command(client: Path, run: str | None, federation: str | None, as_json: bool
 
         member = open_member(client) if settings.consortium and not run else None
         budget_by_ledger = list_grants(member) if member else {}
-        # As a side effect, this check restores lost records of studies without DP, so it must precede their listing.
-        warning = describe_missing_charges(member) if member else None
+        warning = None
         if member:
+            # This check also restores lost records of studies without DP, so it must precede their listing.
+            warning = describe_missing_charges(member)
             without_dp = list_studies_without_dp(member)
         else:
             without_dp = list_without_dp(state, settings.dataset)
@@ -128,15 +129,19 @@ def _summarize_member_ledgers(member: Member, planned: FederationSettings | None
         if planned.guarantee and paying_ledger not in budget_by_ledger:
             problem = f"budget: {planned.name} would be charged to the ledger {paying_ledger!r}, which has no budget"
             raise SettingsError(client.id, [f"{problem}. `fedbucket approve --show` reviews the study"])
+
+    datasets = list(budget_by_ledger)
+    if paying_ledger is not None and paying_ledger in datasets:
+        datasets.remove(paying_ledger)
+        datasets.insert(0, paying_ledger)
+    forecast_dataset = datasets[0]  # the paying ledger, if there is one
+
     summaries: list[dict[str, Any]] = []
-    paying = [name for name in budget_by_ledger if name == paying_ledger]
-    others = [name for name in budget_by_ledger if name != paying_ledger]
-    for dataset in [*paying, *others]:
+    for dataset in datasets:
         ledger_settings = client.model_copy(update={"dataset": dataset, "budget": budget_by_ledger[dataset]})
         tables = list_ledger_tables(client, dataset, budget_by_ledger[dataset])
         without_dp = list_studies_without_dp(member, tables)
-        is_first = not summaries
-        study_to_forecast = planned if is_first else None
+        study_to_forecast = planned if dataset == forecast_dataset else None
         summary = _summarize_ledger(ledger_settings, member.state, study_to_forecast, without_dp)
         summaries.append(summary | {"tables": list(tables)})
     return summaries

@@ -126,9 +126,7 @@ def command(
     choice = _MODEL_OPTIONS.choose(options)
     if event_rate is not None and math.isnan(event_rate):  # NaN passes click's range check
         raise click.UsageError("--event-rate: expected a share between 0 and 1")
-    given_sources = [source for source in (federation, earlier, choice.earlier_study) if source is not None]
-    if len(given_sources) != 1:
-        raise click.UsageError("expected either FEDERATION or --from STUDY, or --validate STUDY")
+    _require_one_source(federation, earlier, choice.earlier_study)
     if earlier is not None and name is None:
         raise click.UsageError("--from needs --name for the new study")
     if choice.earlier_study is not None:  # an option such as --validate STUDY was given
@@ -152,8 +150,11 @@ def command(
         draft = read_toml(federation) if federation else {}
         is_stand_alone = purpose is None and consortium is None and earlier is None and "study" not in draft
         if is_stand_alone:
-            has_consortium_option = not choice.is_default or masked is not None or label is not None
-            if has_consortium_option or any([name, changed, without, including, allow_weaker]):
+            has_model_option = not choice.is_default
+            has_study_option = (
+                any([name, changed, without, including, allow_weaker]) or masked is not None or label is not None
+            )
+            if has_model_option or has_study_option:
                 raise click.UsageError("these options apply only to a consortium's study: add --purpose")
             assert federation is not None, "checked above"
             members = None
@@ -176,10 +177,18 @@ def command(
         _publish(parent, prepared, yes, verbose)
 
         task_files = None
-        if not is_stand_alone and task and task not in BUILT_IN.values():
+        is_built_in_task = task in BUILT_IN.values()
+        if task and not is_built_in_task and not is_stand_alone:
             task_files = read_task_files(task)
         digest_lines = format_digests(prepared.settings, members, task_files)
         echo_lines([*digest_lines, *format_next_steps(prepared.settings, parent)])
+
+
+def _require_one_source(*sources: object) -> None:
+    """Raise a usage error unless exactly one source of the study's settings was given."""
+    given_sources = [source for source in sources if source is not None]
+    if len(given_sources) != 1:
+        raise click.UsageError("expected either FEDERATION or --from STUDY, or --validate STUDY")
 
 
 def _prepare(basis: FromSettings | FromDraft | FromStudy, request: StudyRequest) -> PreparedStudy:
