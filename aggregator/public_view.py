@@ -41,24 +41,24 @@ def can_read_rounds(store: Store, federation: str) -> bool:
 def public_status(store: Store, federation: str) -> Status:
     """Return the status, with answers of only those clients whose updates are readable; raises NotFound."""
     settings = read_settings(store, federation)
-    newest = newest_model(store, federation)
-    if newest is None:
+    newest_round = newest_model(store, federation)
+    if newest_round is None:
         raise NotFound(f"{federation} in {store.url} has settings but no model yet: it was not started")
-    age = store.stat(str(keys.Model(federation, newest))).age
-    end_reason = final_reason(open_model(store, federation, newest))
+    age = store.stat(str(keys.Model(federation, newest_round))).age
+    end_reason = final_reason(open_model(store, federation, newest_round))
     readable = readable_clients(store, settings)
 
     answers = []
     outcome = None
     if end_reason:
-        outcome = public_outcome(store, settings, newest, end_reason, readable)
+        outcome = public_outcome(store, settings, newest_round, end_reason, readable)
     else:
         seconds_overdue = age - settings.round.deadline
-        clients = [client for client in participants(store, settings, newest) if client in readable]
-        answers = [_read_answer(store, settings, client, newest, seconds_overdue) for client in clients]
+        clients = [client for client in participants(store, settings, newest_round) if client in readable]
+        answers = [_read_answer(store, settings, client, newest_round, seconds_overdue) for client in clients]
     return Status(
         federation=federation,
-        round=newest,
+        round=newest_round,
         rounds=settings.total_rounds,
         quorum=settings.round.quorum,
         age=age,
@@ -139,7 +139,7 @@ def _explain_never_averaged(
 
 
 def explain_unused_answers(answers: Sequence[keys.Answer | keys.Release], rejections: Mapping[int, str]) -> str | None:
-    """Return why a client's last answer was unused if every answer was a withdrawal or was rejected; otherwise None.
+    """Return why a client's last answer was unused; None if it has no answers, or an update that was not rejected.
 
     Args:
         rejections: the client's rejection codes, by round.
@@ -148,7 +148,7 @@ def explain_unused_answers(answers: Sequence[keys.Answer | keys.Release], reject
         return None
     if not all(key.withdrawn or key.round in rejections for key in answers):
         return None
-    last_answer = max(answers, key=lambda key: (key.round, key.withdrawn))
+    last_answer = max(answers, key=lambda key: (key.round, key.withdrawn))  # within a round, a withdrawal is last
     if last_answer.withdrawn:
         return "withdrawn"
     return f"rejected: {rejections[last_answer.round]}"

@@ -73,7 +73,8 @@ def _sort_and_reduce(
         block = rows[:, begin : begin + width].copy()
         block.sort(axis=0)
         aggregate[begin : begin + width] = reduce(block)
-    aggregate += 0.0  # turns −0 into +0: they sort as equal, so their order must not affect the result
+    # −0 and +0 sort as equal, so the sign of a zero could depend on the order of the updates. Adding 0 makes it +0.
+    aggregate += 0.0
     return aggregate
 
 

@@ -1,4 +1,7 @@
-"""The parent on Azure. Event Grid and a queue call `on_object` for each new object; a timer calls `on_timer`."""
+"""The parent on Azure.
+
+Event Grid queues a message for each new object, which triggers `on_object`. A timer triggers `on_timer`.
+"""
 
 import os
 from functools import cache

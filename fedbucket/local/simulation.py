@@ -31,7 +31,7 @@ class _Bucket(MemoryStore):
 class MemoryRun(RunFolder):
     """A run's folder whose buckets and private state are in memory, for the lifetime of this object."""
 
-    is_lasting = False
+    is_lasting = False  # the buckets do not persist after the run
 
     @cached_property
     def created(self) -> list[tuple[str, str]]:
@@ -40,7 +40,7 @@ class MemoryRun(RunFolder):
 
     @cached_property
     def bucket(self) -> Callable[[str], MemoryStore]:
-        """A function that returns the bucket with a given name."""
+        """A function that returns the bucket with a given name, and creates it on first use."""
         return cache(lambda name: _Bucket(name, self.created))
 
     def check_capacity(self, size: int) -> None:

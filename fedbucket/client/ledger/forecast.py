@@ -24,8 +24,8 @@ def forecast(
     unpaid_rounds = [round_ for round_ in range(federation.total_rounds) if round_ not in paid_rounds]
     next_round = min(unpaid_rounds, default=0)  # if all rounds are paid, forecast one more at the cost of round 0
 
-    # Normally, only the larger of the training cost and the evaluation cost counts. Under an outdated hold-out rule, a
-    # row can be used for both, so a consortium's study pays their sum.
+    # Training and evaluation normally read different rows, so only the larger of their total costs counts. Under an
+    # outdated hold-out rule, a row can be used for both, so a consortium's study pays the sum of both totals.
     adds_both = federation.study is not None and can_cost_both_totals(federation)
     events_with_one_more = _events_after(client, federation, genesis, charges, [next_round], adds_both_totals=adds_both)
     events_with_all = _events_after(client, federation, genesis, charges, unpaid_rounds, adds_both_totals=adds_both)

@@ -39,7 +39,7 @@ class Marginals:
         self.size = int(terms[-1].nodes.stop)
 
     def prepare(self, distributions: dict[str, Distribution]) -> State:
-        """Return the knots to count at, and the expected rows at each node according to the range rounds."""
+        """Return the knots to count at, and the expected rows at each node according to the range estimates."""
         knots = np.zeros(self.size)
         mass = np.zeros(self.size)
         ranges = np.zeros((len(self._terms), 2))
@@ -105,9 +105,9 @@ class Marginals:
 def _learned_range(knots: Floats, mass: Floats, noise_sd: float) -> Floats:
     """Return the span of the knots that clearly hold rows, with a margin for the tails that noise hides."""
     doubtful_rows = max(_SIGNIFICANT_SDS * noise_sd, _TAIL_SHARE * mass.sum())
-    negligible = min(doubtful_rows, mass.sum() / 10)  # at most a tenth of the rows is left out at each end
-    first = int(np.searchsorted(np.cumsum(mass), negligible))
-    knots_in_upper_tail = int(np.searchsorted(np.cumsum(mass[::-1]), negligible))
+    rows_per_tail = min(doubtful_rows, mass.sum() / 10)  # at most a tenth of the rows is left out at each end
+    first = int(np.searchsorted(np.cumsum(mass), rows_per_tail))
+    knots_in_upper_tail = int(np.searchsorted(np.cumsum(mass[::-1]), rows_per_tail))
     last = len(mass) - 1 - knots_in_upper_tail
     margin = _RANGE_MARGIN * (knots[last] - knots[first])
     if margin == 0:

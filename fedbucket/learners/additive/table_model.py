@@ -36,7 +36,7 @@ _NONE_HELD_OUT = "no rows were held out, because the inputs have too few combina
 # The codes of the notices that predictions are for the average site. These notices are not results of the study.
 _AVERAGE_SITE_CODES = ("average-site", "mean-intercept")
 _SIGNIFICANT_SITE_EFFECT = 6.0  # in standard errors; this is strict because those errors are underestimated
-_LARGE_SITE_EFFECT = 0.4  # in log-odds, or in standard deviations of the target
+_LARGE_SITE_EFFECT = 0.4  # in log-odds, in log rate, or in standard deviations of the target
 _AGREEMENT_TOLERANCE = 0.1  # the relative difference up to which two estimates of the average agree
 _GROUPS_HELD_OUT = Notice(
     "narrow-intervals",
@@ -62,8 +62,10 @@ class AdditiveTableModel(TableModel):
     def ranges(self) -> dict[str, tuple[float, float]]:
         columns = self.table.features
         input_ranges = self.predictor.ranges[:-1]  # the last range is the target's
-        learned = zip(columns, input_ranges.tolist(), strict=True)
-        ranges = {name: (low, high) for name, (low, high) in learned if not isinstance(columns[name], Category)}
+        ranges = {}
+        for name, (low, high) in zip(columns, input_ranges.tolist(), strict=True):
+            if not isinstance(columns[name], Category):
+                ranges[name] = (low, high)
         exposure = self.table.exposure_column
         if exposure is not None:  # an exposure below the learned range is valid too, such as 1 to predict a rate
             _, high = ranges[exposure]
@@ -127,15 +129,16 @@ class AdditiveTableModel(TableModel):
         if self.predictor.pairs and not self.classes:
             # Two estimates of the mean target must agree, because neither is reliable alone. The target's histogram can
             # miss a tail, and the intercept lacks the mean effect of a pair of correlated columns.
-            mean, deviation = self.predictor.target_moments
-            is_confirmed = abs(mean - self.predictor.intercept[0]) <= _AGREEMENT_TOLERANCE * max(abs(mean), deviation)
-            return (mean,) if is_confirmed else None
+            mean, target_sd = self.predictor.target_moments
+            tolerance = _AGREEMENT_TOLERANCE * max(abs(mean), target_sd)
+            difference = abs(mean - self.predictor.intercept[0])
+            return (mean,) if difference <= tolerance else None
         if not self.classes:
             return (float(self.predictor.intercept[0]),)  # every column's mean effect is about 0
 
         target = terms_of(self.table)[-1]
         class_counts = self.predictor.mass[target.nodes][:-1]  # the last node is for values that are not a class
-        # If the round that counts the classes was void, all classes still have the same prior count.
+        # The counts start as equal guesses, and stay equal if the round that counts the classes was void.
         is_counted = class_counts.min() < class_counts.max()
         if is_counted:
             return tuple(self.order_outputs(class_counts / class_counts.sum()).tolist())
@@ -177,9 +180,7 @@ def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
     try:
         notices = tuple(list_notices(table, state))
         evaluation = read_evaluation(table, state)
-        active = AdditiveState(state).active
-        site_features = len(state.get("fit.site_rows", ()))  # one feature per site follows the columns' features
-        closed = list_closed_categories(table, active[: len(active) - site_features])
+        closed_categories = _read_closed_categories(table, state)
     except (LookupError, ValueError, TypeError) as error:
         raise InvalidTensorFile(f"{source}: its evaluation is damaged: {error}") from error
 
@@ -196,22 +197,31 @@ def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
         is_fitted,
         evaluation=evaluation,
         notices=notices if is_fitted else (),
-        closed_categories=closed,
+        closed_categories=closed_categories,
     )
+
+
+def _read_closed_categories(table: Table, state: State) -> frozenset[str]:
+    """Return the categorical columns that have no fitted effect for values outside their categories."""
+    # The fit's features are those of the columns, followed by one per site if it has site effects.
+    is_feature_fitted = AdditiveState(state).active
+    num_sites = len(state.get("fit.site_rows", ()))
+    num_column_features = len(is_feature_fitted) - num_sites
+    return list_closed_categories(table, is_feature_fitted[:num_column_features])
 
 
 def _describe_average_site(model: AdditiveModel, state: State) -> Notice:
     """Return the notice that no site is chosen: a warning if some site's effect is large and significant."""
     if model.table.classes or model.table.has_log_link:
-        unit = 1.0
+        large_effect = _LARGE_SITE_EFFECT
     else:
         _, target_sd = model.target_moments
-        unit = target_sd
+        large_effect = _LARGE_SITE_EFFECT * target_sd
     sentence = "The predictions are for the average site."
     remedy = "Choose yours with --client or at_site."
     estimates = read_fitted_sites(state)
     for site, effect in model.site_effects.items():
-        threshold = max(_LARGE_SITE_EFFECT * unit, _SIGNIFICANT_SITE_EFFECT * estimates[site].standard_error)
+        threshold = max(large_effect, _SIGNIFICANT_SITE_EFFECT * estimates[site].standard_error)
         if abs(effect).max() >= threshold:
             return Notice("mean-intercept", sentence, "Some sites differ widely from it.", remedy)
     return Notice("average-site", sentence, remedy=remedy)

@@ -20,8 +20,8 @@ def count_concordant(risks: Floats, times: Floats, events: NDArray[Any]) -> tupl
     is_event = events[order] != 0
     # An event is comparable with every row that has a later time, or is censored at the same time. In this order,
     # those rows start at the index `first_comparable`.
-    first_at_time = np.searchsorted(times, times)
-    events_at_time = np.bincount(first_at_time, is_event)[first_at_time]
+    first_at_time = np.searchsorted(times, times)  # for each row, the index of the first row with the same time
+    events_at_time = np.bincount(first_at_time, weights=is_event)[first_at_time]  # the events at each row's time
     first_comparable = first_at_time + events_at_time
 
     # Each pair is counted for both of its rows.

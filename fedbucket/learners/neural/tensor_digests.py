@@ -90,7 +90,7 @@ def _split_into_pieces(tensor: Tensor) -> Iterator[Tensor]:
             yield from _split_into_pieces(part)
     elif tensor.numel():
         piece = tensor.cpu().reshape(-1)
-        if piece.stride() != (1,):
+        if piece.stride() != (1,):  # viewing the piece as bytes requires the stride 1
             piece = piece.clone(memory_format=torch.contiguous_format)
         yield piece
 

@@ -15,7 +15,7 @@ from onnx import TensorProto
 from fedbucket.learners.prediction.onnx_graph import Graph
 
 
-def _spell_months(names: Sequence[str]) -> dict[str, int]:
+def _number_month_names(names: Sequence[str]) -> dict[str, int]:
     """Return each month's number by its name in title, lower and upper case."""
     numbers: dict[str, int] = {}
     for month, name in enumerate(names, start=1):
@@ -24,7 +24,7 @@ def _spell_months(names: Sequence[str]) -> dict[str, int]:
 
 
 # The lists of `calendar` start with an empty entry, which is skipped.
-_MONTHS = {"%b": _spell_months(calendar.month_abbr[1:]), "%B": _spell_months(calendar.month_name[1:])}
+_MONTHS = {"%b": _number_month_names(calendar.month_abbr[1:]), "%B": _number_month_names(calendar.month_name[1:])}
 _UP_TO_59 = "[0-5]?[0-9]"
 _PATTERNS = {
     "%Y": "[0-9]{4}",
@@ -163,6 +163,7 @@ def _days_before(graph: Graph, months: str) -> str:
     year_start = graph.op("Mul", year, 365)
     month_start = graph.op("Gather", starts, graph.op("Mod", months, 12))
     days = graph.op("Add", year_start, month_start)
-    for operation, period in (("Add", 4), ("Sub", 100), ("Add", 400)):  # Gregorian leap days
-        days = graph.op(operation, days, graph.op("Div", year, period))
-    return days
+    # Every fourth year has a leap day, except for centuries that are not divisible by 400.
+    days = graph.op("Add", days, graph.op("Div", year, 4))
+    days = graph.op("Sub", days, graph.op("Div", year, 100))
+    return graph.op("Add", days, graph.op("Div", year, 400))

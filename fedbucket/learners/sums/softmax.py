@@ -7,9 +7,9 @@ import numpy as np
 
 from fedbucket.tables.rows.encoding import Floats
 
-_MIN_EXPONENT = -36.0
+_MIN_EXPONENT = -36.0  # e^−36 is about the rounding error of a float64 near 1
 _TAYLOR_DEGREE = 7
-_SQUARINGS = 9
+_SQUARINGS = 9  # k in the formula of `exp_nonpositive`
 
 
 def class_probabilities(scores: Floats) -> Floats:
@@ -17,7 +17,8 @@ def class_probabilities(scores: Floats) -> Floats:
     if scores.shape[1] == 1:
         return _two_class_probabilities(scores[:, 0])
     exponentials = exp_nonpositive(scores - scores.max(axis=1, keepdims=True))
-    total = sum(exponentials[:, [column]] for column in range(exponentials.shape[1]))  # in a fixed order
+    # Add the columns one by one, because the order in which `sum(axis=1)` adds them depends on the array's layout.
+    total = sum(exponentials[:, [column]] for column in range(exponentials.shape[1]))
     return exponentials / total
 
 

@@ -17,8 +17,10 @@ _DIGIT_BITS = 30
 # 2¹⁵ clients then add up to less than 2³⁰, and fit into one word. Nothing is rounded, because the factor is a multiple
 # of every fixed-point step that secure aggregation uses.
 _DIGIT_SCALE = 2.0**-15
-_PLACE_VALUES = 2.0 ** (_DIGIT_BITS * (DIGITS // 2 - 1 - np.arange(DIGITS)))  # 2⁹⁰, 2⁶⁰, 2³⁰, 1, 2⁻³⁰, …, 2⁻¹²⁰
-_LIMIT = 2.0 ** (_DIGIT_BITS * DIGITS // 2)  # 2¹²⁰
+_DIGITS_BEFORE_POINT = DIGITS // 2
+_PLACE_EXPONENTS = _DIGITS_BEFORE_POINT - 1 - np.arange(DIGITS)  # 3, 2, …, −4
+_PLACE_VALUES = 2.0 ** (_DIGIT_BITS * _PLACE_EXPONENTS)  # 2⁹⁰, 2⁶⁰, 2³⁰, 1, 2⁻³⁰, …, 2⁻¹²⁰
+_LIMIT = 2.0 ** (_DIGIT_BITS * _DIGITS_BEFORE_POINT)  # 2¹²⁰
 
 
 def widen(values: Floats) -> Floats:

@@ -76,10 +76,10 @@ class _TaskImporter(MetaPathFinder, Loader):
         self._top_level_names = {self.main} | {name.partition("/")[0].removesuffix(".py") for name in self._sources}
 
         # The task sees copies of importlib and of __import__ that load its own modules from the checked bytes.
-        util = _view_of(importlib.util, spec_from_file_location=self._find_spec_by_path)
-        machinery = _view_of(importlib.machinery, SourceFileLoader=self._open_loader)
-        importlib_view = _view_of(importlib, import_module=self._import_module, util=util, machinery=machinery)
-        self._views = {view.__name__: view for view in (importlib_view, util, machinery)}
+        util = _copy_module(importlib.util, spec_from_file_location=self._find_spec_by_path)
+        machinery = _copy_module(importlib.machinery, SourceFileLoader=self._open_loader)
+        importlib_copy = _copy_module(importlib, import_module=self._import_module, util=util, machinery=machinery)
+        self._importlib_copies = {copy.__name__: copy for copy in (importlib_copy, util, machinery)}
         self.globals = {**preset, "__builtins__": vars(builtins) | {"__import__": self._import}}
 
     def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
@@ -193,7 +193,7 @@ class _TaskImporter(MetaPathFinder, Loader):
         if package is None:
             module = builtins.__import__(name, globals, locals, fromlist, level)
             # If the module is part of importlib, return the task's copy of it, where there is one.
-            return self._views.get(getattr(module, "__name__", ""), module)
+            return self._importlib_copies.get(getattr(module, "__name__", ""), module)
         module = builtins.__import__(f"{package}.{name}", globals, locals, fromlist)
         if fromlist:
             return module
@@ -202,7 +202,7 @@ class _TaskImporter(MetaPathFinder, Loader):
     def _import_module(self, name: str, package: str | None = None) -> ModuleType:
         anchor = self._qualify(package) if package else None
         module = importlib.import_module(self._qualify(name), anchor)
-        return self._views.get(name, module)
+        return self._importlib_copies.get(name, module)
 
     def _qualify(self, name: str) -> str:
         """Prefix a module's name with its private package, if the module belongs to the task."""
@@ -226,12 +226,12 @@ class _CheckedLoader(SourceFileLoader):
         super().exec_module(module)
 
 
-def _view_of(module: ModuleType, **replaced: Any) -> ModuleType:
+def _copy_module(module: ModuleType, **replaced: Any) -> ModuleType:
     """Return a shallow copy of a library's module, with some attributes replaced."""
-    view = ModuleType(module.__name__)
+    copy = ModuleType(module.__name__)
     # `__getattr__` finds the attributes that the original gains later, such as newly imported submodules.
-    view.__dict__.update(vars(module), __getattr__=partial(getattr, module), **replaced)
-    return view
+    copy.__dict__.update(vars(module), __getattr__=partial(getattr, module), **replaced)
+    return copy
 
 
 def _is_installed(name: str, unless_in: Path) -> bool:

@@ -54,14 +54,14 @@ def gaussian_delta(mu: float, epsilon: float) -> float:
 @lru_cache(maxsize=4096)  # every charge to a ledger repeats the same few calls, each of about fifty bisection steps
 def gaussian_epsilon(mu: float, delta: float) -> float:
     """Return the smallest ε ≥ 0 at which μ-GDP is (ε, δ)-DP; raises ValueError unless μ > 0 is finite and 0 < δ < 1."""
-    log_delta = math.log(require_inside_unit_interval("delta", delta))
+    log_target_delta = math.log(require_inside_unit_interval("delta", delta))
     log_delta_at_zero = _log_delta(require_positive("mu", mu), epsilon=0.0)
-    if log_delta_at_zero <= log_delta:
+    if log_delta_at_zero <= log_target_delta:
         return 0.0
     # The search ends at ε = μ²/2 + μ·tail, which is enough: there, δ(ε) ≤ Φ(μ/2 − ε/μ) = Φ(−tail) ≤ e^(−tail²/2) = δ.
-    tail = math.sqrt(-2 * log_delta)
+    tail = math.sqrt(-2 * log_target_delta)
     sufficient_epsilon = mu * mu / 2 + mu * tail
-    return _bisect(lambda epsilon: _log_delta(mu, epsilon) > log_delta, lower=0.0, upper=sufficient_epsilon)
+    return _bisect(lambda epsilon: _log_delta(mu, epsilon) > log_target_delta, lower=0.0, upper=sufficient_epsilon)
 
 
 @lru_cache(maxsize=256)
@@ -73,14 +73,14 @@ def gaussian_mu(epsilon: float, delta: float) -> float:
     """
     if not _MIN_EPSILON <= require_positive("epsilon", epsilon) <= _MAX_EPSILON:
         raise ValueError(f"epsilon: expected a number from {_MIN_EPSILON:g} to {_MAX_EPSILON:g}, got {epsilon!r}")
-    log_delta = math.log(require_inside_unit_interval("delta", delta))
+    log_target_delta = math.log(require_inside_unit_interval("delta", delta))
     # As shown in `gaussian_epsilon`, μ-GDP is (ε, δ)-DP if ε = μ²/2 + μ·tail. The search starts at that μ.
-    tail = math.sqrt(-2 * log_delta)
+    tail = math.sqrt(-2 * log_target_delta)
     lower = 2 * epsilon / (tail + math.sqrt(tail * tail + 2 * epsilon))  # solves ε = μ²/2 + μ·tail for μ
     upper = 2 * lower
-    while _log_delta(upper, epsilon) < log_delta:
+    while _log_delta(upper, epsilon) < log_target_delta:
         upper *= 2
-    return _bisect(lambda mu: _log_delta(mu, epsilon) < log_delta, lower, upper)
+    return _bisect(lambda mu: _log_delta(mu, epsilon) < log_target_delta, lower, upper)
 
 
 def release_multiplier(mu: float, rounds: int, metric_multiplier: float | None = None) -> float:

@@ -40,9 +40,9 @@ def add_picture(document: WordDocument, svg: str, description: str, room: tuple[
     # python-docx cannot add SVG, so the SVG is attached to the picture that was just added.
     package = document.part.package
     part = Part(package.next_partname("/word/media/figure%d.svg"), "image/svg+xml", svg.encode(), package)
-    relation = document.part.relate_to(part, RELATIONSHIP_TYPE.IMAGE)
+    relationship_id = document.part.relate_to(part, RELATIONSHIP_TYPE.IMAGE)
     picture = document.element.xpath("//a:blip")[-1]
-    picture.append(parse_xml(_SVG_EXTENSION % relation))
+    picture.append(parse_xml(_SVG_EXTENSION % relationship_id))
     picture_properties = document.element.xpath("//wp:docPr")[-1]
     picture_properties.set("descr", description)  # the alternative text
 

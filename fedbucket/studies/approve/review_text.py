@@ -52,7 +52,7 @@ def list_sections(review: Review, brief: bool = False) -> dict[str, list[str]]:
         "Data": _describe_data(review, brief),
         "Budget": list(describe_budget(review)),
     }
-    sections["Retention"] += _describe_working_files(review)
+    sections["Retention"] += _describe_working_files(review)  # `describe_study` provides this heading
     return {heading: lines for heading, lines in sections.items() if lines}
 
 
@@ -64,9 +64,10 @@ def _describe_data(review: Review, brief: bool) -> list[str]:
         return [_DATA_VERDICTS[checks.data]]
     lines = [_DATA_VERDICTS[checks.data], *checks.details]
     if checks.data == "unfit":
-        lines.append(_OFFER_ANOTHER.format(name=review.table.label or "NAME"))
+        advice = _OFFER_ANOTHER.format(name=review.table.label or "NAME")
         if review.table.label is None:
-            lines[-1] += " The coordinator then proposes the study again, with `start --table NAME`."
+            advice += " The coordinator then proposes the study again, with `start --table NAME`."
+        lines.append(advice)
     return lines
 
 

@@ -19,7 +19,7 @@ _MAX_STEPS = 5  # the longest chain of assignments that `_resolve` follows from 
 
 
 def parse_module(module: str) -> ast.Module:
-    """Return the syntax tree of a module in this folder, in src/ or on the path; an empty one if there is none."""
+    """Parse a module in the working directory, in src/ or on `sys.path`; return an empty tree if that fails."""
     for folder in (".", "src", *sys.path):
         stem = Path(folder, *module.split("."))
         for path in (Path(f"{stem}.py"), stem / "__init__.py"):

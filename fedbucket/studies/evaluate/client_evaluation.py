@@ -46,7 +46,7 @@ def evaluate_global_model(
             federation, ["this study fits no model that scores rows: `fedbucket report` shows its results"]
         )
     consent.check(client, federation, settings)
-    newest_round = newest_model(parent, federation) or 0
+    newest_round = newest_model(parent, federation)  # 0 for the initial model, and None before that
     if not newest_round or not kind.is_fitted(parent, newest_round):
         raise NotFound(f"{federation} in {parent.url}: no round has fitted the model yet, so nothing was learned")
 

@@ -90,6 +90,7 @@ def _run_direction(
     for input_term in input_terms.unbind(0):
         previous_hidden.append(hidden)
         gates = input_term + functional.linear(hidden, detached_weight)  # shape (batch, 4 × cell size)
+        # Three of the four chunks take a sigmoid. The other, the candidate cell state, takes a tanh.
         input_gate, forget_gate, _, output_gate = gates.sigmoid().chunk(4, dim=-1)
         _, _, candidate, _ = gates.chunk(4, dim=-1)
         cell = forget_gate * cell + input_gate * candidate.tanh()

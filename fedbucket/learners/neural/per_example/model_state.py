@@ -25,7 +25,7 @@ LoadBase = Callable[[], Mapping[str, Tensor]]
 """Returns a new copy of a model's frozen weights, by name."""
 
 _CONTAINERS = (OrderedDict, dict, list, set, deque, bytearray)
-# Frozen weights with more elements than this are not copied, but only watched for writes (see `_WatchedBase`).
+# Frozen weights with more elements than this are not copied, but only watched for writes (see `_WatchedWeights`).
 _LARGEST_COPIED = 2**14
 _SAMPLE_SIZE = 61  # the number of values of a watched weight that are compared to detect a write
 
@@ -52,7 +52,7 @@ class ModelState:
         watched_ids = {id(weight) for weight in large_weights.values()}
         tensors = [value for value in objects if isinstance(value, Tensor) and not value.is_meta]
         self._tensors = [_TensorState(tensor, is_copied=id(tensor) not in watched_ids) for tensor in tensors]
-        self._watched_weights = _WatchedBase(large_weights, load_base)
+        self._watched_weights = _WatchedWeights(large_weights, load_base)
 
         self._arrays = [(value, value.copy()) for value in objects if _is_writable_array(value)]
         self._special_attributes = _read_special_attributes(objects)
@@ -123,7 +123,7 @@ class _TensorState:
         self._is_leaf = tensor.is_leaf
         self._requires_grad = tensor.requires_grad
         self._hook_ids = set(chain.from_iterable(find_tensor_hooks(tensor)))
-        self._writable = _without_repeats(self._original_data)
+        self._writable = _collapse_expanded_axes(self._original_data)
         self._values: Tensor | None = None
         if is_copied and not tensor.is_inference():
             self._values = self._writable.clone()
@@ -147,7 +147,7 @@ class _TensorState:
                 del hooks[key]
 
 
-class _WatchedBase:
+class _WatchedWeights:
     """Large frozen weights, which are copied back only after a write.
 
     torch counts all writes except those through `.data` or NumPy. Comparing a sample of the values detects most
@@ -183,7 +183,7 @@ def _list_objects(model: nn.Module, loss: object) -> list[Any]:
     """Return each object that a model or its loss holds, once."""
     roots = [model, *model.parameters(), *model.buffers()]  # TorchScript keeps its tensors outside Python
     objects = list(walk_objects(roots))
-    for part in walk_objects(loss, skip=_is_outside_loss):
+    for part in walk_objects(loss, skip=_must_not_restore):
         objects.append(part)
         if isinstance(part, torch.jit.ScriptModule):
             objects += [*part.parameters(), *part.buffers()]
@@ -201,7 +201,7 @@ def _read_special_attributes(objects: list[Any]) -> list[tuple[Any, str, Any]]:
     return [(owner, name, getattr(owner, name, MISSING)) for owner, name in attributes]
 
 
-def _is_outside_loss(value: Any) -> bool:
+def _must_not_restore(value: Any) -> bool:
     """Return whether an object that the loss refers to must be left out of the restored state.
 
     The loss may be a method of a user's trainer object. That object may also hold the data and fedbucket's own
@@ -226,7 +226,7 @@ def _is_writable_array(value: Any) -> bool:
     return isinstance(value, np.ndarray) and value.flags.writeable
 
 
-def _without_repeats(tensor: Tensor) -> Tensor:
+def _collapse_expanded_axes(tensor: Tensor) -> Tensor:
     """Return a writable view of a tensor, in which each expanded axis (stride 0) has length 1.
 
     torch refuses to write to an expanded tensor, because many of its elements share one memory location.

@@ -95,12 +95,16 @@ def count_correct(
 
 
 def _try_vectorised(general: GeneralPath, row: Row) -> bool:
-    """Return whether a vectorised pass draws random numbers only from torch's global generator."""
+    """Run a trial pass, and return whether rows like `row` may be vectorised. An error also rules that out.
+
+    `vmap` gives each example separate random numbers only from torch's global generator. So the model must neither hold
+    a generator of its own, nor draw from those of NumPy and Python.
+    """
     inputs, _ = row
     states_before = describe_numpy_and_python()
     with torch.no_grad():
         trial_batch = fill_slots(inputs, np.array([0, PADDING_SLOT]))  # the row and one empty slot
-        _score_pass(general, Taps({}), trial_batch)  # {}: no parameter is watched
+        _score_vectorised(general, Taps({}), trial_batch)  # {}: no parameter is watched
     return not general.has_own_generators and describe_numpy_and_python() == states_before
 
 
@@ -135,7 +139,7 @@ def _count_in_slots(task: Task, general: GeneralPath, inputs: Any, targets: Any,
     # Always try an empty slot. Otherwise a task that fails on zeros would fail only if some slot is empty, and its
     # failure would reveal that a row is missing.
     with torch.no_grad(), task.blamed("evaluation of an empty slot, which holds zeros,"):
-        _score_pass(general, taps, fill_slots(inputs, np.array([PADDING_SLOT])))
+        _score_vectorised(general, taps, fill_slots(inputs, np.array([PADDING_SLOT])))
 
     device = list_tensors(inputs)[0].device
     batch_size = DEFAULT_MICRO_BATCH
@@ -144,11 +148,11 @@ def _count_in_slots(task: Task, general: GeneralPath, inputs: Any, targets: Any,
 
     correct = 0
     for batch in micro_batches(len(slots), batch_size):
-        rows = slots[batch]
+        example_indices = slots[batch]
         with torch.no_grad(), task.blamed("evaluation"):
-            outputs = _score_pass(general, taps, fill_slots(inputs, rows))
-        is_correct = _are_correct(task, outputs, fill_slots(targets, rows)).cpu()
-        is_present = torch.from_numpy(rows != PADDING_SLOT)
+            outputs = _score_vectorised(general, taps, fill_slots(inputs, example_indices))
+        is_correct = _are_correct(task, outputs, fill_slots(targets, example_indices)).cpu()
+        is_present = torch.from_numpy(example_indices != PADDING_SLOT)
         correct += int((is_correct & is_present).sum())
     return correct
 
@@ -167,10 +171,11 @@ def _are_correct(task: Task, outputs: torch.Tensor, targets: Any) -> torch.Tenso
         )
     is_correct = (outputs.argmax(dim=2) == labels) & outputs.isfinite().all(dim=2)
     rows_per_example = is_correct.shape[1]
-    return 2 * is_correct.sum(dim=1) > rows_per_example
+    correct_rows = is_correct.sum(dim=1)
+    return 2 * correct_rows > rows_per_example
 
 
-def _score_pass(general: GeneralPath, taps: Taps, inputs: Any) -> torch.Tensor:
+def _score_vectorised(general: GeneralPath, taps: Taps, inputs: Any) -> torch.Tensor:
     """Return the outputs of one vectorised pass, and undo its side effects on the model."""
     module = general.model
     weights = {name: aligned(weight.detach()) for name, weight in module.named_parameters()}

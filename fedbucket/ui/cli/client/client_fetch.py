@@ -45,13 +45,14 @@ def command(client: Path, federation: str | None, out: Path, timeout: int | None
         except TimeoutError as error:
             click.echo(error, err=True)
             raise SystemExit(PAUSED) from None
+        is_finished = round_ is None
         if as_json:
             content = {
                 "federation": connection.study,
                 "round": None if round_ is None else round_.number,
                 "file": str(out),
                 "rounds": connection.settings.total_rounds,
-                "finished": round_ is None,
+                "finished": is_finished,
             }
             click.echo(json.dumps(content))
         elif round_ is None:
@@ -59,4 +60,4 @@ def command(client: Path, federation: str | None, out: Path, timeout: int | None
         else:
             progress = f"round {round_.number + 1}/{round_.total}"
             click.echo(escape_invisible(f"{connection.study}: {progress}: wrote its model to {out}"))
-        raise SystemExit(_EXIT_FINISHED if round_ is None else 0)
+        raise SystemExit(_EXIT_FINISHED if is_finished else 0)

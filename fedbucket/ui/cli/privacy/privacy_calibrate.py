@@ -98,32 +98,48 @@ def command(
 
         if local_epochs or weights:
             raise click.UsageError("--local-epochs and --weights are for DP-SGD: add --sampling-probability")
-        adjacency = "replace-one" if unit == "client" else "add-or-remove"
         sensitivity = _compute_sensitivity(unit, clip_norm, examples, learning_rate)
         if quorum is not None and (clients is None or quorum > clients):
             raise click.UsageError(f"--quorum {quorum}: expected --clients, and a quorum no larger than that")
-        multiplier = calibrate_multiplier(target, delta, rounds)
-        process = calibrate(multiplier, sensitivity, theta, time)
-        total_epsilon = epsilon([GaussianRelease(multiplier)] * rounds, delta)
-        notices = _warn_of_weakness(total_epsilon, delta, examples)
-        mu_by_round = [rounds_so_far**0.5 / multiplier for rounds_so_far in range(1, rounds + 1)]
-        calibration = {
-            "unit": unit,
-            "adjacency": adjacency,
-            "delta": delta,
-            "epsilon": total_epsilon,
-            "noise_multiplier": multiplier,
-            "sensitivity": sensitivity,
-            "sigma": process.sigma,
-            "contraction": process.contraction,  # e^(−θt), the share of the update that remains
-            "noise_sd": process.noise_sd,
-            "examples": examples,
-            "epsilon_by_round": [gaussian_epsilon(mu, delta) for mu in mu_by_round],
-            "warnings": [notice.sentence for notice in notices],
-        }
+        calibration, notices = _calibrate_ou(target, delta, rounds, sensitivity, unit, examples, theta, time)
         if clients is not None:
+            multiplier = calibration["noise_multiplier"]
             calibration["shares"] = _list_noise_shares(clients, quorum or clients, colluding, multiplier, rounds, delta)
         click.echo(json.dumps(calibration, indent=2) if as_json else _describe_calibration(calibration, notices))
+
+
+def _calibrate_ou(
+    target: float,
+    delta: float,
+    rounds: int,
+    sensitivity: float,
+    unit: str,
+    examples: int | None,
+    theta: float,
+    time: float,
+) -> tuple[dict[str, Any], list[Notice]]:
+    """Calibrate the Ornstein-Uhlenbeck mechanism to ε = `target`. Return the --json fields and the warnings."""
+    adjacency = "replace-one" if unit == "client" else "add-or-remove"
+    multiplier = calibrate_multiplier(target, delta, rounds)
+    process = calibrate(multiplier, sensitivity, theta, time)
+    total_epsilon = epsilon([GaussianRelease(multiplier)] * rounds, delta)
+    notices = _warn_of_weakness(total_epsilon, delta, examples)
+    mu_by_round = [rounds_so_far**0.5 / multiplier for rounds_so_far in range(1, rounds + 1)]
+    calibration = {
+        "unit": unit,
+        "adjacency": adjacency,
+        "delta": delta,
+        "epsilon": total_epsilon,
+        "noise_multiplier": multiplier,
+        "sensitivity": sensitivity,
+        "sigma": process.sigma,
+        "contraction": process.contraction,  # e^(−θt), the share of the update that remains
+        "noise_sd": process.noise_sd,
+        "examples": examples,
+        "epsilon_by_round": [gaussian_epsilon(mu, delta) for mu in mu_by_round],
+        "warnings": [notice.sentence for notice in notices],
+    }
+    return calibration, notices
 
 
 def _compute_sensitivity(unit: str, clip_norm: float, examples: int | None, learning_rate: float | None) -> float:
