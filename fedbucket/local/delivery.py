@@ -105,12 +105,13 @@ class Queue(Generic[Item]):
 
         Late attempts never fail, so that injected faults cannot use up all retries.
         """
-        if delivery.attempt >= MAX_ATTEMPTS // 2 or not self._draw_fault("fail"):
+        is_late_attempt = delivery.attempt >= MAX_ATTEMPTS // 2
+        if is_late_attempt or not self._draw_fault("fail"):
             return None
         return self._random.choice(["before", "after"])
 
-    def _draw_fault(self, fault: str) -> bool:
-        """Return True with the probability that the field `fault` of `Chaos` gives."""
+    def _draw_fault(self, fault: Literal["duplicate", "delay", "fail"]) -> bool:
+        """Draw whether to inject a fault, with its probability in `Chaos`."""
         if self._chaos is None:
             return False
         probability: float = getattr(self._chaos, fault)

@@ -102,8 +102,12 @@ def require_entries(snapshot: LedgerSnapshot, witnesses: Sequence[Witness]) -> N
 
 def list_newest_releases(state: Store) -> list[WeightFile]:
     """Return the newest release of each federation and study, skipping withdrawals and damaged releases."""
-    newest = [next(_open_in_reverse(state, releases.keys), None) for releases in _list_releases(state)]
-    return [file for file in newest if file is not None]
+    files = []
+    for releases in _list_releases(state):
+        newest = next(_open_in_reverse(state, releases.keys), None)
+        if newest is not None:
+            files.append(newest)
+    return files
 
 
 def check_uploads(entries: Entries, parent: Store, federation: str, client: str) -> None:
@@ -122,7 +126,7 @@ def list_upload_witnesses(parent: Store, federation: str, client: str, last_clos
     """Return a witness for the client's newest upload that names a charge, or an empty list if there is none.
 
     Args:
-        last_closed: the newest round that can have an upload. Its block of ten rounds is searched first.
+        last_closed: the newest round that can have an upload. Nearby rounds are searched first: 20 to 29 for round 23.
     """
     prefix = keys.updates(federation, client)
     if last_closed is None:

@@ -51,10 +51,10 @@ def save_final_model(client: ClientSettings, folder: Path, parent: Store, finish
     except StoreUnavailable:
         raise
     except (FedbucketError, OSError) as error:
-        where = f"it is {key} in {parent.url}"
+        advice = f"it is {key} in {parent.url}"
         if isinstance(error, OSError):
-            where += "; name another folder with --out"
-        log.warning("%s: the %s was not saved: %s; %s", federation, model_name, escape_invisible(str(error)), where)
+            advice += "; name another folder with --out"
+        log.warning("%s: the %s was not saved: %s; %s", federation, model_name, escape_invisible(str(error)), advice)
 
 
 def _choose_folder(folder: Path, finished: Finished) -> Path:

@@ -43,6 +43,9 @@ _MAX_NAME_PREFIX = 40  # a statistics study's name starts with at most this many
 _SIGNIFICANT_SDS = 4.0
 # Outer bins are left out of a range while their total is within this many standard deviations of one count's noise.
 _EDGE_SDS = 2.0
+_MIN_EDGE_DIGITS = 4  # the fewest significant digits in a bin's label
+_RELIABLE_FLOAT_DIGITS = 15  # a float preserves any decimal number with this many significant digits
+_MAX_FLOAT_DIGITS = 17  # enough to distinguish any two floats
 _EXACT_DIGITS = 12  # the significant digits of an exact quantile
 
 
@@ -201,17 +204,17 @@ def _name_study(federation: str, content: Mapping[str, Any]) -> str:
     return f"{federation[:_MAX_NAME_PREFIX]}-counts-{digest}"
 
 
-def _with_levels(table: Table, counted: Mapping[str, Any]) -> Table:
-    """Copy the levels of the column settings `counted` into `table`, which keeps its labels and column order."""
+def _with_levels(table: Table, column_settings: Mapping[str, Any]) -> Table:
+    """Copy the levels of `column_settings` into `table`, which keeps its labels and column order."""
     columns = dict(table.columns)
     for name, column in table.columns.items():
         if isinstance(column, Category):
-            columns[name] = column.model_copy(update={"levels": tuple(counted[name]["levels"])})
+            columns[name] = column.model_copy(update={"levels": tuple(column_settings[name]["levels"])})
     return table.model_copy(update={"columns": columns})
 
 
 def _remove_labels(table: dict[str, Any]) -> None:
-    """Remove the display settings, so that relabelling a table does not start, and charge for, a new study."""
+    """Remove `noun`, `label` and `main_input`, so that changing them does not start, and charge for, a new study."""
     table.pop("noun", None)
     for section in (*table["columns"].values(), table.get("glm") or {}, table.get("survival") or {}):
         section.pop("label", None)
@@ -255,15 +258,15 @@ def read_histograms(study: Counting, counts: State | Floats) -> dict[str, Histog
         column = study.table.columns[name]
         if isinstance(column, Category):
             by_label = _level_counts(column, column_counts, study.threshold_of(name), study.error)
-            without_counts = Histogram(counts={}, quantiles={})
+            quantiles_only = Histogram(counts={}, quantiles={})
         else:
             merged_counts, sds = _merge_bins(edges, column_counts, shown_edges[name], study.error)
             by_label = _bin_counts(column, shown_edges[name], merged_counts, sds)
             digits = _EXACT_DIGITS if study.is_exact else _digits_to_distinguish(edges)
-            without_counts = _make_histogram_of_quantiles(column, summaries[name], digits)
+            quantiles_only = _make_histogram_of_quantiles(column, summaries[name], digits)
         values = {label: count.value for label, count in by_label.items()}
         intervals = {label: count.within(minimum=0).ends for label, count in by_label.items()}
-        by_name[name] = replace(without_counts, counts=values, count_intervals=intervals)
+        by_name[name] = replace(quantiles_only, counts=values, count_intervals=intervals)
     return by_name
 
 
@@ -315,7 +318,7 @@ def _make_histogram_of_quantiles(column: Numeric | Date, summary: NumberSummary,
 
 def _level_counts(column: Category, counts: Floats, threshold: float | None, sd: float) -> dict[str, Estimate]:
     """Return the counts by level. Levels below the threshold are merged with the unlisted values, as "other"."""
-    by_level = zip(column.levels, counts.tolist(), strict=False)
+    by_level = zip(column.levels, counts.tolist(), strict=False)  # omits the last count, of unlisted values
     named_counts = {level: count for level, count in by_level if threshold is None or count > threshold}
     other_label = "other"
     while other_label in named_counts:  # a level may have this name, too
@@ -357,7 +360,8 @@ def _derive_column_settings(
 ) -> dict[str, Any]:
     """Return the setting `levels` or `range` as estimated from a column's counts; {} if noise could explain them."""
     if isinstance(column, Category):
-        levels = tuple(level for level, count in zip(column.levels, counts, strict=False) if count > threshold)
+        by_level = zip(column.levels, counts, strict=False)  # omits the last count, of unlisted values
+        levels = tuple(level for level, count in by_level if count > threshold)
         if column.reference is not None and column.reference not in levels:
             return {}  # the column must list its reference level, which these counts cannot confirm
         return {"levels": levels} if levels else {}
@@ -375,7 +379,8 @@ def _derive_column_settings(
     if column.missing not in (None, "column"):  # keep an agreed substitute for missing values
         return {"range": ends}
     # With missing = "column", the model gets an extra input that marks the missing values.
-    has_missing_values = counts[-1] > threshold
+    missing_count = counts[-1]
+    has_missing_values = missing_count > threshold
     return {"range": ends, "missing": "column" if has_missing_values else None}
 
 
@@ -393,7 +398,8 @@ def _find_occupied_edges(counts: Floats, sd: float) -> tuple[int, int] | None:
     if could_total_be_noise and could_each_bin_be_noise:
         return None
     # From each end, drop the bins whose running total could be noise, but no more than 2 % of the rows.
-    negligible = min(_EDGE_SDS * sd, inner.sum() / 50)
+    two_percent_of_rows = inner.sum() / 50
+    negligible = min(_EDGE_SDS * sd, two_percent_of_rows)
     rows_up_to = np.cumsum(inner) + below_first_edge
     rows_from_end = np.cumsum(inner[::-1]) + from_last_edge
     first = int(np.argmax(rows_up_to > negligible))  # argmax finds the first True
@@ -406,17 +412,17 @@ def _find_occupied_edges(counts: Floats, sd: float) -> tuple[int, int] | None:
 
 def _digits_to_distinguish(edges: Floats) -> int:
     """Return how many significant digits tell all edges apart, at least four."""
-    for digits in range(4, 17):
+    for digits in range(_MIN_EDGE_DIGITS, _MAX_FLOAT_DIGITS):
         texts = {f"{edge:.{digits}g}" for edge in edges}
         if len(texts) == len(edges):
             return digits
-    return 17  # enough for any two floats
+    return _MAX_FLOAT_DIGITS
 
 
 def _format_value(column: Numeric | Date, digits: int, value: float) -> str:
     if isinstance(column, Date):
         return date.fromordinal(int(np.clip(value, 1, date.max.toordinal()))).isoformat()
     rounded = float(f"{value:.{digits}g}")
-    if digits > 15:
+    if digits > _RELIABLE_FLOAT_DIGITS:
         return repr(rounded).removesuffix(".0")  # the shortest text that identifies the float
-    return f"{rounded:.15g}"
+    return f"{rounded:.{_RELIABLE_FLOAT_DIGITS}g}"

@@ -110,10 +110,11 @@ def _find_unused_settings(settings: FederationSettings) -> Iterator[str]:
     }
     for section, default in defaults.items():
         values = dict(getattr(settings, section))
-        for name, default_value in default:
+        for name, default_value in dict(default).items():
             if values.get(name, default_value) != default_value:
                 yield f"{section}.{name}"
 
+    # Each `getattr` falls back on the default, because a section may be absent or lack the field.
     is_set_by_name = {
         "round.max_update_norm": settings.round.max_update_norm is not None,
         "privacy.clip_norm": getattr(settings.privacy, "clip_norm", 1) != 1,

@@ -37,9 +37,14 @@ _SPARSE_SHARE = 0.6  # if a smaller share of the rows is in open leaves, only th
 _COUNT_UNIT = 2.0**14
 
 
+def _is_new_tree(growth: Growth) -> bool:
+    """Return whether a tree has only its root. Every deeper level has room for several open nodes."""
+    return growth.nodes == 1
+
+
 def open_leaves(forest: Forest, growth: Growth, step: int) -> Indices:
     """Return the leaves that may be split: the leaves that the previous step created, or a new tree's root."""
-    if growth.nodes == 1:
+    if _is_new_tree(growth):
         return np.zeros(1, np.intp)
     has_split = forest.columns[growth.tree] != UNUSED
     is_from_previous_step = forest.steps[growth.tree] == step - 1
@@ -83,13 +88,18 @@ class StepSums:
             leaves = self._forest.find_leaves(bins)
             scores, chunk_losses = self._score(chunk, leaves)
             losses += chunk_losses
-            weights = self._differentiate(scores, chunk.values[self._table.target])
+            derivatives = self._differentiate(scores, chunk.values[self._table.target])
             for growth, by_column in zip(growths, by_tree, strict=True):
-                self._add_tree(growth, by_column, bins, leaves, weights)
+                self._add_tree(growth, by_column, bins, leaves, derivatives)
         return losses
 
     def _add_tree(
-        self, growth: Growth, by_column: list[Floats], bins: list[Indices], leaves: NDArray[np.uint8], weights: Floats
+        self,
+        growth: Growth,
+        by_column: list[Floats],
+        bins: list[Indices],
+        leaves: NDArray[np.uint8],
+        derivatives: Floats,
     ) -> None:
         """Add a chunk of rows to the histograms of one tree's open leaves, in place.
 
@@ -97,24 +107,24 @@ class StepSums:
             by_column: the histograms of each of `growth.columns`, shape (channels, nodes, bins).
             bins: the rows' bins in each input.
             leaves: each row's leaf in each tree, shape (n, trees).
-            weights: the residuals and curvatures from `_differentiate`.
+            derivatives: the residuals and curvatures from `_differentiate`.
         """
         opened = open_leaves(self._forest, growth, self._step)
         if not len(opened):
             return
         node_of_leaf = np.full(LEAVES, growth.nodes)  # rows of closed leaves go to a spare node, which is dropped below
         node_of_leaf[opened] = np.arange(len(opened))
-        if growth.nodes > 1:
-            nodes = node_of_leaf[leaves[:, growth.tree]]
+        if _is_new_tree(growth):
+            nodes = np.zeros(len(leaves), np.intp)  # every row is in the root
         else:
-            nodes = np.zeros(len(leaves), np.intp)
+            nodes = node_of_leaf[leaves[:, growth.tree]]
 
         rows: slice | Indices = slice(None)
         is_open = nodes < growth.nodes
         if np.count_nonzero(is_open) < _SPARSE_SHARE * len(nodes):
             rows = np.flatnonzero(is_open)
             nodes = nodes[rows]
-            weights = weights.take(rows, axis=1)
+            derivatives = derivatives.take(rows, axis=1)
         if not len(nodes):  # no row reaches an open leaf, and `bincount` would return integers
             return
 
@@ -123,16 +133,21 @@ class StepSums:
         first_cells = nodes * width
         size = (growth.nodes + 1) * width  # one spare node collects the rows outside the open leaves
         for column, sums in zip(growth.columns, by_column, strict=True):
+            num_bins = sums.shape[2]
             cells = first_cells + bins[column][rows]
-            for channel, histogram in zip(sums, self._sum_channels(cells, weights, size), strict=True):
-                channel += histogram.reshape(-1, width)[: growth.nodes, : sums.shape[2]]
+            for channel, histogram in zip(sums, self._sum_channels(cells, derivatives, size), strict=True):
+                by_node_and_bin = histogram.reshape(-1, width)
+                channel += by_node_and_bin[: growth.nodes, :num_bins]
 
-    def _sum_channels(self, cells: Indices, weights: Floats, size: int) -> list[NDArray[Any]]:
-        """Return the histogram of each row of `weights`, followed by the row counts."""
-        histograms: list[NDArray[Any]] = [np.bincount(cells, channel, size) for channel in weights]
+    def _sum_channels(self, cells: Indices, derivatives: Floats, size: int) -> list[NDArray[Any]]:
+        """Return the histogram of each channel of `derivatives`, followed by the row counts."""
+        histograms: list[NDArray[Any]] = [
+            np.bincount(cells, weights=channel, minlength=size) for channel in derivatives
+        ]
         if not self._table.classes:
             return [*histograms, np.bincount(cells, minlength=size)]
-        first_curvature = self._schedule.outputs
+        first_curvature = self._schedule.outputs  # it follows one residual channel per output
+        # This channel also carries the row counts; see `_COUNT_UNIT`.
         row_counts = np.floor(histograms[first_curvature] / _COUNT_UNIT)
         histograms[first_curvature] -= _COUNT_UNIT * row_counts
         return [*histograms, row_counts]
@@ -161,7 +176,7 @@ class StepSums:
     def _differentiate(self, scores: Floats, targets: NDArray[np.generic]) -> Floats:
         """Return the rows' residuals and, for a classification, curvatures, shape (channels − 1, n)."""
         if not self._table.classes:
-            return _round(self._residuals(scores, targets))[None]
+            return _round(self._residuals(scores, targets))[np.newaxis]
         classes = np.arange(len(self._table.classes))
         if self._schedule.outputs == 1:  # a binary model has a single output, for the second class
             classes = classes[-1:]
@@ -169,10 +184,10 @@ class StepSums:
         one_hot = targets == classes[:, None]
         residuals = one_hot - risks
         curvatures = risks * (1 - risks)
-        weights = _round(np.concatenate([residuals, curvatures]))
+        derivatives = _round(np.concatenate([residuals, curvatures]))
         first_curvature = len(classes)
-        weights[first_curvature] += _COUNT_UNIT  # lets `_sum_channels` recover the row counts
-        return weights
+        derivatives[first_curvature] += _COUNT_UNIT  # lets `_sum_channels` recover the row counts
+        return derivatives
 
 
 def split_histograms(schedule: Schedule, growths: list[Growth], flat: Floats) -> list[list[Floats]]:

@@ -74,7 +74,8 @@ class Members(Message):
     def sha256(self) -> str:
         """The digest of the consortium's identity and of every member's id and signing key."""
         lines = [f"{client} {key}" for client, key in self.signing_keys.items()]
-        return sha256("\n".join(["fedbucket/1 members", self.consortium, self.id, *lines]).encode())
+        text = "\n".join(["fedbucket/1 members", self.consortium, self.id, *lines])
+        return sha256(text.encode())
 
     @property
     def fingerprint(self) -> str:
@@ -150,7 +151,8 @@ class Opening(Message):
 
         The masks depend on this digest, so they do not cancel if the parent shows different keys to different clients.
         """
-        return sha256(b"\n\n".join(decision.signed_text for _, decision in sorted(self.ready.items())))
+        signed_texts = [self.ready[client].signed_text for client in sorted(self.ready)]
+        return sha256(b"\n\n".join(signed_texts))
 
 
 def list_studies(store: Store, consortium: str) -> list[str]:

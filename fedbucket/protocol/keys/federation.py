@@ -1,6 +1,6 @@
 """The object keys of a federation's rounds, in the parent bucket and in the clients' inboxes.
 
-A round's cohort is the set of updates that it aggregates. It is frozen, that is, stored for good, when the round
+A round's cohort is the set of updates that it aggregates. It is *frozen* (stored permanently) when the round
 closes. With secure aggregation, the clients then reveal secret shares, with which the parent unmasks the cohort's sum.
 """
 

@@ -48,7 +48,8 @@ class _ManagedIdentity(SubjectTokenSupplier):
     def get_subject_token(self, context: Any, request: Any) -> str:
         with suppress(AzureError, ValueError):
             return str(self._azure.get_token(self._scope).token)
-        # Not running in Azure, or the function lacks this identity. `GcsStore._fault` parses the code from this text.
+        # Not running in Azure, or the function lacks this identity.
+        # Keep the wording: `GcsStore._fault` extracts the error code, no_azure_token, from it.
         raise RefreshError("Error code no_azure_token")
 
 

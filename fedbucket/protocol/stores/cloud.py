@@ -216,9 +216,9 @@ class CloudStore(ABC):
     def writer(self, key: str, size: int) -> Iterator[Writer]:
         check_key(key)
         if size <= self.single:
-            out = Parts(size)
-            yield out
-            self.create(key, out.finish(f"{key} in {self.url}"))
+            parts = Parts(size)
+            yield parts
+            self.create(key, parts.finish(f"{key} in {self.url}"))
         else:
             with self._writer_in_parts(key, size) as streamed:
                 yield streamed
@@ -234,9 +234,9 @@ class CloudStore(ABC):
             self._create_once(key, write_token, lambda: upload.send(part))
 
         try:
-            out = Parts(size, send)
-            yield out
-            last_part = out.finish(f"{key} in {self.url}")
+            parts = Parts(size, send)
+            yield parts
+            last_part = parts.finish(f"{key} in {self.url}")
             send(last_part)
             self._create_once(key, write_token, upload.finish)
         except BaseException:
@@ -257,13 +257,16 @@ class CloudStore(ABC):
         for page in self._pages(self._root, delimiter="/"):
             names.update(self._key(folder).rstrip("/") for folder in page.folders)
         for name in sorted(filter(is_key, names)):
-            if name in self._real_folders or any(self._list_unsorted(f"{name}/")):
+            if name in self._real_folders or self._has_objects(f"{name}/"):
                 self._real_folders.add(name)
                 yield name
 
     def remove(self, key: str) -> None:
         with suppress(NotFound):  # an earlier attempt, whose response was lost, may have removed it
             self._retry(key, partial(self._remove, self._name(key)))
+
+    def _has_objects(self, prefix: str) -> bool:
+        return next(self._list_unsorted(prefix), None) is not None
 
     def _list_unsorted(self, prefix: str) -> Iterator[ObjectInfo]:
         for page in self._pages(self._root + prefix, delimiter=""):
@@ -374,7 +377,8 @@ class CloudStore(ABC):
         try:
             return self._retry(key, attempt, precondition_error=AlreadyExists)
         except AlreadyExists:
-            if tries > 1 and self._read_entry(key).mark == write_token:
+            was_retried = tries > 1
+            if was_retried and self._read_entry(key).mark == write_token:
                 return None
             raise
         except NotFound:  # the upload is gone: we or another writer finished, or the bucket is missing

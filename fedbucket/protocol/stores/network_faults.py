@@ -106,13 +106,13 @@ def _explain_connection(causes: list[BaseException]) -> str | None:
             explanations = {"407": _PROXY_LOGIN, "403": _PROXY_BLOCK}
             return explanations.get(tunnel[1], _PROXY_DOWN)
 
-    names = {type(cause).__name__ for cause in causes}
-    if names & _PROXY_ERRORS:
+    class_names = {type(cause).__name__ for cause in causes}
+    if class_names & _PROXY_ERRORS:
         return _PROXY_DOWN
     if any(isinstance(cause, socket.gaierror) for cause in causes):
         return _UNKNOWN_HOST
     is_refused = any(isinstance(cause, ConnectionRefusedError) for cause in causes)
-    if is_refused or names & _CONNECT_TIMEOUTS:
+    if is_refused or class_names & _CONNECT_TIMEOUTS:
         return _NO_ROUTE
     return None
 

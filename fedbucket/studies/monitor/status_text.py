@@ -18,6 +18,7 @@ from fedbucket.wording import duration, join_first_few
 
 _STOPPING = "A stop was requested: sites send no new update, and the final model follows."
 _AWAITED = {"decision": "decision", "heartbeat": "next sign of life", "update": "update", "shares": "unmasking shares"}
+_MAX_LISTED_CLIENTS = 8
 OVERDUE = 120  # seconds after which the parent's next step is overdue: twice the longest pause of `parent run`
 
 
@@ -26,23 +27,25 @@ def describe_blockers(status: inspection.Status) -> Iterator[str]:
     """Yield whom the federation waits for, and since when."""
     blocking = status.blocking
     if blocking is not None:
-        # `blocking.limit` is the longest that the wait can last. For a round with a quorum of updates, it equals the
-        # deadline, so a later limit shows that the quorum is missing.
-        lacks_quorum = blocking.awaited == "update" and blocking.limit > status.deadline
+        # A round can wait for updates beyond its deadline only while it has no quorum.
+        may_outlast_deadline = blocking.limit > status.deadline
+        lacks_quorum = blocking.awaited == "update" and may_outlast_deadline
+        clients = join_first_few(blocking.clients, most=_MAX_LISTED_CLIENTS)
         text = (
-            f"Waiting for the {_AWAITED[blocking.awaited]} of {join_first_few(blocking.clients, most=8)}: for "
+            f"Waiting for the {_AWAITED[blocking.awaited]} of {clients}: for "
             f"{format_wait(blocking.since)} so far, and at most {format_wait(blocking.limit)}."
         )
         if lacks_quorum:
             text += " The deadline applies only once there is a quorum; without one, the round is void at that limit."
         yield text
-    if status.parent_due is None:
+    seconds_due = status.parent_due
+    if seconds_due is None:  # the coordinator has no step to take
         return
-    if status.parent_due < OVERDUE:
+    if seconds_due < OVERDUE:
         yield "The coordinator takes the next step."
     else:
         yield (
-            f"The coordinator is overdue: its next step has been due for {format_wait(status.parent_due)}. Check that "
+            f"The coordinator is overdue: its next step has been due for {format_wait(seconds_due)}. Check that "
             "`fedbucket parent run` or the coordinator's functions are running. Functions notice a passed deadline "
             "only when their timer next triggers them."
         )
@@ -68,7 +71,7 @@ def status_table(status: inspection.Status, by_state: bool = False) -> str:
     """Format a federation's status: its approvals, its open round, or its ending.
 
     Args:
-        status: the status.
+        status: the federation's status, as the coordinator or a site sees it.
         by_state: whether to give one line per state of the answers, instead of one per client.
     """
     lines: list[str] = []
@@ -141,7 +144,7 @@ def _format_by_state(answers: Sequence[inspection.AnswerStatus]) -> Iterable[str
     for state in ("rejected", "withdrawn", "late", "waiting", "uploaded", "accepted"):
         clients = [answer.client for answer in answers if answer.state == state]
         if clients:
-            yield f"  {name_state(state):<9}  {len(clients):>3}  {join_first_few(clients, most=8)}"
+            yield f"  {name_state(state):<9}  {len(clients):>3}  {join_first_few(clients, most=_MAX_LISTED_CLIENTS)}"
 
 
 def name_state(state: str) -> str:

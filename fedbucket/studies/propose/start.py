@@ -70,7 +70,7 @@ def describe_noise_level(settings: FederationSettings, model: bytes) -> str | No
             mechanism_of(settings, largest_client.id, round_)  # raises if the round's noise cannot be calibrated
         return describe_plan(settings)
     weights = layout.load(model)
-    # These two checks raise the errors that are listed above. They do nothing if the settings are feasible.
+    # Check that every client can release a model of this size, and that the noise allows stop.tolerance to be met.
     for client in settings.roster:
         mechanism = mechanism_of(settings, client)
         if mechanism is not None:

@@ -13,6 +13,8 @@ from fedbucket.protocol.settings.tables.encoder import Encoder
 from fedbucket.tables.formats.limits import MAX_IMAGE
 from fedbucket.tables.formats.sources import remote_images_of
 
+_MAX_CACHED_DIGESTS = 2**19
+
 
 def folder_of(source: str | Path) -> Path:
     """Return the folder that a table's image paths are relative to: `source` if it is a folder, or else its parent."""
@@ -26,9 +28,9 @@ def digest_contents(encoder: Encoder, cells: Iterable[str], source: str | Path) 
     if encoder.reads == "text":
         return [_digest_text(cell) for cell in cells]
     remote = remote_images_of(source)
-    folder = folder_of(source)
     if remote is not None:
         return [remote.digest(cell) for cell in cells]
+    folder = folder_of(source)
     return [_digest_image(folder / cell) for cell in cells]
 
 
@@ -49,7 +51,7 @@ def _digest_image(path: Path) -> bytes:
         return b""
 
 
-@lru_cache(maxsize=2**19)  # every round needs the same digests
+@lru_cache(maxsize=_MAX_CACHED_DIGESTS)  # every round needs the same digests
 def _digest_file(path: str, version: tuple[int, ...]) -> bytes:
     """Return a file's SHA-256. `version` only serves as part of the cache's key."""
     with Path(path).open("rb") as file:

@@ -60,7 +60,7 @@ def find_dependence(task: Task, source: str) -> Notice | None:
     """Return a notice if removing one row of `source` changes the values or the split of other rows.
 
     Returns:
-        None if no dependence is found, or if the check cannot run because the data have an unknown format or the task
+        None if neither change is found, or if the check cannot run because the data have an unknown format or the task
         cannot read an extract.
     """
     return _describe(task, source, _find_removal_effect(task, source))
@@ -151,19 +151,19 @@ def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | No
         None if the task holds out no rows of this extract, so that the check is inconclusive. If two loads of the same
         extract differ, no comparison is possible, and the result is False.
     """
-    write, row_count = open_extract(source, size)
-    splits = _load_if_repeatable(task, write, folder, source.name)
+    write_extract, row_count = open_extract(source, size)
+    splits = _load_if_repeatable(task, write_extract, folder, source.name)
     if splits is None:
         return False
     train, held_out = splits
 
     removed = {row for row in range(row_count // 2) if row % 3 != 0}
     removed.add(row_count - 1)
-    reduced_train, reduced_held_out = _load(task, write, folder / "fewer" / source.name, removed)
+    reduced_train, reduced_held_out = _load(task, write_extract, folder / "fewer" / source.name, without=removed)
     new_train = reduced_train - train
     new_held_out = reduced_held_out - held_out
     # A task that ignores the requested split returns the same rows for both.
-    has_two_splits = held_out and train and held_out != train
+    has_two_splits = bool(held_out) and bool(train) and held_out != train
     if has_two_splits:
         moved_to_training = new_train & held_out
         moved_to_validation = new_held_out & train
@@ -180,16 +180,16 @@ def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | No
 
 def _remove_single_rows(task: Task, source: Path, folder: Path) -> Moved:
     """Remove single rows in turn, and return the most serious effect on the others."""
-    write, order = open_table_extract(source)  # `order` lists the extract's rows, in the order in which to remove them
-    splits = _load_if_repeatable(task, write, folder, source.name)
+    write_extract, rows_extreme_first = open_table_extract(source)
+    splits = _load_if_repeatable(task, write_extract, folder, source.name)
     if splits is None:
         return None
     train, held_out = splits
-    has_hidden_rows = len(order) > train.total() + held_out.total()
+    has_hidden_rows = len(rows_extreme_first) > train.total() + held_out.total()
 
     effect: Moved = None
-    for row in order[:_TRIES]:
-        reduced_train, _ = _load(task, write, folder / str(row) / source.name, [int(row)])
+    for row in rows_extreme_first[:_TRIES]:
+        reduced_train, _ = _load(task, write_extract, folder / str(row) / source.name, without=[int(row)])
         new_rows = reduced_train - train
         unknown_rows = new_rows - held_out  # rows that were in neither split before
         # An unknown row is either a hidden row that has moved into training, or a row whose values have changed. Their
@@ -198,24 +198,25 @@ def _remove_single_rows(task: Task, source: Path, folder: Path) -> Moved:
         could_have_been_hidden = has_hidden_rows and not are_most_new
         if unknown_rows and not could_have_been_hidden:
             return "values"
+        lost_rows = train - reduced_train
         if new_rows:
             effect = "split"
-        elif effect is None and (train - reduced_train).total() > 1:
+        elif effect is None and lost_rows.total() > 1:
             effect = "several"
     return effect
 
 
-def _load_if_repeatable(task: Task, write: Extract, folder: Path, name: str) -> tuple[Rows, Rows] | None:
+def _load_if_repeatable(task: Task, write_extract: Extract, folder: Path, name: str) -> tuple[Rows, Rows] | None:
     """Return the splits of the whole extract; None if two loads differ, so that no comparison is possible."""
-    splits = _load(task, write, folder / "whole" / name, without=())
-    reloaded = _load(task, write, folder / "again" / name, without=())
+    splits = _load(task, write_extract, folder / "whole" / name, without=())
+    reloaded = _load(task, write_extract, folder / "again" / name, without=())
     return splits if splits == reloaded else None
 
 
-def _load(task: Task, write: Extract, path: Path, without: Collection[int]) -> tuple[Rows, Rows]:
+def _load(task: Task, write_extract: Extract, path: Path, without: Collection[int]) -> tuple[Rows, Rows]:
     """Return the rows of the training split and of the validation split of an extract."""
     path.parent.mkdir()
-    write(path, without)
+    write_extract(path, without)
     train = _encode_rows(task, task.data(str(path), "train"))
     held_out = Rows()
     with suppress(TaskError):  # a task need not have a validation split

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import distributed
-from torch.distributed.rendezvous import rendezvous as meet_at
+from torch.distributed.rendezvous import rendezvous as torch_rendezvous
 
 from fedbucket.learners.ranks import Frames
 from fedbucket.protocol.errors import RankLost
@@ -47,7 +47,7 @@ class RankGroup:
         self._failure: str | None = None
         with self._detect_lost_rank("the ranks could not connect"):
             if rendezvous is None:
-                store, _, _ = next(meet_at("env://", rank, size, timeout=_JOIN_TIMEOUT))
+                store, _, _ = next(torch_rendezvous("env://", rank, size, timeout=_JOIN_TIMEOUT))
             else:
                 store = distributed.FileStore(str(rendezvous), size)  # type: ignore[attr-defined]
             prefixed_store = distributed.PrefixStore(f"fedbucket/{restarts}", store)  # type: ignore[attr-defined]

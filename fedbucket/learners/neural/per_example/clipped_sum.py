@@ -5,12 +5,12 @@ Adding or removing one example changes the sum by at most the clip norm C. An ex
 
 Every gradient is computed under `torch.func.vmap`. The model's code sees one example at a time, so a clipped gradient
 depends only on its own example, whatever the model does. Its rounding also depends on its position in the batch, which
-would shift if an earlier example were removed. So each example gets a secret, random position: its *slot* (`slots`).
-Norms and sums use float64, or float32 with a bound on the rounding error (`float32_sum`).
+would shift if an earlier example were removed. So each example gets a secret, random position: its *slot* (slots.py).
+Norms and sums use float64, or float32 with a bound on the rounding error (float32_sum.py).
 
-Common layers are *tapped* (`layer_hooks`): a tensor of zeros, the *tap*, is added to the layer's output, and the
+Common layers are *tapped* (layer_hooks.py): a tensor of zeros, the *tap*, is added to the layer's output, and the
 backward pass computes only the tap's gradient δ. The weight gradients are formed from δ and the layer's input, a few
-examples at a time (`gradients`), which takes a fraction of the time and memory. A *trial* run on an input of zeros
+examples at a time (gradients.py), which takes a fraction of the time and memory. A *trial* run on an input of zeros
 finds these layers. A wrongly detected layer would cost accuracy but no privacy, because the norm is measured on the
 same vector that is summed.
 
@@ -205,14 +205,14 @@ class ClippedGradients:
         while slots_done < len(slots):
             batch_size = self._micro_batch or usual_micro_batch(self._model, self._layers, example_size)
             batch = next(micro_batches(len(slots), batch_size, slots_done))
-            rows = checkpointed[SLOTS][batch].numpy()
-            present = torch.from_numpy(rows != PADDING_SLOT)
+            rows = checkpointed[SLOTS][batch].numpy()  # the index of each slot's example, or `PADDING_SLOT`
+            is_occupied = torch.from_numpy(rows != PADDING_SLOT)
             with guard_memory(len(rows), parameters, self._layers):
                 gradients = self._compute_gradients(state, fill_slots(inputs, rows), fill_slots(targets, rows))
                 if len(rows) > 1 and needs_single_rows(self._model, self._functions, device):
                     self._micro_batch = 1
                     continue  # discard these gradients, and repeat the slots one at a time
-                non_finite += self._clip_and_add(sums, gradients, present.to(device), max_norm)
+                non_finite += self._clip_and_add(sums, gradients, is_occupied.to(device), max_norm)
             del gradients  # otherwise two micro-batches would be in memory
 
             slots_done = batch.stop
@@ -243,17 +243,17 @@ class ClippedGradients:
         return torch.stack(squares).sum(dim=0).sqrt()
 
     def _clip_and_add(
-        self, sums: dict[str, Tensor], gradients: list[Gradient | Product], present: Tensor, max_norm: float
+        self, sums: dict[str, Tensor], gradients: list[Gradient | Product], is_occupied: Tensor, max_norm: float
     ) -> int:
         """Add one micro-batch to `sums`, and return how many of its examples had a non-finite gradient.
 
         Args:
-            present: for each slot, whether it holds an example.
+            is_occupied: for each slot, whether it holds an example.
         """
         with torch.no_grad():  # tensors other than parameters may require a gradient too
             if not self._in_float64 and float32_sum.is_supported(sums, gradients, max_norm):
-                return float32_sum.add_clipped(sums, gradients, present, max_norm)
-            return add_clipped(sums, gradients, present, max_norm)
+                return float32_sum.add_clipped(sums, gradients, is_occupied, max_norm)
+            return add_clipped(sums, gradients, is_occupied, max_norm)
 
     def _record_state(self) -> ModelState:
         return ModelState(self._model, self._load_base, self._loss)
@@ -292,7 +292,7 @@ class ClippedGradients:
         tapped = {}
         for name, layer in layers.items():
             tapped[name] = parameters[name]
-            if layer.bias:
+            if layer.bias:  # the name of the bias parameter
                 tapped[layer.bias] = parameters[layer.bias]
         untapped = {name: parameter for name, parameter in parameters.items() if name not in tapped}
 
@@ -364,8 +364,9 @@ def _differentiate_example(
         loss, taps = example_loss(untapped, zeros, *map_tensors(Tensor.clone, (x, y)))
         leaves = [*untapped.values(), *zeros.values()]
         gradients = _backward(loss.sum(), leaves, create_graph=taps.needs_graph)
-        untapped_gradients = dict(zip(untapped, gradients[: len(untapped)], strict=True))
-        deltas = dict(zip(zeros, gradients[len(untapped) :], strict=True))
+        first_tap = len(untapped)
+        untapped_gradients = dict(zip(untapped, gradients[:first_tap], strict=True))
+        deltas = dict(zip(zeros, gradients[first_tap:], strict=True))
         return loss, (untapped_gradients, deltas, taps.layer_inputs)
 
     *_, auxiliary = vjp(forward_and_backward, untapped, zeros, has_aux=True)

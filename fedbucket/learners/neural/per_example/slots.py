@@ -1,7 +1,8 @@
 """Build PyTorch batches in which each row has its *slot*, a secret random position (`client.privacy.secret_slots`).
 
 A row's rounding errors depend on its position, on memory alignment and on the number of threads. This module keeps all
-three independent of the other rows. The privacy proof also assumes that no kernel couples rows (see `kernel_probe`).
+three independent of the other rows. The privacy proof also assumes that no torch kernel lets one row's values affect
+another row's result (see `kernel_probe`).
 """
 
 from collections.abc import Iterator

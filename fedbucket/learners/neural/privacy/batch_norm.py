@@ -74,7 +74,7 @@ def apply_recorded_conversion(model: nn.Module, arrays: Mapping[str, NDArray[Any
 
 
 def lacks_statistics(layer: nn.Module) -> bool:
-    """Return whether a layer of a private model is a batch normalisation that is converted, or was never trained."""
+    """Return whether a layer was converted to GroupNorm, or is a batch normalisation with untrained statistics."""
     return hasattr(layer, GROUPS) or (is_batch_norm(layer) and _is_untrained(layer))
 
 

@@ -44,7 +44,7 @@ class Numeric(Document):
     scale: Magnitude | None = Field(None, exclude_if=absent_unless_used)
     """A typical distance from the centre."""
     duration: Literal["days"] | None = Field(None, exclude_if=absent_unless_used)
-    """The unit for a column that the file types as a duration. None keeps Parquet's own unit, such as microseconds."""
+    """The unit for a column stored as a duration in the file. None keeps Parquet's own unit, such as microseconds."""
 
 
 class Category(Document):

@@ -70,7 +70,7 @@ def _list_evaluable(settings: ClientSettings, path: Path) -> list[str]:
     for name in list_own_studies(settings):
         store = open_federation(settings, name, str(path))
         outcome = status_of(store, name, run=None).outcome
-        # `learned` means that at least one round was averaged. `fitted` is a further check, specific to the model.
+        # At least one round must have been averaged (`learned`), and the rounds must have fitted the model.
         has_model = outcome is not None and outcome.learned and outcome.fitted
         if has_model and can_evaluate(read_settings(store, name)):
             names.append(name)
@@ -81,7 +81,7 @@ def _list_evaluable(settings: ClientSettings, path: Path) -> list[str]:
 
 def _evaluate_consortium_study(path: Path, study: str) -> ClientEvaluation:
     store, settings = open_study(path, study)
-    return _evaluate_in(store, settings, path.resolve().parent, study)
+    return _evaluate_from_bucket(store, settings, path.resolve().parent, study)
 
 
 def evaluate(settings: ClientSettings, folder: Path, federation: str) -> ClientEvaluation:
@@ -95,10 +95,10 @@ def evaluate(settings: ClientSettings, folder: Path, federation: str) -> ClientE
         raise SettingsError(
             settings.id, [f"agreement on {federation}: expected one with `parent`, the coordinator's bucket"]
         )
-    return _evaluate_in(open_store(agreement.parent, settings.identity), settings, folder, federation)
+    return _evaluate_from_bucket(open_store(agreement.parent, settings.identity), settings, folder, federation)
 
 
-def _evaluate_in(parent: Store, settings: ClientSettings, folder: Path, federation: str) -> ClientEvaluation:
+def _evaluate_from_bucket(parent: Store, settings: ClientSettings, folder: Path, federation: str) -> ClientEvaluation:
     with private_scratch(settings.scratch) as scratch_folder:
         return evaluate_global_model(settings, federation, parent, folder, scratch_folder)
 

@@ -94,9 +94,10 @@ def _describe_admission(
     if members.sha256 != current.sha256:
         yield "Members compare it among themselves, not through you, before they approve the next study."
     yield "Every member can read every study's settings and models, including studies in which it takes no part."
-    removed = sorted(current.signing_keys.keys() - members.signing_keys.keys())
-    if removed and not has_terraform_root:
-        yield f"Revoke the bucket permissions of {', '.join(removed)}: removal from the list does not revoke them."
+    former_members = sorted(current.signing_keys.keys() - members.signing_keys.keys())
+    if former_members and not has_terraform_root:
+        names = ", ".join(former_members)
+        yield f"Revoke the bucket permissions of {names}: removal from the list does not revoke them."
     if policies:
         yield "\nAttach each policy to that party's access key:"
         for path in policies:
