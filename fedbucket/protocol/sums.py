@@ -35,8 +35,9 @@ class SumRound:
         size: the number of elements in the sum.
         share: the round's share of the privacy budget, as a fraction of μ².
         held_out: whether the round reads the held-out rows instead of the training rows.
-        undeclared: the number of elements, at the end of the sum, that the parent's norm check skips. They include
-            the counts of the rows that the study leaves out, which a client's declared row count does not cover.
+        undeclared: the number of elements, at the end of the sum, that the parent skips when it checks the sum's norm
+            against the client's declared row count. They include the counts of the rows that the study leaves out,
+            which the declared count does not cover.
     """
 
     kind: str

@@ -11,7 +11,7 @@ from fedbucket.protocol.errors import NotFound
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.stores.versions import Listing, list_versions
 
-_PARALLEL_FROM = 32  # read in parallel from this many entries: 500 sequential reads take half a minute
+_MIN_PARALLEL_ENTRIES = 32  # fewer entries are read one by one, which for 500 would take half a minute
 _PARALLEL_READS = 8
 
 Folder = dict[str, bytes]
@@ -118,21 +118,21 @@ class Entries:
         num_unchanged = len(folder)
         added = list(zip(listing.keys[num_unchanged:], listing.versions[num_unchanged:], strict=True))
 
-        unknown = [entry for entry in added if entry not in self._contents]
-        if len(unknown) < _PARALLEL_FROM:
-            for entry in unknown:
-                self._read(entry)
+        uncached = [(key, version) for key, version in added if (key, version) not in self._contents]
+        if len(uncached) < _MIN_PARALLEL_ENTRIES:
+            for key_and_version in uncached:
+                self._read(key_and_version)
         else:
             with ThreadPoolExecutor(_PARALLEL_READS) as pool:
-                list(pool.map(self._read, unknown))
+                list(pool.map(self._read, uncached))  # consuming the results raises any error
 
         if added:
             folder = folder | {key: self._contents[key, version] for key, version in added}
         self._listings[prefix] = listing, folder
         return folder
 
-    def _read(self, entry: tuple[str, str]) -> None:
-        key, version = entry
+    def _read(self, key_and_version: tuple[str, str]) -> None:
+        key, version = key_and_version
         self.add(key, version, self._state.read(key, version))
 
 

@@ -21,9 +21,11 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
 
 # The smallest √R·signal/noise, for R rounds, at which a model is expected to learn. It lies between two measurements
-# with ten clients of handwritten digits and the unit "client": the accuracy is 0.11 (chance) at a ratio of 0.10, and
-# 0.26 at 0.30 (benchmarks.privacy.privacy_price).
+# on handwritten digits, with ten clients and the unit "client" (benchmarks.privacy.privacy_price). A ratio of 0.10 gave
+# an accuracy of 11 %, which is chance, and a ratio of 0.30 gave 26 %.
 _MIN_SIGNAL_TO_NOISE = 0.2
+# The values of ε that a warning can suggest: 0.001, 0.002, 0.005, 0.01, …
+_SUGGESTED_EPSILONS = [digit * 10.0**power for power, digit in product(range(-3, 12), (1, 2, 5))]
 
 
 @dataclass(frozen=True)
@@ -150,8 +152,7 @@ def _describe_excess_noise(settings: FederationSettings, dimension: int) -> Noti
     """Return a warning that nothing will be learned, with the ε from which learning may be possible."""
     guarantee = settings.guarantee
     assert guarantee is not None, "only a federation with DP has noise"
-    for power, digit in product(range(-3, 12), (1, 2, 5)):  # ε = 0.001, 0.002, 0.005, 0.01, …
-        epsilon = digit * 10.0**power
+    for epsilon in _SUGGESTED_EPSILONS:
         if epsilon <= guarantee.epsilon:
             continue
         weaker_guarantee = guarantee.model_copy(update={"epsilon": epsilon})
@@ -167,8 +168,8 @@ def _describe_excess_noise(settings: FederationSettings, dimension: int) -> Noti
 def require_reachable_tolerance(settings: FederationSettings, model: Mapping[str, NDArray[Any]]) -> None:
     """Raise SettingsError if stop.tolerance is below the change that noise alone causes in every round.
 
-    The model's norm cannot exceed ‖w₀‖ + rounds·(signal + noise). A round's relative change is therefore at least the
-    norm of the noise divided by this bound. If the noise is not known in advance, any tolerance is refused.
+    The model's norm is assumed to stay below ‖w₀‖ + rounds·(signal + noise). A round's relative change is then at least
+    the norm of the noise divided by this bound. If the noise is not known in advance, any tolerance is refused.
 
     Args:
         model: the initial global model, w₀.

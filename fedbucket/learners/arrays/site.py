@@ -34,6 +34,7 @@ class ArraySite(Site[Weights]):
     def __init__(self, kind: "ArrayKind", access: SiteAccess) -> None:
         super().__init__(kind.settings, access)
         self._kind = kind
+        # Train the task that `kind` loads, and ignore the path and table that `load` is called with.
         self._training = ArrayTraining(access.client, access.folder, access.cache, load=lambda *_: kind.load_task())
 
     @property
@@ -82,7 +83,7 @@ class ArraySite(Site[Weights]):
         deadline = self.access.clock() + seconds
         weights = self._task.initial_weights(settings.train.seed)
         for round_ in range(settings.rounds):
-            trained = None
+            trained = None  # stays None once the time has run out
             if self.access.clock() < deadline:
                 trained = self._task.train(weights, source, settings, self.id, round_)
             if trained is None or list_non_finite(trained):

@@ -34,6 +34,8 @@ def limit_norms(rows: Floats, shortest: float) -> Floats:
 def normalize(rows: Floats) -> Floats:
     """Return finite rows scaled to length 1, on the grid. A row of zeros stays zero."""
     largest = np.maximum(np.abs(rows).max(axis=1, keepdims=True), 1e-300)  # the floor prevents a division by 0
+    # Dividing by the largest magnitude brings a row into [−1, 1], so that `to_grid` clips nothing. It also gives the
+    # row a norm of at least 1, so that `limit_norms` divides it by that norm.
     return limit_norms(rows / largest, shortest=1.0)
 
 

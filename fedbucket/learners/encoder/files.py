@@ -264,7 +264,9 @@ def _choose_prefix(settings: Mapping[str, Any]) -> Any:
     if not isinstance(settings.get("prompts"), dict):
         return None
     prompts = {name.lower(): text for name, text in settings["prompts"].items()}
-    names = [str(settings.get("default_prompt_name")).lower(), "classification"]
+    # Without a default, this is "none", and the loop skips it like any other name that has no prompt.
+    default_name = str(settings.get("default_prompt_name")).lower()
+    names = [default_name, "classification"]
     if prompts.get("document") or prompts.get("passage"):
         names.append("query")
     for name in names:

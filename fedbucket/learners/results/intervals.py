@@ -95,8 +95,8 @@ def estimate_ratio(
         added: an offset that is added to the dividend. Its error is independent of the counts.
         sampled: also allow for the sampling of the counted rows.
     """
-    dividend = float((above * counts).sum())
-    dividend += added.value if added else 0.0
+    offset = added.value if added else 0.0
+    dividend = float((above * counts).sum()) + offset
     divisor = float((below * counts).sum())
     divisor_variance = float((below**2 * variances).sum())
     clarity = divisor / max(math.sqrt(divisor_variance), _MIN_DIVISOR_SD)

@@ -1,8 +1,9 @@
 """The histograms of all columns as one vector of counts, which `counting_task.py` releases with noise.
 
 Each row falls into one bin of every column, so the vector's L2 sensitivity to adding or removing a row is √columns. A
-column with an agreed range gets ten equal bins. A range that was learned from data is ignored, and its column gets
-fixed edges: 1, 2, 5, 10, 20, …
+column with an agreed range gets ten equal bins inside it, and one on either side. A range that was learned from a
+client's data is ignored, and its column gets fixed edges: 1, 2, 5, 10, 20, … for numbers, and five-year steps for
+dates.
 """
 
 import math
@@ -59,7 +60,7 @@ def bins(table: Table) -> dict[str, Bins]:
             edges = np.empty(0)
             size = len(column.levels) + 1  # one more for unlisted values
         else:
-            edges = _edges(column, learned=name in table.learned)  # whether the range came from a client's data
+            edges = _edges(column, has_learned_range=name in table.learned)
             size = len(edges) + 2  # n edges make n + 1 bins, and missing values have another
         layouts[name] = Bins(start, edges, size)
         start += size
@@ -82,14 +83,15 @@ def row_bins(path: str | Path, table: Table) -> NDArray[np.int64]:
     return np.concatenate(parts)
 
 
-def _edges(column: Numeric | Date, learned: bool) -> Floats:
-    if learned:
+def _edges(column: Numeric | Date, has_learned_range: bool) -> Floats:
+    if has_learned_range:
         if isinstance(column, Date):
             return _DAY_EDGES
         return _NUMBER_EDGES
     low, high = range_ends(column)
+    lower_edges = np.linspace(low, high, _BINS + 1)[:-1]
     # The last edge lies just above `high`, so that `high` itself counts as inside the range.
-    return np.append(np.linspace(low, high, _BINS + 1)[:-1], np.nextafter(high, math.inf))
+    return np.append(lower_edges, np.nextafter(high, math.inf))
 
 
 def _find_bins(column: Numeric | Category | Date, cells: Sequence[str], layout: Bins) -> NDArray[np.int64]:
@@ -97,4 +99,5 @@ def _find_bins(column: Numeric | Category | Date, cells: Sequence[str], layout: 
         return layout.start + parse_level_indices(column, cells)
     values = parse_values(column, cells)
     value_bins = np.searchsorted(layout.edges, values, side="right")
-    return layout.start + np.where(np.isnan(values), layout.size - 1, value_bins)
+    missing_bin = layout.size - 1
+    return layout.start + np.where(np.isnan(values), missing_bin, value_bins)

@@ -52,11 +52,10 @@ def tree_scores(graph: Graph, model: BoostedTrees, parsed: dict[str, str]) -> st
     inputs = [graph.as_column(_as_input(graph, column, parsed[name])) for name, column in model.table.features.items()]
     graph.ml_opset = _ML_OPSET
     rows = graph.op("Concat", *inputs, axis=1)
-    sums = graph.op(
-        "TreeEnsemble", rows, domain="ai.onnx.ml", n_targets=outputs, **(dict(attributes) | tensor_attributes)
-    )
+    all_attributes = dict(attributes) | tensor_attributes
+    sums = graph.op("TreeEnsemble", rows, domain="ai.onnx.ml", n_targets=outputs, **all_attributes)
     scores = graph.op("Add", sums, model.forest.intercept)
-    if not model.table.classes:
+    if not model.table.classes:  # a regression: convert to the units of the target
         return graph.op("Add", graph.op("Mul", scores, model.scale), model.centre)
     if outputs == 1:
         # Broadcasting turns each score s into the logits (0, s) of the two classes.
@@ -89,7 +88,10 @@ def _add_tree(attributes: defaultdict[str, list[Any]], tree: Tree, output: int) 
 
 
 def _as_input(graph: Graph, column: Numeric | Category | Date, values: str) -> str:
-    """Return a column as float64: a category's level indices, or numbers clipped and rounded to float32 precision."""
+    """Convert the graph's tensor named `values` to float64, and return the name of the result.
+
+    A category keeps its level indices. Numbers are first clipped, and rounded to float32 precision.
+    """
     if not isinstance(column, Category):
         values, missing = within_agreed_range(graph, column, values, fill=0.0)
         # Clip as `binning.as_float32` does, so that no value reaches ±LARGEST, the thresholds that stand for ±∞.

@@ -39,11 +39,11 @@ def require_one_of(name: str, value: Any, choices: tuple[str, ...]) -> None:
         raise ValueError(f"{name}: expected one of {', '.join(map(repr, choices))}, got {value!r}")
 
 
-def _require_number(name: str, value: Any, expectation: str, holds: Callable[[float], bool]) -> float:
+def _require_number(name: str, value: Any, expectation: str, is_valid: Callable[[float], bool]) -> float:
     # NaN fails every comparison, so it is rejected. A bool or a string is not accepted as a number.
     if not isinstance(value, bool | str | bytes):
         with suppress(TypeError, ValueError, OverflowError):
             number = float(value)
-            if holds(number):
+            if is_valid(number):
                 return number
     raise ValueError(f"{name}: expected {expectation}, got {value!r}")

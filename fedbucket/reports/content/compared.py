@@ -115,7 +115,7 @@ def _compare_with_first(recorded: Recorded, first: Recorded) -> ComparedRun:
 
 
 def _have_same_rows(recorded: Recorded, other: Recorded) -> bool:
-    """Return whether two runs were evaluated on the same rows.
+    """Return whether two runs are known to have been evaluated on the same rows.
 
     The constant baseline does not depend on a run's model, so its scores serve as a fingerprint of the rows: other rows
     are very unlikely to give it exactly the same scores.
@@ -181,11 +181,11 @@ def _format_metric(entry: ComparedRun, name: str) -> str:
 def _format_spent(cost: Spent | None) -> list[str]:
     if cost is None:
         return ["no guarantee", "", ""]
-    if_masks_fail = ""
+    caveat = ""
     if cost.epsilon_if_masks_fail:
-        if_masks_fail = f" ({cost.epsilon_if_masks_fail:.4g} if secure aggregation fails)"
+        caveat = f" ({cost.epsilon_if_masks_fail:.4g} if secure aggregation fails)"
     status = "agreed" if cost.agreed else "spent"  # an agreed ε comes from the settings, not from a ledger
-    return [f"{round_epsilon(cost.epsilon):.3g} {status}{if_masks_fail}", cost.unit, format_compact(cost.delta)]
+    return [f"{round_epsilon(cost.epsilon):.3g} {status}{caveat}", cost.unit, format_compact(cost.delta)]
 
 
 @renamed_arguments(found="comparison")

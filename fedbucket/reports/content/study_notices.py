@@ -55,10 +55,11 @@ def add_study_notices(settings: FederationSettings, result_notices: Sequence[Not
 def list_launch_notices(settings: FederationSettings, with_terms: bool) -> list[Notice]:
     """Return the notices that a local run prints before it starts.
 
-    Notices of the severity "danger", such as a lack of differential privacy, are left out even with `with_terms`.
+    Notices of the severity "danger", such as a lack of differential privacy, are left out.
 
     Args:
-        with_terms: also include the notices on the study's protection, which otherwise come only with the result.
+        with_terms: also include the notices on the study's privacy terms, such as a weak ε. Otherwise they come only
+            with the result.
     """
     if with_terms:
         notices = list_study_notices(settings)

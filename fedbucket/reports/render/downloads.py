@@ -64,7 +64,8 @@ def list_downloads(result: StudyResult, name: str, title: str, data: Iterable[Da
     archive = io.BytesIO()
     with ZipFile(archive, "w") as files:
         for table in data:
-            files.writestr(ZipInfo(f"{table.name}.csv"), format_csv(table), ZIP_DEFLATED)
+            entry = ZipInfo(f"{table.name}.csv")  # has a fixed date, so the same tables give the same archive
+            files.writestr(entry, format_csv(table), ZIP_DEFLATED)
     yield Download("All numbers (CSV)", f"{name}-csv.zip", "application/zip", archive.getvalue())
 
 

@@ -31,7 +31,7 @@ class IndexedLedger(Document):
 
 @dataclass(frozen=True)
 class LedgerIndex:
-    """The index: one file in `folder` per mark of a data set. A mark is a digest from `identifying_digests`."""
+    """Finds a data set's ledger by its *marks*, the digests from `identifying_digests`. Each mark has one file."""
 
     folder: Path
 

@@ -25,7 +25,11 @@ def needs_streaming(source: str | Path, table: Table) -> bool:
 
 
 def stream_rows(source: str | Path, table: Table) -> Iterator[Columns]:
-    """Yield the rows of a study without a held-out set, in parts. A person's rows may be in several parts."""
+    """Yield the rows that a study uses, in parts. A person's rows may be in several parts.
+
+    Args:
+        table: must hold out no rows. Otherwise a small file would omit the held-out rows, and a large one would not.
+    """
     if not needs_streaming(source, table):
         yield read_split(source, table).training
         return
@@ -90,6 +94,6 @@ class PooledRows(StoredRows):
         return partial(_read_part, self._file, locations, len(rows))
 
 
-def _read_part(file: SpillFile, locations: dict[str, tuple[int, np.dtype[Any]]], rows: int) -> Columns:
-    values = {name: file.read(offset, dtype, rows) for name, (offset, dtype) in locations.items()}
-    return Columns(values, weights=np.ones(rows))
+def _read_part(file: SpillFile, locations: dict[str, tuple[int, np.dtype[Any]]], row_count: int) -> Columns:
+    values = {name: file.read(offset, dtype, row_count) for name, (offset, dtype) in locations.items()}
+    return Columns(values, weights=np.ones(row_count))

@@ -79,11 +79,11 @@ class TableRows(ABC):
         counts = self.counts
         training = list[Columns]()
         held_out = list[Columns]()
-        first_row = 0
+        earlier_rows = 0
         for part in self.parts(with_persons=True):
-            training.append(_draw_persons(part.training, share, first_row))
-            held_out.append(_draw_persons(part.held_out, share, first_row))
-            first_row += len(part.training) + len(part.held_out)
+            training.append(_draw_persons(part.training, share, earlier_rows))
+            held_out.append(_draw_persons(part.held_out, share, earlier_rows))
+            earlier_rows += len(part.training) + len(part.held_out)
         return Split(
             _join_with_persons(training),
             _join_with_persons(held_out),
@@ -207,8 +207,8 @@ def open_rows(
     """
     plan = RowPlan(table, per_person, with_persons, holdout_key, own_person, partition_key=holdout_key)
     # Blocks support neither the older reading rules (version 1) nor an encoder's texts and images.
-    # `plan.wanted` lists the columns to read.
-    if table.version == 1 or table.encoder is not None or not is_large(source, len(plan.wanted)):
+    supports_blocks = table.version != 1 and table.encoder is None
+    if not supports_blocks or not is_large(source, columns=len(plan.wanted)):
         return MemoryRows(plan.read(source))
     root = scratch_root(scratch or scratch_of(source))
     name = name_blocks(source, plan, fingerprint(Path(source)))
@@ -221,17 +221,17 @@ def name_blocks(source: str | Path, plan: RowPlan, data_version: object) -> str:
     return sha256(repr(identity).encode())[:32]
 
 
-def _draw_persons(rows: Columns, share: float, first_row: int) -> Columns:
+def _draw_persons(rows: Columns, share: float, earlier_rows: int) -> Columns:
     """Keep each person's rows with probability `share`. A row without an identifier counts as a separate person.
 
     Args:
-        first_row: the number of rows in earlier parts. Adding it makes the persons' indices unique across parts.
+        earlier_rows: the number of rows in earlier parts. Adding it makes the persons' indices unique across parts.
     """
     if rows.persons is not None:
-        units = rows.persons + first_row
+        units = rows.persons + earlier_rows
         rows = replace(rows, persons=units)
     else:
-        units = first_row + np.arange(len(rows))
+        units = earlier_rows + np.arange(len(rows))
         if rows.own_persons is not None:  # codes from the person column in the site's own settings
             # Persons have positive codes. A row without an identifier (code 0) gets its negated row number instead.
             units = np.where(rows.own_persons == 0, -units, rows.own_persons)

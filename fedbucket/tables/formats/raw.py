@@ -26,8 +26,8 @@ class RawColumn:
     """Consecutive cells of a column. A subclass may be faster, but must give each cell the same value.
 
     Attributes:
-        is_category, level_order: whether a typed file marks the column as categorical, and its order of the values.
-            They are used only to propose a study's schema.
+        is_category: whether a typed file marks the column as categorical. It is used only to propose a study's schema.
+        level_order: the order in which such a file lists the column's values, also only for proposals.
     """
 
     is_category = False
@@ -56,7 +56,10 @@ class RawColumn:
         return texts, cell_indices
 
     def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
-        """Convert the cells that need no special parsing.
+        """Convert the cells that need no special parsing. This base class converts none.
+
+        Args:
+            thousands: the mark that groups digits, from `thousands_mark`.
 
         Returns:
             The numbers, with NaN for all other cells, and the indices of the rows that still need parsing.
@@ -129,15 +132,15 @@ def require_library(path: Path, library: str, extra: str) -> None:
 
 def thousands_mark(declared: FileFormat, name: str, separator: str = "") -> str:
     """Return the mark that groups digits in a column. Files with semicolons have none unless it is declared."""
-    opposite = {".": ",", ",": "."}
+    thousands_by_decimal = {".": ",", ",": "."}
     decimal = declared.column(name).decimal
     if decimal:
-        return opposite[decimal]
+        return thousands_by_decimal[decimal]
     if declared.thousands is not None:
         return declared.thousands
     if declared.decimal:
-        return opposite[declared.decimal]
-    return "" if separator == ";" else ","
+        return thousands_by_decimal[declared.decimal]
+    return "" if separator == ";" else ","  # in a file with semicolons, a comma is often the decimal mark
 
 
 def typed_text(value: Any) -> str:

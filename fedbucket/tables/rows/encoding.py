@@ -144,7 +144,7 @@ class Splitter:
 
     Args:
         source: the table's path, to which its image paths are relative.
-        holdout_key: the secret that decides the split. Only a caller that ignores the split may leave it out.
+        holdout_key: the key for the rule "secret". Leave it out only under an older rule, or if the split is not used.
     """
 
     def __init__(self, table: Table, source: str | Path = "", holdout_key: bytes = b"") -> None:
@@ -193,7 +193,7 @@ class Splitter:
     def _add_text_codes(self, block: Block, selected: NDArray[np.bool_]) -> None:
         for name, parts in self._text_codes.items():
             cells = _require_parsed(block[name])
-            distinct_codes = np.array([text_code(key) for key in cells.keys], np.float64)
+            distinct_codes = np.array([text_code(text) for text in cells.keys], np.float64)
             parts.append(distinct_codes[cells.key_indices[selected]])
 
     def parsed(self) -> dict[str, NDArray[Any]]:
@@ -262,6 +262,7 @@ def hold_out_by_content(
     Args:
         parsed: the parsed cells, by column.
         codes: for each category, the `text_code` of each row.
+        key: the site's key for the rule "secret".
         indices: each row's index among the rows that are identical to it. With None, it is computed from these rows.
     """
     if table.holdout == "secret":
@@ -303,11 +304,11 @@ def _encode(table: Table, parsed: Mapping[str, NDArray[Any]]) -> tuple[NDArray[n
     for name, column in features.items():
         stop = start + _count_column_inputs(column)
         column_inputs = inputs[:, start:stop]
-        start = stop
         if isinstance(column, Category):  # one-hot
             column_inputs[np.arange(len(column_inputs)), parsed[name]] = 1 / max_row_norm
         else:
             column_inputs[:] = _encode_numbers(column, parsed[name]) / max_row_norm
+        start = stop
     if isinstance(target, Category):
         return inputs, cells.astype(np.int64)
     return inputs, _scale_to_range(target, cells).astype(np.float32)
@@ -414,7 +415,7 @@ def parse_level_indices(column: Category, cells: Sequence[str]) -> NDArray[np.in
     exact = {level.strip(): index for index, level in enumerate(column.levels)}
     # `cell_to_level` turns missing-value markers such as "NA" into "". A level that is itself called "NA" is therefore
     # matched only by its exact text. Otherwise it would capture every missing cell.
-    normalised = {}
+    normalised = {}  # each level's index, by its normalised spelling
     for level, index in exact.items():
         resembles_missing = level != "" and cell_to_level(level) == ""
         if not resembles_missing:

@@ -68,7 +68,8 @@ def read_other_settings(lines: Sequence[str]) -> dict[str, Any]:
             raise RequestError("other_settings", f"expected SETTING=VALUE, such as round.deadline=2h, got {line!r}")
         path = path.strip()
         parsed = parse_value(value.strip())
-        if changes.get(path, parsed) != parsed:  # a setting may be repeated only with the same value
+        earlier_value = changes.get(path, parsed)
+        if earlier_value != parsed:  # a setting may be repeated only with the same value
             raise RequestError("other_settings", f"{path} is given twice, as {changes[path]} and as {parsed}")
         changes[path] = parsed
     return changes
@@ -109,6 +110,9 @@ def render_preview(
     problem = starting.describe_learned_columns(settings)
     if problem:
         raise SettingsError(settings.name, [problem])
+    outdated_members_question = None
+    if prepared.outdated_members:
+        outdated_members_question = ask_to_propose(list(prepared.outdated_members))
     return render(
         "proposal.html",
         settings=settings,
@@ -119,7 +123,7 @@ def render_preview(
         precision=prepared.precision,
         spending=_add_to_spending(settings, list_consortium_studies(consortium)),
         is_weaker=any(notice.code == "weaker-protection" for notice in prepared.notices),
-        unable=ask_to_propose(list(prepared.outdated_members)) if prepared.outdated_members else None,
+        unable=outdated_members_question,
         facts=proposing.list_facts_to_confirm(settings),
         addresses=addresses,
         fields=[(key, value.replace("\r\n", "\n")) for key, value in fields if key != "csrf"],

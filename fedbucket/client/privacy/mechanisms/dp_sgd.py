@@ -73,6 +73,6 @@ class DpSgdMechanism(Mechanism):
 
     @property
     def whole_step(self) -> "DpSgdMechanism":
-        """A variant with one full-batch step per round, for audits."""
+        """A copy of this mechanism with one full-batch step per round, for audits."""
         full_batch_step = SampledSteps(sampling_probability=1.0, noise_multiplier=self.event.noise_multiplier, steps=1)
         return replace(self, event=full_batch_step)

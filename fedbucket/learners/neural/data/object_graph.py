@@ -71,12 +71,14 @@ def _list_parts(value: Any) -> list[Any]:
         return [value.__self__]
     parts = [getattr(value, name, MISSING) for name in list_slots(value.__class__)]
     if isinstance(value, dict):
-        parts += dict.values(value)
+        parts += dict.values(value)  # a subclass may override `values`
     elif isinstance(value, list | tuple | set | frozenset | deque):
         parts += value
     elif isinstance(value, partial):
         parts += [value.func, value.args, value.keywords]
     # A torch Module keeps its hooks in many plain OrderedDicts. Only their entries are searched, not their attributes.
-    if type(value) is not OrderedDict and isinstance(getattr(value, "__dict__", None), dict):
+    if type(value) is OrderedDict:
+        return parts
+    if isinstance(getattr(value, "__dict__", None), dict):
         parts.append(vars(value))
     return parts

@@ -14,13 +14,14 @@ from fedbucket.aliases import renamed_arguments
 from fedbucket.tables.rows.encoding import Floats
 
 # The bins' lower ends, in scales from the centre. They double from 3 to 96, and then quadruple up to about 1.6 million.
-TAIL_EDGES = 3.0 * 2 ** np.array([*range(5), *range(5, 20, 2)])
-_PARETO_INDEX_LIMITS = (2.0, 5.0)
+TAIL_EDGES = 3.0 * 2 ** np.array([0, 1, 2, 3, 4, 5, 7, 9, 11, 13, 15, 17, 19])
+_PARETO_INDEX_LIMITS = (2.0, 5.0)  # a smaller index means a heavier tail
+_HIDDEN_ROWS_SDS = 1.5  # how many of a bin's rows the noise may hide, in standard deviations
 
 # A bin is *clear*, or significantly occupied, if its count exceeds this many standard deviations of noise.
 _CLEAR_SDS = 2.5  # if no earlier bin is empty
-_CLEAR_IN_PAIRS = 3.0  # if a neighbouring bin passes this threshold too
-_CLEAR_ALONE = 4.5  # for an isolated bin
+_CLEAR_IN_PAIR_SDS = 3.0  # if a neighbouring bin passes this threshold too
+_CLEAR_ALONE_SDS = 4.5  # for an isolated bin
 
 
 def count_outliers(terms: Floats, weights: Floats) -> Floats:
@@ -34,7 +35,7 @@ def count_outliers(terms: Floats, weights: Floats) -> Floats:
     outliers_per_row = np.count_nonzero(bins, axis=0)  # bin 0 holds the ordinary values, and is not sent
     # A row that is an outlier in k terms adds 1/√k to each of k bins, which keeps its L2 norm at 1.
     shares = weights / np.sqrt(np.maximum(outliers_per_row, 1))
-    histograms = [np.bincount(term_bins, shares, len(TAIL_EDGES) + 1)[1:] for term_bins in bins]
+    histograms = [np.bincount(term_bins, weights=shares, minlength=len(TAIL_EDGES) + 1)[1:] for term_bins in bins]
     return np.array(histograms, np.float64).ravel()
 
 
@@ -45,9 +46,8 @@ def estimate_reach(counts: Floats, noise_sd: float, rows_beyond: float) -> Float
     A Pareto tail is extrapolated from each bin with a significant count. It is assumed to be heavy unless the next bin
     clearly shows otherwise. The reach is infinite if the last, open-ended bin holds rows.
     """
-    return np.array(
-        [_extrapolate(histogram, noise_sd, rows_beyond) for histogram in counts.reshape(-1, len(TAIL_EDGES))]
-    )
+    histograms = counts.reshape(-1, len(TAIL_EDGES))
+    return np.array([_extrapolate(histogram, noise_sd, rows_beyond) for histogram in histograms])
 
 
 def estimate_spread(counts: Floats, noise_sd: float, rows: float) -> Floats:
@@ -72,9 +72,9 @@ def _find_clear(counts: Floats, noise_sd: float) -> NDArray[np.bool_]:
     next_z_scores = np.append(z_scores[1:], 0)
     previous_z_scores = np.append(0, z_scores[:-1])
     larger_neighbours = np.maximum(next_z_scores, previous_z_scores)
-    is_clear_in_pair = (z_scores > _CLEAR_IN_PAIRS) & (larger_neighbours > _CLEAR_IN_PAIRS)
+    is_clear_in_pair = (z_scores > _CLEAR_IN_PAIR_SDS) & (larger_neighbours > _CLEAR_IN_PAIR_SDS)
 
-    is_clear_alone = z_scores > _CLEAR_ALONE
+    is_clear_alone = z_scores > _CLEAR_ALONE_SDS
     return np.asarray(is_clear_in_sequence | is_clear_in_pair | is_clear_alone)
 
 
@@ -85,9 +85,9 @@ def _extrapolate(counts: Floats, noise_sd: float, rows_beyond: float) -> float:
     if open_ended_bin in clear_bins:
         return np.inf
     next_counts = np.maximum(counts[clear_bins + 1], 0)
-    # Noise may hide rows in the next bin, so add 1.5 standard deviations to its count.
+    # Noise may hide rows in the next bin, so add a margin to its count.
     # `min_tail_ratios` is then a lower bound on the ratio (rows beyond this edge) / (rows beyond the next edge).
-    min_tail_ratios = 1 + counts[clear_bins] / (next_counts + 1.5 * noise_sd)
+    min_tail_ratios = 1 + counts[clear_bins] / (next_counts + _HIDDEN_ROWS_SDS * noise_sd)
     log_widths = np.log(TAIL_EDGES[clear_bins + 1] / TAIL_EDGES[clear_bins])
     pareto_indices = np.clip(np.log(min_tail_ratios) / log_widths, *_PARETO_INDEX_LIMITS)
     tail_rows = counts[clear_bins] + next_counts

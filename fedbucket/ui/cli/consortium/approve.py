@@ -20,6 +20,7 @@ from fedbucket.extras import wrap_user_errors
 from fedbucket.protocol.consortium.records import DeclineCode
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError, UpgradeNeeded
 from fedbucket.protocol.notices import Notice
+from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.studies.approve import decisions, questions
 from fedbucket.studies.approve.local_checks import run_local_checks
@@ -46,6 +47,7 @@ _NO_BREAK_EQUALS = "\N{NO-BREAK SPACE}=\N{NO-BREAK SPACE}"  # keeps "ε = 4" on 
 _WIDTH = 100  # the review's width, in terminal columns
 _MARGIN = 10  # the width of the column of headings
 _FACT_INDENT = 2 + _MARGIN + 1  # in the summary, two spaces precede a heading, and one follows it
+_HANGING_INDENT = 2  # of the lines after a paragraph's first
 _MIN_WIDTH = 40
 
 
@@ -144,11 +146,7 @@ def command(
         if not show and not confirm_table:
             decisions.require_undecided(member, settings.name)
 
-        checks = None
-        if not decline:
-            with show_reading(sys.stderr):
-                checks = run_local_checks(member, client.resolve().parent, settings)
-        review = review_study(member, settings, checks, other_budget)
+        review = _prepare_review(client, member, settings, other_budget, checks_data=not decline)
         sheet_path = _save_first_sheet(client, member, review, sheet)
         if show:
             _show_review(review, sheet_path, as_json=as_json)
@@ -186,6 +184,17 @@ def _check_options(options: Mapping[str, Any]) -> None:
     sheet = options["sheet"]
     if sheet is not None and sheet.suffix not in {".html", ".htm"}:
         raise click.UsageError(f"--sheet: expected a file name that ends in .html, got {str(sheet)!r}")
+
+
+def _prepare_review(
+    client: Path, member: Member, settings: FederationSettings, other_budget: float | None, *, checks_data: bool
+) -> Review:
+    """Return the study's review. With `checks_data`, it includes the local checks of the member's data."""
+    checks = None
+    if checks_data:
+        with show_reading(sys.stderr):
+            checks = run_local_checks(member, client.resolve().parent, settings)
+    return review_study(member, settings, checks, other_budget)
 
 
 def _show_review(review: Review, sheet: Path | None, *, as_json: bool) -> None:
@@ -342,7 +351,8 @@ def _print_review(review: Review, sheet: Path | None, is_full: bool) -> None:
     sections = list_sections(review)
     if is_full:
         click.echo()
-        _print_sections(sections | {"Sheet": [str(sheet)] if sheet else []})
+        sheet_paragraphs = [str(sheet)] if sheet else []
+        _print_sections(sections | {"Sheet": sheet_paragraphs})
         return
     if review.checks is not None and review.checks.data == "unfit":
         _print_sections({"Data": sections["Data"]})
@@ -355,10 +365,10 @@ def _print_sections(sections: Mapping[str, Sequence[str]]) -> None:
     for heading, paragraphs in sections.items():
         for index, paragraph in enumerate(paragraphs):
             prefix = heading if index == 0 else ""
-            _print_wrapped(paragraph, prefix.ljust(_MARGIN), indent=_MARGIN + 2)
+            _print_wrapped(paragraph, prefix.ljust(_MARGIN), indent=_MARGIN + _HANGING_INDENT)
 
 
-def _print_wrapped(paragraph: str, prefix: str, indent: int = 2) -> None:
+def _print_wrapped(paragraph: str, prefix: str, indent: int = _HANGING_INDENT) -> None:
     """Print a paragraph after a prefix. Line breaks are dropped, so that the coordinator's text cannot forge a line."""
     width = min(get_terminal_size().columns - 1, _WIDTH)
     width = max(width, _MIN_WIDTH)

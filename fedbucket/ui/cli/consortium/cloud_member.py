@@ -73,7 +73,8 @@ def write_root(root: Root, record: Record, draft: Draft, invitation: Invitation,
     draft.write()
     identity = describe_identity(parent_card)
     click.echo(escape_invisible(f"The coordinator's {identity} may create and read tickets in your inbox."))
-    if record.cloud == "azure" and parent_card["azure"]:
+    both_use_azure = record.cloud == "azure" and bool(parent_card["azure"])
+    if both_use_azure:
         click.echo(
             "If the coordinator is in another tenant, you get no inbox, and the apply registers an application for "
             "your functions. That needs the Entra role Application Developer, unless all users may register "

@@ -196,11 +196,9 @@ def command(
 
     has_table_options = any([others, site_column, target, task, person, include, labels, units, noun])
     needs_tables = has_table_options or not choice.is_default
-    has_privacy_option = epsilon is not None or no_privacy
-    if first is None and cards is not None and (needs_tables or has_privacy_option):
-        raise click.UsageError("--deployed takes no data, model or privacy option: edit the federation.toml it writes")
-    if first is None and needs_tables:
-        raise click.UsageError(_EXPECTED_TABLES)
+    if first is None:
+        has_privacy_option = epsilon is not None or no_privacy
+        _check_options_without_tables(cards, needs_tables, has_privacy_option)
     _check_source_options(click.get_current_context().params)
 
     with plain_errors(), choice.naming_flags(), show_reading(sys.stderr):
@@ -217,9 +215,8 @@ def command(
             )
             tables = _choose_tables([first, *others], site_column, sites)
             request = choice.build_request(scope, find_fitted_model)
-            prepared = prepare_study(
-                FromFiles(path, tables, epsilon), StudyRequest(analysis=request, scope=scope, masked=masked)
-            )
+            study_request = StudyRequest(analysis=request, scope=scope, masked=masked)
+            prepared = prepare_study(FromFiles(path, tables, epsilon), study_request)
             assert prepared.trial is not None, "a study that is prepared from files has a folder to write"
             prepared.trial.write()
             echo_lines(format_table_study(path / "federation.toml", request, prepared.trial, prepared))
@@ -239,6 +236,14 @@ def _check_privacy_options(epsilon: float | None, no_privacy: bool) -> None:
         return
     if no_privacy or not math.isfinite(epsilon):
         raise click.UsageError("expected either --epsilon with a number, or --no-privacy")
+
+
+def _check_options_without_tables(cards: Path | None, needs_tables: bool, has_privacy_option: bool) -> None:
+    """Raise UsageError if a command without --from has an option that needs tables, or that --deployed ignores."""
+    if cards is not None and (needs_tables or has_privacy_option):
+        raise click.UsageError("--deployed takes no data, model or privacy option: edit the federation.toml it writes")
+    if needs_tables:
+        raise click.UsageError(_EXPECTED_TABLES)
 
 
 def _check_source_options(options: dict[str, Any]) -> None:

@@ -90,9 +90,7 @@ def command(
     progress_stream = None if as_json else sys.stderr
     error_handler = plain_errors(after=_CANNOT_RESUME) if simulate else plain_errors()
     with error_handler, show_reading(progress_stream):
-        changes = dict(parse_change(change) for change in changed)
-        if rounds:
-            changes["rounds"] = rounds
+        changes = _parse_changes(changed, rounds)
         require_extra(read_folder(federation, changes).kind.run_extra)
         from fedbucket.local.progress import log_above_progress_line  # lazy: keeps --help fast
         from fedbucket.local.run import run_federation
@@ -103,7 +101,7 @@ def command(
             click.echo(_TUNING_WARNING, err=True)
         log_above_progress_line()
 
-        start = partial(
+        run_once = partial(
             run_federation,
             federation,
             init=init,
@@ -118,12 +116,20 @@ def command(
         folders = []
         statuses = []
         for run_out, run_changes in _plan_runs(out, changes, seeds):
-            folder, summary = start(out=run_out, changes=run_changes)
+            folder, summary = run_once(out=run_out, changes=run_changes)
             folders.append(folder)
             statuses.append(parse_run_summary(summary).exit_status or AS_INTENDED)
         if seeds:
             click.echo(_compare_seeds(folders, read_federation(federation, changes), as_json))
         raise SystemExit(worst_status(statuses))
+
+
+def _parse_changes(assignments: tuple[str, ...], rounds: int | None) -> dict[str, Any]:
+    """Return the settings that --set and --rounds override, by their dotted names."""
+    changes = dict(parse_change(assignment) for assignment in assignments)
+    if rounds:
+        changes["rounds"] = rounds
+    return changes
 
 
 def _plan_runs(
