@@ -95,7 +95,7 @@ def _map_on_dask(
     """Map `function` over the items on the shared cluster. After a ClusterError, the next call connects again."""
     from fedbucket.client.dask_cluster import Cluster  # needs the extra "dask"
 
-    assert settings.dask is not None, "see choose_engine"
+    assert settings.dask is not None, "choose_engine selects this engine only with a [dask] section"
     cluster_key = settings.dask.to_bytes()
     if cluster_key not in _clusters:
         _clusters[cluster_key] = Cluster(settings.dask, folder, scratch_root(settings.scratch))

@@ -175,23 +175,23 @@ def _epsilon_objections(
 
     # With secure aggregation, the message also states the ε that remains if the aggregation fails.
     unmasked_note = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
-    request = f"privacy.epsilon is {guarantee.epsilon:g} ({guarantee.in_words}){unmasked_note}"
+    requested_epsilon_text = f"privacy.epsilon is {guarantee.epsilon:g} ({guarantee.in_words}){unmasked_note}"
     epsilon = guarantee.epsilon_at(delta)
     # Sampled rounds have no closed formula for ε at another δ, so the accountant must compute it.
     if settings.samples_rounds and delta != guarantee.delta:
         epsilon = compute_sampled_epsilon(settings, delta)
     if epsilon is None:
         yield (
-            f"{request}; {guarantee.title} cannot convert that to the budget's δ = {delta:g}: expected the same δ in "
-            "both"
+            f"{requested_epsilon_text}; {guarantee.title} cannot convert that to the budget's δ = {delta:g}: "
+            "expected the same δ in both"
         )
         return
     if epsilon <= limit:
         return
 
     if delta != guarantee.delta:
-        request += f", which is ε = {epsilon:.4g} at the budget's δ = {delta:g}"
-    yield f"{request}, but the agreement allows at most {limit:g} (max_epsilon)"
+        requested_epsilon_text += f", which is ε = {epsilon:.4g} at the budget's δ = {delta:g}"
+    yield f"{requested_epsilon_text}, but the agreement allows at most {limit:g} (max_epsilon)"
 
 
 def _unmasked_objections(

@@ -111,10 +111,10 @@ def count_workers_within_memory(workers: int, model: int, base: int) -> int:
         base: bytes of the task's frozen weights. A worker holds two copies, for training and for evaluation.
     """
     bytes_per_worker = _OVERHEAD_BYTES + _MODEL_COPIES * model + 2 * base
-    fitting = max(1, min(workers, memory_bytes() // bytes_per_worker))
-    if fitting < workers:
-        log.warning("there is memory for %d of %d worker processes: the run takes longer", fitting, workers)
-    return fitting
+    allowed_workers = max(1, min(workers, memory_bytes() // bytes_per_worker))
+    if allowed_workers < workers:
+        log.warning("there is memory for %d of %d worker processes: the run takes longer", allowed_workers, workers)
+    return allowed_workers
 
 
 def count_useful_workers(clients: int, limit: int | None) -> int:

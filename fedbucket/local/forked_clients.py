@@ -103,12 +103,12 @@ def _receive_objects(connection: Connection, sizes: Sequence[int]) -> list[bytes
     return contents
 
 
-def _answer_all(worker: Worker, jobs: Sequence[tuple[Any, ...]]) -> list[JobResult]:
+def _answer_all(worker: Worker, job_arguments: Sequence[tuple[Any, ...]]) -> list[JobResult]:
     worker.learner.kind.set_threads(1)
-    return [worker.attempt("answer", *arguments) for arguments in jobs]
+    return [worker.attempt("answer", *arguments) for arguments in job_arguments]
 
 
-def _run_jobs(worker: Worker, run: MemoryRun, jobs: Sequence[tuple[Any, ...]], connection: Connection) -> None:
+def _run_jobs(worker: Worker, run: MemoryRun, job_arguments: Sequence[tuple[Any, ...]], connection: Connection) -> None:
     """Run jobs in a fork, and send back their outcomes and all new objects."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the main process decides when this one ends
     die_with_parent()
@@ -117,7 +117,7 @@ def _run_jobs(worker: Worker, run: MemoryRun, jobs: Sequence[tuple[Any, ...]], c
     # GNU OpenMP keeps a thread pool per calling thread. A fork inherits the pool but not its threads, so a parallel
     # torch operation would wait for them forever. Run the jobs in a new thread, which gets a new pool.
     with ThreadPoolExecutor(max_workers=1) as thread:
-        outcomes = thread.submit(_answer_all, worker, jobs).result()
+        outcomes = thread.submit(_answer_all, worker, job_arguments).result()
     # A client stores the same bytes object twice: in its private state, and as its update in the parent bucket. Send
     # each distinct object only once, and refer to it by its index in `contents`.
     contents: list[bytes] = []

@@ -47,20 +47,20 @@ class Simulator(Executor):
         if isinstance(run, MemoryRun) and tasks is None and can_fork(federation):
             self._forkable_run = run
         self._max_processes = count_useful_workers(len(federation.clients), max_workers)
-        self._learner = LocalSites(federation, run, tasks)
-        self._worker = Worker(federation, run, self._learner)
+        self._sites = LocalSites(federation, run, tasks)
+        self._worker = Worker(federation, run, self._sites)
         self._jobs: list[Job] = []
         assumed_seconds = _MIN_FORK_SECONDS  # until a job has been timed, assume that forking is worthwhile
-        if federation.settings.uses_sums and not self._learner.kind.needs_torch:
+        if federation.settings.uses_sums and not self._sites.kind.needs_torch:
             assumed_seconds = _SUM_JOB_SECONDS
         # With secure aggregation, a long batch of training jobs alternates with a short batch of unmasking jobs. A
         # batch's time is therefore predicted from the same batch of the previous round. The deque holds exactly one
         # round's timings, so its oldest entry always predicts the next batch.
         batches_per_round = 1 if federation.settings.secure_aggregation is None else 2
-        self._seconds_per_client = deque([assumed_seconds] * batches_per_round, maxlen=batches_per_round)
+        self._seconds_per_job = deque([assumed_seconds] * batches_per_round, maxlen=batches_per_round)
         self._forked_batches = 0
-        self._original_threads = self._learner.kind.get_threads()
-        self._learner.kind.set_threads(1)  # as in a worker process: more threads would change the order of additions
+        self._original_threads = self._sites.kind.get_threads()
+        self._sites.kind.set_threads(1)  # as in a worker process: more threads would change the order of additions
         gc.freeze()  # otherwise each collection would scan all imports and all clients' settings
 
     @renamed_arguments(model="model_bytes", base="base_bytes")
@@ -102,17 +102,17 @@ class Simulator(Executor):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._learner.kind.set_threads(self._original_threads)
-        self._learner.close()
+        self._sites.kind.set_threads(self._original_threads)
+        self._sites.close()
         gc.unfreeze()
 
     def _assign_to_processes(self, jobs: list[Job]) -> list[list[Job]]:
         """Return the jobs of this process, and then those of each fork."""
-        seconds_per_job_last_round = self._seconds_per_client[0]
+        seconds_per_job_last_round = self._seconds_per_job[0]
         predicted_seconds = len(jobs) * seconds_per_job_last_round
         is_short = predicted_seconds < _MIN_FORK_SECONDS
         # A task that has raised the number of threads already uses the other cores, so forks would not help.
-        has_threads = self._learner.kind.get_threads() > 1
+        has_threads = self._sites.kind.get_threads() > 1
         if is_short or has_threads:
             return [jobs]
         parts = [part for part in _split_by_client(jobs, self._max_processes) if part]
@@ -126,16 +126,16 @@ class Simulator(Executor):
         started = _user_seconds()
         for future, arguments in jobs:
             future.set_result(self._worker.attempt("answer", *arguments))
-        self._seconds_per_client.append((_user_seconds() - started) / len(jobs))
+        self._seconds_per_job.append((_user_seconds() - started) / len(jobs))
 
     def _evaluate(self, method: str, *arguments: Any) -> JobResult:
         """Run an evaluation on several threads: no client trains meanwhile."""
-        previous_threads = self._learner.kind.get_threads()
-        self._learner.kind.set_threads(max(previous_threads, min(cores(), _MAX_THREADS)))
+        previous_threads = self._sites.kind.get_threads()
+        self._sites.kind.set_threads(max(previous_threads, min(cores(), _MAX_THREADS)))
         try:
             return self._worker.attempt(method, *arguments)
         finally:
-            self._learner.kind.set_threads(previous_threads)
+            self._sites.kind.set_threads(previous_threads)
 
 
 def _user_seconds() -> float:

@@ -1,4 +1,7 @@
-"""Record a person's decision on a study, for `fedbucket approve` and `fedbucket withdraw`."""
+"""Record a person's decision on a study, for `fedbucket approve` and `fedbucket withdraw`.
+
+An `Approval` holds either decision: the answer "ready" approves the study, and any other answer refuses it.
+"""
 
 from contextlib import suppress
 
@@ -33,7 +36,7 @@ def record_approval(
         raise _already_decided(member, settings.name)
 
     free_reservations(member)
-    if approval.answer == "ready":  # the study was approved
+    if approval.answer == "ready":
         reserve_cost(member, settings, approval)
         reviewed = table or observe_table(member, settings, with_query=False)
         # The table is recorded first, so that no approval ever exists without it.

@@ -17,7 +17,7 @@ from fedbucket.protocol.settings import FederationSettings
 
 log = logging.getLogger(__name__)
 
-_RANK_ZERO_ALONE = (
+_IDLE_RANKS_WARNING = (
     "%s: rank 0 computes this study alone, and the other ranks wait. Ranks share the work only in PyTorch rounds "
     'with privacy.unit = "example": DP-SGD, or one full-batch step'
 )
@@ -72,7 +72,7 @@ class SiteUpdates:
 
     def __init__(self, access: SiteAccess) -> None:
         self._access = access
-        self._sites: dict[tuple[str, Path], Site[Any]] = {}
+        self._sites: dict[tuple[str, Path], Site[Any]] = {}  # at most one entry, by settings digest and task file
 
     def __call__(self, assignment: Assignment, /) -> Learned:
         task = task_file(self._access.folder, assignment.agreement.task)
@@ -83,7 +83,7 @@ class SiteUpdates:
             site = open_site(assignment.settings, replace(self._access, client=client), task)
             self._sites = {key: site}
             if self._access.ranks is not None and not site.uses_ranks:
-                log.warning(_RANK_ZERO_ALONE, assignment.settings.name)
+                log.warning(_IDLE_RANKS_WARNING, assignment.settings.name)
         try:
             return site.update(assignment)
         except TaskError:

@@ -33,7 +33,9 @@ def dense_scores(graph: Graph, model: "DenseModel", parsed: dict[str, str]) -> s
         return scores
     # The model predicts on the scale −1 to 1. Convert that to the target's unit.
     low, high = range_ends(table.columns[table.target])
-    return graph.op("Add", graph.op("Mul", scores, (high - low) / 2), (low + high) / 2)
+    midpoint = (low + high) / 2
+    half_range = (high - low) / 2
+    return graph.op("Add", graph.op("Mul", scores, half_range), midpoint)
 
 
 def _add_column_contribution(graph: Graph, column: Numeric | Category | Date, parsed: str, weights: Floats) -> str:
@@ -47,8 +49,9 @@ def _add_column_contribution(graph: Graph, column: Numeric | Category | Date, pa
         return graph.op("Gather", weights, parsed)
     low, high = range_ends(column)
     midpoint = (low + high) / 2
+    half_range = (high - low) / 2
     values, missing = within_agreed_range(graph, column, parsed, fill=midpoint)
-    scaled = graph.op("Div", graph.op("Sub", values, midpoint), (high - low) / 2)
+    scaled = graph.op("Div", graph.op("Sub", values, midpoint), half_range)
     weighted = graph.op("Mul", graph.as_column(scaled), weights[0])
     if column.missing != "column":
         return weighted

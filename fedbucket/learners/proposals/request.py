@@ -50,7 +50,8 @@ class Scope:
 
     def matched_with(self, names: Collection[str]) -> "Scope":
         """Return the scope with its columns spelled as in `names`."""
-        target = level = None
+        target = None
+        level = None
         if self.target:
             target, level = split_level(match_leading_name(self.target, names), names)
         include = self.include

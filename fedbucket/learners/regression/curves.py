@@ -30,7 +30,7 @@ class CurveLearner(SumLearner):
         return LifeTable(self.study.table).sum_rows(rows)
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
-        if total is None:
+        if total is None:  # a void round
             return {}
         life_table = LifeTable(self.study.table)
         rows, events = life_table.count(total.values)

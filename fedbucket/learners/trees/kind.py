@@ -73,7 +73,8 @@ class TreesKind(SumKind):
 
     def fit_without_noise(self, rows: Columns) -> BoostedTrees:
         """Fit the federated algorithm to rows in memory. A tenth of the rows is set aside for early stopping."""
-        is_held_out = np.arange(len(rows)) % _VALIDATION_STRIDE == _VALIDATION_STRIDE - 1
+        row_numbers = np.arange(1, len(rows) + 1)
+        is_held_out = row_numbers % _VALIDATION_STRIDE == 0
         split = Split(training=rows.take(~is_held_out), held_out=rows.take(is_held_out))
         learner = TreesLearner(StudyParameters(self.table, self.settings.rounds, len(rows), noise_sd=0.0))
         state = learner.initial_state()

@@ -16,5 +16,5 @@ def cohort_sha256(model_sha256: str, members: Iterable[Dealt]) -> str:
 
 
 def list_absent(roster: Sequence[str], members: Iterable[str]) -> list[str]:
-    """Return the clients of the roster whose pair masks do not cancel in the cohort's sum, sorted."""
+    """Return the clients of the roster that are not members of the cohort, sorted."""
     return sorted(set(roster) - set(members))

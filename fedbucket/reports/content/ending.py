@@ -12,16 +12,17 @@ from fedbucket.wording import capitalize_first, count
 
 def ending(run: RunFacts) -> str:
     """Return how the run ended, or how far it has come, as a clause."""
+    if run.waiting:
+        return "Waiting for approvals"
+    if run.finished is not None and never_started(run):
+        return capitalize_first(endings.describe_run_end(rounds=0, reason=run.finished))
+
     closed = run.closed_rounds
     planned = run.planned_rounds
     if planned and planned != closed:
         rounds = f"{closed} of {planned} rounds"
     else:
         rounds = count(closed, "round")
-    if run.waiting:
-        return "Waiting for approvals"
-    if run.finished is not None and never_started(run):
-        return capitalize_first(endings.describe_run_end(rounds=0, reason=run.finished))
     if run.finished is None:
         if closed:
             return f"Not finished: {rounds} so far"

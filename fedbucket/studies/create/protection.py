@@ -59,14 +59,14 @@ def limit_unmasked_epsilon(settings: FederationSettings) -> float:
 
 def format_client(settings: FederationSettings, client: str, data: str) -> str:
     """Return a client.toml whose agreement and budget admit these settings. `data` is a TOML value."""
-    names = {"name": settings.name, "client": client, "data": data}
+    placeholders = {"name": settings.name, "client": client, "data": data}
     guarantee = settings.guarantee
     if guarantee is None:
-        text = fill("table-exact-client.toml", **names)
+        text = fill("table-exact-client.toml", **placeholders)
     else:
         text = fill(
             "table-client.toml",
-            **names,
+            **placeholders,
             unit=guarantee.unit,
             budget=repr(guarantee.epsilon + STATISTICS_EPSILON),  # leaves room for `fedbucket statistics`
             epsilon=repr(guarantee.epsilon),

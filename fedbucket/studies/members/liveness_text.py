@@ -44,27 +44,27 @@ def list_side_effect_warnings(store: Store, settings: FederationSettings, livene
     the member is not in that study.
     """
     if is_older(FIRST_VERSION, liveness.required_version):
-        unknown = [member.id for member in list_unseen_left_out(store, settings)]
+        of_unknown_version = [member.id for member in list_unseen_left_out(store, settings)]
         reason = f"this study needs {liveness.required_version}, even if the member is not in it"
     else:
-        unknown = liveness.select_members(lambda party: party.version is None)
-        if not unknown:
+        of_unknown_version = liveness.select_members(lambda party: party.version is None)
+        if not of_unknown_version:
             return []
         newer_study = find_newer_study(store, keys.consortium_of(settings.name) or "")
         if newer_study is None:
             return []
         reason = f"{newer_study} needs a later version"
-    if not unknown:
+    if not of_unknown_version:
         return []
     detail = f"A member that runs {FIRST_VERSION} must upgrade before it can approve any study here, because {reason}."
-    return [Notice("old-party", f"The version of {series(unknown)} is unknown.", detail)]
+    return [Notice("old-party", f"The version of {series(of_unknown_version)} is unknown.", detail)]
 
 
 def describe_last_seen(liveness: Liveness) -> str:
     """Return when each member was last seen, the longest silence first."""
     by_age: defaultdict[str, list[str]] = defaultdict(list)
     members = liveness.members
-    for client in sorted(members, key=lambda client: _age(members[client]), reverse=True):
+    for client in sorted(members, key=lambda client: _seconds_since_seen(members[client]), reverse=True):
         by_age[describe_age(members[client])].append(client)
     unseen = by_age.pop(_NEVER, [])
     if not by_age:
@@ -122,14 +122,16 @@ def list_liveness_warnings(liveness: Liveness, is_waiting: bool = True) -> list[
     parties = [*liveness.members.items(), ("the coordinator", liveness.parent)]
     requirement = f"The study needs fedbucket {liveness.required_version}"
     outdated = [f"{name} ({party.version})" for name, party in parties if liveness.is_too_old(party)]
-    unknown = [name for name, party in parties if liveness.may_be_too_old(party)]
+    of_unknown_version = [name for name, party in parties if liveness.may_be_too_old(party)]
     silent = [f"{name} (last seen {describe_age(party)})" for name, party in parties if party.is_silent]
     notices = []
     if outdated:
         notices.append(Notice("old-party", f"{requirement}.", f"Too old, and must upgrade first: {series(outdated)}."))
-    if unknown:
+    if of_unknown_version:
         detail = f"A party that has sent no sign of life has not started yet, or runs {FIRST_VERSION} and must upgrade."
-        notices.append(Notice("old-party", f"{requirement}, and the version of {series(unknown)} is unknown.", detail))
+        notices.append(
+            Notice("old-party", f"{requirement}, and the version of {series(of_unknown_version)} is unknown.", detail)
+        )
     if silent:
         detail = ""
         if is_waiting:
@@ -157,7 +159,7 @@ def _describe_presence(presence: Presence) -> str:
     return f"{describe_age(presence)}{version}"
 
 
-def _age(presence: Presence) -> float:
+def _seconds_since_seen(presence: Presence) -> float:
     if presence.last_seen is None:
         return float("inf")
     return presence.last_seen

@@ -15,6 +15,7 @@ from fedbucket.protocol.settings import FederationSettings, Guarantee
 from fedbucket.studies.budget.budget_text import format_epsilon
 from fedbucket.studies.monitor.overview import StudyDetails
 
+_ROUNDING_TOLERANCE = 1e-6  # so that 1.99999999 is shown as 2.0, and not as 1.9
 _Cost = tuple[Guarantee, float]  # a study's guarantee, and the share of it that its closed rounds have spent
 
 
@@ -32,7 +33,7 @@ class SpendingBound:
     studies: int
 
     def __str__(self) -> str:
-        tenths = math.floor(10 * self.epsilon + 1e-6)  # round a lower bound down, but not 1.9999999 to 1.9
+        tenths = math.floor(10 * self.epsilon + _ROUNDING_TOLERANCE)  # a lower bound is rounded down
         return format_epsilon(f"{tenths / 10:.1f}", self.terms)
 
 
@@ -105,7 +106,7 @@ def _compose(costs: Sequence[_Cost]) -> SpendingBound:
     sampled rounds have no μ, so such studies are not composed: the bound is only raised to the largest ε among those
     that have completed and have the bound's δ.
     """
-    # State the bound at the largest δ among the studies.
+    # The bound takes its terms (unit and δ) from the guarantee with the largest δ.
     terms = max((guarantee for guarantee, _ in costs), key=lambda guarantee: guarantee.delta)
     mu_squared = 0.0
     largest_other_epsilon = 0.0

@@ -94,9 +94,9 @@ def _describe_unused_columns(proposal: SchemaProposal) -> Iterator[str]:
     for reason, names in groups[:_MAX_LISTED]:
         subject = "it" if len(names) == 1 else "each"
         yield f"{join_first_few(names, _MAX_LISTED)}: {subject} {reason}"
-    others = sum(len(names) for _, names in groups[_MAX_LISTED:])
-    if others:
-        yield f"{count(others, 'more column')}, which federation.toml lists"
+    unlisted_count = sum(len(names) for _, names in groups[_MAX_LISTED:])
+    if unlisted_count:
+        yield f"{count(unlisted_count, 'more column')}, which federation.toml lists"
 
 
 def _describe_unused_values(proposal: SchemaProposal) -> Iterator[str]:

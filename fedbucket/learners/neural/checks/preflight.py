@@ -60,6 +60,8 @@ from fedbucket.learners.neural.weights import list_floating
 from fedbucket.protocol.errors import FedbucketError, TaskError, UnsupportedModel
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 
+# Apple's GPU. Training itself refuses example-level privacy there, so the checks of single rows' gradients skip it.
+_DEVICE_WITHOUT_EXAMPLE_DP = "mps"
 _SAMPLED_ROWS = 32  # spread evenly over the data
 _REORDERED_ROWS = 4  # how many of the sampled rows are also tried in reverse order
 # With more distinct shapes than this among the sampled rows, a note suggests padding. The second limit is for a task
@@ -93,8 +95,7 @@ def check_order(task: Task, dataset: Dataset[Any], settings: FederationSettings,
     Run this before the model sees any real row. A real row could set a global variable once, after which the order no
     longer matters and the check would pass.
     """
-    # Skip "mps", because training itself refuses example-level privacy on that device.
-    if settings.guarantee is None or settings.guarantee.unit != "example" or device == "mps":
+    if settings.guarantee is None or settings.guarantee.unit != "example" or device == _DEVICE_WITHOUT_EXAMPLE_DP:
         return
     if _depends_on_order(_Trial.of(task, dataset, settings, device)):
         raise UnsupportedModel(f"{task.path}: {DEPENDS_ON_ORDER}; nothing was charged")
@@ -112,8 +113,8 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
     if settings.guarantee.unit != "example":
         _check_finite_loss(task, module, sample, client.device)
         return []
-    if client.device == "mps":
-        return []  # training itself refuses example-level privacy on this device
+    if client.device == _DEVICE_WITHOUT_EXAMPLE_DP:
+        return []
 
     with task.blamed("training"):
         inputs, targets = private_rows(task, sample, client.device, client.micro_batch)
@@ -122,7 +123,7 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
         slots[len(sample) :] = PADDING_SLOT
         clip_norm = 1.0
         sum_rows = bind_rows(module, task.loss, clip_norm, client.micro_batch, inputs, targets, own_model)
-        total = sum_rows(sample=None, slots=slots, checkpointer=NO_CHECKPOINTS)
+        total = sum_rows(sample=None, slots=slots, checkpointer=NO_CHECKPOINTS)  # None sums all rows of `inputs`
     reason = _explain_zeros(task, sum_rows.lazy.error)  # `lazy.error` is the last error that a row raised
     zeros_note = f"{total.non_finite} of {len(sample)} rows that were tried count as 0, {reason}"
     if total.non_finite > len(sample) / 2:
@@ -219,7 +220,7 @@ def _check_on_synthetic_row(trial: _Trial) -> tuple[str, ...]:
     inputs, targets = map(ungroup_rows, trial.synthetic_row)
     row = Batch(inputs, targets, rows=1)
     is_per_example = guarantee is not None and guarantee.unit == "example"
-    if is_per_example and trial.device != "mps":  # training itself refuses example-level privacy on "mps"
+    if is_per_example and trial.device != _DEVICE_WITHOUT_EXAMPLE_DP:
         with task.blamed("training"):
             error_of_every_row = PathChooser(general, own_model).find_constant_error(trial.synthetic_row)
             _raise_if_programming_error(error_of_every_row)

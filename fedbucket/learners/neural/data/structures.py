@@ -174,17 +174,22 @@ def join_rows(batches: Sequence[Any], fill: int = 0, rows: Sequence[int] | None 
             return RowList(entry for part in parts for entry in part)
         if not isinstance(parts[0], Tensor):
             return _map_parts(join, *parts)
-        if parts[0].ndim == 0 and rows is not None:
-            weighted_means = [mean * (size / sum(rows)) for mean, size in zip(parts, rows, strict=True)]
-            return torch.stack(weighted_means).sum()
         if parts[0].ndim == 0:
-            return torch.stack(parts).mean(dim=0)
+            return _average_scalars(parts, batch_sizes=rows)
         row_shapes = [part.shape[1:] for part in parts]
         widest = [max(sizes) for sizes in zip(*row_shapes, strict=True)]
         value = fill if parts[0].dtype in (torch.int32, torch.int64) else 0
         return torch.cat([_pad(part, widest, value) for part in parts])
 
     return join(*batches)
+
+
+def _average_scalars(scalars: tuple[Tensor, ...], batch_sizes: Sequence[int] | None) -> Tensor:
+    if batch_sizes is None:
+        return torch.stack(scalars).mean(dim=0)
+    total_rows = sum(batch_sizes)
+    weighted = [scalar * (size / total_rows) for scalar, size in zip(scalars, batch_sizes, strict=True)]
+    return torch.stack(weighted).sum()
 
 
 def select_rows(batch: Any, rows: Tensor) -> Any:
@@ -238,7 +243,9 @@ def _read_signature(forward: Callable[..., Any]) -> tuple[set[str], float, bool]
         positional_count = float("inf")
     else:
         positional_count = sum(kind in _POSITIONAL for kind in kinds)
-    return {parameter.name for parameter in parameters}, positional_count, inspect.Parameter.VAR_KEYWORD in kinds
+    names = {parameter.name for parameter in parameters}
+    takes_kwargs = inspect.Parameter.VAR_KEYWORD in kinds
+    return names, positional_count, takes_kwargs
 
 
 def _pad(tensor: Tensor, row_shape: Sequence[int], value: int) -> Tensor:

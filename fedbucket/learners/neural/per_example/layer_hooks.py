@@ -185,23 +185,28 @@ class Taps(TorchFunctionMode):
     def linear(self, input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:  # noqa: A002 - torch's name
         """Compute `torch.nn.functional.linear`, with a tap."""
         are_both_watched = id(weight) in self._names and id(bias) in self._names
-        if bias is None or not are_both_watched or weight.ndim != 2 or bias.ndim != 1:
-            # The general case. The shortcut below needs a watched weight matrix and a watched bias vector.
-            output = functional.linear(input, *self.detach_parameters(weight, bias))
-            return self.tap(output, weight, bias, input, linear_gradient)
+        if bias is not None and are_both_watched and weight.ndim == 2 and bias.ndim == 1:
+            return self._linear_without_copies(input, weight, bias)
+        output = functional.linear(input, *self.detach_parameters(weight, bias))
+        return self.tap(output, weight, bias, input, linear_gradient)
 
-        # The bias and the tap are the same for all examples. Adding them to each other first, and then to the output in
-        # place, saves two copies of the output.
-        vectors = input.reshape(input.shape[:-1].numel(), input.shape[-1])
+    def _linear_without_copies(self, inputs: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
+        """Compute `linear` for a watched weight matrix and a watched bias vector.
+
+        The bias and the tap are the same for all examples. Adding them to each other first, and then to the output in
+        place, saves two copies of the output.
+        """
+        leading_shape = inputs.shape[:-1]
+        vectors = inputs.reshape(leading_shape.numel(), inputs.shape[-1])
         output_shape = Size((len(vectors), len(weight)))
-        zeros = self._record_call(output_shape, weight, bias, input, linear_gradient)
+        zeros = self._record_call(output_shape, weight, bias, inputs, linear_gradient)
         offset = bias.detach()
         if zeros is not None:
             offset = offset + zeros
         output = (vectors @ weight.detach().T).add_(offset)
-        if input.ndim == 2:
+        if inputs.ndim == 2:
             return output
-        return output.view(*input.shape[:-1], len(weight))
+        return output.view(*leading_shape, len(weight))
 
     def _conv2d(
         self,
@@ -237,8 +242,11 @@ class Taps(TorchFunctionMode):
             return functional.embedding(input, weight, padding_idx, scale_grad_by_freq=True)
         table, _ = self.detach_parameters(weight, bias=None)
         output = functional.embedding(input, table, padding_idx)
-        padding = None if padding_idx is None else padding_idx % len(weight)  # the index may be negative
-        return self.tap(output, weight, bias=None, layer_inputs=input, gradient=partial(embedding_gradient, padding))
+        padding_row = None
+        if padding_idx is not None:
+            padding_row = padding_idx % len(weight)  # a negative index counts from the end
+        gradient = partial(embedding_gradient, padding_row)
+        return self.tap(output, weight, bias=None, layer_inputs=input, gradient=gradient)
 
 
 def _cross_entropy(input: Tensor, target: Tensor, *args: Any, **kwargs: Any) -> Tensor:  # noqa: A002 - torch's name

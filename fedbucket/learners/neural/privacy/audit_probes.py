@@ -21,6 +21,7 @@ from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.privacy.sensitivity import Adjacency
 
 _DISTINCT_ROWS = 4  # a probe repeats this many rows, which the hostile parent is assumed to have guessed
+_FIRST_LAYER_PERIOD = 4  # every fourth probe may make the first layer orthogonal to its inputs, instead of the head
 _MAGNIFICATION = 1e9
 _WEIGHT_SCALES = (1e18, 1e-42, 1.0)  # exploding, denormal, ordinary
 
@@ -89,7 +90,7 @@ def make_probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
                 first_layer.weight.mul_(_WEIGHT_SCALES[number])
             elif number == len(_WEIGHT_SCALES):
                 norm.bias.fill_(-1e9)  # GELU then lets nothing through
-            elif number % 4 == 0 and width > tokens:
+            elif number % _FIRST_LAYER_PERIOD == 0 and width > tokens:
                 first_layer.weight.copy_(make_null_space_weights(distinct_rows[0], hidden, generator))
             else:
                 _make_orthogonal(head, body(distinct_rows), generator)
@@ -110,7 +111,7 @@ def _make_orthogonal(head: nn.Linear, features: Tensor, generator: torch.Generat
     second_class = make_null_space_weights(features, outputs=1, generator=generator)
     head.weight.copy_(torch.cat([first_class, second_class]))
     scores = features @ head.weight.T  # shape (n, 2)
-    head.bias.copy_(-scores.mean(0))
+    head.bias.copy_(-scores.mean(0))  # centre the rounding errors on 0, the boundary between the classes
 
 
 def stateful_probes(rows: int) -> Iterator[Probe]:

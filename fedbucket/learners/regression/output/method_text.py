@@ -49,7 +49,7 @@ def _describe_curves(table: Table, names: Names, is_private: bool) -> str:
     """Return the sentence on how the survival curves and their intervals were estimated."""
     assert table.survival is not None, "only a survival model has curves"
     survival = table.survival
-    by = f", by {names.phrase(survival.group)}" if survival.group else ""
+    grouping = f", by {names.phrase(survival.group)}" if survival.group else ""
     unit = names.unit(survival.time) or f"in the unit of {names.phrase(survival.time)}"
     end = f"{format_compact(survival.grid[-1])} {unit}"
     if is_private:
@@ -59,8 +59,8 @@ def _describe_curves(table: Table, names: Names, is_private: bool) -> str:
     else:
         bands = "pointwise confidence intervals from Greenwood's formula"
     return (
-        f"We estimated unadjusted survival without {describe_outcome(table, names)} by the life-table method{by}, in "
-        f"{len(survival.grid)} intervals up to {end}, with {bands}."
+        f"We estimated unadjusted survival without {describe_outcome(table, names)} by the life-table method"
+        f"{grouping}, in {len(survival.grid)} intervals up to {end}, with {bands}."
     )
 
 
@@ -87,6 +87,7 @@ def _describe_model(design: Design, names: Names, is_private: bool) -> str:
         model = f"a {_FAMILIES[str(table.family)]} regression of {describe_outcome(table, names)}{offset}"
         return f"We fitted {model} on {series(terms)}, with {sites}."
     if is_private:
+        # In the report, "those intervals" refers to the preceding sentence, from `_describe_curves`.
         return (
             "We fitted a proportional hazards model with a baseline hazard that is constant within those intervals, "
             f"censored at their end, on {series(terms)}, with {sites}."

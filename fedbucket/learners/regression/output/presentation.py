@@ -149,10 +149,14 @@ def _format_cases(cases: float, settings: FederationSettings) -> str:
     study = study_of(settings)
     # `event_count_noise_sd` does not apply to version 1's method or to curves alone, so these counts get no margin.
     if study.table.regression.version == 1 or study.table.has_only_curves:
-        rounded_cases = float(f"{cases:.2g}")  # 1234.5 becomes 1200
-        # `digits` limits only the decimals: 1200 keeps all its digits, and 3.4 becomes 3.
-        return f"about {format_significant(rounded_cases, digits=1)}"
+        return f"about {_format_rough_count(cases)}"
     return format_count(estimate_from_sd(cases, event_count_noise_sd(study)), with_margin=True)
+
+
+def _format_rough_count(count: float) -> str:
+    """Format a count with at most two significant digits: 1234.5 is rounded to 1200, and 3.4 to 3."""
+    two_digits = float(f"{count:.2g}")
+    return format_significant(two_digits, digits=1)  # this rounds only the decimals, never the whole part
 
 
 def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:
@@ -188,11 +192,11 @@ def _group_withheld_terms(terms: TermTable) -> dict[str, list[str]]:
         if coefficient.withheld and coefficient.term not in site_terms:
             withheld[coefficient.withheld].append(coefficient.term)
 
-    # If any term is withheld, the intercept is withheld too. The main table does not show the intercept, so skip a
-    # warning about the intercept alone if another term may have caused it: a term in `withheld`, or any site effect.
-    other_term_may_be_cause = len(withheld) > 1 or bool(site_terms)
-    if other_term_may_be_cause:
-        return {reason: names for reason, names in withheld.items() if names != [_INTERCEPT]}
+    # If any term is withheld, the intercept is withheld too. The main table does not show the intercept, so it gets no
+    # separate warning if another withheld term or a site effect may be the cause.
+    other_withheld = {reason: term_names for reason, term_names in withheld.items() if term_names != [_INTERCEPT]}
+    if other_withheld or site_terms:
+        return other_withheld
     return withheld
 
 
@@ -282,8 +286,8 @@ def _tabulate_estimates(estimates: Estimates) -> DataTable:
     fields = ["term", "estimate", "low", "high", "p_value", *extra_fields]
     rows = []
     for coefficient in estimates.coefficients:
-        row = [getattr(coefficient, name) for name in fields]
+        shown_fields = fields
         if coefficient.low is None:  # without its interval, a number would look more reliable than it is
-            row = [cell if isinstance(cell, str) else None for cell in row]
-        rows.append(row)
+            shown_fields = ["term", "withheld"]
+        rows.append([getattr(coefficient, name) if name in shown_fields else None for name in fields])
     return DataTable("estimates", (*ESTIMATE_COLUMNS, *extra_fields), rows)

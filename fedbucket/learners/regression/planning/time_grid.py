@@ -56,8 +56,8 @@ def choose_grid(table: Table, rows: Columns, unit: str | None, steps: int | None
         return list(survival.grid)
     times = rows.values[survival.time]
     end = max(float(np.quantile(times, FOLLOW_UP_QUANTILE)), horizon or 0.0)
-    are_whole_numbers = bool(np.all(times % 1 == 0))
-    grids = _list_grids(end, unit, is_whole=are_whole_numbers)
+    has_whole_times = bool(np.all(times % 1 == 0))
+    grids = _list_grids(end, unit, has_whole_times)
     if steps is not None:
         return next(grid for grid in grids if len(grid) <= steps)
 
@@ -66,13 +66,14 @@ def choose_grid(table: Table, rows: Columns, unit: str | None, steps: int | None
         groups = rows.values[survival.group]
     else:
         groups = np.zeros(len(rows))
-    events = [times[has_event & (groups == group)] for group in range(len(LifeTable(table).groups))]
-    return next(grid for grid in grids if len(grid) <= _COARSE_STEPS or _has_enough_events(grid, events))
+    group_count = len(LifeTable(table).groups)
+    event_times = [times[has_event & (groups == group)] for group in range(group_count)]
+    return next(grid for grid in grids if not is_fine(grid) or _has_enough_events(grid, event_times))
 
 
 def divide_grid(grid: Sequence[float], unit: str | None, steps: int) -> list[float]:
     """Return a new grid that ends near the end of `grid`, and has at most `steps` steps of a round length."""
-    candidates = _list_grids(grid[-1], unit, is_whole=False)
+    candidates = _list_grids(grid[-1], unit, has_whole_times=False)
     return next(candidate for candidate in candidates if len(candidate) <= steps)
 
 
@@ -105,8 +106,8 @@ def warn_of_event_times(settings: FederationSettings) -> Iterator[Notice]:
         return
     steps = len(table.survival.grid)
     rows = sum(entry.examples for entry in settings.client)
-    is_fine_for_rows = steps > _COARSE_STEPS and rows < _EVENTS_PER_STEP * steps
-    if table.survival.fine_grid or is_fine_for_rows:
+    is_too_fine = is_fine(table.survival.grid) and rows < _EVENTS_PER_STEP * steps
+    if table.survival.fine_grid or is_too_fine:
         yield Notice(
             "event-times",
             f"With {steps} exact steps, the curves can show single patients' event times.",
@@ -137,11 +138,11 @@ def _has_enough_events(grid: Sequence[float], events: Sequence[Floats]) -> bool:
     return True
 
 
-def _list_grids(end: float, unit: str | None, is_whole: bool) -> Iterator[list[float]]:
+def _list_grids(end: float, unit: str | None, has_whole_times: bool) -> Iterator[list[float]]:
     """Yield equally spaced grids up to about `end`, from the finest that is allowed to a single step.
 
     Args:
-        is_whole: whether all follow-up times are whole numbers. Steps below 1 are then skipped.
+        has_whole_times: whether all follow-up times are whole numbers. Steps below 1 are then skipped.
     """
     power = math.floor(math.log10(end))
     step_lengths = []
@@ -159,5 +160,5 @@ def _list_grids(end: float, unit: str | None, is_whole: bool) -> Iterator[list[f
         times = [step * index for index in range(1, count + 1)]
         if step >= 1:
             yield [float(round(time)) for time in times]
-        elif not is_whole:
+        elif not has_whole_times:
             yield [float(f"{time:.12g}") for time in times]  # turns 0.30000000000000004 into 0.3

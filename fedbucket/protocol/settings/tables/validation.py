@@ -29,7 +29,7 @@ Steps = Annotated[tuple[tuple[Number, Number], ...], Field(min_length=1, max_len
 
 
 class PinnedModel(Document):
-    """A model file of fedbucket. Global model 0 carries it, and a client uses it only if the digest matches."""
+    """A fedbucket model file, sent inside the initial global model. A client uses it only if the digest matches."""
 
     kind: Text
     sha256: Sha256
@@ -69,7 +69,9 @@ class Score(Document):
         for name, link in (("baseline_survival", "cox"), ("risks", "table")):
             is_set = getattr(self, name) is not None
             is_required = self.link == link
-            if is_set != is_required:
+            is_missing = is_required and not is_set
+            is_unexpected = is_set and not is_required
+            if is_missing or is_unexpected:
                 yield f'{name}: is required with link = "{link}", and not allowed otherwise'
 
         for name, steps in self.points.items():
@@ -146,7 +148,7 @@ class Validation(Document):
     def _outcome_conflicts(self, target: str, classes: tuple[str, ...]) -> Iterator[str]:
         has_time = self.time is not None
         has_horizon = self.horizon is not None
-        if has_time != has_horizon:
+        if (has_time and not has_horizon) or (has_horizon and not has_time):
             yield "horizon: expected both time and horizon, or neither"
 
         # A column or a score gives one number per row. Only a model file can predict more than two classes.

@@ -53,13 +53,13 @@ def _run_rank(launch: Launch) -> None:
     """Run one process under torchrun. Rank 0 answers the rounds, and the other ranks compute gradient sums for it."""
     try:
         settings = client_from_environment(os.environ)
-        group = join_ranks(launch, settings, os.environ)
+        ranks = join_ranks(launch, settings, os.environ)
         if launch.rank != 0:
             # Ignore signals: torchrun signals all ranks at once, and rank 0 needs the others until its next checkpoint.
             for signal_number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
                 handle_signal(signal_number, lambda *_: None)
             with _open_downloads() as downloads:
-                serve_rank_zero(group, launch, settings, Path.cwd(), downloads)
+                serve_rank_zero(ranks, launch, settings, Path.cwd(), downloads)
             return
     except FedbucketError as error:
         fields = {"outcome": "failed"}
@@ -67,9 +67,9 @@ def _run_rank(launch: Launch) -> None:
         raise SystemExit(1) from None
     has_sigterm = watch_for_shutdown()
     try:
-        _answer_rounds(is_shutting_down=lambda: has_sigterm() or group.is_broken, ranks=group)
+        _answer_rounds(is_shutting_down=lambda: has_sigterm() or ranks.is_broken, ranks=ranks)
     finally:
-        group.dismiss()
+        ranks.dismiss()
 
 
 def _answer_rounds(is_shutting_down: Callable[[], bool], ranks: Ranks | None = None) -> None:
