@@ -56,7 +56,8 @@ def renamed_arguments(**current_names: str) -> Callable[[_Function], _Function]:
         @wraps(function)
         def call_with_current_names(*args: Any, **kwargs: Any) -> Any:
             for released, current in current_names.items():
-                # `dataclasses.replace` passes both names, and the released one then holds the new value.
+                # If both names are given, the released one wins. `dataclasses.replace(record, most=5)` needs this: it
+                # passes `most=5` to the constructor, along with the record's existing value of `max_rows`.
                 if released in kwargs:
                     kwargs[current] = kwargs.pop(released)
             return function(*args, **kwargs)

@@ -79,8 +79,8 @@ def events_of(charges: Iterable[Charge]) -> list[PrivacyEvent]:
     """Return the events that bound the cost of `charges`, in the accountant's terms.
 
     A federation's training rounds and evaluation rounds read disjoint rows, so only the costlier of the two groups
-    counts (see `totals`). Under an outdated hold-out rule, the rows may overlap. A study that was approved with such a
-    rule has no `held_out` charges, so all its rounds add up.
+    counts (see `totals`). The exception is a study that was approved with an outdated rule for choosing held-out rows,
+    under which the two groups may share rows. None of its charges is marked `held_out`, so all its rounds add up.
     """
     charges = list(charges)
     costs: dict[str, FederationCost] = {}

@@ -38,9 +38,8 @@ def _list_effect_rows(table: Table, effect: Effect) -> Iterator[tuple[Any, ...]]
 
     A numeric point goes into the table's column `value`, and a category or a date into `level`.
     """
-    points = [
-        (_format_point(table, effect.column, at), values) for at, values in zip(effect.at, effect.values, strict=True)
-    ]
+    formatted_points = [_format_point(table, effect.column, point) for point in effect.at]
+    points = list(zip(formatted_points, effect.values, strict=True))
     # `effect.otherwise` is the effect of an unlisted category, or of a missing number.
     if effect.otherwise and effect.kind == "category":
         points.append(("(any other)", effect.otherwise))

@@ -103,7 +103,8 @@ def gather_metrics(metrics: Mapping[str, Estimate | str], rows: Estimate) -> Eva
     If no metric has an estimate, the whole evaluation is withheld with the reason `TOO_FEW`.
     """
     estimates = {name: metric for name, metric in metrics.items() if isinstance(metric, Estimate)}
+    row_count = rows.within(minimum=0)
     if not estimates:
-        return Evaluation(row_count=rows.within(0), withheld=TOO_FEW)
+        return Evaluation(row_count=row_count, withheld=TOO_FEW)
     reasons = {name: metric for name, metric in metrics.items() if isinstance(metric, str)}
-    return Evaluation(rows=round(rows.value), row_count=rows.within(0), metrics=estimates, withheld_metrics=reasons)
+    return Evaluation(rows=round(rows.value), row_count=row_count, metrics=estimates, withheld_metrics=reasons)

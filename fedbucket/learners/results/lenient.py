@@ -21,10 +21,12 @@ def as_numbers(values: object) -> dict[str, float]:
 
 
 def as_mapping(value: object) -> Mapping[str, Any]:
+    """Return a mapping as it is, and an empty one for anything else."""
     return value if isinstance(value, Mapping) else {}
 
 
 def as_names(value: object) -> tuple[str, ...]:
+    """Return a list's items as strings. A single string, or anything but a sequence, gives no names."""
     if isinstance(value, Sequence) and not isinstance(value, str):
         return tuple(str(name) for name in value)
     return ()

@@ -27,11 +27,11 @@ class _CountsState(StateView):
 class CountsLearner(SumLearner):
     """Adds up the rows' weights. Without differential privacy, it also counts the persons, if a column names them."""
 
-    adds_up = True
+    adds_up = True  # a large table can be summed block by block
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        size = 1 if self.study.is_private else 2  # an exact sum also has the number of persons
+        size = 1 if self.study.is_private else 2  # a sum without noise also has the number of persons
         return (SumRound(FIT, size, share=1.0),)
 
     def initial_state(self) -> State:
@@ -51,8 +51,9 @@ class CountsLearner(SumLearner):
     def step(self, round_: int, state: State, total: Total | None) -> State:
         if total is None:
             return {}
-        persons = 0.0 if total.noise_sd else total.values[-1]  # only an exact study also counts persons
-        return {_COUNTED: np.array([total.values[0], total.noise_sd, persons])}
+        units = total.values[0]
+        persons = 0.0 if total.noise_sd else total.values[-1]  # only a sum without noise ends with the persons
+        return {_COUNTED: np.array([units, total.noise_sd, persons])}
 
 
 def read_count(state: State) -> Estimate:
@@ -80,7 +81,7 @@ def describe_counts(
         sites: each site's count; None for a site that did not answer.
         unit: "rows" or "persons".
         outcome: the column in which an eligible row needs a value, if there is one.
-        persons: for an exact study of rows, the number of persons at each site and at `ALL_SITES`.
+        persons: for a study of rows without noise, the number of persons at each site and at `ALL_SITES`.
     """
     is_noised = total.error > 0
     columns = ["site", unit]

@@ -22,7 +22,7 @@ from fedbucket.tables.rows.encoding import Floats
 _MAX_EDGES = 63
 _MIN_BINS = 4
 _RANGE_SHARE = 0.5  # the share of the budget for the range rounds
-# Without noise, a mean's clipping range is this many times as wide as the learned bins.
+# Without noise, a wide clipping range costs a mean no precision. It is then this many times the learned bins' range.
 _NOISELESS_WIDENING = 1000
 _MIN_RADIUS = 1e-100  # keeps the half-width of a clipping range above 0, because values are divided by it
 _BINS_FACTOR = 1.2  # number of bins = this factor × √(rows / noise)
@@ -32,8 +32,9 @@ _TAIL_LIMITS = (0.002, 0.1)  # limits on the share of the rows that lies beyond 
 class StatisticsLearner(HistogramLearner):
     """Counts rows in about ten equal bins of every numeric column.
 
-    With `table.method = 2`, the number of bins depends on the noise, and full bins are split. With `table.baseline`,
-    the study also measures means: a row adds each of its numeric values, clipped and scaled to −1…1.
+    With `table.method = 2`, the number of bins depends on the noise, and the fullest bins are split. With
+    `table.baseline` (a table of baseline characteristics), the study also measures means: a row adds each of its
+    numeric values, clipped and scaled to −1…1.
     """
 
     adds_up = True  # a large table can be summed block by block
@@ -191,7 +192,8 @@ class StatisticsLearner(HistogramLearner):
         if name not in learned:
             return agreed_edges(self._numeric[name])
         # At each end, leave about as many rows outside the bins as the noise of the last range round could hide.
-        noise_sd = math.sqrt(len(self._columns)) * self.study.noise_at(self._ranges.shares[-1])
+        row_norm = math.sqrt(len(self._columns))  # of a row that adds 1 to one count per column
+        noise_sd = row_norm * self.study.noise_at(self._ranges.shares[-1])
         tail_share = float(np.clip(noise_sd / learned[name].mass.sum(), *_TAIL_LIMITS))
         low, high = learned[name].quantiles(np.array([tail_share, 1 - tail_share])).tolist()
         return round_edges(self._numeric[name], low, high, bins)

@@ -222,18 +222,22 @@ class SumSite(Site[Predictor]):
         return [list_training_rows(site._sample_persons(share)) for site in sites]
 
     def _sample_persons(self, share: float) -> Split:
-        """Return a sample with person identifiers, from the study's person column or else from the site's."""
+        """Return a sample of the rows with their person identifiers.
+
+        Both the study's settings and the site's client.toml can name a person column. The study's takes precedence.
+        """
         rows = self.table_rows
         client = self.access.client
-        own_person = None if self.table.person else client.person
-        # Read the table again if `rows` may lack the identifiers. The sums do not always read the site's column.
-        # The study's person column is always stored in blocks, but is kept in memory only if the sums need it.
-        may_lack_persons = self.table.person is not None and not isinstance(rows, BlockRows)
-        if own_person is None and not may_lack_persons:
+        site_column = None if self.table.person else client.person
+        # `rows` was read for the sums, which do not always need a person column. Only blocks on disk are sure to have
+        # kept one, and only the study's. In the other cases, the table is read again.
+        may_lack_site_column = site_column is not None
+        may_lack_study_column = self.table.person is not None and not isinstance(rows, BlockRows)
+        if not may_lack_site_column and not may_lack_study_column:
             return rows.sample_share(share)
         key = self._find_holdout_key()
         with open_rows(
-            self.source, self.table, with_persons=True, holdout_key=key, own_person=own_person, scratch=client.scratch
+            self.source, self.table, with_persons=True, holdout_key=key, own_person=site_column, scratch=client.scratch
         ) as rows_with_persons:
             return rows_with_persons.sample_share(share)
 
@@ -261,6 +265,7 @@ class SumSite(Site[Predictor]):
         """Save a checkpoint if it is due, after each download of an image.
 
         An image's content decides whether its row is held out, so even splitting the rows can take many downloads.
+        The arguments, the image's cache key and bytes, are for the subclass that embeds images.
         """
         self._save_if_due()
 

@@ -115,15 +115,16 @@ def _describe_local_training(settings: FederationSettings) -> str:
             "In each round, every site took one gradient step on a secret Poisson sample of its training examples, "
             f"with a sampling probability of {format_compact(probability)} and {rate}."
         )
+    is_per_example = settings.guarantee is not None and settings.guarantee.unit == "example"
+    if is_per_example and probability is None and train.local_epochs == 1:
+        return f"In each round, every site took one gradient step on all its training examples, with {rate}."
+
     if probability is not None:
         batches = f"Poisson batches with a sampling probability of {format_compact(probability)}"
     elif train.batch_size is None:
         batches = "full batches"
     else:
         batches = f"batches of {train.batch_size}"
-    is_per_example = settings.guarantee is not None and settings.guarantee.unit == "example"
-    if is_per_example and probability is None and train.local_epochs == 1:
-        return f"In each round, every site took one gradient step on all its training examples, with {rate}."
     return (
         f"The settings of local training were {count(train.local_epochs, 'epoch')} per round, {batches}, the optimizer "
         f"{train.optimizer} and {rate}."

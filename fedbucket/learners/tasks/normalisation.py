@@ -42,17 +42,17 @@ def count_treatments(tensors: Collection[str], keeps_statistics: bool) -> dict[s
 def read_treatments(store: Store, settings: FederationSettings, round_: int) -> dict[str, int]:
     """Return `count_treatments` of a global model. The result is empty if the bucket no longer has the models."""
     try:
-        last = open_model(store, settings.name, round_)
-        variances = [tensor for tensor in last.layout.floating if tensor.name.endswith(_VARIANCE)]
+        model = open_model(store, settings.name, round_)
+        variances = [tensor for tensor in model.layout.floating if tensor.name.endswith(_VARIANCE)]
         keeps_statistics = settings.uses_dp and bool(variances)
         # Check on the first layer that the statistics are unchanged: a NumPy task may train tensors of this name.
         if keeps_statistics:
-            first = open_model(store, settings.name, 0)
+            initial_model = open_model(store, settings.name, 0)
             pieces = [Piece(variances[0].name, start=0, count=variances[0].count)]
-            keeps_statistics = np.allclose(read_all(first, pieces), read_all(last, pieces))
+            keeps_statistics = np.allclose(read_all(initial_model, pieces), read_all(model, pieces))
     except NotFound:
         return {}
-    return count_treatments(last.layout.tensors, keeps_statistics)
+    return count_treatments(model.layout.tensors, keeps_statistics)
 
 
 def describe_treatments(counts: Mapping[str, int]) -> str:

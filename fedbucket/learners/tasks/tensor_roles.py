@@ -30,9 +30,10 @@ def list_statistics(names: Collection[str]) -> set[str]:
     """Return the names of running statistics, such as those of batch normalisation."""
     statistics = {name for name in names if _STATISTIC.search(name)}
     for name in names:
-        mean = _PLAIN_VARIANCE.sub(r"\1mean\2", name)  # "norm/var" gives "norm/mean"; other names stay the same
-        if mean != name and mean in names:
-            statistics |= {name, mean}
+        mean_name = _PLAIN_VARIANCE.sub(r"\1mean\2", name)  # "norm/var" gives "norm/mean"; other names stay the same
+        is_variance = mean_name != name
+        if is_variance and mean_name in names:
+            statistics |= {name, mean_name}
     return statistics
 
 
@@ -45,7 +46,7 @@ def list_declared_untrained(settings: FederationSettings, names: Collection[str]
     """Return the names that `train.untrained` matches; raises SettingsError for a pattern that matches none."""
     untrained = set()
     for pattern in settings.train.untrained:
-        if pattern in names:
+        if pattern in names:  # an exact name, even if it has wildcard characters such as brackets
             matches = {pattern}
         else:
             matches = {name for name in names if fnmatchcase(name, pattern)}

@@ -97,9 +97,9 @@ class TreesLearner(SumLearner):
         # The sum has a loss summary of the training rows, one of the held-out rows, and then the histograms.
         # Each summary has `LOSSES` elements.
         total = np.zeros(planned.size)
-        histograms = total[2 * LOSSES :]  # a view, which the next line fills
-        total[:LOSSES] = sums.sum_histograms(split.training, histograms)
-        total[LOSSES : 2 * LOSSES] = sums.sum_losses(split.held_out)
+        training_losses, held_out_losses, histograms = np.split(total, [LOSSES, 2 * LOSSES])  # views of `total`
+        training_losses[:] = sums.sum_histograms(split.training, histograms)  # also fills `histograms`
+        held_out_losses[:] = sums.sum_losses(split.held_out)
         return self.finish_sum(round_, total)
 
     def finish_sum(self, round_: int, total: Floats) -> Floats:
@@ -162,6 +162,7 @@ class TreesLearner(SumLearner):
         return {**bins, "model.intercept": self._choose_intercept(class_counts)}
 
     def _choose_intercept(self, class_counts: Floats) -> Floats:
+        """Return the scores before the first tree: the classes' logits, or 0 for a standardised numeric target."""
         if not len(class_counts):
             return np.zeros(1)
         logits = np.log(np.maximum(class_counts, 0) + 0.5)  # half a row keeps the logit of an empty class finite

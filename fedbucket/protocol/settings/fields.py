@@ -22,6 +22,7 @@ _SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def _parse_duration(value: Any) -> Any:
+    """Convert a text such as "30m" to seconds, and leave other types to pydantic."""
     if not isinstance(value, str):
         return value
     match = re.fullmatch(r"(\d+)\s*([smhd])", value)
@@ -32,6 +33,7 @@ def _parse_duration(value: Any) -> Any:
 
 
 def _require_pattern(pattern: str, expectation: str) -> AfterValidator:
+    """Return a validator for visible text that matches `pattern`. Its error is "expected <expectation>"."""
     expected = re.compile(pattern, re.ASCII)  # compiled once: a round of 100 masked clients checks 40,000 strings
 
     def check(value: str) -> str:

@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 from fedbucket.aliases import renamed_arguments
 from fedbucket.protocol.errors import StoreError
 
-PART = 8 * 2**20  # bytes: above S3's minimum part size of 5 MiB, and a multiple of GCS's 256 KiB
+PART = 8 * 2**20  # bytes per part: above S3's minimum part size of 5 MiB, and a multiple of GCS's 256 KiB
 _READ_BYTES = 2**18  # bytes per read, so that urllib3's intermediate copy fits the L2 cache
 
 
@@ -31,7 +31,7 @@ class Parts:
     """Splits a stream into parts. It holds back the last one, so that an incomplete stream creates no object.
 
     Args:
-        size: the announced size in bytes.
+        size: the announced size of the whole stream, in bytes.
         send: receives each part but the last. Without it, everything is buffered.
     """
 

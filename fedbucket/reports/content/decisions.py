@@ -26,8 +26,8 @@ def list_exceptions(decisions: Sequence[Standing], missing: Sequence[str] = ()) 
     """
     groups: dict[str, list[str]] = {}
     for standing in decisions:
-        # `rounds` is set if the client has approved only a limited number of rounds.
-        if standing.state != "approved" or standing.rounds is not None:
+        has_round_limit = standing.rounds is not None
+        if standing.state != "approved" or has_round_limit:
             groups.setdefault(describe_standing(standing), []).append(standing.client)
         elif standing.client in missing:
             groups.setdefault("left or stayed away", []).append(standing.client)

@@ -14,6 +14,7 @@ _LONGEST_LABEL = 16  # characters
 _MIN_WIDTH = 230  # px: the plot's width on a phone
 _LINE_HEIGHT = 14  # px, between staggered labels
 _KEY_STEPS = 4  # swatches on each side of zero
+_SWATCH_WIDTH = 4  # percent of the plot's width
 
 
 def draw_heat_map(plot: HeatMap) -> Chart:
@@ -28,10 +29,11 @@ def draw_heat_map(plot: HeatMap) -> Chart:
     for row_index, (row, label, values) in enumerate(zip(plot.rows, labels, plot.values, strict=True)):
         y = height - row_height * (row_index + 1)
         parts.append(text(label, x=-8, y=y + row_height / 2 + TEXT_DROP, class_="tick end"))
-        for index, (column, value) in enumerate(zip(plot.columns, values, strict=True)):
+        for column_index, (column, value) in enumerate(zip(plot.columns, values, strict=True)):
             tooltip = f"{row}, {column}: {_format_signed(value)}"
             cells.append((value, tooltip))
-            box = {"x": f"{index * cell_width:.2f}%", "y": y, "width": f"{cell_width:.2f}%", "height": row_height}
+            x = column_index * cell_width
+            box = {"x": f"{x:.2f}%", "y": y, "width": f"{cell_width:.2f}%", "height": row_height}
             parts.append(_draw_cell(value / plot.limit, tag("title", tooltip), **box))
 
     # Below the cells come the columns' labels, the axis's title and the key. Distances are in px.
@@ -73,8 +75,11 @@ def _draw_key(limit: float, top: int) -> list[Markup]:
     """Return a centred row of swatches from −`limit` to `limit`, with a label at each end."""
     swatches = []
     for step in range(-_KEY_STEPS, _KEY_STEPS + 1):
-        left_percent = 48 + 4 * step  # each swatch is 4 % wide, and the swatch of zero is centred at 50 %
-        swatches.append(_draw_cell(step / _KEY_STEPS, x=f"{left_percent}%", y=top, width="4%", height=10))
+        centre_percent = 50 + _SWATCH_WIDTH * step
+        left_percent = centre_percent - _SWATCH_WIDTH // 2
+        swatches.append(
+            _draw_cell(step / _KEY_STEPS, x=f"{left_percent}%", y=top, width=f"{_SWATCH_WIDTH}%", height=10)
+        )
     baseline = top + 9  # 1 px above the swatches' lower edge
     low_label = text(_format_signed(-limit), x="30%", y=baseline, class_="tick end")
     high_label = text(_format_signed(limit), x="70%", y=baseline, class_="tick")

@@ -28,7 +28,11 @@ def client_settings(mechanism: Mechanism, client: str) -> ClientSettings:
 
 
 def make_audited_client(mechanism: Mechanism, client: str, parent: Store, learn: Learn, normals: NoiseSource) -> Client:
-    """Return a client with a new privacy ledger, whose updates go to the bucket `parent`."""
+    """Return a client with a new privacy ledger, whose updates go to the bucket `parent`.
+
+    Args:
+        normals: draws standard normal values for the privacy noise.
+    """
     state = MemoryStore(clock=lambda: 0.0)
     settings = client_settings(mechanism, client)
     Ledger(state, settings.dataset).open(mechanism.privacy.unit, mechanism.privacy.adjacency, nonce=bytes(32))

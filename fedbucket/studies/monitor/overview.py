@@ -229,7 +229,7 @@ def _read_agreed_federation(
         warning = None
         # Only a running federation with DP will spend more of the budget.
         if study.state == "running" and settings is not None and settings.guarantee is not None:
-            require_same_unit(genesis, f"the study {name}", settings.guarantee)  # raises only if the units differ
+            require_same_unit(genesis, f"the study {name}", settings.guarantee)
             first_unpaid = max(paid_rounds, default=-1) + 1
             next_round = max(study.round or 0, first_unpaid)
             warning = describe_shortfall(client, settings, genesis, charges, next_round)
@@ -306,12 +306,13 @@ def _add_own_part(member: Member, store: Store, details: StudyDetails, balances:
     if details.settings is None:
         return study
     try:
-        approval = find_approval(member, name)
-        is_decided_and_active = approval is not None and study.state in {"waiting", "running"}
+        decision_record = find_approval(member, name)  # an approval or a refusal; None if nobody has decided
+        is_active = study.state in {"waiting", "running"}
         budget_warning = None
-        if is_decided_and_active and approval is not None and approval.rounds:
-            budget_warning = f"only {approval.rounds} rounds are reserved"
-        table = review_table(member, details.settings, with_query=is_decided_and_active)
+        if is_active and decision_record is not None and decision_record.rounds:
+            budget_warning = f"only {decision_record.rounds} rounds are reserved"
+        reports_table_changes = is_active and decision_record is not None
+        table = review_table(member, details.settings, with_query=reports_table_changes)
         used_table = table.approved or table.current
         return replace(
             study,
@@ -319,7 +320,7 @@ def _add_own_part(member: Member, store: Store, details: StudyDetails, balances:
             charged_rounds=sum(balance.charged_rounds.get(name, 0) for balance in balances),
             budget_warning=budget_warning,
             own_table=used_table.name if used_table else None,
-            table_warning=describe_changes(table, name) if is_decided_and_active else None,
+            table_warning=describe_changes(table, name) if reports_table_changes else None,
         )
     except FedbucketError as error:
         return StudyOverview(name, "unreadable", result=str(error))

@@ -12,7 +12,7 @@ from fedbucket.protocol.settings import FederationSettings
 
 @dataclass(frozen=True)
 class StudyRequest:
-    """The coordinator's options for a study, which change its draft or the earlier study.
+    """The coordinator's options for a new study. They change the draft or the earlier study on which it is based.
 
     Attributes:
         name: the study's name, without its consortium; None takes the draft's.
@@ -47,7 +47,11 @@ class StudyRequest:
         return any(path.startswith("secure_aggregation") for path in self.changes)
 
     def choose_table(self, base: Mapping[str, Any]) -> str | None:
-        """Return the name of the table that the study asks for, given its draft or the earlier study."""
+        """Return the name of the table that the study asks for, or None for each member's default table.
+
+        Args:
+            base: the settings of the draft or the earlier study.
+        """
         if self.table is not None:
             return self.table or None
         study = base.get("study")

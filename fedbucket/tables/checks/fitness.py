@@ -95,13 +95,13 @@ def assess(source: str | Path, table: Table, is_private: bool = False, *, holdou
 
     unagreed = [name for name in declared.columns if name not in table.read_columns]
     notes += [f"{column_heading(name)} has no effect: {name!r} is not an agreed column" for name in unagreed]
-    is_new = detection.declared.model_dump() != declared.model_dump()
-    proposed = detection.declared if is_new else None
+    is_changed = detection.declared.model_dump() != declared.model_dump()
+    proposed = detection.declared if is_changed else None
     return Fitness(checked, problems, notes, proposed)
 
 
 def _check_without_criteria(source: Source, table: Table, checked: Checked) -> Checked:
-    """Return the counts without inclusion criteria. `checked`, the counts with them, is reused where possible."""
+    """Repeat the check without inclusion criteria. Return `checked` if there are none, or if a column is missing."""
     if not table.include or checked.missing_columns:
         return checked
     return check(source, table.model_copy(update={"include": {}}))
@@ -183,6 +183,10 @@ def list_implausible(checked: Checked, table: Table, declared: FileFormat) -> It
 
 
 def _format_loss(name: str, loss: str) -> str:
+    """Add the column's name and its section of client.toml to a loss.
+
+    `loss` must end with the setting to declare, such as "…: declare `missing` codes", because the section follows it.
+    """
     return f"{name!r}: {loss} in {column_heading(name)}, or `accept = true` to use it as it is"
 
 
@@ -233,7 +237,8 @@ def _describe_lost_levels(checked: Checked, table: Table, name: str, column: Cat
         if name in table.include:  # a class that the criteria exclude is not lost
             included = table.include[name].one_of or ()
             empty_classes = [level for level in empty_classes if level in included]
-        could_be_a_class = max(strays.values()) >= min(_MIN_CLASS_ROWS, present / 10)
+        min_class_rows = min(_MIN_CLASS_ROWS, present / 10)
+        could_be_a_class = max(strays.values()) >= min_class_rows
         if empty_classes and could_be_a_class:
             return f"no row has the class {empty_classes[0]!r}, and rows with {examples} would be left out: {advice}"
         lost_rows = sum(strays.values())

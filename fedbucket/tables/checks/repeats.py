@@ -145,17 +145,17 @@ def _find_identifiers(
     return repeats
 
 
-def _count_repeats(source: Source, names: Sequence[str], unit: str | None) -> list[Repeat]:
+def _count_repeats(source: Source, names: Sequence[str], unit_column: str | None) -> list[Repeat]:
     """Return those columns of identifiers that repeat anywhere in a large table."""
     if not names:
         return []
     tallies = {name: Tally(source) for name in names}
-    columns = [*names, unit] if unit else names
+    columns = [*names, unit_column] if unit_column else names
     (missing_hash,) = hash_texts([""])  # `_list_keys` returns "" for a missing cell
     for block in read_raw(source, columns):
         units = None
-        if unit:
-            units = hash_texts(_list_keys(block.columns[unit], source))
+        if unit_column:
+            units = hash_texts(_list_keys(block.columns[unit_column], source))
         for name, tally in tallies.items():
             hashes = hash_texts(_list_keys(block.columns[name], source))
             if units is None:
@@ -168,7 +168,7 @@ def _count_repeats(source: Source, names: Sequence[str], unit: str | None) -> li
 
     repeats = []
     for name, tally in tallies.items():
-        identifiers = _drop_units(tally, source) if unit else tally
+        identifiers = _drop_units(tally, source) if unit_column else tally
         groups = identifiers.summarise()
         # `largest` is the count of the most frequent value.
         if groups.largest > 1 and groups.distinct > 2:  # a column with two values is a flag, not an identifier
@@ -190,22 +190,23 @@ def _has_identifier_name(column: str) -> bool:
 
 
 def _read_candidates(
-    source: Source, first: RawBlock, names: Sequence[str], unit: str | None, reads_all_rows: bool
+    source: Source, first_block: RawBlock, names: Sequence[str], unit_column: str | None, reads_all_rows: bool
 ) -> dict[str, list[str]]:
-    """Read the column `unit`, and the columns whose `first` block could hold identifiers. Missing cells become "".
+    """Read `unit_column`, and the columns whose first block could hold identifiers. Missing cells become "".
 
     Without `reads_all_rows`, reading stops after a third of `limits.SAMPLE_VALUES` cells.
     """
-    candidates = [name for name in names if _may_identify(name, _list_keys(first.columns[name], source))]
+    candidates = [name for name in names if _may_identify(name, _list_keys(first_block.columns[name], source))]
     if not candidates:
         return {}
     columns: dict[str, list[str]] = {name: [] for name in candidates}
-    if unit:
-        columns[unit] = []
+    if unit_column:
+        columns[unit_column] = []
     for block in read_raw(source, list(columns)):
         for name, cells in columns.items():
             cells += _list_keys(block.columns[name], source)
-        if not reads_all_rows and sum(map(len, columns.values())) > limits.SAMPLE_VALUES // 3:
+        cells_read = sum(map(len, columns.values()))
+        if not reads_all_rows and cells_read > limits.SAMPLE_VALUES // 3:
             break
     return columns
 
@@ -241,8 +242,9 @@ def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attr
     """
     if names_person(name) and len(counts) > 2:  # a column with two values is a flag
         return True
-    # A plain category has few values, k, and on average each occurs more than k times: total / k > k.
-    is_plain_category = len(counts) < _MANY_VALUES and len(counts) ** 2 < counts.total()
+    # A plain category has few values, and many cells for each: for example, 5 values in more than 5² cells.
+    num_values = len(counts)
+    is_plain_category = num_values < _MANY_VALUES and num_values**2 < counts.total()
     if is_plain_category:
         return False
     if _has_identifier_name(name):

@@ -67,7 +67,8 @@ def build_basis(terms: list[Term], state: State, cosines: Waves) -> Floats:
         if isinstance(term.column, Category):
             # Round, so that floating-point differences between machines cannot reorder equally frequent levels.
             frequent_levels = np.argsort(-shares.round(9), kind="stable")[:WIDTH]
-            matrix = (np.arange(term.size)[:, None] == frequent_levels).astype(np.float64)  # their indicators
+            indicators = np.arange(term.size)[:, None] == frequent_levels  # shape (nodes, frequent levels)
+            matrix = indicators.astype(np.float64)
         else:
             present_share = max(shares[:KNOTS].sum(), 1e-12)  # above 0 even if every value is missing
             shares = shares[:KNOTS] / present_share  # drop the node for missing values, and renormalise

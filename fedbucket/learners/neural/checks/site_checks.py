@@ -35,11 +35,11 @@ def check_site(
         examples: all training examples; None if the task has its own train().
     """
     if examples is not None:
-        # This detects state that one example leaves for the next. It must run first: a real row could set such state
-        # once and for all, and the check would then see no change.
+        # This detects a task that carries state from one example to the next. It must run first: another check could
+        # initialise such state permanently with a real row, and this check would then see no change.
         check_order(task, examples, settings, client.device)
 
-    module = task.model(0)
+    module = task.model(0)  # with seed 0
     shapes = {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}
     base_digest = _digest_base(module)  # computed now, because a forward pass could change the model's tensors
     notes = []

@@ -64,7 +64,8 @@ def build_plain_base(task: Task) -> Any:
             base.set_submodule(name, layer.get_base_layer())
         elif isinstance(layer, AuxiliaryTrainingWrapper):
             base.set_submodule(name, layer.original_module)
-    if not adapted.is_wrapped and hasattr(base, "delete_adapter"):  # otherwise transformers would save only an adapter
+    # An adapter that was added in place is still registered with the base. Transformers would save only that adapter.
+    if not adapted.is_wrapped and hasattr(base, "delete_adapter"):
         for name in list(base.peft_config):
             base.delete_adapter(name)
     vars(base).pop("peft_config", None)

@@ -201,11 +201,11 @@ def _check_task(
     return report, [*preflight.describe(), verdict]
 
 
-def _write_declaration(client: Path, declared: FileFormat, table: str) -> None:
+def _write_declaration(path: Path, declared: FileFormat, table: str) -> None:
     """Write a table's file format into a client.toml as its `[file]` section, and print that section."""
-    text = update_declaration(client.read_bytes().decode("utf-8-sig"), declared, table)
-    with replacing(client.resolve()) as draft:
+    text = update_declaration(path.read_bytes().decode("utf-8-sig"), declared, table)
+    with replacing(path.resolve()) as draft:
         draft.write_bytes(text.encode())
-        shutil.copymode(client, draft)
+        shutil.copymode(path, draft)
     section = place_headings(format_declaration(declared), table)
-    click.echo(escape_invisible(f"updated {client}:\n\n{section}"), err=True)
+    click.echo(escape_invisible(f"updated {path}:\n\n{section}"), err=True)
