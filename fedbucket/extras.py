@@ -7,6 +7,7 @@ from importlib.util import find_spec
 from fedbucket.protocol.errors import FedbucketError
 
 OUT_OF_MEMORY = "the data or the model do not fit in memory: use fewer rows or columns, or a machine with more memory"
+# Groups of libraries that several extras share.
 _SECURE = ("cryptography",)
 _CLIENT = ("torch", "scipy", "dp_accounting")
 _REPORT = ("jinja2",)

@@ -21,10 +21,11 @@ def count_local_rows(federation: FederationFolder, run: RunFolder, round_: int) 
     The result is empty unless all clients use the built-in table task.
     """
     settings = federation.settings
-    counts = Counter[str]()
     tasks = {consent.require_agreement(client, settings.name).task for client in federation.clients.values()}
     if settings.table is None or settings.uses_sums or tasks != {"table"}:
         return {}
+
+    counts = Counter[str]()
     for client in federation.clients.values():
         source = client_source(federation.client_folder, client, lease_downloads(run, client))
         split = read_split(source, settings.table)

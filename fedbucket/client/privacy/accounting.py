@@ -119,7 +119,7 @@ def epsilon_of_repeated(
         is_coarse: whether a coarser discretisation is enough, which is faster and rounds up further.
     """
     require_inside_unit_interval("delta", delta)
-    mus = [0.0]
+    mus: list[float] = []
     step_counts = Counter[tuple[float, float]]()  # by sampling probability and noise multiplier
     for event, times in repeated:
         if isinstance(event, GaussianRelease):
@@ -129,7 +129,7 @@ def epsilon_of_repeated(
             mus += [math.sqrt(event.steps) / event.noise_multiplier] * times
         else:
             step_counts[event.sampling_probability, event.noise_multiplier] += event.steps * times
-    mu = math.hypot(*mus)  # √Σμ² composes the Gaussian releases
+    mu = math.hypot(*mus)  # √Σμ² composes the Gaussian releases, and is 0 if there are none
     if not step_counts:
         return gaussian_epsilon(mu, delta) if mu else 0.0
 

@@ -57,9 +57,9 @@ def clip_l2(difference: Mapping[str, NDArray[Any]], clip_norm: float) -> Clipped
 
 def _sum_relative_squares(array: NDArray[np.float64], peak: float) -> float:
     """Return the sum of (array / peak)². The division prevents overflow, and only negligible squares underflow."""
-    if peak:
-        return float(np.square(array / peak).sum())
-    return 0.0
+    if peak == 0:
+        return 0.0
+    return float(np.square(array / peak).sum())
 
 
 def _largest_magnitude(arrays: Mapping[str, NDArray[np.float64]]) -> float:

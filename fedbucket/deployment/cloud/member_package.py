@@ -27,21 +27,21 @@ _EARLIER_ENCODER_REQUIREMENTS = "pillow>=10.1\ntransformers>=5,<6\n"  # in roots
 @contextmanager
 def undoing_on_error(folder: Path) -> Iterator[None]:
     """Restore a root's tasks and requirements if the block fails, so that a rejected task cannot block later joins."""
-    tasks = set(folder.glob("tasks/*"))
+    original_tasks = set(folder.glob("tasks/*"))
     requirements = folder / "requirements.txt"
-    content = requirements.read_bytes() if requirements.exists() else None
+    original_requirements = requirements.read_bytes() if requirements.exists() else None
     try:
         yield
     except BaseException:
-        for added in set(folder.glob("tasks/*")) - tasks:
+        for added in set(folder.glob("tasks/*")) - original_tasks:
             if added.is_dir():
                 shutil.rmtree(added)
             else:
                 added.unlink()
-        if content is None:
+        if original_requirements is None:
             requirements.unlink(missing_ok=True)
         else:
-            requirements.write_bytes(content)
+            requirements.write_bytes(original_requirements)
         raise
 
 

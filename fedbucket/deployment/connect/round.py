@@ -40,9 +40,10 @@ class Round(GlobalModel):
         Example:
             accuracy = evaluate(round.load_into(model))
         """
+        is_built_module = hasattr(module, "named_modules")  # rather than a function that builds a module
         # `train` chooses how to compute per-example gradients by trial runs on a copy of the module. The parent must
         # not control the weights in those runs, so make the copy before the parent's weights are loaded.
-        if self.connection.settings.protects_examples and hasattr(module, "named_modules"):  # not a builder function
+        if self.connection.settings.protects_examples and is_built_module:
             self.connection.trainer.copy_initial_module(module)
         self.connection.trainer.has_exposed_weights = True
         return super().load_into(module)

@@ -68,7 +68,7 @@ def require_model_without_base(task: Task, module: Module, model: bytes) -> None
         model: a weight file.
     """
     if list_frozen(module).keys().isdisjoint(layout.layout_of(model).tensors):
-        return
+        return  # the file holds no frozen weight
     arrays = layout.load(model)
     base = {name: tensor for name, tensor in base_of(task, module, other_seed=1).items() if name in arrays}
     replaced_names = [name for name, tensor in base.items() if not has_values(tensor, arrays[name])]

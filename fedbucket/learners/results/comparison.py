@@ -62,7 +62,8 @@ class ClientResult:
 def metric_order(names: Iterable[str]) -> list[str]:
     """Return the metric names in display order: `_LEADING_METRICS` first, then the others alphabetically."""
     ranks = {name: rank for rank, name in enumerate(_LEADING_METRICS)}
-    return sorted(names, key=lambda name: (ranks.get(name, len(ranks)), name))
+    rank_of_others = len(ranks)
+    return sorted(names, key=lambda name: (ranks.get(name, rank_of_others), name))
 
 
 def results_of(models: Mapping[str, Any], gains: Mapping[str, Any]) -> dict[str, MetricComparison]:

@@ -36,7 +36,7 @@ class WeightedState(RegressionState):
     whitening = TensorField("fit.whitening")  # (terms, terms)
     weights = TensorField("fit.weights")  # (parameters,): the whitened coefficients, then one per time interval
     cap = Scalar("fit.cap")  # bounds the trace of one row's information
-    information = TensorField("fit.information")
+    information = TensorField("fit.information")  # see `RoundShares.information`
     verdict = Scalar("fit.verdict")  # a `FitStatus`: whether the information is precise enough for intervals
     late_rounds = Scalar("fit.late", 0)
     late_noise_variance = Scalar("fit.late", 1)  # summed over the late rounds
@@ -63,6 +63,15 @@ class RoundShares(NamedTuple):
         matrix_size = packed_size(parameters)
         full = (parameters, matrix_size, matrix_size, 2)  # in the order of the fields; the dispersion has two sums
         return [size if share else 0 for size, share in zip(full, self, strict=True)]
+
+
+class _RowFit(NamedTuple):
+    """The model's fit to each of n rows. The two upper limits hold whatever the row's response is."""
+
+    residuals: Floats  # shape (n, intervals), or (n, 1) for a GLM
+    variances: Floats  # the same shape as `residuals`
+    max_variances: Floats  # shape (n,): the upper limit of the sum of a row's variances
+    bounds: Floats  # shape (n,): the upper limit of the norm of a row's score
 
 
 @dataclass(frozen=True)
@@ -115,9 +124,12 @@ class PrivateSums(BoundedResponses):
         elif table.exposure is not None:
             with np.errstate(over="ignore"):
                 exposure = self.design.values_of(table.exposure, rows.values) / self.exposure_unit(state)
-        totals = [rows.weights @ values for values in (np.ones(len(rows)), response, np.minimum(exposure, 1))]
+        total_rows = rows.weights @ np.ones(len(rows))
+        total_response = rows.weights @ response
+        total_exposure = rows.weights @ np.minimum(exposure, 1)
+        totals = np.array([total_rows, total_response, total_exposure])
         gram = pack_symmetric(matrix.T @ (rows.weights[:, None] * matrix))
-        return np.concatenate([np.sqrt(GRAM_SHARE) * gram, np.sqrt(TOTAL_SHARE) * np.array(totals)])
+        return np.concatenate([np.sqrt(GRAM_SHARE) * gram, np.sqrt(TOTAL_SHARE) * totals])
 
     def sum_fit(self, parts: RoundShares, state: State, rows: Columns) -> Floats:
         """Return the sums that `RoundShares` lists, concatenated. Each is scaled by the square root of its share."""
@@ -136,7 +148,6 @@ class PrivateSums(BoundedResponses):
             evaluated = self._evaluate_hazards(rows, linear_predictors, coefficients[terms:], floored_norms)
         else:
             evaluated = self._evaluate_glm(rows, linear_predictors, floored_norms)
-        # The residuals and variances have the shape (n, intervals), or (n, 1) for a GLM.
         residuals, variances, max_variances, bounds = evaluated
 
         cap = float(np.clip(fit.cap, *CAPS))
@@ -171,22 +182,18 @@ class PrivateSums(BoundedResponses):
         low, high = self.response_range
         return np.maximum(mean - low, high - mean)
 
-    def _evaluate_glm(self, rows: Columns, linear: Floats, norms: Floats) -> tuple[Floats, ...]:
-        """Return the residuals and variances, shape (n, 1), and bounds on each row's variance and score, shape (n,).
-
-        The bounds hold whatever the row's response is.
-        """
+    def _evaluate_glm(self, rows: Columns, linear: Floats, norms: Floats) -> _RowFit:
+        """Return a GLM's fit to each row, from the rows' linear predictors and norms."""
         family = self.design.table.family
         assert family is not None
         mean = families.mean_of(family, linear + families.offset_of(self.design, rows.values))
         residuals = self.response(rows) - mean
         variances = families.variance_of(family, mean)
-        return residuals[:, None], variances[:, None], variances, norms * self.largest_residual(mean)
+        bounds = norms * self.largest_residual(mean)
+        return _RowFit(residuals[:, None], variances[:, None], max_variances=variances, bounds=bounds)
 
-    def _evaluate_hazards(
-        self, rows: Columns, linear: Floats, piece_coefficients: Floats, norms: Floats
-    ) -> tuple[Floats, ...]:
-        """Return the arrays of `_evaluate_glm`, with one column per interval. Time is in units of the whole grid.
+    def _evaluate_hazards(self, rows: Columns, linear: Floats, piece_coefficients: Floats, norms: Floats) -> _RowFit:
+        """Return a survival model's fit to each row and interval. Time is in units of the whole grid.
 
         A row's expected events in an interval are its hazard rate × its time at risk there. In a Poisson model, that is
         also the variance.
@@ -211,7 +218,7 @@ class PrivateSums(BoundedResponses):
         # most one event, so ‖events − expected‖² ≤ 1 + ‖full_hazards‖².
         piece_bounds = PIECE_SCALE * np.hypot(1, _norms(full_hazards))
         bounds = np.hypot(term_bounds, piece_bounds)
-        return events - expected, expected, max_variances, bounds
+        return _RowFit(residuals=events - expected, variances=expected, max_variances=max_variances, bounds=bounds)
 
     def _outer_sum(self, inputs: Floats, weights: Floats) -> Floats:
         """Return Σ over rows and intervals of weight·aaᵀ, where a is the row with its interval's indicator."""

@@ -85,18 +85,27 @@ def _list_candidates(sums: Floats, is_category: bool, outputs: int) -> Iterator[
     if not sums.size:
         return
     if is_category:
-        residuals, curvatures = _split_channels(sums, outputs)
-        means = residuals / (curvatures + _CATEGORY_RIDGE)  # shape (classes, nodes, levels)
-        # In each node, rank the classes by the loss that one leaf per level would remove.
-        class_merits = (residuals * means).sum(axis=2)
-        ranked_classes = np.argsort(-class_merits, axis=0, kind="stable")[:_CLASS_ORDERS]
-        for class_of_node in ranked_classes:  # each node's best class, then each node's second best, and so on
-            level_means = means[class_of_node, np.arange(len(class_of_node))]
-            order = np.argsort(level_means, axis=1, kind="stable")
-            ordered_sums = np.take_along_axis(sums, order[None], axis=2)
-            yield order, ordered_sums.cumsum(axis=2)
-        return
+        yield from _list_category_candidates(sums, outputs)
+    else:
+        yield from _list_numeric_candidates(sums)
 
+
+def _list_category_candidates(sums: Floats, outputs: int) -> Iterator[tuple[Indices, Floats]]:
+    """Yield the candidates of a category, whose levels are sorted by one class's mean residual at a time."""
+    residuals, curvatures = _split_channels(sums, outputs)
+    means = residuals / (curvatures + _CATEGORY_RIDGE)  # shape (classes, nodes, levels)
+    # In each node, rank the classes by the loss that one leaf per level would remove.
+    class_merits = (residuals * means).sum(axis=2)
+    ranked_classes = np.argsort(-class_merits, axis=0, kind="stable")[:_CLASS_ORDERS]
+    for class_of_node in ranked_classes:  # each node's best class, then each node's second best, and so on
+        level_means = means[class_of_node, np.arange(len(class_of_node))]
+        order = np.argsort(level_means, axis=1, kind="stable")
+        ordered_sums = np.take_along_axis(sums, order[None], axis=2)
+        yield order, ordered_sums.cumsum(axis=2)
+
+
+def _list_numeric_candidates(sums: Floats) -> Iterator[tuple[Indices, Floats]]:
+    """Yield the candidates of a numeric column, without the bins that are empty in every node."""
     used_bins = np.flatnonzero(sums[_ROWS].any(axis=0))
     order = np.broadcast_to(used_bins, (sums.shape[1], len(used_bins)))
     yield order, sums[:, :, used_bins].cumsum(axis=2)

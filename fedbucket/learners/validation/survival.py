@@ -80,7 +80,7 @@ class SurvivalSums(OutcomeSums):
         self._middles = (self._group_edges[1:] + self._group_edges[:-1]) / 2
         self._radii = np.maximum(np.diff(self._group_edges) / 2, 1e-12)  # above 0, as offsets are divided by them
         self._shape = (len(self._middles), 2 * self._intervals + 1)  # (risk groups, cells per group)
-        concordance_size = 0 if is_noised else 3
+        concordance_size = 0 if is_noised else 3  # the length of the result of `count_pairs`
         self.size = math.prod(self._shape) + len(self._middles) + concordance_size
 
     def measure(self, state: State, predictions: Floats, rows: Columns) -> Floats:
@@ -120,7 +120,7 @@ class SurvivalSums(OutcomeSums):
     def report(self, state: State, total: Total) -> Findings:
         """Return the observed and predicted risk, their ratio, the calibration and, without noise, the concordance."""
         part_ends = np.cumsum([math.prod(self._shape), len(self._middles)])
-        cells, offsets, pairs = np.split(total.values, part_ends)
+        cells, offsets, concordance_sums = np.split(total.values, part_ends)
         counts = (cells / _COUNTS_WEIGHT).reshape(self._shape)
         noise_sd = total.noise_sd / _COUNTS_WEIGHT
         group_offsets = self._radii * offsets / _RISKS_WEIGHT  # undo the scaling and the weight of `measure`
@@ -131,7 +131,12 @@ class SurvivalSums(OutcomeSums):
         offset = estimate_from_sd(float(group_offsets.sum()), offset_sd)
         variances = np.full(counts.shape, noise_sd**2)
         expected = estimate_ratio(
-            self._middles[:, None], np.ones(counts.shape), counts, variances, added=offset, sampled=True
+            above=self._middles[:, None],
+            below=np.ones(counts.shape),
+            counts=counts,
+            variances=variances,
+            added=offset,
+            sampled=True,
         )
         ratio, poolable = _compare_risks(observed, expected)
         figures: dict[str, Figure] = {
@@ -140,7 +145,8 @@ class SurvivalSums(OutcomeSums):
             "observed_over_expected": ratio,
         }
         if not self.is_noised:
-            concordant, comparable, variance = (pairs * [_PAIR_UNIT, _PAIR_UNIT, _VARIANCE_UNIT]).tolist()
+            units = [_PAIR_UNIT, _PAIR_UNIT, _VARIANCE_UNIT]
+            concordant, comparable, variance = (concordance_sums * units).tolist()
             events = float(counts[:, : self._intervals].sum())
             figures["concordance"] = _estimate_concordance(
                 concordant, comparable, variance, events, float(counts.sum())
@@ -189,7 +195,7 @@ class SurvivalSums(OutcomeSums):
         if not self.is_noised and reached < 0.5:
             last = np.flatnonzero(at_risk > 0.5)[-1]
             if events[last] > at_risk[last] - 0.5:  # the last rows at risk all had the event
-                return _risk_with_interval(risk=1.0, rows=float(events.sum()), noise_sd=0.0)
+                return _risk_with_interval(risk=1.0, rows=float(events.sum()), extra_sd=0.0)
             return _NOT_FOLLOWED
 
         survival = float(np.prod(1 - events / at_risk))
@@ -199,13 +205,11 @@ class SurvivalSums(OutcomeSums):
             cumulative = np.cumsum(greenwood_terms)
             # The derivatives of log(survival) = Σ log(survivors / at_risk) with respect to `events`, `censored` and
             # `reached`. One more row adds 1 / survivors − 1 / at_risk, the Greenwood term, for each interval that it
-            # survives. In its last interval, an event adds only −1 / at_risk, and a censored row adds half the term.
-            log_slopes = [
-                cumulative - 1 / survivors,
-                cumulative - censoring_discount * greenwood_terms,
-                cumulative[-1:],
-            ]
-            slopes = survival * np.concatenate(log_slopes)
+            # survives. `cumulative` also has the whole term of the row's last interval, so subtract the excess.
+            by_event = cumulative - 1 / survivors  # the row is at risk in that interval, but is not a survivor
+            by_censored = cumulative - censoring_discount * greenwood_terms  # the row counts for half of that interval
+            by_reached = cumulative[-1:]  # the row survives every interval
+            slopes = survival * np.concatenate([by_event, by_censored, by_reached])
             # A risk is reported only if the survivors clearly exceed the noise. Widen the error for that selection.
             selection_factor = find_selection_factor(float(survivors.min()) / noise_sd)
             noise_error = selection_factor * noise_sd * float(np.linalg.norm(slopes))
@@ -237,8 +241,8 @@ def _count_effective_rows(events: Floats, at_risk: Floats) -> float:
     return (event_count * observed_rows + _PRIOR_EVENTS * prior_rows) / (event_count + _PRIOR_EVENTS)
 
 
-def _risk_with_interval(risk: float, rows: float, noise_sd: float) -> _Risk | str:
-    """Return a risk with Wilson's interval for `rows` rows, each end widened by the noise."""
+def _risk_with_interval(risk: float, rows: float, extra_sd: float) -> _Risk | str:
+    """Return a risk with Wilson's interval for `rows` rows, widened by `extra_sd`: the error not due to sampling."""
     risk = min(max(risk, 0.0), 1.0)
     exact_events = estimate_from_sd(risk * rows, 0.0)
     exact_non_events = estimate_from_sd((1 - risk) * rows, 0.0)
@@ -246,10 +250,10 @@ def _risk_with_interval(risk: float, rows: float, noise_sd: float) -> _Risk | st
     if sampled is None:
         return TOO_FEW
     low, high = sampled.ends
-    below = math.hypot(low - risk, Z * noise_sd)
-    above = math.hypot(high - risk, Z * noise_sd)
+    below = math.hypot(low - risk, Z * extra_sd)
+    above = math.hypot(high - risk, Z * extra_sd)
     estimate = estimate_from_bounds(risk, max(risk - below, 0.0), min(risk + above, 1.0))
-    return _Risk(estimate, estimate_from_sd(risk * rows, noise_sd * rows), rows)
+    return _Risk(estimate, estimate_from_sd(risk * rows, extra_sd * rows), rows)
 
 
 def _unless_wide(estimate: Estimate, widest: float) -> Figure:
@@ -287,6 +291,8 @@ def _estimate_concordance(concordant: float, pairs: float, variance: float, even
     # Widen the interval like that of an AUC with events × non_events = pairs. `events` stops at the horizon, but the
     # pairs include later events. An event is in at most `rows` pairs, so there are at least pairs / rows events in all.
     all_events = max(events, pairs / rows)
-    # An event is also compared with later events, so a small number of non-events is no reason to widen the interval.
-    non_events = max(pairs / all_events, all_events)
+    implied_non_events = pairs / all_events
+    # An AUC is also uncertain if non-events are few. The concordance is not, because it compares events with later
+    # events too. So count at least as many non-events as events.
+    non_events = max(implied_non_events, all_events)
     return widen_auc(concordance, all_events, non_events)

@@ -39,7 +39,8 @@ _MAX_DEVIATIONS = 12.0  # in standard deviations: a bound on every draw of the n
 _MAX_SUM_BITS = 62  # excluding the sign
 _FALSE_ALARM_BITS = 40  # an honest sum is mistaken for a corrupt sum with probability 2⁻⁴⁰
 # A client multiplies its noise by a factor slightly above 1, to allow for rounding. The factor stays below this limit
-# as long as z√d ≤ 5·10⁶, for the noise multiplier z and d elements.
+# as long as z√d ≤ 5·10⁶, for the noise multiplier z and d elements. To cover that factor, the bounds on an honest
+# sum's norm are multiplied by this limit. Applying it to the whole bound, not only to the noise, is conservative.
 _MAX_NOISE_PADDING = 1.01
 _NOISELESS_EXPONENT = -32  # the finest step without DP is 2⁻³², at which sums up to 2³¹ fit into 64 bits
 # If the noise is not shared, the step is chosen so that the largest honest sum takes this many of a word's 64 bits. The
@@ -265,4 +266,5 @@ def masked_tensors(
         "commit": ("U8", (num_secrets, hashes_per_secret, HASH_BYTES)),
         "sealed": ("U8", (clients, SHARE_BYTES * num_secrets + SEAL_BYTES)),
     }
+    # These tensors describe only dtypes and shapes, so their offsets in a file are left at 0.
     return {name: Tensor(name, dtype, shape, begin=0, end=0) for name, (dtype, shape) in expected.items()}

@@ -155,6 +155,7 @@ def stripes(tensors: Sequence[Tensor], elements: int) -> Iterator[list[Piece]]:
 
 def _merge_into_runs(pieces: Iterable[Piece], layout: Layout) -> Iterator[tuple[str, int, int]]:
     """Merge adjacent pieces, and yield the dtype and the begin and end offsets of each run."""
+    # The current run, which is empty before the first piece.
     dtype = ""
     begin = 0
     end = 0

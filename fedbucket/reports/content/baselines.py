@@ -41,7 +41,7 @@ _NEAR_CONSTANT = Notice(
     "no-better-than-constant",
     "The model is not clearly better than the constant baseline, so it has learned little or nothing.",
 )
-_NOISE_REMEDY = "Train fewer weights, or tune {section}.learning_rate and privacy.clip_norm on public data."
+_NEAR_CONSTANT_REMEDY = "Train fewer weights, or tune {section}.learning_rate and privacy.clip_norm on public data."
 
 
 def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult:
@@ -109,7 +109,7 @@ def _warn_of_constant(summary: RunSummary) -> Notice:
     # Only the adaptive server optimizers, such as FedAdam, have the setting `tau`.
     has_adaptive_optimizer = "tau" in as_mapping(summary.settings.get("strategy"))
     section = "strategy" if has_adaptive_optimizer else "train"
-    return replace(_NEAR_CONSTANT, remedy=_NOISE_REMEDY.format(section=section))
+    return replace(_NEAR_CONSTANT, remedy=_NEAR_CONSTANT_REMEDY.format(section=section))
 
 
 def _leads_with_own_rows(run: RunFacts) -> bool:
@@ -242,10 +242,10 @@ def _describe_methods(run: RunFacts) -> Iterator[str]:
         evaluation_sets.append("each site's own held-out rows")
     if not evaluation_sets:
         return
-    outside = ""
+    privacy_caveat = ""
     if run.private:
-        outside = ", without noise and outside the privacy guarantee"
-    yield f"Models were also scored on {series(evaluation_sets)}{outside}."
+        privacy_caveat = ", without noise and outside the privacy guarantee"
+    yield f"Models were also scored on {series(evaluation_sets)}{privacy_caveat}."
 
     results = list(run.results.values())
     for client in run.by_client:

@@ -41,6 +41,7 @@ _TICK_LABELS_WIDTH = 48  # px left of the plot
 _END_LABELS_WIDTH = 132  # px right of the plot of one run
 _SMALLEST_RELATIVE_SPAN = 1e-4  # values that differ by less, relative to their size, are drawn as one value
 _SMALLEST_SPAN = 10 * SMALLEST  # the same limit as an absolute difference, for values near zero
+_PLACEHOLDER_SCORE = 0.999  # stands for a run's score when the width of its label is estimated
 _WHOLE_PERCENT_SPAN = 0.05  # an accuracy axis with a wider range is labelled in whole percent
 
 
@@ -183,15 +184,14 @@ def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
         label_class = f"label federated {colour}"
         parts.append(text(value, f" {captions[run]}", x="100%", dx=8, y=round(y + TEXT_DROP, 1), class_=label_class))
     description = ", ".join(f"{run} {metric(name, value)}{notes[run]}" for run, value in final_values.items())
-    # A placeholder value reserves the width of each label.
-    right = gutter_width([f"{metric(name, 0.999)} {captions[run]}" for run in runs])
+    right = gutter_width([f"{metric(name, _PLACEHOLDER_SCORE)} {captions[run]}" for run in runs])
     drawing = canvas(f"{name} by round", f"{description}.", height + _ROUND_AXIS_HEIGHT, parts)
     return Chart(drawing, left=_TICK_LABELS_WIDTH, right=right)
 
 
 def _choose_tick_format(name: str, scale: Scale) -> Write:
-    decimals = 0 if scale.high - scale.low > _WHOLE_PERCENT_SPAN else 1
     if name == "accuracy":
+        decimals = 0 if scale.high - scale.low > _WHOLE_PERCENT_SPAN else 1
         return lambda share: f"{100 * share:.{decimals}f} %"
     return format_compact
 
@@ -235,6 +235,7 @@ def _draw_intervals(result: MetricComparison, y_scale: Scale, height: int) -> li
         gain = result.gains.get(model)
         if gain is not None and gain.low is not None and gain.high is not None:
             ends = [result.values["federated"] + sign * end for end in (gain.low, gain.high)]
+            # Cut the bar off at the plot's edges.
             top = min(height, max(0, y_scale.down(max(ends), height)))
             bottom = min(height, max(0, y_scale.down(min(ends), height)))
             move = f"translate({_BAR_GAP * bar_number} 0)"

@@ -152,7 +152,10 @@ def _measure_columns(rows: Sequence[Sequence[str]]) -> list[int]:
 def _pad(row: Sequence[str], widths: Sequence[int]) -> Iterator[str]:
     for index, cell in enumerate(row):
         padding = " " * (widths[index] - _width(cell))
-        yield cell + padding if index == 0 else padding + cell
+        if index == 0:
+            yield cell + padding
+        else:
+            yield padding + cell
 
 
 def _is_reference_level(row: Row) -> bool:

@@ -82,8 +82,8 @@ def change_members(
         if problem:
             problems.append(problem)
     for client in sorted(set(ids)):
-        distinct_cards = {card.member for card in cards if card.member.id == client}
-        if len(distinct_cards) > 1:
+        distinct_entries = {card.member for card in cards if card.member.id == client}
+        if len(distinct_entries) > 1:
             problems.append(f"{client}: expected one card, got {ids.count(client)} that differ")
     problems += [f"--remove {client}: is not a member" for client in removed if client not in entries]
     problems += [f"--remove {client}: its card is given too" for client in removed if client in ids]
@@ -137,12 +137,11 @@ def _find_card_problem(current: Members, card: Card, replaced: Collection[str]) 
     """Return why a card is refused: it is for another consortium, or has an unconfirmed new key. Otherwise None."""
     client = card.member.id
     key = card.member.signing_key
-    if (card.consortium, card.id) != (current.consortium, current.id):
-        if card.consortium != current.consortium:
-            problem = f"its card is for another consortium, {card.consortium!r}"
-        else:
-            problem = "its card is for another consortium, of the same name"
-        return f"{client}: {problem}: send it this consortium's invitation"
+    remedy = "send it this consortium's invitation"
+    if card.consortium != current.consortium:
+        return f"{client}: its card is for another consortium, {card.consortium!r}: {remedy}"
+    if card.id != current.id:
+        return f"{client}: its card is for another consortium, of the same name: {remedy}"
     has_new_key = client in current.signing_keys and current.signing_keys[client] != key
     if has_new_key and client not in replaced:
         return (

@@ -4,7 +4,7 @@ MAX_COLUMNS = 20_000  # columns of a file, used or not
 MAX_CELL = 1_000  # characters; a longer cell counts as missing
 MAX_CONTENT = 20_000  # characters of a text that a pretrained encoder embeds; the rest is not read
 MAX_IMAGE = 64 * 2**20  # bytes of an image file; a larger one counts as missing
-MAX_ROW = 2**25  # characters of a row of text
+MAX_ROW = 2**25  # characters of a row in a text file
 MAX_TEXT = 2**36  # characters of a text file, after decompression
 MAX_WORKBOOK = 2**30  # bytes of a workbook, after decompression: a sheet is held in memory
 # Rows before the inclusion criteria. The privacy noise assumes that one row changes a sum by a norm of at most 1. To

@@ -24,8 +24,10 @@ _SQLITE_QUOTED = re.compile(f"{_COMMENT}|{_IN_SINGLE_QUOTES}|{_IN_BACKTICKS}|{_I
 _PARENTHESES = re.compile(r"\([^()]*\)")
 # `find_row_limit` first replaces strings and expressions in parentheses by "#", so TOP (10) is matched as TOP #.
 _ROW_LIMIT = re.compile(r"\b(limit|offset|top|fetch\s+(?:first|next))\b\s*(?:\d|#|rows?\b)", re.IGNORECASE)
+_SAMPLE_KEYWORD = r"\b(tablesample|using\s+sample)\b"
+_SAMPLE_SIZE = r"[\s\d.%(]*(?:percent[\s(]*)?"  # such as " 10% (" or " 10 PERCENT (", or only spaces
 # Matches a sampling clause, unless its method is BERNOULLI, which may follow the size: USING SAMPLE 10% (bernoulli).
-_SAMPLE = re.compile(r"\b(tablesample|using\s+sample)\b(?![\s\d.%(]*(?:percent[\s(]*)?bernoulli)", re.IGNORECASE)
+_SAMPLE = re.compile(f"{_SAMPLE_KEYWORD}(?!{_SAMPLE_SIZE}bernoulli)", re.IGNORECASE)
 
 
 @dataclass(frozen=True)

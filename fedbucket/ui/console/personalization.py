@@ -59,6 +59,7 @@ def locate_own_model(name: str) -> Path:
 
 
 def _require_table_model(name: str) -> None:
+    """Raise an error unless the study's model can be personalised, and the console can score rows with it."""
     settings = read_settings(current_party().open_study(name), name)
     personalization.require_personalizable(settings)
     reason = explain_no_scoring(settings)

@@ -35,7 +35,9 @@ def complete_study(content: dict[str, Any], examples: Mapping[str, Any], changed
     sites = section.get("site_effects")
     # Without differential privacy, a survival model gives each site its own baseline hazard.
     is_stratified = content["table"]["model"] == "survival" and is_exact(content)
-    has_other_roster = isinstance(sites, list) and bool(sites) and sorted(map(str, sites)) != sorted(examples)
+    has_other_roster = False
+    if isinstance(sites, list) and sites:
+        has_other_roster = sorted(map(str, sites)) != sorted(examples)
     if is_stratified and isinstance(sites, list) and "table.survival.site_effects" not in changed:
         # The setting was inherited from a private study. A model that is stratified by site needs no site effects.
         del section["site_effects"]

@@ -25,7 +25,9 @@ from fedbucket.tables.schema.column_options import match_leading_name, match_ter
 from fedbucket.tables.schema.levels import find_event
 
 _SINGLE_LEVEL_REASON = "has only one listed level, so there is nothing to compare it with"
-FIELDS = {name: name for name in (*Glm.model_fields, *Survival.model_fields) if name not in ("version", "ties")}
+_SETTINGS_WITHOUT_REQUEST_FIELD = ("version", "ties")
+_SECTION_SETTINGS = (*Glm.model_fields, *Survival.model_fields)
+FIELDS = {name: name for name in _SECTION_SETTINGS if name not in _SETTINGS_WITHOUT_REQUEST_FIELD}
 FIELDS |= {"reference": "references", "range": "bounds"}
 """Maps each setting of `[table]` to the request's field that sets it, so that errors can name that field."""
 
@@ -202,7 +204,7 @@ def _select_inputs(
         inputs = columns.keys() - outcomes
     if inputs and request.group:  # without inputs, the group only divides the survival curves
         inputs.add(request.group)
-    sources = {source_column(name, {*columns, *ignored}) for name in inputs}
+    sources = {source_column(name, {*columns, *ignored}) for name in inputs}  # the source of "log(age)" is "age"
     _require_inputs("inputs", sorted(sources), columns, ignored)
     inputs -= outcomes  # a request may list an outcome, which cannot be its own input
     single_level_inputs = {name for name in inputs if len(columns.get(name, {}).get("levels", ())) == 1}
@@ -251,6 +253,7 @@ def _split_pair(text: str, names: Collection[str]) -> list[str]:
 
 
 def _require_inputs(field: str, names: Sequence[str], columns: Collection[str], ignored: Mapping[str, str]) -> None:
+    """Raise RequestError for the request's `field` unless all `names` are among `columns`."""
     for name in names:
         if name not in columns:
             if name in ignored:

@@ -40,6 +40,7 @@ from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
 _INITIAL_CAP_FACTOR = 4.0  # the caps before any histogram, as a multiple of a typical unit's whitened contribution
+_MIN_ROWS_IN_SDS = 10  # the floor of the noised row count, in standard deviations of noise
 _TINY = 1e-9  # keeps a divisor, or the argument of a logarithm, above 0
 # Curvature that is added to steady the time intervals with few events, in events per standard deviation of noise.
 _PIECE_DAMPING = 8.0
@@ -50,9 +51,8 @@ _STEP_SIZE = 0.8
 _MIN_SIGNAL_SHARE = 0.3  # a score that is mostly noise still gives this share of its step
 _MIN_EIGENVALUE = 0.1  # limits how far one round stretches the whitening
 
-_SHRUNK_RIDGE = (
-    0.5  # the penalty of a fit that is too noisy for intervals, per parameter and standard deviation of noise
-)
+# The penalty of a fit that is too noisy for intervals, per parameter and standard deviation of noise.
+_SHRUNK_RIDGE = 0.5
 
 # A term's values up to this many standard deviations escape clipping without any squeeze. The limit is lower in a
 # linear model, whose outliers have large residuals too.
@@ -132,7 +132,7 @@ class ClippedNewton(CapChooser):
         responses = totals[1 : 1 + sums.pieces]
         exposures = totals[1 + sums.pieces :]
         # Noise can make the count tiny or negative. Raise it to a floor, because later steps divide by it.
-        rows = max(float(counted_rows), 10 * self.noise_sd, 1.0)
+        rows = max(float(counted_rows), _MIN_ROWS_IN_SDS * self.noise_sd, 1.0)
 
         # `variances` is the summed variance of each piece's responses, which is the information on its intercept.
         # A count of events is raised to half a standard deviation of its noise, so that its logarithm is finite.
@@ -166,14 +166,15 @@ class ClippedNewton(CapChooser):
         fit = ClippedState(state)
         rows = fit.scale.rows
         moments = self._unpack(state, total)
-        gain = min(1, 3 / (index + 2))  # 1, 1, 3/4, 3/5, …: later steps are shorter
+        decay = min(1, 3 / (index + 2))  # 1, 1, 3/4, 3/5, …: later steps are shorter
 
         # Compare the noise's largest eigenvalue, sd·√(2·parameters) in units of the cap, with the expected one, `rows`.
         relative_noise = fit.caps.information * total.noise_sd * np.sqrt(2 * self.sums.parameters) / rows
         # Shrink the measured information towards the expected identity. Then correct the whitening by the inverse
         # square root of the shrunk matrix.
-        weight = gain / (1 + relative_noise**2)
+        weight = decay / (1 + relative_noise**2)
         eigenvalues, eigenvectors = np.linalg.eigh(moments.information / rows)
+        # An eigenvalue below half of the shrunk noise is unreliable, and would stretch the whitening too far.
         floor = max(relative_noise * weight / 2, _MIN_EIGENVALUE)
         eigenvalues = np.maximum(1 + weight * (eigenvalues - 1), floor)
         correction = (eigenvectors / np.sqrt(eigenvalues)) @ eigenvectors.T
@@ -187,7 +188,7 @@ class ClippedNewton(CapChooser):
         squared_noise = (fit.caps.score * total.noise_sd) ** 2 * np.square(noise_transform).sum()
         squared_score = max(score @ score, 1e-300)  # the floor prevents a division by 0
         signal_share = max(_MIN_SIGNAL_SHARE, 1 - squared_noise / squared_score)
-        whitened_step = _STEP_SIZE * gain * signal_share * score / rows
+        whitened_step = _STEP_SIZE * decay * signal_share * score / rows
         point = fit.point + self._limit_step(fit, whitening, whitened_step)
         return {"fit.whitening": whitening, "fit.point": point, "fit.anchor": point}
 
@@ -260,12 +261,6 @@ class ClippedNewton(CapChooser):
         inverse = (eigenvectors / floored_eigenvalues) @ eigenvectors.T
         step = self._limit_step(fit, fit.whitening, inverse @ fit.late_score / rounds)
 
-        # The unwhitened information is Σ variance·x·xᵀ, and the intercepts' indicators in x add up to 1. So the sum of
-        # the intercepts' columns is Σ variance·x, the weighted sum of each term that `means` needs.
-        unwhitened_vectors = np.linalg.solve(fit.whitening, eigenvectors)  # shape (parameters, eigenvectors)
-        slopes = self.sums.slopes
-        term_sums = (unwhitened_vectors * floored_eigenvalues) @ unwhitened_vectors[slopes:].sum(axis=0)
-
         # If sites were absent, the totals were extrapolated by dividing them by the coverage. That divides the score's
         # variance by coverage², but the meat has been divided only once so far. Divide it a second time.
         meat = fit.late_meat / rounds / fit.tally.coverage
@@ -283,9 +278,24 @@ class ClippedNewton(CapChooser):
             # The noise was added to squeezed scores, in units of the cap.
             noise=(fit.caps.score * sd) ** 2 * unsqueeze @ unsqueeze.T,
             unseen=clipped_tail_covariance,
-            means=term_sums[:slopes] / term_sums[slopes:].sum(),
+            means=self._estimate_term_means(fit.whitening, floored_eigenvalues, eigenvectors),
             dispersion=float(max(np.trace(meat), 0) / floored_eigenvalues.sum()),
         )
+
+    def _estimate_term_means(self, whitening: Floats, eigenvalues: Floats, eigenvectors: Floats) -> Floats:
+        """Return each term's mean, weighted by the rows' variances, from the whitened information's decomposition.
+
+        The unwhitened information is Σ variance·x·xᵀ, where x holds a row's terms and the intercepts' indicators. Those
+        indicators add up to 1, so adding the intercepts' columns of that matrix gives Σ variance·x.
+        """
+        slopes = self.sums.slopes
+        # With V for the unwhitened vectors, that matrix is V·diag(eigenvalues)·Vᵀ. Adding its intercepts' columns is
+        # the same as replacing Vᵀ by the sum of the intercepts' rows of V.
+        unwhitened_vectors = np.linalg.solve(whitening, eigenvectors)  # shape (parameters, eigenvectors)
+        summed_intercept_rows = unwhitened_vectors[slopes:].sum(axis=0)
+        weighted_sums = (unwhitened_vectors * eigenvalues) @ summed_intercept_rows
+        total_variance = weighted_sums[slopes:].sum()
+        return np.asarray(weighted_sums[:slopes] / total_variance)
 
     def _read_outliers(self, state: State, total: Total, rows: float) -> dict[str, Floats]:
         """Return how far each term's outliers lie from its centre (`estimate_reach`), and the inputs' corrected scales.

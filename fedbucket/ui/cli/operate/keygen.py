@@ -1,4 +1,4 @@
-"""`fedbucket keygen`."""
+"""`fedbucket keygen`: generate a site's key pair for secure aggregation."""
 
 import os
 from pathlib import Path
