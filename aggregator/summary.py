@@ -1,7 +1,7 @@
 """Summarise a round, and decide whether the run ends with the model that it produced.
 
-`next_model` stores the summary before the model. It is computed from the round's cohort, whose members are the accepted
-updates, and carries the counters for early stopping and for consecutive void rounds on to the next round.
+`next_model` stores the summary before the model. The summary is computed from the round's cohort, whose members are the
+accepted updates. It carries the counters for early stopping and for consecutive void rounds on to the next round.
 """
 
 from math import fsum

@@ -14,6 +14,7 @@ from fedbucket.client.assignment import Assignment
 from fedbucket.client.attempts import attempting
 from fedbucket.client.checkpoints import Checkpoints
 from fedbucket.client.context import Client
+from fedbucket.client.ledger.chain import Chain
 from fedbucket.client.ledger.forecast import describe_shortfall
 from fedbucket.client.ledger.holdout_rules import note_disjoint_sets
 from fedbucket.client.ledger.ledger import Ledger
@@ -100,8 +101,9 @@ def compute_release(
         is_trainer = client.has_external_weights
     else:
         is_trainer = not client.has_external_weights
-    began_earlier = False  # whether an older version of fedbucket has already sent an update for this federation
-    # Only the setting `min_rows` depends on that: see `Assignment.began_earlier`.
+    # Older versions of fedbucket did not apply the minimum group size `min_rows` to subgroups. A study that such a
+    # version began to answer keeps that exemption.
+    began_earlier = False
     if settings.sends_exact_sums and client.settings.min_rows is not None:
         began_earlier = predates_without_dp_records(client.state, client.settings.dataset, settings.name)
     training = _Training(client, agreement, settings, round_, parent, account, table_sha256=table)
@@ -162,7 +164,12 @@ class _Training:
         client = self.client
         if self.account:
             mechanism = self.account.mechanism
-            is_first = _check_first_charge(client, self.settings, self.round, self.account)
+            chain = self.account.chain()
+            if self.settings.sha256 not in chain.costs:  # read again: another process may have charged meanwhile
+                chain = Ledger(client.state, client.settings.dataset, client.entries).chain()
+            is_first = self.settings.sha256 not in chain.costs
+            if is_first:
+                _warn_of_shortfall(client, self.settings, self.round, chain)
         else:
             mechanism = None
             is_first = self.round == 0
@@ -193,7 +200,8 @@ class _Training:
         if not is_round_open(self.client, self.parent, self.settings, self.round):
             raise RoundClosed(f"round {self.round} of {self.settings.name} closed; the update is discarded")
         if self.client.study is not None:  # a consortium's study
-            _require_same_table(self.settings, self.table_sha256, self.client.study.fix_table())
+            final_table_sha256 = self.client.study.fix_table()
+            _require_same_table(self.settings, self.table_sha256, final_table_sha256)
 
     def charge_and_protect(self, model: bytes, learned: Learned) -> bytes:
         """Return the update's file with the noise and masks that the settings require. With DP, charge the round."""
@@ -217,6 +225,7 @@ class _Training:
             return identity
 
         def is_open() -> bool:
+            """Return whether the round is still open; raises TableChanged if the study's table was replaced."""
             if client.study is not None:  # a consortium's study
                 _require_same_table(settings, self.table_sha256, client.study.check_table())
             return is_round_open(client, self.parent, settings, self.round)
@@ -235,13 +244,8 @@ def _require_same_table(settings: FederationSettings, trained_sha256: str, curre
         raise TableChanged(f"another table was confirmed for {settings.name} during training; training restarts")
 
 
-def _check_first_charge(client: Client, settings: FederationSettings, round_: int, account: RoundAccount) -> bool:
-    """Return whether the federation has no charge yet. If so, warn if the budget cannot pay for all its rounds."""
-    if settings.sha256 in account.chain().costs:
-        return False
-    chain = Ledger(client.state, client.settings.dataset, client.entries).chain()  # another process may have charged
-    if settings.sha256 in chain.costs:
-        return False
+def _warn_of_shortfall(client: Client, settings: FederationSettings, round_: int, chain: Chain) -> None:
+    """Warn if the budget cannot pay for all rounds of a federation that has no charge in `chain` yet."""
     committed = list(chain.charges.values())
     if settings.sha256 not in chain.reservations:  # without its own reservation, it can use only unreserved budget
         committed += chain.reserved_charges()
@@ -251,7 +255,6 @@ def _check_first_charge(client: Client, settings: FederationSettings, round_: in
     )
     if shortfall:
         log.warning("%s: %s", settings.name, shortfall)
-    return True
 
 
 def _make_masker(

@@ -5,9 +5,9 @@ position, and changing an entry breaks the chain. The spent ε is computed from 
 A ledger starts with an explicit genesis entry, so an empty state bucket is an error and not a fresh budget.
 
 Each method that appends passes a function `decide` to `Ledger._append`. That function returns the entry to write, or a
-string if nothing needs to be written.
+digest if nothing needs to be written. `chain.last` is the digest of the newest entry.
 
-If several sites share the noise of sampled rounds, `shared_noise` stores their number in a note beside the chain.
+If several sites share the noise of sampled rounds, `shared_noise` stores the number of sites beside the chain.
 """
 
 from collections.abc import Callable, Collection, Sequence

@@ -14,12 +14,13 @@ from fedbucket.learners.results.intervals import (
 )
 
 FEW_EVENTS = 100  # a smaller count without noise gets Poisson's exact limits
-_FEW_EVENTS_FOR_AUC = 50  # with fewer rows of the rarer outcome, an AUC also gets a score interval
+_FEW_EVENTS_FOR_AUC = 50  # with fewer rows of the rarer outcome, `widen_auc` widens an AUC's interval
 _MIN_WILSON_COUNT = 3.5  # for a smaller count, Wilson's limit is too close to the estimate
 _MIN_DISPERSION = 0.1  # the floor of a count's variance-to-mean ratio; it applies if nearly all rows have an event
 _NO_EVENTS = 1e-6  # a count up to this is treated as 0
 # A ratio is withheld if the lower limit of the expected events is below this share of their estimate.
 _MIN_LOWER_LIMIT_SHARE = 0.1
+_SMALLEST_DIVISOR = 1e-100  # keeps that threshold above 0 even if no event is expected
 _SERIES_TERMS = 400  # terms of the incomplete gamma function's series, enough for `FEW_EVENTS`
 _BISECTIONS = 36
 
@@ -83,7 +84,7 @@ def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) ->
     """
     divisor = expected.value
     divisor_low, divisor_high = expected.ends
-    min_divisor = max(_MIN_LOWER_LIMIT_SHARE * divisor, 1e-100)  # above 0 even if no event is expected
+    min_divisor = max(_MIN_LOWER_LIMIT_SHARE * divisor, _SMALLEST_DIVISOR)
     if divisor_low <= min_divisor:
         return None
     events = max(observed.value, 0.0)

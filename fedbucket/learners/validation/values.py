@@ -90,7 +90,8 @@ class ValueSums(OutcomeSums):
     def report(self, state: State, total: Total) -> Findings:
         """Return r², the mean error, the mean absolute error and the root mean squared error."""
         evaluation_total = Total(total.values[:-_EXTRA_SUMS] / _EVALUATION_WEIGHT, total.noise_sd / _EVALUATION_WEIGHT)
-        moments = read_error_moments({**state, **self._evaluation.step(_MEASURING_ROUND, state, evaluation_total)})
+        measured_state = self._evaluation.step(_MEASURING_ROUND, state, evaluation_total)
+        moments = read_error_moments({**state, **measured_state})
         _, scale = state[TARGET].tolist()
         if scale <= MIN_SCALE:  # every error has been clipped to almost 0
             return Findings(moments.rows, dict.fromkeys(("r2", "mean_error", "mae", "rmse"), _NO_SCALE))
@@ -99,7 +100,7 @@ class ValueSums(OutcomeSums):
         if not self.is_noised:
             moments = replace(moments, fourth_powers=fourth_powers)
         evaluation = evaluate_errors(moments, scale, largest_error=math.inf)
-        limit = moments.limit * scale
+        limit = moments.limit * scale  # the clipping limit, in the outcome's unit
         reason_if_withheld = evaluation.withheld_metrics.get("r2") or evaluation.withheld or TOO_FEW
         r2 = evaluation.metrics.get("r2") or reason_if_withheld
 
@@ -114,10 +115,11 @@ class ValueSums(OutcomeSums):
             mean_square = _estimate_mean(squared, squares_bound, moments, _LOST_SQUARE)
             mean_square = _widen_mean_square(mean_square, moments)
         else:
-            mean_square = _allow_for_skew(_estimate_mean(squared, fourth_powers, moments, _LOST_SQUARE))
+            mean_square = _estimate_mean(squared, fourth_powers, moments, _LOST_SQUARE)
+            mean_square = _allow_for_skew(mean_square)
         if isinstance(mean_square, Estimate) and _has_heavy_tail(moments):
             mean_square = CLIPPED
-        mean_signed = _estimate_mean(signed, squares_bound, moments, _LOST_ERROR, widest=math.inf)
+        mean_signed = _estimate_mean(signed, squares_bound, moments, _LOST_ERROR, max_width=math.inf)
         mean_absolute = _estimate_mean(absolute, squares_bound, moments, _LOST_ERROR)
 
         mae = _rescale(mean_absolute, limit, min_mean=0.0)
@@ -150,15 +152,15 @@ class ValueSums(OutcomeSums):
 
 
 def _estimate_mean(
-    total: Estimate, squares: float, moments: ErrorMoments, lost_per_clipped_row: float, widest: float = 0.5
+    total: Estimate, squares: float, moments: ErrorMoments, lost_per_clipped_row: float, max_width: float = 0.5
 ) -> Figure:
     """Return a mean in units of the clipping limit, or why it is withheld.
 
     Args:
         squares: the sum of the squares of the terms in `total`, or a bound on it.
         lost_per_clipped_row: how much clipping may have removed from a clipped row's term.
-        widest: the largest interval width, in units of the limit, at which the mean is reported. The mean signed error
-            has no such maximum, because the sites' estimates of it are pooled later.
+        max_width: the largest interval width, in units of the limit, at which the mean is reported. The mean signed
+            error has no such maximum, because the sites' estimates of it are pooled later.
     """
     rows = moments.rows.value
     clipped = moments.clipped_rows
@@ -179,7 +181,7 @@ def _estimate_mean(
         return TOO_FEW
     if clipped.value > _MAX_CLIPPED_SHARE * rows + 2 * clipped.error:  # too many, by more than two standard errors
         return CLIPPED
-    if mean.width <= widest:
+    if mean.width <= max_width:
         return mean
     return TOO_WIDE
 
@@ -232,7 +234,13 @@ def _bound_by_mae(rmse: Figure, mae: Figure) -> Figure:
 
 
 def _rescale(mean: Figure, limit: float, min_mean: float = -math.inf, power: float = 1.0) -> Figure:
-    """Return `limit * max(mean, least) ** power`, which converts a mean to the outcome's unit."""
+    """Convert a mean and its interval from units of the clipping limit to the outcome's unit.
+
+    Args:
+        limit: the clipping limit, in the outcome's unit.
+        min_mean: a lower mean or interval end is first raised to this value.
+        power: the exponent that is applied before scaling; 0.5 turns a mean square into its root.
+    """
     if isinstance(mean, str):
         return mean
     mean = mean.within(min_mean)

@@ -27,7 +27,7 @@ from fedbucket.protocol.versions import Extensible, Version
 log = logging.getLogger(__name__)
 
 INTERVAL = 3600  # the minimum time between two heartbeats of a party, in seconds
-DAY = 86400  # seconds without a heartbeat after which a party is silent
+DAY = 86400  # seconds
 _PAUSE_AFTER_OUTAGE = 300  # seconds
 _MAX_HEARTBEAT_SIZE = 4096  # bytes
 
@@ -127,12 +127,13 @@ def _send_if_due(store: Store, prefix: str, now: float) -> float:
     newest = _find_newest(recent)
     if newest is not None and newest.is_younger_than(INTERVAL):
         return newest.age
-    # A day's heartbeats are numbered from 0, and their keys sort in that order. Take the number after the highest one.
+    # Keys sort by day and then by number. Take today's first key that sorts after all recent keys: that is number 0 if
+    # there is no heartbeat today yet.
     day = int(now // DAY)
-    last_taken = max((info.key for info in recent), default="")
+    highest_key = max((info.key for info in recent), default="")
     for number in range(keys.MAX_NUMBER):
         key = keys.heartbeat(prefix, day, number)
-        if key > last_taken:
+        if key > highest_key:
             with suppress(AlreadyExists):  # another instance was first
                 store.create(key, Heartbeat(version=__version__).to_bytes())
             break

@@ -234,14 +234,14 @@ def _masking_conflicts(settings: FederationSettings) -> Iterator[str]:
 
 def _key_conflicts(settings: FederationSettings) -> Iterator[str]:
     """Yield the missing and the duplicate public keys. A consortium's members create theirs later."""
-    keys = {entry.id: entry.key for entry in settings.client}
-    missing = sorted(client for client, key in keys.items() if key is None)
+    public_keys = {entry.id: entry.key for entry in settings.client}
+    missing = sorted(client for client, key in public_keys.items() if key is None)
     if missing and not settings.in_consortium:
         yield (
             f"client.key: is missing for {', '.join(missing)}: each site must run `fedbucket keygen` and send the "
             "public key that it prints"
         )
-    key_counts = Counter(keys.values())
-    duplicates = [client for client, key in keys.items() if key and key_counts[key] > 1]
+    key_counts = Counter(public_keys.values())
+    duplicates = [client for client, key in public_keys.items() if key and key_counts[key] > 1]
     if duplicates:
         yield f"client.key: expected a different key for each site, got the same one for {', '.join(duplicates)}"

@@ -33,7 +33,7 @@ def default_model(
         pinned: for a validation, the content of the model file to validate. With None, it is taken from `base`.
     """
     assert settings.study is not None, "only a consortium's study has a default model"
-    if base is not None and kind_of(settings).init_file:
+    if base is not None and kind_of(settings).init_file:  # model 0 embeds a file, such as the model to validate
         return starting.first_model_with_inherited_file(store, base, settings, pinned)
     if pinned is not None:
         return starting.first_model_with(settings, pinned)

@@ -27,9 +27,9 @@ with suppress(ImportError):  # on Windows, the command line must still start, to
 
 VARIABLE = "FEDBUCKET_SCRATCH"  # the environment variable that sets the default location
 
-_IN_USE = "in-use.lock"
-_WRITING = "writing.lock"
-_KEPT = "kept"
+_IN_USE_LOCK = "in-use.lock"
+_WRITING_LOCK = "writing.lock"
+_KEPT_MARKER = "kept"
 _NOTE_PREFIX = "elsewhere-"
 _STAGING_PREFIX = ".fedbucket-staging-"
 _NAME_LENGTH = 12  # hexadecimal digits; a folder may hold a socket, whose path has at most 104 bytes
@@ -64,7 +64,7 @@ class Lease:
                 )
             delete_abandoned(root)
             self._lock = _lock_for_use(self.path)
-            (self.path / _KEPT).unlink(missing_ok=True)
+            (self.path / _KEPT_MARKER).unlink(missing_ok=True)
         self._finalizer = weakref.finalize(self, _release, self.path, self._lock, os.getpid(), is_kept=False)
         _note_location(self.path)
 
@@ -80,7 +80,7 @@ class Lease:
     @contextmanager
     def writing(self) -> Iterator[None]:
         """Hold the folder's exclusive lock for writing, after waiting for any other writer."""
-        with explaining_disk_errors(self.path.parent), open_private(self.path / _WRITING) as lock:
+        with explaining_disk_errors(self.path.parent), open_private(self.path / _WRITING_LOCK) as lock:
             flock(lock, LOCK_EX)
             yield
 
@@ -225,7 +225,7 @@ def _lock_for_use(folder: Path) -> BinaryIO:
     while True:  # another process may be deleting the folder
         folder.mkdir(0o700, exist_ok=True)
         with suppress(FileNotFoundError):
-            lock = open_private(folder / _IN_USE)
+            lock = open_private(folder / _IN_USE_LOCK)
             flock(lock, LOCK_SH)
             if _is_current(lock, folder):
                 return lock
@@ -235,7 +235,7 @@ def _lock_for_use(folder: Path) -> BinaryIO:
 def _is_current(lock: BinaryIO, folder: Path) -> bool:
     """Return whether an open lock is still the folder's lock file, and has not been deleted or replaced."""
     try:
-        return os.path.samestat(os.fstat(lock.fileno()), (folder / _IN_USE).stat())
+        return os.path.samestat(os.fstat(lock.fileno()), (folder / _IN_USE_LOCK).stat())
     except FileNotFoundError:
         return False
 
@@ -245,28 +245,28 @@ def _release(folder: Path, lock: BinaryIO, owner_pid: int, is_kept: bool) -> Non
         if owner_pid != os.getpid():  # a fork has inherited the lease
             return
         if is_kept and _list_contents(folder):
-            (folder / _KEPT).touch(0o600)
+            (folder / _KEPT_MARKER).touch(0o600)
     _delete_if_unused(folder)
     _forget_location(folder)
 
 
 def _delete_if_unused(folder: Path) -> None:
     with suppress(OSError):  # it is in use, or another process was faster
-        with open_private(folder / _IN_USE) as lock:
+        with open_private(folder / _IN_USE_LOCK) as lock:
             flock(lock, LOCK_EX | LOCK_NB)
-            marker = folder / _KEPT
+            marker = folder / _KEPT_MARKER
             now = time.time()  # noqa: TID251 - the file system's clock
             is_kept = marker.exists() and now - marker.stat().st_mtime < _KEPT_SECONDS
             if is_kept or not _is_current(lock, folder):
                 return
             _delete_contents(folder)
-            (folder / _WRITING).unlink(missing_ok=True)
-            (folder / _IN_USE).unlink()
+            (folder / _WRITING_LOCK).unlink(missing_ok=True)
+            (folder / _IN_USE_LOCK).unlink()
         folder.rmdir()
 
 
 def _list_contents(folder: Path) -> list[Path]:
-    return [path for path in folder.iterdir() if path.name not in (_IN_USE, _WRITING)]
+    return [path for path in folder.iterdir() if path.name not in (_IN_USE_LOCK, _WRITING_LOCK)]
 
 
 def _delete_contents(folder: Path) -> None:

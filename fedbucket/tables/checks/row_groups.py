@@ -1,6 +1,6 @@
 """The counts of `checking.check` that compare rows with each other: duplicates, the hold-out split and quartiles.
 
-They cover every row, in bounded memory.
+They cover every row. A streamed table is counted block by block, but the digests of its texts or images stay in memory.
 """
 
 from collections import Counter
@@ -34,8 +34,8 @@ class RowGroups:
         self._is_streamed = is_streamed
         self._splitter = Splitter(table, source, holdout_key)
         self._persons = [np.empty(0, np.int64)]  # the hashed person ids of the splitter's rows, one array per block
-        self._rows = 0
-        self._held_out = 0
+        self._num_rows = 0
+        self._num_held_out = 0
         self._contents: Counter[bytes] = Counter()  # how often each text or image occurs, by its digest
         self._row_hashes = Tally(source)
         self._trained_persons = Tally(source)
@@ -65,7 +65,7 @@ class RowGroups:
         if not self._is_streamed:
             self._count_split()
         most_identical = self._row_hashes.summarise().largest
-        held_out = self._held_out
+        held_out = self._num_held_out
         if most_identical > 1 and self._is_streamed and self._splits_identical_rows():
             # The count by blocks may be wrong, because copies of a row can lie in different blocks. Count again.
             with open_rows(self._source, self._table, holdout_key=self._holdout_key) as rows:
@@ -74,7 +74,7 @@ class RowGroups:
         if self._table.person:
             trained_persons = self._trained_persons.summarise().distinct
         return {
-            "trained": self._rows - held_out,
+            "trained": self._num_rows - held_out,
             "held_out": held_out,
             "trained_persons": trained_persons,
             "alike": most_identical,
@@ -99,8 +99,8 @@ class RowGroups:
         table = self._table
         is_held_out = self._splitter.held_out()
         parsed = self._splitter.parsed()
-        self._rows += len(is_held_out)
-        self._held_out += int(is_held_out.sum())
+        self._num_rows += len(is_held_out)
+        self._num_held_out += int(is_held_out.sum())
         self._contents.update(digest for digest in self._splitter.contents() if digest)
         if table.person:
             self._trained_persons.add(np.concatenate(self._persons)[~is_held_out])

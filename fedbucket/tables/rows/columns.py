@@ -98,7 +98,7 @@ def read_split(
     """
     splitter = Splitter(table, path, holdout_key)
     counter = LeftOutCounter(table, per_person)
-    skipped = list[Skipped]()
+    skipped: list[Skipped] = []
     wanted = list(table.read_columns)
     if own_person and own_person not in wanted:
         wanted.append(own_person)

@@ -38,7 +38,8 @@ _MAX_PRECISION = 38  # digits of Arrow's decimal128
 def build_schema(dialect: str, description: Sequence[Sequence[Any]]) -> Any:
     """Return the Arrow schema of a result with this PEP 249 description; raises FedbucketError for a repeated name."""
     names = [str(column[0]) for column in description]
-    repeated = [repr(name) for name, times in Counter(map(tidy_text, names)).items() if times > 1]
+    name_counts = Counter(map(tidy_text, names))
+    repeated = [repr(name) for name, count in name_counts.items() if count > 1]
     if repeated:
         raise FedbucketError(
             f"the query returns several columns named {', '.join(repeated)}: list the columns, and name each with AS"
@@ -72,7 +73,7 @@ class RowConverter:
         self.dropped: Counter[str] = Counter()
         self._cleaners = [choose_cleaner(dialect, column) for column in description]
         self.long_intervals: set[str] = set()
-        self._intervals = {str(column[0]) for column in description if is_calendar_interval(dialect, column)}
+        self._interval_columns = {str(column[0]) for column in description if is_calendar_interval(dialect, column)}
 
     def convert(self, rows: Sequence[Sequence[Any]]) -> Any:
         """Return rows of Python values as an Arrow record batch; raises FedbucketError, which names the column."""
@@ -81,16 +82,17 @@ class RowConverter:
         for values, field, clean in zip(columns, self.schema, self._cleaners, strict=True):
             try:
                 cleaned = list(map(clean, values)) if clean else values
-                arrays.append(_convert_column(cleaned, field.type))
+                array = _convert_column(cleaned, field.type)
             except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
                 if pa.types.is_temporal(field.type):
                     problem = "expected dates in the years 1 to 9999"
                 else:
                     problem = str(error)
                 raise FedbucketError(f"column {field.name!r}: {problem}. Convert or omit it in the query") from None
+            arrays.append(array)
             if clean:
-                self.dropped[field.name] += arrays[-1].null_count - values.count(None)
-            if field.name in self._intervals and any(map(_may_have_months, values)):
+                self.dropped[field.name] += array.null_count - values.count(None)
+            if field.name in self._interval_columns and any(map(_may_have_months, values)):
                 self.long_intervals.add(field.name)
         return pa.record_batch(arrays, schema=self.schema)
 

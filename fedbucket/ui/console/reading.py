@@ -79,13 +79,13 @@ class Reading:
             proposal = store.stat(key)
         except FedbucketError as error:
             return StudyDetails(StudyOverview(name, "unreadable", result=str(error)))
-        identity = (store.url, name, proposal.version)
-        details = self._memory.ended.get(identity)
+        cache_key = (store.url, name, proposal.version)
+        details = self._memory.ended.get(cache_key)
         if details is None:
             _group_objects(store, name)
             details = read_details(store, name, client)
         if details.status is not None and details.status.finished:
-            self._used.ended[identity] = details
+            self._used.ended[cache_key] = details
         return details
 
 

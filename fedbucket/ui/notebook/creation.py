@@ -110,7 +110,7 @@ def new(
         _check_strings({"site": site, "target": target, "model": model, "person": person, "name": name})
         _check_task(task)
         request_class = choose_request_class(model, model_options)
-        columns = _list_texts("inputs", inputs)
+        columns = _convert_strings("inputs", inputs)
         # Some kinds, such as regressions, have their own option `inputs`. The others get the columns from the scope.
         if columns is not None and "inputs" in list_options(request_class):
             model_options["inputs"] = columns or ("",)  # "" asks for no inputs
@@ -120,7 +120,7 @@ def new(
         scope = Scope(
             target=target,
             person=person,
-            include=_list_texts("include", include),
+            include=_convert_strings("include", include),
             is_private=privacy,
             labels=labels or {},
             units=units or {},
@@ -129,7 +129,7 @@ def new(
             task=task,
         )
         tables = _read_sites(data, site, sites)
-        epsilon = _check_epsilon(epsilon, privacy)
+        epsilon = _convert_epsilon(epsilon, privacy)
         with naming_arguments(list_options(request_class)), private_scratch() as scratch:
             folder = scratch / (make_id(name) or "study")  # the study takes the name of this folder
             basis = FromFiles(folder, tables, epsilon)
@@ -150,15 +150,15 @@ def _check_task(task: object) -> None:
         raise RequestError("task", f"expected 'classification' or 'regression', got {task!r}")
 
 
-def _list_texts(name: str, value: object) -> tuple[str, ...] | None:
-    """Return an argument that is one string or several as a tuple; raises RequestError for another type."""
+def _convert_strings(name: str, value: object) -> tuple[str, ...] | None:
+    """Convert one string or a sequence of strings to a tuple; raises RequestError for another type."""
     if value is None:
         return None
     option = Option(name, field=name, help="", is_repeatable=True)
     return tuple(convert_value(name, option, value))
 
 
-def _check_epsilon(epsilon: object, privacy: object) -> float | None:
+def _convert_epsilon(epsilon: object, privacy: object) -> float | None:
     if not isinstance(privacy, bool):
         raise RequestError("privacy", f"expected True or False, got {privacy!r}")
     if epsilon is None:

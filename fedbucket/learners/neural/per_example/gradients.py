@@ -20,7 +20,7 @@ Sums = Mapping[str, Tensor]
 """The float64 sum over all examples, by parameter name."""
 
 _FLOAT64_CHUNK = 2**18  # elements converted at a time: 2 MiB, which fit into a core's second-level cache
-_PRODUCT_CHUNK = 2**24  # gradient elements formed at a time: 64 MiB
+_PRODUCT_CHUNK = 2**24  # gradient elements formed at a time: 64 MiB in float32
 
 
 class Gradient(Protocol):
@@ -124,14 +124,14 @@ class LookupGradient:
         return LookupGradient(self.name, self.indices, _zero_examples(self.values, examples))
 
     def _slices(self) -> list[slice]:
-        examples = max(1, _FLOAT64_CHUNK // self.values[0].numel())
-        return [slice(start, start + examples) for start in range(0, len(self.values), examples)]
+        chunk_size = max(1, _FLOAT64_CHUNK // self.values[0].numel())
+        return [slice(start, start + chunk_size) for start in range(0, len(self.values), chunk_size)]
 
 
 @renamed_fields(seen="layer_inputs")
 @dataclass(frozen=True)
 class Product:
-    """A weight's gradient Σ_t δ_t x_tᵀ and its bias's gradient Σ_t δ_t, kept as factors until `formed` multiplies them.
+    """A weight's gradient Σ_t δ_t x_tᵀ and its bias's gradient Σ_t δ_t, as factors that `to_dense` multiplies.
 
     The sums run over an example's T input rows, such as its tokens or image patches.
 
@@ -235,16 +235,16 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
     chunk_size = max(1, _PRODUCT_CHUNK // (1 + product_size))  # product_size may be 0
     for start in range(0, len(present), chunk_size):
         chunk = slice(start, start + chunk_size)
-        formed = []
+        dense_gradients = []
         for product in products:
-            formed += product.to_dense(chunk)
-        for dense in formed:
+            dense_gradients += product.to_dense(chunk)
+        for dense in dense_gradients:
             squares[chunk] += dense.squared_norms()
         norms = squares[chunk].sqrt()
         finite[chunk] = norms.isfinite()
         clipping_factors = (target / norms).clamp_(max=1)
         factors[chunk] = torch.where(finite[chunk] & present[chunk], clipping_factors, 0.0)
-        add_finite(sums, formed, finite[chunk], factors[chunk])
+        add_finite(sums, dense_gradients, finite[chunk], factors[chunk])
 
     add_finite(sums, others, finite, factors)
     return int((present & ~finite).sum())

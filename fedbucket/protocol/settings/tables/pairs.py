@@ -39,13 +39,13 @@ def count_pair_rounds(settings: FederationSettings) -> int:
     table = settings.table
     if table is None or not table.pairs or not can_have_pairs(table):
         return 0
-    rows = sum(entry.examples for entry in settings.client)
+    declared_rows = sum(entry.examples for entry in settings.client)
     num_pairs = math.comb(len(table.features), 2)
-    noise_sd = _estimate_noise(settings) * math.sqrt(num_pairs)  # if the budget is divided equally among the pairs
+    noise_sd = _estimate_noise_sd(settings) * math.sqrt(num_pairs)  # if the budget is divided equally among the pairs
     rows_needed = max(_MIN_ROWS, _MIN_ROWS_PER_NOISE[table.task] * noise_sd)
-    if table.pairs == "auto" and rows < rows_needed:
+    if table.pairs == "auto" and declared_rows < rows_needed:
         return 0
-    if rows >= MANY_ROWS:
+    if declared_rows >= MANY_ROWS:
         return SCREENING_ROUNDS + 2 * settings.rounds  # a large study gets twice as many fitting rounds
     return SCREENING_ROUNDS + settings.rounds
 
@@ -56,7 +56,7 @@ def find_pair_conflicts(table: Table) -> Iterator[str]:
         yield f"table.pairs: needs 2 to {MAX_INPUTS} inputs, and a number or two classes as the target: leave it out"
 
 
-def _estimate_noise(settings: FederationSettings) -> float:
+def _estimate_noise_sd(settings: FederationSettings) -> float:
     """Return the standard deviation of the noise in one sum over all clients, if that sum spent the whole budget."""
     guarantee = settings.guarantee
     secure = settings.secure_aggregation

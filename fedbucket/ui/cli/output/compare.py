@@ -27,12 +27,13 @@ def command(run: tuple[str, ...], page: Path | None, as_json: bool, federation: 
     name each with --study. Gains are relative to the first run.
     """
     with plain_errors("report" if page else None):
-        if federation and len(run) > 1:
+        studies = federation  # the values of --study
+        if studies and len(run) > 1:
             raise click.UsageError("with --study, give one RUN: the bucket or client.toml that has them all")
-        names = list(dict.fromkeys(federation or run))
+        names = list(dict.fromkeys(studies or run))
         if len(names) < 2:
             raise click.UsageError("name two runs or more, or one bucket with --study twice")
-        if federation:
+        if studies:
             records = {name: read_recorded_run(run[0], name) for name in names}
         else:
             records = {name: read_recorded_run(name) for name in names}

@@ -129,8 +129,8 @@ def _show_progress() -> Iterator[Callable[[int], None]]:
     """Yield a function that reports the rows so far: on one line of a terminal, or in a log every few seconds."""
     is_terminal = sys.stderr.isatty()
     interval = _REDRAW_EVERY if is_terminal else _LOG_EVERY
-    started = time.monotonic()
-    reported = started
+    started_at = time.monotonic()
+    last_reported_at = started_at
 
     def show(text: str) -> None:
         if is_terminal:
@@ -139,11 +139,11 @@ def _show_progress() -> Iterator[Callable[[int], None]]:
             click.echo(text, err=True)
 
     def on_rows(rows: int) -> None:
-        nonlocal reported
+        nonlocal last_reported_at
         now = time.monotonic()
-        if now - reported >= interval:
-            reported = now
-            show(f"extracting: {rows:,} rows in {now - started:.0f} s")
+        if now - last_reported_at >= interval:
+            last_reported_at = now
+            show(f"extracting: {rows:,} rows in {now - started_at:.0f} s")
 
     if is_terminal:
         show("waiting for the database")
