@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 _MAX_PROBLEMS = 1000  # above this number of problems, an error gives only their count
 _MAX_QUOTED = 80  # characters of a value in a message
+_SHORTENED_LENGTH = 77  # characters that are kept of a longer value
 # The maximum number of JSON values in a `Message`. Secure aggregation with 1,000 clients needs about this many. The
 # limit bounds memory, because the validation error of each invalid value takes 1 KB.
 _MAX_VALUES = 300_000
@@ -66,7 +67,8 @@ class Document(BaseModel):
         """Parse and validate `data`. `source` is its name in error messages.
 
         Raises:
-            InvalidDocument: it is not JSON, has a duplicate key, or does not match the class. All problems are listed.
+            InvalidDocument: it is not JSON, has a duplicate key, or does not match the class. The message lists all
+                problems, or only counts them if there are very many.
         """
         try:
             content = strict_json.loads(data)
@@ -143,15 +145,21 @@ def _describe_problem(problem: Mapping[str, Any], content: Any) -> str:
 
 
 def _list_path_parts(location: Iterable[int | str], content: Any) -> Iterator[int | str]:
-    """Yield the names and indices in the location of a pydantic error."""
+    """Yield the field names and indices in the location of a pydantic error.
+
+    In a tagged union, pydantic adds the tag's value to the location, as in ("privacy", "dp-sgd", "epsilon"). That part
+    is skipped. It is recognised by being a value of the current object, and not one of its keys.
+    """
+    current = content
     for part in location:
-        if isinstance(content, Mapping) and part not in content and part in content.values():
-            continue  # pydantic also puts a tagged union's tag value into the location, although it is not a field
+        is_union_tag = isinstance(current, Mapping) and part not in current and part in current.values()
+        if is_union_tag:
+            continue
         yield part
         try:
-            content = content[part]
+            current = current[part]
         except (LookupError, TypeError):
-            content = None
+            current = None
 
 
 def _format_path(fields: Iterable[int | str]) -> str:
@@ -184,4 +192,4 @@ def _quote(value: Any) -> str:
     text = escape_invisible(json.dumps(value, default=str, ensure_ascii=False))
     if len(text) <= _MAX_QUOTED:
         return text
-    return text[: _MAX_QUOTED - 3] + "…"
+    return text[:_SHORTENED_LENGTH] + "…"

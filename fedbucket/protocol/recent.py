@@ -10,7 +10,8 @@ from fedbucket.protocol.stores import ObjectInfo, Store
 
 def list_ten_rounds(store: Store, prefix: str, round_: int) -> list[ObjectInfo]:
     """List the objects under `prefix` of the ten rounds that include `round_`, such as rounds 20 to 29 for 23."""
-    return list(store.list(f"{prefix}{round_ // 10:05d}"))  # the first five of a round number's six digits
+    first_five_digits = f"{round_ // 10:05d}"
+    return list(store.list(prefix + first_five_digits))
 
 
 def list_models_near(store: Store, federation: str, round_: int) -> dict[int, ObjectInfo]:

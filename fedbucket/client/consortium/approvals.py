@@ -159,8 +159,8 @@ def _check_epsilon_if_masks_fail(member: Member, settings: FederationSettings) -
     guarantee = settings.guarantee
     if limit is None or guarantee is None:
         return
-    total = state_total_epsilon(settings)
-    if total is None or total.if_masks_fail is None:
+    study_cost = state_total_epsilon(settings)
+    if study_cost is None or study_cost.if_masks_fail is None:
         return
 
     budget = select_table(member.client.settings, settings).budget
@@ -169,7 +169,7 @@ def _check_epsilon_if_masks_fail(member: Member, settings: FederationSettings) -
         unmasked_epsilon = compute_sampled_epsilon(settings, delta, masks_fail=True)
     else:
         # Convert ε from the study's δ to the budget's δ, through the μ of the equivalent Gaussian mechanism.
-        mu = gaussian_mu(total.if_masks_fail, total.delta)
+        mu = gaussian_mu(study_cost.if_masks_fail, study_cost.delta)
         unmasked_epsilon = gaussian_epsilon(mu, delta)
     if unmasked_epsilon > limit:
         raise ConsentRefused(

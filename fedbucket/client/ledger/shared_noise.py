@@ -64,10 +64,10 @@ def apply_shared_noise(chain: Chain, dataset: str, entries: Entries, earlier: Ch
     if not sampled_charges and not reservations:
         return
 
-    shared_by = _read_notes(dataset, entries)
+    clients_by_study = _read_notes(dataset, entries)
     for digest, charge in sampled_charges.items():
-        if charge.settings_sha256 in shared_by:
-            chain.charges[digest] = _with_sharing(charge, shared_by[charge.settings_sha256])
+        if charge.settings_sha256 in clients_by_study:
+            chain.charges[digest] = _with_sharing(charge, clients_by_study[charge.settings_sha256])
         elif charge.mechanism == _SHARING_MECHANISM:
             raise InvalidDocument(f"{keys.SharedNoise(dataset, charge.settings_sha256)} is missing; restore it")
 
@@ -77,19 +77,19 @@ def apply_shared_noise(chain: Chain, dataset: str, entries: Entries, earlier: Ch
         charge.add_to(chain.costs)
 
     for reservation in reservations:
-        clients = shared_by.get(reservation.settings_sha256, 1)
+        clients = clients_by_study.get(reservation.settings_sha256, 1)  # a DP-SGD study has no note
         rounds = tuple(_with_sharing(reserved, clients) for reserved in reservation.rounds)
         chain.reservations[reservation.settings_sha256] = reservation.model_copy(update={"rounds": rounds})
 
 
 def _read_notes(dataset: str, entries: Entries) -> dict[str, int]:
     """Return the number of clients that share the noise, by the digest of a study's settings."""
-    shared_by = {}
+    clients_by_study = {}
     for key, content in entries.under(keys.SharedNoise.prefix(dataset=dataset)).items():
         if isinstance(keys.parse(key), keys.SharedNoise):
             note = SharedNoise.from_bytes(content, key)
-            shared_by[note.settings_sha256] = note.shared_by
-    return shared_by
+            clients_by_study[note.settings_sha256] = note.shared_by
+    return clients_by_study
 
 
 def _is_sampled(rounds: Charge | ReservedRounds) -> bool:

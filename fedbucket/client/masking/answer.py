@@ -66,8 +66,9 @@ def _reveal_shares(party: Party, dealt: Dealt, absent_clients: Sequence[str]) ->
     shares = _split_bytes(row, SHARE_BYTES)
     commitments = _split_bytes(dealt.commitments, HASH_BYTES)
 
-    recipient_number = roster.index(party.client) + 1  # clients are numbered from 1
-    dealer_number = roster.index(dealt.client) + 1
+    client_numbers = {client: number for number, client in enumerate(roster, start=1)}
+    recipient_number = client_numbers[party.client]
+    dealer_number = client_numbers[dealt.client]
     for secret_number, share in enumerate(shares):
         if secret_number == dealer_number:
             continue  # the dealer has no pair with itself
@@ -76,7 +77,7 @@ def _reveal_shares(party: Party, dealt: Dealt, absent_clients: Sequence[str]) ->
         if commitments[secret_number] != expected:
             return None
 
-    pairs = {client: shares[roster.index(client) + 1].hex() for client in absent_clients}
+    pairs = {client: shares[client_numbers[client]].hex() for client in absent_clients}
     return Shares(own=shares[0].hex(), pairs=pairs)
 
 

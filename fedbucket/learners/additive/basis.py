@@ -20,6 +20,7 @@ from fedbucket.tables.rows.encoding import Floats
 _SPREAD_WEIGHT = 0.65
 # The node for missing or unlisted values gets a feature if its count exceeds this many standard deviations of noise.
 _SIGNIFICANT_SDS = 3.0
+_ROUNDING_MARGIN = 0.01  # in rows; without noise, a smaller count is rounding error
 _INDICATOR_SCALE = 0.75  # the length of an indicator, relative to the first cosine
 
 
@@ -73,10 +74,10 @@ def list_closed_categories(table: Table, is_active: Floats) -> frozenset[str]:
     numeric_columns = sum(not isinstance(column, Category) for column in table.features.values())
     features_without_cosines = blocks_of(table, cosine_count=0)[-1].features.stop
     cosine_features = len(is_active) - features_without_cosines
-    waves = cosine_features // max(numeric_columns, 1)
+    cosine_count = cosine_features // max(numeric_columns, 1)
 
     # A category's last feature contrasts unlisted values with the listed levels.
-    categories = [block for block in blocks_of(table, waves) if isinstance(block.term.column, Category)]
+    categories = [block for block in blocks_of(table, cosine_count) if isinstance(block.term.column, Category)]
     return frozenset(block.term.name for block in categories if not is_active[block.features.stop - 1])
 
 
@@ -90,11 +91,10 @@ def build_matrix(block: Block, knots: Floats, ends: Floats, mass: Floats, noise_
         noise_sd: the standard deviation of the noise in `mass`.
     """
     term = block.term
-    matrix = np.zeros((block.term.size, block.features.stop - block.features.start))
+    matrix = np.zeros((term.size, block.features.stop - block.features.start))
     if term.is_offset:  # an exposure, such as the time under observation, has a fixed effect and needs no features
         return matrix
-    # The small constant ignores rounding error if there is no noise.
-    uses_last_node = mass[-1] > _SIGNIFICANT_SDS * noise_sd + 0.01
+    uses_last_node = mass[-1] > _SIGNIFICANT_SDS * noise_sd + _ROUNDING_MARGIN
     if isinstance(term.column, Category):
         used_nodes = term.size if uses_last_node else term.size - 1  # the last node is for unlisted values
         contrasts = _centre(_contrasts(used_nodes), mass[:used_nodes])  # shape (used nodes, used nodes − 1)
@@ -123,7 +123,9 @@ def rank_knots(knots: Floats, mass: Floats) -> Floats:
     if not spread.sum() > 0:  # also true for NaN
         return np.zeros(len(knots))
     # Mix each interval's share of the rows with its share of `spread`, which favours wide, sparse intervals.
-    increments = (1 - _SPREAD_WEIGHT) * rows_between / rows_between.sum() + _SPREAD_WEIGHT * spread / spread.sum()
+    from_rows = (1 - _SPREAD_WEIGHT) * rows_between / rows_between.sum()
+    from_spread = _SPREAD_WEIGHT * spread / spread.sum()
+    increments = from_rows + from_spread
     return np.append(0.0, np.cumsum(increments))
 
 

@@ -70,7 +70,7 @@ class AdditiveLearner(SumLearner):
         SettingsError: the table has too many columns and levels.
     """
 
-    adds_up = True
+    adds_up = True  # a large table can be summed block by block
 
     def __init__(self, study: StudyParameters, evaluation: EvaluationRounds | None = None) -> None:
         super().__init__(study)
@@ -78,10 +78,12 @@ class AdditiveLearner(SumLearner):
         terms = terms_of(study.table)
         numeric = {term.name: term.column for term in terms if not isinstance(term.column, Category)}
         self._budget = divide_budget(study)
-        # A table without numeric columns has no range rounds. Their share is then 0, so pass 1 to avoid dividing by 0.
-        self._ranges = RangeFinder(study, numeric, self._budget.ranges or 1.0)
+        # A table without numeric columns has no range rounds. Their share of the budget is then 0, which is replaced
+        # by 1 to avoid dividing by 0.
+        range_share = self._budget.ranges or 1.0
+        self._ranges = RangeFinder(study, numeric, range_share)
         self._marginals = Marginals(terms, study.rows)
-        self._blocks = blocks_of(study.table, choose_waves(study))
+        self._blocks = blocks_of(study.table, cosine_count=choose_waves(study))
         self._client: str | None = None
         *inputs, target = terms
 
@@ -164,7 +166,7 @@ class AdditiveLearner(SumLearner):
                 return counts
             case "evaluation":
                 # The evaluation knows nothing of sites, so add this site's effect to the intercept.
-                model = AdditiveModel.from_state(self.study.table, state).at_site(self._client)
+                model = AdditiveModel.from_state(table, state).at_site(self._client)
                 state = {**state, "model.intercept": model.site_intercept}
                 return self._evaluation.sum_rows(round_ - self._first_evaluation_round, state, rows)
             case _:
@@ -175,7 +177,7 @@ class AdditiveLearner(SumLearner):
         kind = self.plan[round_].kind
         table = self.study.table
         if self._amounts:
-            state = self._amounts.localize(state, self._client)
+            state = self._amounts.localize(state, self._client)  # with DP, rescale to this site's mean amount
         design = NodeDesign(self._newton.blocks, state, rows)
         if self._pairs and kind in (SCREENING, PAIRS):
             scores = design.scores(AdditiveState(state).average_weights)[:, 0]
@@ -186,7 +188,7 @@ class AdditiveLearner(SumLearner):
         return fit_sum(layout, design, state, rows, table.target, private=self.study.noise_sd > 0, table=table)
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
-        """Return the tensors that a round changes. If it was void (`total` is None), earlier estimates stay in use."""
+        """Return the tensors to merge into the state. A void round (`total` is None) keeps the earlier estimates."""
         kind = self.plan[round_].kind
         if kind == "ranges":
             return self._step_ranges(round_, state, total)
@@ -232,7 +234,7 @@ class AdditiveLearner(SumLearner):
         if self._sites:
             has_answered = np.where(self._sites.find_absent(total), 0, 1)
             state = {**state, "fit.site_rounds": AdditiveState(state).site_rounds + has_answered}
-            total = self._sites.hold_absent(layout, state, total)
+            total = self._sites.hold_absent(layout, state, total)  # keeps the absent sites' intercepts unchanged
         updates = self._newton.step(layout, state, total)
         return {**state, **updates, "model.fitted_rounds": state["model.fitted_rounds"] + 1}
 

@@ -42,7 +42,7 @@ class Network:
                 self._tokenizer = _build_tokenizer(files[TOKENIZER], encoder.size)
                 self._max_characters = limit_text_length(json.loads(files[TOKENIZER]), encoder.size)
                 ids = self._tokenizer.encode("a short text").ids or [0]  # the test input needs at least one token
-                probe = self._as_input(ids * encoder.size)  # repeated to the greatest length that a text can have
+                probe = self._as_input(ids * encoder.size)  # repeat and then cut, to test the longest allowed text
             else:
                 self._preprocessor = json.loads(files[PREPROCESSOR])
                 grey_image = np.full((encoder.size, encoder.size, 3), 128, np.uint8)
@@ -77,6 +77,7 @@ class Network:
         return self._as_input(self._tokenizer.encode(text[: self._max_characters]).ids)
 
     def _as_input(self, ids: list[int]) -> dict[str, torch.Tensor]:
+        """Return a batch of one text, cut after `encoder.size` tokens."""
         return {"input_ids": torch.tensor([ids[: self._encoder.size]], device=self._device)}
 
     def _standardize(self, pixels: NDArray[np.uint8]) -> dict[str, torch.Tensor]:

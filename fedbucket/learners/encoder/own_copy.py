@@ -26,7 +26,7 @@ class BucketPath:
         return BucketPath(self.bucket, str(PurePosixPath(self.name, name)), self.identities)
 
     def is_file(self) -> bool:
-        """Return whether the object exists; raises TaskError if the caller lacks permission."""
+        """Return whether the object exists; raises TaskError if the bucket refuses the request."""
         try:
             self._open().stat(self.name)
         except NotFound:

@@ -31,7 +31,8 @@ def choose_epsilon(model: str, source_model: str | None = None, inherited: float
     - Otherwise, the new study takes the source's ε.
 
     Args:
-        source_model, inherited: the `table.model` and the ε of the draft or the earlier study.
+        source_model: the source's `table.model`.
+        inherited: the source's ε.
     """
     entry = MODELS[model]
     if inherited is None or source_model not in MODELS:
@@ -59,7 +60,7 @@ def choose_methods(model: str, version: int) -> dict[str, Any]:
     """Return the values of `table.method` and `table.holdout` for a new study, where they apply.
 
     `method` applies to studies that are computed from sums. `holdout` applies if such a study also holds out rows for
-    evaluation, and its schema has `version` 2.
+    evaluation, and `version`, the value of `table.version`, is 2.
     """
     entry = MODELS[model]
     if not entry.uses_sums:
@@ -71,5 +72,5 @@ def choose_methods(model: str, version: int) -> dict[str, Any]:
 
 
 def can_mask(clients: int, is_per_site: bool) -> bool:
-    """Return whether secure aggregation would hide each client's update."""
+    """Return whether secure aggregation would hide each client's update. It cannot if results are shown per site."""
     return clients >= MIN_MASKED_CLIENTS and not is_per_site

@@ -34,6 +34,7 @@ from fedbucket.protocol.settings import Category, Date, Table
 
 _QUARTILES = {"lower quartile": 0.25, "median": 0.5, "upper quartile": 0.75}
 _MISSING_BIN = -1  # the last bin of a numeric column
+_MIDNIGHT_MARGIN = 1e-3  # in days; rounding error can put a date just before its midnight
 
 
 @dataclass(frozen=True)
@@ -60,6 +61,7 @@ def baseline_table(study: Counting, state: State, sites: Mapping[str, State] | N
             own line.
     """
     overall = study.learner.histograms(state)
+    # The table has one part for the whole study, or one per site. Every part has the same groups.
     states = [state] if sites is None else sites.values()
     parts = [_read_groups(study, part_state, overall) for part_state in states]
     names = list(parts[0])
@@ -110,7 +112,7 @@ def _list_lines(
             The counts are made consistent within each list.
     """
     all_groups = list(chain(*parts))
-    levels = {}
+    levels = {}  # by column and label, the bins that each line counts
     for name, column in study.table.columns.items():
         if isinstance(column, Category):
             levels[name] = _level_bins(study, name, overall)
@@ -136,7 +138,9 @@ def _list_lines(
         for groups, group_sizes in zip(parts, sizes, strict=True):
             counts.append(_count_levels(study, name, levels[name], groups, group_sizes, presence_z_score))
         for index, level in enumerate(levels[name]):
-            level_counts = [count for part in counts for count in part[index]]
+            level_counts: list[Count] = []
+            for part_counts in counts:
+                level_counts += part_counts[index]
             lines.append(_describe_count(name, level, level_counts))
     return lines
 
@@ -213,7 +217,7 @@ def _count_levels(
     if isinstance(study.table.columns[name], Category):
         usually_empty_level = _find_unlisted_line(study, name, levels)
     else:
-        usually_empty_level = 0  # the level "missing"
+        usually_empty_level = 0  # the index of "missing", which is the only level in `bins` so far
         value_bins = len(groups[0].histograms[name].counts) - 1
         bins.append(list(range(value_bins)))  # the level "present": every bin except `_MISSING_BIN`
 
@@ -301,5 +305,5 @@ def _to_json_value(value: float, is_date: bool) -> float | str:
     """Return a number unchanged, or the ISO date on which a time in ordinal days falls."""
     if not is_date:
         return value
-    day = min(max(value + 1e-3, 1), date.max.toordinal())  # the margin allows for rounding just below midnight
+    day = min(max(value + _MIDNIGHT_MARGIN, date.min.toordinal()), date.max.toordinal())
     return date.fromordinal(math.floor(day)).isoformat()

@@ -6,6 +6,7 @@ of the column and however far its outliers lie.
 """
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedbucket.learners.results.intervals import Estimate, estimate_from_bounds
 from fedbucket.learners.sums.distribution import round_between
@@ -16,11 +17,10 @@ WIDEST = 1e100  # the first bracket is from −WIDEST to WIDEST
 
 def cut_bracket(low: float, high: float, parts: int) -> Floats:
     """Return `parts` + 1 edges from `low` to `high`, with about equally many floats between neighbours."""
-    first = _rank_among_floats(low)
-    last = _rank_among_floats(high)
-    ranks = np.array([first + (last - first) * index // parts for index in range(parts + 1)], np.int64)
-    magnitudes = np.abs(ranks).view(np.float64)  # inverts `_rank_among_floats`
-    return np.asarray(np.sign(ranks) * magnitudes, np.float64)
+    first = _to_float_index(low)
+    span = _to_float_index(high) - first
+    indices = [first + span * edge // parts for edge in range(parts + 1)]
+    return _from_float_indices(np.array(indices, np.int64))
 
 
 def narrow_bracket(edges: Floats, below: Floats, rank: int) -> tuple[float, float]:
@@ -41,7 +41,16 @@ def read_bracket(low: float, high: float) -> Estimate:
     return estimate_from_bounds(round_between(low, last), low, last)
 
 
-def _rank_among_floats(value: float) -> int:
-    """Return the rank of a float among all floats, counted from 0.0. Positive floats are ordered like their bits."""
+def _to_float_index(value: float) -> int:
+    """Return a float's position among all floats: 0 for 0.0, 1 for the next larger float, −1 for the next smaller.
+
+    The bits of a positive float, read as an integer, are that position.
+    """
     magnitude = int(np.float64(abs(value)).view(np.int64))
     return -magnitude if value < 0 else magnitude
+
+
+def _from_float_indices(indices: NDArray[np.int64]) -> Floats:
+    """Return the floats at these positions. This inverts `_to_float_index`."""
+    magnitudes = np.abs(indices).view(np.float64)
+    return np.asarray(np.sign(indices) * magnitudes, np.float64)

@@ -68,10 +68,10 @@ class TaskKind(ModelKind):
 
     def is_fitted(self, store: Store, round_: int) -> bool:
         try:
-            first = open_model(store, self.settings.name, 0)
+            initial_model = open_model(store, self.settings.name, 0)
         except NotFound:  # a bucket may expire old models
             return round_ > 0
-        return weights_differ(first, open_model(store, self.settings.name, round_))
+        return weights_differ(initial_model, open_model(store, self.settings.name, round_))
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         results: dict[str, Any] = {}

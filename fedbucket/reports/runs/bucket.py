@@ -71,13 +71,13 @@ class ParentBucket(RunBucket):
         self._private = private
 
     def create(self, key: str, data: bytes) -> str:
-        answer = keys.parse(key)
+        parsed_key = keys.parse(key)
         can_reflink = sys.platform == "linux"
-        if not can_reflink or not isinstance(answer, keys.Answer):
+        if not can_reflink or not isinstance(parsed_key, keys.Answer):
             return super().create(key, data)
         # Before it uploads an answer, a client saves the same bytes in its private state. That copy is the release.
-        release_key = keys.Release(answer.federation, answer.round, answer.withdrawn)
-        release = self._private / answer.client / str(release_key)
+        release_key = keys.Release(parsed_key.federation, parsed_key.round, parsed_key.withdrawn)
+        release = self._private / parsed_key.client / str(release_key)
         with self.writer(key, len(data)) as out:
             if not _try_reflink(release, cast(BinaryIO, out), data):
                 out.write(data)

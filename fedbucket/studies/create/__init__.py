@@ -22,6 +22,8 @@ _SMALLEST_EPSILON = 1e-3  # noise cannot be calibrated for a smaller ε
 _EXAMPLES_COMMENT = "          # the site's weight in the average; declare at least its training rows"
 _FEATURES = 8
 _TEST_ROWS = 400
+_SITE_SHIFT = 1.5  # added to one feature at each site, so that the hospitals see different patients
+_SCORE_NOISE_SD = 0.5  # makes the two synthetic classes overlap
 
 
 def new_federation(
@@ -101,12 +103,17 @@ def _format_settings(name: str, sizes: Mapping[str, int], template: TaskTemplate
     texts |= {f"clients/{client}.toml": fill("client.toml", name=name, client=client) for client in sizes}
     if template is None:
         return texts | {"task.py": fill("task.py")}
-    for setting, value in {"rounds": str(template.rounds), **template.train}.items():
-        assignment = rf"^{setting} = [^ \n]+"  # ends before the line's comment, which is kept
-        settings = re.sub(assignment, f"{setting} = {value}", settings, flags=re.MULTILINE)
-    texts["federation.toml"] = settings
+    texts["federation.toml"] = _replace_values(settings, {"rounds": str(template.rounds), **template.train})
     texts = {file: text.replace(".csv", f".{template.suffix}") for file, text in texts.items()}
     return texts | {"task.py": fill(template.task)}
+
+
+def _replace_values(toml_text: str, values: Mapping[str, str]) -> str:
+    """Return the text with new values for these settings. Their comments are kept."""
+    for setting, value in values.items():
+        assignment = rf"^{setting} = [^ \n]+"  # ends before the line's comment
+        toml_text = re.sub(assignment, f"{setting} = {value}", toml_text, flags=re.MULTILINE)
+    return toml_text
 
 
 def _find_private_settings(template: TaskTemplate | None) -> PrivateSettings:
@@ -145,8 +152,8 @@ def _make_default_tables(sizes: Mapping[str, int]) -> dict[str, str]:
     for number, (name, count) in enumerate(rows_by_table.items()):
         inputs = random.normal(size=(count, _FEATURES))
         if name != "test":
-            inputs[:, number % _FEATURES] += 1.5  # shift one feature, so that each hospital sees different patients
-        scores = inputs @ hyperplane + 0.5 * random.normal(size=count)
+            inputs[:, number % _FEATURES] += _SITE_SHIFT
+        scores = inputs @ hyperplane + _SCORE_NOISE_SD * random.normal(size=count)
         labels = (scores > 0).astype(int)
 
         lines = [",".join([*feature_names, "class"])]

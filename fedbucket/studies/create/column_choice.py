@@ -20,25 +20,20 @@ def narrow_columns(sites: Sites, request: ModelRequest, scope: Scope) -> None:
 
     A column is removed if it only identifies the site. If the user listed the inputs, unlisted columns are removed
     too, apart from a column that identifies persons.
+
+    Raises:
+        RequestError: the target is written as a formula, or a listed input is not a column.
     """
     referenced = _find_referenced_columns(sites.names, request, scope)
     site_columns = [name for name in sites.names if name not in referenced and sites.names_site(name)]
     for name in site_columns:
         sites.leave_out(name, "only names the site")
-    require_no_formula("target", scope.target or "", sites.names)  # the target must be a column's name
+    require_no_formula("target", scope.target or "", sites.names)
 
     columns = request.only_inputs or scope.columns
     if columns is None:
         return
-    inputs = {match_name(name, sites.names) for name in columns}
-    unknown = sorted(inputs - set(sites.names))
-    if unknown:
-        require_no_formula("columns", unknown[0], sites.names)
-        raise RequestError(
-            "columns", f"expected some of the columns {join_first_few(sites.names, 10)}, got {unknown[0]!r}"
-        )
-
-    needed_columns = inputs | referenced
+    needed_columns = _match_inputs(columns, sites) | referenced
     if scope.person is None:
         persons = find_persons(sites, sites.names)
         if persons:
@@ -46,6 +41,18 @@ def narrow_columns(sites: Sites, request: ModelRequest, scope: Scope) -> None:
     for name in list(sites.names):
         if name not in needed_columns:
             sites.leave_out(name, "is not among the inputs")
+
+
+def _match_inputs(columns: Collection[str], sites: Sites) -> set[str]:
+    """Return the listed columns as the tables spell them; raises RequestError for an unknown column."""
+    inputs = {match_name(name, sites.names) for name in columns}
+    unknown = sorted(inputs - set(sites.names))
+    if unknown:
+        require_no_formula("columns", unknown[0], sites.names)
+        raise RequestError(
+            "columns", f"expected some of the columns {join_first_few(sites.names, 10)}, got {unknown[0]!r}"
+        )
+    return inputs
 
 
 def _find_referenced_columns(names: Collection[str], request: ModelRequest, scope: Scope) -> set[str]:

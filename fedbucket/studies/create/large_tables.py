@@ -20,7 +20,8 @@ def note_sampling(proposal: SchemaProposal, sites: Sites, checked: Mapping[str, 
     """
     table = proposal.table
     sampled_columns = [name for name in sites.names if sites.is_sampled(name)]
-    if proposal.unknown and table.target in sampled_columns:  # `unknown` counts the rows without a target
+    has_missing_targets = bool(proposal.unknown)
+    if has_missing_targets and table.target in sampled_columns:
         missing_targets = sum(site.columns[table.target].missing for site in checked.values())
         proposal = replace(proposal, unknown=missing_targets)
 

@@ -91,8 +91,8 @@ def personalize(
     """
     require_personalizable(settings)
     site = open_agreed_site(settings, SiteAccess(client, folder, cache, holdout_key=holdout_key))
-    personalized, model = site.personalize(global_model)
-    personalized_scores = site.score(model)
+    personalized, runnable_model = site.personalize(global_model)
+    personalized_scores = site.score(runnable_model)
     if not personalized_scores:  # there are no held-out rows
         file = dump_personalized(personalized, global_model, client.id, site.schema)
         return Personalization(personalized, file, scores={}, sampled_share=site.sampled_share)

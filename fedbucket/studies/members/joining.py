@@ -40,6 +40,7 @@ from fedbucket.tables.rows.holdout import HELD_OUT
 _HEADING = "# One organisation's own settings, written by `fedbucket join`. They never leave it.\n"
 _DEFAULT_BUDGET = {"unit": "example", "delta": 1e-5}
 _STORES = {"state": "state", "approvals": "approvals", "masking_keys": "masking-keys"}  # setting: default folder
+_DETECTION_PASSES = 2  # a corrected encoding can reveal columns whose format needs detecting too
 
 
 @dataclass(frozen=True)
@@ -155,7 +156,7 @@ def add_budget(
         budget = defaults.model_dump(include={"unit", "adjacency", "epsilon", "delta"})
     else:
         budget = dict(_DEFAULT_BUDGET)
-    has_new_unit = defaults is None or unit not in (None, defaults.unit)
+    has_new_unit = defaults is None or (unit is not None and unit != defaults.unit)
     if has_new_unit:
         budget["adjacency"] = "replace-one" if unit == "client" else "add-or-remove"
     budget |= {name: value for name, value in options.items() if value is not None}
@@ -287,8 +288,8 @@ def check_data(draft: Draft, table: Table, is_private: bool = False) -> tuple[Dr
         source = client_source(Path(), settings.model_copy(update={"data": data}), cache)
         judge = judge_table if is_private else assess
         fitness = judge(source, table)
-        for _ in range(2):  # twice, because a corrected encoding can reveal columns whose format needs detecting too
-            if fitness.proposed is not None:
+        for _ in range(_DETECTION_PASSES):
+            if fitness.proposed is not None:  # the check suggests another `[file]` section
                 draft = replace(draft, text=update_declaration(draft.text, fitness.proposed, draft.table))
                 source = Source.of(source, fitness.proposed)
                 fitness = judge(source, table)
@@ -312,8 +313,9 @@ def estimate_examples(checked: Checked, table: Table, per_person: bool) -> int:
     trained = count - count // HELD_OUT  # one row in HELD_OUT is held out
     if table.uses_sums:
         return trained
-    # A client with more training rows than it declared must stop, so add five standard deviations of the random split.
-    # Each row is held out with probability 0.2, which makes that margin 5 · √(0.2 · 0.8 · count) = 2 · √count.
+    # A client that trains weights must stop if it has more training rows than it declared, so add five standard
+    # deviations of the random split. Each row is held out with probability 0.2, which makes that margin
+    # 5 · √(0.2 · 0.8 · count) = 2 · √count.
     margin = math.ceil(2 * math.sqrt(count))
     return min(count, trained + margin)
 

@@ -78,18 +78,18 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
         TaskError: the table is malformed, has too many rows or changed meanwhile, or the disk has too little space.
     """
     first_fingerprint = fingerprint(Path(source))
-    rows = count_rows(source)
-    if rows > limits.MAX_ROWS:
-        # `rows` is only an upper bound. This call counts one column exactly, and raises only if the limit is exceeded.
+    row_bound = count_rows(source)
+    if row_bound > limits.MAX_ROWS:
+        # The upper bound may be too high, so count the rows of one column exactly.
         check_row_limit(source, column=plan.wanted[0], max_rows=limits.MAX_ROWS)
-    require_space(folder.parent, plan.disk_per_row * rows)
-    log.info("dividing about %s rows into blocks in %s", f"{rows:,}", folder.parent)
+    require_space(folder.parent, plan.disk_per_row * row_bound)
+    log.info("dividing about %s rows into blocks in %s", f"{row_bound:,}", folder.parent)
 
-    build = folder / uuid4().hex
+    build_folder = folder / uuid4().hex
     block_rows = rows_within(limits.BLOCK_VALUES, len(plan.wanted))
-    build.mkdir(0o700)
-    partition_count = int(rows / (_FILL_SHARE * block_rows)) + 1
-    partitioner = Partitioner(build / "part", plan, partition_count, block_rows)
+    build_folder.mkdir(0o700)
+    partition_count = int(row_bound / (_FILL_SHARE * block_rows)) + 1
+    partitioner = Partitioner(build_folder / "part", plan, partition_count, block_rows)
     skipped: list[Skipped] = []
     for batch in read_blocks(source, plan.table, plan.wanted, skipped, is_streamed=True):
         partitioner.add(batch)
@@ -97,14 +97,14 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
         raise TaskError(f"{source} changed while it was read. Nothing was sent: try again when it is complete")
 
     blocks, left_out_persons = _encode_partitions(source, partitioner.finish(), engine)
-    for leftover in build.glob("unfinished-*"):  # left by a worker that died
+    for leftover in build_folder.glob("unfinished-*"):  # left by a worker that died
         leftover.unlink(missing_ok=True)
     # The partitioner never sees malformed lines, so their count comes from `skipped` instead.
     _malformed, excluded, without_person, without_outcome, _used = partitioner.statuses.tolist()
     left_out_rows = LeftOut(len(skipped), excluded, without_person, without_outcome)
     manifest = Manifest(
-        build=build.name,
-        blocks=blocks or [_write_empty_block(build, plan)],
+        build=build_folder.name,
+        blocks=blocks or [_write_empty_block(build_folder, plan)],
         left_out=left_out_persons if plan.per_person else left_out_rows,
         parsed_rows=int(partitioner.statuses.sum()),
         skipped_lines=len(skipped),
@@ -115,10 +115,10 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
     return manifest
 
 
-def _write_empty_block(build: Path, plan: RowPlan) -> BlockInfo:
+def _write_empty_block(build_folder: Path, plan: RowPlan) -> BlockInfo:
     """Write the only block of a table without usable rows, so that every table has at least one."""
     no_records = np.empty((0, plan.record_width), np.uint64)
-    return write_records(build / "empty.block", plan, no_records)
+    return write_records(build_folder / "empty.block", plan, no_records)
 
 
 def with_progress(source: str | Path, results: Iterator[Result], sizes: Sequence[int]) -> Iterator[Result]:

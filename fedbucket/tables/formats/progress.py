@@ -90,5 +90,6 @@ def show_reading(out: TextIO | None, clock: Callable[[], float] = time.monotonic
 
 
 def _describe(path: Path, share: float) -> str:
-    name = " ".join(escape_invisible(path.name).split())[:_MAX_NAME_LENGTH]
+    words = escape_invisible(path.name).split()
+    name = " ".join(words)[:_MAX_NAME_LENGTH]
     return f"reading {name}  {int(100 * share)} %"

@@ -40,7 +40,8 @@ USED = 4
 def count_left_out(statuses: NDArray[np.int64]) -> LeftOut:
     """Return the count of each reason among `statuses`, which have the values that `find_statuses` returns."""
     counts = np.bincount(statuses, minlength=USED)
-    return LeftOut(*counts[:USED].tolist())
+    counts_by_reason = counts[:USED]  # every status below `USED` is a reason
+    return LeftOut(*counts_by_reason.tolist())
 
 
 def find_statuses(table: Table, block: Block) -> NDArray[np.int64]:
@@ -72,13 +73,16 @@ class LeftOutCounter:
         identifiers = block[self._table.person] if self._table.person else None
         self._rows_by_status += np.bincount(statuses, minlength=len(self._rows_by_status))
         if self._per_person and isinstance(identifiers, ParsedCells):
-            # Find the largest status of each identifier. A missing identifier keeps 0, and so is not recorded.
-            best_statuses = np.zeros(len(identifiers.keys), np.int64)
-            is_identified = ~identifiers.missing
-            np.maximum.at(best_statuses, identifiers.key_indices[is_identified], statuses[is_identified])
-            for key, status in zip(identifiers.keys, best_statuses.tolist(), strict=True):
-                if status > self._status_by_person.get(key, 0):
-                    self._status_by_person[key] = status
+            self._record_persons(identifiers, statuses)
+
+    def _record_persons(self, identifiers: ParsedCells, statuses: NDArray[np.int64]) -> None:
+        """Keep the largest status of each person's rows so far."""
+        best_statuses = np.zeros(len(identifiers.keys), np.int64)  # one per distinct identifier in the block
+        is_identified = ~identifiers.missing  # a missing identifier keeps the status 0, and so is not recorded
+        np.maximum.at(best_statuses, identifiers.key_indices[is_identified], statuses[is_identified])
+        for person, status in zip(identifiers.keys, best_statuses.tolist(), strict=True):
+            if status > self._status_by_person.get(person, 0):
+                self._status_by_person[person] = status
 
     @property
     def rows(self) -> int:

@@ -29,7 +29,8 @@ def require_header_of_names(file: Path, counts: Mapping[str, ValueCounts]) -> No
     if is_numbered:  # 0, 1, 2, … is a real header: pandas writes it for unnamed columns
         names = [name for name in names if not name.isdecimal()]
     suspicious_names = [name for name in names if _looks_like_cell(name, counts[name])]
-    if len(suspicious_names) >= len(counts) / 2 and not _are_named_after_levels(suspicious_names, counts):
+    looks_like_data = len(suspicious_names) >= len(counts) / 2
+    if looks_like_data and not _are_named_after_levels(suspicious_names, counts):
         raise TaskError(
             f"{file}: expected column names in the first line, but it looks like a row of data: add a header line, "
             "or rename each column that is named after one of its values. Column names are published to all parties"
@@ -42,8 +43,10 @@ def _are_named_after_levels(suspicious_names: Sequence[str], counts: Mapping[str
     An example is a column `dead` with the levels alive and dead. At least half of the other names must clearly be
     headings.
     """
-    if any(name[:1].isdigit() or not _is_frequent_level(name, counts[name]) for name in suspicious_names):
-        return False
+    for name in suspicious_names:
+        starts_with_digit = name[:1].isdigit()
+        if starts_with_digit or not _is_frequent_level(name, counts[name]):
+            return False
     others = [name for name in counts if name not in suspicious_names]
     num_headings = sum(_looks_like_heading(name, counts[name]) for name in others)
     return num_headings > 0 and num_headings >= len(others) / 2

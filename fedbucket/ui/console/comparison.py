@@ -17,7 +17,7 @@ _MAX_STUDIES = 6
 @pages.get("/compare")
 def show() -> str | tuple[str, int]:
     """Ask which studies to compare, or show their main findings, main tables and differing settings."""
-    names = list(dict.fromkeys(request.args.getlist("study")))
+    names = list(dict.fromkeys(request.args.getlist("study")))  # in order, without repeats
     if not 2 <= len(names) <= _MAX_STUDIES:
         return _render_choice(names)
     studies = {name: read_recorded(require_study_name(name)) for name in names}

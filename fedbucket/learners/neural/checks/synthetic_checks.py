@@ -99,24 +99,34 @@ def _loses_gradient(task: Task, module: Module, inputs: Any, output: Any, target
     The gradient with respect to each output is checked first, and then the gradient with respect to the weights.
     """
     try:
-        if all(tensor.shape[:1] == (_ROWS,) for tensor in list_tensors(output)):
-            batch_gradients, row_gradients = _output_gradients(task, output, targets)
-            if any(map(_vanishes, batch_gradients, row_gradients)):
-                return True
-        weights = [tensor for tensor in module.parameters() if tensor.requires_grad]
-
-        def gradient_norm(rows: Tensor) -> Tensor:
-            loss = task.loss(call_model(module, select_rows(inputs, rows)), select_rows(targets, rows))
-            squared_norms = [gradient.square().sum() for gradient in _differentiate(loss, weights)]
-            return torch.stack(squared_norms).sum().sqrt()
-
-        rows = torch.arange(_ROWS)
-        batch_gradient_norm = gradient_norm(rows)
-        threshold = _NEGLIGIBLE_SHARE * batch_gradient_norm
-        single_row_norms = (gradient_norm(row) for row in rows.split(1))  # type: ignore[no-untyped-call, unused-ignore]
-        return bool(batch_gradient_norm > 0) and not any(norm > threshold for norm in single_row_norms)
+        return _loses_output_gradient(task, output, targets) or _loses_weight_gradient(task, module, inputs, targets)
     except Exception:  # noqa: BLE001 - a task need not accept made-up values
         return False
+
+
+def _loses_output_gradient(task: Task, output: Any, targets: Any) -> bool:
+    """Return whether some output has a gradient in the batch, but a negligible one row by row."""
+    has_output_per_row = all(tensor.shape[:1] == (_ROWS,) for tensor in list_tensors(output))
+    if not has_output_per_row:
+        return False
+    batch_gradients, row_gradients = _output_gradients(task, output, targets)
+    return any(map(_vanishes, batch_gradients, row_gradients))
+
+
+def _loses_weight_gradient(task: Task, module: Module, inputs: Any, targets: Any) -> bool:
+    """Return whether the weights have a gradient for the batch, but a negligible one for every single row."""
+    weights = [tensor for tensor in module.parameters() if tensor.requires_grad]
+
+    def gradient_norm(rows: Tensor) -> Tensor:
+        loss = task.loss(call_model(module, select_rows(inputs, rows)), select_rows(targets, rows))
+        squared_norms = [gradient.square().sum() for gradient in _differentiate(loss, weights)]
+        return torch.stack(squared_norms).sum().sqrt()
+
+    rows = torch.arange(_ROWS)
+    batch_gradient_norm = gradient_norm(rows)
+    threshold = _NEGLIGIBLE_SHARE * batch_gradient_norm
+    single_row_norms = (gradient_norm(row) for row in rows.split(1))  # type: ignore[no-untyped-call, unused-ignore]
+    return bool(batch_gradient_norm > 0) and not any(norm > threshold for norm in single_row_norms)
 
 
 def _loses_class_weights(task: Task, output: Any, like: Any, generator: torch.Generator) -> bool:

@@ -42,7 +42,7 @@ class RegressionEntry(ModelEntry):
         return MOMENT_ROUNDS
 
     def find_study_conflicts(self, settings: FederationSettings, table: Table) -> Iterator[str]:
-        sites = table.regression.site_effects
+        sites = table.regression.site_effects  # the ids of the sites, or `AUTO`
         setting = f"table.{table.model}.site_effects"
         differs_from_roster = bool(sites) and sorted(sites) != settings.roster
         if sites and table.survival and not settings.uses_dp:
@@ -110,7 +110,8 @@ def _find_term_conflicts(table: Table, section: Regression, model: str) -> Itera
     """Yield each mistake in a regression's inputs and interactions. `model` is "glm" or "survival"."""
     if table.version == 1:
         yield f'table.version: "{model}" needs version 2'
-    yield from (f"table.{model}.{mistake}" for mistake in section.contradictions())
+    for mistake in section.contradictions():
+        yield f"table.{model}.{mistake}"
     inputs = _list_inputs(table, section)
     if table.per_site and table.is_regression:
         yield from _find_per_site_conflicts(section, inputs, model)

@@ -67,13 +67,8 @@ def command(
         draft = _read_draft(federation, yes) if federation else {}
         terraform_card = _read_cloud_card(cloud_card)
         if parent is None:
-            draft_argument = [str(federation)] if federation else []
-            finish_command = ["fedbucket", "invite", *draft_argument, "--name", name]
-            if coordinator is not None:
-                finish_command += ["--coordinator", coordinator]
-            if out is not None:
-                finish_command += ["--out", str(out)]
-            terraform_card = _deploy(Root(Path(FOLDER)), name, deployment, shlex.join(finish_command))
+            finish_command = _format_finish_command(federation, name, coordinator, out)
+            terraform_card = _deploy(Root(Path(FOLDER)), name, deployment, finish_command)
             if terraform_card is None:
                 return
             parent = str(terraform_card["bucket"])
@@ -89,19 +84,35 @@ def command(
         with replacing(out) as file:
             file.write_bytes(invitation.with_checksum().to_bytes())
             create_consortium(store, members)
-            # An existing consortium needs a new member list to record a changed name.
+            # An existing consortium needs a new member list to record a change of the coordinator's name.
             if find_consortium(store, name).coordinator != members.coordinator:
                 publish_members(store, current_members, members)
 
-        click.echo(f"{out}\n\nSend this file to every member. Each one runs:")
-        cloud_flags = ""
-        if terraform_card:
-            cloud_flags = " --cloud gcp|azure --project ID --region NAME --apply"
-        # Without a schema, `join` cannot count the examples.
-        examples_flag = " --examples N" if invitation.table is None else ""
-        click.echo(
-            f"fedbucket join {shlex.quote(out.name)} --id ID --data TABLE{examples_flag} --budget EPSILON{cloud_flags}"
-        )
+        _print_instructions(out, invitation, uses_cloud=bool(terraform_card))
+
+
+def _format_finish_command(federation: Path | None, name: str, coordinator: str | None, out: Path | None) -> str:
+    """Return this command without its cloud options, for the hint on how to continue after Terraform."""
+    draft_argument = [str(federation)] if federation else []
+    words = ["fedbucket", "invite", *draft_argument, "--name", name]
+    if coordinator is not None:
+        words += ["--coordinator", coordinator]
+    if out is not None:
+        words += ["--out", str(out)]
+    return shlex.join(words)
+
+
+def _print_instructions(out: Path, invitation: Invitation, uses_cloud: bool) -> None:
+    """Print the invitation's path, and the command with which members join."""
+    click.echo(f"{out}\n\nSend this file to every member. Each one runs:")
+    cloud_flags = ""
+    if uses_cloud:
+        cloud_flags = " --cloud gcp|azure --project ID --region NAME --apply"
+    # Without a schema, `join` cannot count the examples.
+    examples_flag = " --examples N" if invitation.table is None else ""
+    click.echo(
+        f"fedbucket join {shlex.quote(out.name)} --id ID --data TABLE{examples_flag} --budget EPSILON{cloud_flags}"
+    )
 
 
 def _deploy(root: Root, name: str, deployment: CloudOptions, finish_command: str) -> dict[str, Any] | None:
