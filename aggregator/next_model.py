@@ -209,7 +209,7 @@ def plan(
     has_unmasking_failed = outcome is not None and outcome.void
     if too_long or has_unmasking_failed:
         members = []  # the round is void, so no update is used
-    inputs = Inputs(settings, model, members, optimizer_state, workers, _masks(outcome))
+    inputs = Inputs(settings, model, members, optimizer_state, workers, _list_masks(outcome))
 
     if settings.uses_sums:
         return _plan_from_sums(inputs, cohort, previous_summary, outcome, too_long=too_long)
@@ -324,7 +324,7 @@ def read_last_outcome(store: Store, settings: FederationSettings, round_: int) -
     return read_outcome(store, settings.name, round_ - 1)
 
 
-def _masks(outcome: Outcome | None) -> "Sequence[Mask] | None":
+def _list_masks(outcome: Outcome | None) -> "Sequence[Mask] | None":
     """Return the masks that remain in the cohort's sum; None without secure aggregation."""
     if outcome is None:
         return None

@@ -66,7 +66,7 @@ def find_stray_uploads(store: Store, federation: str, names: Iterable[str] | Non
         names = _list_uploads(store, federation, roster)
     uploads = list(names)
     # Read this after the listing. Otherwise, an update to a round that opened in between would seem to be too early.
-    newest = newest_model(store, federation)
+    newest_round = newest_model(store, federation)
     consortium = keys.consortium_of(federation)
     other_studies = set()
     if consortium:
@@ -78,11 +78,11 @@ def find_stray_uploads(store: Store, federation: str, names: Iterable[str] | Non
         study_folder, _, _ = path.partition("/")
         if consortium and keys.study_name(consortium, study_folder) in other_studies:
             continue  # a consortium's studies share each client's folder, and this file belongs to another study
-        if keys.is_unknown_upload(name) or _is_misdirected(keys.parse(name), federation, roster, newest):
+        if keys.is_unknown_upload(name) or _is_misdirected(keys.parse(name), federation, roster, newest_round):
             client = client_folder if client_folder in roster else None
             by_client[client].append(name)
 
-    open_round = newest
+    open_round = newest_round
     if by_client and exists(store, str(keys.Finished(federation))):
         open_round = None
     return list(_summarize(by_client, federation, open_round))
@@ -154,13 +154,13 @@ def _list_uploads(store: Store, federation: str, roster: list[str]) -> Iterator[
                 yield from (info.key for info in view.list(f"{keys.all_updates(federation)}{client}/"))
 
 
-def _is_misdirected(key: keys.Key | None, federation: str, roster: list[str], newest: int | None) -> bool:
+def _is_misdirected(key: keys.Key | None, federation: str, roster: list[str], newest_round: int | None) -> bool:
     """Return whether an answer's key is well-formed, but names an unknown study or client, or a future round."""
     if not isinstance(key, keys.Answer):
         return False
     if key.federation != federation or key.client not in roster:
         return True
-    return newest is None or key.round > newest
+    return newest_round is None or key.round > newest_round
 
 
 def _summarize(

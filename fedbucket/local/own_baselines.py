@@ -46,10 +46,11 @@ def score_pooled_boosting(sites: Sequence[Site[Any]], test: str | None) -> dict[
     """
     from fedbucket.learners.stacking.own_models import fit_pooled_boosting
 
-    table = sites[0].schema
+    first_site = sites[0]
+    table = first_site.schema
     if table is None or not all(site.has_own_models for site in sites):
         return {}
-    training = sites[0].read_pooled_rows(sites[1:])
+    training = first_site.read_pooled_rows(sites[1:])  # its own rows and those of the other sites
     try:
         models = fit_pooled_boosting(table, training, knows_site=True)
     except TooFewRows:
@@ -57,7 +58,7 @@ def score_pooled_boosting(sites: Sequence[Site[Any]], test: str | None) -> dict[
     by_set = {site.id: site.score_predictor(model) for site, model in zip(sites, models, strict=True)}
     if test is not None:
         model_without_site, *_ = fit_pooled_boosting(table, training, knows_site=False)  # the same for every site
-        by_set[_TEST_SET] = sites[0].score_predictor(model_without_site, test)
+        by_set[_TEST_SET] = first_site.score_predictor(model_without_site, test)
     return {name: scores for name, scores in by_set.items() if scores is not None}
 
 

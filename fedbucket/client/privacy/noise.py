@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 _TAIL_PROBABILITY = 2.0**-10
 LARGEST_NORMAL = 12.0  # an upper bound on the magnitude of `system_normals`
 _SPARE_BITS = 11  # the bits of a 64-bit word that a float64, with its 53 bits, cannot hold
+_UNIFORM_SPACING = 2.0**-53  # the distance between neighbouring values of a uniform draw
 
 
 class NoiseSource(Protocol):
@@ -38,9 +39,10 @@ def system_normals(count: int, /) -> NDArray[np.float64]:
     centred = _centred_uniforms(count)
     tail = 0.5 - np.abs(centred)
     rare = np.flatnonzero(tail < _TAIL_PROBABILITY)
-    half_step = 2.0**-54  # half the spacing of `system_uniforms`; adding it makes the jitter symmetric around 0
-    jitter = system_uniforms(len(rare)) + (half_step - 0.5)  # uniform on (−½, ½)
-    tail[rare] += jitter * 2.0**-53
+    # Fill the gaps in the far tails: move each of these probabilities at random, by up to half a spacing either way.
+    uniform_mean = 0.5 - _UNIFORM_SPACING / 2  # just below ½, because `system_uniforms` can return 0 but not 1
+    jitter = system_uniforms(len(rare)) - uniform_mean  # uniform on (−½, ½)
+    tail[rare] += jitter * _UNIFORM_SPACING
     quantiles: NDArray[np.float64] = ndtri(tail, out=tail)  # Φ⁻¹, in place
     return np.copysign(quantiles, centred)
 
@@ -53,7 +55,7 @@ def system_bytes(count: int, /) -> bytes:
 def system_uniforms(count: int, /) -> NDArray[np.float64]:
     """Return uniforms on [0, 1) from the operating system's randomness: multiples of 2⁻⁵³, shape (count,)."""
     integers = _random_words(count).view(np.uint64) >> _SPARE_BITS
-    return np.asarray(integers, np.float64) * 2.0**-53
+    return np.asarray(integers, np.float64) * _UNIFORM_SPACING
 
 
 def _centred_uniforms(count: int) -> NDArray[np.float64]:
@@ -64,7 +66,7 @@ def _centred_uniforms(count: int) -> NDArray[np.float64]:
     """
     centred = (_random_words(count) >> _SPARE_BITS).astype(np.float64)
     centred += 0.5
-    centred *= 2.0**-53
+    centred *= _UNIFORM_SPACING
     return centred
 
 

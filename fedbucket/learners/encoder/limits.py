@@ -25,11 +25,11 @@ _MAX_SIZES = {
     "image_size": 2048,
     "vocab_size": 2**20,
 }
+_MAX_LIST_LENGTH = 16  # the most values in one of these settings, if it is a list
 _MAX_ATTENTION = 2**27  # heads × positions², the elements of one layer's attention matrix
 _DEFAULT_PATCH_SIZE = 16  # pixels per side of an image patch, if config.json gives none
 
-# The most steps in a tokenizer's normalizer, pre-tokenizer or post-processor. It also limits a list in config.json.
-_MAX_STEPS = 16
+_MAX_STEPS = 16  # the most steps in a tokenizer's normalizer, pre-tokenizer or post-processor
 _MAX_STRING = 512  # the most characters in a token, a search pattern, or a word that WordPiece splits
 _MAX_SPECIAL_TOKENS = 8
 _MAX_EXPANSION = 1024  # the factor by which a tokenizer may lengthen a text; ALBERT's bound is 648
@@ -53,7 +53,11 @@ _FIXED_EXPANSIONS = {
 }
 # The regular expressions that a tokenizer may use: alternatives of runs of one character class, such as `\s+| {2,}`.
 # They never backtrack, so a search takes linear time.
-_RUN = r"(?: |\\[snrtd]|\[[^\[\]]{1,32}\])(?:\+|\{[1-9],\})?"
+_ESCAPE = r"\\[snrtd]"  # \s, \n, \r, \t or \d
+_BRACKETED_SET = r"\[[^\[\]]{1,32}\]"  # such as [a-z], without nested brackets
+_CHARACTER_CLASS = rf"(?: |{_ESCAPE}|{_BRACKETED_SET})"  # a space, or one of the two above
+_REPETITION = r"(?:\+|\{[1-9],\})"  # +, or a minimum count such as {2,}
+_RUN = rf"{_CHARACTER_CLASS}{_REPETITION}?"
 _LINEAR_REGEX = re.compile(rf"{_RUN}(?:\|{_RUN})*")
 
 
@@ -62,7 +66,7 @@ def check_sizes(config: Mapping[str, Any], reads: str, size: int) -> None:
     for name, maximum in _MAX_SIZES.items():
         values = _as_list(config.get(name))
         are_in_range = all(isinstance(value, int | float) and value <= maximum for value in values)
-        if len(values) > _MAX_STEPS or not are_in_range:
+        if len(values) > _MAX_LIST_LENGTH or not are_in_range:
             raise ValueError(f"expected at most {maximum:,} as {name}, got {config[name]!r:.40}")
     heads = config.get("num_attention_heads") or config.get("n_heads")
     positions = size
@@ -156,9 +160,13 @@ def _bound_expansion(step: Mapping[str, Any]) -> int:
     """Return the largest factor by which one step can lengthen a text, in characters."""
     kind = step["type"]
     if kind == "Replace":
-        return max(1, math.ceil(len(step["content"]) / _shortest_match(step["pattern"])))
+        replacement_length = len(step["content"])
+        pattern = step["pattern"]
+        _check_search_time(pattern)
+        shortest_match = len(pattern["String"]) if "String" in pattern else 1  # a regex may match a single character
+        return max(1, math.ceil(replacement_length / shortest_match))
     if kind == "Split":
-        _shortest_match(step["pattern"])  # called only to reject a pattern whose search could be slow
+        _check_search_time(step["pattern"])
         return 1
     if kind == "Prepend":
         return 1 + len(step["prepend"])
@@ -174,11 +182,10 @@ def _bound_expansion(step: Mapping[str, Any]) -> int:
     return _FIXED_EXPANSIONS[kind]
 
 
-def _shortest_match(pattern: Mapping[str, str]) -> int:
-    """Return a lower bound on the length of a pattern's matches; raises ValueError if its search could be slow."""
+def _check_search_time(pattern: Mapping[str, str]) -> None:
+    """Raise ValueError if searching for a pattern could be slow."""
     ((form, text),) = pattern.items()  # either {"String": text} or {"Regex": text}
     has_valid_length = 0 < len(text) <= _MAX_STRING
     is_bounded = has_valid_length and (form == "String" or _LINEAR_REGEX.fullmatch(text) is not None)
     if not is_bounded:
         raise ValueError(f"its tokenizer searches for {text!r:.40}, and that search's running time has no known bound")
-    return len(text) if form == "String" else 1

@@ -82,7 +82,7 @@ def _load_micro_batches(task: Task, dataset: Dataset[Any], rows: Sequence[int], 
 def _count_terms(task: Task, module: Module, batch: Batch) -> int:
     """Count the terms that a batch's loss averages: the non-ignored labels for the default loss, or else the rows."""
     labels = batch.targets
-    if not isinstance(labels, torch.Tensor) or not labels.ndim:
+    if not isinstance(labels, torch.Tensor) or labels.ndim == 0:
         return batch.rows
     if task.has_own_loss or labels.is_floating_point():
         return len(labels)

@@ -81,7 +81,8 @@ class GlobalModels:
         conversions = [(name, array.tobytes()) for name, array in layout.load(model).items() if name.endswith(GROUPS)]
         verdicts = None
         if is_per_example:
-            verdicts = self._verdicts[settings.name, task, *conversions]
+            cache_key = (settings.name, task, *conversions)
+            verdicts = self._verdicts[cache_key]
         return build_global_model(task, model, verdicts, checks_base)
 
 

@@ -97,6 +97,10 @@ class Series:
     is_scatter: bool = False
 
 
+_FooterCell = tuple[float, str]  # the position on the x axis, and the text
+_FooterRow = tuple[str, tuple[_FooterCell, ...]]  # the row's name, and its cells
+
+
 @dataclass(frozen=True)
 class LinePlot:
     """Series on two axes.
@@ -112,7 +116,7 @@ class LinePlot:
     series: tuple[Series, ...]
     has_diagonal: bool = False
     footer_title: str = ""
-    footer: tuple[tuple[str, tuple[tuple[float, str], ...]], ...] = ()
+    footer: tuple[_FooterRow, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -136,8 +136,9 @@ class BinFinder:
         for histogram, (name, column), edges in zip(counts, self._columns.items(), lower_edges, strict=True):
             values = np.sort(as_float32(column, rows[name]))
             upper_edges = np.append(edges[1:], np.inf)
-            below = np.searchsorted(values, upper_edges)
-            histogram[: len(below)] = np.diff(below, prepend=0)
+            rows_below_edge = np.searchsorted(values, upper_edges)
+            rows_per_cell = np.diff(rows_below_edge, prepend=0)
+            histogram[: len(rows_per_cell)] = rows_per_cell
         return counts.ravel()
 
     def _list_cell_edges(self, spans: Floats) -> tuple[Floats, Floats]:
@@ -201,7 +202,8 @@ def _make_grid(bits: int) -> Floats:
     shift = _FLOAT32_BITS - bits
     patterns = np.arange(_INFINITY_BITS >> shift, dtype=np.uint32) << shift
     non_negative = patterns.view(np.float32).astype(np.float64)
-    return np.concatenate([-np.flip(non_negative[1:]), non_negative])
+    positive = non_negative[1:]
+    return np.concatenate([-np.flip(positive), non_negative])
 
 
 @renamed_arguments(most="max_cuts")
@@ -214,10 +216,13 @@ def choose_cuts(gaps: Floats, counts: Floats, max_cuts: int) -> Floats:
     """
     if len(gaps) > max_cuts:
         bins = max_cuts + 1
-        capped_counts = np.minimum(counts, counts.sum() / bins)
-        mass_below = np.cumsum(capped_counts)[:-1]
-        quantiles = mass_below[-1] * np.arange(1, bins) / bins
-        gaps = gaps[np.searchsorted(mass_below, quantiles)]
+        capped_counts = np.minimum(counts, counts.sum() / bins)  # no cell counts for more than an average bin
+        rows_below_gap = np.cumsum(capped_counts)[:-1]  # no gap follows the last cell
+        rows_below_last_gap = rows_below_gap[-1]
+        # Space the cuts evenly by rows. Each cut takes the first gap with at least the wanted rows below it.
+        wanted_rows_below_cut = rows_below_last_gap * np.arange(1, bins) / bins
+        chosen_indices = np.searchsorted(rows_below_gap, wanted_rows_below_cut)
+        gaps = gaps[chosen_indices]
     # A value that equals a cut belongs to the bin above it, so round the cuts up to float32. Otherwise a cut just
     # above 0 could become 0, and would no longer separate the zeros from the positive values.
     rounded = gaps.astype(np.float32)

@@ -63,20 +63,20 @@ def list_trees(model: BoostedTrees) -> Iterator[Tree]:
     missing_bins = _find_missing_bins(model)
     for tree, columns in enumerate(forest.columns):
         split_count = np.count_nonzero(columns != UNUSED)
-        leaves = forest.leaves[tree, :split_count].tolist()
+        divided_leaves = forest.leaves[tree, :split_count].tolist()
         nodes = []
         for split, column in enumerate(columns[:split_count].tolist()):
             goes_right = forest.goes_right(tree, split, forest.bins[column])
             threshold: float | None = None
-            levels: tuple[int, ...] = ()
+            right_levels: tuple[int, ...] = ()
             if column in cuts:
                 threshold = _find_threshold(cuts[column], goes_right[:-1])  # the last bin holds missing values
             else:
-                levels = tuple(np.flatnonzero(goes_right).tolist())
+                right_levels = tuple(np.flatnonzero(goes_right).tolist())
             missing_goes_left = not goes_right[missing_bins[column]]
-            left = _find_child(leaves, split, leaf=leaves[split])
-            right = _find_child(leaves, split, leaf=split + 1)  # split s creates leaf s + 1
-            nodes.append(Node(column, threshold, levels, missing_goes_left, left, right))
+            left = _find_child(divided_leaves, split, leaf=divided_leaves[split])
+            right = _find_child(divided_leaves, split, leaf=split + 1)  # split s creates leaf s + 1
+            nodes.append(Node(column, threshold, right_levels, missing_goes_left, left, right))
         if nodes:
             yield Tree(tree, nodes, model.leaf_values[tree, : len(nodes) + 1])
 
@@ -100,12 +100,13 @@ def _find_threshold(cuts: Floats, goes_right: np.ndarray) -> float:
     return float(edges[left_bin_count])
 
 
-def _find_child(leaves: list[int], split: int, leaf: int) -> Link:
+def _find_child(divided_leaves: list[int], split: int, leaf: int) -> Link:
     """Return the child of `split` that has the leaf number `leaf`: the next split of that leaf, or the leaf itself.
 
     Args:
-        leaves: for each split of the tree, the number of the leaf that it divides.
+        divided_leaves: for each split of the tree, the number of the leaf that it divides.
     """
-    if leaf in leaves[split + 1 :]:
-        return Link(leaves.index(leaf, split + 1), is_leaf=False)
+    for later_split in range(split + 1, len(divided_leaves)):
+        if divided_leaves[later_split] == leaf:
+            return Link(later_split, is_leaf=False)
     return Link(leaf, is_leaf=True)

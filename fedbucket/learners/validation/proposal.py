@@ -237,14 +237,13 @@ def _check_files(sites: Sites, table: Table, model: TableModel | None) -> dict[s
         for rows in stream_rows(source, table):
             counts.add(rows)
 
-    total = sum(counts.rows for counts in counts_by_file)
-    complete = sum(counts.complete for counts in counts_by_file)
+    total_rows = sum(counts.rows for counts in counts_by_file)
+    incomplete_rows = total_rows - sum(counts.complete for counts in counts_by_file)
     has_usable_file = any(counts.rows > 0 and counts.complete >= counts.rows / 2 for counts in counts_by_file)
-    # `complete < total` keeps files without any rows from causing this error.
-    if model is None and complete < total and not has_usable_file:
+    if model is None and incomplete_rows > 0 and not has_usable_file:
         expected = "a risk from 0 to 1" if table.classes else "a predicted value"
         raise TaskError(
-            f"{total - complete} of {total} rows lack {expected}: a value is missing, or the predictions "
+            f"{incomplete_rows} of {total_rows} rows lack {expected}: a value is missing, or the predictions "
             "are on another scale. Divide percentages by 100, and check the score's link"
         )
 

@@ -110,7 +110,7 @@ class Store(Readable, Protocol):
         """Yield the objects whose key starts with `prefix`, which may be '', sorted by key."""
 
     def folders(self) -> Iterator[str]:
-        """Yield the sorted names of the top-level folders, which are the federations in a bucket."""
+        """Yield the sorted names of the top-level folders, which are the federations and consortiums in a bucket."""
 
 
 class PrunableStore(Store, Protocol):

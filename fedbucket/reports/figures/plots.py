@@ -33,7 +33,12 @@ _ROW_PADDING = 16  # px in each row of a dot plot, besides the room for its mark
 _TOP_PADDING = 8  # px above a plot and its legend
 _RIGHT_PADDING = 28  # px
 _LEGEND_DROP = 2  # px by which a legend is moved towards its plot
+_LEGEND_LINE_LENGTH = 24  # px
+_LEGEND_POINT_X = 18  # px
+_LEGEND_LABEL_X = 30  # px
 _BAR_HEIGHT = 14  # px
+_POINT_RADIUS = 4  # px
+_ARROW_DROP = 4  # px by which an arrow is lowered, to centre it on its interval
 _HEIGHT_BY_NUM_PLOTS = {1: 280, 2: 240}  # px
 _SMALLEST_HEIGHT = 160  # px, in a figure with more plots
 _LONGEST_LABEL = 24  # characters
@@ -66,12 +71,12 @@ def draw_mark(mark: Mark, axis: FittedAxis, y: float | str, series: int = 0) -> 
     if mark.low is not None and mark.high is not None:
         parts.append(tag("line", x1=axis.across(mark.low), x2=axis.across(mark.high), y1=y, y2=y, class_="bar"))
         if mark.low < axis.low:
-            parts.append(text("◂", x="0%", y=y, dy=4, class_="arrow middle"))
+            parts.append(text("◂", x="0%", y=y, dy=_ARROW_DROP, class_="arrow middle"))
         if mark.high > axis.high:
-            parts.append(text("▸", x="100%", y=y, dy=4, class_="arrow middle"))
+            parts.append(text("▸", x="100%", y=y, dy=_ARROW_DROP, class_="arrow middle"))
     if axis.low <= mark.value <= axis.high:
         shape = "hollow" if mark.is_reference or _has_hollow_points(series) else "point"
-        parts.append(tag("circle", cx=axis.across(mark.value), cy=y, r=4, class_=shape))
+        parts.append(tag("circle", cx=axis.across(mark.value), cy=y, r=_POINT_RADIUS, class_=shape))
     return parts
 
 
@@ -121,7 +126,12 @@ def _draw_curve(series: Series, x_axis: FittedAxis, y_axis: FittedAxis, height: 
     """
 
     def format_points(corners: Sequence[tuple[float, float | None]]) -> str:
-        return " ".join(f"{100 * x_axis.share(x):.2f},{y_axis.down(y or 0.0, height)}" for x, y in corners)
+        pairs = []
+        for x, y in corners:
+            x_percent = 100 * x_axis.share(x)
+            y_pixels = y_axis.down(y or 0.0, height)
+            pairs.append(f"{x_percent:.2f},{y_pixels}")
+        return " ".join(pairs)
 
     shapes = []
     with_interval = [point for point in series.points if point.low is not None]
@@ -155,7 +165,7 @@ def _draw_scatter(series: Series, x_axis: FittedAxis, y_axis: FittedAxis, height
                 )
             )
         hover = tag("title", f"{x_axis.write(point.x)}, {y_axis.write(point.y)}")
-        parts.append(tag("circle", hover, cx=centre_x, cy=centre_y, r=4, class_="point"))
+        parts.append(tag("circle", hover, cx=centre_x, cy=centre_y, r=_POINT_RADIUS, class_="point"))
     return parts
 
 
@@ -174,11 +184,11 @@ def _draw_legend(names: Sequence[str], has_lines: bool, gap: int = 0) -> list[Ma
     for index, name in enumerate(names):
         y = first_y + _LINE_HEIGHT * index
         if has_lines:
-            sample = tag("line", x1=0, x2=24, y1=y, y2=y, class_="path")
+            sample = tag("line", x1=0, x2=_LEGEND_LINE_LENGTH, y1=y, y2=y, class_="path")
         else:
             shape = "hollow" if _has_hollow_points(index) else "point"
-            sample = tag("circle", cx=18, cy=y, r=4, class_=shape)
-        label = text(shorten_name(name, _LONGEST_LEGEND), x=30, y=y + TEXT_DROP, class_="name")
+            sample = tag("circle", cx=_LEGEND_POINT_X, cy=y, r=_POINT_RADIUS, class_=shape)
+        label = text(shorten_name(name, _LONGEST_LEGEND), x=_LEGEND_LABEL_X, y=y + TEXT_DROP, class_="name")
         entries.append(tag("g", sample, label, class_=f"series-{index % COLOURS}"))
     return entries
 
@@ -237,9 +247,8 @@ def _draw_dots(plot: DotPlot) -> Chart:
     legend = _draw_legend(plot.series, has_lines=False)
     bottom = AXIS_HEIGHT if plot.axis.label else TICKS_HEIGHT
     drawing = canvas(plot.title, _describe_dots(plot, axis), height + bottom, [*parts, *legend])
-    return Chart(
-        drawing, left=gutter_width(labels), right=_RIGHT_PADDING, top=_LINE_HEIGHT * len(legend) + _TOP_PADDING
-    )
+    top = _LINE_HEIGHT * len(legend) + _TOP_PADDING
+    return Chart(drawing, left=gutter_width(labels), right=_RIGHT_PADDING, top=top)
 
 
 def _describe_dots(plot: DotPlot, axis: FittedAxis) -> str:

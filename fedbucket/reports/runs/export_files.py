@@ -52,19 +52,19 @@ def export_by_suffix(recorded: Recorded, run: str, federation: str | None, out: 
             draft.write_bytes(content)
 
 
-def _format_file(records: Recorded, run: str, federation: str | None, suffix: str) -> bytes:
+def _format_file(recorded: Recorded, run: str, federation: str | None, suffix: str) -> bytes:
     if suffix == ".safetensors":
         return model_file(run, federation)
     if suffix == ".html":
         from fedbucket.reports.render.page import render  # imports Jinja
 
-        return render(records.summary, records.rounds).encode()
+        return render(recorded.summary, recorded.rounds).encode()
     if suffix == ".onnx":
         from fedbucket.learners.prediction.onnx_export import to_onnx  # imports onnx
 
         model = find_table_model(run, federation)
-        model.require_fitted(records.run.name)
-        return to_onnx(model, None)  # None: without a site's `[file]` section
+        model.require_fitted(recorded.run.name)
+        return to_onnx(model, declared=None)  # without a site's `[file]` section
     raise RequestError("path", f"expected .docx, .html, .safetensors, .onnx, or a folder for CSV and SVG, got {suffix}")
 
 

@@ -183,13 +183,13 @@ def _check_data(
     # in words, such as "empty" or an error message.
     access = check_data(client, folder)
     if access.came == "empty":
-        return _report_data_problem("unfit", f"{client.data} is empty")
+        return _make_failed_checks("unfit", f"{client.data} is empty")
     if access.sound is False:
-        return _report_data_problem("unreadable", access.came)
+        return _make_failed_checks("unreadable", access.came)
     if settings.table is None:  # the task or script reads its own data, without an agreed schema
         return LocalChecks(task_problem=None, data="unchecked")
     if access.sound is None:
-        return _report_data_problem("unreadable", f"{client.data}: no such file or bucket")
+        return _make_failed_checks("unreadable", f"{client.data}: no such file or bucket")
 
     try:
         holdout_key = preview_holdout_key(settings, client)
@@ -204,9 +204,9 @@ def _check_data(
         findings = check_table(fitness, client, settings, site, size)
         _require_declared_person(client, settings.table, source)
     except (StoreError, OSError) as error:
-        return _report_data_problem("unreadable", str(error))
+        return _make_failed_checks("unreadable", str(error))
     except FedbucketError as error:
-        return _report_data_problem("unfit", str(error))
+        return _make_failed_checks("unfit", str(error))
 
     details = [*describe_counts(findings, client.data), NOT_NOISED]
     if task_path is None and not settings.uses_sums:
@@ -225,7 +225,7 @@ def _list_table_notices(findings: TableFindings) -> list[Notice]:
     return notices + findings.notices
 
 
-def _report_data_problem(verdict: DataVerdict, reason: str) -> LocalChecks:
+def _make_failed_checks(verdict: DataVerdict, reason: str) -> LocalChecks:
     if verdict == "unfit":
         notice = Notice("data-unfit", _UNFIT, reason)
     else:

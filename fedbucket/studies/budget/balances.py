@@ -41,7 +41,10 @@ _MAX_STUDIES = 100  # `count_further_studies` stops counting here
 
 @dataclass(frozen=True)
 class FurtherStudies:
-    """The number of further studies that a budget allows, if each costs as much as the study named in `like`."""
+    """The number of further studies that a budget allows, if each costs as much as the study named in `like`.
+
+    The count stops at `_MAX_STUDIES`.
+    """
 
     like: str
     count: int
@@ -277,11 +280,12 @@ def count_further_studies(member: Member, balance: Balance) -> FurtherStudies | 
     if settings is None:
         return None
     chain = Ledger(member.state, balance.dataset).chain()
-    committed = events_of([*chain.charges.values(), *chain.reserved_charges()])
+    committed_events = events_of([*chain.charges.values(), *chain.reserved_charges()])
     study_events = events_of(charge_for(spending, chain.last) for spending in plan_spending(client.id, settings))
 
     def epsilon_after(studies: int) -> float:
-        return epsilon(committed + study_events * studies, balance.budget.delta)
+        repeated_events = study_events * studies
+        return epsilon([*committed_events, *repeated_events], balance.budget.delta)
 
     # Accounting is slow, so find an upper limit by doubling, and then bisect.
     limit = 1

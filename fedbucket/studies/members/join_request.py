@@ -62,17 +62,20 @@ def require_matching_table(draft: Draft, fitness: Fitness) -> None:
     if not is_table_saved:
         draft.write()
     remedy = f"the data do not fit the invitation's schema. Fix them or {draft.path}, and rerun. No card was written"
-    raise SettingsError(draft.table_settings.data, [place_headings(line, draft.table) for line in (*problems, remedy)])
+    # A problem may cite the section [file] of client.toml. For a named table, that section is [tables.NAME.file].
+    lines = [place_headings(line, draft.table) for line in (*problems, remedy)]
+    raise SettingsError(draft.table_settings.data, lines)
 
 
 def count_for_card(data: str, checked: Checked, table: Table, guarantee: Guarantee | None) -> int:
     """Return the rows or persons to declare. Under privacy, an empty table is declared as if it had one row."""
     if guarantee is None:
-        return declared_examples(data, checked, table, "example")
+        return declared_examples(data, checked, table, unit="example")
     per_person = bool(table.person) and guarantee.unit == "person"
     estimate = max(1, joining.estimate_examples(checked, table, per_person))
     # `declared_examples` is used only for its rounding, so the estimate is passed as rows even if it counts persons.
-    return declared_examples(data, checked.model_copy(update={"trained": estimate}), table, "example")
+    with_estimate = checked.model_copy(update={"trained": estimate})
+    return declared_examples(data, with_estimate, table, unit="example")
 
 
 def list_table_changes(draft: Draft, consortium: str) -> Iterator[Notice]:

@@ -10,7 +10,7 @@ import unicodedata
 from collections.abc import Collection
 from datetime import date, datetime
 
-# Markers of a missing value in any column.
+# Markers of a missing value in any column, in lower case. Database dumps write \N for NULL.
 _MISSING_MARKERS = frozenset(
     {"", "na", "n/a", "nan", "nat", "null", "(null)", "\\n", "<na>", "?"}
     | {"#n/a", "#null!", "#div/0!", "#value!", "#ref!", "#num!", "#name?"}
@@ -38,13 +38,20 @@ _GROUPED = re.compile(
 )
 _AMBIGUOUS = re.compile(r"[1-9]\d{0,2}(?P<mark>[.,])\d{3}")  # 1,234 or 1.234
 _RAISED_OR_LOWERED_DIGIT = re.compile("[⁰¹²³⁴-⁹₀-₉]")
+_NOT_A_NUMBER = ("", "", "")  # no sign, digits or exponent
 
+# Matches 2026-01-02, 2026/01/02, 2026.01.02 and 20260102. A time may follow, after a space or a "t".
 _ISO = re.compile(r"(?P<year>\d{4})(?P<mark>[-/.]?)(?P<month>\d\d)(?P=mark)(?P<day>\d\d)(?:$|[ t])")
 # Captures the first part of a date, the punctuation after it, and the other two parts. A part may be a month's name.
 _THREE_PARTS = re.compile(
     r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,? )?+"  # a weekday
-    r"(\d{1,4}(?!\d)|[^\W\d]+)(?:st|nd|rd|th|er)?([-/., ]*)(?:de )?"
-    r"(\d{1,2}(?!\d)|[^\W\d]+)(?:st|nd|rd|th)?[-/., ]*(?:de )?(\d{4}|\d{1,2})(?:$|[ t:,].*)"
+    r"(\d{1,4}(?!\d)|[^\W\d]+)"  # the first part: up to four digits, or a word
+    r"(?:st|nd|rd|th|er)?"  # an ordinal ending, as in 1st or the French 1er
+    r"([-/., ]*)(?:de )?"  # the punctuation, and the "de" of "5 de enero de 2026"
+    r"(\d{1,2}(?!\d)|[^\W\d]+)"  # the second part: up to two digits, or a word
+    r"(?:st|nd|rd|th)?[-/., ]*(?:de )?"  # again an ordinal ending, punctuation and "de"
+    r"(\d{4}|\d{1,2})"  # the third part: a year or a day
+    r"(?:$|[ t:,].*)"  # the end, or trailing text such as a time of day
 )
 _MONTH_NAMES = (  # English, German, French, Spanish, Italian, Dutch, Portuguese
     "january januar jänner janvier enero gennaio januari janeiro",
@@ -116,7 +123,9 @@ def level_key(cell: str) -> str:
     text = fold_text(cell)
     number = _DECIMAL.fullmatch(text)
     if number:
-        return f"{number[1]}.{number[2]}".rstrip("0").removesuffix(".")
+        whole, fraction = number.groups()
+        fraction = fraction.rstrip("0")
+        return f"{whole}.{fraction}" if fraction else whole
     return "" if text in _MISSING_MARKERS else text
 
 
@@ -175,7 +184,7 @@ def decimal_evidence(cell: str) -> str:
 def _split_number(cell: str) -> tuple[str, str, str]:
     """Return the sign, the digits with their marks, and the exponent. The digits are empty if it is not a number."""
     if _RAISED_OR_LOWERED_DIGIT.search(cell):  # folding would turn 10⁵, or 10 with footnote 5, into 105
-        return "", "", ""
+        return _NOT_A_NUMBER
     text = fold_text(cell).removeprefix("'")  # spreadsheets mark a number that is stored as text with an apostrophe
     if text.startswith('="') and text.endswith('"'):  # exports write ="007" to keep Excel from converting the value
         text = text.removeprefix('="').removesuffix('"')
@@ -184,12 +193,12 @@ def _split_number(cell: str) -> tuple[str, str, str]:
         text = text[1:-1].strip()
     parts = _DECORATED.fullmatch(text)
     if parts is None:
-        return "", "", ""
+        return _NOT_A_NUMBER
     signs = parts["outer_sign"] + parts["inner_sign"] + parts["trailing_sign"]
     if in_brackets:  # accounting notation for a negative number
         signs += "-"
     if len(signs) > 1:
-        return "", "", ""
+        return _NOT_A_NUMBER
     return signs, parts["digits"], parts["exponent"] or ""
 
 

@@ -51,7 +51,10 @@ __all__ = [
 ]
 
 _TARGET_NAMES = ("target", "label", "class", "outcome", "y")
-_MAX_LISTED_COLUMNS = 5  # in an error message
+# Limits on what an error message quotes.
+_MAX_LISTED_REASONS = 5
+_MAX_LISTED_COLUMNS = 10
+_MAX_NAME_LENGTH = 80
 
 
 @dataclass(frozen=True)
@@ -131,14 +134,7 @@ def propose(
     first_file = Path(sites.files[0])
     names = _require_common_columns(sites)
     target = choose_target(first_file, names, target)
-
-    persons = None
-    if person != "":
-        persons = find_persons(sites, [name for name in names if name != target], person)
-    # Use a person column if the user named it, or if some person has several rows.
-    person_column = None
-    if persons is not None and (person or persons.most_rows > 1):
-        person_column = persons.column
+    persons, person_column = _choose_person_column(sites, [name for name in names if name != target], person)
 
     counts = count_values(sites, target, person_column, requested)
     require_header_of_names(first_file, counts)  # raises only if the column names look like a row of data
@@ -175,7 +171,7 @@ def propose(
     return SchemaProposal(
         table=validate(Table, content, str(first_file)),
         ignored=ignored | sites.partial,  # `partial` has unusable columns, such as those that a file lacks
-        rare=sorted(target_counts.words.keys() - classes) if classes else (),  # `words` counts rows by value
+        rare=_list_omitted_classes(classes, target_counts),
         unknown=target_counts.absent,
         doubtful=doubtful,
         rare_levels=rare_levels,
@@ -185,6 +181,23 @@ def propose(
         is_count=target_is_count,
         has_rare_event=event is not None,
     )
+
+
+def _choose_person_column(sites: Sites, candidates: list[str], person: str | None) -> tuple[Persons | None, str | None]:
+    """Return the counts of persons, and their column if the user named it or if some person has several rows."""
+    if person == "":  # the user has stated that there is no such column
+        return None, None
+    persons = find_persons(sites, candidates, person)
+    if persons is not None and (person or persons.most_rows > 1):
+        return persons, persons.column
+    return persons, None
+
+
+def _list_omitted_classes(classes: Sequence[str], counts: ValueCounts) -> Sequence[str]:
+    """Return the target's values that are not among its `classes`. A numeric target has none."""
+    if not classes:
+        return ()
+    return sorted(counts.words.keys() - classes)
 
 
 def _propose_target_column(
@@ -258,9 +271,9 @@ def _rank_codes(
     """Return the levels of each requested category with more than `MAX_LEVELS` values, the most frequent first."""
     codes = {}
     for name, column in features.items():
-        rows = counts[name].words
-        if name in requested and column["kind"] == "category" and len(rows) > MAX_LEVELS:
-            rows_by_level = Counter({level: rows[level] for level in column["levels"]})
+        rows_by_value = counts[name].words
+        if name in requested and column["kind"] == "category" and len(rows_by_value) > MAX_LEVELS:
+            rows_by_level = Counter({level: rows_by_value[level] for level in column["levels"]})
             codes[name] = [level for level, _ in rows_by_level.most_common()]
     return codes
 
@@ -297,7 +310,7 @@ def _propose_inputs(
         else:
             features[name] = proposed
     if not features:
-        reasons = "; ".join(f"{name!r} {reason}" for name, reason in list(ignored.items())[:_MAX_LISTED_COLUMNS])
+        reasons = "; ".join(f"{name!r} {reason}" for name, reason in list(ignored.items())[:_MAX_LISTED_REASONS])
         raise TaskError(f"{first_file}: expected a column that a model can learn {target!r} from, got none: {reasons}")
     return features, ignored
 
@@ -359,7 +372,7 @@ def _require_common_columns(sites: Sites) -> list[str]:
     if len(sites.names) < 2 and len(sites.files) == 1:
         raise TaskError(
             f"{first_file}: expected a table: names in the first line, with one of , ; | or a tab between them, got "
-            f"{[name[:80] for name in sites.names]}"
+            f"{[name[:_MAX_NAME_LENGTH] for name in sites.names]}"
         )
     if len(sites.names) < 2:
         raise TaskError(
@@ -377,7 +390,9 @@ def choose_target(file: Path, names: Sequence[str], wanted: str | None) -> str:
     if wanted is None:
         return _guess_target(names)
     if wanted not in names:
-        raise RequestError("target", f"{file}: expected a column {wanted!r}, got {', '.join(names[:10])}")
+        raise RequestError(
+            "target", f"{file}: expected a column {wanted!r}, got {', '.join(names[:_MAX_LISTED_COLUMNS])}"
+        )
     return wanted
 
 

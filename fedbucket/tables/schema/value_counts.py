@@ -186,10 +186,12 @@ def _group_persons(cells: RawColumn, identifiers: ParsedCells) -> Iterator[tuple
     # and start at the first number ≥ t·person_count. The remainder modulo `person_count` gives p back.
     pair_codes = indices * person_count + identifiers.key_indices
     pairs = np.unique(pair_codes[~identifiers.missing])
-    starts = np.searchsorted(pairs, np.arange(len(texts) + 1) * person_count).tolist()
+    lowest_codes = np.arange(len(texts) + 1) * person_count  # the extra code marks the end of the last text
+    starts = np.searchsorted(pairs, lowest_codes).tolist()
     for text, (start, end) in zip(texts, pairwise(starts), strict=True):
-        sample = pairs[start : min(end, start + _SAMPLED_IDENTIFIERS)] % person_count
-        yield text, [identifiers.keys[index] for index in sample.tolist()]
+        pairs_of_text = pairs[start:end]
+        person_indices = pairs_of_text[:_SAMPLED_IDENTIFIERS] % person_count
+        yield text, [identifiers.keys[index] for index in person_indices.tolist()]
 
 
 def find_number_range(counts: ValueCounts) -> list[float] | None:
@@ -199,7 +201,7 @@ def find_number_range(counts: ValueCounts) -> list[float] | None:
 
 def propose_date(counts: ValueCounts) -> dict[str, Any] | None:
     """Return the settings of a column of ISO dates; None for any other column."""
-    days = _find_range({text: cell_to_day(text, None) for text in counts.words}, counts)  # None: the ISO format
+    days = _find_range({text: cell_to_day(text, form=None) for text in counts.words}, counts)  # None: the ISO format
     if days:
         return {"kind": "date", "range": [date.fromordinal(int(end)).isoformat() for end in days]}
     return None

@@ -26,9 +26,11 @@ def check_column_count(file: str | Path, columns: int) -> None:
 def check_shared_column_count(files: Sequence[str | Path]) -> None:
     """Raise TaskError if the files clearly have too many columns in common."""
     headers: list[set[str]] = []
+    shared_count = 0
     for file in files:
         source = detect_header(Source.of(file, declaration_of(file)))
         headers.append({name_key(name) for name in read_names(source)})
-        if len(set.intersection(*headers)) <= MAX_COLUMNS + _SITE_COLUMNS:
+        shared_count = len(set.intersection(*headers))
+        if shared_count <= MAX_COLUMNS + _SITE_COLUMNS:
             return  # further files can only reduce the shared columns
-    check_column_count(files[0], len(set.intersection(*headers)))
+    check_column_count(files[0], shared_count)

@@ -81,7 +81,7 @@ def describe_mismatch(
     checked_targets = targets  # if the data is not in memory, only this batch is checked
     if tensors:
         all_inputs, checked_targets = tensors
-    tried_inputs = inputs
+    tried_inputs = inputs  # the inputs to describe if the model fails
     try:
         with torch.no_grad():
             output = module(inputs.to(device))
@@ -98,6 +98,11 @@ def describe_mismatch(
         return _describe_default_loss_conflict(task, output, checked_targets)
     if not failed:
         return _describe_missing_sigmoid(task, output, targets.to(device))
+    return _describe_target_dtype(task, module, output, targets, device)
+
+
+def _describe_target_dtype(task: Task, module: Module, output: Tensor, targets: Tensor, device: str) -> str | None:
+    """Suggest converting the targets, if their dtype differs from the weights' and the loss accepts the latter."""
     dtype = _weight_dtype(module)
     if targets.dtype != dtype and _loss_accepts(task, output, targets.to(device, dtype)):
         return (

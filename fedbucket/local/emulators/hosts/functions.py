@@ -53,7 +53,11 @@ class Host(Process):
 
 
 def until_end_of_input(*program: str, python: Path | None = None) -> Sequence[str]:
-    """Return the command that runs a Python program until its standard input closes."""
+    """Return the command that runs a Python program until its standard input closes.
+
+    A pipe closes when the process that writes to it ends, so the program stops with the process that started it.
+    """
+    # -P keeps the script's folder out of sys.path.
     return (str(python or sys.executable), "-P", str(_HERE / "until_end_of_input.py"), *program)
 
 

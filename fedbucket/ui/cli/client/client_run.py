@@ -134,14 +134,14 @@ def _run(
     custom_tasks = {agreement.task for agreement in settings.agreement} - {*BUILT_IN, EXTERNAL}
     if any(task_needs_torch(folder / task) for task in custom_tasks):
         require_extra("client")
-    study = _full_study_name(settings, until) if until else None
+    awaited_study = _full_study_name(settings, until) if until else None
     deployed_client = deployed(settings, folder, downloads, str(client_file), is_function=False, environment=os.environ)
     if once:
         # `pace` decides when training saves a checkpoint or pauses.
         pace = replace(deployed_client.pace, is_shutting_down=watch_for_shutdown())
         deployed_client = replace(deployed_client, pace=pace)
 
-    def participate(participant: Client) -> Participation:
+    def make_participation(participant: Client) -> Participation:
         return Participation(
             participant,
             alone=not once,  # with --once, another process of this client may still be running
@@ -150,7 +150,7 @@ def _run(
             check_libraries=partial(_require_libraries, participant.settings, folder),
         )
 
-    participation = participate(deployed_client)
+    participation = make_participation(deployed_client)
     pauses = Pauses(_open_health(client_file), list_watched_files(settings, folder))
     if not settings.consortium:
         delete_unused_blocks(deployed_client, member=None)
@@ -158,7 +158,7 @@ def _run(
     from fedbucket.studies.members.member_loop import MemberLoop  # needs the extra "secure"
 
     member = member_of(deployed_client, folder, str(client_file), downloads)
-    loop = MemberLoop(member, participate)
+    loop = MemberLoop(member, make_participation)
     pacing = Pacing(every)
     while not watched.has_changed():
         # Heartbeats show the coordinator that this site is running. They go first, because a stand-alone study could
@@ -168,7 +168,7 @@ def _run(
         consortium_status = loop.poll()
         delete_unused_blocks(deployed_client, member)
         problems = [*participation.problems, *loop.problems]
-        study_status = loop.status_of(study) if study else None
+        study_status = loop.status_of(awaited_study) if awaited_study else None
         if study_status is not None:  # the study of --until has ended
             pauses.report(problems)
             return study_status
