@@ -77,14 +77,14 @@ def running_postgres(programs: Path) -> Iterator[Postgres]:
         if account:
             for path in (folder, folder / "password"):
                 os.chown(path, account["user"], account["group"])
-        options = {"cwd": folder, "env": {"LC_ALL": "C"}, **account}
-        setup = ["-D", "data", "-U", USER, "--pwfile=password", "--auth=scram-sha-256", "-E", "UTF8", "--no-sync"]
-        subprocess.run([programs / "initdb", *setup], check=True, capture_output=True, **options)
+        run_options = {"cwd": folder, "env": {"LC_ALL": "C"}, **account}
+        init_flags = ["-D", "data", "-U", USER, "--pwfile=password", "--auth=scram-sha-256", "-E", "UTF8", "--no-sync"]
+        subprocess.run([programs / "initdb", *init_flags], check=True, capture_output=True, **run_options)
         arguments = ["-D", "data", "-h", "127.0.0.1", "-p", str(server.port), "-c", "unix_socket_directories="]
         arguments.append("-F")  # no fsync
         with (
             (folder / "log").open("w") as log,
-            subprocess.Popen([programs / "postgres", *arguments], stdout=log, stderr=log, **options) as process,
+            subprocess.Popen([programs / "postgres", *arguments], stdout=log, stderr=log, **run_options) as process,
         ):
             try:
                 _wait_until_ready(server, process, folder / "log")

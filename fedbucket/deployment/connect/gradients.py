@@ -1,6 +1,6 @@
 """Compute the DP update of `Round.submit_gradients` from a script's per-example gradients. This needs only NumPy.
 
-fedbucket calls the function itself, and so controls which examples the function sees. Each example appears at most
+The script passes a gradient function, and fedbucket chooses the examples for each call. Each example appears at most
 once, in a secret slot of a batch of fixed shape (`client.privacy.secret_slots`). Each gradient is clipped in float64.
 `gradient_probe` tests the function first. The examples come as *columns*: arrays with one example per row, such as the
 inputs and the targets.
@@ -112,12 +112,12 @@ def sum_clipped(
     max_norm = clip_norm * (1 - rounding_margin(len(slots), dimension))
     total = np.zeros(dimension)
     num_non_finite = 0
-    for rows in slots.reshape(-1, batch_size):
+    for batch_slots in slots.reshape(-1, batch_size):
         seeds = (uniforms(batch_size) * _NUM_SEEDS).astype(np.uint32)
-        gradients = function(weights, _fill_batch(columns, rows), seeds)
+        gradients = function(weights, _fill_batch(columns, batch_slots), seeds)
         with np.errstate(all="ignore"):
             norms = np.sqrt(np.einsum("ij,ij->i", gradients, gradients))  # each row's L2 norm
-        is_example = rows != PADDING_SLOT
+        is_example = batch_slots != PADDING_SLOT
         is_counted = is_example & np.isfinite(norms)
         num_non_finite += int(np.count_nonzero(is_example & ~is_counted))
         gradients[~is_counted] = 0
@@ -132,11 +132,11 @@ def sum_clipped(
     return total
 
 
-def _fill_batch(columns: Arrays, rows: Slots) -> Arrays:
+def _fill_batch(columns: Arrays, batch_slots: Slots) -> Arrays:
     """Return a batch with each example in its slot, and zeros as padding."""
-    is_example = rows != PADDING_SLOT
+    is_example = batch_slots != PADDING_SLOT
     batch = {}
     for name, column in columns.items():
-        batch[name] = np.zeros((len(rows), *column.shape[1:]), column.dtype)
-        batch[name][is_example] = column[rows[is_example]]
+        batch[name] = np.zeros((len(batch_slots), *column.shape[1:]), column.dtype)
+        batch[name][is_example] = column[batch_slots[is_example]]
     return batch

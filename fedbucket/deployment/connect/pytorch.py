@@ -21,11 +21,12 @@ if TYPE_CHECKING:
 class ModuleTrainer:
     """Trains a script's module in each round of one connection.
 
+    Training uses a copy of the module. It first runs the copy on synthetic rows, to choose how to compute per-example
+    gradients. The parent must not influence that choice, so the copy must not start with the parent's global weights.
+    If the module may already hold them, its copy gets new random weights.
+
     Attributes:
-        has_exposed_weights: whether the script has received any global weights, and so may have loaded them into its
-            module. Training chooses how to compute per-example gradients by trial runs on a copy of that module, and
-            the parent must not control the weights in those runs. A copy that is made once this is true therefore
-            gets new random weights (see `ScriptModel`).
+        has_exposed_weights: whether the script has received global weights, which it may have loaded into its module.
     """
 
     def __init__(self) -> None:

@@ -17,6 +17,7 @@ MAX_FEATURES = 2048  # a curvature matrix of this size is an update of 17 MB
 # A numeric column's curve is fitted as a sum of cosines, called *waves*. These are the limits on their number.
 _MIN_WAVES = 2
 _MAX_WAVES = 12
+_NOISE_OFFSET = 0.3  # keeps the ratio of rows to noise finite in a study without noise
 _COMFORTABLE_FEATURES = 800  # wide tables get fewer cosines, to stay near this number of features
 
 # Shares of the whole budget. They grow with the noise per row, within limits.
@@ -117,8 +118,7 @@ def check_feature_count(table: Table) -> None:
 def choose_waves(study: StudyParameters) -> int:
     """Return how many cosines a numeric column gets: more where rows are many and noise is low."""
     table = study.table
-    # The offset keeps the ratio finite without noise.
-    rows_per_noise = study.rows / (study.noise_sd + 0.3) / len(table.columns)
+    rows_per_noise = study.rows / (study.noise_sd + _NOISE_OFFSET) / len(table.columns)
     # An empirical rule: four times as many rows support three more cosines.
     supported_waves = int(1.5 * math.log2(max(rows_per_noise, 1)) - 2)
     for waves in range(min(_MAX_WAVES, supported_waves), _MIN_WAVES, -1):

@@ -78,6 +78,7 @@ class NoisyNewton(Newton):
         return layout, round_share
 
     def own_state(self, start: State) -> State:
+        """Return the initial values of the tensors that this solver adds to the state."""
         fit = AdditiveState(start)
         cap = self._choose_curvature_cap(fit) * fit.feature_norm
         return {
@@ -166,7 +167,7 @@ class NoisyNewton(Newton):
             rates: each output's step size. The output's curvature is divided by it.
         """
         active = fit.active > 0
-        gradient = gradient[active]  # shape (active features, outputs), like `scales` below
+        gradient = gradient[active]  # shape (active features, outputs), like `curvatures` below
         eigenvalues, eigenvectors = np.linalg.eigh(fit.curvature[np.ix_(active, active)])
 
         # All classes share one curvature matrix, which is scaled by each class's share of the variance.
@@ -174,14 +175,14 @@ class NoisyNewton(Newton):
         if self.outputs > 1:  # a heuristic: a class with a smaller share has less curvature, and gets a lower floor
             floors *= _CLASS_FLOOR * np.sqrt(fit.output_shares)
         floored_eigenvalues = np.maximum(eigenvalues[:, None] * fit.output_shares, floors)
-        scales = floored_eigenvalues / rates + self._choose_penalty(fit, threshold)
+        curvatures = floored_eigenvalues / rates + self._choose_penalty(fit, threshold)
         step = np.zeros((self.features, self.outputs))
-        step[active] = eigenvectors @ (eigenvectors.T @ gradient / scales)  # divide by the curvature in its eigenbasis
+        step[active] = eigenvectors @ (eigenvectors.T @ gradient / curvatures)  # divide in the eigenbasis
 
         newton_decrement = (gradient * step[active]).sum()
         # The gradient's noise has the variance (threshold·noise_sd)². On average, each direction adds that variance,
         # divided by its curvature, to the decrement.
-        noise_allowance = _PROGRESS_FACTOR * (threshold * noise_sd) ** 2 * (1 / scales).sum()
+        noise_allowance = _PROGRESS_FACTOR * (threshold * noise_sd) ** 2 * (1 / curvatures).sum()
         excess = max(0.0, float(newton_decrement - noise_allowance))
         # A Newton step is predicted to lower the loss by half of `newton_decrement`. The clients divided each row by
         # the norm of its features, so multiplying by the typical norm restores the scale of the loss.
@@ -229,5 +230,8 @@ class NoisyNewton(Newton):
         return target
 
     def _noise_per_row(self, fit: AdditiveState) -> float:
-        """Return the typical norm of the noise in one output's gradient, per row, if it spent the whole budget."""
+        """Return the typical norm of the noise in one output's gradient, divided by the number of rows.
+
+        The norm is computed as if a single release of the gradient spent the whole budget.
+        """
         return self.study.noise_sd * math.sqrt(fit.active.sum()) / fit.rows

@@ -95,21 +95,21 @@ def _read_evaluation(summary: Mapping[str, Any], field: str) -> Evaluation | Non
 
 
 def _describe_rows(evaluation: Evaluation, names: Names) -> str:
-    count = evaluation.row_count or estimate_from_sd(evaluation.rows or 0, 0.0)
-    return describe_count(count, f"held-out {names.nouns}")
+    row_count = evaluation.row_count or estimate_from_sd(evaluation.rows or 0, 0.0)
+    return describe_count(row_count, f"held-out {names.nouns}")
 
 
 def _state_answer(evaluation: Evaluation, table: Table, names: Names) -> Answer:
     """Return the headline, which states the AUC or r².
 
-    If that metric is withheld, a model of amounts states predicted over observed. Failing that, the headline says that
-    the model's quality is unknown.
+    If that metric is withheld, the headline for a model of amounts states the ratio of the predicted to the observed
+    total. Without either metric, it says that the model's quality is unknown.
     """
     outcome = describe_outcome(table, names)
     main_metric = "auc" if table.classes else "r2"
     if main_metric not in evaluation.metrics and evaluation.capping and RATIO in evaluation.metrics:
-        rest = f" times the observed total on {_describe_rows(evaluation, names)}, but its accuracy is not known."
-        return Answer(f"The model of {outcome} predicts ", _format_metric(evaluation, RATIO), rest)
+        ending = f" times the observed total on {_describe_rows(evaluation, names)}, but its accuracy is not known."
+        return Answer(f"The model of {outcome} predicts ", _format_metric(evaluation, RATIO), ending)
     if main_metric not in evaluation.metrics:
         return Answer(f"A model of {outcome} was fitted, but ", "its quality is not known", ".")
     # The formatted estimate is its value, a space, and its interval.

@@ -29,6 +29,7 @@ _BIN_QUANTILES = (np.arange(16) + 0.5) / 16  # the quantiles that represent the 
 # The normal distributions of log-odds that `_fit_normal` tries.
 _CANDIDATE_MEANS = np.arange(-8, 8.1, 0.5)
 _CANDIDATE_SDS = np.geomspace(0.4, 6, 8)
+_DENSITY_FLOOR = 1e-4  # leaves some mass in every cell
 _MISFIT_SHARE = 0.1  # real log-odds are not normal, so a bin may deviate by about this share of the largest count
 
 
@@ -37,6 +38,7 @@ class RiskBins:
     """The k + 1 bins that k increasing probabilities delimit. The outer two bins are open-ended in log-odds.
 
     An array "by outcome" has shape (2, k + 1). Index 0 is for rows without the outcome, and index 1 for rows with it.
+    The rows' exact predictions are unknown, so each bin is represented by *points*: log-odds spread over the bin.
     """
 
     edges: Floats
@@ -118,8 +120,8 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, max_edge
     # Spread each bin's denoised count over its cells, in the shape of a fitted normal distribution.
     smooth = _fit_normal(cell_middles, pooled, pooled_sd).reshape(-1, _CELLS_PER_BIN)
     expected = smooth.sum(axis=1)
-    factors = denoise_counts(pooled, expected, pooled_sd) / expected
-    rows = (smooth * factors[:, None]).ravel() + _TINY
+    count_ratios = denoise_counts(pooled, expected, pooled_sd) / expected
+    rows = (smooth * count_ratios[:, None]).ravel() + _TINY
     positives = rows * expit(cell_middles)  # as the model predicts them, because the counted positives are too noisy
     negatives = rows - positives
     # Average the two outcomes' cumulative distributions, so that a rare outcome has equal weight in placing the edges.
@@ -144,7 +146,7 @@ def _fit_normal(cell_middles: Floats, counts: Floats, noise_sd: float) -> Floats
     # The candidates are normal densities on a grid of means and standard deviations.
     means, sds = np.meshgrid(_CANDIDATE_MEANS, _CANDIDATE_SDS)
     z_scores = (cell_middles - means.reshape(-1, 1)) / sds.reshape(-1, 1)  # shape (candidates, cells)
-    densities = np.exp(-np.square(z_scores) / 2) + 1e-4  # the floor leaves some mass in every cell
+    densities = np.exp(-np.square(z_scores) / 2) + _DENSITY_FLOOR
     densities /= densities.sum(axis=1, keepdims=True)
 
     # Scale each candidate to the counts by least squares, and weight it by its likelihood.

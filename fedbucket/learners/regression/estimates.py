@@ -193,6 +193,6 @@ def _describe_model(model: RegressionModel) -> str:
         return f"Cox regression of {outcome}, stratified by site, with {survival.ties.title()}'s method for ties"
     if table.family == "binomial":
         return f"Logistic regression of {table.target} = {table.positive_class}"
-    per = f" per {table.exposure}" if table.exposure else ""
+    per_exposure = f" per {table.exposure}" if table.exposure else ""
     method = "Linear" if table.family == "gaussian" else "Poisson"
-    return f"{method} regression of {table.target}{per}"
+    return f"{method} regression of {table.target}{per_exposure}"

@@ -52,8 +52,8 @@ def read_privacy(privacy: Mapping[str, Any], unit_names: Mapping[str, str], true
     if privacy.get("mechanism") is None:
         return Privacy(is_private=False, brief=_NOT_RECORDED, sentence=f"Differential privacy is {_NOT_RECORDED}.")
     if privacy["mechanism"] == "none":
-        is_masked = bool(privacy.get("secure_aggregation"))
-        brief = WITHOUT_NOISE[is_masked]
+        uses_secure_aggregation = bool(privacy.get("secure_aggregation"))
+        brief = WITHOUT_NOISE[uses_secure_aggregation]  # a phrase for each of the two cases
         return Privacy(is_private=False, brief=brief, sentence="No differential privacy was applied.")
     epsilon = as_number(privacy.get("epsilon"))
     delta = as_number(privacy.get("delta"))

@@ -20,7 +20,7 @@ from fedbucket.tables.formats.normalising import level_key, match_name
 SHARED_SETTINGS = {"version", "task", "target", "person", "noun", "include", "columns"}
 """The settings that a validation inherits from the table that it is derived from."""
 # Maps a key of [table.validation] to the request's field that `build_table` names in an error.
-_FIELDS = {name: name for name in ("column", "score", "event", "time", "horizon", "thresholds", "by")}
+_REQUEST_FIELD_BY_SETTING = {name: name for name in ("column", "score", "event", "time", "horizon", "thresholds", "by")}
 
 
 @dataclass(frozen=True)
@@ -140,11 +140,11 @@ def table_for_predictions(request: ValidationSpecification, content: dict[str, A
 def _build_validation_table(
     content: dict[str, Any], section: dict[str, Any], request: ValidationSpecification
 ) -> Table:
-    section |= {"horizon": request.horizon, "by": _match_optional(request.by, content["columns"])}
+    section = section | {"horizon": request.horizon, "by": _match_optional(request.by, content["columns"])}
     if request.thresholds:
         section["thresholds"] = sorted(set(request.thresholds))
     overrides = {"model": "validation", "method": NEWEST_METHOD, "per_site": request.per_site, "validation": section}
-    return build_table(content | overrides, _FIELDS)
+    return build_table(content | overrides, _REQUEST_FIELD_BY_SETTING)
 
 
 def _match_optional(name: str | None, names: Collection[str]) -> str | None:

@@ -38,10 +38,10 @@ def write_rounds(federation: FederationFolder, run: RunFolder, pool: Executor, s
     """
     settings = federation.settings
     journal = Journal(run.rounds, run.parent, settings, started_at)
-    for line in read_log(run.path / "logs"):
-        if line.get("outcome") == "done" and "round" in line:
-            ended = datetime.fromisoformat(line["time"]).timestamp()
-            journal.span(line["round"], line["step"], line.get("client"), ended - line["seconds"], ended)
+    for record in read_log(run.path / "logs"):
+        if record.get("outcome") == "done" and "round" in record:
+            ended = datetime.fromisoformat(record["time"]).timestamp()
+            journal.span(record["round"], record["step"], record.get("client"), ended - record["seconds"], ended)
 
     closed_rounds = range(newest_model(run.parent, settings.name) or 0)
     evaluations = []

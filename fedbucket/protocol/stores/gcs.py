@@ -31,10 +31,11 @@ from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, READ, REMEDI
 from fedbucket.protocol.stores.transport import stream_uploads
 from fedbucket.protocol.stores.urls import EMULATED_BUCKET, describe_missing_emulator
 
-_NO_RETRY: dict[str, Any] = {"retry": None, "timeout": (CONNECT, READ)}
+_NO_RETRY: dict[str, Any] = {"retry": None, "timeout": (CONNECT, READ)}  # `CloudStore` retries, not the SDK
 _CONNECTION_ERRORS = (HTTPError, OSError, TransportError, DataCorruption)
-_DAY = 24 * 3600
-_PUBSUB = "https://pubsub.googleapis.com/v1"
+_DAY = 24 * 3600  # seconds
+_UPLOAD_INCOMPLETE = 308  # the HTTP status of a resumable upload that expects more bytes
+_PUBSUB_URL = "https://pubsub.googleapis.com/v1"
 _LISTING_FIELDS = "items(name,size,generation,timeCreated),prefixes,nextPageToken"
 
 
@@ -157,7 +158,7 @@ class GcsStore(CloudStore):
         return f"no subscription to {' or '.join(sorted(topics))}, which the bucket notifies"
 
     def _has_subscription(self, topic: str) -> bool:
-        response = self._http.get(f"{_PUBSUB}/{topic}/subscriptions", timeout=_NO_RETRY["timeout"])
+        response = self._http.get(f"{_PUBSUB_URL}/{topic}/subscriptions", timeout=_NO_RETRY["timeout"])
         response.raise_for_status()
         return bool(response.json().get("subscriptions"))
 
@@ -219,24 +220,24 @@ class _ResumableUpload:
         self._http = http
         self._url = url
         self._size = size
-        self._sent = 0  # bytes in all completed parts, which is the offset of the current part
+        self._part_offset = 0  # bytes in all completed parts
         self._stored: int | None = 0  # bytes that the store has; None after a lost response
 
     def send(self, part: bytes) -> None:
         """Upload the next part. A repeated call sends only the bytes that the store does not have yet."""
-        end = self._sent + len(part)
+        end = self._part_offset + len(part)
         if self._stored is None:
             self._stored = self._request(f"bytes */{self._size}", b"")  # only asks how many bytes have arrived
         while self._stored < end:
             begin = self._stored
-            unsent = part[begin - self._sent :]
+            unsent = part[begin - self._part_offset :]
             self._stored = None  # stays unknown if the request fails
             self._stored = self._request(f"bytes {begin}-{end - 1}/{self._size}", unsent)
             if self._stored <= begin:  # a partial write is normal, but without progress this would loop for ever
                 raise StoreUnavailable(
                     f"an upload of {self._size} bytes made no progress: the store kept {self._stored} of {end} bytes"
                 )
-        self._sent = end
+        self._part_offset = end
 
     def finish(self) -> None:
         """Nothing to do: the last byte has created the object."""
@@ -256,7 +257,7 @@ class _ResumableUpload:
             timeout=(CONNECT, READ),
             allow_redirects=False,
         )
-        if response.status_code != 308:  # 308 means that the upload is incomplete
+        if response.status_code != _UPLOAD_INCOMPLETE:
             response.raise_for_status()
             return self._size
         if "Range" in response.headers:  # such as "bytes=0-1023"

@@ -72,12 +72,12 @@ def describe_population(
 
 
 def _list_exclusions(
-    settings: FederationSettings, counts: Mapping[str, Estimate] | None, columns: Mapping[str, Any]
+    settings: FederationSettings, counts: Mapping[str, Estimate] | None, columns_by_reason: Mapping[str, Any]
 ) -> list[str]:
     """Return a phrase for each reason that may have excluded at least one row.
 
     Args:
-        columns: the columns that can cause each reason; empty if the summary does not record them.
+        columns_by_reason: the columns whose cells can exclude a row; empty if the summary does not record them.
     """
     if counts is None:
         return [_EXCLUSIONS["without_outcome"]]
@@ -86,7 +86,7 @@ def _list_exclusions(
         if reason not in counts or not can_occur(settings, reason, counts[reason]):
             continue
         # If the summary lists columns, but none that can make a row incomplete, the model accepts missing inputs.
-        accepts_missing_inputs = bool(columns) and "incomplete" not in columns
+        accepts_missing_inputs = bool(columns_by_reason) and "incomplete" not in columns_by_reason
         is_noised = bool(counts[reason].error)
         if reason == "incomplete" and accepts_missing_inputs and is_noised:
             continue  # no row can be incomplete, so the count is pure noise
@@ -135,7 +135,11 @@ def _format_limit(limit: object) -> str:
 def describe_protocol(run: RunFacts, settings: FederationSettings | None, summary: Mapping[str, Any]) -> Iterator[str]:
     """Yield the sentences on which sites were missing, whether the study ended early, and what the sites shared."""
     yield from _describe_missing_sites(run, summary)
-    if run.finished not in (None, "rounds"):  # it ended early: None means still running, and "rounds" that all were run
+    if run.not_taking_part:
+        yield f"Not every member took part ({'; '.join(run.not_taking_part)})."
+    is_running = run.finished is None
+    ran_all_rounds = run.finished == "rounds"
+    if not is_running and not ran_all_rounds:
         clause = ending(run)
         yield f"The study {clause[0].lower()}{clause[1:]}."
     if settings is not None and settings.uses_sums:
@@ -159,7 +163,7 @@ def describe_protocol(run: RunFacts, settings: FederationSettings | None, summar
 
 
 def _describe_missing_sites(run: RunFacts, summary: Mapping[str, Any]) -> Iterator[str]:
-    """Yield sentences on the rounds that each site missed, from the summary's `row_flow` or else from the rounds."""
+    """Yield a sentence on the rounds that each site missed, from the summary's `row_flow` or else from the rounds."""
     flow = parse_run_summary(summary).row_flow or {}
     verb = "missed"
     if flow.get("missing_sites") is not None:
@@ -177,10 +181,7 @@ def _describe_missing_sites(run: RunFacts, summary: Mapping[str, Any]) -> Iterat
     else:
         if run.hidden_rounds:  # the reader may not read the rounds' records
             yield "Whether a site was missing from a round is known only to the coordinator."
-        missed = {}
-        total = 0
+        return
     if missed:
         absences = [f"{site} {verb} {rounds}" for site, rounds in missed.items()]
         yield f"Of {count(total, 'completed round')}, {series(absences)}."
-    if run.not_taking_part:
-        yield f"Not every member took part ({'; '.join(run.not_taking_part)})."

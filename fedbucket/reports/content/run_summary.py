@@ -27,6 +27,7 @@ PARENT_BUCKET = "parent bucket"
 """The `source` of a summary that was read from a bucket instead of a run's folder."""
 
 _NULL_AS_EMPTY = BeforeValidator(as_mapping)
+_NULL_AS_DEFAULTS = BeforeValidator(lambda section: section or {})
 _Object = Annotated[dict[str, Any], _NULL_AS_EMPTY]
 _Strings = Annotated[list[str], BeforeValidator(as_names)]
 _Finite = Annotated[float | None, BeforeValidator(as_number)]  # NaN and infinity count as missing
@@ -156,7 +157,7 @@ class RunSummary(_Section):
     personalized: _Object = {}
 
     # The study's settings and guarantee, and the digests that identify its result.
-    privacy: Annotated[StatedPrivacy, BeforeValidator(lambda value: value or {})] = StatedPrivacy()
+    privacy: Annotated[StatedPrivacy, _NULL_AS_DEFAULTS] = StatedPrivacy()
     metrics_shared: str | None = None
     declared_examples: _Object = {}
     seconds: _Finite = None

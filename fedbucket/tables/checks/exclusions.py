@@ -8,6 +8,7 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -57,6 +58,14 @@ def warn_of_many_exclusions(
         gaps[table.person] = sum(file.unidentified or 0 for file in checked)
     detail = f"That is {lost:,} of {included:,} ({_percent(lost / included)}){_name_causes(gaps, lost)}."
     yield Notice("biased-exclusion", f"Many rows are left out{where}, which can bias the result.", detail, _REMEDY)
+
+
+class _Contrast(NamedTuple):
+    """The share of lost rows among the rows with one outcome, and among all other rows."""
+
+    lost_share: float
+    other_lost_share: float
+    outcome: str
 
 
 class OutcomeLosses:
@@ -114,12 +123,8 @@ class OutcomeLosses:
         causes = _name_causes(self._gaps_in_lost_rows, self.lost)
         yield Notice("biased-exclusion", sentence, f"{detail}{causes}.", remedy)
 
-    def _list_contrasts(self) -> Iterator[tuple[float, float, str]]:
-        """Find the outcomes whose rows are left out significantly more often than the other rows.
-
-        Yields:
-            The share of the outcome's rows that is left out, the same share for the other rows, and the outcome's name.
-        """
+    def _list_contrasts(self) -> Iterator[_Contrast]:
+        """Find the outcomes whose rows are left out significantly more often than the other rows."""
         total = self._all.total
         overall_share = self.lost / total
         for outcome, low, high in self._list_outcomes():
@@ -131,11 +136,12 @@ class OutcomeLosses:
             lost_share = 1 - usable / rows
             other_lost_share = 1 - (self.usable - usable) / other_rows
             # The standard error of the difference between two proportions.
-            error = math.sqrt(overall_share * (1 - overall_share) * (1 / rows + 1 / other_rows))
-            is_significant = lost_share - other_lost_share > max(_MIN_SHARE_DIFFERENCE, _SIGNIFICANT_Z * error)
+            standard_error = math.sqrt(overall_share * (1 - overall_share) * (1 / rows + 1 / other_rows))
+            required_difference = max(_MIN_SHARE_DIFFERENCE, _SIGNIFICANT_Z * standard_error)
+            is_significant = lost_share - other_lost_share > required_difference
             lost_rows = rows - usable
             if is_significant and lost_rows >= _MIN_LOST_ROWS:
-                yield lost_share, other_lost_share, outcome
+                yield _Contrast(lost_share, other_lost_share, outcome)
 
     def _list_outcomes(self) -> Iterator[tuple[str, float, float]]:
         """Yield a label and the bounds for `Tally.count_between` of each group of outcomes to compare.

@@ -108,7 +108,7 @@ def _assess_strictly(source: str | Path, table: Table, checked: Checked) -> Fitn
 
 
 def _list_refused_losses(checked: Checked, table: Table, declared: FileFormat) -> dict[str, str]:
-    """Return a message for each column that causes a refusal. Columns with `accept = true` never do."""
+    """Return a message for each unusable column, unless the site declares `accept = true` for it."""
     described = dict(list_value_losses(checked, table))
     generic = "many values are not as agreed: correct or declare them"
     remedy = ""
@@ -141,7 +141,9 @@ def _list_unusable_columns(checked: Checked, table: Table) -> Iterator[str]:
 def _is_spelled_otherwise(checked: Checked, table: Table, name: str) -> bool:
     """Return whether a category seems to spell its levels differently from the schema.
 
-    The sign is a frequent unlisted value, while an agreed class of the target, or every level of an input, is rare.
+    The column must have a frequent value that the schema does not list. For a survival outcome, that is enough. For
+    another outcome, one of the included classes must also be rare. For an input, all listed levels must be rare, and
+    the column must have no inclusion criterion.
     """
     strays = checked.strays.get(name, {})  # the counts of the most frequent unlisted values
     if max(strays.values(), default=0) < FREQUENT:

@@ -11,7 +11,7 @@ column may be misread, worded to follow the column's name.
 import math
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import date
 from itertools import chain, combinations
 from pathlib import Path
@@ -32,6 +32,7 @@ from fedbucket.tables.formats.sources import Source, declaration_of, read_names
 from fedbucket.tables.rows.parsing import index_levels
 
 _MAX_CODES = 10  # a numeric column with at most this many distinct values may hold classes or codes
+_QUICK_CHECK_TEXTS = 20  # a column is parsed for dates only if there is a date among this many most frequent texts
 _ZERO_ONE = {"0", "1"}
 _YES_NO = {"yes", "y", "no", "n"}
 _PLAIN_NUMBER = re.compile(r"-?\d+([.,]\d+)?")
@@ -74,10 +75,7 @@ class Sites:
                 is_shared = name in used or name in shared  # in this file's spelling, or in the first file's
                 if not is_shared:
                     self.partial[name] = "is not in all files" if times == 1 else "is in the header twice"
-            if all(not math.isnan(parse_number(name)) for name in header):
-                raise TaskError(
-                    f"{detection.source}: expected column names in the first line, got numbers: add a header"
-                )
+            _require_column_names(detection.source, header)
 
     @property
     def sources(self) -> list[Source]:
@@ -202,13 +200,13 @@ class Sites:
         ranges = []
         for detection, local_name in self._locate(name):
             numbers = read_numbers(detection, local_name)
-            if len(numbers) > _MAX_CODES:  # fewer distinct numbers may be codes, which have no unit
+            if len(numbers) > _MAX_CODES:  # a few distinct numbers may be codes, which have no unit
                 low, high = _find_central_range(numbers)
                 ranges.append(_CentralRange(low, high, self._label(detection)))
         if not ranges:
             return
         lowest = min(ranges, key=lambda central_range: central_range.high)
-        highest = max(ranges)  # ranges compare by `low` first
+        highest = max(ranges)  # the range that starts highest: tuples compare by their first field
         if lowest.high < highest.low:
             yield (
                 f"is mostly {lowest.low:g} to {lowest.high:g} in {lowest.file}, and {highest.low:g} to "
@@ -250,6 +248,12 @@ class Sites:
         return [(detection, names[name]) for detection, names in zip(self.detections, self._local_names, strict=True)]
 
 
+def _require_column_names(source: Source, header: Iterable[str]) -> None:
+    has_only_numbers = all(not math.isnan(parse_number(name)) for name in header)
+    if has_only_numbers:
+        raise TaskError(f"{source}: expected column names in the first line, got numbers: add a header")
+
+
 def _detect_all(sources: Sequence[Source]) -> list[Detection]:
     """Detect each file's format.
 
@@ -262,8 +266,8 @@ def _detect_all(sources: Sequence[Source]) -> list[Detection]:
         rows = sum(detection.survey.rows for detection in detections)
         if len(sources) > 1 and rows > max_rows:
             # Start over with samples. A file that is large by itself has been sampled already, and is not read again.
-            sampled_evenly = {detection.source: detection for detection in detections if detection.survey.is_large}
-            return [sampled_evenly.get(file) or detect(file, files=len(sources)) for file in sources]
+            already_sampled = {detection.source: detection for detection in detections if detection.survey.is_large}
+            return [already_sampled.get(file) or detect(file, files=len(sources)) for file in sources]
     return detections
 
 
@@ -284,8 +288,12 @@ def _choose_spellings(counts: Counter[str]) -> dict[str, str]:
             spellings.setdefault(key, key)  # a number takes its normal form: 1.5 for 1,50
         else:
             spellings.setdefault(key, cell_to_level(tidy))
-    merged = _merge_booleans(list(spellings))
-    return spellings | {key: spellings.get(level, level) for key, level in merged.items()}
+
+    # Boolean keys such as "1" and "y" take the files' spelling of their word, such as "Yes".
+    boolean_spellings = {}
+    for key, word in _merge_booleans(list(spellings)).items():
+        boolean_spellings[key] = spellings.get(word, word)  # the word itself may occur in no file
+    return spellings | boolean_spellings
 
 
 def _merge_booleans(keys: Sequence[str]) -> dict[str, str]:
@@ -328,7 +336,8 @@ def _match_names(names: Sequence[str], header: Sequence[str]) -> dict[str, str]:
 def _holds_dates(detection: Detection, name: str) -> bool:
     texts = detection.survey.present(name)
     date_format = detection.date_format(name)
-    if not count_dates(dict(texts.most_common(20)), date_format):  # a quick check, before parsing all texts
+    frequent_texts = dict(texts.most_common(_QUICK_CHECK_TEXTS))
+    if not count_dates(frequent_texts, date_format):
         return False
     return count_dates(texts, date_format) >= MOSTLY * texts.total()
 

@@ -7,8 +7,6 @@ from sqlalchemy.exc import DBAPIError
 
 from fedbucket.tables.sql.session import MYSQL_DIALECTS
 
-_WRITES = "change the database"
-_FILES = "create files on the server"
 _REMEDY = "Use an account that may only read: no check of a query can rule out every write"
 _UNCHECKED = f"this account's privileges could not be checked. {_REMEDY}"
 
@@ -70,9 +68,9 @@ def warn_of_privileges(connection: Connection) -> list[str]:
         return [_UNCHECKED]
     actions = []
     if may_write:
-        actions.append(_WRITES)
+        actions.append("change the database")
     if may_create_files:
-        actions.append(_FILES)
+        actions.append("create files on the server")
     if not actions:
         return []
     return [f"this account may {' and '.join(actions)}. {_REMEDY}"]

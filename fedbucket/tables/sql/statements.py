@@ -16,6 +16,7 @@ from sqlglot.errors import TokenError
 
 from fedbucket.protocol.errors import FedbucketError
 
+_MAX_SHOWN_CHARACTERS = 30  # an error quotes at most this much of a token
 _SQLGLOT_NAMES = {"postgresql": "postgres", "mariadb": "mysql", "mssql": "tsql", "awsathena": "trino"}
 _QUERIES = {"SELECT", "WITH", "VALUES", "TABLE"}  # the keywords that can start a query
 _DUCKDB_QUERIES = {"FROM", "PIVOT", "UNPIVOT"}
@@ -81,7 +82,7 @@ def require_one_query(text: str, backend: str, quoting: Mapping[str, list[str]])
         raise FedbucketError("expected one SELECT statement, got none")
     for word in words[1:]:  # the semicolons are removed, but `previous` still records them
         if word.previous == ";":
-            _refuse(word.line, f"a second statement ({word.text[:30]})")
+            _refuse(word.line, f"a second statement ({word.text[:_MAX_SHOWN_CHARACTERS]})")
     _require_reading_statement(words, backend)
     if backend == "duckdb":
         for inner in _list_quoted_queries(words):
@@ -98,13 +99,13 @@ def _require_reading_statement(words: Sequence[_Word], backend: str) -> None:
         query_keywords = _QUERIES | _DUCKDB_QUERIES
     first = _skip_parentheses(words, 0)
     if first.text not in query_keywords:
-        _refuse(first.line, first.text[:30])
+        _refuse(first.line, first.text[:_MAX_SHOWN_CHARACTERS])
     writes = [*_find_writes(words, query_keywords, backend), *_find_output_files(words), *_find_refused_calls(words)]
     if writes:
         _refuse(writes[0].line, writes[0].text)
     for word in _list_statements_in_withs(words):
         if word.text not in _SUBQUERIES:
-            _refuse(word.line, word.text[:30])
+            _refuse(word.line, word.text[:_MAX_SHOWN_CHARACTERS])
 
 
 def _skip_parentheses(words: Sequence[_Word], start: int) -> _Word:
@@ -139,7 +140,7 @@ def _tokenize(text: str, backend: str, quoting: Mapping[str, list[str]]) -> Iter
         ) from None
     previous = ""
     depth = 0
-    end = 0
+    end = 0  # the position in `text` just after the last token read
     for token in tokens:
         comment = _EXECUTABLE_COMMENT.search(text, end, token.start)
         if comment and dialect_name == "mysql":

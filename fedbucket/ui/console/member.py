@@ -63,10 +63,10 @@ def overview() -> str:
 @pages.post("/retry")
 def retry() -> Response:
     """Ask the client on this machine to try again at once."""
-    folder = open_health(current_party())
-    if not folder.is_running():
+    client_health = open_health(current_party())
+    if not client_health.is_running():
         raise ConsentRefused("No retry is possible until you start `fedbucket client run` on this machine.")
-    folder.request_retry()
+    client_health.request_retry()
     return redirect(url_for("member.overview"), 303)
 
 
@@ -223,7 +223,8 @@ def _build_review(member: Member, settings: FederationSettings) -> Review:
     """
     budget_text = read_field("other_budget")
     other_epsilon = decisions.parse_epsilon(budget_text) if budget_text else None
-    checks = run_local_checks(member, current_party().client_file.resolve().parent, settings)
+    client_folder = current_party().client_file.resolve().parent
+    checks = run_local_checks(member, client_folder, settings)
     return review_study(member, settings, checks, other_epsilon)
 
 

@@ -131,7 +131,7 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
             grid = request.grid
             if request.steps:
                 grid = time_grid.divide_grid(grid, unit, request.steps)
-            table = _set_grid(table, grid, request, is_given=True)
+            table = _set_grid(table, grid, request, is_grid_given=True)
 
         adjusts_for_site = table.survival is not None or self.site_effects is not False
         is_exact_fit = not request.private and not table.has_only_curves
@@ -293,10 +293,10 @@ def describe_regression(settings: FederationSettings) -> Iterator[str]:
     if table.has_only_curves:
         yield f"Survival curves of {outcome}, without inputs"
         return
-    method, estimates = METHOD_NAMES[table.family]
+    method, effect_measure = METHOD_NAMES[table.family]
     is_slope = ~Design(table).is_intercept
     terms = int(is_slope.sum())
-    yield f"{method} of {outcome} with {count(terms, 'term')}, for {estimates}"
+    yield f"{method} of {outcome} with {count(terms, 'term')}, for {effect_measure}"
     if table.survival and not settings.uses_dp:  # a Cox model without differential privacy
         yield "The model is stratified by site, so it needs no site effects."
     elif table.regression.site_effects:
@@ -312,7 +312,7 @@ def _propose_site_effects(table: Table, request: RegressionSpecification) -> Tab
 
 
 def _adjust_for_site(
-    table: Table, sites: list[StoredRows], request: RegressionSpecification
+    table: Table, rows_by_site: list[StoredRows], request: RegressionSpecification
 ) -> tuple[Table, list[Notice]]:
     """Return the table with the default site effects, and any warning.
 
@@ -322,8 +322,9 @@ def _adjust_for_site(
     is_required = bool(request.site_effects) or is_stratified
     if request.site_effects is False and not is_required:
         return table, []
-    inseparable = site_adjustment.find_inseparable_inputs(table, sites)
-    cannot_check = request.site_effects and len(sites) == 1  # one file cannot show what is constant within sites
+    inseparable = site_adjustment.find_inseparable_inputs(table, rows_by_site)
+    # A single file cannot show what is constant within sites.
+    cannot_check = request.site_effects and len(rows_by_site) == 1
     may_be_inseparable = inseparable or cannot_check
     # `WITHHOLDING_VERSION` gives no estimate for an inseparable input, instead of failing.
     if may_be_inseparable and is_required and not request.private:
@@ -334,11 +335,12 @@ def _adjust_for_site(
 
 
 def _adapt_grid(
-    table: Table, rows: PooledRows, request: RegressionSpecification, is_given: bool, unit: str | None
+    table: Table, rows: PooledRows, request: RegressionSpecification, is_grid_given: bool, unit: str | None
 ) -> Table:
     """Return the table with a time grid that suits the rows.
 
-    A grid that the user gave (`is_given`) is kept. So is a private study's coarse grid, unless `request.steps` is set.
+    `request.grid` is the user's grid if `is_grid_given`, and otherwise a coarse first proposal. That proposal is
+    refined only in an exact study, or if `request.steps` is set.
     """
     if table.survival is None:
         return table
@@ -346,19 +348,19 @@ def _adapt_grid(
     time_grid.check_horizon(np.array(longest_by_part), request.horizon)
     grid = request.grid
     may_refine_grid = request.steps or not request.private
-    if not is_given and may_refine_grid:
+    if not is_grid_given and may_refine_grid:
         grid = time_grid.choose_grid(table, rows.sample(), _find_unit(table, unit), request.steps, request.horizon)
-    return _set_grid(table, grid, request, is_given=is_given)
+    return _set_grid(table, grid, request, is_grid_given=is_grid_given)
 
 
-def _set_grid(table: Table, grid: Sequence[float], request: RegressionSpecification, is_given: bool) -> Table:
+def _set_grid(table: Table, grid: Sequence[float], request: RegressionSpecification, is_grid_given: bool) -> Table:
     """Return the table with this grid, after inserting the requested horizon into it.
 
     Args:
-        is_given: whether the grid comes from the user or from a schema, and was not derived from the data.
+        is_grid_given: whether the grid comes from the user or from a schema, and was not derived from the data.
     """
     # The setting `fine_grid` does not change the grid. It makes reviews warn that a step may hold very few events.
-    may_have_sparse_steps = request.steps is not None or (is_given and time_grid.is_fine(grid))
+    may_have_sparse_steps = request.steps is not None or (is_grid_given and time_grid.is_fine(grid))
     needs_warning = not request.private and may_have_sparse_steps
     grid = time_grid.add_horizon(grid, request.horizon, request.steps)
     return change_section(table, grid=grid, horizon=request.horizon, fine_grid=needs_warning)

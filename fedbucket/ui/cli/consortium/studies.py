@@ -108,9 +108,9 @@ def _describe(overview: _Overview, source: str) -> Iterator[str]:
         yield f"{source} has no studies"
     for balance, further_studies in overview.budgets:
         yield "\n  ".join(_describe_budget(balance, further_studies))
-    uncovered_studies = describe_without_dp(overview.without_dp or [])
-    if uncovered_studies and not overview.budgets:  # a budget's caveats name them already
-        yield uncovered_studies
+    without_dp_note = describe_without_dp(overview.without_dp or [])
+    if without_dp_note and not overview.budgets:  # a budget's caveats name these studies already
+        yield without_dp_note
     if overview.missing_charges:
         yield Notice("missing-charges", overview.missing_charges).line
 
