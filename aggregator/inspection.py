@@ -4,7 +4,7 @@ These functions serve `fedbucket status` and `fedbucket verify`, and need read a
 cohort is the stored list of the updates that it averaged, and the cohort's members are those updates.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Literal
@@ -28,8 +28,8 @@ class AnswerStatus:
     """One client's state in the open round.
 
     Attributes:
-        state: the receipt's outcome (accepted, rejected or withdrawn); "uploaded" for an update without a receipt;
-            "waiting" without an update, or "late" once the deadline has passed.
+        state: the receipt's outcome (accepted, rejected or withdrawn); "uploaded" for an update or a withdrawal that
+            has no receipt yet; "waiting" without either, or "late" once the deadline has passed.
         detail: why an update was rejected, or why an upload cannot be read.
         since: seconds since the client entered this state, that is, since the receipt, the upload or the deadline. It
             is None in the state "waiting", and for an upload that cannot be read.
@@ -190,19 +190,7 @@ def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str
         return read_summary(store, settings.name, round_)
 
     has_model_changed = any(_changed_model(summary_of(round_)) for round_ in reversed(range(rounds)))
-
-    never_averaged = set(settings.roster)
-    last_causes: dict[str, str] = {}  # by client, why it was not averaged in the last round that asked it
-    for round_ in reversed(range(rounds)):
-        if not never_averaged:
-            break
-        summary = summary_of(round_)
-        if summary is None:
-            continue
-        never_averaged -= set(summary.averaged)
-        for client in never_averaged.intersection(participants(store, settings, round_)):
-            last_causes.setdefault(client, summary.ended_for(client))
-    causes = {client: last_causes[client] for client in sorted(never_averaged) if client in last_causes}
+    never_averaged, causes = _find_never_averaged(store, settings, rounds, summary_of)
 
     asked_clients = set(settings.roster)
     # A client may never have been asked: no round sampled it, or a consortium's study started without it.
@@ -225,6 +213,25 @@ def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str
         fitted=kind.is_fitted(store, rounds),
         problem=kind.find_problem(store, rounds),
     )
+
+
+def _find_never_averaged(
+    store: Store, settings: FederationSettings, rounds: int, summary_of: Callable[[int], Summary | None]
+) -> tuple[set[str], dict[str, str]]:
+    """Return the clients that no round averaged, and the latest cause for each one that was asked for an update."""
+    never_averaged = set(settings.roster)
+    last_causes: dict[str, str] = {}  # by client, why it was not averaged in the last round that asked it
+    for round_ in reversed(range(rounds)):
+        if not never_averaged:
+            break
+        summary = summary_of(round_)
+        if summary is None:
+            continue
+        never_averaged -= set(summary.averaged)
+        for client in never_averaged.intersection(participants(store, settings, round_)):
+            last_causes.setdefault(client, summary.ended_for(client))
+    causes = {client: last_causes[client] for client in sorted(never_averaged) if client in last_causes}
+    return never_averaged, causes
 
 
 def _changed_model(summary: Summary | None) -> bool:

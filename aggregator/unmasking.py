@@ -68,7 +68,7 @@ def send_requests(
     Args:
         cache: records which requests and tickets exist, so that a repeated call does not check them again.
         at_once: how many inboxes are written concurrently.
-        is_first: whether this call has just frozen the cohort. Requests are then created without checking if they
+        is_first: whether the caller has just frozen the cohort. Requests are then created without checking if they
             exist.
 
     Raises:
@@ -123,7 +123,7 @@ def freeze_outcome(
 ) -> Frozen[Outcome] | None:
     """Return the round's outcome with its age, and write it if this call decides it; None while it is undecided."""
     key = str(keys.Outcome(settings.name, frozen.record.round))
-    if not frozen.is_new:  # skip the read if this call has only just created the cohort
+    if not frozen.is_new:  # skip the read if the caller has only just created the cohort
         stored_outcome = find_frozen(store, key, Outcome)
         if stored_outcome is not None:
             return stored_outcome
@@ -249,11 +249,11 @@ def clients_to_ask(settings: FederationSettings, before: Outcome | None) -> list
 
 def list_remaining_masks(outcome: Outcome) -> list[Mask]:
     """Return all masks that remain in the sum of the outcome's cohort."""
-    masks = [Mask(OWN, int(secrets.own, 16), sign=1) for secrets in outcome.secrets.values()]
+    masks = [Mask(OWN, int(secrets.own, base=16), sign=1) for secrets in outcome.secrets.values()]
     for dealer, secrets in outcome.secrets.items():
         for absent_client, secret in secrets.pairs.items():
             sign = 1 if dealer < absent_client else -1  # of each pair, the client with the smaller id adds the mask
-            masks.append(Mask(PAIR, int(secret, 16), sign))
+            masks.append(Mask(PAIR, int(secret, base=16), sign))
     return masks
 
 
@@ -368,6 +368,6 @@ def _make_outcome(
         disputes=before.disputes if before else (),
         suspects=before.suspects if before else (),  # the clients to exclude first in a dispute
         faulty=before.faulty if before else (),
-        forgiven=False,
+        forgiven=False,  # `add_faults` sets this if the round reveals a new fault
         frozen_by=event_id,
     )

@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 NOT_PRIVATE = "not private: computed from the training rows without noise"
 
-_EXAMPLES = 96  # how many examples' gradients are measured for each model, over all clients together
+_MEASURED_EXAMPLES = 96  # how many examples' gradients are measured for each model, over all clients together
 _MAX_CLIENTS = 8  # gradients are measured at no more than this many clients, spread evenly over the roster
 # To count as better than the constant prediction, a model must close this fraction of the gap to a perfect score.
 _MIN_GAIN = 0.05
@@ -35,9 +35,10 @@ def measure_gradients(pool: Executor, settings: FederationSettings, last_round: 
     clip_norm: float = getattr(guarantee, "clip_norm", math.inf)
     stride = math.ceil(len(settings.roster) / _MAX_CLIENTS)
     clients = settings.roster[::stride]
+    examples_per_client = _MEASURED_EXAMPLES // len(clients)
     by_model = {}
     for name, round_ in (("first", 0), ("last", last_round)):
-        jobs = [pool.submit("gradient_norms", client, round_, _EXAMPLES // len(clients)) for client in clients]
+        jobs = [pool.submit("gradient_norms", client, round_, examples_per_client) for client in clients]
         try:
             norms = np.concatenate([value_of(job) for job in jobs])
         except RunStopped as error:  # the norms are optional, so the run's other results remain valid
@@ -79,12 +80,12 @@ def is_near_constant(summary: Mapping[str, Any]) -> bool:
     for name in federated_values:
         lowest_gain = gains.get(name, {}).get("low")  # the lower end of the gain's confidence interval
         is_significant = lowest_gain is None or lowest_gain > 0  # without an interval, only the gain's size counts
-        if is_significant and _is_better(name, fmean(federated_values[name]), fmean(constant_values[name])):
+        if is_significant and _beats_constant(name, fmean(federated_values[name]), fmean(constant_values[name])):
             return False
     return True
 
 
-def _is_better(metric: str, model: float, constant: float) -> bool:
+def _beats_constant(metric: str, model: float, constant: float) -> bool:
     lower_is_better = is_error(metric)
     if lower_is_better:
         return constant - model > _MIN_GAIN * abs(constant)

@@ -99,11 +99,12 @@ class Connection:
         If the `with` block has raised an exception, exit at once.
         """
         has_raised = kind is not None
-        if not has_raised and self._owes_shares():
-            for _attempt in self._attempts("the request to unmask the sum", timeout=None):
-                self._poll()
-                if not self._owes_shares():
-                    return
+        if has_raised or not self._owes_shares():
+            return
+        for _attempt in self._attempts("the request to unmask the sum", timeout=None):
+            self._poll()
+            if not self._owes_shares():
+                return
 
     @property
     def id(self) -> str:
@@ -288,15 +289,16 @@ class Connection:
         # Poll an emulator at the fastest rate. In a real cloud, which bills every request, the pauses grow.
         is_emulated = self._parent.url.endswith(f"/{EMULATED_BUCKET}")
         pacing = Pacing(SHORTEST_PAUSE if is_emulated else None)
-        is_first = True
-        yield
+        yield  # the first attempt needs no pause
+
+        is_first_pause = True
         while time.monotonic() < deadline:
-            if is_first:
+            if is_first_pause:
                 self._report(f"waiting for {awaited}")
-            pause = pacing.next_pause(has_progressed=is_first)  # so that the pauses start at their shortest
+            pause = pacing.next_pause(has_progressed=is_first_pause)  # so that the pauses start at their shortest
             seconds_left = max(0.0, deadline - time.monotonic())
             time.sleep(min(pause, seconds_left))
-            is_first = False
+            is_first_pause = False
             yield
 
     def _poll(self) -> int | None:

@@ -194,6 +194,7 @@ def _build_handlers(
 
     Args:
         timer_client: the client for sweeps, whose function may have a different time limit from the event handler's.
+        responder: answers the probes of `fedbucket doctor`.
     """
     if client.settings.consortium:
         # Imported lazily, because it needs the extra "secure", which a client without a consortium may lack.

@@ -66,7 +66,8 @@ class MulticlassNewton(NoisyNewton):
             curvature_sd = total.noise_sd / layout.curvature_weight
             state = {**state, **self._update_curvature(AdditiveState(state), curvature[0], curvature_sd)}
         fit = AdditiveState(state)
-        gradient = self._penalize(fit, gradient, threshold=1.0)  # only a regression has a clipping threshold
+        # A threshold of 1 leaves the gradient unscaled. Only a numeric target's gradient is in units of a threshold.
+        gradient = self._penalize(fit, gradient, threshold=1.0)
         # Centre the gradient over the classes, because a common shift of all logits changes no probability.
         gradient -= gradient.mean(axis=1, keepdims=True)
 
@@ -78,7 +79,8 @@ class MulticlassNewton(NoisyNewton):
 
         step, remaining_loss = self._solve(fit, gradient, noise_sd, threshold=1.0, rates=rates)
         # Shorten each class's step to at most `_LONGEST_STEP`.
-        velocity = step * _LONGEST_STEP / np.maximum(np.linalg.norm(step, axis=0), _LONGEST_STEP)
+        step_norms = np.linalg.norm(step, axis=0)
+        velocity = step * _LONGEST_STEP / np.maximum(step_norms, _LONGEST_STEP)
         if fit.fitted_rounds >= PLAIN_STEPS:
             velocity += np.where(kept_share == 1, _MOMENTUM * fit.velocity, 0.0)  # no momentum after an overshoot
         return {

@@ -16,8 +16,9 @@ RATIO = "predicted_over_observed"
 SHARE_ABOVE_CAP = "share_above_cap"
 WEIGHTS = np.sqrt([0.05, 0.3, 0.35, 0.1, 0.1, 0.1])  # one for each sum of `sum_totals`: the squares add up to 1
 _MIN_ROWS = 10
+_MIN_CAP = 1e-100  # prevents a division by 0
 _SIGNIFICANT_SDS = 2.5  # a count of rows above the cap is significant beyond this many standard deviations of noise
-_EMPTY_COUNT = 1e-3  # added to that threshold, so that rounding error is not significant if there is no noise
+_ROUNDING_MARGIN = 1e-3  # added to that threshold, so that rounding error is not significant if there is no noise
 _MAX_CAPPED_SHARE = 0.02  # if the cap is expected to remove more of the total, the ratio is only an upper bound
 _NO_R2 = "there are too few held-out rows for amounts that vary so widely"
 _LARGE_PREDICTIONS = "too many predictions exceed the cap that differential privacy requires"
@@ -27,15 +28,20 @@ def sum_totals(cap: float, predicted: Floats, observed: Floats, weights: Floats)
     """Return six weighted sums, to which a row adds a vector of norm at most 1 for any cap and any prediction.
 
     A row's six values are: 1, its capped prediction, its capped amount, their squared difference, 1 if its amount
-    exceeds the cap, and 1 if its prediction does. Predictions and amounts are divided by the cap.
+    exceeds the cap, and 1 if its prediction does. Predictions and amounts are divided by the cap. Each of the six
+    sums is multiplied by its element of `WEIGHTS`, which gives the bound on the norm.
+
+    Args:
+        weights: the weight of each row, of shape (rows,).
     """
-    cap = max(cap, 1e-100)  # the floor prevents a division by 0
+    cap = max(cap, _MIN_CAP)
     capped_predicted, capped_observed = np.clip(np.nan_to_num([predicted, observed]), 0.0, cap) / cap
     squares = (capped_predicted - capped_observed) ** 2
-    parts = np.array(
+    row_values = np.array(
         [np.ones(len(weights)), capped_predicted, capped_observed, squares, observed > cap, predicted > cap]
     )
-    return np.asarray(WEIGHTS * (parts @ weights), np.float64)
+    sums = row_values @ weights  # shape (6,)
+    return np.asarray(WEIGHTS * sums, np.float64)
 
 
 def add_totals(errors: Evaluation, total: Floats, noise_sd: float, cap: float, lost_share: float) -> Evaluation:
@@ -57,21 +63,22 @@ def add_totals(errors: Evaluation, total: Floats, noise_sd: float, cap: float, l
     if share_above is None or rows.value < _MIN_ROWS:
         return errors
 
-    is_cut = _is_significant(amounts_above_cap) or bool(lost_share > _MAX_CAPPED_SHARE)
+    is_upper_bound = _is_significant(amounts_above_cap) or bool(lost_share > _MAX_CAPPED_SHARE)
     ratio: Estimate | str = _LARGE_PREDICTIONS
     if not _is_significant(predictions_above_cap):
-        ratio = _estimate_ratio(predicted, observed, squares, is_cut)
+        ratio = _estimate_ratio(predicted, observed, squares, is_upper_bound)
     metrics = {
         "r2": errors.metrics.get("r2") or _NO_R2,
         RATIO: ratio,
         SHARE_ABOVE_CAP: share_above.within(0, 1),
     }
     evaluation = gather_metrics(metrics, rows)
-    return evaluation.model_copy(update={"clipping": errors.clipping, "capping": Capping(cap=cap, is_cut=is_cut)})
+    capping = Capping(cap=cap, is_cut=is_upper_bound)
+    return evaluation.model_copy(update={"clipping": errors.clipping, "capping": capping})
 
 
-def _estimate_ratio(predicted: Estimate, observed: Estimate, squares: Estimate, is_cut: bool) -> Estimate | str:
-    """Return predicted over observed, or why it is withheld. `is_cut` makes the interval start at 0."""
+def _estimate_ratio(predicted: Estimate, observed: Estimate, squares: Estimate, is_upper_bound: bool) -> Estimate | str:
+    """Return predicted over observed, or why it is withheld. The interval of an upper bound starts at 0."""
     # Each amount varies around its prediction, so `squares`, which is Σ(prediction − amount)², estimates the sampling
     # variance of the observed total. Add one standard error, in case noise has lowered that sum.
     sampling_variance = max(squares.value, 0.0) + squares.error
@@ -80,11 +87,11 @@ def _estimate_ratio(predicted: Estimate, observed: Estimate, squares: Estimate, 
     if ratio is None:
         return TOO_FEW
     ratio = ratio.within(0)
-    if is_cut:
+    if is_upper_bound:
         _, upper_bound = ratio.ends
         return estimate_from_bounds(ratio.value, 0.0, upper_bound)
     return ratio
 
 
 def _is_significant(count: Estimate) -> bool:
-    return count.value > _SIGNIFICANT_SDS * count.error + _EMPTY_COUNT
+    return count.value > _SIGNIFICANT_SDS * count.error + _ROUNDING_MARGIN

@@ -4,8 +4,8 @@
     def data(source: str, split: str) -> torch.utils.data.Dataset: ...      # split: "train", "validation" or "test"
     def loss(output, target) -> torch.Tensor: ...                           # optional, cross entropy by default
     def metrics(output, target) -> dict[str, float]: ...                    # optional, accuracy by default
-    def train(model, source, round_) -> None: ...                           # optional: train `model` in place oneself
-    def collate(examples: list) -> batch: ...                               # optional: make a batch, padding it
+    def train(model, source, round_) -> None: ...                           # optional: train `model` in place
+    def collate(examples: list) -> batch: ...                               # optional: pad and stack a batch
 
 `data` gives the same examples at each call, or None for a split that the source does not have. An example, and a batch,
 is a pair (input, target) of tensors, dicts or tuples, or one dict with the key "labels", as in Hugging Face. A
@@ -172,7 +172,7 @@ class Task:
         """Let the task train `model` in place."""
         with share_with_children(self.task_import), self.blamed("train()"):
             returned = self.module.train(model, source, round_)
-        if isinstance(returned, Module) and not _share_parameters(returned, model):
+        if isinstance(returned, Module) and not _have_common_parameter(returned, model):
             raise TaskError(
                 f"{self.path}: train() returned another model, which would be ignored: train the given model in "
                 "place, or copy the weights into it: model.load_state_dict(other.state_dict())"
@@ -351,7 +351,7 @@ def task_of(functions: Mapping[str, Callable[..., Any]], version: str) -> Task:
     return Task(Path(code.co_filename if code else "tasks"), module, version)
 
 
-def _share_parameters(model: Module, other: Module) -> bool:
+def _have_common_parameter(model: Module, other: Module) -> bool:
     ids = {id(parameter) for parameter in model.parameters()}
     return any(id(parameter) in ids for parameter in other.parameters())
 

@@ -63,7 +63,7 @@ class SiteFacts:
 
     @cached_property
     def cells(self) -> list[CountedRows]:
-        """The size of each group of rows to which `min_rows` applies."""
+        """The groups of rows, or *cells*, to which `min_rows` applies, each with its size."""
         kind = self._kind
         summed = (kind.usable_rows(kind.table, part.training) for part in self.rows.parts())
         return list_cells(kind.table, summed, kind.list_splits())
@@ -203,7 +203,7 @@ class TableSums:
         return self._derived_keys[settings.sha256]
 
     def _list_notes(self, rows: TableRows, settings: FederationSettings) -> list[str]:
-        """Return remarks on the rows for the client's operators. They are never sent."""
+        """Return a remark for the local log if no row is usable, or the table differs from its declared size."""
         entry = settings.declared(self._client.id)
         actual = rows.counts.training_units
         if not any(sum_kind_of(settings).count_summed_rows(part.training) for part in rows.parts()):
@@ -339,7 +339,7 @@ def divide_as_declared(settings: FederationSettings, trained: int, held_out: int
     """
     if settings.table is None or settings.table.holds_out_rows:
         return trained, held_out
-    fifth = trained // HELD_OUT
+    fifth = trained // HELD_OUT  # one in every `HELD_OUT` rows
     return trained - fifth, fifth
 
 

@@ -1,4 +1,4 @@
-"""Reads the weights from which a federation starts: a safetensors file, a NumPy archive or a PEFT adapter.
+"""Read the weights from which a federation starts: a safetensors file, a NumPy archive or a PEFT adapter.
 
 A model's *base* is the weights that its task freezes. A weight file records only their digest.
 """
@@ -14,6 +14,8 @@ from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.model_file import PERSONALIZED
 from fedbucket.protocol.public import BASE
 from fedbucket.protocol.weights import layout
+
+_SHOWN_DIGITS = 16  # how much of a digest a message shows
 
 
 def given_weights(path: Path) -> dict[str, NDArray[Any]]:
@@ -72,9 +74,10 @@ def require_same_base(given: Path, model: bytes) -> None:
     expected = read_base(model)
     actual = read_base(given.read_bytes())
     if actual and actual != expected:  # a file that records no base cannot be checked
+        given_digest = actual[BASE][:_SHOWN_DIGITS]
+        task_digest = expected.get(BASE, "nothing")[:_SHOWN_DIGITS]
         raise TaskError(
-            f"{given} was trained on another base: SHA-256 {actual[BASE][:16]}…, the task's model() freezes "
-            f"{expected.get(BASE, 'nothing')[:16]}…"
+            f"{given} was trained on another base: SHA-256 {given_digest}…, the task's model() freezes {task_digest}…"
         )
 
 

@@ -15,9 +15,11 @@ from fedbucket.learners.results.intervals import estimate_from_sd
 from fedbucket.learners.validation.outcomes import Figure
 from fedbucket.tables.rows.encoding import Floats
 
-_FIXED_EDGES = expit(np.linspace(-37, 37, 3701))  # beyond these log-odds, float64 cannot distinguish a risk from 1
-_LOCATED_EDGES = 4096  # the number of further edges, placed where the study's first round found the risks
-SIZE = 2 * (len(_FIXED_EDGES) + _LOCATED_EDGES + 1)  # one histogram for each outcome
+_MAX_LOG_ODDS = 37  # beyond this, float64 cannot distinguish a risk from 1
+_FIXED_EDGES = expit(np.linspace(-_MAX_LOG_ODDS, _MAX_LOG_ODDS, 3701))  # in steps of 0.02 in the log-odds
+_NUM_EXTRA_EDGES = 4096  # these are placed where the study's first round found the risks
+_NUM_BINS = len(_FIXED_EDGES) + _NUM_EXTRA_EDGES + 1
+SIZE = 2 * _NUM_BINS  # one histogram for each outcome
 
 
 def count_fine_risk_bins(located: Floats, risks: Floats, outcomes: NDArray[np.intp], weights: Floats) -> Floats:
@@ -27,10 +29,11 @@ def count_fine_risk_bins(located: Floats, risks: Floats, outcomes: NDArray[np.in
     """
     located = np.unique(np.clip(located, 0, 1))
     # Interpolate by index, so that every interval of `located` gets about equally many edges, however narrow it is.
-    fractional_indices = np.linspace(0, len(located) - 1, _LOCATED_EDGES)
+    fractional_indices = np.linspace(0, len(located) - 1, _NUM_EXTRA_EDGES)
     subdivision = np.interp(fractional_indices, np.arange(len(located)), located)
-    bins = np.searchsorted(np.sort(np.append(_FIXED_EDGES, subdivision)), risks, "right")
-    flat_indices = bins + outcomes * (SIZE // 2)  # outcome 1 fills the second half
+    edges = np.sort(np.append(_FIXED_EDGES, subdivision))
+    bins = np.searchsorted(edges, risks, "right")
+    flat_indices = bins + outcomes * _NUM_BINS  # outcome 1 fills the second half
     return np.bincount(flat_indices, weights, minlength=SIZE).astype(np.float64)
 
 

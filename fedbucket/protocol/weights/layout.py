@@ -275,11 +275,11 @@ def _parse_short_header(header: bytes) -> tuple[Mapping[str, str], Mapping[str, 
 
 def _parse_header(header: bytes, cache: TensorCache) -> tuple[Mapping[str, str], Mapping[str, Tensor]]:
     """Return a header's metadata and tensors. Headers that differ only in their metadata share an entry of `cache`."""
-    parts = _split_header(header)
-    if parts is None:
+    header_parts = _split_header(header)
+    if header_parts is None:
         entries = _parse_json(header)
         return _parse_metadata(entries.pop(METADATA, {})), _parse_tensors(entries)
-    metadata, tensors_json = parts
+    metadata, tensors_json = header_parts
     if tensors_json not in cache:
         cache[tensors_json] = _parse_tensors(_parse_json(tensors_json))
     return _parse_metadata(metadata), cache[tensors_json]
@@ -344,8 +344,8 @@ def _parse_tensor(name: str, entry: Any) -> Tensor:
     if not _is_list_of_sizes(shape) or not _is_list_of_sizes(offsets) or len(offsets) != 2:
         raise InvalidTensorFile(f"tensor {name!r}: shape and data_offsets must be lists of whole numbers ≥ 0")
     itemsize = NUMPY_DTYPES[dtype].itemsize
-    # A size of 0 counts as 1, so that it cannot hide an overflow in the other dimensions.
-    if len(shape) > _MAX_DIMENSIONS or prod(size or 1 for size in shape) * itemsize >= _SIZE_LIMIT:
+    nonzero_sizes = (size for size in shape if size > 0)  # a size of 0 would hide an overflow in the other dimensions
+    if len(shape) > _MAX_DIMENSIONS or prod(nonzero_sizes) * itemsize >= _SIZE_LIMIT:
         raise InvalidTensorFile(f"tensor {name!r}: a shape of {len(shape)} dimensions that no array can have")
     length = prod(shape) * itemsize
     begin, end = offsets

@@ -94,9 +94,12 @@ def _describe_quorum(settings: FederationSettings, option: str) -> str:
         return f"{quorum} of {sites} sites must answer each round, or {consequence}"
     text = f"all sites must answer each round, or {consequence}"
     secure_aggregation = settings.secure_aggregation
-    if secure_aggregation is None or any(secure_aggregation.contradictions(clients=sites, quorum=sites - 1)):
+    if secure_aggregation is None:
         return text
-    text += f". {option}{sites - 1} tolerates one absent site"
+    lower_quorum = sites - 1
+    if any(secure_aggregation.contradictions(clients=sites, quorum=lower_quorum)):
+        return text
+    text += f". {option}{lower_quorum} tolerates one absent site"
     if settings.shares_noise:
         return f"{text}, with more noise"
     return text

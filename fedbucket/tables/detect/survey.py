@@ -23,8 +23,8 @@ _MAX_DISTINCT = 1500  # distinct values, beyond which a column is sampled
 _PROBED_ROWS = 2 * _MAX_DISTINCT  # the first rows of a block, which are inspected to decide on sampling
 _SAMPLE_ROWS = 100  # rows that are counted per block, once a column is sampled
 
-_DISTINCT_BUDGET = 150_000  # for all columns of a large table together
-# The bounds on one column's share of `_DISTINCT_BUDGET`.
+_DISTINCT_BUDGET = 150_000  # the distinct values to keep, for all columns of a large table together
+# The bounds on how many of these distinct values one column may keep.
 _MIN_KEPT = 3000
 _MAX_KEPT = 20_000
 _MIN_KEPT_PER_FILE = 300  # the distinct values that a sampled column may keep, however many files there are
@@ -69,7 +69,7 @@ class Survey:
     def add(self, name: str, cells: RawColumn) -> None:
         """Count the next cells of a column."""
         counts = self.values[name]
-        cells = self._read_type(name, cells)
+        cells = self._apply_declared_type(name, cells)
         if self.is_large:
             self._add_random_sample(name, cells)
             return
@@ -125,7 +125,7 @@ class Survey:
         for text, rows in zip(texts, np.bincount(indices).tolist(), strict=True):
             counts[text] += rows
 
-    def _read_type(self, name: str, cells: RawColumn) -> RawColumn:
+    def _apply_declared_type(self, name: str, cells: RawColumn) -> RawColumn:
         """Record what the file declares about a column, and return its cells with any durations in days."""
         if cells.is_category:
             self.categories.add(name)

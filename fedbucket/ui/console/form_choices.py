@@ -54,7 +54,7 @@ COLUMN = "a column"
 
 AS_DRAFTED = "draft"
 """The value of the field `kind` that keeps an uploaded analysis unchanged, because the form cannot express it."""
-_SIGNS = {"at_least": ">=", "above": ">", "at_most": "<=", "below": "<"}
+_SIGN_BY_BOUND = {"at_least": ">=", "above": ">", "at_most": "<=", "below": "<"}
 
 
 def find_drafted_kind(source: DraftSource) -> str | None:
@@ -191,7 +191,7 @@ def list_events(schema: Table) -> dict[str, tuple[str, str]]:
 def split_criterion(criterion: Criterion) -> list[tuple[str, str]]:
     """Return an inclusion criterion as rows of the form, such as [(">=", "18"), ("<", "65")]."""
     if criterion.one_of is None:
-        return [(_SIGNS[name], _format_exactly(bound)) for name, bound in criterion.bounds.items()]
+        return [(_SIGN_BY_BOUND[name], _format_exactly(bound)) for name, bound in criterion.bounds.items()]
     # An empty level would look like a blank field, so it takes the quoted form below.
     if len(criterion.one_of) == 1 and criterion.one_of[0]:
         return [("=", criterion.one_of[0])]

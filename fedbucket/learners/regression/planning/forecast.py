@@ -32,9 +32,9 @@ _ROWS_PER_NOISE = 8.0
 _MAX_SUGGESTED_ROWS = 1e15
 # The constants of `PlannedFit.width`. They were fitted to the median widths of `benchmarks.tables.regression_coverage`.
 _MIN_WIDTH = 1.4  # the relative width if the noise is negligible
-_EVENT_NOISE = 1.4  # multiplies the expected noise for a binary outcome
-_SURVIVAL_NOISE = 2.2  # the same for a survival outcome
-_NUMBER_NOISE = 4.0  # the same for a continuous outcome or a count
+_BINARY_NOISE_FACTOR = 1.4  # multiplies the expected noise for a binary outcome
+_SURVIVAL_NOISE_FACTOR = 2.2  # the same for a survival outcome
+_NUMERIC_NOISE_FACTOR = 4.0  # the same for a continuous outcome or a count
 
 
 @dataclass(frozen=True)
@@ -70,11 +70,11 @@ class PlannedFit:
     def width(self) -> float:
         """The width of a typical interval, as a multiple of its width in an exact study."""
         if self.sums.may_have_tail:
-            factor = _NUMBER_NOISE
+            factor = _NUMERIC_NOISE_FACTOR
         elif self.sums.design.table.survival:
-            factor = _SURVIVAL_NOISE
+            factor = _SURVIVAL_NOISE_FACTOR
         else:
-            factor = _EVENT_NOISE
+            factor = _BINARY_NOISE_FACTOR
         return math.hypot(_MIN_WIDTH, factor * self._noise_error / self._sampling_error)
 
     @property
@@ -112,12 +112,12 @@ def forecast_regression(settings: FederationSettings, event_rate: float | None =
 
     rate = ASSUMED_RATE if event_rate is None else event_rate
     fit = PlannedFit(ClippedSums(Design(table)), study.rows, study.noise_at(fit_share(table)), rate)
-    condition = "" if fit.sums.may_have_tail else _describe_rate(event_rate)
+    rate_clause = "" if fit.sums.may_have_tail else _describe_rate(event_rate)
     if fit.expects_intervals:
         if fit.sums.may_have_tail:
             caveat = ", and wider with loose bounds or a long tail"
         else:
-            caveat = condition
+            caveat = rate_clause
         precision = f"Expect intervals about {fit.width:.1f} times as wide as those of an exact study{caveat}."
         return Forecast(precision, tuple(notices))
 
@@ -125,7 +125,7 @@ def forecast_regression(settings: FederationSettings, event_rate: float | None =
     remedies = "; ".join(_list_remedies(settings, fit, unit))
     rows = count(study.rows, f"declared {unit}")
     terms = count(fit.sums.slopes, "term")
-    warning = f"Intervals are likely to be withheld with {rows} and {terms}{condition}."
+    warning = f"Intervals are likely to be withheld with {rows} and {terms}{rate_clause}."
     notices.append(Notice("excess-noise", warning, remedy=f"What would help: {remedies}."))
     return Forecast(notices=tuple(notices))
 

@@ -19,15 +19,16 @@ from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
 # A margin is the clipping threshold divided by the largest score norm that a histogram clearly shows. The threshold
-# starts at the early or late margin, and is raised until the noise is `_CHEAP_NOISE` times the sampling error. It stops
+# starts at the early or late margin, and is raised until the noise is a tolerated share of the sampling error. It stops
 # at the largest margin, so that the noise still vanishes as ε grows.
 _EARLY_MARGIN = 1.5
 LATE_MARGIN = 2.5
 _LARGEST_MARGIN = 8.0
-_CHEAP_NOISE = 0.7
+_LATE_TOLERATED_NOISE = 0.7
+_EARLY_TOLERATED_NOISE = _LATE_TOLERATED_NOISE / 2
 
 MEASUREMENTS_SHARE = 0.62  # the late rounds' share of the fit's budget
-_MEAT_CAP = 0.35  # the cap on a unit's squared score, as a share of the squared threshold
+_MEAT_CAP_SHARE = 0.35  # the cap on a unit's squared score, as a share of the squared threshold
 _RARE_EVENT_TAIL = 1.5  # a large score norm among rows with a rare event, as a multiple of their typical norm
 _SMALLEST_FALL = 1e-9  # keeps a divisor above 0
 
@@ -77,33 +78,33 @@ class CapChooser:
     def is_too_noisy(self, state: State) -> bool:
         """Return whether there are too few rows or events for intervals at this noise level (see `LARGEST_NOISE`)."""
         rows, variance = ClippedState(state).scale
-        size = self.sums.parameters
+        parameters = self.sums.parameters
         if self.sums.design.table.family not in ("binomial", None):  # None is a survival model
             return False
-        # A linear predictor adds up the independent errors of `size` coefficients.
-        predictor_noise = expected_error(size, rows, variance, self.noise_sd) * np.sqrt(size)
+        # A linear predictor adds up the independent errors of all coefficients.
+        predictor_noise = expected_error(parameters, rows, variance, self.noise_sd) * np.sqrt(parameters)
         return bool(predictor_noise > LARGEST_NOISE)
 
     def _choose_threshold(self, state: State, histogram: Total, next_sd: float, is_late: bool) -> float:
         """Return the clipping threshold, given a histogram of the score norms."""
         rows, variance = ClippedState(state).scale
-        size = self.sums.parameters
+        parameters = self.sums.parameters
         family = self.sums.design.table.family
         if self.is_too_noisy(state):
-            # A row with a rare event has a residual near 1, and so a whitened score norm of about √(size / variance).
-            return float(_SHRUNK_THRESHOLD * np.sqrt(size / variance))
+            # A rare event has a residual near 1, and so a whitened score norm of about √(parameters / variance).
+            return float(_SHRUNK_THRESHOLD * np.sqrt(parameters / variance))
 
         largest_norm, squared_norms = _read_histogram(histogram)
         # Estimate the dispersion from the scores. Only a Gaussian model may have a dispersion below 1.
         min_dispersion = 0.0 if family == "gaussian" else 1.0
         # At a dispersion of 1, a unit's whitened score has a mean square of about 1 per parameter.
-        dispersion = max(squared_norms / rows / size, min_dispersion)
+        dispersion = max(squared_norms / rows / parameters, min_dispersion)
         # Rare events may not show in the histogram, so assume at least the norm that their scores should reach.
         if family in ("binomial", None):  # None is a survival model
-            largest_norm = max(largest_norm, _expected_tail(size, rows, variance))
+            largest_norm = max(largest_norm, _expected_tail(parameters, rows, variance))
 
         margin = LATE_MARGIN if is_late else _EARLY_MARGIN
-        tolerated_noise = _CHEAP_NOISE if is_late else _CHEAP_NOISE / 2
+        tolerated_noise = _LATE_TOLERATED_NOISE if is_late else _EARLY_TOLERATED_NOISE
         # In each direction, the score has the sampling error √(dispersion × rows) and the noise threshold × next_sd.
         affordable_threshold = tolerated_noise * np.sqrt(dispersion * rows) / next_sd
         return float(np.clip(affordable_threshold, margin * largest_norm, _LARGEST_MARGIN * largest_norm))
@@ -111,22 +112,27 @@ class CapChooser:
     def _complete_caps(self, state: State, threshold: float, next_sd: float) -> Floats:
         """Return the `Caps` that go with a clipping threshold."""
         rows = ClippedState(state).scale.rows
-        size = self.sums.parameters
-
-        # A higher cap scales down fewer units' information, but adds noise in proportion. At the affordable cap, the
-        # noise would be half of the information. Beyond a generous cap, only part of the affordable increase is taken,
-        # so that the noise still vanishes as ε grows. A typical unit's information has the trace `size`.
-        # The noise's largest eigenvalue is about cap × next_sd × √(2·size), and the information's is about `rows`.
-        affordable_cap = rows / (2 * next_sd * np.sqrt(2 * size))
-        smallest_cap = 2 * size
-        generous_cap = 8 * size
-        geometric_mean = np.sqrt(generous_cap * affordable_cap)
-        information_cap = max(smallest_cap, min(affordable_cap, geometric_mean))
+        information_cap = _choose_information_cap(self.sums.parameters, rows, next_sd)
 
         # With little noise, the threshold is set far beyond most scores, so the meat gets a lower share of its square.
-        meat_share = _MEAT_CAP * min(1, next_sd)
+        meat_share = _MEAT_CAP_SHARE * min(1, next_sd)
         meat_cap = meat_share * np.square(threshold)
         return np.array(Caps(threshold, information_cap, meat_cap))
+
+
+def _choose_information_cap(parameters: int, rows: float, next_sd: float) -> float:
+    """Return the cap on a unit's information. A higher cap scales down fewer units, but adds noise in proportion."""
+    # The noise's largest eigenvalue is about cap × next_sd × √(2·parameters), and the information's is about `rows`.
+    # At the affordable cap, the noise is half of the information.
+    affordable_cap = rows / (2 * next_sd * np.sqrt(2 * parameters))
+
+    typical_trace = parameters  # of one unit's whitened information
+    smallest_cap = 2 * typical_trace
+    generous_cap = 8 * typical_trace
+    if affordable_cap > generous_cap:
+        # Go only as far as the geometric mean of the two caps, so that the noise still vanishes as ε grows.
+        return float(np.sqrt(generous_cap * affordable_cap))
+    return float(max(smallest_cap, affordable_cap))
 
 
 def expected_error(parameters: int, rows: float, variance: float, noise_sd: float) -> float:

@@ -86,7 +86,12 @@ class CloudOptions:
     def placement(self) -> DeploymentTarget:
         """The options that become Terraform variables."""
         return DeploymentTarget(
-            self.account, self.region, self.alert_emails, self.approvers, self.operators, self.timer_region
+            account=self.account,
+            region=self.region,
+            alert_emails=self.alert_emails,
+            approvers=self.approvers,
+            operators=self.operators,
+            timer_region=self.timer_region,
         )
 
     @property

@@ -30,6 +30,8 @@ _PAYERS = {"parent": "coordinator", "clients": "all sites", "client": "each site
 @click.command(name="cost", cls=NamingCommand)
 @RUN
 @STUDY
+# `--parent gcp` and `--parent azure` are aliases of --parent-cloud. `NamingCommand` takes any other value of --parent
+# as the URL of a bucket, and passes it as RUN.
 @click.option(
     "--parent",
     "--parent-cloud",
