@@ -1,7 +1,8 @@
 """Verify the unmasking of a round with secure aggregation, for `fedbucket verify`.
 
 The round's cohort lists the updates that were summed. The clients' answers hold secret shares of the masks in that sum.
-The stored outcome holds the reconstructed secrets, or the reason why the round was void. This module recomputes it.
+The stored outcome holds the reconstructed secrets, or the reason why the round was void.
+This module recomputes the outcome from the answers.
 """
 
 from fedbucket.aggregator.next_model import read_last_outcome, read_outcome
@@ -46,11 +47,11 @@ def find_outcome_discrepancy(store: Store, settings: FederationSettings, cohort:
     answers = read_answers(store, settings, cohort, clients_to_ask(settings, previous_outcome))
     accepted = select_accepted(unmasking, answers)
     digests = {client: sha256 for client, (_, sha256) in accepted.items()}
-    missing = sorted(client for client, sha256 in outcome.answers.items() if digests.get(client) != sha256)
-    if missing:
+    unverified = sorted(client for client, sha256 in outcome.answers.items() if digests.get(client) != sha256)
+    if unverified:
         return (
-            f"the answers of {', '.join(missing)} are missing, differ from the record in {key}, or are not valid for "
-            "its cohort.json"
+            f"the answers of {', '.join(unverified)} are missing, differ from the record in {key}, or are not valid "
+            "for its cohort.json"
         )
     listed_answers = {client: accepted[client] for client in outcome.answers}
     if compute_outcome(unmasking, previous_outcome, listed_answers, outcome.frozen_by) != outcome:
@@ -73,7 +74,8 @@ def _was_in_time(store: Store, settings: FederationSettings, client: str, outcom
     """
     name = outcome.federation
     round_ = outcome.round
-    frozen_at = store.stat(str(keys.Cohort(name, round_))).created
+    closed_at = store.stat(str(keys.Cohort(name, round_))).created
     decided_at = store.stat(str(keys.Outcome(name, round_))).created
     answered_at = store.stat(str(keys.UnmaskAnswer(name, client, round_))).created
-    return answered_at < min(decided_at, frozen_at + unmask_deadline(store, settings))
+    deadline = closed_at + unmask_deadline(store, settings)
+    return answered_at < min(decided_at, deadline)

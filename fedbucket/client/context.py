@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 
 def no_key(agreement: Agreement) -> "X25519PrivateKey":
     """Raise SettingsError. This is the `open_key` of a client that does not use secure aggregation."""
-    raise SettingsError(f"agreement on {agreement.federation}", ["key: is not read here"])
+    raise SettingsError(
+        f"agreement on {agreement.federation}", ["key: this client was started without secure aggregation"]
+    )
 
 
 @dataclass(frozen=True)

@@ -251,8 +251,10 @@ def _make_uncharged_record(
     else:
         approved_rounds = settings.total_rounds
     last_uploaded = max(charged_uploads, default=0)
-    rounds = max(approved_rounds, last_uploaded + 1)  # rounds are numbered from 0
-    return Uncharged(federation=study, settings_sha256=digest, approved_rounds=rounds, uploaded_rounds=charged_uploads)
+    approved_rounds = max(approved_rounds, last_uploaded + 1)  # rounds are numbered from 0
+    return Uncharged(
+        federation=study, settings_sha256=digest, approved_rounds=approved_rounds, uploaded_rounds=charged_uploads
+    )
 
 
 def _refers_to_ledger_entry(parent: Store, answer: keys.Answer) -> bool:

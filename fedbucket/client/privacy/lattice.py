@@ -5,7 +5,7 @@ Bits for Differential Privacy", CCS 2012). Here both the value and the noise are
 
     g = the power of two just at or below σ·2⁻³⁰,    q = trunc(u/g),    n = rint(σξ/g),    released g·(q + n)
 
-Here u is the value (`difference`), σ is the noise's standard deviation (s/a in `client.privacy.ou`), and ξ is
+Here u is the value (`difference`), σ is the noise's standard deviation (`noise_sd`), and ξ is
 standard normal. ξ is drawn finely enough to reach every lattice point within 11σ (`client.privacy.noise`).
 
 u/g is exact, since g is a power of two. Since q + rint(x) = rint(q + x) for integer q, g·(q + n) is a post-processing
@@ -89,7 +89,9 @@ def check_fits_lattice(bound: float, noise_sd: float) -> None:
 
     Call it before charging. A later failure of `release` would waste the charge and leak information about the data.
     """
-    if not bound / lattice_step(noise_sd) <= _MAX_STEPS / 2:  # half, because rounding may slightly exceed `bound`
+    allowed_steps = _MAX_STEPS / 2  # half, because a rounded value may slightly exceed `bound`
+    is_in_range = bound / lattice_step(noise_sd) <= allowed_steps  # false for NaN
+    if not is_in_range:
         raise ValueError(
             f"noise_sd: expected at least 2⁻³⁰ of {bound:g}, the largest value that it is added to, got {noise_sd:g}; "
             "so little noise protects nobody"

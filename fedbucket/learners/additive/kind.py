@@ -115,7 +115,8 @@ class AdditiveKind(SumKind):
             if table.never_negative:
                 return " Negative predictions were raised to 0."
             return ""
-        text = " The model had a log link and Tweedie's loss (power 1.5), and was scaled to the capped total."
+        text = " The model had a log link and Tweedie's loss (power 1.5)."
+        text += " Predictions were scaled to match the observed total, with extreme values capped."
         if table.exposure_column is not None:
             text += f" The logarithm of {names.phrase(table.exposure_column)} was an offset, and had no curve."
         return text

@@ -63,9 +63,9 @@ def warn_of_distortion(table: Table, state: State) -> list[Notice]:
     if not noise_sd or fit.rows < _ROWS_FOR_SHAPE * noise_sd:
         return notices
 
-    side = _find_clipped_tail(AdditiveModel.from_state(table, state), fit.threshold * fit.target_scale)
-    if side:
-        direction = "low" if side > 0 else "high"
+    tail_sign = _find_clipped_tail(AdditiveModel.from_state(table, state), fit.threshold * fit.target_scale)
+    if tail_sign != 0:
+        direction = "low" if tail_sign > 0 else "high"  # clipping an upper tail lowers the predictions
         notices.append(
             Notice(
                 "clipped-values",

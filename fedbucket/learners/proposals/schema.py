@@ -65,9 +65,9 @@ def _find_responsible_field(problem: str, fields: Mapping[str, str]) -> tuple[st
         column, _, setting = rest.rpartition(".")
         text = f"{column!r}: {text}"
     elif rest:
-        setting, _, part = rest.partition(".")
-        if part:
-            text = f"{part}: {text}"
+        setting, _, nested_path = rest.partition(".")
+        if nested_path:
+            text = f"{nested_path}: {text}"
     else:
         field = section if section in _SCOPE_FIELDS else None
         return field, text
@@ -81,7 +81,7 @@ def change_model(table: Mapping[str, Any], model: str) -> dict[str, Any]:
         return dict(table)
     dropped = {
         "per_site",
-        *ADDITIONS,
+        *ADDITIONS,  # the additive model's settings
         *TARGET_SETTINGS,
         *(name for name in SECTIONS if not allows_section(model, name)),
     }

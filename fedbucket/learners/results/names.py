@@ -49,7 +49,7 @@ class Names:
         table = self.settings.table
         if table is None:
             return "example", "examples"
-        singular, _, plural = (table.noun or "row").partition("/")
+        singular, _, plural = (table.noun or "row").partition("/")  # the plural is optional, as in "mouse/mice"
         is_person = singular.lower() in _PERSON_NOUNS
         if self.settings.protects_persons and not is_person:
             return "person", "persons"

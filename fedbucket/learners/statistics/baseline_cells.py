@@ -108,8 +108,10 @@ class BaselineTable(Document):
 
     Attributes:
         by: the column that defines the groups.
+        unit: what is counted, such as rows or persons.
         counting: what a count means, if a person can have several rows.
         measured_means: whether means come from sums of the values, and not from histograms.
+        exact: whether the study used the exact method, which adds no privacy noise.
         consistent: whether the counts were adjusted to add up, as they are since fedbucket 0.4.0.
         all_rows: False for an old study that left out its held-out rows.
     """

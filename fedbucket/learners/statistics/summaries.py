@@ -38,8 +38,9 @@ _EMPTY_COUNT = 1e-3  # added to the threshold, so that without noise a rounding 
 _NEAR_ZERO = 1e-9  # a bin that lies within this distance of 0 is never vast
 # If a narrow bin holds more than this share of the rows, they are assumed to repeat one value: the bin's lower edge.
 _REPEATED_SHARE = 0.2
-# A mean is withheld if a larger share of the rows is clipped, or if that share's interval exceeds twice this limit.
-_MAX_OUTSIDE_SHARE = 0.25
+# With a learned range, a mean is withheld if the share of clipped rows exceeds either limit.
+_MAX_OUTSIDE_SHARE = 0.25  # for the share's estimate
+_MAX_OUTSIDE_HIGH = 0.5  # for the upper end of its interval
 
 
 class ClippedRange(NamedTuple):
@@ -134,7 +135,7 @@ class BinnedColumn:
 
         clipped = ClippedRange(float(self.edges[0]), float(self.edges[-1]), outside.within(0, 1))
         _, outside_high = outside.ends
-        has_many_outside = outside.value > _MAX_OUTSIDE_SHARE or outside_high > 2 * _MAX_OUTSIDE_SHARE
+        has_many_outside = outside.value > _MAX_OUTSIDE_SHARE or outside_high > _MAX_OUTSIDE_HIGH
         if measured and _is_range_widened(measured, clipped):
             clipped = _widen_range(measured, clipped)
         elif not is_agreed and has_many_outside:
@@ -180,9 +181,9 @@ class BinnedColumn:
         high = self._average(ends)
         if low is None or high is None:
             return None
-        return estimate_from_bounds(
-            (low.value + high.value) / 2, min(*low.ends, *high.ends), max(*low.ends, *high.ends)
-        )
+        middle = (low.value + high.value) / 2
+        interval_ends = (*low.ends, *high.ends)
+        return estimate_from_bounds(middle, min(interval_ends), max(interval_ends))
 
     def _measured_mean(self, measured: MeasuredSum) -> Estimate | None:
         """Return the mean from the sum of the scaled values; None if noise hides the number of values."""

@@ -35,7 +35,7 @@ class BinnedRows:
     Attributes:
         bins: shape (inputs, n). An input's last bin holds missing values and unlisted levels.
         widths: each input's number of bins, shape (inputs,).
-        is_category: shape (inputs,).
+        is_category: whether each input is categorical, shape (inputs,).
     """
 
     bins: Indices
@@ -92,7 +92,8 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
     for max_splits in _SPLITS_BY_PASS:
         nodes_per_fit = int(leaf_counts.max())
         columns = random.permutation(input_count)[:column_count]
-        nodes = leaves + nodes_per_fit * np.arange(fits)[:, None]
+        first_node_by_fit = nodes_per_fit * np.arange(fits)
+        nodes = leaves + first_node_by_fit[:, None]
         sampled_nodes = nodes.take(sample_indices)
         histograms = [
             _sum_bins(sample, sampled_nodes, fits * nodes_per_fit, sampled_bins[column], binned.widths[column])
@@ -106,8 +107,9 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
         gains = best.gains.reshape(fits, nodes_per_fit)
         gain_ranks = (-gains).argsort(axis=1).argsort(axis=1)  # 0 for a fit's largest gain
         is_split = (gains > 0) & (gain_ranks < max_splits)
-        free_numbers = leaf_counts[:, None] + is_split.cumsum(axis=1) - 1
-        new_leaves = np.where(is_split, free_numbers, np.arange(nodes_per_fit))  # an unsplit leaf keeps its number
+        split_indices = is_split.cumsum(axis=1) - 1  # numbers each fit's splits in this pass: 0, 1, 2, …
+        right_children = leaf_counts[:, None] + split_indices
+        new_leaves = np.where(is_split, right_children, np.arange(nodes_per_fit))  # an unsplit leaf keeps its number
 
         # Record the splits of the first fit, whose node numbers equal its leaf numbers.
         for leaf in np.flatnonzero(is_split[0]).tolist():
@@ -129,7 +131,8 @@ def _route(binned: BinnedRows, best: _Candidates, nodes: Indices) -> NDArray[np.
     column_offsets = best.columns * row_count  # where each node's chosen column starts in the flattened `binned.bins`
     bins = binned.bins.take(column_offsets.take(nodes) + np.arange(row_count))
     node_count, bins_per_node = best.goes_right.shape
-    first_bins = best.starts + bins_per_node * np.arange(node_count)
+    node_offsets = bins_per_node * np.arange(node_count)  # where each node starts in the flattened `best.goes_right`
+    first_bins = best.starts + node_offsets
     return np.asarray(best.goes_right.take(first_bins.take(nodes) + bins))
 
 

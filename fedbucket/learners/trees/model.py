@@ -37,7 +37,7 @@ class BoostedTrees:
     """A fitted model: the forest after early stopping, with the binning of its inputs.
 
     Attributes:
-        cuts: the boundaries between each numeric input's bins, shape (numeric inputs, bins − 2).
+        cuts: the boundaries between each numeric input's bins, shape (numeric inputs, cuts per input).
         centre, scale: for a regression, centre + scale × score is in the target's unit. Under the log link, it is on
             the logarithmic scale.
     """

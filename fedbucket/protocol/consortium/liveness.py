@@ -69,8 +69,8 @@ def read_liveness(store: Store, settings: FederationSettings, required_version: 
 def list_unseen_left_out(store: Store, settings: FederationSettings) -> list[MemberEntry]:
     """Return the consortium's members that are not on the study's roster, and whose version is unknown.
 
-    They may run version 0.2.0. If that version cannot read one of its consortium's studies, it fails to approve any of
-    the others too.
+    These members may run version 0.2.0. A study that this version cannot read then affects them although they take no
+    part in it: they can no longer approve any study of the consortium.
     """
     consortium = keys.consortium_of(settings.name) or ""
     member_list = read_members(store, consortium)

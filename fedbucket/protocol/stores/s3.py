@@ -183,7 +183,7 @@ class S3Store(CloudStore):
 
 
 class _Multipart:
-    """A multipart upload. If its process crashes, the bucket's lifecycle rule removes it.
+    """A multipart upload. If its process crashes, the bucket's lifecycle rule removes the unfinished upload.
 
     After a 409 on completion, S3 requires a new upload with every part sent again. A `Spool` therefore keeps a
     temporary copy of the parts.

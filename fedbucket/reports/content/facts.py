@@ -115,7 +115,7 @@ class RunFacts:
         hidden_rounds: the number of closed rounds, if the reader may not read their records. `rounds` is then empty.
         purpose: the study's stated purpose.
         waiting: whether the study awaits approvals.
-        not_taking_part: the members that do not take part in the study.
+        not_taking_part: a phrase for each group of members that miss rounds, such as "approval expired: lyon".
     """
 
     name: str

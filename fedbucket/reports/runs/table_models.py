@@ -134,7 +134,8 @@ def read_file_model(path: Path, described: Path | None = None) -> TableModel:
     if summary.model_sha256 is not None and summary.model_sha256 != sha256(data):
         raise TaskError(f"{path} is not the model that {described} describes: name its federation.toml with --settings")
     nobody_was_averaged = bool(summary.clients) and set(summary.never_averaged) == set(summary.clients)
-    return _build_model(data, str(path), summary.parse_settings(str(described)), has_moved=not nobody_was_averaged)
+    settings = summary.parse_settings(str(described))
+    return _build_model(data, str(path), settings, has_moved=not nobody_was_averaged)
 
 
 def _find_settings_beside(model: Path) -> Path:
@@ -159,7 +160,9 @@ def _build_model(data: bytes, source: str, settings: FederationSettings | None, 
         if settings is None or settings.table is None:
             raise TaskError(f"{source} {_CUSTOM_TASK}")
         if metadata.get("federation", settings.name) != settings.name:
-            raise TaskError(f"{source} belongs to {metadata['federation']!r}, but the settings to {settings.name!r}")
+            raise TaskError(
+                f"{source} belongs to {metadata['federation']!r}, but the settings belong to {settings.name!r}"
+            )
         if PERSONALIZED in metadata:
             privacy = NOT_COVERED
         else:

@@ -8,7 +8,7 @@ import tomlkit
 from fedbucket.protocol.settings import Table
 
 _NAMES_PER_LINE = 6
-_LARGEST_WHOLE_FLOAT = 1e15  # below this, a float that is a whole number is written as an integer
+_INTEGER_LIMIT = 1e15  # below this, a float that is a whole number is written as an integer
 _SETTING_COMMENTS = {
     "per_site": "         # every party sees each site's own figures",
     "outcome_required": "  # the target was guessed, so counts and baseline tables keep rows without it",
@@ -130,6 +130,6 @@ def _format_value(value: Any) -> str:
 def _shorten_numbers(value: Any) -> Any:
     if isinstance(value, list):
         return [_shorten_numbers(element) for element in value]
-    if isinstance(value, float) and value.is_integer() and abs(value) < _LARGEST_WHOLE_FLOAT:
+    if isinstance(value, float) and value.is_integer() and abs(value) < _INTEGER_LIMIT:
         return int(value)
     return value

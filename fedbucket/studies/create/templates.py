@@ -18,6 +18,8 @@ _STRIPE_PERIOD = 3  # rows of pixels from one stripe to the next
 _SHAPE_BRIGHTNESS = 150  # grey levels above the noisy background
 _SHAPE_COUNT = 4
 _FEATURES = 8
+_CLIENT_SHIFT = 1.5  # added to one feature at each client
+_SCORE_NOISE_SD = 0.5
 
 Make = Callable[[np.random.Generator, int, int], bytes]  # (random, examples, the client's number) → a file
 
@@ -132,8 +134,9 @@ def make_numbers(random: np.random.Generator, count: int, client: int) -> bytes:
     """Return a CSV of eight features and a class that depends linearly on them; each client has one feature shifted."""
     inputs = random.normal(size=(count, _FEATURES))
     if client != TEST_SET:
-        inputs[:, client % _FEATURES] += 1.5
-    scores = inputs @ np.linspace(-1, 1, _FEATURES) + 0.5 * random.normal(size=count)
+        inputs[:, client % _FEATURES] += _CLIENT_SHIFT
+    coefficients = np.linspace(-1, 1, _FEATURES)
+    scores = inputs @ coefficients + _SCORE_NOISE_SD * random.normal(size=count)
     rows = np.column_stack([inputs, scores > 0])
     feature_names = [f"feature_{number}" for number in range(_FEATURES)]
     header = ",".join([*feature_names, "class"])

@@ -51,7 +51,8 @@ def list_member_tables(member: Member) -> list[MemberTable]:
         consortiums_by_default_table[membership.default_table or DEFAULT_TABLE].append(membership.name)
         for offer in list_own_offers(member, membership.name):
             if offer.examples is not None:  # otherwise it was retracted
-                offers_by_table[membership.tables.get(offer.table)].append(offer)
+                table_name = membership.tables.get(offer.table)  # `offer.table` is its label in the consortium
+                offers_by_table[table_name].append(offer)
     return [
         MemberTable(
             name=name,

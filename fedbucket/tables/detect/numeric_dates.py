@@ -4,9 +4,15 @@ import re
 from collections import Counter
 from typing import NamedTuple
 
-# Matches column names that suggest a date, such as "visit_date", "dob" or "created_at", but not "candidate".
+# Matches column names that suggest a date, such as "visit_date", "dob" or "created_at".
 _DATE_NAME = re.compile(
-    r"(?i:(?<!candi)date|datum|fecha|stamp|birth_?day|admitted|admission|discharged|onset|(^|[\W_])(dt|dob|dod|day|at|on)$)"
+    r"""
+    (?<!candi)date                        # but not "candidate"
+    | datum | fecha                       # "date" in German and Spanish
+    | stamp | birth_?day | admitted | admission | discharged | onset
+    | (^|[\W_]) (dt|dob|dod|day|at|on) $  # short words count only as the name's last word
+    """,
+    re.IGNORECASE | re.VERBOSE,
 )
 _MIN_MATCHING_SHARE = 0.98
 _MIN_DISTINCT_VALUES = 5

@@ -97,9 +97,10 @@ class RankWorker:
         start_training(module.to(client.device), private=True)
         seed_secretly(self._uniforms)
         with task.blamed("training"):
-            rows = private_rows(task, dataset, client.device, client.micro_batch)
-            setup = describe_setup(task, module, client.micro_batch, digest_rows(*rows))
-            sums = bind_rows(module, task.loss, settings.guarantee.clip_norm, client.micro_batch, *rows, initial_model)
+            inputs, targets = private_rows(task, dataset, client.device, client.micro_batch)
+            setup = describe_setup(task, module, client.micro_batch, digest_rows(inputs, targets))
+            clip_norm = settings.guarantee.clip_norm
+            sums = bind_rows(module, task.loss, clip_norm, client.micro_batch, inputs, targets, initial_model)
         self._round = task, sums
         return pack(RankReply(setup=setup))
 
@@ -115,12 +116,13 @@ class RankWorker:
         """Load the new weights, if the request has any, and reply with the clipped sum of the requested rows."""
         assert self._round is not None, "rank 0 asks for sums only in a round that has opened"
         task, sums = self._round
-        slots, *weights = frames
-        if weights:
+        index_frame, *weight_frames = frames
+        if weight_frames:
             with torch.no_grad():
-                for tensor, frame in zip(list_changing_tensors(sums.model), weights, strict=True):
+                for tensor, frame in zip(list_changing_tensors(sums.model), weight_frames, strict=True):
                     tensor.copy_(torch.from_numpy(frame).view(tensor.dtype).view(tensor.shape))
         with task.blamed("training"):
-            total, non_finite = sums.sum_span(slots.view(np.int64), all_slots)
+            row_indices = index_frame.view(np.int64)
+            total, non_finite = sums.sum_span(row_indices, all_slots)
         row_error = None if sums.lazy.error is None else ascii(sums.lazy.error)
         return pack(RankReply(non_finite=non_finite, row_error=row_error), total)

@@ -94,7 +94,7 @@ def _warn_of_overdispersion(model: RegressionModel) -> Iterator[Notice]:
 
 
 def _warn_of_disagreeing_counts(model: RegressionModel) -> Iterator[Notice]:
-    """Warn that the round that counted the outcome saw another number of rows or persons than the fitting rounds."""
+    """Warn that the outcome was counted on a different number of rows or persons than the model was fitted on."""
     if not model.table.person:
         yield CHANGED_ROWS
     elif model.table.family != "gaussian":

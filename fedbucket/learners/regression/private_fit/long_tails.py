@@ -48,7 +48,7 @@ _TAIL_SCALES = 20.0  # the tail reaches at most this multiple of a gamma distrib
 _TAIL_DEVIATIONS = 13.0  # the tail reaches at most this many standard deviations
 _MIN_RANGE_SHARE = 0.3  # a Gaussian response's tail reaches at least this share of the distance to the bound
 _THRESHOLD_SHARE = 0.75  # the smallest threshold, as a share of a typical row's score norm at the tail's end
-_LARGEST_LEVERAGE = 2.0  # the ratio of an unusual row's score norm to a typical row's, with both responses at the bound
+_UNUSUAL_NORM_RATIO = 2.0  # an unusual row's score norm divided by a typical row's, with both responses at the bound
 # A unit's score and its contribution to the meat have one joint norm bound. If the score exceeds this share of the
 # threshold, the contribution to the meat is scaled down to fit.
 _UNSCALED_SHARE = 0.5
@@ -80,10 +80,13 @@ class _FittedResponse:
 
     @cached_property
     def _intercept_information(self) -> Floats:
-        """The intercept's row of the mean information: each term's mean, times the rows' mean variance.
+        """The intercept's row of the Fisher information matrix.
 
-        The whitening W is learned so that W·information·Wᵀ is the identity, which gives information = (WᵀW)⁻¹. The
-        intercept is the last parameter. Its term is always 1, so the row's last element is the mean variance itself.
+        That matrix is the mean of v·x·xᵀ, where x holds an observation's terms and v is its variance under the model.
+        The intercept is the last parameter, and its term is always 1. So its row is the mean of v·x, and ends with the
+        mean of v.
+
+        The whitening W is learned so that W·information·Wᵀ is the identity, which gives information = (WᵀW)⁻¹.
         """
         whitening = ClippedState(self.state).whitening
         return np.asarray(np.linalg.inv(whitening.T @ whitening)[-1])
@@ -132,7 +135,8 @@ class LongTail(_FittedResponse):
         """
         extrapolated = self._early_threshold * np.sqrt(self._clearly_clipped)
         at_tail_end = _THRESHOLD_SHARE * self._largest_residual * self._norm_per_residual
-        return float(max(at_tail_end, min(extrapolated, _LARGEST_LEVERAGE * self.norm_at_bound)))
+        largest_norm = _UNUSUAL_NORM_RATIO * self.norm_at_bound
+        return float(max(at_tail_end, min(extrapolated, largest_norm)))
 
     def find_excess(self, threshold: float) -> Floats:
         """Return, for each slope, how much score a row of that level loses to clipping at the tail's end.

@@ -61,10 +61,13 @@ class Criterion(Document):
     def _bound_conflicts(self, kind: str) -> Iterator[str]:
         """Yield a message if the bounds have the wrong type, include two lower or upper bounds, or admit no value."""
         bound_type = date if kind == "date" else float
-        if self.one_of is not None or not all(isinstance(bound, bound_type) for bound in self.bounds.values()):
+        has_right_type = all(isinstance(bound, bound_type) for bound in self.bounds.values())
+        has_two_lower_bounds = self.at_least is not None and self.above is not None
+        has_two_upper_bounds = self.at_most is not None and self.below is not None
+        if self.one_of is not None or not has_right_type:
             values = 'dates such as "2026-12-31"' if kind == "date" else "numbers"
             yield f"expected at_least, above, at_most or below, with {values}"
-        elif {"at_least", "above"} <= self.bounds.keys() or {"at_most", "below"} <= self.bounds.keys():
+        elif has_two_lower_bounds or has_two_upper_bounds:
             yield "expected at most one lower and one upper bound"
         elif len(self.bounds) == 2:
             low, high = map(bound_value, self.bounds.values())  # `COMPARISONS` lists the lower bounds first

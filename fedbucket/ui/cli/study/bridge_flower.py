@@ -31,7 +31,7 @@ def command(app: str, out: Path) -> None:
             raise SettingsError(str(out), ["already exists and was not changed: name another file with --out"])
         with out.open("x", encoding="utf-8") as file:  # never overwrites a task that may have been edited
             file.write(task)
-        click.echo(
-            f'{out}\n\nnext: name it in each client.toml, with the node config of that site:\ntask = "../{out.name}"'
-        )
+        click.echo(f"{out}\n")
+        click.echo("next: name it in each client.toml, with the node config of that site:")
+        click.echo(f'task = "../{out.name}"')
         click.echo('data = "partition-id=0 num-partitions=2"')
