@@ -4,7 +4,7 @@ The sum is taken over the models' *scores*, their raw outputs such as logits.
 """
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 WEIGHTS = "stack.weights"
 _INTERCEPT = "stack.intercept"
-_OTHER_SITE_CODE = "mean-intercept"  # the code of a notice that the predictions are not for the user's own site
+_OTHER_SITE_CODE: Final = "mean-intercept"  # marks a notice that the predictions are not for the user's own site
 
 
 @dataclass(frozen=True)
