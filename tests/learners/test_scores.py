@@ -157,6 +157,14 @@ def test_constant_regressor_predicts_the_mean(tmp_path: Path):
     assert scores.metrics == pytest.approx({"mae": 1.5, "r2": 0.0})
 
 
+def test_constant_for_integer_counts_is_their_mean(tmp_path: Path):
+    count_task = task(tmp_path, "def metrics(output, target): return {'mae': (output[:, 0] - target).abs().mean()}")
+    rows = TensorDataset(torch.full((3, 1), 5.0), torch.tensor([1, 2, 6]))
+    scores = score_constant(count_task, torch.nn.Identity(), rows, rows)
+    assert scores.answer == "mean"
+    assert scores.metrics == pytest.approx({"mae": 2.0})
+
+
 def test_constant_for_one_binary_output_is_a_logit(tmp_path: Path):
     binary_task = task(
         tmp_path, "def metrics(output, target): return {'accuracy': ((output[:, 0] > 0) == target).double().mean()}"

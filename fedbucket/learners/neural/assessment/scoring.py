@@ -78,7 +78,8 @@ def score_constant(task: Task, module: Module, trained: Dataset[Any], dataset: D
     with task.blamed("a constant answer"):
         constant = _best_constant(task, output, target, training_targets)
         scores = _score_with_own_metrics(task, dataset, constant.expand_as(output).contiguous(), target)
-    answer: Answer = "majority class" if _are_classes(training_targets) else "mean"
+    has_classes = _predicts_classes(output, target) or _are_binary(training_targets)
+    answer: Answer = "majority class" if has_classes else "mean"
     return ConstantScores(**dict(scores), answer=answer)
 
 
@@ -111,15 +112,14 @@ def _best_constant(
     targets' mean, on the scale that the model predicts on. That scale is unknown. If the task has its own loss, the
     result is the mean, its logarithm or its logit, whichever has the lowest loss on `target`.
     """
-    predicts_classes = not target.is_floating_point() and output.ndim == target.ndim + 1 and output.shape[1] > 1
-    if predicts_classes:
+    if _predicts_classes(output, target):
         log_shares = _log_shares(training_targets, classes=output.shape[1]).to(output.dtype)
         trailing_axes = (1,) * (output.ndim - 2)  # the axes after (rows, classes)
         return log_shares.reshape(1, -1, *trailing_axes)
     mean = training_targets.to(output.dtype).mean(dim=0, keepdim=True)
     if not task.has_own_loss:
         # Guess the scale from the model's outputs: values outside [0, 1] cannot be probabilities.
-        are_logits = _are_classes(training_targets) and ((output < 0) | (output > 1)).any()
+        are_logits = _are_binary(training_targets) and ((output < 0) | (output > 1)).any()
         return mean.logit(eps=_MIN_PROBABILITY) if are_logits else mean
 
     def loss(answer: torch.Tensor) -> float:
@@ -137,8 +137,14 @@ def _log_shares(training_targets: torch.Tensor, classes: int) -> torch.Tensor:
     return (counts / len(labels)).clamp(min=_MIN_PROBABILITY).log()
 
 
-def _are_classes(targets: torch.Tensor) -> bool:
-    return not targets.is_floating_point() or bool(((targets == 0) | (targets == 1)).all())
+def _predicts_classes(output: torch.Tensor, target: torch.Tensor) -> bool:
+    return not target.is_floating_point() and output.ndim == target.ndim + 1 and output.shape[1] > 1
+
+
+def _are_binary(targets: torch.Tensor) -> bool:
+    if targets.is_floating_point():
+        return bool(((targets == 0) | (targets == 1)).all())
+    return bool((targets <= 1).all())  # the ignored label is negative
 
 
 def _score_with_own_metrics(task: Task, dataset: Dataset[Any], output: Any, target: Any) -> Scores:
