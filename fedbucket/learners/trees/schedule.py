@@ -158,8 +158,13 @@ class Schedule:
         for name, bins in zip(table.features, self.bins, strict=True):
             if bins > self._bins_per_node:
                 max_levels = self._bins_per_node - 1  # one bin is for unlisted levels
-                problem = (
-                    f"with {len(table.classes)} classes, an upload of boosted trees has room for {max_levels} "
-                    f"levels of a column, and this one needs {bins - 1}: merge levels or classes, or ignore the column"
+                limit = (
+                    f"an upload of boosted trees has room for {max_levels} levels of a column, "
+                    f"and this one needs {bins - 1}"
                 )
+                if table.classes:
+                    remedy = "merge levels or classes, or ignore the column"
+                    problem = f"with {len(table.classes)} classes, {limit}: {remedy}"
+                else:
+                    problem = f"{limit}: merge levels, or ignore the column"
                 raise SettingsError(f"table.columns.{name}", [problem])

@@ -132,6 +132,13 @@ def test_a_column_with_too_many_levels_is_refused_by_name():
         TreesLearner(StudyParameters(tree_table(2, wide), rounds=26, rows=1000, noise_sd=0.0))
 
 
+def test_refusal_for_a_numeric_target_mentions_no_classes():
+    wide = {"code": {"kind": "category", "levels": [str(n) for n in range(4000)]}}
+    with pytest.raises(SettingsError, match="merge levels") as refusal:
+        TreesLearner(StudyParameters(tree_table(0, wide), rounds=26, rows=1000, noise_sd=0.0))
+    assert "classes" not in str(refusal.value)
+
+
 def test_a_sum_that_could_wrap_around_is_not_sent(monkeypatch):
     learner = TreesLearner(StudyParameters(tree_table(), rounds=2, rows=300, noise_sd=0.0))
     rows = generate(300)
