@@ -255,3 +255,12 @@ def test_headline_range_counts_withheld_levels(rows):
     rows[450:].assign(ward="west").to_csv("b.csv", index=False)  # this level cannot be separated from its site
     result = fit(*GLM, "--input", "ward", "--main-input", "ward", "--reference", "ward=east", "--site-effects")
     assert "one more level withheld" in plain(result.answer)
+
+
+@pytest.mark.lengthy
+def test_headline_of_one_level_counts_withheld_levels(rows):
+    rows[:450].replace({"ward": {"south": "north"}}).to_csv("a.csv", index=False)
+    rows[450:].assign(ward="west").to_csv("b.csv", index=False)  # this level cannot be separated from its site
+    result = fit(*GLM, "--input", "ward", "--main-input", "ward", "--reference", "ward=east", "--site-effects")
+    assert "north rather than east" in plain(result.answer)
+    assert "one more level withheld" in plain(result.answer)

@@ -93,6 +93,9 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
         return _describe_no_estimate(terms, subject)
 
     ending = _describe_adjustment(terms, inputs=len(design.inputs) - 1)
+    withheld_count = len(terms.main_effects(main)) - len(effects)
+    if withheld_count:
+        ending = f", with {count(withheld_count, 'more level')} withheld{ending}"
     terms_by_effect = sorted(effects, key=lambda term: effects[term].value)
     if len(terms_by_effect) > 1:
         lowest, *_, highest = terms_by_effect
@@ -101,9 +104,6 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
         first = f"{terms.format_effect(effects[lowest], CI)} for {lowest_level}"
         last = f"{terms.format_effect(effects[highest])} for {highest_level}"
         before = f"Against {subject} = {terms.reference(main)}, the {terms.measure}s for {outcome} ranged "
-        withheld_count = len(terms.main_effects(main)) - len(effects)
-        if withheld_count:
-            ending = f", with {count(withheld_count, 'more level')} withheld{ending}"
         return Answer(before, f"from {first} to {last}", ending)
 
     (term,) = terms_by_effect
