@@ -39,7 +39,8 @@ def _measure_regression(predictions: Floats, targets: NDArray[Any]) -> Metrics:
     errors = targets - predictions
     variance = float(targets.var())
     metrics = {}
-    if variance > 0:
+    is_constant = targets.min() == targets.max()  # rounding can give a constant a tiny positive variance
+    if variance > 0 and not is_constant:
         metrics["r2"] = 1 - float(np.mean(errors**2)) / variance
     metrics["mae"] = float(np.abs(errors).mean())
     return metrics

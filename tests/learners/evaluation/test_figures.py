@@ -12,6 +12,7 @@ from fedbucket.learners.evaluation.figures import SHARES
 from fedbucket.learners.evaluation.risk_bins import RiskBins
 from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import RiskCounts, RiskSums, read_risk_counts
+from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.learners.sums.learner import Total
 from fedbucket.studies.audit.hostile_tables import hostile_state
 
@@ -145,3 +146,7 @@ def test_row_bound_holds_for_any_state_and_prediction(classes, generator):
             predicted, observed = generator.choice(extremes, (2, 1))
         norms += [np.linalg.norm(sums.sum_rows(index, state, predicted, observed, np.ones(1))) for index in (0, 1)]
     assert 0.95 < np.max(norms) <= 1 + 1e-12
+
+
+def test_constant_target_has_no_r2():
+    assert measure(np.zeros((3, 1)), np.full(3, 0.1)) == pytest.approx({"mae": 0.1})
