@@ -154,7 +154,8 @@ def _format_ledger(client: str, spent: float, budget: float | None, delta: float
     rounded_up = math.ceil(1000 * spent - 1e-6) / 1000
     remainder = _NOT_LIMITED
     if budget is not None:
-        remainder = f"{max(0.0, budget - rounded_up):.3f}"
+        budget_rounded_down = math.floor(1000 * budget + 1e-6) / 1000
+        remainder = f"{max(0.0, budget_rounded_down - rounded_up):.3f}"
     return SpentBudget(
         client=client,
         spent=f"{rounded_up:.3f}",

@@ -11,6 +11,7 @@ from fedbucket.learners.results.exhibits import Axis, Figure, LinePlot, Row, Tab
 from fedbucket.learners.results.study import StudyResult
 from fedbucket.reports.content import facts
 from fedbucket.reports.content.baseline_exhibits import list_test_tables
+from fedbucket.reports.content.privacy_section import _format_ledger
 from fedbucket.reports.content.reader import _mark_small_counts
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.ui.cli.output.results import results_in_words
@@ -163,3 +164,8 @@ def test_limited_report_names_members_that_took_no_part() -> None:
     summary, _ = plain()
     summary |= {"limited": "a site's view", "not_taking_part": ["north declined"]}
     assert "Not every member took part (north declined)." in page((summary, [])).text
+
+
+@pytest.mark.parametrize(("budget", "left"), [(math.log(3), "0.998"), (0.3, "0.200"), (0.1, "0.000"), (0.05, "0.000")])
+def test_remaining_budget_is_rounded_down(budget: float, left: str) -> None:
+    assert _format_ledger("lyon", spent=0.1, budget=budget, delta=1e-5).left == left
