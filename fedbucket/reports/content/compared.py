@@ -231,7 +231,7 @@ def notes(comparison: Compared) -> Sequence[str]:
             "percentage points. The intervals do not include variation from seeds or noise."
         )
     elif comparison.metrics:
-        lines.append("No gains: the runs were not evaluated on the same test rows.")
+        lines.append("No gains: the runs are not known to share the same test rows.")
     if any(entry.spent and not entry.spent.agreed for entry in comparison.runs.values()):
         lines.append("ε is the largest that any site spent.")
     return lines

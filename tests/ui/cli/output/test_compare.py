@@ -34,7 +34,13 @@ def test_gain_is_reported_only_on_the_same_test_rows() -> None:
     assert gain["gain"] == pytest.approx(0.1)
     assert 0 < gain["low"] < 0.1 < gain["high"] < 0.2
     assert runs["other-rows"]["gains_over_the_first"] == {}
-    assert "not evaluated on the same test rows" in command_output("compare", "one", "other-rows")
+    assert "No gains" in command_output("compare", "one", "other-rows")
+
+
+def test_unknown_test_rows_are_not_said_to_differ() -> None:
+    write_run("one")
+    (write_run("unknown-rows") / "comparison.json").unlink()
+    assert "not known to share the same test rows" in command_output("compare", "one", "unknown-rows")
 
 
 def test_held_out_rows_replace_a_missing_test_set() -> None:
