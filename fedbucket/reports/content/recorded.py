@@ -23,11 +23,13 @@ class Recorded:
         summary, rounds: the content of summary.json and the lines of rounds.jsonl, or their equivalent from a bucket.
         scores: the scores of the last model ("federated") and of the constant baseline ("constant"), if measured.
             They are from the common test set or, without one, from all clients' held-out rows.
+        is_local_bucket: whether a local run was read from its bucket, because it has no summary.json yet.
     """
 
     summary: Mapping[str, Any]
     rounds: Sequence[Mapping[str, Any]]
     scores: Mapping[str, Scores]
+    is_local_bucket: bool = False
 
     @property
     def fields(self) -> RunSummary:

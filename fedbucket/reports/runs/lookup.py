@@ -141,7 +141,7 @@ def read_recorded_run(run: str, federation: str | None = None) -> Recorded:
         content, rounds = read_bucket(*parent_bucket(run, federation))
         if folder is not None:  # prefer rounds.jsonl: it may lag by a round or two, but it has the test set's metrics
             rounds = read_rounds(folder.rounds) or rounds
-        return Recorded(content, rounds, scores={})
+        return Recorded(content, rounds, scores={}, is_local_bucket=folder is not None)
 
     summary = read_run_summary(folder.summary)
     if not summary.settings:

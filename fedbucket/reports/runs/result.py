@@ -108,6 +108,8 @@ def _describe_privacy(recorded: Recorded) -> str:
     privacy = recorded.result.privacy
     run = recorded.run
     assert privacy is not None, "a run's result states its privacy"
+    if recorded.is_local_bucket:  # the bucket does not record which ledgers the run charges
+        return f"{privacy.brief}. {_REHEARSAL}."
     if run.bucket_only:  # read from the parent bucket, not from a local run's folder
         return f"{privacy.brief}."
     if run.stated_privacy.ledgers == "named":  # the run charged the real ledgers that the client.toml files name

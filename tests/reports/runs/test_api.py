@@ -60,6 +60,13 @@ def test_script_needs_no_main_guard_and_no_torch() -> None:
     assert done.stdout == "finished after 2 rounds\nFalse\n", done.stderr
 
 
+@pytest.mark.lengthy
+def test_local_run_without_a_summary_only_rehearses_privacy() -> None:
+    run = fedbucket.run("clinic", new_federation(), changes=TWO_ROUNDS, baselines=False, quiet=True)
+    Path(run.place, "summary.json").unlink()
+    assert "only rehearses privacy" in fedbucket.open(run.place).result.privacy
+
+
 def test_run_exposes_plain_objects_and_frames() -> None:
     run = fedbucket.open(write_run("first", spent=2.5))
     assert [round_.number for round_ in run.rounds] == [0, 1, 2, 3, 4]
