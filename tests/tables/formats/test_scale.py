@@ -171,7 +171,7 @@ def test_an_oversized_cell_is_missing(tmp_path, name):
 
 
 def test_wide_parquet_rows_are_decoded_in_smaller_blocks(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedbucket.tables.formats.arrow._BLOCK_BYTES", 10_000)
+    monkeypatch.setattr("fedbucket.tables.formats.arrow._PARQUET_BLOCK_BYTES", 10_000)
     path = write_rows(tmp_path / "a.parquet", [str(row).zfill(1000) for row in range(100)])
     sizes = [len(block.columns["x"]) for block in read_raw(path, ["x"])]
     assert max(sizes) <= 10
