@@ -155,6 +155,11 @@ def _read_header(path: Path, file: IO[str], declared: FileFormat) -> tuple[list[
         raise TaskError(f"{path}, line {line_number}: expected a header, got an unmatched quotation mark")
     best = max(headers, key=lambda candidate: len(headers[candidate]))
     if len(headers[best]) == 1 and separator is None:
+        if declared.row_names:
+            raise TaskError(
+                f"{path}, line {line_number}: with `row_names`, expected a header of several names, got one. "
+                "Declare `separator`, or `title_lines` if this line is a title"
+            )
         # A single column: use the tab, so that a comma does not split its cells.
         return headers[best], "\t", line_number
     row_names = [""] if declared.row_names else []  # a column of row names has no cell in the header

@@ -35,7 +35,12 @@ def _read_rows(
     path: Path, file: parquet.ParquetFile, names: Sequence[str], wanted: list[str] | None
 ) -> Iterator[Sequence[str]]:
     for group in range(file.num_row_groups):
-        table = file.read_row_group(group, columns=wanted)
+        try:
+            table = file.read_row_group(group, columns=wanted)
+        except MemoryError:  # Arrow's is an ArrowException too, but does not mean that the file is damaged
+            raise
+        except (arrow.ArrowException, OSError) as error:
+            raise TaskError(f"{path}: expected an intact Parquet file: {error}") from error
         cells = {name: _cast_to_text(path, name, table[name]) for name in table.column_names}
         empty_column = [""] * table.num_rows
         columns = [cells.get(name, empty_column) for name in names]

@@ -106,8 +106,8 @@ def list_shards(path: Path) -> list[Path]:
 
 def _is_shard(folder: Path, file: Path) -> bool:
     for part in file.relative_to(folder).parts:
-        is_partition = "=" in part  # a Hive partition, such as year=2026
-        if part.startswith((".", "_", "~$")) and not is_partition:  # hidden files, metadata, Excel's lock files
+        is_metadata = part.startswith("_") and "=" not in part  # _year=2026 is a Hive partition
+        if is_metadata or part.startswith((".", "~$")):  # hidden files, and Excel's lock files
             return False
     return file.suffix.lower() not in _NOT_TABLES and file.is_file() and file.stat().st_size > 0
 

@@ -152,7 +152,7 @@ def parse_raw(columns: Mapping[str, Numeric | Category | Date], raw: RawBlock, d
             parsed[name] = _parse_levels(cells, column, column_format.levels or {}, missing_codes)
         elif isinstance(column, Date):
             date_format = column_format.date_format or declared.date_format or column.format
-            parsed[name] = _parse_dates(cells, date_format, missing_codes)
+            parsed[name] = _parse_dates(cells, date_format, written_codes)
         elif isinstance(column, Numeric):
             numbers = _parse_numbers(cells, thousands_mark(declared, name, raw.separator), written_codes)
             _convert_unit(numbers, column, column_format.factor, column_format.offset)
@@ -212,11 +212,12 @@ def _parse_numbers(raw: RawColumn, thousands: str, written_codes: Sequence[str])
     return ParsedCells(raw, values, missing)
 
 
-def _parse_dates(raw: RawColumn, date_format: str | None, codes: set[str]) -> ParsedCells:
+def _parse_dates(raw: RawColumn, date_format: str | None, written_codes: Sequence[str]) -> ParsedCells:
+    codes = {level_key(code) for code in written_codes}
     texts, indices = raw.without_times().distinct()
     days = np.array([_cached_day(text, date_format) for text in texts], np.float64)
     # A missing-value code may be a valid date, such as 1900-01-01, or a text that is no date.
-    missing = np.isin(days, [parse_day(code, date_format) for code in codes])
+    missing = np.isin(days, [parse_day(code, date_format) for code in written_codes])
     for index in np.flatnonzero(np.isnan(days)):
         missing[index] = _is_absent(texts[index], codes)
     days[missing] = np.nan

@@ -4,11 +4,17 @@ import math
 import random
 from pathlib import Path
 
+import pyarrow as pa
 import pytest
+from pyarrow import parquet
 
 from fedbucket.protocol.errors import TaskError
+from fedbucket.protocol.settings.file_format import FileFormat
 from fedbucket.tables.formats.cells import cell_to_day, cell_to_level, cell_to_number, is_identifier_name
 from fedbucket.tables.formats.reading import read_column_names, read_text_blocks
+from fedbucket.tables.formats.sources import Source, list_shards, read_raw
+from fedbucket.tables.rows.parsing import read_blocks
+from tests.support.data.tables import table_of
 
 PLAIN = "months,purpose\n1.5,car\n24,größe\n"
 
@@ -173,3 +179,37 @@ def test_identifiers_are_known_by_their_names() -> None:
     identifiers = ["id", "patient_id", "patientId", "Account Number", "phone"]
     others = ["valid", "months", "amount"]
     assert [name for name in identifiers + others if is_identifier_name(name)] == identifiers
+
+
+def test_a_damaged_parquet_row_group_is_refused(tmp_path: Path) -> None:
+    path = tmp_path / "a.parquet"
+    parquet.write_table(pa.table({"x": [1, 2], "y": [3, 4]}), path)
+    with path.open("r+b") as file:
+        file.write(b"PAR1" + bytes(20))
+    with pytest.raises(TaskError, match="intact Parquet"):
+        read(path)
+
+
+def test_hidden_copies_of_a_partition_are_not_read(tmp_path: Path) -> None:
+    for name in ("_year=1", "._year=1.bak"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "a.csv").write_text("x\n1\n")
+    assert list_shards(tmp_path) == [tmp_path / "_year=1/a.csv"]
+
+
+def test_row_names_beside_one_column_need_a_declared_separator(tmp_path: Path) -> None:
+    path = tmp_path / "a.csv"
+    path.write_text("x\n1,5\n")
+    with pytest.raises(TaskError, match="`separator`"):
+        list(read_raw(Source.of(path, FileFormat(row_names=True)), ["x"]))
+    (block,) = read_raw(Source.of(path, FileFormat(row_names=True, separator=",")), ["x"])
+    assert block.columns["x"].texts() == ["5"]
+
+
+@pytest.mark.parametrize(("form", "code", "day"), [("%m.%Y", "01.1900", "01.2020"), ("%Y.%m", "1900.10", "1900.01")])
+def test_a_missing_date_code_keeps_its_trailing_zeros(form: str, code: str, day: str, tmp_path: Path) -> None:
+    path = tmp_path / "a.csv"
+    path.write_text(f"x,y\n{code},0\n{day},1\n")
+    source = Source.of(path, FileFormat(date_format=form, missing=(code,)))
+    (block,) = read_blocks(source, table_of({"x": {"kind": "date"}}), ["x", "y"])
+    assert block["x"].missing.tolist() == [True, False]
