@@ -108,7 +108,7 @@ def _parse_levels(column: Category, operator: str, text: str) -> tuple[str, ...]
         raise ValueError("the column is a category: expected =, !=, in or not in")
     entries = [text]
     if operator in ("in", "not in") and text not in column.levels:  # a level's own name may contain a comma
-        entries = _split_list(text)
+        entries = _split_list(text, column.levels)
     named_levels = []
     for entry in entries:
         if entry not in column.levels:
@@ -122,11 +122,14 @@ def _parse_levels(column: Category, operator: str, text: str) -> tuple[str, ...]
     return tuple(level for level in column.levels if level != "" and level not in named_levels)
 
 
-def _split_list(text: str) -> list[str]:
+def _split_list(text: str, levels: Sequence[str]) -> list[str]:
     """Return the entries of a comma-separated list, which may stand in brackets."""
     outer_characters = text[0] + text[-1]
     if outer_characters in ("()", "[]"):
         text = text[1:-1]
+    for level in levels:
+        if "," in level:  # the CSV reader keeps a comma only inside double quotes
+            text = text.replace(f"'{level}'", f'"{level}"')
     line = " ".join(text.splitlines())
     return next(csv.reader([line], skipinitialspace=True), [])
 

@@ -129,6 +129,14 @@ def test_scoring_warns_of_the_month_after_a_long_range():
     assert "1 of 2 values later" in " ".join(check.list_notes())
 
 
+@pytest.mark.parametrize(
+    ("listed", "levels"), [("'a, b'", ("a, b",)), ("('a', 'a, b')", ("a", "a, b")), ("'a', 'b'", ("a", "b"))]
+)
+def test_a_level_in_single_quotes_may_contain_a_comma(listed, levels):
+    table = table_of({"ward": {"kind": "category", "levels": ["a", "b", "a, b"]}})
+    assert with_criteria(table, [f"ward in {listed}"]).include["ward"].one_of == levels
+
+
 def set_up_site(folder, min_rows, privacy, **table):
     """Set up a site with 78 rows, of which 60 are adults and so meet the criteria. Twenty adults have no ward.
 
