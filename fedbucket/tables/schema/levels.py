@@ -19,7 +19,7 @@ _EVENTS = re.compile(
 _NON_EVENTS = re.compile(
     r"0|no|n|false|nein|non|nee|não|none|controls?|ctrl|alive|living|lived|surviv(ed|or|al)|censor(ed)?|neg(ative)?|absent"
     r"|normal|benign|healthy|well|discharged|recovered|remission|retained|stayed|paid|legit(imate)?|lebend|vivant"
-    r"|.* free"
+    r"|stable|favou?rable|.* free"
 )
 _BASELINES = re.compile(
     r"0|no|false|nein|non|nee|não|none|never( .*)?|placebo|sham|controls?|ctrl|(usual|standard)( of)? care|standard"

@@ -116,6 +116,8 @@ def test_level_orders_are_merged_unless_they_conflict():
         "non-survivor/survivor",
         "AD/control",
         "died/home",
+        "unstable/stable",
+        "unfavourable/favourable",
     ],
 )
 def test_the_event_of_a_known_pair_is_found_in_either_order(pair):
