@@ -39,7 +39,6 @@ class InputCheck:
     def __init__(self, table: Table, ranges: Mapping[str, tuple[float, float]]) -> None:
         self._table = table
         self._ranges = ranges
-        self._has_learned_ranges = table.uses_sums
         self._counts: Counter[tuple[str, str]] = Counter()  # by column and kind of cell
         self._unknown_examples: dict[str, str] = {}
         self._excluded_rows = 0
@@ -99,7 +98,7 @@ class InputCheck:
             return
         problems = []
         for name, (low, high) in self._ranges.items():
-            if self._has_learned_ranges and high - low < _MIN_RANGE_WIDTH:
+            if self._has_learned_range(name) and high - low < _MIN_RANGE_WIDTH:
                 kinds = ["unknown"]
             else:
                 kinds = ["outside", "unknown"]
@@ -149,9 +148,15 @@ class InputCheck:
         # Allow for rounding: the end of the range includes noise, so it need not be a whole day or year.
         return int(np.count_nonzero(values > high + 0.5))
 
+    def _has_learned_range(self, name: str) -> bool:
+        """Return whether the model learned a column's range. A GLM or survival model keeps an agreed range."""
+        if self._table.is_regression:
+            return getattr(self._table.columns[name], "range", None) is None
+        return self._table.uses_sums
+
     def _count_outside(self, name: str, values: Floats) -> int:
         low, high = self._ranges[name]
-        margin = _RANGE_MARGIN * (high - low) if self._has_learned_ranges else 0.0
+        margin = _RANGE_MARGIN * (high - low) if self._has_learned_range(name) else 0.0
         return int(np.count_nonzero((values < low - margin) | (values > high + margin)))
 
     def _describe(self, name: str, kind: str) -> str:
@@ -181,7 +186,7 @@ class InputCheck:
             return "missing"
         if kind == "outside":
             low, high = (format_value(column, end) for end in self._ranges[name])
-            origin = "learned" if self._has_learned_ranges else "agreed"
+            origin = "learned" if self._has_learned_range(name) else "agreed"
             return f"outside the {origin} range ({low} to {high})"
         example = f"(such as {self._unknown_examples[name]!r})"
         if isinstance(column, Category):
