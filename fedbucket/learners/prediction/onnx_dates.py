@@ -101,6 +101,8 @@ def _parse(graph: Graph, texts: str, date_format: str, is_padded: bool = False) 
         if separator:
             text, rest = graph.partition(rest, separator)
         if _DATE_PART.search(field):
+            if " " in date_format:  # a separator such as ", " leaves any repeated spaces in the field
+                text = graph.strip(text)
             numbers |= _read_field(graph, text, field)
 
     months = _count_months(graph, numbers)

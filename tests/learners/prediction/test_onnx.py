@@ -74,7 +74,18 @@ def test_onnxruntime_on_raw_columns_agrees_with_predict(trained, tmp_path, model
 
 @pytest.mark.parametrize(
     "form",
-    [None, "%d.%m.%Y", "%m/%d/%y", "%Y%m%d", "%d-%b-%Y", "%B %d, %Y", "%Y-%m", "%H:%M %d/%m/%Y", "%Y/%m/%d %H:%M:%S"],
+    [
+        None,
+        "%d.%m.%Y",
+        "%m/%d/%y",
+        "%Y%m%d",
+        "%d-%b-%Y",
+        "%B %d, %Y",
+        "%Y-%m",
+        "%Y, %b",
+        "%H:%M %d/%m/%Y",
+        "%Y/%m/%d %H:%M:%S",
+    ],
 )
 def test_the_graph_reads_dates_as_the_table_reader_does(form):
     draw = random.Random(0)
@@ -84,6 +95,8 @@ def test_the_graph_reads_dates_as_the_table_reader_does(form):
     else:
         forms = ["%Y-%m-%d", "%Y%m%d", "%Y-%m-%dT%H:%M:%S", "%Y-%m-%d %H:%M"]
     texts = [moment.strftime(draw.choice(forms)) for moment in moments]
+    if form:
+        texts += [text.replace(" ", "  ") for text in texts[:20]]
     texts += ["", "soon", "29.02.1900", "29.2.2000", "2023-02-29", "2024-13-01", "2024-1-1", "1/2/68", "20230431"]
     graph = Graph()
     days = helper.make_tensor_value_info(parse_dates(graph, "text", form), TensorProto.DOUBLE, [None])
