@@ -121,7 +121,7 @@ def _describe_audit(audit: "Audited", trials: int) -> str:
         if bound:
             lines.append(f"  {heading:<7}  ε ≥ {bound.epsilon:.4f} by {method}, {runs} runs on each data set")
             heading = ""
-    lines.append(f"           with {audit.confidence:.2%} confidence")
+    lines.append(f"           with {100 * audit.confidence:g}% confidence")
     if audit.canary_bound is None and audit.if_masks_fail is not None:
         lines.append("           one site was tested with all of the noise; sharing it among the sites was not tested")
     if audit.largest_move is not None:

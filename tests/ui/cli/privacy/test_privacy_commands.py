@@ -11,7 +11,9 @@ from fedbucket.client.privacy.accounting import GaussianRelease
 from fedbucket.protocol.settings import read_client, read_federation
 from fedbucket.protocol.stores import open_store
 from fedbucket.reports.runs.folder import RunFolder
+from fedbucket.studies.audit.result import Audited
 from fedbucket.ui.cli import main
+from fedbucket.ui.cli.privacy.privacy_audit import _describe_audit
 from tests.support.federations.private import gaussian_epsilon
 
 CLIENT = """
@@ -137,3 +139,8 @@ def test_json_warns_of_a_weak_guarantee(options):
     epsilon_warning, delta_warning = json.loads(run_privacy(*command.split()))["warnings"]
     assert "ε above 10" in epsilon_warning
     assert "1/1000" in delta_warning
+
+
+def test_audit_does_not_round_its_confidence_to_certainty():
+    audit = Audited("example", "add-remove", 1e-5, 1.0, 0.999999, canary_bound=None, trained=None, trainings=0)
+    assert "99.9999% confidence" in _describe_audit(audit, trials=100)
