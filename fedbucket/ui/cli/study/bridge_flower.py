@@ -31,7 +31,8 @@ def command(app: str, out: Path) -> None:
             raise SettingsError(str(out), ["already exists and was not changed: name another file with --out"])
         with out.open("x", encoding="utf-8") as file:  # never overwrites a task that may have been edited
             file.write(task)
+        task_path = Path("..") / out  # as seen from a site's folder; an absolute path stays as it is
         click.echo(f"{out}\n")
         click.echo("next: name it in each client.toml, with the node config of that site:")
-        click.echo(f'task = "../{out.name}"')
+        click.echo(f'task = "{task_path.as_posix()}"')
         click.echo('data = "partition-id=0 num-partitions=2"')

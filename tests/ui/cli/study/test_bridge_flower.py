@@ -109,3 +109,10 @@ def test_the_servers_config_is_inferred_or_asked_for(server, expected, caplog):
         assert "the app reads learning_rate" not in caplog.text
     else:
         assert "the app reads learning_rate" in caplog.text
+
+
+def test_the_hint_keeps_the_folder_of_the_task() -> None:
+    Path("tasks").mkdir()
+    assert 'task = "../tasks/a.py"' in command_output("bridge", "flower", "client:app", "--out", "tasks/a.py")
+    absolute = Path("b.py").resolve().as_posix()
+    assert f'task = "{absolute}"' in command_output("bridge", "flower", "client:app", "--out", absolute)
