@@ -51,7 +51,7 @@ from fedbucket.ui.cli.terminal import FILE, TASK, is_interactive, plain_errors
 
 _IGNORED_LIMITS = Notice(
     "unused-settings",
-    "--finish keeps the deployed privacy limits, and ignores --require-dp and --max-epsilon-if-masks-fail.",
+    "--finish keeps the deployed privacy limits, and ignores --require-dp, --min-rows and --max-epsilon-if-masks-fail.",
     remedy="To change them, repeat the command with --apply instead.",
 )
 
@@ -186,7 +186,7 @@ def command(
             draft = join_with_limits(draft_from(root.folder / "client.toml"), relayed=True)
             confirm_same_persons(draft, same_persons)
             record = _prepare_root(root, record, draft, invitation, examples, deployment)
-        elif require_dp is not None or max_epsilon_if_masks_fail is not None:
+        elif require_dp is not None or min_rows is not None or max_epsilon_if_masks_fail is not None:
             echo_notice(_IGNORED_LIMITS)
 
         is_deployed = deployment.apply_root(root, _format_join_command(invite, client, new_ledger, out))
