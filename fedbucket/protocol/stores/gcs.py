@@ -148,7 +148,9 @@ class GcsStore(CloudStore):
         notifications = self._retry("", lambda: list(self._bucket.list_notifications(**_NO_RETRY)))  # "": no object key
         topics = set()
         for notification in notifications:
-            if self._name(key).startswith(notification.blob_name_prefix or ""):
+            event_types = notification.event_types  # a notification without any is sent for all types
+            covers_new_objects = not event_types or "OBJECT_FINALIZE" in event_types
+            if covers_new_objects and self._name(key).startswith(notification.blob_name_prefix or ""):
                 topics.add(f"projects/{notification.topic_project}/topics/{notification.topic_name}")
         if not topics:
             return "the bucket has no notification for new objects under that prefix"

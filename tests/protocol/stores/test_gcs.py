@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 
@@ -32,3 +33,15 @@ def test_emulator_address_is_normalized(change: Callable[[str], str], monkeypatc
             out.write(bytes(LARGE))
         assert store.read("a") == b"data"
         assert [info.size for info in store.list("")] == [4, LARGE]
+
+
+@pytest.mark.parametrize(
+    ("events", "is_missing"), [(None, False), (["OBJECT_FINALIZE"], False), (["OBJECT_DELETE"], True)]
+)
+def test_a_trigger_must_cover_new_objects(events, is_missing, monkeypatch: pytest.MonkeyPatch) -> None:
+    notification = Mock(blob_name_prefix=None, event_types=events)
+    with running("gcs") as url:
+        store = open_store(url)
+        monkeypatch.setattr(store._bucket, "list_notifications", lambda **_: [notification])
+        monkeypatch.setattr(store, "_has_subscription", lambda topic: True)
+        assert bool(store.find_missing_trigger("a")) == is_missing
