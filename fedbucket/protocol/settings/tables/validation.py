@@ -141,6 +141,8 @@ class Validation(Document):
             if unknown:
                 yield f"model.required: expected names of [table.columns], got {unknown[0]!r}"
         if self.by:
+            if self.kinds[self.by] != "category":
+                yield f'by: expected a column of kind "category", but the score uses {self.by!r} as a number'
             groups = getattr(columns.get(self.by), "levels", ())
             if len(groups) > MAX_GROUPS:
                 yield f"by: expected at most {MAX_GROUPS} levels in {self.by!r}"
