@@ -99,8 +99,17 @@ def _save_final(settings: FederationSettings, folder: Path, parent: Store, finis
         with replacing(path) as draft:
             draft.write_bytes(data)
     log.info("%s: the final model is saved in %s", settings.name, path)
+    _log_findings(settings, parent, finished.round)
 
-    findings = read_findings(settings, kind.read_results(parent, finished.round))
+
+def _log_findings(settings: FederationSettings, parent: Store, round_: int) -> None:
+    try:
+        findings = read_findings(settings, kind_of(settings).read_results(parent, round_))
+    except StoreUnavailable:
+        raise
+    except (FedbucketError, OSError) as error:
+        log.warning("%s: the model's results could not be read: %s", settings.name, escape_invisible(str(error)))
+        return
     for text in (findings.answer, *findings.context):
         if text:
             log.info("%s: %s", settings.name, one_line(str(text)))

@@ -6,9 +6,11 @@ The fixture `trained` (see conftest.py) returns the folder of a finished run.
 import json
 import re
 import shutil
+from unittest.mock import Mock
 
 import pytest
 
+from fedbucket.protocol.errors import NotFound
 from fedbucket.protocol.records import Best
 from fedbucket.protocol.settings import read_federation
 from tests.support.deployment.finished_client import deploy, without_torch
@@ -106,3 +108,13 @@ def test_client_run_reports_missing_torch(trained, tmp_path):
     done = without_torch("client", "run", client)
     assert done.returncode == 1
     assert "fedbucket[client]" in done.stderr
+
+
+def test_unreadable_results_do_not_prevent_saving(trained, tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(
+        "fedbucket.deployment.self_hosted.final_model.read_findings", Mock(side_effect=NotFound("lost"))
+    )
+    cli("client", "run", deploy_with_best_model(trained(), tmp_path, best_round=1), "--once")
+    assert (tmp_path / "models/study/best.safetensors").is_file()
+    assert "was not saved" not in caplog.text
+    assert "could not be read: lost" in caplog.text
