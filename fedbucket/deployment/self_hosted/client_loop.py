@@ -84,7 +84,7 @@ class Participation:
         self._refused: set[str] = set()  # federations that wait for a person to fix an error
         self._table_errors: dict[str, str] = {}  # the last message by federation, so that it is logged once
         self._problems: dict[str, Problem] = {}
-        self._idle_reported: set[str] = set()
+        self._idle_reported: set[tuple[str, str]] = set()  # pairs of federation and reason
         self._was_interrupted = False
         self._has_ledger = False
         self._ended: list[str] = []
@@ -280,7 +280,7 @@ class Participation:
             self._has_progressed = True
             self._failed.discard(name)
             self._report_answer(parent, name, answer)
-        elif name not in self._idle_reported:
+        else:
             self._report_idle_once(parent, name, newest)
         return False
 
@@ -347,24 +347,29 @@ class Participation:
 
     def _report_idle_once(self, parent: Store, name: str, newest: int | None) -> None:
         """Log why the client is idle: no model yet, a stop request, another machine's answer or an external trainer."""
+        level = logging.INFO
         if newest is None:
-            log.info("%s: waiting for the first model in %s", name, parent.url)
+            reason = "no model"
+            message = f"waiting for the first model in {parent.url}"
         elif is_stopped(parent, name):
-            log.info("%s: the coordinator has requested a stop; waiting for the final model", name)
+            reason = "stop"
+            message = "the coordinator has requested a stop; waiting for the final model"
         elif self._answered_elsewhere(parent, name, newest):
-            log.warning(
-                "%s: round %d was already answered, but not from the private state in %s: another machine takes part "
-                "as %s, or that state was lost; stop one of the two, or give both the same `state`",
-                name,
-                newest,
-                self._client.state.url,
-                self._client.settings.id,
+            reason = "another machine"
+            level = logging.WARNING
+            message = (
+                f"round {newest} was already answered, but not from the private state in {self._client.state.url}: "
+                f"another machine takes part as {self._client.settings.id}, or that state was lost; "
+                "stop one of the two, or give both the same `state`"
             )
         elif require_agreement(self._client.settings, name).task == EXTERNAL:
-            log.info("%s: your own code trains it, with fedbucket.connect() or `fedbucket client submit`", name)
+            reason = "external"
+            message = "your own code trains it, with fedbucket.connect() or `fedbucket client submit`"
         else:
             return
-        self._idle_reported.add(name)
+        if (name, reason) not in self._idle_reported:
+            self._idle_reported.add((name, reason))
+            log.log(level, "%s: %s", name, message)
 
     def _answered_elsewhere(self, parent: Store, name: str, round_: int) -> bool:
         """Return whether the parent has this client's answer, although private state has no release for the round."""

@@ -410,3 +410,14 @@ def test_invalid_device_is_reported_at_startup(tmp_path: Path):
     assert status == 1
     assert 'device: expected "cpu", "cuda"' in log
     assert "Traceback" not in log
+
+
+def test_another_machine_is_reported_after_waiting_for_the_first_model(caplog: pytest.LogCaptureFixture):
+    federation = Federation(federation_settings(inboxes=False))
+    client = federation.client("birch")
+    elsewhere = Participation(replace(client, state=MemoryStore(federation.clock)), alone=True)
+    assert elsewhere.poll()
+    federation.start()
+    assert Participation(client, alone=True).poll()
+    assert elsewhere.poll()
+    assert "another machine" in caplog.text
