@@ -3,12 +3,14 @@
 In the consortium "grove", alder reaches the parent's bucket directly, and birch only through its cloud function.
 """
 
+import json
+
 import pytest
 
 from fedbucket.aggregator.studies import open_study, propose
 from fedbucket.client.consortium import relay
 from fedbucket.protocol import keys
-from fedbucket.protocol.consortium.records import Decision, Members
+from fedbucket.protocol.consortium.records import Decision, Members, Opening
 from fedbucket.protocol.documents import find
 from fedbucket.protocol.errors import UpgradeNeeded
 from fedbucket.protocol.stores import exists
@@ -135,3 +137,18 @@ def test_start_asks_if_functions_may_be_outdated(tmp_path, monkeypatch):
     assert run(*start_newer, input="n").exit_code == 1
     assert not exists(grove.bucket, str(keys.Settings("grove.newer")))
     assert run(*start_newer, "--yes").exit_code == 0
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(
+    ("reason", "state"), [("rounds", "finished"), ("stopped", "stopped"), ("void", "failed"), ("unknown", "finished")]
+)
+def test_overview_shows_how_a_newer_study_ended(tmp_path, reason, state):
+    grove = MemberFolders(tmp_path)
+    digest = publish_newer_study(grove, grove.start())
+    study = {"federation": NEWER_STUDY, "settings_sha256": digest}
+    opening = Opening(federation=NEWER_STUDY, outcome="started", ready={}, declined={}, silent=())
+    grove.bucket.create(str(keys.Opening(NEWER_STUDY)), opening.to_bytes())
+    finished = {**study, "round": 3, "model": "model", "sha256": digest, "reason": reason}
+    grove.bucket.create(str(keys.Finished(NEWER_STUDY)), json.dumps(finished).encode())
+    assert read_json("studies", grove.file("alder"))["studies"][1]["state"] == state

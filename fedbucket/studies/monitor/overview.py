@@ -23,12 +23,13 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import Opening, list_studies
 from fedbucket.protocol.documents import find
 from fedbucket.protocol.endings import AS_INTENDED, describe_run_end
-from fedbucket.protocol.errors import FedbucketError, NotFound, UpgradeNeeded
+from fedbucket.protocol.errors import FedbucketError, InvalidDocument, NotFound, UpgradeNeeded
 from fedbucket.protocol.keys import consortium_of
 from fedbucket.protocol.notices import list_warning_texts
 from fedbucket.protocol.public import list_federations, newest_model, read_rejections, read_settings
+from fedbucket.protocol.records import Finished
 from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings, read_client
-from fedbucket.protocol.stores import Store, exists, open_store
+from fedbucket.protocol.stores import Store, open_store
 from fedbucket.reports.content.bucket import read_assessment
 from fedbucket.reports.content.decisions import list_exceptions
 from fedbucket.reports.content.reader import read_findings
@@ -333,9 +334,17 @@ def _read_state_without_settings(store: Store, name: str) -> State:
         return "waiting"
     if opening.outcome != "started":
         return opening.outcome
-    if exists(store, str(keys.Finished(name))):
+    try:
+        finished = find(store, str(keys.Finished(name)), Finished)
+    except InvalidDocument:  # this record may need the newer version too
         return "finished"
-    return "running"
+    if finished is None:
+        return "running"
+    if finished.reason == "stopped":
+        return "stopped"
+    if finished.reason in {"void", "abandoned"}:
+        return "failed"
+    return "finished"
 
 
 def _read_rejection_codes(store: Store, name: str, client: str) -> dict[int, str]:
