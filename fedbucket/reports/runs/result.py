@@ -35,10 +35,11 @@ class Result:
 
     def __init__(self, recorded: Recorded, reword: Callable[[str], str] = str) -> None:
         self.notices = tuple(notice.reworded(reword) for notice in recorded.result.notices)
-        self._findings = replace(recorded.result, notices=self.notices)
+        # The findings. Pickled estimators store them under this name, so it must not change.
+        self._found = replace(recorded.result, notices=self.notices)
         self._recorded = recorded
-        self.answer = str(self._findings.answer) if self._findings.answer else None
-        self.methods = " ".join(self._findings.methods)
+        self.answer = str(self._found.answer) if self._found.answer else None
+        self.methods = " ".join(self._found.methods)
         self.privacy = _describe_privacy(recorded)
 
     @cached_property
@@ -50,7 +51,7 @@ class Result:
         Example:
             run.result.estimates.frame().set_index("term")
         """
-        return self._findings.main_figures or tabulate_estimates(self._findings.estimates)
+        return self._found.main_figures or tabulate_estimates(self._found.estimates)
 
     @cached_property
     def tables(self) -> dict[str, DataTable]:
@@ -59,24 +60,24 @@ class Result:
         Example:
             run.result.tables["survival"].frame()
         """
-        data_names = {table.name for table in self._findings.data}
+        data_names = {table.name for table in self._found.data}
         plotted = []
-        for exhibit in self._findings.list_tables(with_details=True):
+        for exhibit in self._found.list_tables(with_details=True):
             if not exhibit.is_forest:
                 continue
             plot_table = _tabulate_forest_plot(exhibit)
             if plot_table.name in data_names:  # keep both, because the data may be on another scale, such as log odds
                 plot_table = plot_table._replace(name=f"{plot_table.name}-plot")
             plotted.append(plot_table)
-        tables = [self.estimates, *plotted, *self._findings.data, *_tabulate_comparison(self._recorded)]
+        tables = [self.estimates, *plotted, *self._found.data, *_tabulate_comparison(self._recorded)]
         return {table.name: table for table in tables}
 
     def __repr__(self) -> str:
         lines = []
         if not self.answer:
             lines.append(explain_no_answer(self._recorded.run))
-        lines += describe_answer(self._findings)
-        main_table = next(self._findings.list_tables(), None)
+        lines += describe_answer(self._found)
+        main_table = next(self._found.list_tables(), None)
         if main_table is not None:
             lines += describe_table(main_table)
         return "\n".join([*lines, "", one_line(f"Privacy: {self.privacy}")])
@@ -85,7 +86,7 @@ class Result:
         with wrap_user_errors("report"):
             from fedbucket.reports.render.notebook import render_cell
 
-        return render_cell(self._findings, self.answer or explain_no_answer(self._recorded.run), self.privacy)
+        return render_cell(self._found, self.answer or explain_no_answer(self._recorded.run), self.privacy)
 
 
 def remove_exact_figures(result: Result, model_fields: Collection[str]) -> Result:
@@ -100,7 +101,7 @@ def remove_exact_figures(result: Result, model_fields: Collection[str]) -> Resul
     released = Result(select_released(result._recorded, model_fields, notices))
     # The new result has rebuilt its notices from the reduced summary, which can reorder and reword them. Restore them.
     released.notices = notices
-    released._findings = replace(released._findings, notices=notices)
+    released._found = replace(released._found, notices=notices)
     return released
 
 

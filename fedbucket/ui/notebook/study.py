@@ -83,7 +83,7 @@ class Study:
         assert prepared.trial is not None, "a study that is prepared from tables has a folder to write"
         self._trial = prepared.trial  # the content of the study's folder, still in memory
         self._request = request
-        self._precision_forecast = prepared.precision
+        self._precision = prepared.precision
         self.settings = prepared.settings
         self.notices = tuple(self._adapt(notice) for notice in prepared.notices)
         self.sites = dict(prepared.trial.sites.ids)
@@ -112,7 +112,7 @@ class Study:
         lines = [f"{self.settings.name}: {headline}"]
         lines += [f"  {name:<9}{value}" for name, value in list_fields(self._trial).items()]
         lines += [f"  Left out {text}" for text in list_left_out(self._trial.proposal)]
-        lines += [*notes, self._precision_forecast or "", *(notice.line for notice in self.notices)]
+        lines += [*notes, self._precision or "", *(notice.line for notice in self.notices)]
         return "\n".join(one_line(reword_flags(line)) for line in lines if line)
 
     def run(
