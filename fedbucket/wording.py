@@ -165,7 +165,7 @@ def duration(seconds: float | None) -> str:
     if seconds is None:
         return DASH
     if seconds < 99.5:  # use seconds unless they would round to 100 or more
-        digits = 2 if seconds < 9.95 else 3  # keeps one decimal: 9.9 s, but 10.0 s
+        digits = 2 if seconds < 9.95 else 3  # keeps at least one decimal: 9.9 s, but 10.0 s
         return f"{significant(seconds, digits)}{SPACE}s"
     minutes, rest = divmod(round(seconds), 60)
     if minutes < 60:

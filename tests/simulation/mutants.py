@@ -211,7 +211,9 @@ _STALE_CACHE_MUTANTS = (
         (
             f"{_VIEW}.list",
             "self.inner.list(prefix)",
-            "(vars(self) if '/models/' in prefix else {}).setdefault(prefix, [*self.inner.list(prefix)])",
+            # The first listing of the models is stored as an attribute, and returned from then on.
+            "(vars(self).setdefault(prefix, [*self.inner.list(prefix)])"
+            " if '/models/' in prefix else [*self.inner.list(prefix)])",
         ),
     ),
     _mutant(
@@ -472,10 +474,12 @@ MUTANTS = (
     _mutant("the quorum is one too high", (_CLOSE, "len(accepted) >= quorum", "len(accepted) > quorum")),
     _mutant(
         "the quorum is one too low",
+        # The second condition limits the bug to rounds in which the quorum could still be reached.
         (_CLOSE, "len(accepted) >= quorum", "len(accepted) >= quorum - 1 and len(accepted) + len(absent) >= quorum"),
     ),
     _mutant(
         "the quorum is ignored once all clients have answered",
+        # The first edit averages such a round, unless it has timed out. The second keeps it from becoming void.
         (_CLOSE, "len(accepted) >= quorum", "len(accepted) >= quorum or (not absent and age < settings.longest_wait)"),
         (_CLOSE, "is_quorum_unreachable or ", ""),
     ),
@@ -485,15 +489,19 @@ MUTANTS = (
     ),
     _mutant(
         "a later withdrawal overrides a receipt",
-        # The first edit opens a comprehension around the returned receipts, and the second edit closes it.
+        (f"{_PARENT}:_read_receipts", "return {", "receipts = {"),
         (
             f"{_PARENT}:_read_receipts",
-            "return {",
-            "second = {client: keys.Answer(settings.name, client, round_, True) for client in settings.roster}\n"
-            "    return {client: Receipt(federation=settings.name, round=round_, client=client, outcome='withdrawn')"
-            " if exists(parent.store, str(second[client])) else receipt for client, receipt in {",
+            "listing.items()}",
+            "listing.items()}\n"
+            "    for client in receipts:\n"
+            "        withdrawal = keys.Answer(settings.name, client, round_, withdrawn=True)\n"
+            "        if exists(parent.store, str(withdrawal)):\n"
+            "            receipts[client] = Receipt(\n"
+            "                federation=settings.name, round=round_, client=client, outcome='withdrawn'\n"
+            "            )\n"
+            "    return receipts",
         ),
-        (f"{_PARENT}:_read_receipts", "listing.items()}", "listing.items()}.items()}"),
     ),
     _mutant(
         "publishing stops at the first failing inbox",

@@ -443,6 +443,11 @@ def declared_examples(file: Path | str, checked: Checked, table: Table, unit: st
     if not rows:
         included = " that meet the inclusion criteria" if table.include else ""
         raise TaskError(f"{file}: expected rows with a value in {table.target!r}{included}, got none to train on")
+    return round_up_count(rows)
+
+
+def round_up_count(rows: int) -> int:
+    """Round a positive count up to tens, and to two significant digits."""
     digits = len(str(rows))
     step: int = 10 ** max(1, digits - 2)  # 43 rounds up to 50, 431 to 440, and 4,310 to 4,400
     return math.ceil(rows / step) * step

@@ -8,7 +8,7 @@ from fedbucket.protocol.consortium.invitations import Invitation
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Guarantee, Table, read_client
-from fedbucket.studies.create.trial import declared_examples
+from fedbucket.studies.create.trial import declared_examples, round_up_count
 from fedbucket.studies.members import joining, table_drafts
 from fedbucket.studies.members.joining import Draft
 from fedbucket.studies.members.ledger_index import LedgerIndex
@@ -73,9 +73,7 @@ def count_for_card(data: str, checked: Checked, table: Table, guarantee: Guarant
         return declared_examples(data, checked, table, unit="example")
     per_person = bool(table.person) and guarantee.unit == "person"
     estimate = max(1, joining.estimate_examples(checked, table, per_person))
-    # `declared_examples` is used only for its rounding, so the estimate is passed as rows even if it counts persons.
-    with_estimate = checked.model_copy(update={"trained": estimate})
-    return declared_examples(data, with_estimate, table, unit="example")
+    return round_up_count(estimate)
 
 
 def list_table_changes(draft: Draft, consortium: str) -> Iterator[Notice]:

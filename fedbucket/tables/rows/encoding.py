@@ -270,6 +270,7 @@ def hold_out_by_content(
     hashed = {**parsed, **codes}  # the older rules hash a category's text, instead of its level's index
     if table.holdout == "inputs":
         return held_out_inputs([hashed[name] for name in table.features])
+    # The rule "divided". It uses the level indices only to tell which rows are identical, and does not hash them.
     return held_out_rows(list(hashed.values()), levels=[parsed[name] for name in codes], indices=indices)
 
 

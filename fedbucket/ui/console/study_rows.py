@@ -90,7 +90,9 @@ def list_rows(studies: Iterable[StudyDetails], order: str = "date") -> list[Stud
 
 def is_held_up(status: Status | None) -> bool:
     """Return whether a round has long been waiting for some clients."""
-    if status is None or status.waiting or status.blocking is None:
+    if status is None or status.blocking is None:
+        return False
+    if status.waiting:  # the study still waits for approvals, so no round is open
         return False
     return status.blocking.since >= HELD_UP_AFTER  # `since` is the wait so far, in seconds
 

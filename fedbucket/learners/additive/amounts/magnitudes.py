@@ -45,7 +45,7 @@ _CAP_STEPS = 20  # the number of candidates that `choose_cap` compares
 _SMALLEST_CAP = 3.0  # as a multiple of the mean amount
 # As a multiple of the mean amount. Exact sums are capped too, so that secure aggregation cannot overflow.
 LARGEST_CAP = 1e4
-_TAIL_CAUTION = 3.0  # real tails can hold several times as much as a log-normal one
+_TAIL_CAUTION = 3.0  # real tails can hold several times as much of the total as a log-normal one
 _NORMAL = NormalDist()
 
 
@@ -81,7 +81,8 @@ class Amounts(NamedTuple):
         # E[max(amount − cap, 0)] of a log-normal amount.
         excess = log_normal_mean * _NORMAL.cdf(log_sd - cap_z_score) - cap * _NORMAL.cdf(-cap_z_score)
         lost_per_row = max(self.positive_share * excess, 0.0)
-        kept_per_row = max(self.mean, _TINY)  # approximated by the mean amount
+        # The total is what the cap keeps plus what it removes. The estimated mean stands in for the part that is kept.
+        kept_per_row = max(self.mean, _TINY)
         return lost_per_row / (lost_per_row + kept_per_row)
 
     def choose_cap(self, mean: float, rows_per_noise: float, noise_limits: tuple[float, float]) -> float:

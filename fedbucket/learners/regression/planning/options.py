@@ -43,7 +43,8 @@ OPTIONS = (
     Option(
         "--reference",
         "references",
-        "A category's reference level. Makes numeric codes a category. Repeatable.  [default: natural or common]",
+        "A category's reference level. Makes numeric codes a category. Repeatable.  "
+        "[default: a level such as 'no', or else a frequent one]",
         "COLUMN=LEVEL",
         is_repeatable=True,
     ),

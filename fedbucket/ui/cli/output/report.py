@@ -20,8 +20,8 @@ from fedbucket.ui.cli.terminal import plain_errors
 def command(run: str, federation: str | None, out: Path | None, as_json: bool) -> None:
     """Write the HTML report of a run.
 
-    RUN is a run folder, its name under runs/, or a client.toml. It prints the answer and its warnings. A bucket's
-    report has no baselines and no site's ledger.
+    RUN is a run folder, its name under runs/, or a client.toml. The answer and its warnings are also printed. A
+    bucket's report has no baselines and no site's ledger.
     """
     with plain_errors(None if as_json else "report"):
         if not is_bucket(run):
