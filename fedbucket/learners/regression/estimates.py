@@ -28,7 +28,8 @@ _REASONS_BY_STATUS = {
 }
 _REASONS_BY_CODE = {
     Withheld.NO_INFORMATION: (
-        "the noise hides this term: it is nearly collinear, or its level or the reference level has few events"
+        "the noise hides this term: it is nearly collinear, it almost separates the outcomes, or its level or the "
+        "reference level has few events"
     ),
     Withheld.TOO_WIDE: "the noise is too large for its rows and events, or for those of its reference level",
     Withheld.OUTLIERS: "an input has values very far from the rest: take its logarithm, or agree on a range or a scale",

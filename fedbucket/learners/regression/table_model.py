@@ -33,9 +33,22 @@ _EFFECT_SCALES: dict[str | None, Literal["odds", "hazard", "rate", "value"]] = {
     "gaussian": "value",
     None: "hazard",
 }
+_SHRUNK_CONSEQUENCE = "If a shrunk input has a strong effect, the predictions can lie far too close to the average."
+_SHRUNK_REMEDY = "Validate the model before you use it, or fit the default prediction model instead."
+_PARTLY_SHRUNK_NOTICE = Notice(
+    "excess-noise",
+    "The privacy noise hides some coefficients, so they are shrunk towards no effect.",
+    _SHRUNK_CONSEQUENCE,
+    _SHRUNK_REMEDY,
+)
+_UNSETTLED_NOTICE = Notice(
+    "not-converged", "The fit did not converge, or lost its last rounds, so the predictions may be far off."
+)
 _SHRUNK_NOTICE = Notice(
     "excess-noise",
     "The privacy noise is large for this amount of data, so the coefficients are shrunk and have no intervals.",
+    _SHRUNK_CONSEQUENCE,
+    _SHRUNK_REMEDY,
 )
 _MEAN_SITE_NOTICE = Notice(
     "mean-intercept",
@@ -172,6 +185,12 @@ def _find_average_risk(estimates: Estimates, horizon: float | None) -> tuple[flo
     return (1 - survivors / sum(group_sizes.values()),)
 
 
+def _has_shrunk_slopes(model: RegressionModel) -> bool:
+    """Return whether a private fit has withheld a slope's interval. It then also shrinks that slope."""
+    _intercept, *slopes = model.withheld
+    return model.is_noised and any(reason != Withheld.GIVEN for reason in slopes)
+
+
 def load_regression(file: TableModelFile, source: str) -> RegressionTableModel:
     """Return the model in a file; raises InvalidTensorFile if it is damaged."""
     shapes = {name: tensor.shape for name, tensor in model_tensors(Design(file.table), is_noised=False).items()}
@@ -182,6 +201,10 @@ def load_regression(file: TableModelFile, source: str) -> RegressionTableModel:
     notices = list(list_warnings(model))
     if model.status == FitStatus.TOO_NOISY:
         notices.append(_SHRUNK_NOTICE)
+    elif model.status in (FitStatus.INCOMPLETE, FitStatus.UNSETTLED):
+        notices.append(_UNSETTLED_NOTICE)
+    elif _has_shrunk_slopes(model):
+        notices.append(_PARTLY_SHRUNK_NOTICE)
     if model.design.sites:
         notices.append(_MEAN_SITE_NOTICE)
     if Withheld.NOT_ESTIMABLE in model.withheld:

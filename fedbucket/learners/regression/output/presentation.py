@@ -31,7 +31,7 @@ from fedbucket.wording import capitalize_first, series
 # The title for each `table.family`. A survival study has no family.
 _TITLES = {"binomial": "Odds ratios", "poisson": "Rate ratios", "gaussian": "Linear regression", None: "Survival"}
 _INTERCEPT = "(intercept)"
-_UNRELIABLE = "An estimate without an interval serves only for predictions: do not report it."
+_UNRELIABLE = "An estimate without an interval is unreliable, and can bias predictions: do not report it."
 
 
 def present_regression(settings: FederationSettings, summary: Mapping[str, Any]) -> StudyResult:

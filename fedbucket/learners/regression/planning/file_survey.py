@@ -143,7 +143,7 @@ def _describe_left_out(design: Design, missing: Counter[str], not_positive: Coun
         source = design.source(name)
         if missing[name]:
             if isinstance(column, Category):
-                remedy = "add its levels"
+                remedy = 'add the rare levels, or "" for empty cells, to its `levels`'
             else:
                 remedy = 'set missing = "column"'
             remarks[source] = (

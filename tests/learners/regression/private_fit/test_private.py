@@ -18,9 +18,11 @@ from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.planning.forecast import PlannedFit
 from fedbucket.learners.regression.private_fit.clipped import event_count_noise_sd
 from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
-from fedbucket.learners.regression.status import Withheld
+from fedbucket.learners.regression.status import FitStatus, Withheld
+from fedbucket.learners.regression.table_model import load_regression
 from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.sums.plans import learner_for
+from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.tables.rows.columns import Split, person_weights
 from tests.support.learners.private_regression import NOISE, fit, make_misspecified
 from tests.support.learners.regression import simulate_sites
@@ -231,3 +233,20 @@ def test_a_converged_fit_without_intervals_names_the_cause(codes, cause):
     model = fit(*make_misspecified("poisson"))
     state = {**model.state, "model.withheld": np.array(codes, float)}
     assert cause in estimate(replace(model, state=state)).withheld
+
+
+@pytest.mark.parametrize(
+    ("changes", "codes"),
+    [
+        ({}, []),
+        ({"model.withheld": [Withheld.GIVEN, Withheld.NO_INFORMATION, Withheld.GIVEN]}, ["excess-noise"]),
+        ({"model.status": [FitStatus.UNSETTLED]}, ["not-converged"]),
+    ],
+    ids=["all intervals given", "a shrunk slope", "not settled"],
+)
+def test_a_loaded_model_warns_of_unreliable_coefficients(changes, codes):
+    table, rows = make_misspecified("binomial")
+    state = dict(fit(table, rows, noise_sd=0.01).state)
+    state |= {name: np.array(values, float) for name, values in changes.items()}
+    model = load_regression(TableModelFile(table, state, privacy=""), "the model")
+    assert [notice.code for notice in model.notices] == codes
