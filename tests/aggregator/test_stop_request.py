@@ -150,5 +150,6 @@ def test_stopped_table_study_keeps_its_fitted_model(tmp_path, masked, frozen):
     before = read_bucket_model(federation.parent_bucket, "study", discarded_round)
     assert final.is_fitted
     rows = pytest.importorskip("pandas").read_csv(federation.files["a"])
-    np.testing.assert_array_equal(final.predict_proba(rows), before.predict_proba(rows))
+    with pytest.warns(UserWarning, match="no evaluation was completed"):
+        np.testing.assert_array_equal(final.predict_proba(rows), before.predict_proba(rows))
     assert status(federation.parent_bucket, "study").outcome.exit_status == 0

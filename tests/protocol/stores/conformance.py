@@ -47,9 +47,10 @@ def main(url: str, options: Sequence[str] = ()) -> int:
     for sentence, passed in findings.passed.items():
         print("passed" if passed else "BROKEN", sentence)
     print(f"{sum(findings.passed.values())} of {len(findings.passed)} checks passed by {url}")
-    if exit_status == pytest.ExitCode.INTERRUPTED:
+    has_run_all = exit_status in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED)
+    if not has_run_all:
         print("the checks were interrupted, so some did not run")
-    conforms = exit_status == pytest.ExitCode.OK and bool(findings.passed) and all(findings.passed.values())
+    conforms = has_run_all and bool(findings.passed) and all(findings.passed.values())
     if conforms:
         print(describe_read_cost(scratch_url))
 
