@@ -132,8 +132,8 @@ def _summarize_member_ledgers(member: Member, planned: FederationSettings | None
 
     datasets = list(budget_by_ledger)
     if paying_ledger is not None and paying_ledger in datasets:
-        datasets.remove(paying_ledger)
-        datasets.insert(0, paying_ledger)
+        other_ledgers = [dataset for dataset in datasets if dataset != paying_ledger]
+        datasets = [paying_ledger, *other_ledgers]
     forecast_dataset = datasets[0]  # the paying ledger, if there is one
 
     summaries: list[dict[str, Any]] = []
