@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from fedbucket.aliases import renamed_fields
 from fedbucket.client.assignment import Learn
 from fedbucket.client.checkpoints import Pace
 from fedbucket.client.ledger.entries import Entries
@@ -27,6 +28,7 @@ def no_key(agreement: Agreement) -> "X25519PrivateKey":
     )
 
 
+@renamed_fields(fix_table="freeze_table")
 @dataclass(frozen=True)
 class StudyTerms:
     """The verified terms of a study that has started, and the checks that its rounds must repeat.
@@ -39,7 +41,7 @@ class StudyTerms:
         check_ledger: raises LedgerError if a parent bucket holds uploads whose charges the ledger lacks; called before
             training.
         check_table: returns the digest of the approved table, or raises TableChanged; called before anything is sent.
-        fix_table: runs `check_table`, and then forbids any change of the table; called before every charge.
+        freeze_table: runs `check_table`, and then forbids any change of the table; called before every charge.
     """
 
     masking_keys: Mapping[str, str]
@@ -48,7 +50,7 @@ class StudyTerms:
     approved_rounds: int
     check_ledger: Callable[[], None]
     check_table: Callable[[], str] = lambda: ""
-    fix_table: Callable[[], str] = lambda: ""
+    freeze_table: Callable[[], str] = lambda: ""
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,7 @@ from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.records import Rejection, RejectionCode
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store, exists
-from fedbucket.protocol.versions import explain_unreadable
+from fedbucket.protocol.versions import raise_if_written_by_newer_version
 from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import WeightFile, open_weights
 from fedbucket.protocol.weights.layout import TensorCache
@@ -35,7 +35,7 @@ def read_settings(store: Store, federation: str) -> FederationSettings:
     try:
         return _parse_settings(data, f"{key} in {store.url}")
     except InvalidDocument as error:
-        explain_unreadable(store, federation, data, error)
+        raise_if_written_by_newer_version(store, federation, data, error)
         raise
 
 

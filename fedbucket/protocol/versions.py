@@ -60,7 +60,7 @@ def require_version(store: Store, federation: str) -> None:
         raise UpgradeNeeded(problem, settings_sha256, requirement.roster)
 
 
-def explain_unreadable(store: Store, federation: str, data: bytes, error: InvalidDocument) -> None:
+def raise_if_written_by_newer_version(store: Store, federation: str, data: bytes, error: InvalidDocument) -> None:
     """Raise UpgradeNeeded if a later version probably wrote the settings `data`, whose parsing raised `error`."""
     require_version(store, federation)
     cause = error.__cause__

@@ -73,7 +73,9 @@ def study_client(member: Member, settings: FederationSettings, approval: Approva
         approved_rounds=_count_approved_rounds(member, settings, approval, opening),
         check_ledger=partial(require_complete_ledger, member.client, settings.name, in_round=True),
         check_table=partial(require_bound_table, member, settings),
-        fix_table=partial(require_bound_table, member, settings, is_releasing=True),  # also records the table as final
+        freeze_table=partial(
+            require_bound_table, member, settings, is_releasing=True
+        ),  # also records the table as final
     )
     return replace(
         member.client,

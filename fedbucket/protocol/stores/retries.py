@@ -73,8 +73,9 @@ def with_retries(call: Callable[[], _T]) -> _T:
 
 
 @renamed_arguments(what="subject", taken="conflict_error")
+@renamed_arguments(taken_words="conflict_codes")
 def to_store_error(
-    subject: str, fault: Fault, conflict_error: type[StoreError], taken_words: Set[int | str]
+    subject: str, fault: Fault, conflict_error: type[StoreError], conflict_codes: Set[int | str]
 ) -> StoreError:
     """Return the fedbucket error for a fault.
 
@@ -82,13 +83,13 @@ def to_store_error(
         subject: the object or bucket, for the message.
         conflict_error: the error class for a failed precondition, such as AlreadyExists for a write to a key that is
             taken.
-        taken_words: the statuses and codes with which this store reports a failed precondition.
+        conflict_codes: the statuses and codes with which this store reports a failed precondition.
     """
     if fault.network is not None:  # its status says nothing about the object or the caller's permissions
         return StoreUnavailable(f"{subject}: the store did not answer: {fault.network}")
     if fault.status in TRANSIENT:
         return StoreUnavailable(f"{subject}: the store did not answer: {fault.code}")
-    if fault.status in taken_words or fault.code in taken_words:
+    if fault.status in conflict_codes or fault.code in conflict_codes:
         return conflict_error(subject)
     if fault.status == HTTPStatus.NOT_FOUND:
         return NotFound(f"{subject}: there is no such object, or no such bucket")

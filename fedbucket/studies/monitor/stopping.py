@@ -10,7 +10,7 @@ from fedbucket.protocol.settings import ParentSettings
 from fedbucket.protocol.stores import Store, open_store
 
 
-def ask_to_stop(name: str) -> str:
+def format_stop_question(name: str) -> str:
     """Return the question that asks the user to confirm a stop."""
     return f"Stop {name}? It cannot be resumed."
 

@@ -12,7 +12,7 @@ from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import flatten_settings
 from fedbucket.protocol.stores import Store
 from fedbucket.studies.members.membership import find_consortium
-from fedbucket.studies.monitor.stopping import ask_to_stop, describe_ending, stop_federation
+from fedbucket.studies.monitor.stopping import describe_ending, format_stop_question, stop_federation
 from fedbucket.studies.propose.changes import parse_value
 from fedbucket.studies.propose.preparation import FromStudy, prepare_study
 from fedbucket.studies.propose.study_plan import StudyRequest
@@ -49,7 +49,7 @@ def stop(name: str) -> str:
         if ending is not None:
             raise ConsentRefused(f"{name} has already ended: {ending}")
         if request.method != "POST":
-            return render("stop.html", name=name, question=ask_to_stop(name))
+            return render("stop.html", name=name, question=format_stop_question(name))
         access_error = stop_federation(store, name, party.source)
     outcome = describe_ending(store, name) or "The final model follows at the aggregator's next sweep."
     paragraphs = ["Sites send no new update.", outcome]

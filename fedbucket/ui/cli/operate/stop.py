@@ -3,7 +3,7 @@
 import click
 
 from fedbucket.reports.runs.lookup import parent_bucket
-from fedbucket.studies.monitor.stopping import ask_to_stop, describe_ending, stop_federation
+from fedbucket.studies.monitor.stopping import describe_ending, format_stop_question, stop_federation
 from fedbucket.ui.cli.naming import PARENT, STUDY, NamingCommand
 from fedbucket.ui.cli.terminal import is_interactive, plain_errors
 
@@ -35,7 +35,7 @@ def command(parent: str, federation: str | None, yes: bool) -> None:
         if not yes:
             if not is_interactive():
                 raise click.UsageError("stopping cannot be undone: confirm it with --yes")
-            question = ask_to_stop(name)
+            question = format_stop_question(name)
             click.confirm(question, abort=True)
         access_error = stop_federation(store, name, parent)
         click.echo(f"{name}: stop requested. Sites send no new update.")
