@@ -36,7 +36,9 @@ def root(monkeypatch, tmp_path):
 
 def execute_job():
     environment = {"FEDBUCKET_CLIENT": Path("client.toml").read_text()}
-    job(environment, Path.cwd(), Path.cwd() / uuid4().hex, is_shutting_down=lambda: False).sweep("timer")
+    fresh_folder = Path.cwd() / uuid4().hex
+    client = job(environment, Path.cwd(), fresh_folder, is_shutting_down=lambda: False)
+    client.sweep("timer")
 
 
 def list_blocks(root, study):
@@ -118,5 +120,6 @@ def test_run_reports_sampling_and_deletes_its_blocks(root, tmp_path, monkeypatch
         assert result.exit_code == 0, result.output
     assert "fitted on a sample" in " ".join(result.output.split())
     summary = json.loads(Path("run/summary.json").read_text())
-    assert summary["exact_rows"] == sum((frame["y"] != "").sum() for frame in frames.values())
+    labelled_counts = [(frame["y"] != "").sum() for frame in frames.values()]
+    assert summary["exact_rows"] == sum(labelled_counts)
     assert not list(root.rglob("*.block"))

@@ -77,7 +77,8 @@ def test_a_newer_study_of_other_members_is_not_mentioned(tmp_path, caplog):
     grove = MemberFolders(tmp_path)
     publish_newer_study(grove, grove.start(), roster=("alder",))
     assert NEWER_STUDY not in caplog.text
-    assert [study["federation"] for study in read_json("studies", grove.file("birch"))["studies"]] == ["grove.first"]
+    listing = read_json("studies", grove.file("birch"))
+    assert [study["federation"] for study in listing["studies"]] == ["grove.first"]
 
 
 def test_required_version_applies_to_readable_settings():
@@ -115,7 +116,8 @@ def test_start_asks_if_functions_may_be_outdated(tmp_path, monkeypatch):
     entries = [entry.model_copy(update={"examples": 400}) for entry in grove.entries]
     # With an inbox, alder appears to run a cloud function. It has not reported its version.
     entries[0] = entries[0].model_copy(update={"inbox": "gs://alder"})
-    grove.bucket.create(str(keys.Members(NAME, 2)), Members(consortium=NAME, id=ID, members=tuple(entries)).to_bytes())
+    member_list = Members(consortium=NAME, id=ID, members=tuple(entries))
+    grove.bucket.create(str(keys.Members(NAME, 2)), member_list.to_bytes())
     assert "unknown" not in text(run("status", grove.bucket.url, "--study", "first"))
 
     # Version 0.2.0 cannot read the second study, because it sets `table.noun`.

@@ -99,7 +99,9 @@ def test_a_table_model_takes_its_warnings_as_text_too():
 
 def test_the_sheet_folds_only_the_listed_details(outputs):
     sheet = outputs["sheet"]
-    assert [notice.code for notice in NOTICES if notice.sentence not in sheet or notice.remedy not in sheet] == []
+    for notice in NOTICES:
+        assert notice.sentence in sheet, notice.code
+        assert notice.remedy in sheet, notice.code
     assert {notice.code for notice in NOTICES if notice.detail not in sheet} == set(FOLDED_ON_SHEET)
 
 
@@ -176,10 +178,14 @@ def test_excessive_noise_is_flagged_at_every_stage(tmp_path):
 def test_early_stopping_on_an_error_metric_causes_a_warning(tmp_path, monkeypatch, metric, warnings):
     """Early stopping keeps the model with the highest value of its metric."""
     monkeypatch.chdir(tmp_path)
+    lines = ["x,y\n"]
+    for row in range(200):
+        # Arbitrary fractions, so that both columns are numeric.
+        x = row % 37 / 3
+        y = row % 41 / 7
+        lines.append(f"{x},{y}\n")
     for site in "ab":
-        (tmp_path / f"{site}.csv").write_text(
-            "x,y\n" + "".join(f"{row % 37 / 3},{row % 41 / 7}\n" for row in range(200))
-        )
+        (tmp_path / f"{site}.csv").write_text("".join(lines))
     run("new", "study", "--model", "mlp", "--target", "y", "--no-privacy", "--from", "a.csv", "b.csv")
     for file in tmp_path.glob("study/clients/*.toml"):
         file.write_text(file.read_text().replace("[[agreement]]", "[[agreement]]\nshare_metrics = true"))

@@ -182,7 +182,9 @@ def test_the_statement_names_what_can_move_a_row(inputs, holdout, condition):
 def test_no_category_is_held_out_as_a_whole(tmp_path):
     """The rule "inputs" keeps equal inputs together. It would hold out whole wards here, so it holds out nothing."""
     study = table_settings(table=schema({"ward": WARD}, holdout="inputs"))
-    assert len(read_split(write_rows(tmp_path / "rows.csv", ORDINARY), study.table).training) == len(ORDINARY)
+    file = write_rows(tmp_path / "rows.csv", ORDINARY)
+    training, _ = read_split(file, study.table)
+    assert len(training) == len(ORDINARY)
     assert kind_of(study).describe().notices[-1].code == "no-evaluation"
 
 

@@ -171,9 +171,13 @@ def test_survival_curves_need_no_input(cli, columns, options):
 
 @pytest.mark.parametrize(("rows", "warns"), [(150, True), (3000, False)])
 def test_new_warns_of_too_few_rows_for_intervals(cli, rows, warns):
-    printed = " ".join(new(cli, pool(simulate_sites("binomial", [rows] * 3)), *GLM, "--no-secure-aggregation").split())
-    assert ("likely to be withheld with 450" in printed) == warns
-    assert ("secure aggregation with all sites required" in printed) == warns
+    frame = pool(simulate_sites("binomial", [rows] * 3))
+    output = new(cli, frame, *GLM, "--no-secure-aggregation")
+    printed = " ".join(output.split())
+    has_warning = "likely to be withheld with 450" in printed
+    has_remedy = "secure aggregation with all sites required" in printed
+    assert has_warning == warns
+    assert has_remedy == warns
 
 
 @pytest.mark.parametrize(
@@ -303,4 +307,6 @@ def test_input_with_one_level_is_ignored_and_excludes_no_row(cli, options):
     frame["language"] = rare_languages + ["english"] * (len(frame) - len(rare_languages))
     assert "has only one listed level" in " ".join(new(cli, frame, *DEFAULT_GLM, "--no-privacy", *options).split())
     assert "language" in read_federation(Path("study/federation.toml")).table.ignore
-    assert json.loads(cli("check", "study/clients/site0.toml", "--json"))["usable_rows"] == (frame["site"] == 0).sum()
+    checked = json.loads(cli("check", "study/clients/site0.toml", "--json"))
+    site_row_count = (frame["site"] == 0).sum()
+    assert checked["usable_rows"] == site_row_count

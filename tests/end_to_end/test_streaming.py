@@ -75,11 +75,17 @@ def test_split_keeps_all_rows_and_each_person_together(source, frame, monkeypatc
     scratch = use_tiny_limits(monkeypatch, tmp_path)
     invoke(new, f"study --from {source} --target y --sites 2")
     files = sorted(Path("study/data").glob("site-*"))
-    sites = [pd.read_parquet(file) if file.is_dir() else pd.read_csv(file) for file in files]
+    sites = []
+    for file in files:
+        read = pd.read_parquet if file.is_dir() else pd.read_csv
+        sites.append(read(file))
     split_rows = pd.concat(sites)[["months", "diet"]].values.tolist()
     original_rows = frame[["months", "diet"]].values.tolist()
     assert sorted(split_rows) == sorted(original_rows)
-    persons_by_site = [set(site.patient_id.dropna().str.lower()) - {""} for site in sites]
+    persons_by_site = []
+    for site in sites:
+        identifiers = site.patient_id.dropna().str.lower()
+        persons_by_site.append(set(identifiers) - {""})
     assert set.intersection(*persons_by_site) == set()
     assert not any(file.stat().st_mode & 0o077 for file in files)  # only the owner has access
     assert read_client(Path("study/clients/site-1.toml")).person == "patient_id"
@@ -127,7 +133,8 @@ def test_review_reports_a_table_that_is_too_large(monkeypatch, tmp_path):
     rows = pd.read_csv(parties.root / "lyon/rows.csv")
     for client, size in {"lyon": 2000, "genoa": 150}.items():
         (parties.root / client).mkdir(exist_ok=True)
-        rows.assign(age=rows.index % 60)[:size].to_csv(parties.root / client / "rows.csv", index=False)
+        with_ages = rows.assign(age=rows.index % 60)
+        with_ages.head(size).to_csv(parties.root / client / "rows.csv", index=False)
     (parties.root / "parent/federation.toml").write_text(DRAFT.replace("days =", 'age = { kind = "numeric" }\ndays ='))
     parties.invite()
     parties.admit("genoa", "lyon")

@@ -263,7 +263,9 @@ def test_pytorch_update_is_zero_without_usable_rows(tmp_path, model, epochs):
         table["columns"]["y"] = NUMERIC_0_TO_100
     study = table_settings(table=table, train={"learning_rate": 1.0, "local_epochs": epochs})
     site, assignment = open_site(tmp_path, study, BUILT_IN["table"])
-    assert not any(tensor.any() for tensor in site.update(assignment).difference.values())
+    difference = site.update(assignment).difference
+    for name, tensor in difference.items():
+        assert not tensor.any(), name
 
 
 @pytest.mark.lengthy
@@ -279,4 +281,5 @@ def test_every_mechanism_handles_a_site_without_rows(tmp_path, privacy):
     site, assignment = open_site(tmp_path, study, BUILT_IN["table"])
     difference = site.update(assignment).difference
     released, _ = assignment.mechanism.release(difference, np.random.default_rng(0).standard_normal)
-    assert all(np.isfinite(tensor).all() for tensor in released.values())
+    for name, tensor in released.items():
+        assert np.isfinite(tensor).all(), name
