@@ -45,7 +45,8 @@ def test_five_studies_run_with_the_generated_policies(tmp_path):
         births = next(csv.DictReader(eligible))
     assert float(births["rows"]) == pytest.approx(3 * 150, abs=90)  # three hospitals' rows, with noise
     with (tmp_path / "parties/parent/validation/validation-by-site.csv").open() as by_site:
-        counts = {row["site"]: float(row["value"]) for row in csv.DictReader(by_site) if row["figure"] == "rows"}
+        count_lines = [line for line in csv.DictReader(by_site) if line["figure"] == "rows"]
+        counts = {line["site"]: float(line["value"]) for line in count_lines}
     assert counts == pytest.approx(dict.fromkeys((*consortium.HOSPITALS, consortium.NEWCOMER), 600), abs=90)
     with (tmp_path / "parties/lyon/risks.csv").open(encoding="utf-8-sig") as risks:
         predicted = [row["prediction"] for row in csv.DictReader(risks)]

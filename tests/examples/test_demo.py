@@ -9,7 +9,8 @@ from examples.demo import __main__ as demo
 def test_each_site_is_scored_on_test_images_in_its_own_class_mix():
     sites, test = demo.partition_data(0)
     assert len(sites) == 20
-    assert round(np.mean([len(site) for site in sites.values()])) == 67
+    site_sizes = [len(site) for site in sites.values()]
+    assert round(np.mean(site_sizes)) == 67
     for site in sites.values():
         held_out = demo.match_class_mix(test, site)
         site_shares = np.bincount(site.targets, minlength=10) / len(site)

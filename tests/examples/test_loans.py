@@ -28,12 +28,14 @@ def loans(file: Path) -> list[dict[str, str]]:
 
 
 def test_loans_are_split_by_purpose():
-    by_lender = {file.stem: loans(file) for file in sorted((FOLDER / "data").glob("*.csv"))}
+    files = sorted((FOLDER / "data").glob("*.csv"))
+    by_lender = {file.stem: loans(file) for file in files}
     all_loans = [loan for portfolio in by_lender.values() for loan in portfolio]
     assert len(all_loans) == 1000
     assert sum(loan["outcome"] == "bad" for loan in all_loans) == 300
     purposes = [{loan["purpose"] for loan in portfolio} for portfolio in by_lender.values()]
-    assert sum(map(len, purposes)) == len(set().union(*purposes))  # no two lenders share a purpose
+    distinct_purposes = set().union(*purposes)
+    assert sum(map(len, purposes)) == len(distinct_purposes)  # no two lenders share a purpose
 
 
 def test_protected_attributes_are_ignored():
@@ -55,6 +57,8 @@ def test_small_lender_gains_from_federation():
         for on in ("all", "own")
         for metric in ("auc", "accuracy")
     ]
-    assert all(0 <= row[way] <= 1 for row in rows for way in METHODS)
+    for row in rows:
+        for method in METHODS:
+            assert 0 <= row[method] <= 1
     (small_lender,) = (row for row in rows if (row["lender"], row["on"], row["of"]) == ("education", "all", "auc"))
     assert small_lender["federated, no noise"] > small_lender["alone"] + 0.05

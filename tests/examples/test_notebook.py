@@ -16,7 +16,9 @@ NOTEBOOK = Path(__file__).parents[2] / "examples" / "notebook.ipynb"
 def program(notebook: Path) -> str:
     """Return the notebook's code as one script, with each `!command` line replaced by a shell call."""
     cells = json.loads(notebook.read_text())["cells"]
-    code = "\n".join("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code")
+    code_cells = [cell for cell in cells if cell["cell_type"] == "code"]
+    sources = ["".join(cell["source"]) for cell in code_cells]
+    code = "\n".join(sources)
     lines = []
     for line in code.splitlines():
         if line.startswith("!"):

@@ -18,7 +18,8 @@ pytestmark = pytest.mark.lengthy
 
 
 def assert_equals_pooled_extracts(folder):
-    pooled = pd.concat(pd.read_parquet(folder / f"{site}.parquet").assign(site=site) for site in omop.PERSONS)
+    extracts = {site: pd.read_parquet(folder / f"{site}.parquet") for site in omop.PERSONS}
+    pooled = pd.concat(extract.assign(site=site) for site, extract in extracts.items())
     pooled = pooled.astype({"age": float, "hba1c": float})
     assert pooled["person_id"].is_unique
     assert pd.read_csv(folder / "count/eligible.csv")["rows"].tolist() == [len(pooled)]
