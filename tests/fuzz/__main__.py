@@ -42,7 +42,8 @@ def keep() -> None:
     from tests.fuzz.targets import TARGETS
 
     for target in TARGETS:
-        new_inputs = [path.read_bytes() for path in sorted((WORK_FOLDER / target).iterdir())]
+        paths = sorted((WORK_FOLDER / target).iterdir())
+        new_inputs = [path.read_bytes() for path in paths]
         corpus.save_corpus(target, corpus.load_corpus(target) + new_inputs)
 
 
@@ -74,7 +75,10 @@ def fuzz(target: str, flags: list[str]) -> None:
     with atheris.instrument_imports(include=["fedbucket.protocol", "json", "tomllib"]):
         from tests.fuzz.targets import TARGETS
 
-    atheris.Setup([sys.argv[0], *flags], lambda data: TARGETS[target](bytes(data)))
+    def run_target(data: bytes) -> None:
+        TARGETS[target](bytes(data))
+
+    atheris.Setup([sys.argv[0], *flags], run_target)
     atheris.Fuzz()
 
 

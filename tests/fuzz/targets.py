@@ -18,6 +18,7 @@ from tests.support.settings import PRIVATE, federation_settings
 
 EVENTS = Path(__file__).parents[1] / "protocol/triggers/payloads"
 _MAX_DATA_BYTES = 10_000  # the most tensor data that is appended to a fuzzed header
+_PREFIX_BYTES = 8  # a weight file starts with its header's length, in this many bytes
 
 
 def file(data: bytes) -> None:
@@ -38,12 +39,16 @@ def file(data: bytes) -> None:
 
 def header(data: bytes) -> None:
     """Treat `data` as a weight file's header: add a length prefix and tensor data, and check the whole file."""
-    file(len(data).to_bytes(8, "little") + data + bytes(_declared_data_size(data)))
+    length_prefix = len(data).to_bytes(_PREFIX_BYTES, "little")
+    tensor_data = bytes(_declared_data_size(data))
+    file(length_prefix + data + tensor_data)
 
 
 def _declared_data_size(data: bytes) -> int:
     with suppress(ValueError, RecursionError, AttributeError, KeyError, IndexError, TypeError):
-        ends = [entry["data_offsets"][1] for name, entry in json.loads(data).items() if name != layout.METADATA]
+        entries = json.loads(data)
+        offsets = [entry["data_offsets"] for name, entry in entries.items() if name != layout.METADATA]
+        ends = [begin_and_end[1] for begin_and_end in offsets]
         return int(min(max(0, *ends), _MAX_DATA_BYTES))
     return 0
 
@@ -99,13 +104,17 @@ TARGETS: dict[str, Callable[[bytes], None]] = {
 }
 
 
+def _read_header(weight_file: bytes) -> bytes:
+    length = int.from_bytes(weight_file[:_PREFIX_BYTES], "little")
+    return weight_file[_PREFIX_BYTES : _PREFIX_BYTES + length]
+
+
 def seeds(target: str) -> list[bytes]:
     """Return the valid inputs from which fuzzing starts."""
     files = [update_file(FIRST, "alder", 0), layout.dump({}, {"a": "b"}), layout.dump(FIRST, {})]
     return {
         "file": files,
-        # A weight file starts with its header's length, in 8 bytes.
-        "header": [data[8 : 8 + int.from_bytes(data[:8], "little")] for data in files],
+        "header": [_read_header(data) for data in files],
         "key": [
             str(example).encode()
             for example in (

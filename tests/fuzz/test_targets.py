@@ -26,8 +26,10 @@ def test_target_passes_on_its_corpus(target: str):
 
 @EVERY_TARGET
 def test_target_passes_on_random_input(target: str):
+    corrupted_seeds = st.sampled_from(seeds(target)).flatmap(hostile.corrupted_bytes)
+
     @settings(max_examples=60)
-    @given(st.binary() | st.sampled_from(seeds(target)).flatmap(hostile.corrupted_bytes))
+    @given(st.binary() | corrupted_seeds)
     def run_target(data: bytes) -> None:
         TARGETS[target](data)
 
