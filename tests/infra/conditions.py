@@ -47,9 +47,10 @@ def abac_allows(condition: str, action: str, container: str, key: str, listing: 
     return _evaluate(_ABAC, condition, evaluate_term)
 
 
-_CEL = re.compile(
-    r'resource\.name\.(?P<method>startsWith|endsWith)\("(?P<value>[^"]*)"\)|(?P<word>&&|\|\||\(|\))',
-)
+# A term, as in `resource.name.endsWith(".json")`.
+_CEL_TERM = r'resource\.name\.(?P<method>startsWith|endsWith)\("(?P<value>[^"]*)"\)'
+_CEL_OPERATOR = r"(?P<word>&&|\|\||\(|\))"  # &&, || or a parenthesis
+_CEL = re.compile(f"{_CEL_TERM}|{_CEL_OPERATOR}")
 
 
 def iam_allows(condition: str, bucket: str, key: str) -> bool:

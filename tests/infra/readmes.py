@@ -52,9 +52,11 @@ def _attribute_source(text: str, variable: str, attribute: str) -> str | None:
     """Return an attribute of a variable as it is written; None if it has none."""
     body = re.search(rf'^variable "{variable}" {{$(.*?)^}}$', text, re.MULTILINE | re.DOTALL)
     assert body is not None, variable
+    assignment = rf"^  {attribute} += "  # as in "  default     = "
     # The value may span lines. It ends at the next attribute, at an empty line, or at the end of the block.
-    match = re.search(rf"^  {attribute} += (.*?)(?=\n  \w|\n$|\Z)", body[1], re.MULTILINE | re.DOTALL)
-    return " ".join(match[1].split()) if match else None
+    value_end = r"(?=\n  \w|\n$|\Z)"
+    match = re.search(rf"{assignment}(?P<value>.*?){value_end}", body[1], re.MULTILINE | re.DOTALL)
+    return " ".join(match["value"].split()) if match else None
 
 
 def _escape_cell(text: str) -> str:

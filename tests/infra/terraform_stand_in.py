@@ -84,6 +84,7 @@ if __name__ == "__main__":
     if command == "apply":
         if "-auto-approve" not in sys.argv:
             sys.exit("Apply cancelled.")
-        state.write_text(json.dumps({name: {"value": value} for name, value in compute_outputs(root).items()}))
+        recorded_outputs = {name: {"value": value} for name, value in compute_outputs(root).items()}
+        state.write_text(json.dumps(recorded_outputs))
     elif command == "output":
         print(state.read_text() if state.exists() else "{}")

@@ -187,7 +187,8 @@ def test_the_folders_are_the_prefixes_of_the_keys(contract):
     folders = contract["folders"]
     for kind, belongs in (("public", is_public), ("updates", is_own_update), ("inbox", is_ticket)):
         for key in KEYS:
-            assert any(key.startswith(folder) for folder in folders[kind].values()) == belongs(key), (kind, key)
+            is_in_folder = any(key.startswith(folder) for folder in folders[kind].values())
+            assert is_in_folder == belongs(key), (kind, key)
     assert folders["updates"] == {name: keys.updates(name, CLIENT) for name in (*FEDERATIONS, CONSORTIUM)}
 
 
@@ -236,7 +237,8 @@ def test_approver_may_create_only_ledger_entries(contract):
         is_entry = isinstance(keys.parse(key), keys.LedgerEntry | keys.SharedNoise)  # a reservation writes both
         # Google's conditions match only prefixes and suffixes, so they cannot exclude the notes beside a ledger.
         is_note = isinstance(keys.parse(key), keys.WithoutDp | keys.DisjointSets)
-        assert iam_allows(conditions["gcs"], BUCKET, key) == (is_entry or is_note), key
+        is_allowed_by_google = is_entry or is_note
+        assert iam_allows(conditions["gcs"], BUCKET, key) == is_allowed_by_google, key
         for action in (ADD, WRITE):
             assert abac_allows(conditions["abac"], action, CONTAINER, key) == is_entry, key
         assert abac_allows(conditions["abac"], READ, CONTAINER, key)
@@ -285,7 +287,9 @@ def test_azure_read_permissions_match_the_keys(contract):
 
 def test_azure_list_permissions_are_minimal(contract):
     condition = contract["abac_conditions"]["updates"]
-    listed = [prefix for name in GRANTED for prefix in (keys.models(name), keys.updates(name, CLIENT))]
+    listed = []
+    for name in GRANTED:
+        listed += [keys.models(name), keys.updates(name, CLIENT)]
     for prefix in (*listed, keys.Proposal.prefix(consortium=CONSORTIUM), keys.Members.prefix(consortium=CONSORTIUM)):
         assert abac_allows(condition, READ, CONTAINER, prefix, listing=True), prefix
     others = ("", "readmission/", "readmission/updates/", keys.updates("readmission", "clinic-b"), keys.models("x"))

@@ -36,12 +36,16 @@ def test_a_trial_takes_five_commands_and_three_values_at_most():
 
 def test_deployment_needs_at_most_25_commands():
     # The guide's headings number its steps from "1." to "5.".
-    steps = [[line for block in blocks_under(f"{number}[.]") for line in block] for number in range(1, 6)]
+    steps = []
+    for number in range(1, 6):
+        step_blocks = blocks_under(f"{number}[.]")
+        steps.append([line for block in step_blocks for line in block])
     commands = [line for step in steps for line in step]
     assert len(commands) <= 25
     assert not [line for line in commands if re.match(r"terraform|cat|cp|cd", line)]
     # Each further study repeats only the last step.
-    subcommands = [line.split()[1] for line in steps[-1]]
+    last_commands = [line.split() for line in steps[-1]]
+    subcommands = [subcommand for _program, subcommand, *_ in last_commands]
     assert subcommands == ["start", "approve", "approve"]
 
 
@@ -78,7 +82,8 @@ def test_documented_options_exist():
         command = main.get_command(click.Context(main), name)
         known = {option for parameter in command.params for option in parameter.opts}
         # Some positional arguments can also be given as options. Their metavar shows how: "(RUN | --parent URL)".
-        known |= {word for parameter in command.params for word in re.findall(r"--\w+", parameter.metavar or "")}
+        for parameter in command.params:
+            known.update(re.findall(r"--\w+", parameter.metavar or ""))
         assert {word for word in arguments if word.startswith("--")} <= known, name
 
 

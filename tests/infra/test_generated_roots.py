@@ -88,7 +88,8 @@ def parties(tmp_path_factory):
         printed = join(
             parties, "lyon", f"{GCP} --approver group:dpo@lyon.example --examples 140 --job a.example/client"
         )
-        finish_command = re.search(r"fedbucket (join \S+ --client \S+ --finish)", printed)[1]
+        suggestion = re.search(r"fedbucket (?P<command>join \S+ --client \S+ --finish)", printed)
+        finish_command = suggestion["command"]
         assert "is not applied yet" in parties.run("lyon", finish_command, status=1)
         assert not list(open_store("gs://lyon-state").list(""))
         Root(parties.root / "lyon/cloud").apply(auto_approve=True)
@@ -147,7 +148,9 @@ def test_new_task_changes_only_the_package(parties, tmp_path):
         parties.run("lyon", f"join {parties.invitation} --task {tmp_path / 'main.py'} --examples 140 --auto-approve")
     with ZipFile(parties.root / "lyon/cloud/dist/gcp-client.zip") as package:
         package.extractall(tmp_path / "function")
-    assert list_approvable_files(tmp_path / "function").keys() >= set(map(sha256, sources))
+    approvable = list_approvable_files(tmp_path / "function")
+    for source in sources:
+        assert sha256(source) in approvable
     assert "torch==" in (tmp_path / "function/requirements.txt").read_text()
     assert variables(parties, "lyon") == before
 
@@ -285,7 +288,8 @@ def test_nothing_is_applied_with_an_old_azure_cli(parties, monkeypatch, version,
 @pytest.mark.parametrize("cloud", ["gcp", "azure"])
 def test_the_guides_rehearsal_ends_with_a_report(parties, cloud, tmp_path):
     first, google, azure, *rest = blocks_under("Rehearse")
-    lines = [line for block in (first, google if cloud == "gcp" else azure, *rest) for line in block]
+    cloud_block = google if cloud == "gcp" else azure
+    lines = [line for block in (first, cloud_block, *rest) for line in block]
     prefix = "gs://" if cloud == "gcp" else f"az://{emulation.ACCOUNT}/"
     # The stand-in names buckets after the parties' folders. Other tests already use "parent" and "lyon", so the guide's
     # parties are renamed to "office" and "metz".
@@ -455,7 +459,8 @@ def test_a_job_keeps_its_scratch_disk_until_it_is_removed(parties):
 @pytest.mark.parametrize(("region", "warns"), [("europe-north1", True), ("europe-west3", False)])
 def test_unknown_timer_region_causes_a_warning(parties, caplog, region, warns):
     parties.run(f"timer-{region}", f"invite --name renal {GCP} --region europe-north1 --timer-region {region}")
-    assert ("not known to have Cloud Scheduler" in caplog.text) == warns
+    has_warning = "not known to have Cloud Scheduler" in caplog.text
+    assert has_warning == warns
 
 
 def test_an_azure_parent_needs_no_remote_build(parties):

@@ -27,7 +27,8 @@ STATIC_CREDENTIALS = re.compile(
 
 
 def assertions_of(folder: Path) -> str:
-    return "\n".join(path.read_text(encoding="utf-8") for path in sorted(folder.glob("tests/*.tftest.hcl")))
+    test_files = sorted(folder.glob("tests/*.tftest.hcl"))
+    return "\n".join(path.read_text(encoding="utf-8") for path in test_files)
 
 
 def test_modules_and_examples_are_discovered():
@@ -182,10 +183,12 @@ def test_all_folders_ask_for_the_same_versions():
     for path in SOURCES:
         source = path.read_text()
         for name in re.findall(r'source +=\s+"hashicorp/(\w+)"', source):
-            version = re.search(rf'{name} = {{[^}}]*version = "([^"]*)"', source)[1]
-            provider_versions.add((name, version))
+            # As in `google = { ... version = "~> 6.0"`.
+            provider = re.search(rf'{name} = {{[^}}]*version = "(?P<version>[^"]*)"', source)
+            provider_versions.add((name, provider["version"]))
         if "required_version" in source:
-            terraform_versions.add(re.search(r'required_version = "(.*)"', source)[1])
+            requirement = re.search(r'required_version = "(?P<version>.*)"', source)
+            terraform_versions.add(requirement["version"])
 
     providers = {name for name, _ in provider_versions}
     assert len(provider_versions) == len(providers) == 5

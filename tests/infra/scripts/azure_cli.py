@@ -47,4 +47,5 @@ def error_in(words: list[str]) -> str:
     return first_line or "no command"
 
 
-print(json.dumps([error_in(words) for words in json.load(sys.stdin)]))
+command_lines = json.load(sys.stdin)
+print(json.dumps([error_in(words) for words in command_lines]))

@@ -173,7 +173,10 @@ def test_masked_study_finishes_with_scoped_credentials(minio, tmp_path):
     digest = re.search("[0-9a-f]{64}", started)[0]
     for seed, name in enumerate(CLIENTS):
         days = random.Random(seed).choices(range(31), k=240)
-        rows = "".join(f"{stay},{'yes' if stay > 12 else 'no'}\n" for stay in days)
+        rows = ""
+        for stay in days:
+            readmitted = "yes" if stay > 12 else "no"
+            rows += f"{stay},{readmitted}\n"
         (tmp_path / name / "rows.csv").write_text("days,readmitted\n" + rows)
         state = (tmp_path / name / "state").as_uri()
         (tmp_path / name / "client.toml").write_text(CLIENT.format(name=name, state=state, digest=digest))

@@ -69,7 +69,8 @@ PRIVATE = {  # a value, and a line in which a tool may print it
 
 def read_steps(report):
     """Return (step, outcome) for each row of the report's table of steps."""
-    return re.findall(r"(?m)^\| (.+) \| \d+ \| (\w+) \|$", report)
+    step_row = r"^\| (?P<step>.+) \| \d+ \| (?P<outcome>\w+) \|$"  # as in "| verify | 12 | ok |"
+    return re.findall(step_row, report, re.MULTILINE)
 
 
 def fail_at(trial, step):

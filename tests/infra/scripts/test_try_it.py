@@ -193,7 +193,8 @@ def test_pubsub_agent_is_created_before_apply(tmp_path: Path) -> None:
     trial = Trial(tmp_path)
     trial.run()
     created = next(index for index, call in enumerate(trial.calls) if "identity create --service pubsub" in call)
-    assert created < min(index for index, call in enumerate(trial.calls) if " apply " in call)
+    first_apply = min(index for index, call in enumerate(trial.calls) if " apply " in call)
+    assert created < first_apply
 
 
 def test_region_without_scheduler_needs_a_timer_region(tmp_path):
@@ -231,5 +232,6 @@ def test_domain_restricted_sharing_is_named_and_not_retried(call, error, tmp_pat
 
 def test_suggested_commands_quote_the_subscription(tmp_path):
     process = Trial(tmp_path, "try-it-azure.sh", "St Mary's subscription").run(FAILS="fedbucket verify")
-    command = process.stderr.partition("to remove it all:")[2].splitlines()[0]
+    _, _, advice = process.stderr.partition("to remove it all:")
+    command, *_ = advice.splitlines()
     assert shlex.split(command) == ["deploy/try-it-azure.sh", "St Mary's subscription", "destroy"]

@@ -44,7 +44,8 @@ def test_gcloud_commands_are_valid(tmp_path: Path) -> None:
     # gcloud's linter returns only one result for identical commands.
     distinct = {shlex.join(call.words): number for number, call in enumerate(calls)}
     file = tmp_path / "commands.json"
-    file.write_text(json.dumps([{"command_string": text, "id": str(number)} for text, number in distinct.items()]))
+    lint_requests = [{"command_string": text, "id": str(number)} for text, number in distinct.items()]
+    file.write_text(json.dumps(lint_requests))
     command = ["gcloud", "meta", "lint-gcloud-commands", f"--commands-file={file}"]
     environment = os.environ | {"CLOUDSDK_CONFIG": str(tmp_path), "CLOUDSDK_CORE_DISABLE_USAGE_REPORTING": "1"}
     process = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)

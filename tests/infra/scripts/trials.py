@@ -49,7 +49,8 @@ class Trial:
     @property
     def calls(self) -> list[str]:
         """The last run's calls, in order, with the path `self.work` replaced by "WORK"."""
-        return (self.folder / "tools" / "calls").read_text().replace(str(self.work), "WORK").splitlines()
+        log = (self.folder / "tools" / "calls").read_text()
+        return log.replace(str(self.work), "WORK").splitlines()
 
     @property
     def report(self) -> str:

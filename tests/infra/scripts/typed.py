@@ -8,18 +8,21 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
 TOOLS = ("gcloud", "az", "terraform")
-DOCUMENTS = sorted(path for under in (".", "docs/**", "infra/**") for path in ROOT.glob(f"{under}/*.md"))
+DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("infra/**/*.md")])
 SCRIPTS = sorted([*ROOT.glob("deploy/*.sh"), *ROOT.glob("infra/modules/*/*.sh")])
 MODULES = sorted(ROOT.glob("infra/modules/*/*.tf"))
 
 # "retry" is the scripts' function that retries a command.
 _TOKENS_BEFORE_COMMAND = {"do", "then", "else", "!", "{", "retry", "||", "&&", "|", ";", "(", "&"}
-_SHELL_VARIABLE = re.compile(r"\$\{[^}]*\}|\$[\w@?]+")
+_BRACED_VARIABLE = r"\$\{[^}]*\}"  # ${region:-eu}
+_BARE_VARIABLE = r"\$[\w@?]+"  # $region, $@ or $?
+_SHELL_VARIABLE = re.compile(f"{_BRACED_VARIABLE}|{_BARE_VARIABLE}")
 _TERRAFORM_COMMAND_STRING = re.compile(r'command = "((?:[^"\\]|\\.)*)"')  # the string may contain escaped quotes
 # A command that a script suggests to its user, as in "Type: az login".
 _COMMAND_IN_MESSAGE = re.compile(rf"(?:Type: |by: |logs=\")((?:{'|'.join(TOOLS)}) [^\"\n]*)")
-# A `$(...)` that may contain plain parentheses, but no further `$(...)`.
-_INNERMOST_SUBSTITUTION = re.compile(r"\$\(((?:[^()]|(?<!\$)\([^()]*\))*)\)")
+_PLAIN_PARENTHESES = r"(?<!\$)\([^()]*\)"  # `(name)`, but not `$(name)`
+# A `$(...)` that contains no further `$(...)`, as in `$(gcloud projects list --format "value(name)")`.
+_INNERMOST_SUBSTITUTION = re.compile(rf"\$\((?P<command>(?:[^()]|{_PLAIN_PARENTHESES})*)\)")
 
 
 @dataclass(frozen=True)
@@ -61,8 +64,8 @@ def _find_commands(text: str, path: Path, *, is_complete: bool = True) -> Iterat
     text = text.replace("\\\n", " ").replace("terraform {", "")
     # Search each $(...) for commands, innermost first, and then replace it with "x".
     while inner := _INNERMOST_SUBSTITUTION.search(text):
-        yield from _find_commands(inner[1], path, is_complete=is_complete)
-        text = text[: inner.start()] + "x" + text[inner.end() :]
+        yield from _find_commands(inner["command"], path, is_complete=is_complete)
+        text = _INNERMOST_SUBSTITUTION.sub("x", text, count=1)
     text = _SHELL_VARIABLE.sub("x", text)
     for line in text.splitlines():
         for words in _find_calls(line):
