@@ -126,7 +126,9 @@ def test_image_prints_help_and_answers_a_round(install, tmp_path: Path) -> None:
 
 
 def test_table_image_needs_no_task_or_torch(install, tmp_path: Path) -> None:
-    image = Image(tmp_path / "image", copy_checkout(tmp_path / "context"), (tmp_path / "no-index").as_uri(), tmp_path)
+    context = copy_checkout(tmp_path / "context")
+    missing_torch_index = (tmp_path / "no-index").as_uri()
+    image = Image(tmp_path / "image", context, missing_torch_index, tmp_path)
     image.build(install(""))
     assert "Usage: fedbucket client job" in image.run(*image.entry_point, "--help")
     assert "None" in image.run("python", "-c", "from importlib.util import find_spec; print(find_spec('torch'))")

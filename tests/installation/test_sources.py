@@ -67,8 +67,11 @@ def function_zips(installed):
 
 def test_the_wheel_holds_every_file_of_the_packages(install):
     expected = set(files_below(ROOT / "fedbucket"))
-    expected |= {f"{name}/{file}" for name in TOP_LEVEL for file in files_below(ROOT / name)}
-    assert {file for file in expected if not file.endswith(".md")} - set(package_of(install(NO_EXTRAS))) == set()
+    for name in TOP_LEVEL:
+        expected |= {f"{name}/{file}" for file in files_below(ROOT / name)}
+    required = {file for file in expected if not file.endswith(".md")}
+    packaged = set(package_of(install(NO_EXTRAS)))
+    assert required - packaged == set()
 
 
 @pytest.mark.parametrize("source", SOURCES)

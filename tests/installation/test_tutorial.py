@@ -33,7 +33,8 @@ def install_azure_tools(installed, cache):
     )
     for command in re.findall(r".* -m pip install .*", error):
         subprocess.run(["bash", "-ec", command], check=True, capture_output=True)
-    folder = Path(re.search(r"npm install --prefix (\S+)", error)[1])
+    npm_command = re.search(r"npm install --prefix (?P<folder>\S+)", error)
+    folder = Path(npm_command["folder"])
     folder.parent.mkdir(parents=True)
     folder.symlink_to(ROOT / ".cache/azurite")
 
