@@ -46,7 +46,9 @@ class Graphs:
 def join_graphs(examples):
     """Collate graphs into one. Multiplying by the sparse matrix `membership` averages each graph's nodes."""
     bags = [nodes for nodes, _ in examples]
-    membership = torch.block_diag(*(torch.full((1, len(bag)), 1 / len(bag)) for bag in bags)).to_sparse()
+    node_counts = [len(bag) for bag in bags]
+    averaging_rows = [torch.full((1, count), 1 / count) for count in node_counts]
+    membership = torch.block_diag(*averaging_rows).to_sparse()
     return Graphs(torch.cat(bags), membership), torch.stack([label for _, label in examples])
 
 
@@ -56,9 +58,21 @@ def run_packed(gru, x):
     return 3 * hidden[0]  # widen the GRU's range of (-1, 1), to serve as logits
 
 
+def branch_on_input(layer, x):
+    if x.max() < 9:
+        return layer(x)
+    return layer(x / 2)
+
+
+def run_reentrant_checkpoint(layer, x):
+    tracked_input = x.detach().requires_grad_()  # otherwise, this kind of checkpoint gives the layer no gradient
+    return checkpoint(layer, tracked_input, use_reentrant=True)
+
+
 def dice(output, target):
     one_hot = torch.zeros(output.shape).scatter_(1, target[:, None], 1)
-    return 2 - 2 * (output.softmax(1) * one_hot).sum(1).mean()
+    overlaps = (output.softmax(1) * one_hot).sum(1)
+    return 2 - 2 * overlaps.mean()
 
 
 def list_targets(examples):
@@ -72,26 +86,36 @@ def first_classes(targets):
     return torch.stack([target["classes"][0] for target in targets])
 
 
+def first_class_metrics(output, targets):
+    is_correct = output.argmax(1) == first_classes(targets)
+    return {"accuracy": is_correct.float().mean()}
+
+
 def task_with(forward=nn.Module.__call__, layer=lambda: nn.Linear(4, 2), rows=TABLE, **functions):
     return make_task(model=lambda: Net(forward, layer()), data=lambda *_: rows, **functions)
 
 
-# Each example is a bag of 17 to 25 copies of its row. A size of 16 or less would never count as a rare shape.
-BAGS = [(x.expand(17 + index % 9, 4), y) for index, (x, y) in enumerate(TABLE)]
+def make_bag(row, index):
+    """Return 17 to 25 copies of the row. A size of 16 or less would never count as a rare shape."""
+    size = 17 + index % 9
+    return row.expand(size, len(row))
+
+
+BAGS = [(make_bag(x, index), y) for index, (x, y) in enumerate(TABLE)]
 WORDS = TensorDataset(Y[:, None], Y)  # each text is one token, which equals its label
 TASKS = {
     "packed GRU": task_with(run_packed, lambda: nn.GRU(4, 2, batch_first=True)),
-    "branch": task_with(lambda layer, x: layer(x if x.max() < 9 else x / 2)),
+    "branch": task_with(branch_on_input),
     "Dice": task_with(loss=dice),
     "checkpointing": task_with(lambda layer, x: checkpoint(layer, x, use_reentrant=False)),
-    "reentrant": task_with(lambda layer, x: checkpoint(layer, x.detach().requires_grad_(), use_reentrant=True)),
+    "reentrant": task_with(run_reentrant_checkpoint),
     "sparse gradients": task_with(layer=lambda: nn.EmbeddingBag(5, 2, sparse=True), rows=WORDS),
     "varying shapes": task_with(lambda layer, x: layer(x).mean(1), rows=BAGS),
     "graphs": task_with(lambda layer, x: x.membership @ layer(x.nodes), rows=BAGS, collate=join_graphs),
     "lists of targets": task_with(
         collate=list_targets,
         loss=lambda output, targets: functional.cross_entropy(output, first_classes(targets)),
-        metrics=lambda output, targets: {"accuracy": (output.argmax(1) == first_classes(targets)).float().mean()},
+        metrics=first_class_metrics,
     ),
 }
 
@@ -108,11 +132,13 @@ def assert_equals_plain_loop(task):
         inputs, targets = collate([example])
         module.zero_grad()
         task.loss(module(inputs), targets).backward()
-        gradient = torch.cat([tensor.grad.to_dense().flatten() for tensor in weights]).double()
+        flat_gradients = [tensor.grad.to_dense().flatten() for tensor in weights]
+        gradient = torch.cat(flat_gradients).double()
         expected += gradient / gradient.norm().clamp(min=1)  # clipped to norm 1
     step = trainer(task, settings)(assignment(settings, model)).difference
+    flat_step = np.concatenate([tensor.ravel() for tensor in step.values()])
     # With a learning rate of 1, the step is minus the clipped sum divided by the 96 declared examples.
-    np.testing.assert_allclose(-96 * np.concatenate([tensor.ravel() for tensor in step.values()]), expected, atol=1e-4)
+    np.testing.assert_allclose(-96 * flat_step, expected, atol=1e-4)
 
 
 @pytest.mark.lengthy
@@ -144,7 +170,11 @@ def test_lists_of_targets_are_scored_like_a_tensor(rows):
 
 def test_model_loss_is_row_weighted_and_has_no_interval():
     inputs, labels = separable(MORE_THAN_ONE_BATCH)
-    task = task_with(lambda _, x: {"loss": x.square().mean()}, metrics=lambda output, _: output)
+
+    def forward(_, x):
+        return {"loss": x.square().mean()}
+
+    task = task_with(forward, metrics=lambda output, _: output)
     scores = score(task, task.model(0), TensorDataset(inputs, labels))
     assert scores.metrics["loss"] == pytest.approx(inputs.square().mean().item())
     assert not any(scores.partial)  # the jackknife's results, from which an interval would be computed

@@ -38,15 +38,18 @@ def rows(seed: int, count: int) -> TensorDataset:
 
 
 def least_squares(*datasets: TensorDataset) -> np.ndarray:
-    inputs = np.concatenate([dataset.tensors[0].numpy() for dataset in datasets]).astype(np.float64)
-    targets = np.concatenate([dataset.tensors[1].numpy() for dataset in datasets])[:, 0]
+    site_inputs, site_targets = zip(*(dataset.tensors for dataset in datasets), strict=True)
+    inputs = torch.cat(site_inputs).double().numpy()
+    targets = torch.cat(site_targets).numpy()[:, 0]
     with_intercept = np.column_stack([inputs, np.ones(len(inputs))])
     coefficients, *_ = np.linalg.lstsq(with_intercept, targets, rcond=None)
     return coefficients
 
 
 def weights(module: torch.nn.Module) -> np.ndarray:
-    return np.append(module.weight.detach().numpy().ravel(), module.bias.detach().numpy())
+    slopes = module.weight.detach().numpy().ravel()
+    intercept = module.bias.detach().numpy()
+    return np.append(slopes, intercept)
 
 
 def test_baseline_finds_the_least_squares_solution(squares: Task):

@@ -26,12 +26,24 @@ def cox(output, target):
     return -((risk - log_denominator) * event).mean()
 
 
+def cross_entropy_plus_cox(output, target):
+    logits, risks = output
+    events = target[:, 1].long()
+    return functional.cross_entropy(logits, events) + cox(risks, target)
+
+
 def contrastive(output, _):
-    return functional.cross_entropy(output[:, :1] @ output[:, 1:].T, torch.arange(len(output)))
+    first_views = output[:, :1]
+    second_views = output[:, 1:]
+    similarities = first_views @ second_views.T
+    matching_rows = torch.arange(len(output))
+    return functional.cross_entropy(similarities, matching_rows)
 
 
 def weighted_by_hand(output, target):
-    return (functional.cross_entropy(output, target, reduction="none") * WEIGHTS[target]).sum() / WEIGHTS[target].sum()
+    row_losses = functional.cross_entropy(output, target, reduction="none")
+    row_weights = WEIGHTS[target]
+    return (row_losses * row_weights).sum() / row_weights.sum()
 
 
 class Centre(nn.Linear):
@@ -75,13 +87,7 @@ REFUSED = {
     "cox": (linear_task(TIMES, loss=cox), "dp-sgd", "compare rows"),
     "contrastive": (linear_task(loss=contrastive), "example", "compare rows"),
     "cox as a second head": (
-        linear_task(
-            TIMES,
-            model=lambda: Heads(4, 3),
-            loss=lambda output, target: (
-                functional.cross_entropy(output[0], target[:, 1].long()) + cox(output[1], target)
-            ),
-        ),
+        linear_task(TIMES, model=lambda: Heads(4, 3), loss=cross_entropy_plus_cox),
         "dp-sgd",
         "compare rows",
     ),
@@ -101,16 +107,18 @@ def test_task_faults_fail_the_check_and_the_first_round(fault):
         first_round(task, study(privacy))
 
 
+def weighted_binary_loss(output, target):
+    loss = nn.BCEWithLogitsLoss(pos_weight=torch.tensor(9.0))
+    return loss(output[:, 0], target)
+
+
 # Each entry has the targets and a loss that the preflight accepts.
 SOUND = {
     "sum": (Y, nn.CrossEntropyLoss(reduction="sum")),
     "smoothing": (Y, nn.CrossEntropyLoss(label_smoothing=0.1)),
     "an ignored class": (Y, nn.CrossEntropyLoss(ignore_index=-1)),
     "equal weights": (Y, nn.CrossEntropyLoss(torch.full((2,), 3.0))),
-    "pos_weight": (
-        Y.float(),
-        lambda output, target: nn.BCEWithLogitsLoss(pos_weight=torch.tensor(9.0))(output[:, 0], target),
-    ),
+    "pos_weight": (Y.float(), weighted_binary_loss),
     "root mean square": (X[:, 0], lambda output, target: functional.mse_loss(output[:, 0], target).sqrt()),
     "hinge": (Y, nn.MultiMarginLoss()),
     "an unused output": (X[:, 0], lambda output, target: functional.l1_loss(output[:, 0], target)),
@@ -121,7 +129,9 @@ SOUND = {
 @pytest.mark.parametrize("loss", SOUND)
 def test_a_loss_that_works_on_single_rows_passes(loss):
     targets, function = SOUND[loss]
-    assert trainer(linear_task(targets, loss=function), study("dp-sgd")).run_preflight(study("dp-sgd")).notes == []
+    settings = study("dp-sgd")
+    training = trainer(linear_task(targets, loss=function), settings)
+    assert training.run_preflight(settings).notes == []
 
 
 @pytest.mark.parametrize("privacy", ["none", "client"])
@@ -145,7 +155,12 @@ def test_preflight_ignores_the_parents_weights(value):
 
 def lazy_tokens(*_):
     """Return rows of two tokens. All but the first 10 have the token 5, which is outside an embedding of size 5."""
-    return [(torch.tensor([index % 2, 4 if index < 10 else 5]), index % 2) for index in range(96)]
+    rows = []
+    for index in range(96):
+        label = index % 2
+        second_token = 4 if index < 10 else 5
+        rows.append((torch.tensor([label, second_token]), label))
+    return rows
 
 
 NAN = torch.where(torch.arange(96)[:, None] < 10, X, torch.nan)  # all but the first 10 rows are NaN
@@ -197,8 +212,8 @@ def test_logit_adjustment_beats_class_weights_under_clipping():
     }
 
     def recalls(output, target):
-        is_correct = output.argmax(1) == target
-        return {str(label): is_correct[target == label].float().mean() for label in (0, 1)}
+        hits = (output.argmax(1) == target).float()
+        return {"0": hits[target == 0].mean(), "1": hits[target == 1].mean()}
 
     settings = study("dp-sgd", 2000, rounds=10)
     recall_by_loss = {

@@ -38,7 +38,8 @@ BY_CONTENT = "\n".join(POSITIONAL_SPLIT.snippet)  # the split that the notice re
 def prepare(folder, rule):
     """Write a task whose data() runs the code `rule`, and a CSV file. Return the task and the file's path."""
     (folder / "task.py").write_text(TASK.format(indent(rule, "    ")))
-    (folder / "rows.csv").write_text("x\n" + "".join(f"{row}\n" for row in range(600)))
+    lines = [f"{row}\n" for row in range(600)]
+    (folder / "rows.csv").write_text("x\n" + "".join(lines))
     return load_task(folder / "task.py"), str(folder / "rows.csv")
 
 

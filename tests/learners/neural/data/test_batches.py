@@ -46,8 +46,9 @@ def test_batches_are_those_of_a_plain_loader(dataset: Dataset[Any], options: Any
     plain = list(DataLoader(dataset, **options(dataset)))
     ours = list(batches(dataset, **options(dataset)))
     for expected, actual in zip(plain, ours, strict=True):
-        assert all(torch.equal(one, other) for one, other in zip(expected, actual, strict=True))
-        assert [tensor.stride() for tensor in expected] == [tensor.stride() for tensor in actual]
+        for expected_tensor, actual_tensor in zip(expected, actual, strict=True):
+            assert torch.equal(expected_tensor, actual_tensor)
+            assert expected_tensor.stride() == actual_tensor.stride()
 
 
 def test_the_next_epoch_is_in_the_order_of_a_plain_loader():

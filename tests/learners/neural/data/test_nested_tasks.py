@@ -49,6 +49,12 @@ def two_heads_loss(output, target):
     return class_loss + value_loss / 9  # give the regression head a small weight
 
 
+def two_heads_metrics(output, target):
+    labels, _ = target
+    is_correct = output["class"].argmax(1) == labels
+    return {"accuracy": is_correct.float().mean()}
+
+
 class Bag(nn.Linear):
     """Classifies the mean of a variable number of tiles (vectors), as in multiple-instance learning."""
 
@@ -62,7 +68,11 @@ class Bag(nn.Linear):
 
 def bags(*_):
     """Return examples whose inputs are bags of one, two or three identical tiles."""
-    return [(x.repeat(1 + index % 3, 1), y) for index, (x, y) in enumerate(zip(X, Y, strict=True))]
+    examples = []
+    for index, (x, y) in enumerate(zip(X, Y, strict=True)):
+        tile_count = 1 + index % 3
+        examples.append((x.repeat(tile_count, 1), y))
+    return examples
 
 
 def pad_bags(examples):
@@ -88,18 +98,37 @@ def pretrained():
 
 def rows(make):
     """Return a task's data() function, whose examples are `make(inputs, label)`."""
-    return lambda *_: [make(x, int(y)) for x, y in zip(X, Y, strict=True)]
+
+    def data(*_):
+        return [make(x, int(y)) for x, y in zip(X, Y, strict=True)]
+
+    return data
+
+
+def as_tuple(x, y):
+    image, clinical = x.chunk(2)
+    return (image, clinical), y
+
+
+def as_keywords(x, y):
+    image, clinical = x.chunk(2)
+    return {"clinical": clinical.tolist(), "image": image.numpy()}, y
+
+
+def as_nested_dict(x, y):
+    image, clinical = x.chunk(2)
+    return {"image": image, "extra": {"clinical": clinical}}, y
 
 
 TASKS = {
-    "tuple": {"model": Pair, "data": rows(lambda x, y: ((x[:2], x[2:]), y))},
-    "keywords": {"model": Pair, "data": rows(lambda x, y: ({"clinical": x[2:].tolist(), "image": x[:2].numpy()}, y))},
-    "one dict": {"model": OneDict, "data": rows(lambda x, y: ({"image": x[:2], "extra": {"clinical": x[2:]}}, y))},
+    "tuple": {"model": Pair, "data": rows(as_tuple)},
+    "keywords": {"model": Pair, "data": rows(as_keywords)},
+    "one dict": {"model": OneDict, "data": rows(as_nested_dict)},
     "two outputs": {
         "model": lambda: TwoHeads(4, 3),
         "data": rows(lambda x, y: (x, (y, x[1]))),
         "loss": two_heads_loss,
-        "metrics": lambda output, target: {"accuracy": (output["class"].argmax(1) == target[0]).float().mean()},
+        "metrics": two_heads_metrics,
     },
     "different lengths": {"model": lambda: Bag(4, 2), "data": bags},
     "collate": {"model": lambda: Bag(4, 2), "data": bags, "collate": pad_bags},
@@ -158,8 +187,12 @@ def test_collated_examples_of_one_shape_share_passes():
     passes = []
     module = Bag(4, 2)
     module.register_forward_hook(lambda *_: passes.append(1))
-    # Every third bag has exactly one tile. Repeating those 32 bags gives 96 examples of one shape.
-    task = make_task(model=lambda: module, data=lambda *_: bags()[::3] * 3, collate=pad_bags)
+
+    def same_shape_bags(*_):
+        single_tile_bags = bags()[::3]
+        return single_tile_bags * 3  # 96 examples again
+
+    task = make_task(model=lambda: module, data=same_shape_bags, collate=pad_bags)
     settings = study("example")
     trainer(task, settings)(assignment(settings, initial_model(task, settings)))
     training_passes = 96 / 16  # 16 examples per forward pass
@@ -173,7 +206,8 @@ def test_repeated_rows_of_an_example_count_once():
     single = [(x.repeat(1, 1), y) for x, y in zip(X, Y, strict=True)]
     fourfold = [(x.repeat(4, 1), y) for x, y in zip(X, Y, strict=True)]
     assert score(task, module, fourfold) == score(task, module, single)
-    assert count_correct(task, module, bags(), "cpu", np.arange(96)) == (module(X).argmax(1) == Y).sum()
+    is_correct = module(X).argmax(1) == Y
+    assert count_correct(task, module, bags(), "cpu", np.arange(96)) == is_correct.sum()
 
 
 @pytest.mark.parametrize("privacy", ["none", "client"])
@@ -190,7 +224,10 @@ def test_changing_a_frozen_weight_fails_the_round(privacy):
 
 
 def test_a_weight_that_training_adds_is_reported(caplog):
-    task = make_task(model=pretrained, data=lambda *_: None, train=lambda module, *_: module.append(nn.Linear(2, 2)))
+    def add_layer(module, *_):
+        return module.append(nn.Linear(2, 2))
+
+    task = make_task(model=pretrained, data=lambda *_: None, train=add_layer)
     settings = study("none")
     trainer(task, settings)(assignment(settings, initial_model(task, settings)))
     assert "added the weight 2.weight" in caplog.text
@@ -296,7 +333,9 @@ def test_dp_sgd_follows_the_schedule_and_decays_weights():
 
     # In the last of four rounds, the linear schedule has lowered the learning rate to a quarter.
     assert step(3, schedule="linear") == pytest.approx(step(3) / 4, rel=0.02, abs=1e-6)
-    assert abs(step(0, weight_decay=100.0)).max() > 10 * abs(step(0)).max()
+    with_decay = step(0, weight_decay=100.0)
+    without_decay = step(0)
+    assert abs(with_decay).max() > 10 * abs(without_decay).max()
 
 
 @pytest.mark.parametrize("train", [{"weight_decay": 0.1}, {"schedule": "linear"}, {"optimizer": "adamw"}])

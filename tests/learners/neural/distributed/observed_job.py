@@ -75,7 +75,10 @@ def observe_span(self, slots, all_slots):
 
 
 def observe_files(event, arguments):
-    if event == "open" and {"state", "parent", "keys"} & set(Path(str(arguments[0])).parts):
+    if event != "open":
+        return
+    opened = Path(str(arguments[0]))
+    if any(folder in opened.parts for folder in ("state", "parent", "keys")):
         record("bucket")
 
 

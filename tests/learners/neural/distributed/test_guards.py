@@ -92,8 +92,11 @@ def test_the_timeout_ends_a_silent_rank_but_not_an_idle_one(tmp_path, monkeypatc
         may_reply.wait(WAIT_TIMEOUT)
         return frames
 
+    def serve_as_rank_1():
+        RankGroup(1, 2, tmp_path / "store", timeout=0.05).serve(answer)
+
     with ThreadPoolExecutor() as pool:
-        rank_1 = pool.submit(lambda: RankGroup(1, 2, tmp_path / "store", timeout=0.05).serve(answer))
+        rank_1 = pool.submit(serve_as_rank_1)
         group = RankGroup(0, 2, tmp_path / "store", timeout=WAIT_TIMEOUT)
         time.sleep(0.5)  # rank 1 is idle for ten times its timeout
         group.request(1, [np.arange(3)])

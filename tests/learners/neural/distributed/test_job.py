@@ -149,15 +149,17 @@ def job(tmp_path_factory):
     folder = members.root / "alder"
     with subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True) as process:
         try:
-            log = process.communicate(timeout=WAIT_TIMEOUT)[0]
+            log, _ = process.communicate(timeout=WAIT_TIMEOUT)
         finally:
             process.terminate()
     (folder / "job.log").write_text(log)
     # The job fails because of the study "other-rows". Its last log entry lists the failures.
     assert process.returncode == 1, log
-    (failure,) = json.loads(log.splitlines()[-1])["message"].split("; ")  # all other studies have recovered
+    last_entry = json.loads(log.splitlines()[-1])
+    (failure,) = last_entry["message"].split("; ")  # all other studies have recovered
     assert "other-rows: round 0 has failed" in failure
-    observed = [json.loads(line) for line in (folder / "observed.jsonl").read_text().splitlines()]
+    lines = (folder / "observed.jsonl").read_text().splitlines()
+    observed = [json.loads(line) for line in lines]
     return SimpleNamespace(members=members, log=log, observed=observed)
 
 
@@ -196,7 +198,8 @@ def test_rounds_are_charged_once_and_only_rank_0_opens_buckets(job):
     answered = [*DIVIDED, "dying", "grove.additive"]
     charges = Ledger(job.members.member("alder").state, "data").chain().charges.values()
     assert Counter(charge.federation for charge in charges) == Counter(answered)
-    assert all(exists(job.members.bucket, str(keys.Answer(name, "alder", 0))) for name in answered)
+    for name in answered:
+        assert exists(job.members.bucket, str(keys.Answer(name, "alder", 0)))
     assert {record["rank"] for record in select(job, kind="bucket")} == {0}
 
 

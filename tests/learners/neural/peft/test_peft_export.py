@@ -177,6 +177,8 @@ def test_a_model_without_known_inputs_is_compared_layer_by_layer():
         layers[0].scale_layer(scale)
         return model
 
-    assert warn_of_failing_export(make_task(model=lambda: build(1), data=lambda *_: None)) == ()
-    (warning,) = warn_of_failing_export(make_task(model=lambda: build(2), data=lambda *_: None))
+    unscaled_task = make_task(model=lambda: build(1), data=lambda *_: None)
+    assert warn_of_failing_export(unscaled_task) == ()
+    scaled_task = make_task(model=lambda: build(2), data=lambda *_: None)
+    (warning,) = warn_of_failing_export(scaled_task)
     assert "layer 0 differ" in warning

@@ -93,7 +93,8 @@ def test_personalised_adapter_starts_no_private_federation(tmp_path):
     task = write_task(tmp_path)
     export(task, task.model(seed=5), tmp_path)  # leaves files with ordinary permissions, which the next export replaces
     adapter = export(task, task.model(seed=5), tmp_path, {PERSONALIZED: "a"})
-    assert {path.stat().st_mode & 0o777 for path in adapter.iterdir()} == {0o600}
+    permissions = {path.stat().st_mode & 0o777 for path in adapter.iterdir()}
+    assert permissions == {0o600}
     peft.PeftModel.from_pretrained(task.module.base(), adapter)
     for source in (adapter, adapter / "adapter_model.safetensors"):
         with pytest.raises(InvalidTensorFile, match="personalised"):
@@ -139,7 +140,8 @@ def test_buffers_are_listed_only_for_a_server_optimizer():
     )
     assert "buffers" not in layout.layout_of(initial_model(task, plain)).metadata
     buffer_names = json.loads(layout.layout_of(initial_model(task, momentum)).metadata["buffers"])
-    assert {name.rpartition(".")[2] for name in buffer_names} == {"running_mean", "running_var"}
+    buffer_paths = [name.split(".") for name in buffer_names]
+    assert {attribute for *_, attribute in buffer_paths} == {"running_mean", "running_var"}
 
 
 CLASSIFIER = """

@@ -61,7 +61,9 @@ class Sequence(nn.Module):
         self.head = nn.Linear(5, 3)
 
     def forward(self, x):
-        return self.head(self.rows(x.reshape(len(x), 2, 3)).tanh().mean(dim=1))
+        sequences = x.reshape(len(x), 2, 3)
+        hidden = self.rows(sequences).tanh()
+        return self.head(hidden.mean(dim=1))
 
 
 class Attention(nn.Module):
@@ -295,8 +297,14 @@ def batch(generator, size=7):
     return x, torch.tensor(generator.integers(3, size=size))
 
 
+def joint_norm(tensors):
+    """Return the Euclidean norm of the tensors, taken as one vector."""
+    squared_norms = [float(tensor.square().sum()) for tensor in tensors]
+    return math.sqrt(sum(squared_norms))
+
+
 def distance(one, other):
-    return math.sqrt(sum(float((one.tensors[name] - other.tensors[name]).square().sum()) for name in one.tensors))
+    return joint_norm(one.tensors[name] - other.tensors[name] for name in one.tensors)
 
 
 SMALL_MODEL_SCRIPT = """
@@ -343,7 +351,8 @@ def test_float32_sum_matches_within_rounding_error(generator, name, clip_norm):
 
 def test_wide_embedding_is_clipped_per_example_in_chunks():
     torch.manual_seed(1)
-    model = nn.Sequential(nn.Embedding(9, 2**13), nn.Flatten(), nn.Linear(6 * 2**13, 3)).double()
+    width = 2**13
+    model = nn.Sequential(nn.Embedding(9, width), nn.Flatten(), nn.Linear(6 * width, 3)).double()
     x = torch.randint(9, (12, 6))
     y = torch.randint(3, (12,))
     sums = clipped_gradient_sum(model, functional.cross_entropy, x, y, 100.0).tensors
@@ -372,8 +381,8 @@ def test_the_loss_is_that_of_a_batch_of_one(generator, name):
     loss = LOSSES[name]
     x, y = batch(generator, 20)
     expected = torch.zeros(3)
-    for i in range(20):
-        row_loss = loss(model(x[i : i + 1]), y[i : i + 1])
+    for row, label in zip(x.split(1), y.split(1), strict=True):
+        row_loss = loss(model(row), label)
         (gradient,) = torch.autograd.grad(row_loss, model.bias)
         expected += gradient.nan_to_num()  # a NaN gradient counts as zero
     bias_sum = clipped_gradient_sum(model, loss, x, y, clip_norm=1e6).tensors["bias"]
@@ -523,7 +532,9 @@ def test_a_zero_in_one_row_changes_no_formula_for_the_others():
     y = torch.ones(64)
     slots = ordered_slots(64)
     summed = partial(clipped_gradient_sum, model, lambda output, _: output.prod(1).mean(), clip_norm=0.01)
-    assert distance(summed(x, y, slots=slots), summed(x[1:], y[1:], slots=slots_without_row(slots, 0))) <= 0.01
+    with_row = summed(x, y, slots=slots)
+    without_row = summed(x[1:], y[1:], slots=slots_without_row(slots, 0))
+    assert distance(with_row, without_row) <= 0.01
 
 
 def test_clipped_norm_is_just_below_the_bound(generator):
@@ -531,7 +542,7 @@ def test_clipped_norm_is_just_below_the_bound(generator):
     for name in ("all linear", "convolutions", "attention"):
         x, y = batch(generator, 1)
         sums = clipped_gradient_sum(build_model(name), functional.cross_entropy, x, y, 1e-3).tensors
-        norm = math.sqrt(sum(float(total.square().sum()) for total in sums.values()))
+        norm = joint_norm(sums.values())
         assert 1e-3 * (1 - 1e-11) < norm <= 1e-3
 
 
@@ -544,7 +555,7 @@ def test_a_large_gradient_is_clipped_in_every_precision(generator, name, dtype):
     torch.manual_seed(1)
     x, y = batch(generator, 1)
     sums = clipped_gradient_sum(build_model(name).to(dtype), steep_loss, x.to(dtype), y, 1.0).tensors
-    assert 1 - 1e-9 < math.sqrt(sum(float(total.square().sum()) for total in sums.values())) <= 1
+    assert 1 - 1e-9 < joint_norm(sums.values()) <= 1
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf])
@@ -563,10 +574,15 @@ def test_non_finite_gradient_counts_as_zero(generator, name, bad):
         torch.testing.assert_close(clipped.tensors[parameter], expected[parameter], rtol=1e-5, atol=1e-7)
 
 
+def soft_target_loss(output, y):
+    soft_target = (y + output.detach()) / 2
+    return nn.BCELoss()(output, soft_target)
+
+
 # Losses for which torch validates the input, and raises an error on NaN.
 VALIDATING_LOSSES = {
     "binary cross entropy": nn.BCELoss(),
-    "a target that the model gives": lambda output, y: nn.BCELoss()(output, (y + output.detach()) / 2),
+    "a target that the model gives": soft_target_loss,
     "a distribution": lambda output, y: -torch.distributions.Normal(output, 1.0).log_prob(y).mean(),
 }
 
@@ -582,7 +598,8 @@ def test_overflow_in_one_row_raises_no_error(name):
     y = torch.ones(2, 1)
     clipped = clipped_gradient_sum(model, VALIDATING_LOSSES[name], x, y, 1e6)
     assert clipped.non_finite == 1
-    (expected,) = torch.autograd.grad(VALIDATING_LOSSES[name](model(x[:1]), y[:1]), model[1].bias)
+    finite_row_loss = VALIDATING_LOSSES[name](model(x[:1]), y[:1])
+    (expected,) = torch.autograd.grad(finite_row_loss, model[1].bias)
     torch.testing.assert_close(clipped.tensors["1.bias"].float(), expected)
     with pytest.raises((RuntimeError, ValueError)):  # outside private training, torch still validates
         VALIDATING_LOSSES[name](model(x), y)
@@ -620,8 +637,11 @@ def test_a_layer_with_two_names_keeps_its_parameters(generator):
 
 
 def test_loss_without_a_gradient_is_refused(generator):
+    def detached_loss(output, _):
+        return output.detach().sum()
+
     with pytest.raises(UnsupportedModel, match="the loss has no gradient"):
-        clipped_gradient_sum(nn.Linear(6, 3), lambda output, _: output.detach().sum(), *batch(generator), 1.0)
+        clipped_gradient_sum(nn.Linear(6, 3), detached_loss, *batch(generator), 1.0)
 
 
 def test_empty_batch_sums_to_zero():
@@ -629,7 +649,8 @@ def test_empty_batch_sums_to_zero():
         nn.Linear(6, 3), functional.cross_entropy, torch.zeros(0, 6), torch.zeros(0).long(), 1.0
     )
     assert clipped.non_finite == 0
-    assert all((total == 0).all() for total in clipped.tensors.values())
+    for name, total in clipped.tensors.items():
+        assert (total == 0).all(), name
 
 
 def test_dropout_differs_between_examples():
@@ -728,8 +749,11 @@ def test_the_model_is_left_as_it_was(generator):
     model = build_model("convolutions")
     before = {name: tensor.clone() for name, tensor in model.state_dict().items()}
     clipped_gradient_sum(model, functional.cross_entropy, *batch(generator), 1.0)
-    assert all((tensor == before[name]).all() for name, tensor in model.state_dict().items())
-    assert all(parameter.grad is None and parameter.requires_grad for parameter in model.parameters())
+    for name, tensor in model.state_dict().items():
+        assert (tensor == before[name]).all(), name
+    for parameter in model.parameters():
+        assert parameter.grad is None
+        assert parameter.requires_grad
 
 
 @pytest.mark.parametrize(
@@ -800,6 +824,12 @@ def perturbed_linear(perturbation):
     return PerturbedLinear(6, 3)
 
 
+def embed_with_max_norm(x):
+    table = torch.ones(99, 1)
+    vectors = functional.embedding(x.long(), table, max_norm=0.5)
+    return vectors.sum(-1)
+
+
 # Each key is a fragment of the expected error message.
 ROW_COUPLING_MODELS = {
     "RReLU draws": lambda: nn.Sequential(nn.Linear(6, 3), nn.RReLU()),
@@ -812,9 +842,7 @@ ROW_COUPLING_MODELS = {
     "standard_gamma, which draws": lambda: perturbed_linear(
         lambda x: torch.distributions.Gamma(x, 1.0, validate_args=False).sample()
     ),
-    "embedding with max_norm, which scales": lambda: perturbed_linear(
-        lambda x: functional.embedding(x.long(), torch.ones(99, 1), max_norm=0.5).sum(-1)
-    ),
+    "embedding with max_norm, which scales": lambda: perturbed_linear(embed_with_max_norm),
 }
 
 
@@ -832,7 +860,8 @@ def test_oversized_micro_batch_is_refused_in_advance():
 
 
 def test_out_of_memory_error_names_micro_batch(generator):
-    greedy = perturbed_linear(lambda x: x.repeat(2**50, 1).sum())
+    too_many_copies = 2**50
+    greedy = perturbed_linear(lambda x: x.repeat(too_many_copies, 1).sum())
     with pytest.raises(UnsupportedModel, match=r"micro_batch: .* do not fit into memory: set a smaller"):
         clipped_gradient_sum(greedy, functional.cross_entropy, *batch(generator), 1.0)
 

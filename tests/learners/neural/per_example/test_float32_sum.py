@@ -38,7 +38,9 @@ def test_any_finite_gradient_is_clipped_to_the_bound(size: float, clip_norm: flo
     gradients[20] *= size
     moved = movement(gradients, 20, clip_norm)
     assert moved <= 1
-    assert moved == pytest.approx(min(1, float(gradients[20].double().norm()) / clip_norm), abs=1e-4)
+    unclipped_norm = float(gradients[20].double().norm())
+    expected = min(1, unclipped_norm / clip_norm)
+    assert moved == pytest.approx(expected, abs=1e-4)
 
 
 def test_bound_holds_when_all_later_terms_round_up() -> None:
@@ -89,7 +91,9 @@ def test_slack_applies_only_to_large_float32_models(
     model = nn.Linear(width, width, dtype=dtype)
     x = torch.ones(1, 2, width, dtype=dtype)
     sums = clipped_gradient_sum(model, lambda output, _: output.sum(), x, torch.zeros(1), clip_norm).tensors
-    assert math.hypot(*(total.norm() for total in sums.values())) / clip_norm == pytest.approx(1 - slack, abs=1e-6)
+    tensor_norms = [total.norm() for total in sums.values()]
+    clipped_norm = math.hypot(*tensor_norms)
+    assert clipped_norm / clip_norm == pytest.approx(1 - slack, abs=1e-6)
 
 
 @pytest.mark.parametrize("width", [8, 512], ids=["summed in float64", "summed in float32"])
@@ -97,7 +101,11 @@ def test_loss_may_use_a_trainable_tensor_outside_the_model(width: int) -> None:
     model = nn.Linear(width, width)
     x = torch.ones(1, 2, width)
     scale = torch.ones((), requires_grad=True)
-    sums = clipped_gradient_sum(model, lambda output, _: (output * scale).sum(), x, torch.zeros(1), 1e4).tensors
+
+    def scaled_loss(output, _):
+        return (output * scale).sum()
+
+    sums = clipped_gradient_sum(model, scaled_loss, x, torch.zeros(1), 1e4).tensors
     assert not sums["weight"].requires_grad
     # The clipping norm of 1e4 is not reached, so each of the example's two rows of ones adds 1 to every gradient.
     assert (sums["weight"] == 2).all()

@@ -60,7 +60,9 @@ class Stateful(nn.Module):
         list_sign = (-1) ** len(self.seen)
         others = self.attribute * list_sign * self.nested["inner"][0].sign * float(self.array[0])
         mean_draw = sum(self.draw()) / 5
-        return (mean_draw * tensors * others * getattr(self, "new", 1) * self.weight**2).sum()
+        added_attribute = getattr(self, "new", 1)
+        state_factor = mean_draw * tensors * others * added_attribute
+        return (state_factor * self.weight**2).sum()
 
 
 # Ways in which `Stateful` can record an input in its state.
@@ -258,17 +260,37 @@ def test_fixed_length_is_vectorised_only_if_correct(model, expected):
     assert chooser.is_vectorised((torch.zeros(1, 37), torch.zeros(1).long())) == expected
 
 
-@pytest.mark.parametrize(("pool", "expected"), [(lambda x: x.mean(1), False), (lambda x: x[:, -1], True)])
+def pool_by_mean(vectors):
+    return vectors.mean(1)
+
+
+def pool_by_last(vectors):
+    return vectors[:, -1]
+
+
+@pytest.mark.parametrize(("pool", "expected"), [(pool_by_mean, False), (pool_by_last, True)])
 def test_a_series_of_typical_length_is_vectorised_and_a_bag_is_not(pool, expected):
     """The input is a *bag* if the model ignores the order of its vectors. Bags are assumed to vary in size."""
-    general = GeneralPath(nn.Linear(3, 2), lambda output, target: functional.cross_entropy(pool(output), target))
+
+    def pooled_loss(output, target):
+        return functional.cross_entropy(pool(output), target)
+
+    general = GeneralPath(nn.Linear(3, 2), pooled_loss)
     row = torch.zeros(1, 64, 3), torch.zeros(1).long()
     assert PathChooser(general, OwnModel(), is_typical_length).is_vectorised(row) == expected
     assert PathChooser(general, OwnModel()).is_vectorised(row)
 
 
+def remember_any_positive_input(old, x):
+    return -1 if x > 0 else old
+
+
+def remember_last_input(_, x):
+    return x.item()
+
+
 @pytest.mark.parametrize("deployed", [False, True])
-@pytest.mark.parametrize("remember", [lambda old, x: -1 if x > 0 else old, lambda _, x: x.item()], ids=["once", "last"])
+@pytest.mark.parametrize("remember", [remember_any_positive_input, remember_last_input], ids=["once", "last"])
 def test_unrestorable_state_is_refused_on_every_attempt(remember, deployed):
     outside = [1]  # state in a closure, which restoring the model does not reset
 
@@ -278,7 +300,10 @@ def test_unrestorable_state_is_refused_on_every_attempt(remember, deployed):
             outside[0] = remember(outside[0], x.sum())
             return factor * super().forward(x)
 
-    task = make_task(model=lambda: Leaky(1, 2), data=lambda *_: [(torch.ones(1), 0)] * 96)
+    def identical_rows(*_):
+        return [(torch.ones(1), 0)] * 96
+
+    task = make_task(model=lambda: Leaky(1, 2), data=identical_rows)
     settings = study("example")
     training = trainer(task, settings, deployed)
     first = assignment(settings, initial_model(task, settings), 0, is_first=True)

@@ -59,7 +59,11 @@ def language_model():
 
 def counting_rows(*_):
     """Return tokenized rows of 4 or 5 consecutive tokens. The first two tokens are a prompt, and have no labels."""
-    runs = [[(start + step) % 12 for step in range(4 + start % 2)] for start in range(48)]
+    distinct_tokens = 12
+    runs = []
+    for start in range(48):
+        length = 4 + start % 2
+        runs.append([(start + step) % distinct_tokens for step in range(length)])
     return [
         {"input_ids": run, "attention_mask": [1] * len(run), "labels": [IGNORED, IGNORED, *run[2:]]} for run in runs
     ]
@@ -69,7 +73,9 @@ def test_language_model_metrics_shift_the_labels():
     task = make_task(model=language_model, data=counting_rows)
     module = language_model().eval()
     rows = counting_rows()[::2]  # the rows of length 4, which can be stacked
-    batch = {name: torch.tensor([row[name] for row in rows]) for name in rows[0]}
+    batch = {}
+    for name in rows[0]:
+        batch[name] = torch.tensor([row[name] for row in rows])
     assert evaluate(task, module, rows, "cpu")["loss"] == pytest.approx(module(**batch).loss.item())
 
 

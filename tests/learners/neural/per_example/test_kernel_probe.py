@@ -28,7 +28,8 @@ def faulty_sin(rows):
     """Like a SIMD kernel: a large element changes the last bit of the results of its two neighbours."""
     large = (rows.detach().abs() > 1000).flatten()
     near = (large.roll(1) | large.roll(-1)).view(rows.shape)
-    return rows.sin() * (1 + near.to(rows.dtype) * torch.finfo(rows.dtype).eps)
+    relative_error = near.to(rows.dtype) * torch.finfo(rows.dtype).eps
+    return rows.sin() * (1 + relative_error)
 
 
 class FaultySin(torch.autograd.Function):
@@ -80,8 +81,12 @@ def neighbours():
 
 
 def movement_of_sum():
-    sums = [clipped_gradient_sum(Magnifier(), cross_entropy, x, y, 1.0, slots=slots) for x, y, slots in neighbours()]
-    first, second = (torch.cat([total.flatten() for total in clipped.tensors.values()]) for clipped in sums)
+    sums = []
+    for x, y, slots in neighbours():
+        clipped = clipped_gradient_sum(Magnifier(), cross_entropy, x, y, 1.0, slots=slots)
+        flat_totals = [total.flatten() for total in clipped.tensors.values()]
+        sums.append(torch.cat(flat_totals))
+    first, second = sums
     return float((first - second).norm())
 
 

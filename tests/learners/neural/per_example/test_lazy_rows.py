@@ -32,7 +32,9 @@ class Text(nn.Module):
         self.norm = nn.BatchNorm1d(5).eval()
 
     def forward(self, tokens, extra):
-        features = torch.cat([self.table(tokens).mean(1), extra - extra.mean(0) / 2], dim=1)
+        text_vectors = self.table(tokens).mean(1)
+        batch_mean = extra.mean(0)
+        features = torch.cat([text_vectors, extra - batch_mean / 2], dim=1)
         return self.head(self.norm(features))
 
 
@@ -172,7 +174,11 @@ def test_example_adds_only_its_own_clipped_gradient(sizes, scale, outlier, seed)
 def test_shared_passes_keep_positions_and_use_float64(monkeypatch):
     block = 16
     # Each row is filled with its own index, so that it can be recognised in a pass.
-    rows = [(torch.full((1, 1 + index % 8, 2), float(index)), torch.tensor([0])) for index in range(100)]
+    rows = []
+    for index in range(100):
+        length = 1 + index % 8
+        inputs = torch.full((1, length, 2), float(index))
+        rows.append((inputs, torch.tensor([0])))
     slots = random_slots(100, 128, np.random.default_rng(0).random)
     (work,) = LazyRows(100, rows.__getitem__, block, shares_passes=True).plan_work(slots, is_vectorised=lambda _: True)
     placements = []
@@ -204,4 +210,5 @@ def test_rows_on_the_general_path_do_not_cut_shared_passes_short():
     mixed = rows.plan_work(np.arange(96), is_vectorised=is_short)
     # `done` is the number of slots that are finished after a portion of work.
     assert [work.done for work in mixed] == [96]
-    assert [work.done for work in rows.plan_work(np.arange(48), is_vectorised=lambda _: False)] == [16, 32, 48]
+    all_general = rows.plan_work(np.arange(48), is_vectorised=lambda _: False)
+    assert [work.done for work in all_general] == [16, 32, 48]

@@ -29,8 +29,10 @@ def test_each_row_has_one_slot_and_the_rest_is_padding():
 
 
 def test_all_assignments_are_equally_likely(generator):
-    frequencies = Counter(tuple(random_slots(2, 4, generator.random)) for _ in range(12_000))
-    assert len(frequencies) == len(list(itertools.permutations(range(4), 2)))
+    draws = (random_slots(2, 4, generator.random) for _ in range(12_000))
+    frequencies = Counter(map(tuple, draws))
+    possible_assignments = list(itertools.permutations(range(4), 2))
+    assert len(frequencies) == len(possible_assignments)
     assert chisquare(list(frequencies.values())).pvalue > 1e-3
 
 
@@ -61,10 +63,14 @@ def test_rows_are_copied_into_aligned_memory():
     assert batch.tolist() == [[10, 11, 12], [0, 0, 0], [28, 29, 30]]
 
 
+def micro_batch_sizes(slot_count, limit):
+    return [part.stop - part.start for part in micro_batches(slot_count, limit)]
+
+
 def test_the_last_micro_batch_is_a_multiple_of_16_too():
-    sizes = [[part.stop - part.start for part in micro_batches(176, size)] for size in (64, 100)]
-    assert sizes == [[64, 64, 48], [96, 80]]
+    assert micro_batch_sizes(176, limit=64) == [64, 64, 48]
+    assert micro_batch_sizes(176, limit=100) == [96, 80]
 
 
 def test_a_micro_batch_below_16_has_a_single_slot():
-    assert [part.stop - part.start for part in micro_batches(176, 1)] == [1] * 176
+    assert micro_batch_sizes(176, limit=1) == [1] * 176

@@ -65,9 +65,10 @@ def test_step_divides_by_the_expected_batch_size(generator):
     x, y = batch(generator)
     total = clipped_gradient_sum(network(), functional.cross_entropy, x, y, SETTINGS.clip_norm).tensors
     difference = run(network(), x, y, SETTINGS)
+    expected_batch_size = SETTINGS.sampling_probability * SETTINGS.declared_examples
     for name, gradient in total.items():
-        # -learning_rate · gradient / (sampling_probability · declared_examples)
-        assert difference[name] == pytest.approx(-0.8 * gradient.numpy() / (0.25 * 40), abs=1e-6)
+        expected_step = -SETTINGS.learning_rate * gradient.numpy() / expected_batch_size
+        assert difference[name] == pytest.approx(expected_step, abs=1e-6)
 
 
 def test_example_is_sampled_below_the_probability(generator):
@@ -176,7 +177,8 @@ def test_proximal_term_pulls_towards_the_initial_weights():
     settings = replace(SETTINGS, steps=3, proximal_mu=0.5)
     pulled = run(model, torch.zeros(1, 50), torch.zeros(1).long(), settings, next_noise, sample_none)
     first_step = -0.8 * 0.5 / 10  # -learning_rate · the noise's standard deviation / the expected batch size
-    assert pulled["weight"] == pytest.approx(first_step * (1 - 0.8 * 0.5) ** 2, rel=1e-5)
+    shrinkage_per_step = 1 - settings.learning_rate * settings.proximal_mu
+    assert pulled["weight"] == pytest.approx(first_step * shrinkage_per_step**2, rel=1e-5)
 
 
 def test_difference_equals_the_change_of_the_model(generator, normals):
@@ -185,7 +187,9 @@ def test_difference_equals_the_change_of_the_model(generator, normals):
     difference = run(model, *batch(generator), replace(SETTINGS, steps=3), normals)
     for name, parameter in model.named_parameters():
         assert difference[name].dtype == np.float64
-        assert (difference[name] == parameter.detach().double().numpy() - before[name].double().numpy()).all()
+        trained = parameter.detach().double().numpy()
+        initial = before[name].double().numpy()
+        assert (difference[name] == trained - initial).all()
 
 
 def test_frozen_parameters_stay_and_are_not_released(generator, normals):
@@ -215,7 +219,8 @@ def test_a_model_learns_under_noise(generator, normals):
     model = network()
     settings = replace(SETTINGS, steps=60, learning_rate=2.0, declared_examples=400, sampling_probability=0.2)
     run(model, x, y, settings, normals, generator.random)
-    assert (model(x).argmax(dim=1) == y).float().mean() > 0.9
+    is_correct = model(x).argmax(dim=1) == y
+    assert is_correct.float().mean() > 0.9
 
 
 @pytest.mark.lengthy
@@ -267,7 +272,8 @@ def test_one_step_is_the_clipped_sum_over_the_declared_number(generator):
     for name, gradient in total.items():
         assert update[name].dtype == np.float64
         assert update[name] == pytest.approx(-2.0 / 16 * gradient.numpy(), rel=1e-12)
-    assert all((tensor == before[name]).all() for name, tensor in model.state_dict().items())
+    for name, tensor in model.state_dict().items():
+        assert (tensor == before[name]).all(), name
 
 
 def test_more_examples_than_declared_are_refused(generator):

@@ -52,7 +52,8 @@ def step(model: dict[str, NDArray[np.float32]], inputs: NDArray[np.float32], tar
     inputs_and_one = np.column_stack([inputs, np.ones(len(inputs))])
     gradients = np.einsum("no,ni->noi", residuals, inputs_and_one).reshape(-1, 9)
     norms = np.linalg.norm(gradients, axis=1, keepdims=True)
-    return -RATE / ROWS * (gradients * np.minimum(1, CLIP / norms)).sum(axis=0)
+    clipped = gradients * np.minimum(1, CLIP / norms)
+    return -RATE / ROWS * clipped.sum(axis=0)
 
 
 def flat(model: dict[str, NDArray[np.float32]]) -> NDArray[np.float64]:

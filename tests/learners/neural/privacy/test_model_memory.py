@@ -87,11 +87,19 @@ class CountingLoss(nn.CrossEntropyLoss):
         return super().forward(output, target)
 
 
+def update_running_mean(model, x):
+    model.mean = 0.9 * model.mean + 0.1 * x
+
+
+def subtract_from_later_inputs(model, x):
+    model.register_forward_pre_hook(lambda _, inputs: inputs[0] - x)
+
+
 MEMORIES = {
-    "running mean": lambda model, x: setattr(model, "mean", 0.9 * model.mean + 0.1 * x),
+    "running mean": update_running_mean,
     "buffer": lambda model, x: setattr(model, "buffer", model.buffer + x),
     "nested list": lambda model, x: model.history["inputs"].append(x),
-    "hook": lambda model, x: model.register_forward_pre_hook(lambda _, inputs: inputs[0] - x),
+    "hook": subtract_from_later_inputs,
 }
 DATA_SETS = {
     "tensors": lambda rows: rows,
@@ -187,7 +195,11 @@ def test_loss_state_does_not_leak_between_rows(kind, path, data_set, train):
 
 def make_linear_task(loss):
     rows = TensorDataset(*separable())
-    return make_task(model=lambda: nn.Linear(4, 2), data=lambda _, split: rows if split == "train" else None, loss=loss)
+
+    def data(_, split):
+        return rows if split == "train" else None
+
+    return make_task(model=lambda: nn.Linear(4, 2), data=data, loss=loss)
 
 
 def test_preflight_leaves_the_state_of_a_loss_unchanged():

@@ -107,7 +107,8 @@ def test_a_site_refuses_another_treatment_than_the_agreed_one(sent, agreed):
 
 @pytest.mark.parametrize("groups", [0, 3, 1.0, [1, 2]])
 def test_impossible_groups_in_a_file_are_refused(groups):
-    arrays = layout.load(initial_model(task_with(untrained), study("example"))) | {f"1.{GROUPS}": np.array(groups)}
+    valid_file = initial_model(task_with(untrained), study("example"))
+    arrays = layout.load(valid_file) | {f"1.{GROUPS}": np.array(groups)}
     with pytest.raises(InvalidTensorFile, match="divides the 8 channels"):
         load_into(task_with(untrained).model(0), layout.dump(arrays, {}))
 
@@ -152,14 +153,17 @@ class NormAndActivation(nn.BatchNorm2d):
 )
 def test_converted_layer_keeps_its_other_behaviour(layer, expected):
     convert_batch_norms(layer, "auto")
-    torch.testing.assert_close(layer.eval()(X.view(3, 8, 4, 4)), expected(X.view(3, 8, 4, 4)))
+    layer.eval()
+    images = X.view(3, 8, 4, 4)
+    torch.testing.assert_close(layer(images), expected(images))
 
 
 @pytest.mark.parametrize("privacy", ["example", "dp-sgd", "none"])
 @pytest.mark.parametrize("norm", SPECTRAL_NORMS)
 @pytest.mark.lengthy
 def test_a_loaded_layer_has_the_spectral_norm_one(norm, privacy):
-    module = train_rounds(task_with(lambda: norm(nn.Linear(8, 8, bias=False))), study(privacy)).eval()
+    task = task_with(lambda: norm(nn.Linear(8, 8, bias=False)))
+    module = train_rounds(task, study(privacy)).eval()
     assert measure_spectral_norm(module[1]) == pytest.approx(1, abs=1e-3)
 
 
@@ -173,7 +177,8 @@ def test_spectral_vectors_are_recomputed_on_loading(norm):
     }
     module = task.model(1)
     load_into(module, layout.dump(stale, {}))
-    assert measure_spectral_norm(module.eval()[1]) == pytest.approx(1, abs=1e-3)
+    module.eval()
+    assert measure_spectral_norm(module[1]) == pytest.approx(1, abs=1e-3)
     # A model file leaves out the singular vectors, so torch's own loader refuses it.
     with pytest.raises(RuntimeError, match="Missing key"):
         module.load_state_dict(load(initial_model(task, study("example"))))
@@ -201,7 +206,9 @@ class Centred(nn.Module):
 
 @pytest.mark.parametrize("privacy", ["example", "client", "none"])
 def test_the_preflight_names_the_buffers_whose_changes_are_lost(privacy):
-    notes = str(trainer(task_with(Centred), study(privacy)).run_preflight(study(privacy)))
+    settings = study(privacy)
+    training = trainer(task_with(Centred), settings)
+    notes = str(training.run_preflight(settings))
     if privacy == "none":
         assert lost_buffer_warning("1.centre") not in notes
     else:
@@ -259,7 +266,8 @@ def test_lost_buffer_warns_in_check_summary_and_report(tmp_path, monkeypatch, un
         for file in (tmp_path / "study").rglob("*.toml"):
             file.write_text(file.read_text().replace('"example"', '"client"').replace("add-or-remove", "replace-one"))
     checked = CliRunner().invoke(main, ["check", "study/clients/hospital-a.toml"]).output
-    assert any(line.startswith("warning: ") and "calls" in line for line in checked.splitlines()), checked
+    warning_lines = [line for line in checked.splitlines() if line.startswith("warning: ")]
+    assert any("calls" in line for line in warning_lines), checked
     run = fedbucket.run("study", changes={"rounds": 1}, simulate=True, baselines=False, quiet=True)
     assert lost_buffer_warning("calls") in run.summary["model_warnings"][0]
     assert lost_buffer_warning("calls") in (tmp_path / run.place / "report.html").read_text()
@@ -290,7 +298,8 @@ def test_run_reports_the_conversion_and_loading_needs_it(tmp_path, monkeypatch, 
     module = fedbucket.load(file, task)
     inputs = rows[:, :8]
     labels = rows[:, 8]
-    accuracy = (module(inputs).argmax(1) == labels).double().mean().item()
+    is_correct = module(inputs).argmax(1) == labels
+    accuracy = is_correct.double().mean().item()
     assert accuracy == pytest.approx(run.summary["metrics"]["federated"]["accuracy"])
     with pytest.raises(RuntimeError, match=GROUPS):
         load_task(task).model(0).load_state_dict(load(file.read_bytes()))
