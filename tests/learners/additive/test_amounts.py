@@ -96,7 +96,8 @@ def test_predictions_and_onnx_are_proportional_to_the_exposure(is_personalized):
     cases = {"risk": np.zeros(5), "size": np.zeros(5), "years": np.array([1, 20, 0, -1, np.nan])}
     predicted = model.predictor.outputs(cases)[:, 0]
     # The true mean for one year: 80 % of the amounts are log-normal, with median 100 and sigma 0.7.
-    assert predicted[0] == pytest.approx(80 * np.exp(0.7**2 / 2), rel=0.25)
+    true_mean = 80 * np.exp(0.7**2 / 2)
+    assert predicted[0] == pytest.approx(true_mean, rel=0.25)
     np.testing.assert_allclose(predicted / predicted[0], [1, 20, 0, np.nan, np.nan])
     np.testing.assert_allclose(onnxruntime.InferenceSession(to_onnx(model)).run(None, cases)[0], predicted)
 

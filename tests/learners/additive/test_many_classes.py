@@ -23,7 +23,9 @@ def fit_clusters(classes, decay, solver=2):
     rows = columns_of(length=points[:, 0], mass=points[:, 1], y=labels)
     table = table_of({"length": NUMERIC, "mass": NUMERIC}, classes, method=2, solver=solver)
     model, state = fit(table, rows, clients=1)
-    reference = LogisticRegression(solver="newton-cholesky").fit(points[:2000], labels[:2000]).predict_proba(points)
+    regression = LogisticRegression(solver="newton-cholesky")
+    regression.fit(points[:2000], labels[:2000])
+    reference = regression.predict_proba(points)
     return (
         log_loss(labels, model.outputs(rows.values)),
         log_loss(labels, reference),

@@ -82,7 +82,9 @@ def test_mean_risk_matches_the_observed_rate(intercept, generator):
 
 def test_a_target_that_is_mostly_zero_keeps_its_scale(generator):
     inputs = generator.uniform(20, 90, (2000, 2))
-    targets = np.maximum(0, 300 * (inputs[:, 0] - 62) + generator.normal(0, 1000, 2000))
+    trend = 300 * (inputs[:, 0] - 62)  # negative for 60 % of the rows
+    noise = generator.normal(0, 1000, 2000)
+    targets = np.maximum(0, trend + noise)
     table, train, test = split_numeric_table(inputs, targets, classes=0)
     assert r2_score(test.values["y"], predict_private(table, train, test)[:, 0]) > 0.88
 
@@ -123,7 +125,10 @@ def test_the_metrics_are_those_of_scikit_learn(generator):
     metrics = measure(outputs, targets)
     assert metrics["auc"] == pytest.approx(roc_auc_score(targets, outputs, multi_class="ovr"))
     assert metrics["log_loss"] == pytest.approx(log_loss(targets, outputs))
-    assert measure(logits[:, :1], logits[:, 1])["r2"] == pytest.approx(r2_score(logits[:, 1], logits[:, 0]))
+    predicted_amounts = logits[:, :1]
+    true_amounts = logits[:, 1]
+    expected_r2 = r2_score(true_amounts, predicted_amounts.ravel())
+    assert measure(predicted_amounts, true_amounts)["r2"] == pytest.approx(expected_r2)
 
 
 @pytest.mark.parametrize(("classes", "name", "max_error"), [(2, "auc", 0.04), (3, "auc", 0.04), (0, "r2", 0.05)])

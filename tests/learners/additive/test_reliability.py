@@ -60,13 +60,15 @@ def test_average_is_withheld_if_the_range_misses_a_tail():
 def test_a_model_file_warns_of_too_few_rows_for_its_noise(classes, noise_sd, warns):
     model, state = fit_sites({"a": draw(500, 0, classes)}, classes, noise_sd)
     assert estimate_study_noise(model.table, state) == pytest.approx(noise_sd, rel=0.25)
-    assert ("excess-noise" in list_codes(model)) == warns
+    has_warning = "excess-noise" in list_codes(model)
+    assert has_warning == warns
 
 
 @pytest.mark.parametrize(("examples", "limits", "warns"), [(5, None, True), (800, None, False), (5, [0, 99], False)])
 def test_settings_warn_of_excess_noise(examples, limits, warns):
     settings = table_settings(examples=examples, table=schema({"age": {"kind": "numeric", "range": limits}}))
-    assert ("excess-noise" in list_codes(AdditiveKind(settings).describe())) == warns
+    has_warning = "excess-noise" in list_codes(AdditiveKind(settings).describe())
+    assert has_warning == warns
 
 
 @pytest.mark.parametrize(("noise_sd", "warns"), [(1.3, True), (0.0, False)])
@@ -76,7 +78,8 @@ def test_private_model_warns_after_a_void_evaluation(noise_sd, warns):
 
     model, _ = fit_target(np.exp, noise_sd=noise_sd, absent=miss_the_evaluation)
     assert "not been evaluated" in model.evaluation.withheld
-    assert ("unchecked-fit" in list_codes(model)) == warns
+    has_warning = "unchecked-fit" in list_codes(model)
+    assert has_warning == warns
 
 
 @pytest.mark.parametrize("code", ["not-converged", "unfinished", "unchecked-fit", "no-better-than-constant"])

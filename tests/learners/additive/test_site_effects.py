@@ -54,7 +54,8 @@ def test_a_site_that_misses_rounds_keeps_its_effect(noise_sd, pair_rounds):
 
     model, _ = fit_sites(unequal_sites(), noise_sd=noise_sd, pair_rounds=pair_rounds, absent=absent)
     effects = model.predictor.site_effects
-    assert effects["port"] - effects["hill"] == pytest.approx(LEVELS["port"] - LEVELS["hill"], abs=0.6)
+    true_gap = LEVELS["port"] - LEVELS["hill"]
+    assert effects["port"] - effects["hill"] == pytest.approx(true_gap, abs=0.6)
     assert list_miscalibrated(model, unequal_sites()) == []
 
 
@@ -71,8 +72,10 @@ def test_absent_site_gets_the_average_and_a_warning():
 def test_shrinkage_spares_an_unusual_site():
     sites = {f"s{seed}": draw(200, seed) for seed in range(12)}
     model, state = fit_sites(sites, noise_sd=3.0)
-    # The 12 sites are alike, so their effects shrink well below the raw estimates, which are the last 12 weights.
-    assert np.std(list(model.predictor.site_effects.values())) < 0.4 * np.std(state["fit.average"][-12:])
+    raw_effects = state["fit.average"][-len(sites) :]  # the sites' weights come last
+    shrunk_effects = list(model.predictor.site_effects.values())
+    # The sites are alike, so their effects shrink well below the raw estimates.
+    assert np.std(shrunk_effects) < 0.4 * np.std(raw_effects)
     assert [notice.severity for notice in model.notices] == ["note"]
     assert model.at_site("s0").notices == ()
     model, _ = fit_sites(sites | {"s0": draw(200, 0, level=2.0)})
@@ -82,7 +85,11 @@ def test_shrinkage_spares_an_unusual_site():
 def test_evaluation_uses_site_effects_without_a_warning():
     sites = unequal_sites()
     model, _ = fit_sites(sites, noise_sd=0.0)
-    scores = np.concatenate([model.at_site(site).predictor.scores(rows.values)[:, 0] for site, rows in sites.items()])
+    site_scores = []
+    for site, rows in sites.items():
+        predictor = model.at_site(site).predictor
+        site_scores.append(predictor.scores(rows.values)[:, 0])
+    scores = np.concatenate(site_scores)
     events = np.concatenate([rows.values["y"] == 1 for rows in sites.values()])
     assert model.evaluation.metrics["auc"].value == pytest.approx(auc(scores, events), abs=0.01)
     assert [notice.code for notice in model.notices] == ["mean-intercept"]

@@ -147,7 +147,8 @@ def test_a_package_requires_torch_only_for_a_pytorch_task(tmp_path, cloud):
     for tasks, needs_torch in [([sklearn_task], False), ([sklearn_task, torch_task], True)]:
         _, client_zip = package(cloud, tmp_path / "dist", tasks)
         with ZipFile(client_zip) as client:
-            assert ("torch==" in client.read("requirements.txt").decode()) is needs_torch
+            lists_torch = "torch==" in client.read("requirements.txt").decode()
+            assert lists_torch is needs_torch
 
 
 def test_members_without_torch_approve_and_run_a_study(tmp_path, monkeypatch):
@@ -163,4 +164,5 @@ def test_members_without_torch_approve_and_run_a_study(tmp_path, monkeypatch):
         approved = grove.approve(client)
         assert approved.exit_code == 0, approved.output
     grove.step(5)
-    assert layout.load(grove.bucket.read(str(keys.Model("grove.first", 2))))["w"] == pytest.approx([2])
+    trained_file = grove.bucket.read(str(keys.Model("grove.first", 2)))
+    assert layout.load(trained_file)["w"] == pytest.approx([2])

@@ -129,7 +129,8 @@ def test_cold_instances_resume_and_download_each_image_once(function, downloads,
         assert len(downloads) == download_count
     resumed = function.answer(seconds=25)
     np.testing.assert_array_equal(function.answer(seconds=1), resumed)
-    assert sorted(downloads) == sorted(function.prefix + path for path in function.paths)
+    image_keys = [function.prefix + path for path in function.paths]
+    assert sorted(downloads) == sorted(image_keys)
     # No image's content remains in a local cache.
     assert not any(path.stat().st_size for path in function.folder.glob("tmp*/**/*.png"))
     np.testing.assert_array_equal(function.answer_from_full_copy(), resumed)
@@ -151,7 +152,8 @@ def test_changed_images_are_reloaded_and_erased_ones_dropped(function, downloads
     downloads.clear()
     after = function.answer()
     np.testing.assert_array_equal(function.answer(), after)
-    assert sorted(downloads) == sorted(name for name, data in added.items() if data)
+    non_empty_keys = [name for name, data in added.items() if data]
+    assert sorted(downloads) == sorted(non_empty_keys)
     assert not np.array_equal(after, before)
     np.testing.assert_array_equal(function.answer_from_full_copy(), after)
     for info in function.bucket.list(function.prefix):

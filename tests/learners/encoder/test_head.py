@@ -47,7 +47,8 @@ def test_training_and_held_out_budget_shares_each_sum_to_one(width):
     plan = learner_of(width, classes=3, rounds=2).plan
     assert len(plan) == 2 + embedding_table(width, 3).extra_rounds
     for held_out in (False, True):
-        assert sum(planned.share for planned in plan if planned.held_out == held_out) == pytest.approx(1)
+        shares = [planned.share for planned in plan if planned.held_out == held_out]
+        assert sum(shares) == pytest.approx(1)
 
 
 def test_prediction_is_independent_of_other_rows():
@@ -58,7 +59,8 @@ def test_prediction_is_independent_of_other_rows():
     *_, honest = honest_states(learner, rows)
     for state in (honest, *(hostile_state(honest, generator) for _ in range(10))):
         head = Head.from_state(table, learner.sanitize(state))
-        singly = [head.outputs(rows.take(slice(row, row + 1)).values) for row in range(len(rows))]
+        single_rows = [rows.take(slice(index, index + 1)) for index in range(len(rows))]
+        singly = [head.outputs(row.values) for row in single_rows]
         np.testing.assert_array_equal(head.outputs(rows.values), np.concatenate(singly))
 
 
@@ -71,7 +73,8 @@ def test_parent_tolerates_extreme_totals(noise_sd, scale):
     for round_, planned in enumerate(learner.plan):
         total = Total(scale * generator.normal(size=planned.size), learner.study.noise_at(planned.share))
         state = learner.advance(round_, state, total)
-    assert all(np.isfinite(tensor).all() for tensor in state.values())
+    for name, tensor in state.items():
+        assert np.isfinite(tensor).all(), name
 
 
 def test_the_fit_comes_close_to_a_pooled_logistic_regression():

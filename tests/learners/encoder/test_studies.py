@@ -47,7 +47,9 @@ def test_image_study_gives_a_model_a_report_and_predictions(encoders, tmp_path):
     run("run", study / "federation.toml", "--rounds", 6, "--simulate", "--out", out)
     summary = json.loads((out / "summary.json").read_text())
     assert summary["settings"]["secure_aggregation"] is not None
-    assert all(summary["by_client"]["south"]["metrics"][model]["accuracy"] > 0.9 for model in ("alone", "pooled"))
+    south_metrics = summary["by_client"]["south"]["metrics"]
+    assert south_metrics["alone"]["accuracy"] > 0.9
+    assert south_metrics["pooled"]["accuracy"] > 0.9
     page = (out / "report.html").read_text()
     assert "Calibration" in page
     assert "to centre the embeddings (0), to whiten them (1), to fit (2–7), to calibrate (8" in page
@@ -58,7 +60,8 @@ def test_image_study_gives_a_model_a_report_and_predictions(encoders, tmp_path):
     assert set(broken_row.values()) == {"blue/broken.jpg", "blue", ""}  # all but its path and class are empty
     # The folder has 40 images of each of three colours, and the broken file.
     assert "1 of 121 rows have no prediction" in predicted.stderr
-    assert sum(row["prediction"] == row["class"] for row in rows.values()) > 100
+    num_correct = sum(row["prediction"] == row["class"] for row in rows.values())
+    assert num_correct > 100
 
 
 def test_the_exact_flow_of_rows_counts_every_empty_text(encoders, tmp_path):
@@ -95,7 +98,8 @@ def test_manifest_makes_the_person_the_privacy_unit(encoders, tmp_path):
     assert settings.table.person == "person"
     assert settings.table.inputs == ["file"]
     split = read_split(manifest, settings.table, per_person=True)
-    assert sum(rows.weights.sum() for rows in split) == pytest.approx(30)  # each person's rows weigh 1 in total
+    total_weight = sum(rows.weights.sum() for rows in split)
+    assert total_weight == pytest.approx(30)  # each person's rows weigh 1 in total
     client = tmp_path / "skin/clients/north.toml"
     out = tmp_path / "run"
 
@@ -110,13 +114,17 @@ def test_manifest_makes_the_person_the_privacy_unit(encoders, tmp_path):
         run("run", tmp_path / "skin/federation.toml", "--rounds", 1, "--simulate", "--out", out)
     )
     for source in (manifest, tmp_path / "files"):
-        assert [bool(row["prediction"]) for row in read_rows(run("predict", out, source))] == [True] * 120
+        scored = read_rows(run("predict", out, source))
+        assert len(scored) == 120
+        assert all(row["prediction"] for row in scored)
 
 
 def test_consortium_classifies_texts_with_local_encoders(encoders, tmp_path):
     grove = MemberFolders(tmp_path)
     original = shutil.copytree(encoders["text"], tmp_path / "original")
-    files = [write_notes(tmp_path / name / "rows.csv", 700, seed) for seed, name in enumerate(("alder", "birch"))]
+    files = []
+    for seed, name in enumerate(("alder", "birch")):
+        files.append(write_notes(tmp_path / name / "rows.csv", 700, seed))
     options = ("--text", "Note", "--target", "urgent", "--person", "", "--include", "age >= 18", "--encoder", original)
     run("new", tmp_path / "notes", *options, "--from", *files)
     assert "classes in 'age'" in text(
@@ -181,7 +189,10 @@ def test_default_text_encoder_matches_transformers():
     with torch.no_grad():
         tokens = AutoTokenizer.from_pretrained(name)(note, return_tensors="pt")
         outputs = AutoModel.from_pretrained(name)(**tokens)
-    assert embed(name, "text", [note])[0] == pytest.approx(outputs.last_hidden_state[0].mean(0).numpy(), abs=1e-4)
+    (token_vectors,) = outputs.last_hidden_state
+    expected = token_vectors.mean(0).numpy()
+    (embedding,) = embed(name, "text", [note])
+    assert embedding == pytest.approx(expected, abs=1e-4)
 
 
 def test_copies_of_an_image_are_reported_and_stay_in_one_set(encoders, tmp_path):
@@ -192,7 +203,12 @@ def test_copies_of_an_image_are_reported_and_stay_in_one_set(encoders, tmp_path)
     assert "90 identical copies" in proposed
     assert "90 identical copies" in text(run("check", tmp_path / "skin/clients/north.toml"))
     split = read_split(site, read_federation(tmp_path / "skin/federation.toml").table)
-    trained, held_out = ({(site / path).read_bytes() for path in rows.values["image"]} for rows in split)
+
+    def read_images(rows):
+        return {(site / path).read_bytes() for path in rows.values["image"]}
+
+    trained = read_images(split.training)
+    held_out = read_images(split.held_out)
     assert held_out
     assert not trained & held_out
     run("run", tmp_path / "skin/federation.toml", "--rounds", 2, "--no-baselines", "--out", tmp_path / "run")

@@ -94,7 +94,8 @@ def test_new_study_takes_the_encoders_limit_and_prompt(tmp_path, file, content, 
     assert encoder.prefix == prefix
     files = read_pinned(encoder, None)
     plain = encoder.model_copy(update={"prefix": None})
-    prefixed_note = (prefix or "") + "fever " * 40
+    note = "fever " * 40
+    prefixed_note = prefix + note if prefix else note
     expected = Network(plain, files).embed(prefixed_note.encode())
-    assert np.array_equal(Network(encoder, files).embed(b"fever " * 40), expected)
+    assert np.array_equal(Network(encoder, files).embed(note.encode()), expected)
     assert b"prefix" not in plain.to_bytes()

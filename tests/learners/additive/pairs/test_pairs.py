@@ -154,7 +154,10 @@ def largest_move_under_any_pairs(classes):
     table = learner.study.table
     *_, honest = honest_states(learner, generate_rows(table, 300, generator))
     for round_ in [6, 8] * 100:  # round 6 selects pairs, and round 8 fits them
-        state = dict(hostile_state(honest, generator) if generator.random() < 0.5 else honest)
+        if generator.random() < 0.5:
+            state = dict(hostile_state(honest, generator))
+        else:
+            state = dict(honest)
         column_limit = generator.choice([1, 8])  # the low limit makes most pairs repeat
         state["model.pair_columns"] = generator.uniform(-1, column_limit, (12, 2))
         for name in ("pairs.scales", "pairs.curve_scales", "pairs.candidates", "pairs.ahead"):
