@@ -8,6 +8,7 @@ from markupsafe import Markup
 from fedbucket.reports.figures.svg import tag, text
 
 WIDTH = 1000
+_LINE_HEIGHT = 20
 # The classes "first", "second" and "third" are the colours of the data series: blue, brown and grey on a light page.
 STYLE = """
 :root { --page: #ffffff; --edge: #d0d7de; --ink: #1f2328; --dim: #57606a; --grid: #e8ebee; --tint: #f6f4ef;
@@ -46,6 +47,15 @@ def format_exponent(value: float) -> str:
     return f"{value:g}".replace("e-0", "e-")
 
 
+def stack_lines(lines: Sequence[str], class_: str, x: float, first_y: float) -> list[Markup]:
+    """Draw lines of text below one another."""
+    parts = []
+    for number, line in enumerate(lines):
+        y = first_y + _LINE_HEIGHT * number
+        parts.append(text(line, class_=class_, x=x, y=y))
+    return parts
+
+
 def picture(title: str, description: str, height: float, parts: Sequence[Markup]) -> str:
     """Return an SVG file with `parts` in a frame. The title and the description are for screen readers."""
     frame = tag("rect", class_="page", x=0.5, y=0.5, width=WIDTH - 1, height=height - 1, rx=10)
@@ -69,11 +79,13 @@ class Plot:
 
     def x(self, value: float) -> float:
         low, high = self.across
-        return round(self.left + self.width * (value - low) / (high - low), 1)
+        from_left = self.width * (value - low) / (high - low)
+        return round(self.left + from_left, 1)
 
     def y(self, value: float) -> float:
         low, high = self.up
-        return round(self.top + self.height * (high - value) / (high - low), 1)
+        from_top = self.height * (high - value) / (high - low)
+        return round(self.top + from_top, 1)
 
     def levels(self, values: Sequence[float]) -> list[Markup]:
         """Horizontal grid lines, labelled at the left."""
@@ -94,7 +106,8 @@ class Plot:
 
     def curve(self, points: Sequence[tuple[float, float]], class_: str) -> Markup:
         """A line through the (x, y) points, in order."""
-        path = "M" + " ".join(f"{self.x(x)},{self.y(y)}" for x, y in points)
+        vertices = [f"{self.x(x)},{self.y(y)}" for x, y in points]
+        path = "M" + " ".join(vertices)  # SVG moves to the first vertex, and draws lines through the others
         return tag("path", class_=f"line {class_}", d=path)
 
     def spread(self, at: float, values: Sequence[float], mean: float, class_: str, number: bool = True) -> list[Markup]:

@@ -118,7 +118,9 @@ def measure(entrants: list[Contender], task: Task, runs: int) -> list[dict[str, 
 
     rows: list[dict[str, Any]] = []
     for contender, samples in by_contender.items():
-        medians = {figure: median(sample[figure] for sample in samples) for figure in samples[0]}
+        medians = {}
+        for figure in samples[0]:
+            medians[figure] = median(sample[figure] for sample in samples)
         fedbucket_figures = rows[0] if rows else medians  # the first contender is fedbucket
         row = {
             "name": contender.name,

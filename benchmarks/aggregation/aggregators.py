@@ -68,7 +68,8 @@ def fedbucket(task: Task) -> Prepared:
     def aggregate() -> NDArray[np.uint8]:
         model = open_weights(store, "model")
         cache = TensorCache()
-        files = [open_weights(store, str(client), tensor_cache=cache) for client in range(1, task.clients + 1)]
+        client_numbers = range(1, task.clients + 1)
+        files = [open_weights(store, str(client), tensor_cache=cache) for client in client_numbers]
         clients = task.clients
         byzantine = task.byzantine
         match task.rule:

@@ -44,7 +44,9 @@ def run_optimizer(strategy: Any, model: Vector, means: list[Vector]) -> list[Vec
             strategy.v_t = strategy.v_t or {"w": np.full_like(model, TAU**2)}
         if isinstance(strategy, FedAdam):
             # Divide by the bias correction by which Flower multiplies the learning rate.
-            strategy.eta = ETA * (1 - BETA_1 ** (round_ + 1)) / np.sqrt(1 - BETA_2 ** (round_ + 1))
+            first_moment_bias = 1 - BETA_1 ** (round_ + 1)
+            second_moment_bias = 1 - BETA_2 ** (round_ + 1)
+            strategy.eta = ETA * first_moment_bias / np.sqrt(second_moment_bias)
         # Each optimizer gets the mean from its base class, FedAvg, which would compute it from the clients' messages.
         # There are no messages here, so replace that method by one that returns the given mean.
         FedAvg.aggregate_train = lambda *_, mean=mean: (record(mean), None)

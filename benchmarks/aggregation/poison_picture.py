@@ -4,7 +4,7 @@ from typing import Any
 
 from markupsafe import Markup
 
-from benchmarks.pictures import WIDTH, format_share, picture
+from benchmarks.pictures import WIDTH, format_share, picture, stack_lines
 from fedbucket.reports.figures.svg import tag, text
 
 _MAX_DROP = 0.03  # a bar changes colour if its accuracy is more than this below FedAvg's accuracy without an attack
@@ -13,7 +13,6 @@ _TITLE = "Accuracy when one of ten sites poisons its update"
 _MARGIN = 28
 _LABEL_WIDTH = 164
 _LEFT = _MARGIN + _LABEL_WIDTH
-_LINE_HEIGHT = 20
 _HEADING_GAP = 14
 _BAR_WIDTH = 236
 _ROW_HEIGHT = 28
@@ -50,7 +49,7 @@ def _subtitle(conditions: dict[str, Any]) -> list[Markup]:
         f"Means over {conditions['seeds']} seeds; lines on the bars: from the lowest to the highest. "
         f"Brown (orange on a dark page): over {format_share(_MAX_DROP)} below the dashed line.",
     ]
-    return [text(line, class_="dim", x=_MARGIN, y=64 + _LINE_HEIGHT * number) for number, line in enumerate(lines)]
+    return stack_lines(lines, class_="dim", x=_MARGIN, first_y=64)
 
 
 def _panel(left: float, top: float, attack: str, rows: list[_Row], accuracy_without_attack: float) -> list[Markup]:
@@ -100,15 +99,13 @@ def _notes(conditions: dict[str, Any]) -> list[Markup]:
         f"max_update_norm = {conditions['max_update_norm']:g} rejects an update before it can be averaged.",
         f"Made by: python -m benchmarks.poison --seeds {conditions['seeds']}",
     ]
-    return [
-        text(line, class_="small dim", x=_MARGIN, y=_HEIGHT - 34 + _LINE_HEIGHT * number)
-        for number, line in enumerate(lines)
-    ]
+    return stack_lines(lines, class_="small dim", x=_MARGIN, first_y=_HEIGHT - 34)
 
 
 def _description(conditions: dict[str, Any], rows: list[_Row]) -> str:
     sentences = []
     for attack in _list_attacks(rows):
-        scores = ", ".join(f"{row['strategy']} {format_share(row['mean'], 3)}" for row in rows if row["lie"] == attack)
+        attack_rows = [row for row in rows if row["lie"] == attack]
+        scores = ", ".join(f"{row['strategy']} {format_share(row['mean'], digits=3)}" for row in attack_rows)
         sentences.append(f"{_panel_title(attack)}: {scores}.")
     return f"Mean accuracy after {conditions['rounds']} rounds. " + " ".join(sentences)

@@ -89,8 +89,9 @@ def _measure_package(cloud: str, variant: str, folder: str, repeats: int) -> lis
         }
     elif variant == "client":
         steps["train"] = "fedbucket.learners.neural.local_training"
-    _measure_imports(unpacked, list(steps.values()))  # a first run compiles the bytecode
-    runs = [_measure_imports(unpacked, list(steps.values())) for _ in range(repeats)]
+    modules = list(steps.values())
+    _measure_imports(unpacked, modules)  # a first run compiles the bytecode
+    runs = [_measure_imports(unpacked, modules) for _ in range(repeats)]
     return [
         {
             "function": f"{cloud}_function/{variant}",

@@ -149,7 +149,8 @@ def measure_downloads(address: str, size: int, repeats: int) -> list[dict[str, o
         for offset in range(0, size, PART):
             read(offset, buffer[: min(PART, size - offset)])
 
-    times = time_in_turns({name: partial(read_whole_object, read) for name, read in readers(address).items()}, repeats)
+    downloads = {name: partial(read_whole_object, read) for name, read in readers(address).items()}
+    times = time_in_turns(downloads, repeats)
     return [
         {"name": name, "cpu_seconds_per_gb": round(cpu * GB / size, 3), "gb_per_second": round(size / GB / wall, 3)}
         for name, (wall, cpu) in times.items()

@@ -121,7 +121,8 @@ def measure(name: str, work: Callable[[Path], object]) -> None:
                 work(Path(scratch))
             except TrainingPaused:
                 continue
-            stored_bytes = sum(path.stat().st_size for path in Path(scratch).rglob("*.png"))
+            stored_images = Path(scratch).rglob("*.png")
+            stored_bytes = sum(path.stat().st_size for path in stored_images)
             break
     seconds = time.monotonic() - start
     click.echo(f"| {name} | {seconds:.0f} | {invocations} | {reads['.png']:,} | {stored_bytes / 1e6:.0f} |")

@@ -37,6 +37,7 @@ _WARM_UP_ROUNDS = 2
 _SITES = 3
 _ROWS = 1500  # per site
 _INPUTS = 10
+_LOG_TAIL = 2000  # the characters to print from each log of a stalled study
 _STALL_TIMEOUT = 120.0  # seconds without a new object
 
 
@@ -97,7 +98,8 @@ def measure(case: Case, scratch: Path) -> dict[str, Any]:
         stack.enter_context(functions.running(settings))
         parent_rounds.start(open_store(placement.parent_bucket), settings, model)
         if not recorder.wait_for(last_model, _STALL_TIMEOUT):
-            logs = "\n".join(log.read_text()[-2000:] for log in run.logs.glob("*.log"))
+            log_tails = [log.read_text()[-_LOG_TAIL:] for log in run.logs.glob("*.log")]
+            logs = "\n".join(log_tails)
             sys.exit(f"The study has stalled. Its logs end with:\n{logs}")
         time.sleep(2 * case.delay)  # let the requests that are still in a proxy finish
     _require_all_answers(case, settings, rounds, recorder)
@@ -155,7 +157,8 @@ def _remove_masks(federation: Path) -> None:
 def _write_table(folder: Path, site: int) -> Path:
     generator = np.random.default_rng(site)
     inputs = generator.normal(size=(_ROWS, _INPUTS))
-    target = inputs[:, 0] + inputs[:, 1] > generator.logistic(size=_ROWS)
+    log_odds = inputs[:, 0] + inputs[:, 1]
+    target = log_odds > generator.logistic(size=_ROWS)
     header = ",".join([*(f"x{column}" for column in range(_INPUTS)), "target"])
     path = folder / f"site-{site}.csv"
     np.savetxt(path, np.column_stack([inputs, target]), fmt="%.3g", delimiter=",", header=header, comments="")

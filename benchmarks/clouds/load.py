@@ -161,8 +161,9 @@ def _measure_flood(flood: Flood, router: Router, host: Host, duplicates: int, se
 def _outcome(store: Store, logs: Path, expected_digest: str) -> dict[str, Any]:
     models = [info.key for info in store.list(f"{NAME}/public/models/")]
     (new_model,) = [key for key in models if key != str(keys.Model(NAME, 0))]
+    messages = (line.get("message", "") for line in read_log(logs))
     return {
-        "aggregations_begun": sum("aggregating" in line.get("message", "") for line in read_log(logs)),
+        "aggregations_begun": sum("aggregating" in message for message in messages),
         "models_made": len(models) - 1,
         "model": sha256(store.read(new_model)).hexdigest(),
         "model_of_a_parent_told_once": expected_digest,

@@ -177,8 +177,16 @@ def time_study(root: Path, options: str, idle: float, seed: int) -> float:
 
 def compare_polling(root: Path, idle: float, repeats: int) -> dict[str, float]:
     """Return the mean seconds of a study with `--every 1` and by default, and their ratio."""
-    fixed = fmean(time_study(root / f"{idle}-fixed-{seed}", "--every 1", idle, seed) for seed in range(repeats))
-    default = fmean(time_study(root / f"{idle}-default-{seed}", "", idle, seed) for seed in range(repeats))
+
+    def mean_seconds(name: str, options: str) -> float:
+        seconds = []
+        for seed in range(repeats):
+            folder = root / f"{idle}-{name}-{seed}"
+            seconds.append(time_study(folder, options, idle, seed))
+        return fmean(seconds)
+
+    fixed = mean_seconds("fixed", options="--every 1")
+    default = mean_seconds("default", options="")
     return {"--every 1": round(fixed, 1), "default": round(default, 1), "ratio": round(default / fixed, 2)}
 
 

@@ -20,14 +20,25 @@ _CREATED = "2026-01-01T00:00:00.000Z"
 class _Connection(socketserver.StreamRequestHandler):
     path: Path
 
+    def _read_headers(self) -> dict[str, str]:
+        """Return a request's headers, by their lower-case names."""
+        headers = {}
+        for line in self.rfile:
+            header = line.decode().strip()
+            if not header:
+                break  # an empty line ends the headers
+            name, _, value = header.partition(":")
+            headers[name.lower()] = value.strip()
+        return headers
+
     def handle(self) -> None:
         with self.path.open("rb") as file:
             size = self.path.stat().st_size
-            while request_line := self.rfile.readline().decode():
-                headers = {}
-                while header := self.rfile.readline().decode().strip():
-                    name, _, value = header.partition(":")
-                    headers[name.lower()] = value.strip()
+            while True:
+                request_line = self.rfile.readline().decode()
+                if not request_line:
+                    return  # the client has closed the connection
+                headers = self._read_headers()
                 self._answer(request_line.split(), headers, file, size)
 
     def _answer(self, request_line: list[str], headers: dict[str, str], file: BinaryIO, size: int) -> None:

@@ -51,8 +51,12 @@ class CreationTimes:
 
     def wait(self, prefix: str, count: int) -> None:
         """Wait until `count` objects have this prefix."""
+
+        def count_objects() -> int:
+            return sum(key.startswith(prefix) for key in self.when)
+
         with self._changed:
-            self._changed.wait_for(lambda: sum(key.startswith(prefix) for key in self.when) >= count)
+            self._changed.wait_for(lambda: count_objects() >= count)
 
 
 @click.command()
@@ -151,11 +155,9 @@ def _read_traffic(environment: Mapping[str, str]) -> dict[str, int]:
 def _steps(logs: Path, clients: int) -> dict[str, Any]:
     """Read from the function's log how long it took to validate the last update, and to aggregate."""
     finished_steps = [line for line in read_log(logs) if line.get("outcome") == "done"]
-    last_update_seconds = [
-        line["seconds"]
-        for line in finished_steps
-        if line["step"] == "record" and line["client"] == client_id(clients - 1)
-    ]
+    last_client = client_id(clients - 1)
+    record_steps = [line for line in finished_steps if line["step"] == "record"]
+    last_update_seconds = [line["seconds"] for line in record_steps if line["client"] == last_client]
     return {
         "record_of_the_last_update": last_update_seconds[0] if last_update_seconds else None,
         "aggregate": max((line["seconds"] for line in finished_steps if line["step"] == "aggregate"), default=None),
@@ -168,8 +170,9 @@ def memory(group: int, field: str) -> list[float]:
     for status in Path("/proc").glob("[0-9]*/status"):
         try:
             if os.getpgid(int(status.parent.name)) == group:
-                lines = dict(line.split(":", 1) for line in status.read_text().splitlines())
-                kibibytes, _unit = lines[field].split()
+                lines = status.read_text().splitlines()  # such as "VmRSS: 1234 kB"
+                fields = dict(line.split(":", 1) for line in lines)
+                kibibytes, _unit = fields[field].split()
                 sizes.append(int(kibibytes) / 1024)
         except (OSError, KeyError):
             continue  # the process has exited

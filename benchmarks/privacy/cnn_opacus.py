@@ -85,6 +85,7 @@ def conditions(seeds: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as folder:
         sites = write_partition(EXAMPLE, 0, Path(folder))
         mechanism = calibrate_mechanism(sites)
+        model = sites.task.model(0)
         return {
             "seeds": seeds,
             "unit": mechanism.privacy.unit,
@@ -100,7 +101,7 @@ def conditions(seeds: int) -> dict[str, Any]:
             "clients": len(sites.clients),
             "training_examples": sum(len(part) for part in sites.clients.values()),
             "test_examples": len(sites.test),
-            "weights": sum(parameter.numel() for parameter in sites.task.model(0).parameters()),
+            "weights": sum(parameter.numel() for parameter in model.parameters()),
             "machine": platform.processor() or platform.machine(),
             "cores": os.cpu_count(),
             "python": platform.python_version(),

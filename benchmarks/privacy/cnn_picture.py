@@ -4,7 +4,7 @@ from typing import Any
 
 from markupsafe import Markup
 
-from benchmarks.pictures import Plot, format_exponent, format_share, picture
+from benchmarks.pictures import Plot, format_exponent, format_share, picture, stack_lines
 from fedbucket.reports.figures.svg import spread_labels, text
 
 _HEIGHT = 520
@@ -21,11 +21,14 @@ def draw(measurements: dict[str, Any]) -> str:
     rows = measurements["rows"]
     plot = Plot(left=62, top=124, width=660, height=270, across=(1, conditions["rounds"]), up=(_LOWEST_ACCURACY, 1.0))
     parts = [text(_TITLE, class_="title", x=28, y=40), *_subtitle(conditions)]
-    grid_accuracies = [tenths / 10 for tenths in range(round(10 * _LOWEST_ACCURACY), 11)]
+    lowest_tenth = round(10 * _LOWEST_ACCURACY)
+    grid_accuracies = [tenths / 10 for tenths in range(lowest_tenth, 11)]  # up to 1.0
     parts += plot.levels(grid_accuracies)
     marked_rounds = [1, *range(5, conditions["rounds"] + 1, 5)]
     parts += plot.marks([(round_, str(round_)) for round_ in marked_rounds])
-    parts.append(text("round", class_="dim", x=plot.left + plot.width + 22, y=plot.top + plot.height + 20))
+    right = plot.left + plot.width
+    bottom = plot.top + plot.height
+    parts.append(text("round", class_="dim", x=right + 22, y=bottom + 20))
     for row, class_ in reversed(list(zip(rows, _CSS_CLASSES, strict=True))):  # so that fedbucket's curve is on top
         points = list(enumerate(row["by_round"]))
         parts.append(plot.curve(points[1:], class_))  # without the initial model
@@ -42,7 +45,7 @@ def _subtitle(conditions: dict[str, Any]) -> list[Markup]:
         f"Accuracy on test examples; {guarantee} after {conditions['rounds']} rounds.",
         f"Means over {conditions['seeds']} seeds; bars at the end: from the lowest to the highest.",
     ]
-    return [text(line, class_="dim", x=28, y=64 + 20 * number) for number, line in enumerate(lines)]
+    return stack_lines(lines, class_="dim", x=28, first_y=64)
 
 
 def _labels(plot: Plot, rows: list[dict[str, Any]]) -> list[Markup]:
@@ -67,7 +70,7 @@ def _notes(conditions: dict[str, Any]) -> list[Markup]:
         f"√{conditions['clients']} times that of pooled training.",
         f"Made by: python -m benchmarks.cnn_opacus --seeds {conditions['seeds']}",
     ]
-    return [text(line, class_="small dim", x=28, y=_HEIGHT - 62 + 20 * number) for number, line in enumerate(lines)]
+    return stack_lines(lines, class_="small dim", x=28, first_y=_HEIGHT - 62)
 
 
 def _description(conditions: dict[str, Any], rows: list[dict[str, Any]]) -> str:

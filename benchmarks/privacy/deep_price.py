@@ -71,8 +71,9 @@ def _read_saved_points(json_file: Path, current_conditions: dict[str, Any]) -> d
     if not json_file.exists():
         return {}
     saved = json.loads(json_file.read_text(encoding="utf-8"))
-    if any(saved["conditions"].get(name) != current_conditions[name] for name in ("delta", "examples")):
-        return {}
+    for name in ("delta", "examples"):
+        if saved["conditions"].get(name) != current_conditions[name]:
+            return {}
     points: dict[tuple[str, int], list[Point]] = {}
     for row in saved["rows"]:
         for seed, accuracy in enumerate(row["accuracies"]):

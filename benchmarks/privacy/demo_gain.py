@@ -33,7 +33,8 @@ def run_demo(seed: int) -> dict[str, float]:
     figures = {}
     for model in ("alone", "federated", "pooled"):
         figures[f"own_{model}"] = fmean([site[model]["accuracy"] for site in site_metrics], weights=row_counts)
-    figures["sites_that_gain"] = sum(site["federated"]["accuracy"] > site["alone"]["accuracy"] for site in site_metrics)
+    gaining_sites = [site for site in site_metrics if site["federated"]["accuracy"] > site["alone"]["accuracy"]]
+    figures["sites_that_gain"] = len(gaining_sites)
 
     common_test_metrics = summary["metrics"]
     figures["common_alone"] = fmean(scores["accuracy"] for scores in common_test_metrics["alone"].values())

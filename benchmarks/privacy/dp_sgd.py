@@ -208,7 +208,10 @@ def main(
                 python = sys.executable if system == "fedbucket" else opacus_python(cache)
                 runs[system].append(measure(python, system, network, seconds))
         for system, samples in runs.items():
-            medians = {name: round(statistics.median(run[name] for run in samples), 3) for name in samples[0]}
+            medians = {}
+            for name in samples[0]:
+                median = statistics.median(run[name] for run in samples)
+                medians[name] = round(median, 3)
             rows.append({"network": network, "system": system, **medians})
     conditions = {
         "machine": platform.processor() or platform.machine(),

@@ -10,7 +10,7 @@ from typing import Any
 
 from markupsafe import Markup
 
-from benchmarks.pictures import Plot, format_exponent, format_share, picture
+from benchmarks.pictures import Plot, format_exponent, format_share, picture, stack_lines
 from fedbucket.reports.figures.svg import spread_labels, text
 
 _MARGINS = 180  # the total height above and below the panels, in pixels
@@ -45,8 +45,7 @@ def draw(measurements: dict[str, Any], title: str, notes: Sequence[str]) -> str:
         top = 122 + _ROW_HEIGHT * grid_row
         example_rows = [row for row in rows if row["example"] == name]
         parts += _panel(left, top, name, sizes, example_rows, shows_adjacency=number == 0)
-    for number, line in enumerate(notes):
-        parts.append(text(line, class_="small dim", x=28, y=height - 62 + 20 * number))
+    parts += stack_lines(notes, class_="small dim", x=28, first_y=height - 62)
     return picture(title, _description(conditions, rows), height, parts)
 
 
@@ -57,9 +56,10 @@ def _subtitle(conditions: dict[str, Any], rows: list[_Row]) -> list[Markup]:
         f"Dots: means over {len(conditions['seeds'])} seeds; bars: from the lowest to the highest. "
         "A curve is named by its unit of privacy.",
     ]
-    if any(row["epsilon"] is not None and row["epsilon"] > _WEAK_EPSILON for row in rows):
+    budgets = [row["epsilon"] for row in rows if row["epsilon"] is not None]
+    if any(budget > _WEAK_EPSILON for budget in budgets):
         lines[-1] += f" Tinted: ε above {_WEAK_EPSILON}."
-    return [text(line, class_="dim", x=28, y=64 + 20 * number) for number, line in enumerate(lines)]
+    return stack_lines(lines, class_="dim", x=28, first_y=64)
 
 
 def _panel(
@@ -78,7 +78,9 @@ def _panel(
     grid_percents = range(round(100 * y_min), 101, grid_step_percent)
     parts += plot.levels([percent / 100 for percent in grid_percents])
     parts += plot.marks([(log2(budget), f"{budget:g}".removeprefix("0")) for budget in budgets])
-    parts.append(text("ε", class_="dim strong", x=plot.left + plot.width + 8, y=plot.top + plot.height + 20))
+    right = plot.left + plot.width
+    bottom = plot.top + plot.height
+    parts.append(text("ε", class_="dim strong", x=right + 8, y=bottom + 20))
     parts += _baselines(plot, [row for row in rows if row["epsilon"] is None])
     for unit, position in label_positions.items():
         parts += _curve(plot, unit, [row for row in rows if row["curve"] == unit])
@@ -90,9 +92,11 @@ def _baselines(plot: Plot, rows: list[_Row]) -> list[Markup]:
     """Draw each non-private baseline as a horizontal line, with its label to the right of the plot."""
     label_ys = spread_labels([plot.y(row["mean"]) for row in rows], gap=17)
     parts = [plot.level(row["mean"], "third") for row in rows]
+    right = plot.left + plot.width
     for row, y in zip(rows, label_ys, strict=True):
         label = f"{format_share(row['mean'])} {_BASELINE_LABELS[row['curve']]}"
-        parts.append(text(label, class_="small dim", x=plot.left + plot.width + 6, y=round(y + 4, 1)))
+        text_y = round(y + 4, 1)  # 4 pixels lower, which centres the text on y
+        parts.append(text(label, class_="small dim", x=right + 6, y=text_y))
     return parts
 
 

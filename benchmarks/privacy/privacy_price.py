@@ -133,11 +133,12 @@ def conditions(examples: Mapping[str, Example], seeds: range) -> dict[str, Any]:
         with tempfile.TemporaryDirectory() as folder:
             study = write_partition(example, seeds[0], Path(folder))
             settings = study.settings(epsilon=1.0)  # the sizes are the same for any ε
+            trainable = (weight for weight in study.task.model(0).parameters() if weight.requires_grad)
             sizes[name] = {
                 "clients": len(settings.client),
                 "training_examples": sum(entry.examples for entry in settings.client),
                 "test_examples": len(study.test),
-                "weights": sum(weight.numel() for weight in study.task.model(0).parameters() if weight.requires_grad),
+                "weights": sum(weight.numel() for weight in trainable),
                 "rounds": settings.rounds,
             }
     return {

@@ -38,9 +38,14 @@ def milliseconds(action: Callable[[], object], repeats: int) -> list[float]:
 def main(parameters: int, repeats: int) -> None:
     """Time the release of one update, which runs on one core."""
     difference = np.zeros(parameters)
+
+    def draw_random_bytes() -> list[bytes]:
+        block_bytes = 8 * _BLOCK
+        return [os.urandom(block_bytes) for _ in range(0, parameters, _BLOCK)]
+
     actions: dict[str, Callable[[], object]] = {
         "release": lambda: release(difference, noise_sd=1.0, normals=system_normals),
-        "of that, os.urandom": lambda: [os.urandom(8 * _BLOCK) for _ in range(0, parameters, _BLOCK)],
+        "of that, os.urandom": draw_random_bytes,
     }
     rows = []
     for name, action in actions.items():

@@ -87,14 +87,19 @@ def _line(settings: FederationSettings, round_: int) -> dict[str, Any]:
 
 def _scores(accuracy: float) -> Scores:
     """Return scores with this accuracy. The jackknife values vary slightly, so that the page shows an interval."""
-    jackknife = tuple({"accuracy": accuracy + (group - _GROUPS / 2) / 1000} for group in range(_GROUPS))
+    middle_group = _GROUPS / 2
+    offsets = [(group - middle_group) / 1000 for group in range(_GROUPS)]
+    jackknife = tuple({"accuracy": accuracy + offset} for offset in offsets)
     return Scores(rows=500, metrics={"accuracy": accuracy}, partial=jackknife)
 
 
 def _summary(settings: FederationSettings) -> dict[str, Any]:
     constant = ConstantScores(**_scores(0.1).model_dump(), answer="majority class")
     # Scores are keyed by the name of their test set. The common test set has the name "".
-    alone = {client: {"": _scores(0.4 + number / 1000)} for number, client in enumerate(settings.roster)}
+    alone = {}
+    for number, client in enumerate(settings.roster):
+        accuracy = 0.4 + number / 1000  # slightly different for each client
+        alone[client] = {"": _scores(accuracy)}
     comparison = Comparison(
         constant={"": constant}, federated={"": _scores(0.9)}, pooled={"": _scores(0.95)}, alone=alone
     )
@@ -113,7 +118,9 @@ def _summary(settings: FederationSettings) -> dict[str, Any]:
 def measure(browser: "Browser", clients: int, rounds: int) -> dict[str, Any]:
     """Return the size and the loading time of the report page, for a run with these numbers of clients and rounds."""
     settings = _settings(clients, rounds)
-    page = render(_summary(settings), [_line(settings, round_) for round_ in range(rounds)])
+    summary = _summary(settings)
+    round_lines = [_line(settings, round_) for round_ in range(rounds)]
+    page = render(summary, round_lines)
     loads = []
     with TemporaryDirectory() as folder:
         file = Path(folder) / "report.html"

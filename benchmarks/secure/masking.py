@@ -86,7 +86,11 @@ def cost_rows(tasks: list[Task], cache: Path) -> list[dict[str, Any]]:
 
 def _row(system: str, task: Task, runs: Sequence[dict[str, float]]) -> dict[str, Any]:
     labels = {"system": system, "clients": task.clients, "dropped": task.dropped, "parameters": task.parameters}
-    return labels | {name: round(median(run[name] for run in runs), 4) for name in runs[0]}
+    medians = {}
+    for name in runs[0]:
+        samples = [run[name] for run in runs]
+        medians[name] = round(median(samples), 4)
+    return labels | medians
 
 
 def _measure_flower(task: Task, cache: Path) -> dict[str, float]:
@@ -109,8 +113,10 @@ def _measure_fedbucket(task: Task) -> dict[str, float]:
     answer_seconds = [round_.answer(client) for client in round_.present]
     server_seconds += _seconds(round_.aggregate)  # removes the masks and writes the model
     round_.check()
+    mean_masking_seconds = np.mean(masking_seconds[:_TIMED_CLIENTS])
+    mean_answer_seconds = np.mean(answer_seconds[:_TIMED_CLIENTS])
     return {
-        "client_s": float(np.mean(masking_seconds[:_TIMED_CLIENTS]) + np.mean(answer_seconds[:_TIMED_CLIENTS])),
+        "client_s": float(mean_masking_seconds + mean_answer_seconds),
         "noise_s": float(np.mean(round_.noise_seconds[:_TIMED_CLIENTS])),
         "server_s": server_seconds,
         "upload_bytes": round_.store.stat(str(keys.Answer(NAME, round_.present[0], 0))).size,

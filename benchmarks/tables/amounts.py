@@ -56,7 +56,8 @@ def measure_run(settings: FederationSettings, sites: dict[str, Columns], tests: 
         splits[site] = Split(rows.take(~is_held_out), rows.take(is_held_out))
     state = run_rounds(settings, splits, seed)
     model = AdditiveModel.from_state(table, state)
-    predicted = sum(model.at_site(site).outputs(rows.values).sum() for site, rows in sites.items())
+    predictions_by_site = (model.at_site(site).outputs(rows.values) for site, rows in sites.items())
+    predicted = sum(predictions.sum() for predictions in predictions_by_site)
     observed = sum(rows.values[table.target].sum() for rows in sites.values())
     explained_by_site = [
         explain_deviance(model.at_site(site).outputs(rows.values), rows.values[table.target])

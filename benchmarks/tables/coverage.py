@@ -151,7 +151,8 @@ def _judge_cell(line: dict[str, Any], cell: dict[str, Any], table: Table, rows: 
         low = cell.get("clipped_low", -np.inf)
         high = cell.get("clipped_high", np.inf)
         yield score_estimate("mean", read(), values.clip(low, high).mean(), unit)
-        yield score_estimate("share outside", read("outside"), np.mean((values < low) | (values >= high)))
+        is_outside = (values < low) | (values >= high)
+        yield score_estimate("share outside", read("outside"), np.mean(is_outside))
 
 
 def evaluate_repeatedly(settings: FederationSettings, split: Split, runs: int, seed: int) -> Iterator[Trial]:
@@ -213,7 +214,9 @@ def summarise_trials(trials: list[Trial]) -> dict[str, dict[str, Any]]:
 def read_sites(files: list[Path], table: Table) -> Split:
     """Return the rows of all files together."""
     splits = [read_split(file, table) for file in files]
-    return Split(join_columns([split.training for split in splits]), join_columns([split.held_out for split in splits]))
+    training = join_columns([split.training for split in splits])
+    held_out = join_columns([split.held_out for split in splits])
+    return Split(training, held_out)
 
 
 def _find_target(folder: Path, file: Path) -> str:

@@ -77,7 +77,10 @@ def compare_tools(server: Postgres, rows: int, repeats: int) -> dict[str, Usage]
         for _ in range(repeats):
             for name, arguments in tools.items():
                 runs[name].append(measure_process(arguments, url))
-    return {name: min(usages, key=lambda usage: usage.seconds) for name, usages in runs.items()}
+    fastest = {}
+    for name, usages in runs.items():
+        fastest[name] = min(usages, key=lambda usage: usage.seconds)
+    return fastest
 
 
 @click.command()

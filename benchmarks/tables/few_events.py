@@ -50,7 +50,10 @@ def compute_truth(events: float, is_survival: bool) -> dict[str, float]:
     truth = {"observed_over_expected": events / RISKS.sum()}
     if is_survival:
         return truth | {"observed_risk": true_risks.mean()}
-    truth["brier"] = (true_risks * (1 - RISKS) ** 2 + (1 - true_risks) * RISKS**2).mean()
+    loss_with_event = (1 - RISKS) ** 2
+    loss_without_event = RISKS**2
+    expected_losses = true_risks * loss_with_event + (1 - true_risks) * loss_without_event
+    truth["brier"] = expected_losses.mean()
     if events:
         # wins[i, j] is 1 if row i has a higher predicted risk than row j, 1/2 for a tie, and otherwise 0.
         wins = (1 + np.sign(RISKS[:, None] - RISKS)) / 2

@@ -62,7 +62,9 @@ def _summarize_quality(clients: list[dict[str, Any]]) -> dict[str, Any]:
     else:
         name = "r2"
     values = [(rows, metrics[name]) for rows, metrics in scores if name in metrics]
-    mean = sum(rows * value for rows, value in values) / sum(rows for rows, _ in values)
+    weighted_sum = sum(rows * value for rows, value in values)
+    total_rows = sum(rows for rows, _ in values)
+    mean = weighted_sum / total_rows
     return {"accuracy": round(mean, 4), "metric": name}
 
 

@@ -59,7 +59,9 @@ def draw_split(lines: list[str], rows: int, settings: FederationSettings, genera
             path = Path(scratch, f"{site}.csv")
             path.write_text("\n".join([header, *(records[index] for index in drawn)]))
             splits.append(read_split(path, table, holdout_key=generator.bytes(32)))
-    return Split(join_columns([split.training for split in splits]), join_columns([split.held_out for split in splits]))
+    training = join_columns([split.training for split in splits])
+    held_out = join_columns([split.held_out for split in splits])
+    return Split(training, held_out)
 
 
 def score_run(

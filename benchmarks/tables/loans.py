@@ -123,9 +123,13 @@ def table(rows: list[Row], seeds: int) -> list[Row]:
     for runs in groups.values():
         assert len(runs) == seeds
         labels = {field: runs[0][field] for field in (*GROUP_FIELDS, "trained")}
-        means = {way: round(mean(run[way] for run in runs), 4) for way in METHODS}
+        means = {}
+        for method in METHODS:
+            scores = [run[method] for run in runs]
+            means[method] = round(mean(scores), 4)
         gains = [run["federated, noise"] - run["alone"] for run in runs]
-        lines.append(labels | means | interval(mean(gains), stdev(gains), seeds))
+        gain_with_interval = interval(mean(gains), stdev(gains), seeds)
+        lines.append(labels | means | gain_with_interval)
     return lines
 
 
@@ -137,7 +141,8 @@ def interval(gain: float, deviation: float, splits: int) -> dict[str, float]:
     All splits use the same loans, so their spread understates the variation between samples of loans. Nadeau and
     Bengio (2003) therefore multiply the variance by 1 / splits + test rows / training rows, instead of 1 / splits.
     """
-    error = deviation * sqrt(1 / splits + TEST_SHARE / (1 - TEST_SHARE))
+    test_to_training_ratio = TEST_SHARE / (1 - TEST_SHARE)
+    error = deviation * sqrt(1 / splits + test_to_training_ratio)
     t_quantile = float(stdtrit(splits - 1, 0.975))
     half_width = t_quantile * error
     return {"gain": round(gain, 4), "low": round(gain - half_width, 4), "high": round(gain + half_width, 4)}
@@ -149,7 +154,9 @@ def interval(gain: float, deviation: float, splits: int) -> dict[str, float]:
 def main(seeds: int, out: Path | None) -> None:
     """Measure, and print the means as JSON."""
     torch.set_num_threads(1)
-    rows = [row for seed in range(seeds) for row in measure(seed)]
+    rows: list[Row] = []
+    for seed in range(seeds):
+        rows.extend(measure(seed))
     privacy = read_federation(EXAMPLE).guarantee
     assert privacy is not None
     guarantee = {"epsilon": privacy.epsilon, "of": privacy.in_words}

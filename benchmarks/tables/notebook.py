@@ -81,7 +81,8 @@ def compare(checkouts: dict[str, Path], case: str, folder: Path, target: str, re
     for _ in range(repeats):
         for name, checkout in checkouts.items():
             runs[name].append(measure(checkout, case, folder, target))
-    medians = pd.DataFrame({name: pd.DataFrame(seconds).median() for name, seconds in runs.items()})
+    medians_by_checkout = {name: pd.DataFrame(seconds).median() for name, seconds in runs.items()}
+    medians = pd.DataFrame(medians_by_checkout)
     if "other" in medians:
         medians["ratio"] = medians["this"] / medians["other"]
     return medians.round(2)

@@ -116,7 +116,11 @@ def _summarize(runs: list[dict[str, float]], main_metric: str) -> dict[str, floa
         spread = {"sd": round(stdev(run[main_metric] for run in runs), 4)}
     else:
         spread = {}
-    return {metric: round(mean(run[metric] for run in runs), 4) for metric in runs[0]} | spread
+    means = {}
+    for metric in runs[0]:
+        scores = [run[metric] for run in runs]
+        means[metric] = round(mean(scores), 4)
+    return means | spread
 
 
 def _predict_pooled(table: Table, sites: list[Columns], test: Columns) -> dict[str, Floats]:

@@ -79,7 +79,8 @@ def simulated_table(kind: str, public_scales: bool = True, **more: Any) -> Table
 
 def true_survival(linear: Floats, time: float | Floats) -> Floats:
     """Return the probability of surviving until `time`, for rows with the linear predictors `linear`."""
-    return np.asarray(np.exp(-_WEIBULL_RATE * time**_WEIBULL_SHAPE * np.exp(linear)))
+    cumulative_hazard = _WEIBULL_RATE * time**_WEIBULL_SHAPE * np.exp(linear)
+    return np.asarray(np.exp(-cumulative_hazard))
 
 
 def simulate_rows(kind: str, count: int, random: np.random.Generator) -> tuple[Columns, Floats]:

@@ -169,7 +169,10 @@ def _join(sites: list[Columns]) -> Columns:
 
     With three sites, the persons of site 0 become 0, 3, 6, …, and those of site 1 become 1, 4, 7, ….
     """
-    persons = [rows.persons * len(sites) + site for site, rows in enumerate(sites) if rows.persons is not None]
+    persons = []
+    for site, rows in enumerate(sites):
+        if rows.persons is not None:
+            persons.append(rows.persons * len(sites) + site)
     return replace(join_columns(sites), persons=np.concatenate(persons) if persons else None)
 
 
@@ -200,9 +203,10 @@ def summarise(parts: Sequence[Coverage]) -> dict[str, Any]:
     intervals = np.count_nonzero(~np.isnan(widths))
     if not intervals:
         return {"given": 0.0}
+    covering_intervals = sum(part.covers.sum() for part in parts)
     summary: dict[str, Any] = {
         "given": round(intervals / len(widths), 3),
-        "coverage": round(float(sum(part.covers.sum() for part in parts) / intervals), 3),
+        "coverage": round(float(covering_intervals / intervals), 3),
         "width": round(float(np.nanmedian(widths)), 2),
     }
 
@@ -235,7 +239,9 @@ def main(names: tuple[str, ...], studies: int, epsilon: float, masked: bool, out
     MODEL names one model or a group of models: "development", "held-out", "real-sites", "skewed-development" or
     "skewed-held-out". The default is the first two groups.
     """
-    models = {name: model for group in _GROUPS.values() for name, model in group.items()}
+    models = {}
+    for group in _GROUPS.values():
+        models.update(group)
     model_names: list[str] = []
     for name in names or ("development", "held-out"):
         if name in _GROUPS:
@@ -258,7 +264,8 @@ def main(names: tuple[str, ...], studies: int, epsilon: float, masked: bool, out
         ],
         "intercepts and site effects": [coverage.select(intercepts=True) for coverage in measured.values()],
     }
-    publish(by_model | {name: summarise(coverages) for name, coverages in subsets.items() if coverages}, out)
+    by_subset = {name: summarise(coverages) for name, coverages in subsets.items() if coverages}
+    publish(by_model | by_subset, out)
 
 
 if __name__ == "__main__":

@@ -94,10 +94,11 @@ def main(studies: int, epsilon: float, out: Path | None) -> None:
         detected_by_kind[table.model] += detected
         measured_over_forecast[name] = None
         if width_ratios:
-            measured_over_forecast[name] = round(
-                float(np.median(width_ratios)) / forecast_width(table, sites, noise_sd), 2
-            )
-    shares = {kind: round(float(np.mean(detected)), 2) for kind, detected in detected_by_kind.items()}
+            measured_width = float(np.median(width_ratios))
+            measured_over_forecast[name] = round(measured_width / forecast_width(table, sites, noise_sd), 2)
+    shares = {}
+    for kind, detected in detected_by_kind.items():
+        shares[kind] = round(float(np.mean(detected)), 2)
     publish({"kept": shares, "width over forecast": measured_over_forecast}, out)
 
 

@@ -162,7 +162,8 @@ def load_model(model: RealModel, folder: Path) -> tuple[Table, list[Columns]]:
     names = [model.target, model.person, request.time, request.event, request.exposure, *request.inputs]
     used_columns = [name.removeprefix("log(").removesuffix(")") for name in names if name]  # "log(x)" uses column x
     frame = frame[used_columns]
-    files = {f"site-{index}": folder / f"site-{index}.csv" for index in range(len(set(row_sites)))}
+    site_count = len(set(row_sites))
+    files = {f"site-{index}": folder / f"site-{index}.csv" for index in range(site_count)}
     for file, (_, rows) in zip(files.values(), frame.groupby(row_sites), strict=True):
         rows.to_csv(file, index=False)
 

@@ -215,7 +215,8 @@ def read_folder(name: str) -> tuple[Table, dict[str, Columns]]:
     """Return the schema and the sites of FOLDER[:TARGET[:TIME]], with predictions."""
     folder, _, columns = name.partition(":")
     target, _, time = columns.partition(":")
-    frame = pd.concat({path.stem: pd.read_csv(path) for path in sorted(Path(folder).glob("site-*.csv"))})
+    site_files = sorted(Path(folder).glob("site-*.csv"))
+    frame = pd.concat({path.stem: pd.read_csv(path) for path in site_files})
     target = target or frame.columns[-1]
     outcome_columns = [target, time] if time else [target]
     frame = frame.dropna(subset=outcome_columns)
@@ -280,11 +281,12 @@ def _summarize(by_table: Mapping[str, list[bool | None]]) -> dict[str, Any]:
         if len(released) >= _MIN_INTERVALS:
             coverages.append((float(np.mean(released)), name))
     worst, worst_table = min(coverages, default=(None, ""))
+    trial_count = sum(len(verdicts) for verdicts in by_table.values())
     return {
         "coverage": np.mean(all_released) if all_released else None,
         "worst": worst,
         "worst table": worst_table,
-        "given": len(all_released) / sum(len(verdicts) for verdicts in by_table.values()),
+        "given": len(all_released) / trial_count,
     }
 
 

@@ -124,7 +124,8 @@ def compare(name: str) -> dict[str, Any]:
     with without_randomness(model):
         expected = sum_with_plain_loop(task, model, examples)
         totals = [sum_with_fedbucket(bind()), sum_on_general_path(bind())]
-    error = max((total - expected).norm() / expected.norm() for total in totals)
+    relative_errors = [(total - expected).norm() / expected.norm() for total in totals]
+    error = max(relative_errors)
 
     rows_on_general_path = default.lazy.singles
     if rows_on_general_path == 0:
@@ -190,7 +191,9 @@ def main(names: tuple[str, ...], runs: bool, out: Path | None) -> None:
         click.echo(f"{name}: {models[name]}", err=True)
     median_general = statistics.median(figures["general"] for figures in models.values())
     publish({"models": models, "median, general": median_general}, out)
-    if not all(figures["error"] < _TOLERANCE and figures.get("trains", True) for figures in models.values()):
+    sums_match = all(figures["error"] < _TOLERANCE for figures in models.values())
+    runs_succeeded = all(figures.get("trains", True) for figures in models.values())
+    if not (sums_match and runs_succeeded):
         sys.exit("a clipped gradient sum differs from the plain loop's sum, or a run failed")
 
 

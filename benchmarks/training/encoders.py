@@ -125,7 +125,10 @@ def main(files: tuple[Path, ...], folder: Path | None, rows: int) -> None:
             labels = arrays["labels"]
         for title, noise_sd in NOISES.items():
             runs = [fit_and_measure(embeddings, labels, rows, noise_sd, seed) for seed in range(RUNS)]
-            means = (f"{name} {np.mean([run[name] for run in runs]):.3f}" for name in runs[0])
+            means = []
+            for name in runs[0]:
+                mean_score = np.mean([run[name] for run in runs])
+                means.append(f"{name} {mean_score:.3f}")
             click.echo(f"{file.stem}, {title:26} {'  '.join(means)}")
 
 

@@ -57,10 +57,14 @@ def _row(name: str, command: list[str], seeds: int) -> dict[str, Any]:
     summaries = [_run(command, seed) for seed in range(seeds)]
     row: dict[str, Any] = {"name": name, "command": "python -m examples." + " ".join(command)}
     row["epsilon"] = summaries[0]["privacy"].get("epsilon")
-    row |= {figure: round(mean(summary[figure] for summary in summaries), 4) for figure in FIGURES}
+    for figure in FIGURES:
+        by_seed = [summary[figure] for summary in summaries]
+        row[figure] = round(mean(by_seed), 4)
     row["by_seed"] = [summary["federated_accuracy"] for summary in summaries]
     if "auc" in summaries[0]["metrics"]["federated"]:
-        row |= {f"{model}_auc": round(mean(_aucs(summaries, model)), 4) for model in ("federated", "alone", "pooled")}
+        for model in ("federated", "alone", "pooled"):
+            aucs = _aucs(summaries, model)
+            row[f"{model}_auc"] = round(mean(aucs), 4)
     click.echo(f"{name}: {row['federated_accuracy']:.3f}, ratio {row['ratio']:.2f}", err=True)
     return row
 

@@ -100,7 +100,14 @@ def ToTensor() -> Transform:  # noqa: N802
 
 def Normalize(mean: tuple[float, ...], std: tuple[float, ...]) -> Transform:  # noqa: N802
     """Return the transform that standardises each channel."""
-    return lambda image: (image - torch.tensor(mean)[:, None, None]) / torch.tensor(std)[:, None, None]
+
+    def standardise(image: torch.Tensor) -> torch.Tensor:
+        # The two new axes broadcast over the image's height and width.
+        channel_means = torch.tensor(mean)[:, None, None]
+        channel_sds = torch.tensor(std)[:, None, None]
+        return (image - channel_means) / channel_sds
+
+    return standardise
 
 
 def main() -> None:
@@ -129,7 +136,8 @@ def main() -> None:
 
     @server.main()  # type: ignore[untyped-decorator]
     def serve(grid: Grid, context: Context) -> None:
-        initial_arrays = ArrayRecord({name: torch.from_numpy(array) for name, array in run.weights(0).items()})
+        initial_state = {name: torch.from_numpy(array) for name, array in run.weights(0).items()}
+        initial_arrays = ArrayRecord(initial_state)
         strategy = FedAvg(
             fraction_train=1.0, fraction_evaluate=0.0, min_available_nodes=CLIENTS, min_train_nodes=CLIENTS
         )

@@ -69,7 +69,9 @@ def start_federation(folder: Path, method: str, rows: int) -> str:
     }
     settings = validate(FederationSettings, content, "benchmark")
     (folder / "task.py").write_text(TASK)
-    rounds.start(open_store((folder / "parent").as_uri()), settings, first_model(folder / "task.py", settings))
+    parent_bucket = open_store((folder / "parent").as_uri())
+    model = first_model(folder / "task.py", settings)
+    rounds.start(parent_bucket, settings, model)
     ledger = Ledger(open_state((folder / "state").as_uri(), ()), "data")
     ledger.open("example", "add-or-remove", nonce=os.urandom(32))
     return CLIENT.format(rows=rows, folder=folder.as_uri(), settings=settings)

@@ -72,17 +72,20 @@ def _run_fedbucket(name: str, folder: Path, options: Sequence[str] = ()) -> dict
     command = [str(Path(sys.executable).with_name("fedbucket")), "run", str(folder / name / "federation.toml")]
     _, usage = _measure_command([*command, *options, "--no-baselines", "--out", str(folder / "run")])
     summary = json.loads((folder / "run/summary.json").read_text())
-    lines = [json.loads(line) for line in (folder / "run/rounds.jsonl").read_text().splitlines()]
+    round_log = (folder / "run/rounds.jsonl").read_text()
+    lines = [json.loads(line) for line in round_log.splitlines()]
     round_ends = []
     for line in lines:
         # A span starts with (kind of step, client, start time, end time). A round ends with its last aggregation.
         round_ends.append(max(end for kind, _, _, end, *_ in line["spans"] if kind == "aggregate"))
     update = next((folder / "run/buckets/parent" / name / "updates").rglob("*.safetensors"), None)
+    remaining_files = [file for file in (folder / "run").rglob("*") if file.is_file()]
+    remaining_bytes = sum(file.stat().st_size for file in remaining_files)
     # Report only the command's usage. This process's usage would include importing torch to write the data.
     return usage | {
         "round_s": statistics.median(np.diff(round_ends)),
         "accuracy": summary["federated_accuracy"],
-        "left_mb": sum(file.stat().st_size for file in (folder / "run").rglob("*") if file.is_file()) / 1e6,
+        "left_mb": remaining_bytes / 1e6,
         "update_mb": update.stat().st_size / 1e6 if update else None,
     }
 
@@ -167,7 +170,11 @@ def _read_pss_mib(process: int) -> float:
         lines = Path(f"/proc/{process}/smaps_rollup").read_text().splitlines()
     except OSError:
         return 0.0
-    kibibytes = sum(int(line.split()[1]) for line in lines if line.startswith("Pss:"))  # "Pss: 1234 kB"
+    kibibytes = 0
+    for line in lines:
+        if line.startswith("Pss:"):
+            _label, size, _unit = line.split()  # "Pss: 1234 kB"
+            kibibytes += int(size)
     return kibibytes / 1024
 
 

@@ -57,7 +57,9 @@ def load_site(number: int) -> TensorDataset:
     resnet: Any = ResNetModel.from_pretrained(_NAME)
     frozen = nn.Sequential(resnet.embedder, *resnet.encoder.stages[:3])
     with torch.no_grad():
-        features = torch.cat([frozen((batch - _IMAGENET_MEAN) / _IMAGENET_SD) for batch in torch.split(images, 50)])
+        batches = torch.split(images, 50)
+        normalized_batches = ((batch - _IMAGENET_MEAN) / _IMAGENET_SD for batch in batches)
+        features = torch.cat([frozen(batch) for batch in normalized_batches])
     return TensorDataset(features, labels[rows])
 
 

@@ -92,7 +92,9 @@ def main(examples: int, sites: int, shares: tuple[float, ...], runs: int, out: P
     """Print the accuracy and the sites' CPU time for each --share, the fraction of the rows that a round samples."""
     torch.set_num_threads(1)
     images, labels = read_rows("train", examples)
-    site_rows = {f"site-{site}": (images[site::sites], labels[site::sites]) for site in range(sites)}
+    site_rows = {}
+    for site in range(sites):  # deal the rows to the sites in turn
+        site_rows[f"site-{site}"] = (images[site::sites], labels[site::sites])
     test = read_rows("t10k", 10_000)  # "t10k" is Fashion-MNIST's name for its test split
     rows = []
     for share in shares:
