@@ -55,7 +55,8 @@ def test_only_valid_uploads_are_accepted(data: bytes):
     receipt = federation.receipt("birch", 0)
     assert receipt is not None
     assert receipt.detail is None or len(receipt.detail) <= 300
-    assert (receipt.outcome == "accepted") == is_valid_update(data)
+    is_accepted = receipt.outcome == "accepted"
+    assert is_accepted == is_valid_update(data)
     bytes_requested = sum(store.asked for store in stores)
     assert bytes_requested <= 4 * (len(data) + MODEL_HEADER)
 
@@ -108,12 +109,15 @@ def is_valid_update(data: bytes) -> bool:
             return False
     except (safetensors.SafetensorError, ValueError, KeyError):
         return False
-    if {name: array.shape for name, array in arrays.items()} != SHAPES or not _metadata_fits(data):
+    shapes = {name: array.shape for name, array in arrays.items()}
+    if shapes != SHAPES or not _metadata_fits(data):
         return False
     largest = float(np.finfo(np.float32).max)
     with np.errstate(invalid="ignore"):  # casting a signalling NaN would warn
         floating = [array.astype(np.float64) for array in arrays.values() if array.dtype.kind == "f"]
-    return len(floating) == len(arrays) and all(bool(np.all(np.abs(array) <= largest)) for array in floating)
+    if len(floating) != len(arrays):
+        return False
+    return all(np.all(np.abs(array) <= largest) for array in floating)
 
 
 def _header_bytes(data: bytes) -> bytes:
@@ -132,7 +136,9 @@ def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 def _metadata_fits(data: bytes) -> bool:
     header = json.loads(_header_bytes(data))
     metadata = header.get("__metadata__", {})
-    return "metrics" not in metadata and all(metadata.get(name) == value for name, value in METADATA.items())
+    if "metrics" in metadata:
+        return False
+    return all(metadata.get(name) == value for name, value in METADATA.items())
 
 
 def _decode_tensor(entry: dict[str, Any]) -> np.ndarray[Any, Any]:

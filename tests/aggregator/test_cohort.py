@@ -150,4 +150,5 @@ def test_closing_later_gives_the_same_cohort(quorum: int):
     for answers in map("".join, product("arw-", repeat=3)):
         outcomes = [close_round(answers, age, quorum) for age in ages]
         first_closed = next(index for index, cohort in enumerate(outcomes) if cohort is not None)
-        assert all(cohort == outcomes[first_closed] for cohort in outcomes[first_closed:])
+        for cohort in outcomes[first_closed:]:
+            assert cohort == outcomes[first_closed]

@@ -84,7 +84,8 @@ def test_run_completes_on_flaky_stores(seed: int):
     federation.run(duplicates=True)
     assert plan.crashed
     assert federation.models == models_of_uploads(federation)
-    assert all(federation.summary(round_).averaged == PAIR for round_ in range(2))
+    for round_ in range(2):
+        assert federation.summary(round_).averaged == PAIR
     federation.assert_sound()
 
 

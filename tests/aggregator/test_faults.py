@@ -119,14 +119,17 @@ class Game:
         if len(members) < self.quorum:
             return add_faults(before, len(self.liars), silent=absent)
 
-        silent = absent | {liar for liar, move in plan.items() if move.action == "silent"} | set(missing)
+        silent_byzantine = {liar for liar, move in plan.items() if move.action == "silent"}
+        silent = absent | silent_byzantine | set(missing)
         responders = [client for client in active if client not in silent]
         # A share is refused if a Byzantine dealer made it unreadable, or a Byzantine recipient claims that it is.
         refusals: set[Dispute] = {(liar, client) for liar, move in plan.items() for client in move.cheated}
         refusals |= {(dealer, liar) for liar, move in plan.items() for dealer in move.accused}
         refused_by = {dealer: [client for client in responders if (dealer, client) in refusals] for dealer in members}
-        usable_shares = {dealer: len(responders) - len(clients) for dealer, clients in refused_by.items()}
-        missing_shares = {dealer: self.quorum - count for dealer, count in usable_shares.items()}
+        missing_shares = {}
+        for dealer, refusers in refused_by.items():
+            usable_shares = len(responders) - len(refusers)
+            missing_shares[dealer] = self.quorum - usable_shares
         if max(missing_shares.values()) <= 0:
             return None
 
@@ -137,9 +140,13 @@ class Game:
 
     def _canonical_form(self, outcome: Outcome) -> object:
         """Return the disputes and suspects, with honest clients numbered in order of appearance."""
+
+        def which_are_byzantine(pair: Dispute) -> list[bool]:
+            return [client in self.liars for client in pair]
+
         names = {liar: liar for liar in self.liars}
         # Sort by which parties are Byzantine, so that more equivalent states get the same numbers.
-        for dispute in sorted(outcome.disputes, key=lambda pair: [client in self.liars for client in pair]):
+        for dispute in sorted(outcome.disputes, key=which_are_byzantine):
             for client in dispute:
                 names.setdefault(client, str(len(names)))
         disputes = frozenset((names[one], names[other]) for one, other in outcome.disputes)

@@ -78,7 +78,8 @@ def encode_file(
 ) -> bytes:
     """Return a weight file that keeps its tensors in this order."""
     header = layout.encode_header({name: (dtypes[name], shapes[name]) for name in shapes}, {}, order)
-    return header + b"".join(layout.encode(dtypes[name], values[name]).tobytes() for name in order)
+    tensor_bytes = [layout.encode(dtypes[name], values[name]).tobytes() for name in order]
+    return header + b"".join(tensor_bytes)
 
 
 seeds = st.integers(0, 2**32 - 1)
@@ -87,7 +88,8 @@ shapes = st.one_of(
     st.tuples(st.sampled_from([0, 1, 2, 7, 200])),
     st.tuples(st.integers(0, 4), st.integers(1, 5)),
 )
-names = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=8).filter(lambda name: "__" not in name)
+name_characters = st.characters(codec="utf-8", exclude_characters="\0")
+names = st.text(name_characters, max_size=8).filter(lambda name: "__" not in name)
 
 
 @st.composite
@@ -95,7 +97,9 @@ def cases(draw: st.DrawFn) -> Case:
     tensor_shapes = draw(st.dictionaries(names, shapes, min_size=1, max_size=6))
     clients = draw(st.integers(1, 7))
     dtype = st.sampled_from(DTYPES)
-    dtypes = [{name: draw(dtype) for name in tensor_shapes} for _ in range(clients + 1)]
+    dtypes = []
+    for _ in range(clients + 1):  # the model and each update
+        dtypes.append({name: draw(dtype) for name in tensor_shapes})
     weights = draw(st.lists(st.integers(1, 10**6), min_size=clients, max_size=clients))
     return Case(tensor_shapes, dtypes, weights, draw(seeds))
 
@@ -133,11 +137,16 @@ def numpy_references(case: Case) -> dict[str, Callable[[str], NDArray[np.float64
         return total / (len(updates) - 2 * cut)
 
     def adam(name: str) -> NDArray[np.float64]:
-        # The first step, with the defaults β₁ = 0.9, β₂ = 0.99 and τ = 1e-3. The two moments start at 0 and τ².
+        # The first step, with the default β₁, β₂ and τ. The two moments start at 0 and τ².
+        learning_rate = 0.1
+        beta_1 = 0.9
+        beta_2 = 0.99
+        tau = 1e-3
         delta = weighted(name) - model[name]
-        first_moment = 0.9 * 0.0 + (1 - 0.9) * delta
-        second_moment = 0.99 * (1e-3 * 1e-3) + (1 - 0.99) * (delta * delta)
-        return model[name] + 0.1 * (first_moment / (np.sqrt(second_moment) + 1e-3))
+        first_moment = beta_1 * 0.0 + (1 - beta_1) * delta
+        second_moment = beta_2 * (tau * tau) + (1 - beta_2) * (delta * delta)
+        direction = first_moment / (np.sqrt(second_moment) + tau)
+        return model[name] + learning_rate * direction
 
     def median(name: str) -> NDArray[np.float64]:
         ranked = np.sort(rows(name), axis=0)
@@ -212,12 +221,16 @@ def test_rules_match_numpy_for_any_partition(case: Case, seed: int):
 @pytest.mark.lengthy
 def test_ten_thousand_small_tensors_match_numpy():
     generator = np.random.default_rng(0)
-    shapes = {f"t{generator.integers(10**9)}.{number}": (number % 3,) for number in range(10_000)}
+    shapes = {}
+    for number in range(10_000):
+        random_name = f"t{generator.integers(10**9)}.{number}"
+        shapes[random_name] = (number % 3,)  # 0, 1 or 2 elements
     case = Case(shapes, [dict.fromkeys(shapes, "F32")] * 4, weights=[3, 1, 2], seed=1)
     outputs = apply_rules(case, MemoryStore(lambda: 0.0), Random(0), random_blocks=False)
     references = numpy_references(case)
     for rule in ("mean", "median", "trimmed mean"):
-        parts = [layout.encode("F32", references[rule](name)).tobytes() for name in sorted(shapes)]
+        expected_tensors = [references[rule](name) for name in sorted(shapes)]
+        parts = [layout.encode("F32", tensor).tobytes() for tensor in expected_tensors]
         model_data, _ = outputs[rule]
         assert model_data == b"".join(parts)
 
@@ -280,5 +293,7 @@ def test_four_gigabyte_tensor_is_averaged(tmp_path: Path):
     values = np.memmap(tmp_path / "next", np.float32, "r")
     assert values.size == count
     # The two updates exceed the model by 1 and 2, so their weighted mean exceeds it by (3·1 + 1·2) / 4 = 1.25.
-    assert [values[position] for position in positions] == [np.float32(position % 97 + 1.25) for position in positions]
+    for position in positions:
+        model_value = position % 97
+        assert values[position] == np.float32(model_value + 1.25)
     assert change.moved == pytest.approx(np.sqrt(len(positions)) * 1.25)

@@ -63,9 +63,16 @@ def test_outcome_names_a_client_that_was_never_averaged():
     assert outcome.warning.startswith("1 of 3 sites took no part in the model. birch: absent")
 
 
+def silence_clients(federation: Federation, rounds: tuple[int, ...]) -> None:
+    """Make all clients do nothing in these rounds."""
+    for client in CLIENTS:
+        for round_ in rounds:
+            federation.overrides[(client, round_)] = lambda: None
+
+
 def test_one_averaged_round_counts_as_participation():
     federation = Federation()
-    federation.overrides = {(client, round_): lambda: None for client in CLIENTS for round_ in (1, 2)}
+    silence_clients(federation, rounds=(1, 2))
     outcome = status(federation.run().parent_bucket, "orchard").outcome
     assert outcome.never_averaged == {}
     assert outcome.exit_status == 0
@@ -83,7 +90,7 @@ def test_outcome_warns_if_no_round_was_averaged():
 
 def test_three_void_rounds_are_an_error():
     federation = Federation(federation_settings(rounds=9))
-    federation.overrides = {(client, round_): lambda: None for client in CLIENTS for round_ in (1, 2, 3)}
+    silence_clients(federation, rounds=(1, 2, 3))
     outcome = status(federation.run().parent_bucket, "orchard").outcome
     assert outcome.reason == "void"
     assert outcome.never_averaged == {}
@@ -185,7 +192,8 @@ def eventful_run() -> Federation:
 @pytest.mark.parametrize("workers", [1, 3])
 def test_untouched_history_verifies(workers: int):
     assert verdicts(eventful_run(), workers) == ["good"] * 4
-    assert verdicts(Federation(federation_settings(rounds=2, privacy=PRIVATE)).run(), workers) == ["good"] * 2
+    private_run = Federation(federation_settings(rounds=2, privacy=PRIVATE)).run()
+    assert verdicts(private_run, workers) == ["good"] * 2
 
 
 def test_a_federation_without_rounds_has_no_history():
@@ -216,7 +224,9 @@ def test_verify_detects_a_false_summary(change: dict[str, object]):
 def test_verify_detects_a_changed_update(round_: int, at: int):
     federation = flip_bit(Federation().run(), f"orchard/updates/birch/{round_:06d}.safetensors", at)
     history = list(verify(federation.parent_bucket, "orchard"))
-    assert [verdict.verdict for verdict in history] == ["bad" if n == round_ else "good" for n in range(3)]
+    expected = ["good"] * 3
+    expected[round_] = "bad"
+    assert [verdict.verdict for verdict in history] == expected
     assert f"updates/birch/{round_:06d}" in history[round_].detail
 
 

@@ -180,7 +180,8 @@ def test_empty_cohort_keeps_the_model():
 
 
 def norm(arrays: Arrays) -> float:
-    squares = [np.sum(array.astype(np.float64) ** 2) for array in arrays.values() if array.dtype.kind == "f"]
+    floating = [array for array in arrays.values() if array.dtype.kind == "f"]
+    squares = [np.sum(array.astype(np.float64) ** 2) for array in floating]
     return float(np.sqrt(sum(squares)))
 
 

@@ -112,18 +112,20 @@ def test_weights_recover_the_true_heterogeneity():
     tau = 7.0
     true_mean = 3.0
     generator = np.random.default_rng(0)
-    noise = [noise_sd(settings, EXAMPLES[client]) for client in CLIENTS]
-    releases = [
-        true_mean + generator.standard_normal(elements) * np.sqrt(tau**2 / EXAMPLES[client] + sd**2)
-        for client, sd in zip(CLIENTS, noise, strict=True)
-    ]
+    variances = []
+    for client in CLIENTS:
+        heterogeneity_variance = tau**2 / EXAMPLES[client]
+        noise_variance = noise_sd(settings, EXAMPLES[client]) ** 2
+        variances.append(heterogeneity_variance + noise_variance)
+    releases = [true_mean + generator.standard_normal(elements) * sd for sd in np.sqrt(variances)]
     members = [
         stored_update(client, float(np.linalg.norm(release))) for client, release in zip(CLIENTS, releases, strict=True)
     ]
     moved = float(np.linalg.norm(np.mean(releases, axis=0)))
     client_weights = weights(settings, members, moved, elements)
-    precisions = np.array([1 / (tau**2 / EXAMPLES[client] + sd**2) for client, sd in zip(CLIENTS, noise, strict=True)])
-    assert np.array(client_weights) / FULL_WEIGHT == pytest.approx(precisions / precisions.max(), rel=0.02)
+    precisions = 1 / np.array(variances)
+    relative_weights = np.array(client_weights) / FULL_WEIGHT
+    assert relative_weights == pytest.approx(precisions / precisions.max(), rel=0.02)
 
 
 def test_run_uses_precision_weights_and_ignores_claims():
@@ -141,7 +143,8 @@ def test_run_uses_precision_weights_and_ignores_claims():
     client_weights = weights(federation.settings, members, moved, elements)
     for name in FLOAT_TENSORS:
         parts = [layout.load(data)[name].astype(np.float64) for data in updates.values()]
-        expected = sum(part * weight for part, weight in zip(parts, client_weights, strict=True)) / sum(client_weights)
+        weighted_sum = sum(part * weight for part, weight in zip(parts, client_weights, strict=True))
+        expected = weighted_sum / sum(client_weights)
         assert np.allclose(honest[name], expected, rtol=1e-6)
 
     forged_run = Federation(settings_of(PER_EXAMPLE, rounds=1)).start()

@@ -20,7 +20,7 @@ from tests.support.stores.watched import WatchedStore
 
 PAIR = ("alder", "birch")
 SETTINGS = federation_settings(PAIR, rounds=1, quorum=2)
-MODEL_1 = reference(SETTINGS, [PAIR])[1]
+_, MODEL_1 = reference(SETTINGS, [PAIR])
 
 
 def ready_to_close() -> Federation:
@@ -198,8 +198,8 @@ def test_either_update_or_withdrawal_can_win_a_race():
 @pytest.mark.lengthy
 def test_update_racing_the_close_is_all_or_nothing():
     settings = federation_settings(rounds=1)
-    with_cedar = reference(settings, [("alder", "birch", "cedar")])[1]
-    without_cedar = reference(settings, [PAIR])[1]
+    _, with_cedar = reference(settings, [("alder", "birch", "cedar")])
+    _, without_cedar = reference(settings, [PAIR])
 
     def prepare() -> Federation:
         federation = Federation(settings).start()
@@ -271,7 +271,7 @@ def test_concurrent_trainings_release_and_pay_once(settings: dict[str, Any]):
 @pytest.mark.lengthy
 def test_round_closes_without_a_client_still_training():
     settings = federation_settings(rounds=1)
-    without_cedar = reference(settings, [PAIR])[1]
+    _, without_cedar = reference(settings, [PAIR])
 
     def prepare() -> Federation:
         federation = Federation(settings).start()

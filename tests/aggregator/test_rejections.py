@@ -43,10 +43,12 @@ def with_header(change) -> bytes:
     """Return the valid update after `change` has edited its header in place, or returned a replacement."""
     # A safetensors file holds the header's length in 8 bytes, then the JSON header, and then the tensors.
     length = int.from_bytes(VALID_UPDATE[:8], "little")
-    header = json.loads(VALID_UPDATE[8 : 8 + length])
+    header_end = 8 + length
+    header = json.loads(VALID_UPDATE[8:header_end])
     header = change(header) or header
     text = json.dumps(header).encode()
-    return len(text).to_bytes(8, "little") + text + VALID_UPDATE[8 + length :]
+    length_prefix = len(text).to_bytes(8, "little")
+    return length_prefix + text + VALID_UPDATE[header_end:]
 
 
 def signalling_nan() -> bytes:
@@ -256,8 +258,14 @@ def test_agreed_privacy_statement_is_accepted():
     assert federation.receipt("birch", 0).outcome == "accepted"
 
 
+def shift_first_model(offset: float) -> dict[str, np.ndarray]:
+    """Return the first model's floating tensors, with `offset` added to every weight."""
+    floating = {name: array for name, array in FIRST.items() if array.dtype.kind == "f"}
+    return {name: array + np.float32(offset) for name, array in floating.items()}
+
+
 def test_norm_is_the_distance_from_the_global_model():
-    far = {name: array + np.float32(0.5) for name, array in FIRST.items() if array.dtype.kind == "f"}
+    far = shift_first_model(0.5)
     expected = 0.5 * np.sqrt(9)  # each of the model's 9 weights moves by 0.5
     federation = run_with_upload(update_file(far, "birch", 0))
     assert federation.receipt("birch", 0).update.norm == pytest.approx(expected, rel=1e-6)
@@ -265,7 +273,7 @@ def test_norm_is_the_distance_from_the_global_model():
 
 
 def test_update_above_the_norm_limit_is_rejected():
-    far = {name: array + np.float32(100) for name, array in FIRST.items() if array.dtype.kind == "f"}
+    far = shift_first_model(100)
     federation = run_with_upload(update_file(far, "birch", 0), round={"max_update_norm": 50.0})
     assert assert_rejected(federation, "norm") == "L2 norm of the update is 300, round.max_update_norm is 50.0"
 

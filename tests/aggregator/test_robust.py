@@ -46,14 +46,20 @@ def test_median_of_an_even_count():
 
 def test_trimmed_mean_trims_both_ends():
     members = rows([1, 0, -1e30, 1], [2, 0, 1, 1], [3, 0, 2, 1], [6, 0, 3, 1], [1e30, 0, 1e30, 1])
-    assert apply_rule(trimmed_mean_of(files_of(members), 1))["w"].tolist() == [pytest.approx(11 / 3), 0, 2, 1]
-    assert apply_rule(trimmed_mean_of(files_of(members), 2))["w"].tolist() == [3, 0, 2, 1]
+    mean_of_middle_three = apply_rule(trimmed_mean_of(files_of(members), 1))
+    assert mean_of_middle_three["w"].tolist() == [pytest.approx(11 / 3), 0, 2, 1]
+    middle_only = apply_rule(trimmed_mean_of(files_of(members), 2))
+    assert middle_only["w"].tolist() == [3, 0, 2, 1]
 
 
 def random_members(count: int, dtype: Any = np.float32) -> list[Arrays]:
     """Return `count` updates with many tied values, including negative zeros."""
     generator = np.random.default_rng(count)
-    return [{"w": (generator.integers(-3, 4, 5_003) * -0.1).astype(dtype)} for _ in range(count)]
+    members = []
+    for _ in range(count):
+        weights = generator.integers(-3, 4, size=5_003) * -0.1  # the negative factor turns 0 into -0.0
+        members.append({"w": weights.astype(dtype)})
+    return members
 
 
 def sorted_values(members: Sequence[Arrays]) -> NDArray[np.float64]:
@@ -85,10 +91,12 @@ def test_robust_rules_match_numpy_for_any_partition(
     members = random_members(count)
     model = {"w": np.ones(5_003, np.float32)}
     expected = reference_median(members).astype(np.float32)
-    assert apply_rule(median_of(files_of(members)), model, workers)["w"].tobytes() == expected.tobytes()
+    median = apply_rule(median_of(files_of(members)), model, workers)
+    assert median["w"].tobytes() == expected.tobytes()
     trim = (count - 1) // 2  # the most that can be trimmed from each end
     expected = reference_trimmed_mean(members, trim).astype(np.float32)
-    assert apply_rule(trimmed_mean_of(files_of(members), trim), model, workers)["w"].tobytes() == expected.tobytes()
+    trimmed_mean = apply_rule(trimmed_mean_of(files_of(members), trim), model, workers)
+    assert trimmed_mean["w"].tobytes() == expected.tobytes()
 
 
 def test_negative_zero_is_normalized():
@@ -101,7 +109,10 @@ def test_negative_zero_is_normalized():
 
 def test_mixed_dtypes_are_compared_by_value():
     dtypes = [np.float64, np.float32, np.float16]
-    members = [{"w": np.array([0.1, 2.0**-30 * k, k, -0.1], dtype)} for k, dtype in enumerate(dtypes)]
+    members = []
+    for number, dtype in enumerate(dtypes):
+        tiny = 2.0**-30 * number  # float16 rounds this to 0
+        members.append({"w": np.array([0.1, tiny, number, -0.1], dtype)})
     model = {"w": np.zeros(4)}
     assert np.array_equal(apply_rule(median_of(files_of(members)), model)["w"], reference_median(members))
     assert np.array_equal(
@@ -122,7 +133,8 @@ def test_the_median_of_the_largest_numbers_is_finite():
 def krum_selection(
     members: Sequence[Arrays], byzantine: int, select: int, model: Arrays = MODEL, workers: int = 1
 ) -> list[int]:
-    norms = [float(np.linalg.norm(arrays["w"].astype(np.float64) - model["w"])) for arrays in members]
+    differences = (arrays["w"].astype(np.float64) - model["w"] for arrays in members)
+    norms = [float(np.linalg.norm(difference)) for difference in differences]
     return select_nearest(store_and_open(file_of(model, {})), files_of(members), norms, byzantine, select, workers)
 
 
@@ -139,10 +151,16 @@ def test_krum_by_hand():
 
 def exact_scores(members: Sequence[Arrays], byzantine: int) -> list[Fraction]:
     """Return each update's Krum score in exact arithmetic, without the rounding that `select_nearest` applies."""
-    vectors = [[Fraction(float(value)) for value in arrays["w"]] for arrays in members]
+
+    def squared_distance(first, second):
+        return sum((a - b) ** 2 for a, b in zip(first, second, strict=True))
+
+    vectors = []
+    for arrays in members:
+        vectors.append([Fraction(float(value)) for value in arrays["w"]])
     scores = []
     for vector in vectors:
-        distances = sorted(sum((a - b) ** 2 for a, b in zip(vector, other, strict=True)) for other in vectors)
+        distances = sorted(squared_distance(vector, other) for other in vectors)
         to_others = distances[1:]  # the smallest distance is that of the update to itself
         neighbour_count = len(members) - byzantine - 2
         scores.append(sum(to_others[:neighbour_count], Fraction(0)))
@@ -156,7 +174,8 @@ def indices_of_lowest(scores: Sequence[Fraction], count: int) -> list[int]:
 
 def updates_near(centre: float, count: int, seed: int, size: int = 50) -> list[Arrays]:
     generator = np.random.default_rng(seed)
-    return [{"w": (centre + generator.standard_normal(size)).astype(np.float32)} for _ in range(count)]
+    vectors = (centre + generator.standard_normal(size) for _ in range(count))
+    return [{"w": vector.astype(np.float32)} for vector in vectors]
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -168,12 +187,22 @@ def test_krum_selects_the_lowest_exact_scores(seed: int, centre: float):
     assert krum_selection(members, byzantine=3, select=5, model={"w": np.full(50, centre, np.float32)}) == expected
 
 
+def inflate_all_elements(honest):
+    largest = np.finfo(np.float32).max
+    return np.full_like(honest, largest) * np.sign(honest)
+
+
+def inflate_one_element(honest):
+    is_inflated = np.arange(honest.size) == 3
+    return np.where(is_inflated, np.float32(1e30), honest)
+
+
 ATTACKS = {
     "scaled": lambda honest: honest * 1e6,
     "flipped": lambda honest: -50 * honest,
     "constant": lambda honest: np.full_like(honest, 100.0),
-    "largest": lambda honest: np.full_like(honest, np.finfo(np.float32).max) * np.sign(honest),
-    "one element": lambda honest: np.where(np.arange(honest.size) == 3, np.float32(1e30), honest),
+    "largest": inflate_all_elements,
+    "one element": inflate_one_element,
 }
 
 
@@ -223,7 +252,8 @@ def test_inner_products_are_exact_for_any_partition(
     model = {"w": np.zeros(333, np.float32)}
     # Multi-Krum scales each difference from the model and rounds it to an integer, so that its sums are exact.
     scale = 2.0**12
-    differences = np.stack([np.rint(arrays["w"].astype(np.float64) * scale) for arrays in members]).astype(object)
+    scaled = np.stack([arrays["w"].astype(np.float64) * scale for arrays in members])
+    differences = np.rint(scaled).astype(object)
     files = files_of(members)
     products = krum_module._compute_gram_matrix(store_and_open(file_of(model, {})), files, scale, workers)
     assert np.array_equal(products, differences @ differences.T)

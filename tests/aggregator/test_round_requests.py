@@ -19,7 +19,11 @@ def requests():
 
 def count_requests(requests, party, prefix=""):
     """Return how many of a party's requests begin with `prefix`."""
-    return sum(times for (who, call), times in requests.items() if who == party and call.startswith(prefix))
+    count = 0
+    for (caller, call), times in requests.items():
+        if caller == party and call.startswith(prefix):
+            count += times
+    return count
 
 
 @pytest.mark.parametrize(("party", "limit"), [("alder", 40), ("parent", 100)])

@@ -31,7 +31,11 @@ def expected_sample(federation: Federation, round_: int) -> list[str]:
     else:
         seed_source = federation.parent_bucket.read("orchard/public/federation.json")
     seed = hashlib.sha256(seed_source).hexdigest()
-    order = sorted(SIX, key=lambda client: hashlib.sha256(f"{seed}/{round_}/{client}".encode()).digest())
+
+    def rank(client: str) -> bytes:
+        return hashlib.sha256(f"{seed}/{round_}/{client}".encode()).digest()
+
+    order = sorted(SIX, key=rank)
     return sorted(order[: federation.settings.round.sample])
 
 
@@ -40,13 +44,13 @@ def test_sample_follows_from_public_objects():
     began = federation.clock()
     federation.run()
     asked = [expected_sample(federation, round_) for round_ in range(ROUNDS)]
-    assert [list(federation.summary(round_).averaged) for round_ in range(ROUNDS)] == asked
+    for round_ in range(ROUNDS):
+        assert list(federation.summary(round_).averaged) == asked[round_]
     assert len({tuple(clients) for clients in asked}) > 1
     assert federation.clock() < began + DEADLINE, "no round waits for a site that it did not ask"
     for client in SIX[:4]:
-        assert [ticket.round for ticket in federation.tickets(client)] == [
-            round_ for round_ in range(ROUNDS) if client in asked[round_]
-        ]
+        asked_rounds = [round_ for round_ in range(ROUNDS) if client in asked[round_]]
+        assert [ticket.round for ticket in federation.tickets(client)] == asked_rounds
     assert {verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")} == {"good"}
 
 
@@ -86,7 +90,9 @@ def test_status_lists_only_sampled_clients():
 
 def test_unsampled_client_is_not_reported_missing():
     federation = Federation(sampling_settings(sample=1, quorum=1)).run()
-    asked = {client for round_ in range(ROUNDS) for client in expected_sample(federation, round_)}
+    asked = set()
+    for round_ in range(ROUNDS):
+        asked.update(expected_sample(federation, round_))
     run_outcome = outcome(federation.parent_bucket, federation.settings, ROUNDS, "rounds")
     assert set(run_outcome.clients) == asked
     assert run_outcome.never_averaged == {}
@@ -111,6 +117,7 @@ def test_sampling_works_with_secure_aggregation(sample: int | None):
     if sample:
         round_section["sample"] = sample
     federation = MaskedFederation(masked_settings(FIVE_CLIENTS, round=round_section)).run()
+    cohort_size = sample or len(FIVE_CLIENTS)
     for round_ in range(3):
-        assert len(federation.summary(round_).averaged) == (sample or len(FIVE_CLIENTS))
+        assert len(federation.summary(round_).averaged) == cohort_size
     assert {verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")} == {"good"}

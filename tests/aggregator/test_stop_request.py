@@ -130,7 +130,8 @@ def test_stopped_table_study_keeps_its_fitted_model(tmp_path, masked, frozen):
     for client in uploaders:
         federation.sweep_client(client)
     federation.deliver_all()
-    assert (federation.cohort(5) is not None) == frozen
+    has_cohort = federation.cohort(5) is not None
+    assert has_cohort == frozen
     charges = count_charges(federation)
     cohort = federation.cohort(5)
     plan = Flaky(seed=1, probability=0.02)

@@ -26,7 +26,8 @@ def relative_changes(rounds: int) -> list[float]:
     flat = []
     for data in files:
         floating = [array for array in layout.load(data).values() if array.dtype.kind == "f"]
-        flat.append(np.concatenate([array.astype(np.float64).ravel() for array in floating]))
+        vectors = [array.astype(np.float64).ravel() for array in floating]
+        flat.append(np.concatenate(vectors))
     return [float(np.linalg.norm(new - old) / np.linalg.norm(old)) for old, new in pairwise(flat)]
 
 
@@ -36,8 +37,10 @@ def ending_of(federation: Federation) -> tuple[str, int]:
     last = len(federation.models) - 1
     assert federation.summary(last - 1).finished == ending.reason
     assert layout.layout_of(federation.models[-1]).metadata[FINAL] == ending.reason
-    assert all(FINAL not in layout.layout_of(data).metadata for data in federation.models[:-1])
-    assert all(federation.summary(round_).finished is None for round_ in range(last - 1))
+    for earlier_model in federation.models[:-1]:
+        assert FINAL not in layout.layout_of(earlier_model).metadata
+    for earlier_round in range(last - 1):
+        assert federation.summary(earlier_round).finished is None
     assert ending.round == last
     return ending.reason, last
 
@@ -206,8 +209,10 @@ def test_mean_metric_uses_exact_summation():
     summary = summarise(
         federation_settings(), base_cohort.model_copy(update={"members": members}), Change(moved=1, old=1), None
     )
-    assert summary.metrics["loss"] == float(sum(map(Fraction, values.values()))) / len(values)
-    assert summary.metrics["loss"] != (values["alder"] + values["birch"] + values["cedar"]) / len(values)
+    exact_sum = sum(Fraction(loss) for loss in values.values())
+    naive_sum = values["alder"] + values["birch"] + values["cedar"]
+    assert summary.metrics["loss"] == float(exact_sum) / len(values)
+    assert summary.metrics["loss"] != naive_sum / len(values)
 
 
 def summary_of(settings: FederationSettings, round_cohort: Cohort, change: Change | None, **before: object) -> Summary:

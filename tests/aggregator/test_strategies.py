@@ -59,6 +59,14 @@ def adaptive(update_v: Callable[[Any, Any], Any]) -> Callable[..., Any]:
     return step
 
 
+def adam_second_moment(v: Any, square: Any) -> Any:
+    return BETA_2 * v + (1 - BETA_2) * square
+
+
+def yogi_second_moment(v: Any, square: Any) -> Any:
+    return v - (1 - BETA_2) * square * np.sign(v - square)
+
+
 def momentum_step(delta: Any, m: Any, v: Any) -> Any:
     """Return FedAvgM's change of the model, the new m, and v, which FedAvgM does not use."""
     m = BETA_1 * m + delta
@@ -74,16 +82,8 @@ OPTIMIZERS: dict[str, tuple[dict[str, Any], Callable[..., Any], float]] = {
         0.0,
     ),
     "fedadagrad": (ADAPTIVE, adaptive(lambda v, square: v + square), TAU**2),
-    "fedadam": (
-        ADAPTIVE | {"beta_2": BETA_2},
-        adaptive(lambda v, square: BETA_2 * v + (1 - BETA_2) * square),
-        TAU**2,
-    ),
-    "fedyogi": (
-        ADAPTIVE | {"beta_2": BETA_2},
-        adaptive(lambda v, square: v - (1 - BETA_2) * square * np.sign(v - square)),
-        TAU**2,
-    ),
+    "fedadam": (ADAPTIVE | {"beta_2": BETA_2}, adaptive(adam_second_moment), TAU**2),
+    "fedyogi": (ADAPTIVE | {"beta_2": BETA_2}, adaptive(yogi_second_moment), TAU**2),
 }
 
 
@@ -145,8 +145,11 @@ def test_fedadam_by_hand():
     model = store_and_open(file_of({"w": np.array([1.0])}, {}))
     optimizer = fedadam.optimizer(strategy, model, None)
     new, state = optimizer.step([Piece("w", 0, 1)], np.array([1.0]), np.array([3.0]))
-    assert new == pytest.approx([1 + 0.3 * 0.4 / (0.40225**0.5 + 0.05)], rel=1e-15)
-    assert np.frombuffer(state) == pytest.approx([0.4, 0.40225], rel=1e-15)
+    first_moment = 0.4
+    second_moment = 0.40225
+    step = 0.3 * first_moment / (second_moment**0.5 + 0.05)
+    assert new == pytest.approx([1 + step], rel=1e-15)
+    assert np.frombuffer(state) == pytest.approx([first_moment, second_moment], rel=1e-15)
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
@@ -201,7 +204,11 @@ def test_optimizer_state_order_and_dtypes():
         )
     )
     header = fedadam.optimizer(settings_of("fedadam").strategy, model, None).header({})
-    state_layout = layout.read_layout(lambda offset, count: header[offset : offset + count], layout.size_of(header))
+
+    def read_range(offset: int, count: int) -> bytes:
+        return header[offset : offset + count]
+
+    state_layout = layout.read_layout(read_range, layout.size_of(header))
     assert [(tensor.name, tensor.dtype, tensor.shape) for tensor in state_layout.tensors.values()] == [
         ("b", "F64", (2, 2, 2)),
         ("c", "F32", (2, 2)),
@@ -212,7 +219,8 @@ def test_optimizer_state_order_and_dtypes():
 def test_huge_step_leaves_the_model_finite():
     federation = Federation(settings_of("fedavgm", learning_rate=1e300)).run()
     last = layout.load(federation.models[-1])
-    assert all(np.isfinite(array).all() for array in last.values())
+    for array in last.values():
+        assert np.isfinite(array).all()
     assert federation.ending().reason == "rounds"
 
 
@@ -313,7 +321,8 @@ def test_robust_rule_withstands_a_byzantine_client(strategy: dict[str, Any]):
         federation.overrides[("cedar", round_)] = lambda round_=round_: upload_outlier(federation, round_)
     federation.run()
     for data in federation.models[1:]:
-        assert all(np.abs(array).max() < 20 for array in layout.load(data).values())  # cedar uploads 1e6
+        for array in layout.load(data).values():
+            assert np.abs(array).max() < 20  # cedar uploads 1e6
     assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard", workers=2)] == ["good"] * 3
     again = Federation(settings)
     again.overrides = {("cedar", round_): partial(upload_outlier, again, round_) for round_ in range(3)}

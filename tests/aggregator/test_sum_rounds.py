@@ -104,12 +104,15 @@ def test_every_upload_has_the_noise_that_its_charge_claims(finished):
     for client in finished.settings.roster:
         split = read_split(finished.files[client], finished.settings.table)
         for charge in charges_of(finished, client):
-            uploaded = layout.load(finished.parent_bucket.read(str(keys.Answer("study", client, charge.round))))["sum"]
+            upload = finished.parent_bucket.read(str(keys.Answer("study", client, charge.round)))
+            uploaded = layout.load(upload)["sum"]
             noise = uploaded - learner.row_sum(charge.round, finished.state(charge.round), split)
             standardized.setdefault(charge.round, []).extend(noise / charge.events[0].noise_multiplier)
     for draws in standardized.values():  # both tolerances are four standard errors
-        assert np.std(draws) == pytest.approx(1, abs=4 / math.sqrt(2 * len(draws)))
-        assert np.mean(draws) == pytest.approx(0, abs=4 / math.sqrt(len(draws)))
+        sd_tolerance = 4 / math.sqrt(2 * len(draws))
+        mean_tolerance = 4 / math.sqrt(len(draws))
+        assert np.std(draws) == pytest.approx(1, abs=sd_tolerance)
+        assert np.mean(draws) == pytest.approx(0, abs=mean_tolerance)
 
 
 def test_a_client_refuses_a_round_beyond_the_plan(finished):
@@ -153,12 +156,21 @@ def test_racing_aggregator_tolerates_solver_rounding(finished, monkeypatch):
         commit(finished.parent_bucket, finished.settings, cohort, workers=1)
 
 
+def absent_in(rounds, clients):
+    """Return a schedule for `run_with_absences`, in which these clients miss these rounds."""
+
+    def absent(round_):
+        return clients if round_ in rounds else ""
+
+    return absent
+
+
 @pytest.mark.lengthy
 def test_masked_study_with_pairs_and_absences_verifies(tmp_path):
     table = schema(PATIENTS, method=2, pairs=True, site_effects=True)
     federation = TableFederation(tmp_path, table_settings("abcd", rounds=2, quorum=3, masked=True, table=table))
     missed_fitting_rounds = (4, 5, 8)
-    run_with_absences(federation, lambda round_: "d" if round_ in missed_fitting_rounds else "")
+    run_with_absences(federation, absent_in(missed_fitting_rounds, clients="d"))
     assert verdicts(federation.parent_bucket) == {"good"}
     assert list(AdditiveModel.from_state(federation.settings.table, federation.state()).site_effects) == ["a", "b", "c"]
     assert read_bucket(federation.parent_bucket, "study")[0]["row_flow"]["missing_sites"] == {"d": {"fitting": 3}}
@@ -207,9 +219,10 @@ def test_masked_totals_have_the_expected_noise(tmp_path, monkeypatch):
         exact = sum(learner.row_sum(round_, federation.state(round_), split) for split in splits)
         # The honest clients share the charged noise: each adds an equal part of its variance.
         client_sd = charge.events[0].noise_multiplier / math.sqrt(count_honest_clients(settings))
-        # The total has the noise of three clients. The tolerance is four standard errors.
+        total_sd = client_sd * 3**0.5  # the total has the noise of three clients
+        tolerance = 4 / math.sqrt(2 * planned.size)  # four standard errors
         noise = totals[round_].values - exact
-        assert np.std(noise) == pytest.approx(client_sd * 3**0.5, rel=4 / math.sqrt(2 * planned.size))
+        assert np.std(noise) == pytest.approx(total_sd, rel=tolerance)
         # The fixed-point step is the largest power of two up to about 1/64 of the noise's standard deviation.
         assert client_sd / 128 < sum_fixed_point(settings, planned).step <= client_sd / 63
     upload = layout.load(federation.parent_bucket.read(str(keys.Answer("study", "a", 0))))
@@ -234,11 +247,16 @@ def test_secure_aggregation_does_not_change_the_model(tmp_path):
 def test_study_learns_with_rotating_absences(tmp_path, masked):
     clients = "abcde" if masked else "abc"
     settings = table_settings(clients, rounds=5, quorum=len(clients) - 1, masked=masked)
-    federation = run_with_absences(TableFederation(tmp_path, settings), lambda round_: clients[round_ % len(clients)])
+
+    def absent_in_turn(round_number):
+        return clients[round_number % len(clients)]
+
+    federation = run_with_absences(TableFederation(tmp_path, settings), absent_in_turn)
     for round_ in range(settings.total_rounds):
         assert len(read_summary(federation.parent_bucket, "study", round_).absent) == 1
     assert auc_of(federation) > 0.83
-    assert federation.state()["fit.rows"][0] == pytest.approx(800 * len(clients), rel=0.1)
+    training_rows = 800 * len(clients)
+    assert federation.state()["fit.rows"][0] == pytest.approx(training_rows, rel=0.1)
     assert verdicts(federation.parent_bucket) == {"good"}
 
 
@@ -246,7 +264,7 @@ def test_study_learns_with_rotating_absences(tmp_path, masked):
 @pytest.mark.parametrize("void", range(12))
 def test_study_continues_after_any_void_round(tmp_path, void):
     federation = TableFederation(tmp_path, table_settings(rounds=6))
-    run_with_absences(federation, lambda round_: "ab" if round_ == void else "")
+    run_with_absences(federation, absent_in([void], clients="ab"))
     assert read_summary(federation.parent_bucket, "study", void).void_rounds == 1
     assert auc_of(federation) > 0.81
     assert epsilon(events_of(charges_of(federation, "c")), 1e-5) <= 4
@@ -259,7 +277,8 @@ def test_missing_sites_and_excluded_rows_are_reported(tmp_path, method, masked):
     table = schema(PATIENTS, method=method, include={"age": {"at_least": 83.0}})
     settings = table_settings("abcde", quorum=4, masked=masked, examples=90, table=table)
     # Rounds 4 to 6 fit the model. Client e misses the last two of them, and both evaluation rounds.
-    federation = run_with_absences(TableFederation(tmp_path, settings), lambda round_: "e" if round_ > 4 else "")
+    federation = TableFederation(tmp_path, settings)
+    run_with_absences(federation, lambda round_: "e" if round_ > 4 else "")
     results = kind_of(settings).read_results(federation.parent_bucket, settings.total_rounds)
     assert results["row_flow"]["missing_sites"] == {"e": {"fitting": 2, "other": 2}}
     assert any("e is missing from 2 of 3 fitting rounds" in line for line in read_findings(settings, results).warnings)
@@ -274,7 +293,7 @@ def test_missing_sites_and_excluded_rows_are_reported(tmp_path, method, masked):
 def test_a_study_without_a_fitted_round_ends_as_failed(tmp_path):
     federation = TableFederation(tmp_path, table_settings(rounds=1))
     only_fitting_round = 4
-    run_with_absences(federation, lambda round_: "ab" if round_ == only_fitting_round else "")
+    run_with_absences(federation, absent_in([only_fitting_round], clients="ab"))
     run_outcome = outcome(federation.parent_bucket, federation.settings, federation.settings.total_rounds, "rounds")
     assert run_outcome.exit_status == 1
     assert "No fitting round" in run_outcome.warning
@@ -286,7 +305,8 @@ def test_a_study_without_a_fitted_round_ends_as_failed(tmp_path):
 def test_rows_beyond_the_declared_count_are_used(tmp_path):
     federation = TableFederation(tmp_path, table_settings(rounds=1, examples=500)).run()
     # The last three entries count rows by target value. They total 3 × 800 training rows, not the declared 3 × 500.
-    assert federation.state()["model.mass"][-3:].sum() == pytest.approx(2400, rel=0.1)
+    rows_by_target = federation.state()["model.mass"][-3:]
+    assert rows_by_target.sum() == pytest.approx(2400, rel=0.1)
 
 
 @pytest.mark.parametrize("rounds", [1, 2, 15, 200])
@@ -297,7 +317,8 @@ def test_budget_shares_add_up_to_one(rounds, privacy_epsilon):
     assert len(plan) == settings.total_rounds
     assert sum(step.kind == "fit" for step in plan) == rounds
     for held_out in (False, True):
-        assert math.fsum(step.share for step in plan if step.held_out == held_out) == pytest.approx(1, abs=1e-12)
+        shares = [step.share for step in plan if step.held_out == held_out]
+        assert math.fsum(shares) == pytest.approx(1, abs=1e-12)
 
 
 def test_unused_settings_get_a_warning():

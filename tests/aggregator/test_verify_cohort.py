@@ -56,7 +56,8 @@ def without_cedar(cohort: Cohort) -> tuple[StoredUpdate, ...]:
 
 
 def test_unchanged_round_verifies() -> None:
-    assert [verdict.verdict for verdict in verify_forged_round(lambda cohort: cohort)] == ["good"]
+    history = verify_forged_round(lambda cohort: cohort)
+    assert [verdict.verdict for verdict in history] == ["good"]
 
 
 @pytest.mark.parametrize(

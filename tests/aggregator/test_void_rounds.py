@@ -16,7 +16,10 @@ from tests.support.stores.buckets import contents
 
 def silence_clients(federation, rounds):
     """Make all clients do nothing in these rounds."""
-    federation.overrides = {(client, round_): lambda: None for client in CLIENTS for round_ in rounds}
+    federation.overrides = {}
+    for client in CLIENTS:
+        for round_ in rounds:
+            federation.overrides[(client, round_)] = lambda: None
 
 
 def test_a_void_round_passes_the_model_on_unchanged():
@@ -53,7 +56,8 @@ def test_unanswered_round_ends_at_twice_its_deadline():
     started_at = federation.clock.now
     federation.run()
     cohorts = [federation.parent_bucket.stat(f"orchard/rounds/{round_:06d}/cohort.json") for round_ in range(3)]
-    assert [cohort.created - started_at for cohort in cohorts] == [2 * DEADLINE, 4 * DEADLINE, 6 * DEADLINE]
+    closing_times = [cohort.created - started_at for cohort in cohorts]
+    assert closing_times == [2 * DEADLINE, 4 * DEADLINE, 6 * DEADLINE]
 
 
 def test_three_void_rounds_in_a_row_finish_the_run():

@@ -30,6 +30,21 @@ class Requests(NamedTuple):
     others: int = 0
 
 
+def count_requests(call_counts: Counter[str]) -> Requests:
+    """Convert the numbers of store calls, by kind, to the numbers of cloud requests."""
+    lists = 0
+    reads = 0
+    others = 0
+    for kind, count in call_counts.items():
+        if kind in LISTS:
+            lists += LISTS[kind] * count
+        elif kind in READS:
+            reads += READS[kind] * count
+        else:
+            others += count
+    return Requests(lists, reads, others)
+
+
 class Waiting:
     """A federation of a hundred clients with inboxes. Half of the clients have answered round `rounds`."""
 
@@ -56,10 +71,7 @@ class Waiting:
         self._calls.clear()
         firing()
         call_counts = Counter(call.split()[0] for call in self._calls)
-        lists = sum(LISTS.get(kind, 0) * count for kind, count in call_counts.items())
-        reads = sum(READS.get(kind, 0) * count for kind, count in call_counts.items())
-        others = sum(count for kind, count in call_counts.items() if kind not in LISTS | READS)
-        return Requests(lists, reads, others)
+        return count_requests(call_counts)
 
     def _record_call(self, call: str) -> int:
         self._calls.append(call)
@@ -72,14 +84,20 @@ def test_a_poll_makes_a_fixed_number_of_requests(rounds: int) -> None:
     waiting = Waiting(rounds)
     federation = waiting.federation
     instance = waiting.federation.parent
-    assert waiting.requests(lambda: sweep(instance, "a firing")) == Requests(lists=8, reads=357)  # a new instance
-    assert waiting.requests(lambda: sweep(instance, "the next")) == Requests(lists=8, reads=206)  # with its cache
-    assert waiting.requests(lambda: federation.sweep_client(CLIENTS[0])) == Requests(lists=1, reads=2)
+
+    def sweep_first_client() -> None:
+        federation.sweep_client(CLIENTS[0])
+
+    with_empty_cache = waiting.requests(lambda: sweep(instance, "a firing"))
+    assert with_empty_cache == Requests(lists=8, reads=357)
+    with_warm_cache = waiting.requests(lambda: sweep(instance, "the next"))
+    assert with_warm_cache == Requests(lists=8, reads=206)
+    assert waiting.requests(sweep_first_client) == Requests(lists=1, reads=2)
     waiting.answer(CLIENTS[50:])
     federation.sweep_parent()
     assert federation.finished
     assert waiting.requests(federation.sweep_parent) == Requests(lists=2, reads=1)
-    assert waiting.requests(lambda: federation.sweep_client(CLIENTS[0])) == Requests(lists=0, reads=1)
+    assert waiting.requests(sweep_first_client) == Requests(lists=0, reads=1)
 
 
 def requests_of_a_round(clients: int) -> dict[str, int]:
@@ -92,7 +110,10 @@ def requests_of_a_round(clients: int) -> dict[str, int]:
         calls.append(call)
         return 0  # passed to WatchedStore's second hook, which ignores it
 
-    federation = Federation(settings, watch=lambda store: WatchedStore(store, record_call, lambda _: None))
+    def watch(store: Store) -> Store:
+        return WatchedStore(store, before=record_call, after=lambda _: None)
+
+    federation = Federation(settings, watch=watch)
     federation.start()
     parent = federation.parent
     round_start = str(keys.Model(settings.name, 1))
@@ -108,18 +129,21 @@ def requests_of_a_round(clients: int) -> dict[str, int]:
         else:
             federation.deliver(event)
     kinds = Counter(call.split()[0] for call in calls)
+    requests = count_requests(kinds)
     return {
-        "lists": sum(LISTS.get(kind, 0) * count for kind, count in kinds.items()),
-        "reads": sum(READS.get(kind, 0) * count for kind, count in kinds.items()),
+        "lists": requests.lists,
+        "reads": requests.reads,
         "writes": kinds["create"] + kinds["commit"],
     }
 
 
 def test_requests_grow_linearly_with_clients():
     for_10_clients, for_20_clients, for_40_clients = map(requests_of_a_round, (10, 20, 40))
-    per_client = {kind: (for_20_clients[kind] - for_10_clients[kind]) // 10 for kind in for_10_clients}
-    assert for_40_clients == {kind: for_20_clients[kind] + 20 * per_client[kind] for kind in per_client}
-    for_1000_clients = {kind: for_10_clients[kind] + (1000 - 10) * per_client[kind] for kind in per_client}
+    for_1000_clients = {}
+    for kind in for_10_clients:
+        per_client = (for_20_clients[kind] - for_10_clients[kind]) // 10
+        assert for_40_clients[kind] == for_20_clients[kind] + 20 * per_client, kind
+        for_1000_clients[kind] = for_10_clients[kind] + (1000 - 10) * per_client
     assert for_1000_clients == {"lists": 6002, "reads": 16007, "writes": 5003}
 
 

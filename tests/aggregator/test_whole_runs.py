@@ -58,7 +58,8 @@ def run_before_store_calls(federation: Federation, hook: Callable[[str], None]) 
 def test_models_match_the_reference():
     federation = Federation().run()
     assert_outcome(federation, FULL_COHORTS)
-    assert list(federation.folder("public/models/")) == [f"orchard/public/models/{n:06d}.safetensors" for n in range(4)]
+    model_keys = [f"orchard/public/models/{number:06d}.safetensors" for number in range(4)]
+    assert list(federation.folder("public/models/")) == model_keys
     assert all(learner.calls == [0, 1, 2] for learner in federation.learners.values())
 
 
@@ -84,7 +85,8 @@ def test_nothing_happens_after_the_end():
     federation.deliver_all()
     update = "orchard/updates/alder/000003.safetensors"
     assert contents(federation.parent_bucket).keys() == before.keys() | {update}
-    assert all("orchard/inbox/000003.json" not in contents(inbox) for inbox in federation.inboxes.values())
+    for inbox in federation.inboxes.values():
+        assert "orchard/inbox/000003.json" not in contents(inbox)
 
 
 def test_start_is_idempotent():
@@ -158,7 +160,9 @@ def test_settings_and_first_model_are_enough_to_start():
     put(federation.parent_bucket, "orchard/public/federation.json", federation.settings.to_bytes())
     first = file_of(FIRST, {"made-by": "another tool"}, ["steps", "layer.bias", "layer.weight"])
     put(federation.parent_bucket, "orchard/public/models/000000.safetensors", first)
-    assert federation.run().models[1:] == reference(federation.settings, FULL_COHORTS)[1:]
+    _, *trained_models = federation.run().models
+    _, *expected_models = reference(federation.settings, FULL_COHORTS)
+    assert trained_models == expected_models
 
 
 def test_round_with_an_absence_closes_at_the_deadline():
@@ -166,8 +170,8 @@ def test_round_with_an_absence_closes_at_the_deadline():
     federation.offline = {"cedar"}
     federation.run()
     assert_outcome(federation, [("alder", "birch")] * 3)
-    assert all(federation.summary(round_).absent == ("cedar",) for round_ in range(3))
     for round_ in range(3):
+        assert federation.summary(round_).absent == ("cedar",)
         opened = federation.parent_bucket.stat(str(keys.Model("orchard", round_))).created
         closed = federation.parent_bucket.stat(str(keys.Cohort("orchard", round_))).created
         assert closed - opened == DEADLINE
@@ -385,7 +389,8 @@ def test_warm_sweep_does_not_reread_objects():
     sweep(instance, "the first firing")
     calls.clear()
     sweep(instance, "the second firing")
-    assert [call for call in calls if "/inbox/" in call] == ["stat orchard/inbox/000000.json"] * len(CLIENTS)
+    inbox_calls = [call for call in calls if "/inbox/" in call]
+    assert inbox_calls == ["stat orchard/inbox/000000.json"] * len(CLIENTS)
     assert not [call for call in calls if call.startswith("create") or "receipts/alder" in call]
     assert "read_into orchard/public/models/000000.safetensors" not in calls
 
