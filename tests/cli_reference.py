@@ -41,7 +41,9 @@ def render_page() -> str:
 
 def _find_shared_options() -> list[str]:
     """Return the lines of the options that several commands have with the same meaning."""
-    commands = [load_command(name) for names in ROLES.values() for name in names]
+    commands = []
+    for names in ROLES.values():
+        commands.extend(load_command(name) for name in names)
     line_counts = Counter(
         line for command in commands for line in _format_options(command.params, click.Context(command))
     )
@@ -97,7 +99,9 @@ def _format_options(options: Sequence[click.Parameter], context: click.Context) 
 
 def _flag_of(line: str) -> str:
     """Return the first flag in a line from `_format_options`, such as "--out" in "- `--out PATH`: …"."""
-    return line.split("`")[1].split()[0].rstrip(",")
+    _bullet, usage, *_ = line.split("`")
+    first_flag, *_ = usage.split()
+    return first_flag.rstrip(",")
 
 
 if __name__ == "__main__":

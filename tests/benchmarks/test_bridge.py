@@ -56,6 +56,9 @@ def test_numpy_client_gets_the_config_and_keeps_array_order(tmp_path, monkeypatc
     subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, check=True)
     weights = layout.load(Path("run/model.safetensors").read_bytes())
     # Array i starts at i, and the two rounds add 0.5·1 + 0.5·2 = 1.5. The reported loss is the value of array 10.
-    assert [weights[f"arr_{index}"][0] - index for index in range(12)] == pytest.approx([1.5] * 12)
+    for index in range(12):
+        change = weights[f"arr_{index}"][0] - index
+        assert change == pytest.approx(1.5)
     clients = json.loads(Path("run/summary.json").read_text())["by_client"].values()
-    assert [client["metrics"]["federated"] for client in clients] == [{"loss": pytest.approx(11.5)}] * CLIENTS
+    client_metrics = [client["metrics"]["federated"] for client in clients]
+    assert client_metrics == [{"loss": pytest.approx(11.5)}] * CLIENTS

@@ -19,7 +19,8 @@ PARENT_MEMORY_LIMIT = 100  # MiB, of which Python, NumPy and cryptography take 5
 @pytest.mark.slow
 def test_parent_unmasks_in_bounded_memory() -> None:
     by_step = measure(clients=20, absent=1, megabytes=20)
-    assert {step for step, figures in by_step.items() if figures["peak_mib"] > PARENT_MEMORY_LIMIT} == set()
+    for step, figures in by_step.items():
+        assert figures["peak_mib"] <= PARENT_MEMORY_LIMIT, step
 
 
 def test_client_masks_in_bounded_memory() -> None:
@@ -27,7 +28,9 @@ def test_client_masks_in_bounded_memory() -> None:
     elements = 2**20
     model = layout.dump({"layer": np.zeros(elements, np.float32)}, {})
     difference = {"layer": np.ones(elements)}
-    party = Party(masked_settings(), FIVE_CLIENTS[0], key_of(FIVE_CLIENTS[0]), Binding("0" * 64, 0, "0" * 64))
+    client = FIVE_CLIENTS[0]
+    binding = Binding(settings_sha256="0" * 64, round=0, model_sha256="0" * 64)
+    party = Party(masked_settings(), client, key_of(client), binding)
     tracemalloc.start()
     try:
         upload = masked_file(party, system_bytes, difference, model, {})

@@ -48,7 +48,8 @@ def test_picture_is_self_contained_and_described(name: str) -> None:
 @pytest.mark.parametrize("name", PRIVATE)
 def test_picture_with_epsilon_states_delta_and_unit(name: str) -> None:
     picture = ElementTree.parse(IMAGES / f"{name}.svg").getroot()
-    assert "δ = 1e-5" in (picture.findtext("{http://www.w3.org/2000/svg}desc") or "")
+    description = picture.findtext("{http://www.w3.org/2000/svg}desc", default="")
+    assert "δ = 1e-5" in description
     assert "unit" in " ".join(picture.itertext())
 
 

@@ -20,7 +20,7 @@ def test_private_model_is_close_to_pooled_regression(tmp_path: Path) -> None:
 
 @pytest.mark.lengthy
 def test_every_model_is_scored_at_every_site(tmp_path: Path) -> None:
-    regression_table = quality.write_shipped_tables(tmp_path)[1]
+    _, regression_table, _ = quality.write_shipped_tables(tmp_path)
     report = joining.compare(regression_table, epsilon=4.0, repeats=1)
     for model in ("alone", "federated", "personalized", "pooled"):
         assert len(report[model]["by_site"]) == 4
