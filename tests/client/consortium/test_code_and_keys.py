@@ -26,7 +26,9 @@ KINDS = pytest.mark.parametrize(
 
 def load(path, approved):
     """Load the task at `path` for a study whose approved source code is `approved`."""
-    return kind_of(Consortium().settings(terms={"task_sha256": sha256(approved.encode())}), path).load_task()
+    terms = {"task_sha256": sha256(approved.encode())}
+    settings = Consortium().settings(terms=terms)
+    return kind_of(settings, path).load_task()
 
 
 @KINDS
@@ -90,4 +92,5 @@ def test_deleting_a_key_removes_its_temporary_copies(tmp_path, monkeypatch, kill
         link(store.root / key, first_temporary.with_name("0" * 32))
     store.remove(key)
     # Only the second study's key and its temporary copy remain.
-    assert [path.read_bytes() for path in store.root.rglob("*") if path.is_file()] == [second_secret] * 2
+    remaining_files = [path for path in store.root.rglob("*") if path.is_file()]
+    assert [path.read_bytes() for path in remaining_files] == [second_secret] * 2

@@ -63,7 +63,9 @@ def charges_in(ledger: Ledger):
 
 
 def open_ledger(store: Store | None = None, dataset: str = "data") -> Ledger:
-    ledger = Ledger(store if store is not None else Bucket(Clock()), dataset)
+    if store is None:
+        store = Bucket(Clock())
+    ledger = Ledger(store, dataset)
     ledger.open("example", "add-or-remove", NONCE)
     return ledger
 
@@ -168,9 +170,12 @@ def test_charge_links_to_the_previous_entry():
     first = ledger.charge(LARGE_BUDGET, spending(0))
     second = ledger.charge(LARGE_BUDGET, spending(1, GaussianRelease(4.0), SAMPLED))
     assert contents(state).keys() == {entry_key(0), entry_key(1), entry_key(2)}
-    assert (first, second) == tuple(sha256(state.read(entry_key(number))).hexdigest() for number in (1, 2))
-    assert json.loads(state.read(entry_key(1)))["previous"] == sha256(state.read(entry_key(0))).hexdigest()
-    assert json.loads(state.read(entry_key(2))) == {
+    entries = [state.read(entry_key(number)) for number in range(3)]
+    digests = [sha256(entry).hexdigest() for entry in entries]
+    assert first == digests[1]
+    assert second == digests[2]
+    assert json.loads(entries[1])["previous"] == digests[0]
+    assert json.loads(entries[2]) == {
         "kind": "charge",
         "previous": first,
         "federation": "orchard",
@@ -219,7 +224,8 @@ def test_repeated_charge_tolerates_only_rounding():
     """Each machine recomputes the noise multiplier, and another library may round its last digit differently."""
     ledger = open_ledger()
     paid = ledger.charge(LARGE_BUDGET, spending(0, GaussianRelease(4.0)))
-    assert ledger.charge(LARGE_BUDGET, spending(0, GaussianRelease(4.0 * (1 - 1e-12)))) == paid
+    rounded_differently = GaussianRelease(4.0 * (1 - 1e-12))
+    assert ledger.charge(LARGE_BUDGET, spending(0, rounded_differently)) == paid
     with pytest.raises(LedgerError, match=r"is charged as .* and would be released as"):
         ledger.charge(LARGE_BUDGET, spending(0, GaussianRelease(4.0 * (1 - 1e-9))))
     with pytest.raises(LedgerError, match=r"is charged as .* and would be released as"):
@@ -236,8 +242,12 @@ def test_charged_round_cannot_change_its_noise():
 
 def test_the_same_round_under_other_settings_is_another_charge():
     ledger = open_ledger()
-    assert ledger.charge(LARGE_BUDGET, spending(0)) != ledger.charge(LARGE_BUDGET, spending(0, settings="b" * 64))
-    assert [len(ledger.charges(settings)) for settings in ("a" * 64, "b" * 64, "c" * 64)] == [1, 1, 0]
+    original = ledger.charge(LARGE_BUDGET, spending(0))
+    under_other_settings = ledger.charge(LARGE_BUDGET, spending(0, settings="b" * 64))
+    assert original != under_other_settings
+    assert len(ledger.charges("a" * 64)) == 1
+    assert len(ledger.charges("b" * 64)) == 1
+    assert len(ledger.charges("c" * 64)) == 0
 
 
 def test_privacy_event_round_trips_exactly():
@@ -278,8 +288,9 @@ def test_budget_boundary_is_exact():
     with pytest.raises(BudgetExceeded):
         ledger.charge(budget, spending(3, GaussianRelease(1000.0)))
     ledger = open_ledger()
+    just_below_one = 1 - 1e-9
     with pytest.raises(BudgetExceeded):
-        ledger.charge(budget_of(gaussian_epsilon([5.0]) * (1 - 1e-9)), spending(0))
+        ledger.charge(budget_of(gaussian_epsilon([5.0]) * just_below_one), spending(0))
 
 
 @pytest.mark.lengthy
@@ -344,7 +355,8 @@ def released() -> Mapping[str, bytes]:
         state.create(str(release), data)
         if round_ < 2:
             account.record_release(release, data)
-    assert contents(state).keys() >= {entry_key(number) for number in range(ENTRIES)}
+    for number in range(ENTRIES):
+        assert entry_key(number) in contents(state)
     return contents(state)
 
 
@@ -545,7 +557,11 @@ def test_interleaved_charges_never_overdraw():
     def two_charges(affordable: int, turns: Interleaver, store: Store) -> list[Callable[[], object]]:
         """Return two functions that each charge one round, to a budget that covers `affordable` charges."""
         ledger = Ledger(turns.watch(store), "data")
-        return [lambda round_=round_: ledger.charge(budgets[affordable], spending(round_)) for round_ in range(2)]
+        budget = budgets[affordable]
+        return [
+            lambda: ledger.charge(budget, spending(0)),
+            lambda: ledger.charge(budget, spending(1)),
+        ]
 
     # Run the charges one after the other, to count a charge's store calls.
     serial_run = Interleaver()
@@ -563,7 +579,8 @@ def test_interleaved_charges_never_overdraw():
             open_ledger(store)
             turns.run(two_charges(affordable, turns, store), schedule)
             failed = [error for error in turns.errors if error is not None]
-            assert [type(error) for error in failed] == [BudgetExceeded] * (2 - affordable), turns.steps
+            unaffordable = 2 - affordable
+            assert [type(error) for error in failed] == [BudgetExceeded] * unaffordable, turns.steps
             _, charges, _ = Ledger(store, "data").read()
             assert len(charges) == affordable
             assert len({charge.round for charge in charges}) == affordable
@@ -573,7 +590,8 @@ def overtaken(store: Bucket, act: Callable[[], object]) -> Store:
     """Wrap `store` so that `act` runs just before entry 1 is created."""
 
     def overtake(call: str) -> None:
-        if call == f"create {entry_key(1)}" and entry_key(1) not in contents(store):
+        key = entry_key(1)
+        if call == f"create {key}" and key not in contents(store):
             act()
 
     return with_hook(store, overtake)
@@ -583,7 +601,11 @@ def test_overtaken_charge_rechecks_the_budget():
     store = Bucket(Clock())
     open_ledger(store)
     budget = budget_for(charges=1)
-    late = Ledger(overtaken(store, lambda: Ledger(store, "data").charge(budget, spending(1))), "data")
+
+    def spend_the_budget():
+        Ledger(store, "data").charge(budget, spending(1))
+
+    late = Ledger(overtaken(store, spend_the_budget), "data")
     with pytest.raises(BudgetExceeded):
         late.charge(budget, spending(0))
     assert [charge.round for charge in charges_in(late)] == [1]
@@ -623,14 +645,17 @@ def test_concurrent_threads_never_overdraw(tmp_path: Path, kind: str):
     open_ledger(store)
     hashes = charge_concurrently(store, list(range(20)), budget_for(charges=7))
     _, charges, entry_hashes = Ledger(store, "data").read()
-    assert sorted(digest for digest in hashes if digest) == sorted(entry_hashes[1:])
+    _genesis_hash, *charge_hashes = entry_hashes
+    paid_hashes = [digest for digest in hashes if digest]
+    assert sorted(paid_hashes) == sorted(charge_hashes)
     assert len(charges) == len({charge.round for charge in charges}) == 7
 
 
 def test_concurrent_charges_of_one_round_pay_once():
     store = Bucket(Clock())
     open_ledger(store)
-    assert len(set(charge_concurrently(store, [0] * 20, budget_for(charges=1)))) == 1
+    hashes = charge_concurrently(store, [0] * 20, budget_for(charges=1))
+    assert len(set(hashes)) == 1
     assert len(charges_in(Ledger(store, "data"))) == 1
 
 
@@ -663,5 +688,8 @@ def test_concurrent_processes_never_overdraw(tmp_path: Path):
     _, charges, _ = Ledger(store, "data").read()
     assert len(charges) == 9
     paid = [charge.round for charge in charges]
-    assert sorted({round_ for answer in answers for round_ in json.loads(answer)}) == sorted(paid)
+    reported_as_paid = set()
+    for answer in answers:
+        reported_as_paid.update(json.loads(answer))
+    assert sorted(reported_as_paid) == sorted(paid)
     assert len(set(paid)) == 9
