@@ -52,7 +52,8 @@ def summarise(comparisons: Iterable[RowEffect]) -> dict[str, Any]:
     for comparison in comparisons:
         by_layer.setdefault(comparison.layer, []).append(comparison)
     all_cases = [case for cases in by_layer.values() for case in cases]
-    return _worst(all_cases) | {"by_layer": {layer: _worst(cases) for layer, cases in by_layer.items()}}
+    worst_by_layer = {layer: _worst(cases) for layer, cases in by_layer.items()}
+    return _worst(all_cases) | {"by_layer": worst_by_layer}
 
 
 def has_passed(summary: dict[str, Any]) -> bool:

@@ -57,7 +57,8 @@ def test_files_hold_trained_weights_and_the_base_digest(tmp_path: Path):
     federation.assert_sound()
     files = [*federation.models, *map(federation.parent_bucket.read, federation.uploads())]
     assert len(files) == 3 + 2 * len(federation.settings.roster)  # models 0 to 2, and two rounds of updates
-    assert {frozenset(layout.load(file)) for file in files} == {frozenset(ADAPTER)}
+    for file in files:
+        assert layout.load(file).keys() == ADAPTER
     assert len({layout.layout_of(model).metadata[BASE] for model in federation.models}) == 1
     assert federation.models[2] != federation.models[1]
 
@@ -115,7 +116,8 @@ def test_full_initial_model_must_match_the_base(tmp_path: Path):
     file = tmp_path / "whole.safetensors"
     settings = federation_settings()
     whole = task(tmp_path, frozen_encoder_source()).model(7).state_dict()
-    file.write_bytes(layout.dump({name: tensor.numpy() for name, tensor in whole.items()}, {}))
+    arrays = {name: tensor.numpy() for name, tensor in whole.items()}
+    file.write_bytes(layout.dump(arrays, {}))
     first_weights = layout.load(first_model(tmp_path / "task.py", settings, file))
     assert first_weights.keys() == ADAPTER
     assert np.array_equal(first_weights["2.weight"], whole["2.weight"])
@@ -125,4 +127,5 @@ def test_full_initial_model_must_match_the_base(tmp_path: Path):
 
 
 def test_a_checkpoint_holds_no_frozen_weights(tmp_path: Path):
-    assert tensors_of(task(tmp_path, frozen_encoder_source()).model(0)).keys() == ADAPTER
+    module = task(tmp_path, frozen_encoder_source()).model(0)
+    assert tensors_of(module).keys() == ADAPTER

@@ -74,7 +74,8 @@ def test_round_takes_a_step_on_the_declared_examples(tmp_path: Path):
     weights = train_round(tmp_path, settings).weights
     assert weights.keys() == {"weight", "bias"}
     for name, parameter in module.named_parameters():
-        assert weights[name] == pytest.approx((parameter - 0.1 * parameter.grad).detach().numpy(), abs=1e-6)
+        after_step = parameter - settings.train.learning_rate * parameter.grad
+        assert weights[name] == pytest.approx(after_step.detach().numpy(), abs=1e-6)
 
 
 def test_frozen_digest_is_independent_of_the_rows(tmp_path: Path):
@@ -109,7 +110,9 @@ def test_examples_beyond_those_declared_change_nothing(tmp_path: Path):
 def test_client_trains_on_fewer_examples_than_declared(tmp_path: Path):
     write_data(tmp_path / "own.npz", examples=9)
     first = layout.load(initial_model(task(tmp_path), minibatch_settings()))
-    assert np.abs(train_round(tmp_path, minibatch_settings()).weights["weight"] - first["weight"]).min() > 0
+    trained = train_round(tmp_path, minibatch_settings()).weights
+    change = trained["weight"] - first["weight"]
+    assert np.abs(change).min() > 0
 
 
 def test_training_is_deterministic_in_its_inputs(tmp_path: Path):

@@ -35,7 +35,8 @@ def train_with(make: Any) -> list[Tensor]:
     ids=["sgd", "momentum", "adam"],
 )
 def test_steps_are_those_of_torch_to_the_bit(ours: Any, theirs: Any):
-    assert all(torch.equal(one, other) for one, other in zip(train_with(ours), train_with(theirs), strict=True))
+    for actual, expected in zip(train_with(ours), train_with(theirs), strict=True):
+        assert torch.equal(actual, expected)
 
 
 @pytest.mark.lengthy

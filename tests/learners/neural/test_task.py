@@ -19,7 +19,8 @@ EXAMPLES = TensorDataset(torch.randn(6, 2), torch.zeros(6, dtype=torch.long))
 
 def find_line_number(path: Path, text: str) -> int:
     """Return the number of the line that holds `text`."""
-    return next(number for number, content in enumerate(path.read_text().splitlines(), start=1) if text in content)
+    lines = path.read_text().splitlines()
+    return next(number for number, line in enumerate(lines, start=1) if text in line)
 
 
 def assert_error_names(caught: pytest.ExceptionInfo[TaskError], path: Path, *words: str, at: str | None = None) -> None:
@@ -37,7 +38,8 @@ def assert_error_names(caught: pytest.ExceptionInfo[TaskError], path: Path, *wor
 def test_a_task_is_loaded_from_its_file(tmp_path: Path):
     loaded = task(tmp_path)
     assert isinstance(loaded.model(0), torch.nn.Linear)
-    assert len(loaded.data(str(write_data(tmp_path / "own.npz")), "train")) == 12
+    source = str(write_data(tmp_path / "own.npz"))
+    assert len(loaded.data(source, "train")) == 12
 
 
 def test_error_names_the_missing_file(tmp_path: Path):
@@ -190,7 +192,10 @@ def test_limit_keeps_the_first_examples(tmp_path: Path):
     for limit, length in ((5, 5), (12, 12), (13, 12), (None, 12)):
         dataset = loaded.data(source, "train", limit)
         assert len(dataset) == length
-        assert all(torch.equal(dataset[index][0], everything[index][0]) for index in range(length))
+        for index in range(length):
+            inputs, _ = dataset[index]
+            expected_inputs, _ = everything[index]
+            assert torch.equal(inputs, expected_inputs)
 
 
 def test_default_and_custom_loss_and_metrics(tmp_path: Path):

@@ -63,7 +63,9 @@ def test_sum_is_unchanged_without_the_write_counter(monkeypatch):
     expected = clipped_gradient_sum(model, cross_entropy, x, y, 0.5).tensors
     # A plain object stands for a tensor without torch's private counter of in-place writes.
     monkeypatch.setattr(layer_hooks, "count_writes", lambda _: torch_internals.count_writes(object()))
-    assert layer_hooks.find_layers(model, cross_entropy, dict(model.named_parameters()), x[:1], y[:1]) == {}
+    parameters = dict(model.named_parameters())
+    hooked_layers = layer_hooks.find_layers(model, cross_entropy, parameters, x[:1], y[:1])
+    assert hooked_layers == {}
     torch.testing.assert_close(
         clipped_gradient_sum(model, cross_entropy, x, y, 0.5).tensors, expected, atol=1e-6, rtol=0
     )
@@ -96,7 +98,8 @@ def test_no_source_file_names_a_private_part_of_torch():
         return []
 
     def is_private(name):
-        return any(part.startswith("_") and not part.startswith("__") for part in name.split("."))
+        without_dunders = [part for part in name.split(".") if not part.startswith("__")]
+        return any(part.startswith("_") for part in without_dunders)
 
     used_names = set()
     for path in production():

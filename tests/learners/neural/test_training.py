@@ -52,14 +52,23 @@ def initial_module() -> Linear:
     return module
 
 
+def initial_predictions(inputs: np.ndarray) -> Vector:
+    slopes = START[:2]
+    bias = START[2]
+    return inputs @ slopes + bias
+
+
 def weights(module: Linear) -> Vector:
-    return np.append(module.weight.detach().double().numpy().ravel(), module.bias.detach().double().numpy())
+    slopes = module.weight.detach().double().numpy()
+    bias = module.bias.detach().double().numpy()
+    return np.append(slopes.ravel(), bias)
 
 
 def gradient(w: Vector) -> Vector:
     """Return the gradient of the loss over all examples."""
     rows = np.column_stack([INPUTS.astype(np.float64), np.ones(8)])
-    return 2 / 8 * rows.T @ (rows @ w - TARGETS[:, 0])
+    residuals = rows @ w - TARGETS[:, 0]
+    return 2 / len(rows) * rows.T @ residuals
 
 
 def trained_weights(squares: Task, **settings: Any) -> Vector:
@@ -77,7 +86,8 @@ def by_hand(step: Callable[[Vector, int], Vector]) -> Vector:
 
 
 def test_sgd_steps_against_the_gradient(squares: Task):
-    assert trained_weights(squares) == pytest.approx(by_hand(lambda w, _: RATE * gradient(w)), abs=1e-6)
+    expected = by_hand(lambda w, _: RATE * gradient(w))
+    assert trained_weights(squares) == pytest.approx(expected, abs=1e-6)
 
 
 def test_momentum_accumulates_gradients(squares: Task):
@@ -112,7 +122,8 @@ def test_proximal_term_pulls_towards_the_initial_weights(squares: Task):
 
     pulled = trained_weights(squares, proximal_mu=1.5)
     assert pulled == pytest.approx(by_hand(step), abs=1e-6)
-    assert np.linalg.norm(pulled - START) < np.linalg.norm(trained_weights(squares) - START)
+    unconstrained = trained_weights(squares)
+    assert np.linalg.norm(pulled - START) < np.linalg.norm(unconstrained - START)
 
 
 def test_long_gradients_are_clipped(squares: Task):
@@ -130,7 +141,7 @@ def test_long_gradients_are_clipped(squares: Task):
 def test_epoch_losses_exclude_the_proximal_term(squares: Task):
     settings = TrainSettings(learning_rate=1e-30, proximal_mu=2.0, batch_size=3)  # the weights do not move
     losses = fit(squares, initial_module(), DATA, settings, seed=1, epochs=2, device="cpu")
-    residuals = INPUTS @ START[:2] + START[2] - TARGETS[:, 0]
+    residuals = initial_predictions(INPUTS) - TARGETS[:, 0]
     assert losses == [pytest.approx(np.mean(residuals**2), rel=1e-5)] * 2
 
 
@@ -142,7 +153,9 @@ def test_each_epoch_takes_each_example_once(squares: Task):
     batches = squares.module.seen
     assert [len(batch) for batch in batches] == [3, 3, 2] * 4
     epochs = np.concatenate(batches).reshape(4, len(DATA)).tolist()
-    assert all(sorted(epoch) == sorted(TARGETS[:, 0].tolist()) for epoch in epochs)
+    all_targets = sorted(TARGETS[:, 0].tolist())
+    for epoch in epochs:
+        assert sorted(epoch) == all_targets
     assert len({tuple(epoch) for epoch in epochs}) > 1  # the order differs between epochs
 
 
@@ -194,7 +207,8 @@ def test_buffers_change_only_in_training(squares: Task):
     assert net[0].num_batches_tracked == 2
     before = {name: tensor.clone() for name, tensor in net.state_dict().items()}
     evaluate(squares, net, DATA, "cpu")
-    assert all(torch.equal(tensor, before[name]) for name, tensor in net.state_dict().items())
+    for name, tensor in net.state_dict().items():
+        assert torch.equal(tensor, before[name]), name
 
 
 def test_metrics_cover_all_examples_at_once(squares: Task):
@@ -204,7 +218,7 @@ def test_metrics_cover_all_examples_at_once(squares: Task):
     metrics = evaluate(
         squares, initial_module(), TensorDataset(torch.from_numpy(inputs), torch.from_numpy(targets)), "cpu"
     )
-    residuals = inputs @ START[:2] + START[2] - targets[:, 0]
+    residuals = initial_predictions(inputs) - targets[:, 0]
     assert metrics == {"error": pytest.approx(np.mean(residuals**2), rel=1e-5)}
 
 
@@ -212,8 +226,10 @@ def test_frozen_weights_stay(squares: Task):
     module = initial_module()
     module.bias.requires_grad_(requires_grad=False)
     fit(squares, module, DATA, TrainSettings(learning_rate=RATE, proximal_mu=0.1), seed=1, epochs=3, device="cpu")
-    assert weights(module)[2] == pytest.approx(START[2], abs=1e-7)
-    assert weights(module)[0] != pytest.approx(START[0], abs=1e-3)
+    slope, _, bias = weights(module)
+    initial_slope, _, initial_bias = START
+    assert bias == pytest.approx(initial_bias, abs=1e-7)
+    assert slope != pytest.approx(initial_slope, abs=1e-3)
 
 
 def test_seeds_depend_on_every_part_and_fit_torch():
@@ -245,5 +261,7 @@ def test_large_examples_are_evaluated_a_few_at_a_time(squares: Task, shape: tupl
             batch_sizes.append(len(inputs))
             return inputs.flatten(1).mean(1, keepdim=True)
 
-    evaluate(squares, Mean(), TensorDataset(torch.zeros(batch_size + 1, *shape), torch.zeros(batch_size + 1, 1)), "cpu")
+    row_count = batch_size + 1
+    dataset = TensorDataset(torch.zeros(row_count, *shape), torch.zeros(row_count, 1))
+    evaluate(squares, Mean(), dataset, "cpu")
     assert batch_sizes == [1, batch_size, 1]  # the first call, on one row, measures the size of the outputs

@@ -78,7 +78,8 @@ def test_loading_preserves_parameters_and_gradients():
     module = Linear(2, 1)
     parameters = list(module.parameters())
     load_into(module, module_file(Linear(2, 1), {}))
-    assert all(old is new for old, new in zip(parameters, module.parameters(), strict=True))
+    for old, new in zip(parameters, module.parameters(), strict=True):
+        assert old is new
     module(torch.ones(1, 2)).sum().backward()
     assert module.weight.grad is not None
 
