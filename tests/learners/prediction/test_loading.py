@@ -43,7 +43,10 @@ def test_a_frame_gives_the_same_as_its_csv_file(trained, tmp_path, conversion):
 def test_categories_survive_pandas_type_inference(trained, tmp_path, wards):
     path = write_table(tmp_path / "new.csv", [[0, 50, 1, ward, "", ""] for ward in wards])
     for frame in (pd.read_csv(path), pd.read_csv(path).convert_dtypes()):
-        assert fedbucket.open(trained()).model().predict_proba(frame).tolist() == outputs(run_predict(trained(), path))
+        model = fedbucket.open(trained()).model()
+        from_python = model.predict_proba(frame).tolist()
+        from_command_line = outputs(run_predict(trained(), path))
+        assert from_python == from_command_line
 
 
 def test_a_frame_is_checked_like_a_file(trained, tmp_path):
@@ -63,8 +66,13 @@ def test_collapsed_range_only_warns(trained, tmp_path):
     ranges = model.predictor.ranges.copy()
     ranges[0] = 0, 2e-12  # shrink the learned range of `age` almost to a point
     model = replace(model, predictor=replace(model.predictor, ranges=ranges))
+
+    def predict_new_rows():
+        frame = pd.read_csv(write_table(tmp_path / "new.csv", rows(30)))
+        return model.predict(frame)
+
     with pytest.warns(UserWarning, match="'age': 30 of 30 values outside"):
-        assert len(model.predict(pd.read_csv(write_table(tmp_path / "new.csv", rows(30))))) == 30
+        assert len(predict_new_rows()) == 30
 
 
 @pytest.mark.lengthy

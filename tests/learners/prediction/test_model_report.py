@@ -79,7 +79,9 @@ def test_a_bucket_shows_the_same_model_as_its_run(trained, tmp_path):
 
 
 def test_warnings_are_shown_and_names_stay_text(trained):
-    summary = json.loads(json.dumps(summary_of(trained())).replace("ward", "<script>").replace("north", "<img>"))
+    summary_json = json.dumps(summary_of(trained()))
+    with_tags_as_names = summary_json.replace("ward", "<script>").replace("north", "<img>")
+    summary = json.loads(with_tags_as_names)
     summary["model_warnings"] = ["Not converged."]
     page = render(summary, [])
     assert "Not converged." in page

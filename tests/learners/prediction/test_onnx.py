@@ -89,7 +89,9 @@ def test_onnxruntime_on_raw_columns_agrees_with_predict(trained, tmp_path, model
 )
 def test_the_graph_reads_dates_as_the_table_reader_does(form):
     draw = random.Random(0)
-    moments = [datetime(1890, 1, 1, tzinfo=UTC) + timedelta(days=draw.uniform(0, 80_000)) for _ in range(500)]
+    earliest = datetime(1890, 1, 1, tzinfo=UTC)
+    day_offsets = [draw.uniform(0, 80_000) for _ in range(500)]  # up to the year 2109
+    moments = [earliest + timedelta(days=offset) for offset in day_offsets]
     if form:
         forms = [form]
     else:

@@ -53,7 +53,8 @@ def test_the_graph_applies_a_declaration_as_predict_does(tmp_path, model):
     assert "%d.%m.%Y or %Y-%m-%d" in cli("export", run, "--to", "onnx").stderr
 
     # Values in an undeclared unit are refused, with the advice to declare a factor.
-    ages_in_months = write_table(tmp_path / "months.csv", [[row, 600 + row, 1, "north", "", ""] for row in range(30)])
+    rows_in_months = [[row_id, months, 1, "north", "", ""] for row_id, months in enumerate(range(600, 630))]
+    ages_in_months = write_table(tmp_path / "months.csv", rows_in_months)
     assert "`factor`" in cli("predict", run, ages_in_months, status=1).stderr
 
     # A site may declare Excel's day numbers as its date format, but the graph cannot parse them.

@@ -71,7 +71,9 @@ def test_predict_load_and_onnx_accept_the_file_and_show_its_privacy_notice(train
     frame = pandas.read_csv(table, dtype=str)
     scored = run_predict(file, table)
     loaded = fedbucket.load(file)
-    assert np.mean([row["prediction"] for row in scored] == frame["outcome"]) > 0.75
+    predicted = [row["prediction"] for row in scored]
+    accuracy = np.mean(predicted == frame["outcome"])
+    assert accuracy > 0.75
     np.testing.assert_allclose(loaded.predict_proba(frame), outputs(scored))
     assert loaded.evaluation is None
     assert PRIVACY_NOTICE in loaded.privacy
@@ -80,7 +82,9 @@ def test_predict_load_and_onnx_accept_the_file_and_show_its_privacy_notice(train
     assert PRIVACY_NOTICE.encode() in (tmp_path / "own.onnx").read_bytes()
     (tmp_path / "risks.csv").touch(0o644)  # an existing, readable file must become private too
     cli("predict", file, table, "--out", tmp_path / "risks.csv")
-    assert {(tmp_path / name).stat().st_mode & 0o777 for name in ("own.onnx", "risks.csv")} == {0o600}
+    for name in ("own.onnx", "risks.csv"):
+        permissions = (tmp_path / name).stat().st_mode & 0o777
+        assert permissions == 0o600, name
     loaded_with_task = fedbucket.load(file, task=run / "summary.json")
     if model == "logistic":
         assert isinstance(loaded_with_task, torch.nn.Module)
@@ -140,10 +144,14 @@ def test_too_few_rows_and_other_table_models_are_refused(trained, tmp_path):
 def test_baselines_include_marked_personalised_models(trained, model, has_baselines):
     run = RunFolder(trained(model))
     summary = json.loads(run.summary.read_text())
-    assert (PRIVACY_NOTICE in summary.get("personalized", {}).get("privacy", "")) == has_baselines
+    personalized = summary.get("personalized", {})
+    records_notice = PRIVACY_NOTICE in personalized.get("privacy", "")
+    assert records_notice == has_baselines
     for text in (results_in_words(run, summary, verbose=True), run.report.read_text()):
-        assert ("Personalised" in text) == has_baselines
-        assert ("It is not covered by differential privacy" in text) == has_baselines
+        shows_model = "Personalised" in text
+        shows_notice = "It is not covered by differential privacy" in text
+        assert shows_model == has_baselines
+        assert shows_notice == has_baselines
 
 
 @pytest.mark.lengthy

@@ -29,10 +29,14 @@ def test_every_row_is_scored_in_order_across_blocks(trained, tmp_path, monkeypat
     content = list(rows(300, seed=5))
     scored = run_predict(trained(), write_table(tmp_path / "new.csv", content), "--keep", "id", "--keep", "outcome")
     assert list(scored[0]) == ["id", "outcome", "prediction", "probability_no", "probability_yes"]
-    assert [row["id"] for row in scored] == [str(row[0]) for row in content]
+    written_ids = [str(row_id) for row_id, *_ in content]
+    assert [row["id"] for row in scored] == written_ids
     risks = np.array(outputs(scored))[:, 1]
-    assert auc(risks, np.array([row[-1] == "yes" for row in content])) > 0.9
-    assert [row["prediction"] == "yes" for row in scored] == (risks > 0.5).tolist()
+    events = np.array([outcome == "yes" for *_, outcome in content])
+    assert auc(risks, events) > 0.9
+    predicts_event = [row["prediction"] == "yes" for row in scored]
+    is_likely = risks > 0.5
+    assert predicts_event == is_likely.tolist()
 
 
 @pytest.mark.lengthy
@@ -87,7 +91,8 @@ def test_wrong_unit_is_refused_from_twenty_rows(trained, tmp_path):
     assert out.read_text() == "earlier"
     assert sorted(tmp_path.iterdir()) == [table, out]
     assert len(run_predict(trained(), table, "--allow-out-of-range")) == 20
-    assert len(run_predict(trained(), write_table(table, in_days[:19]))) == 19
+    short_table = write_table(table, in_days[:19])
+    assert len(run_predict(trained(), short_table)) == 19
 
 
 def test_dates_in_another_format_are_refused(trained, tmp_path):
@@ -121,7 +126,8 @@ def test_a_line_break_in_kept_text_does_not_start_a_row(trained, tmp_path):
     pd.DataFrame({"id": identifiers, "age": 30, "dose": 1, "ward": "north", "seen": ""}).to_parquet(
         tmp_path / "new.parquet"
     )
-    assert [row["id"] for row in run_predict(trained(), tmp_path / "new.parquet", "--keep", "id")] == identifiers
+    scored = run_predict(trained(), tmp_path / "new.parquet", "--keep", "id")
+    assert [row["id"] for row in scored] == identifiers
 
 
 @pytest.mark.parametrize(
@@ -144,7 +150,13 @@ def test_a_model_without_a_fitted_round_is_refused(trained, awkward):
     assert "not its final model" in cli("predict", models / "000005.safetensors", awkward).stderr
 
 
-@pytest.mark.parametrize("damage", [lambda effects: effects[1:], lambda effects: effects * np.nan])
+@pytest.mark.parametrize(
+    "damage",
+    [
+        pytest.param(lambda effects: effects[1:], id="truncated"),
+        pytest.param(lambda effects: effects * np.nan, id="NaN"),
+    ],
+)
 def test_a_damaged_model_is_refused(trained, awkward, damage):
     data = (trained() / "model.safetensors").read_bytes()
     state = layout.load(data)
