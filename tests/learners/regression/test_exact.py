@@ -63,7 +63,10 @@ def test_a_glm_with_interactions_equals_statsmodels(family):
 @pytest.mark.parametrize("family", FAMILIES)
 def test_standard_errors_are_clustered_by_person(family):
     rows_per_person = 5
-    sites = [replace(rows, persons=np.arange(len(rows)) // rows_per_person) for rows in simulate_sites(family)]
+    sites = []
+    for rows in simulate_sites(family):
+        site_persons = np.arange(len(rows)) // rows_per_person
+        sites.append(replace(rows, persons=site_persons))
     frame = pool(sites)
     persons = np.arange(len(frame)) // rows_per_person
     reference = fit_statsmodels(family, frame, cov_type="cluster", cov_kwds={"groups": persons})
@@ -83,8 +86,10 @@ def test_rows_that_lack_an_input_are_left_out_and_counted():
 
 @pytest.mark.parametrize("ties", ["efron", "breslow"])
 def test_stratified_cox_with_ties_matches_statsmodels(ties):
-    # Rounding up to half years creates ties.
-    sites = with_columns(simulate_sites("survival"), years=lambda values: np.ceil(values["years"] * 2) / 2)
+    def round_up_to_half_years(values):
+        return np.ceil(values["years"] * 2) / 2
+
+    sites = with_columns(simulate_sites("survival"), years=round_up_to_half_years)  # rounding creates ties
     frame = pool(sites)
     reference = smf.phreg(f"years ~ {TERMS}", frame, status=frame["y"], strata=frame["site"], ties=ties).fit()
     assert_equals_reference(coefficients(table_without_ranges("survival", ties=ties), sites), reference)
@@ -101,8 +106,9 @@ def test_curves_match_kaplan_meier_and_greenwood():
         index = list(reference.surv_times).index(point.time)
         survival = reference.surv_prob[index]
         error = reference.surv_prob_se[index]
-        # The lower end of the 95% interval, which is computed on the log scale.
-        assert point.low == pytest.approx(survival * np.exp(-1.959964 * error / survival))
+        z_95 = 1.959964
+        log_margin = z_95 * error / survival  # the 95% interval is computed on the log scale
+        assert point.low == pytest.approx(survival * np.exp(-log_margin))
         assert point.survival == pytest.approx(survival)
 
 
@@ -127,7 +133,11 @@ def test_a_failed_fit_is_named_and_has_no_coefficients(change, rounds, expected)
 
 
 def test_a_ridge_penalty_gives_estimates_despite_separation():
-    sites = with_columns(simulate_sites("binomial"), y=lambda values: np.where(values["stage"] == 2, 0, values["y"]))
+    def without_events_in_stage_3(values):
+        is_stage_3 = values["stage"] == 2  # levels are coded from 0
+        return np.where(is_stage_3, 0, values["y"])
+
+    sites = with_columns(simulate_sites("binomial"), y=without_events_in_stage_3)
     estimates = {
         row["term"]: row["estimate"] for row in coefficients(table_without_ranges("binomial", ridge=1.0), sites)
     }
@@ -137,7 +147,8 @@ def test_a_ridge_penalty_gives_estimates_despite_separation():
 def test_wide_sums_keep_every_digit_of_large_and_small_values():
     """`widen` splits each value into fixed-point digits that can be added up, and `narrow` joins them again."""
     values = np.array([1e30 / 3, -1e9 / 7, 1e-12 / 3, 0.0])
-    np.testing.assert_allclose(narrow(widen(values) + widen(2 * values)), 3 * values, rtol=1e-15)
+    wide_sum = widen(values) + widen(2 * values)
+    np.testing.assert_allclose(narrow(wide_sum), 3 * values, rtol=1e-15)
 
 
 @pytest.mark.parametrize("value", [1e37, -np.inf, np.nan])
@@ -187,8 +198,10 @@ def test_overdispersion_warns_unless_errors_are_robust(shape, robust, warns):
 
 def with_sites(family, sites, **options):
     """Return a schema with site effects, and each site's rows marked with that site."""
-    table = table_without_ranges(family, site_effects=[str(index) for index in range(len(sites))], **options)
-    return table, [Design(table).at_site(rows, str(index)) for index, rows in enumerate(sites)]
+    rows_by_site = {str(index): rows for index, rows in enumerate(sites)}
+    table = table_without_ranges(family, site_effects=list(rows_by_site), **options)
+    marked_rows = [Design(table).at_site(rows, site) for site, rows in rows_by_site.items()]
+    return table, marked_rows
 
 
 def test_an_unknown_site_does_not_keep_the_previous_intercept():
@@ -252,7 +265,8 @@ def test_log_term_leaves_out_non_positive_rows():
     table = table_without_ranges(
         "binomial", inputs=["log(creatinine)", "creatinine", "sex"], interactions=[["log(creatinine)", "sex"]]
     )
-    frame = pool(sites).query("creatinine > 0").assign(logged=lambda rows: np.log(rows["creatinine"]))
+    positive = pool(sites).query("creatinine > 0")
+    frame = positive.assign(logged=np.log(positive["creatinine"]))
     model = fit(table, sites)
     renamed = [
         coefficient.model_dump() | {"term": coefficient.term.replace("log(creatinine)", "logged")}

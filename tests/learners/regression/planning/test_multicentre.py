@@ -42,7 +42,8 @@ def simulate(rows=1500):
     site = np.repeat([0, 1, 2], rows)
     treated = random.random(len(site)) < 0.15 + 0.35 * site
     age = random.normal(60, 10, len(site)).round()
-    mean_survival_days = 4000 * np.exp(0.5 * treated - site - (age - 60) / 40)
+    log_time_ratio = 0.5 * treated - site - (age - 60) / 40
+    mean_survival_days = 4000 * np.exp(log_time_ratio)
     death_day = np.ceil(random.exponential(mean_survival_days))
     censoring_day = random.integers(300, 2000, len(site))
     columns = {
@@ -51,7 +52,9 @@ def simulate(rows=1500):
         "days": np.minimum(death_day, censoring_day),
         "died": (death_day <= censoring_day).astype(int),
     }
-    return pd.DataFrame(columns | {"site": np.array(list("abc"))[site], "beds": 100 + 250 * site**2})
+    site_names = np.array(["a", "b", "c"])
+    beds = 100 + 250 * site**2
+    return pd.DataFrame(columns | {"site": site_names[site], "beds": beds})
 
 
 @pytest.fixture(autouse=True)
@@ -86,8 +89,9 @@ def fit(prepared, seed=0):
             site: Total(learner.for_site(site).row_sum(round_, state, split), 0.0) for site, split in splits.items()
         }
         sd = learner.study.noise_at(planned.share)
-        values = sum(part.values for part in parts.values()) + sd * random.standard_normal(planned.size)
-        state = learner.advance(round_, state, Total(values, sd, parts=parts))
+        exact = sum(part.values for part in parts.values())
+        noise = sd * random.standard_normal(planned.size)
+        state = learner.advance(round_, state, Total(exact + noise, sd, parts=parts))
     estimates = estimate(kind.read_predictor(kind.table, state))
     return kind.present({"regression": estimates.model_dump(mode="json")})
 
@@ -121,20 +125,20 @@ def test_the_default_adjusts_for_site_and_older_members_can_run_it(fields):
     assert required_version(adjusted.settings) == "0.3.0"
 
 
+def with_large_categories(frame):
+    """Add two categories of 100 levels each, which leave no room for site effects within the limit of 200 terms."""
+    x_levels = frame.index % 100
+    run_numbers = frame.index // 7  # z changes every 7 rows, so that it does not copy x
+    z_levels = run_numbers % 100
+    return frame.assign(x=[f"x{level}" for level in x_levels], z=[f"z{level}" for level in z_levels])
+
+
 @pytest.mark.parametrize(
     ("frame", "fields", "reason"),
     [
         (simulate(), {"inputs": ["treated", "beds"]}, "'beds' cannot be separated"),
         (simulate(60), GLM, "probably be withheld"),
-        (
-            # Two categories of 100 levels each leave no room for site effects within the limit of 200 terms.
-            simulate().assign(
-                x=lambda rows: [f"x{k % 100}" for k in rows.index],
-                z=lambda rows: [f"z{k // 7 % 100}" for k in rows.index],  # runs of 7, so that z does not copy x
-            ),
-            {"inputs": ["x", "z"], "private": False},
-            "200 terms",
-        ),
+        (with_large_categories(simulate()), {"inputs": ["x", "z"], "private": False}, "200 terms"),
     ],
 )
 def test_infeasible_site_effects_are_dropped_with_a_notice(frame, fields, reason):
@@ -243,7 +247,9 @@ def test_when_site_effects_count_as_weaker_protection(was_per_site, is_private, 
 
 
 def test_only_separation_in_the_main_input_drops_a_site():
-    frame = simulate(300).assign(rare=lambda rows: (rows.index % 20 == 0).astype(int))
+    frame = simulate(300)
+    is_rare = frame.index % 20 == 0
+    frame["rare"] = is_rare.astype(int)
     # A group without deaths causes separation: in the main input at site a, and in a covariate at site b.
     frame.loc[frame.eval("(site == 'a' and treated == 1) or (site == 'b' and rare == 1)"), "died"] = 0
     prepared = prepare(frame, **GLM | {"inputs": ["treated", "age", "rare"]}, private=False, per_site=True)

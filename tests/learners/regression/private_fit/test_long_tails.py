@@ -98,12 +98,15 @@ def test_low_measured_information_withholds_intervals(share, is_given):
 @pytest.mark.parametrize(("version", "warns"), [(2, True), (3, False)])
 def test_only_a_result_of_version_2_warns_of_long_tails(version, warns):
     table, (rows,) = stays("gaussian", version)
-    assert any("long tail" in note for note in estimate(fit(table, rows)).notes) == warns
+    notes = estimate(fit(table, rows)).notes
+    has_warning = any("long tail" in note for note in notes)
+    assert has_warning == warns
 
 
 def test_both_versions_fit_a_binary_outcome_alike():
     table, rows = make_misspecified("binomial", count=2000)
-    assert estimate(fit(table, rows)) == estimate(fit(with_regression_changes(table, version=3), rows))
+    version_3_table = with_regression_changes(table, version=3)
+    assert estimate(fit(table, rows)) == estimate(fit(version_3_table, rows))
 
 
 @pytest.mark.parametrize(

@@ -107,11 +107,15 @@ def test_reference_level_with_three_events_gets_no_interval():
     assert treated_intervals == 0
 
 
-@pytest.mark.parametrize(
-    "marker",
-    [lambda x: 2015 + np.round(3 * np.log(x)), lambda x: np.where(x > 1.5, 5e3 * x, 0.0)],
-    ids=["years", "sparse"],
-)
+def as_calendar_years(values):
+    return 2015 + np.round(3 * np.log(values))
+
+
+def as_mostly_zero_amounts(values):
+    return np.where(values > 1.5, 5e3 * values, 0.0)
+
+
+@pytest.mark.parametrize("marker", [as_calendar_years, as_mostly_zero_amounts], ids=["years", "sparse"])
 def test_calendar_years_and_sparse_columns_get_intervals(marker):
     table, rows = make_misspecified("binomial", 8000, spread=0.4)
     rows = replace(rows, values={**rows.values, "marker": marker(rows.values["marker"])})
@@ -191,7 +195,8 @@ def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_perso
             current = rows
         exact = learner.row_sum(round_, state, Split(current, rows.take(slice(0))))
         sd = study.noise_at(planned.share)
-        state = learner.advance(round_, state, Total(exact + sd * random.standard_normal(len(exact)), sd))
+        noise = sd * random.standard_normal(len(exact))
+        state = learner.advance(round_, state, Total(exact + noise, sd))
     notes = estimate(RegressionModel(table, state)).notes
     has_grown = first_rows < len(rows)
     warns_of_rows = any("number of rows changed" in note for note in notes)
@@ -199,7 +204,8 @@ def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_perso
     if table.person:
         assert not warns_of_rows
         # The warning compares the persons counted for the outcome with those fitted, so missing inputs trigger it too.
-        assert warns_of_outcome == (has_grown or has_missing_inputs)
+        person_counts_differ = has_grown or has_missing_inputs
+        assert warns_of_outcome == person_counts_differ
     else:
         assert warns_of_rows == has_grown
         assert not warns_of_outcome
@@ -215,9 +221,12 @@ def test_stated_noise_of_the_event_count_matches_its_spread(kind):
     state = learner.initial_state()
     sd = study.noise_at(learner.plan[0].share)
     exact = learner.row_sum(0, state, Split(rows, rows.take(slice(0))))
-    totals = (Total(exact + sd * random.standard_normal(len(exact)), sd) for _ in range(400))
-    # Element 1 of the counts is the number of events, or the total of a count outcome.
-    cases = [learner.advance(0, state, total)["model.counts"][1] for total in totals]
+    cases = []
+    for _ in range(400):
+        noise = sd * random.standard_normal(len(exact))
+        advanced = learner.advance(0, state, Total(exact + noise, sd))
+        # Element 1 of the counts is the number of events, or the total of a count outcome.
+        cases.append(advanced["model.counts"][1])
     assert np.std(cases) == pytest.approx(event_count_noise_sd(study), rel=0.1)
 
 
