@@ -15,7 +15,8 @@ def test_row_product_is_independent_of_other_rows():
     product = _multiply(matrix, columns)
     np.testing.assert_allclose(product, matrix @ columns, atol=1)
     for dropped in (1, 2, 3, 7, 1024, 2050, 2051):
-        np.testing.assert_array_equal(_multiply(matrix, columns[:, dropped:]), product[:, dropped:])
+        remaining = columns[:, dropped:]
+        np.testing.assert_array_equal(_multiply(matrix, remaining), product[:, dropped:])
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 3, 62, 63, 254, 255, 1022])

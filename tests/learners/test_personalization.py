@@ -36,7 +36,8 @@ def test_each_person_is_validated_once_with_all_rows(tmp_path):
     folds = split_folds(persons, count=5)
     person = rows.values["x"]  # x holds the person's number
     assert 100 < len(rows) < 200  # the other rows are held out
-    assert sorted(np.concatenate([held for _, held in folds])) == list(range(len(rows)))
+    validated_rows = np.concatenate([held for _, held in folds])
+    assert sorted(validated_rows) == list(range(len(rows)))
     for fitted, held in folds:
         assert len(held) > 0
         assert set(person[fitted]).isdisjoint(person[held])
@@ -89,7 +90,10 @@ class Bag(nn.Linear):
 def test_a_model_that_is_wrong_for_the_client_is_corrected(is_nested):
     # The class depends on the first input, but the global model uses only the second.
     # A nested example is a dictionary that holds one or two copies of the inputs.
-    bags = [({"tiles": x.repeat(1 + index % 2, 1)}, y) for index, (x, y) in enumerate(zip(X, Y, strict=True))]
+    bags = []
+    for index, (x, y) in enumerate(zip(X, Y, strict=True)):
+        copies = 1 + index % 2
+        bags.append(({"tiles": x.repeat(copies, 1)}, y))
     rows = bags if is_nested else TensorDataset(X, Y)
     layer_class = Bag if is_nested else nn.Linear
     task, module, result, _ = personalize(lambda: layer_class(2, 2), rows, [[0.0, -1.0], [0.0, 1.0]], batch_size=16)

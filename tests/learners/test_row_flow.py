@@ -33,7 +33,12 @@ def learner_of(model, noise_sd, **more):
 
 def read_with_extra_lines(tmp_path, learner, lines, per_person=False):
     generator = np.random.default_rng(0)
-    usual = [f"p{row},{generator.uniform(20, 90):.1f},{generator.gamma(2):.2f},{row % 2}" for row in range(300)]
+    usual = []
+    for row in range(300):
+        age = generator.uniform(20, 90)
+        dose = generator.gamma(2)
+        outcome = row % 2
+        usual.append(f"p{row},{age:.1f},{dose:.2f},{outcome}")
     (tmp_path / "rows.csv").write_text("\n".join(["id,age,dose,y", *usual, *lines]) + "\n")
     return read_split(tmp_path / "rows.csv", learner.study.table, per_person)
 

@@ -194,7 +194,8 @@ def test_constant_is_on_the_scale_of_the_loss(tmp_path: Path, counts: torch.Tens
 @pytest.mark.parametrize("groups", [2, 3, 4, 5, 6, 7, 20, 60])
 def test_interval_of_a_mean_matches_students_t(groups: int):
     values = np.random.default_rng(0).normal(size=groups)
-    jackknife_scores = tuple({"score": float(np.delete(values, omitted).mean())} for omitted in range(groups))
+    leave_one_out_means = [np.delete(values, omitted).mean() for omitted in range(groups)]
+    jackknife_scores = tuple({"score": float(mean)} for mean in leave_one_out_means)
     zero_scores = Scores(rows=groups, metrics={"score": 0.0}, partial=({"score": 0.0},) * groups)
     scores = Scores(rows=groups, metrics={"score": float(values.mean())}, partial=jackknife_scores)
     gain = gains(scores, zero_scores)["score"]

@@ -45,7 +45,9 @@ def test_an_estimate_is_rounded_to_two_significant_digits_of_the_interval_width(
 @given(st.floats(1e-12, 1e12), st.floats(1e-6, 10), st.sampled_from([rounding.format_estimate, rounding.format_ratio]))
 def test_rounding_error_is_within_half_the_interval(value, relative_margin, formatter):
     estimate = estimate_from_bounds(value, value / (1 + relative_margin), value * (1 + relative_margin))
-    text = plain(formatter(estimate)).replace(",", "").replace("(", "").replace(")", "").replace("to ", "")
+    text = plain(formatter(estimate))  # as in "1,200 (1,100 to 1,300)"
+    for separator in (",", "(", ")", "to "):
+        text = text.replace(separator, "")
     shown_value, shown_low, shown_high = (float(word) for word in text.split())
     assert shown_low < shown_high
     assert [shown_value, shown_low, shown_high] == pytest.approx(
@@ -95,4 +97,6 @@ def test_total_covers_despite_parts_clipped_at_zero(generator):
         noisy_counts = generator.normal(counts, noise)
         parts = (estimate_from_sd(count, sd).within(0) for count, sd in zip(noisy_counts, noise, strict=True))
         totals.append(add_counts(parts))
-    assert np.mean([total.ends[0] <= counts.sum() <= total.ends[1] for total in totals]) > 0.94
+    intervals = [total.ends for total in totals]
+    coverage = np.mean([low <= counts.sum() <= high for low, high in intervals])
+    assert coverage > 0.94

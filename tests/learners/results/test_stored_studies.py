@@ -26,11 +26,14 @@ from tests.compatibility.table_studies import CONSORTIUMS, COUNTING, STUDIES
 from tests.support.studies.member_folders import run
 
 DEFAULT_COMMIT = "92789b4a"
-STORED_STUDIES = [(commit, name) for commit, names in STUDIES.items() for name in names if name not in CONSORTIUMS]
+STORED_RUNS = [(commit, name) for commit, names in STUDIES.items() for name in names]
+STORED_STUDIES = [(commit, name) for commit, name in STORED_RUNS if name not in CONSORTIUMS]
+AUC_WITH_INTERVAL = r"0\.\d\d \(95 % CI 0\.\d\d to 0\.\d\d\)"  # 0.81 (95 % CI 0.75 to 0.86)
+PERCENT_WITH_INTERVAL = r"\d+ % \(95 % CI \d+ to \d+\)"  # 62 % (95 % CI 58 to 66)
 ANSWERS = {
-    "additive": r"predicts outcome = well with an AUC of 0\.\d\d \(95 % CI 0\.\d\d to 0\.\d\d\) on about \d+ held-out",
+    "additive": rf"predicts outcome = well with an AUC of {AUC_WITH_INTERVAL} on about \d+ held-out",
     "glm-exact": r"For outcome = well, 2 of 2 odds ratios have a 95 % CI that excludes 1, not adjusted for site",
-    "survival-exact": r"At \d+ days, unadjusted event-free survival was \d+ % \(95 % CI \d+ to \d+\) with route = in",
+    "survival-exact": rf"At \d+ days, unadjusted event-free survival was {PERCENT_WITH_INTERVAL} with route = in",
     "validation-exact": r"In 1,500 rows, the AUC was 0\.\d\d \(95 % CI .*\), and observed over expected was",
     "statistics-exact": r"Of 1,500 rows, 48 % had route = ",
     "counts": r"About 1,\d\d0 rows \(± 30\) are eligible",
@@ -99,16 +102,20 @@ def test_word_and_svg_exports_match_the_page(name, unpack):
     assert " ".join(result.methods) in [paragraph.text for paragraph in document.paragraphs]
     first_table = next(result.list_tables())
     written = [[cell.text for cell in row.cells] for row in document.tables[0].rows]
-    assert written[0] == list(first_table.head)
+    head, *body = written
+    assert head == list(first_table.head)
     # Subheadings have a label and no cells, and are not compared.
-    assert [row for row in written[1:] if row[1]] == [[row.label, *row.cells] for row in first_table.rows if row.cells]
+    written_rows = [row for row in body if row[1]]
+    expected_rows = [[row.label, *row.cells] for row in first_table.rows if row.cells]
+    assert written_rows == expected_rows
 
     files = run("export", folder, "--to", "svg", "--out", "figures").stdout.split()
     assert "figures/flow.svg" in files
     assert len(files) > 1
     embedded = [part.blob for part in document.part.package.iter_parts() if part.content_type == "image/svg+xml"]
     assert len(document.inline_shapes) == len(embedded) > 1
-    assert set(embedded) <= {Path(file).read_bytes() for file in files}
+    exported = {Path(file).read_bytes() for file in files}
+    assert set(embedded) <= exported
     for file in files:
         # The drawing itself must use neither CSS classes nor sizes in per cent.
         _root, _title, _background, *drawing = ElementTree.parse(file).iter()
@@ -124,9 +131,13 @@ def test_svg_plots_include_ratios_and_numbers_at_risk(unpack):
         [element.text for element in ElementTree.parse(f"run/svg/{name}.svg").iter()]
         for name in ("hazard-ratios", "survival-curves")
     )
-    assert {row.cells[0] for row in next(study.result.list_tables()).rows} <= set(forest)
+    ratio_table = next(study.result.list_tables())
+    ratios = {row.cells[0] for row in ratio_table.rows}
+    assert ratios <= set(forest)
     assert "Follow-up, days" in curves
-    assert f"{round(study.summary['regression']['curves'][0]['at_risk']):,}" in curves
+    first_point, *_ = study.summary["regression"]["curves"]
+    at_risk = round(first_point["at_risk"])
+    assert f"{at_risk:,}" in curves
 
 
 def test_the_downloads_are_inside_the_page(unpack):
@@ -136,7 +147,8 @@ def test_the_downloads_are_inside_the_page(unpack):
     run("export", "run", "--to", "csv")
     with ZipFile(io.BytesIO(base64.b64decode(files["study-csv.zip"]))) as archive:
         archived = {name: archive.read(name) for name in archive.namelist()}
-        assert archived == {path.name: path.read_bytes() for path in Path("run/csv").glob("*.csv")}
+        exported = {path.name: path.read_bytes() for path in Path("run/csv").glob("*.csv")}
+        assert archived == exported
 
 
 def test_the_live_page_of_a_statistics_study_has_its_table(unpack):

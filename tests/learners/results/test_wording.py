@@ -46,7 +46,8 @@ def rows(tmp_path, monkeypatch):
     random = np.random.default_rng(0)
     table = pd.DataFrame({"age": random.normal(60, 12, 900).round(), "dose": random.lognormal(0, 1, 900).round(3)})
     table["ward"] = random.choice(["east", "north", "south"], 900)
-    log_odds = 0.04 * (table.age - 60) + 0.5 * np.log(table.dose) + 0.6 * (table.ward == "south")
+    ward_effect = np.where(table.ward == "south", 0.6, 0.0)
+    log_odds = 0.04 * (table.age - 60) + 0.5 * np.log(table.dose) + ward_effect
     risk = 1 / (1 + np.exp(-log_odds))
     table["ill"] = np.where(random.random(900) < risk, "yes", "no")
     write_sites(table)
@@ -129,7 +130,8 @@ def test_hostile_labels_stay_text_everywhere(rows):
     assert docx.Document("run/docx/study.docx").tables[0].cell(1, 0).text.startswith(HOSTILE)
     run("export", "run", "--to", "svg")
     elements = list(ElementTree.parse("run/svg/odds-ratios.svg").iter())
-    assert any(HOSTILE in (element.text or "") for element in elements)
+    labels = [element.text for element in elements if element.text]
+    assert any(HOSTILE in label for label in labels)
     assert not any("script" in element.tag for element in elements)
 
 
@@ -142,9 +144,12 @@ def test_an_exact_table_equals_pandas_and_marks_small_counts(rows):
     lines = [" ".join(line.split()) for line in printed.splitlines()]
     assert f"Mean (SD) {rows.age.mean():.1f} ({rows.age.std():.1f})" in lines
     assert "Median (IQR) {:.0f} ({:.0f} to {:.0f})".format(*rows.age.quantile([0.5, 0.25, 0.75])) in lines
-    assert f"south {sum(rows.ward == 'south')} ({100 * np.mean(rows.ward == 'south'):.0f})" in lines
+    is_south = rows.ward == "south"
+    percent_south = 100 * is_south.mean()
+    assert f"south {is_south.sum()} ({percent_south:.0f})" in lines
     assert "Missing, n (%) 3† (<1)" in lines
-    assert any(line.startswith("warning:") and "unsafe to publish" in line for line in lines)
+    warning_lines = [line for line in lines if line.startswith("warning:")]
+    assert any("unsafe to publish" in line for line in warning_lines)
     assert run("export", "study", "--to", "docx").exit_code == 0, "the study's name finds its only table"
 
 
@@ -155,7 +160,8 @@ def test_relabelling_a_table_does_not_count_again(rows):
     settings = Path("study/federation.toml")
     settings.write_text(settings.read_text().replace("ward = { ", 'ward = { label = "Hospital ward", '))
     after = run("statistics", "study/federation.toml").stdout
-    assert after.split()[:8] == before.split()[:8]  # the headline, whose count would change with new noise
+    headline_words = 8  # these include the count, which would change with new noise
+    assert after.split()[:headline_words] == before.split()[:headline_words]
     assert "Hospital ward" in after
     assert len(list(Path("runs/study").glob("study-counts-*"))) == 1
 
@@ -198,7 +204,8 @@ def test_a_wide_table_continues_in_blocks_that_fit_the_terminal():
     lines = describe_table(table)
     assert max(map(len, lines)) <= COLUMNS
     medians = [line.split("  ") for line in lines if line.startswith("  Median")]
-    printed_cells = [cell.strip() for line in medians for cell in line if "(" in cell]
+    fields = [field.strip() for line in medians for field in line]
+    printed_cells = [field for field in fields if "(" in field]  # without the row's label and the padding
     assert printed_cells == list(cells)
 
 

@@ -128,7 +128,9 @@ def test_the_stack_is_as_good_as_its_best_part(levels, differences):
 def test_stack_survives_a_ruined_federated_model(levels, factor):
     site_models, usual, test = fit(levels, is_crossed=True)
     _, stack = personalize_additive(replace(usual.federated, effects=factor * usual.federated.effects), site_models)
-    assert loss(stack.outputs(test.values), test) < 1.05 * loss(site_models.boosting.outputs(test.values), test)
+    stack_loss = loss(stack.outputs(test.values), test)
+    boosting_loss = loss(site_models.boosting.outputs(test.values), test)
+    assert stack_loss < 1.05 * boosting_loss
 
 
 def test_trees_get_no_credit_for_recognising_persons():

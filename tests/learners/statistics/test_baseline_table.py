@@ -38,18 +38,22 @@ def tabulate(study, seed=0):
 def cells(table, column, statistic, level=""):
     """Return the cells of one line of the table: first for all rows, then for each group."""
     key = (column, statistic, level)
-    return next(line["cells"] for line in table["lines"] if (line["column"], line["statistic"], line["level"]) == key)
+    matching_lines = (line for line in table["lines"] if (line["column"], line["statistic"], line["level"]) == key)
+    return next(matching_lines)["cells"]
 
 
 def test_exact_groups_have_their_counts_and_means():
     table = tabulate(study_of(privacy={"mechanism": "none"}, baseline={"by": "y"}))
     assert table["groups"] == ["all", "y: 0", "y: 1"]
-    for index, rows in enumerate([ROWS, *(ROWS.take(ROWS.values["y"] == level) for level in (0, 1))]):
+    groups = [ROWS.take(ROWS.values["y"] == level) for level in (0, 1)]
+    for index, rows in enumerate([ROWS, *groups]):
         age = rows.values["age"]
         assert cells(table, "", "count")[index]["value"] == pytest.approx(len(rows))
         assert cells(table, "age", "mean")[index]["value"] == pytest.approx(np.nanmean(age))
-        assert cells(table, "age", "missing")[index]["share"] == pytest.approx(np.isnan(age).mean())
-        assert cells(table, "ward", "count", "b")[index]["value"] == pytest.approx((rows.values["ward"] == 1).sum())
+        missing_share = np.isnan(age).mean()
+        assert cells(table, "age", "missing")[index]["share"] == pytest.approx(missing_share)
+        ward_b_count = (rows.values["ward"] == 1).sum()
+        assert cells(table, "ward", "count", "b")[index]["value"] == pytest.approx(ward_b_count)
         for statistic, share in {"lower quartile": 0.25, "median": 0.5, "upper quartile": 0.75}.items():
             assert cells(table, "age", statistic)[index]["value"] == pytest.approx(np.nanquantile(age, share), abs=1.5)
 
@@ -92,7 +96,9 @@ def test_intervals_cover_skewed_columns(row_count, epsilon, released_share, meth
     table = schema({name: NUMERIC for name in rows.values if name != "y"}, method=method)
     settings = table_settings(privacy=PRIVACY | {"epsilon": epsilon}, table=table)
     summaries = summarise_trials(list(tabulate_repeatedly(settings, rows, runs=30, seed=0)))
-    assert all(summary["coverage"] >= 0.9 for summary in summaries.values() if summary["figures"] >= 30), summaries
+    for summary in summaries.values():
+        if summary["figures"] >= 30:  # enough to estimate the coverage
+            assert summary["coverage"] >= 0.9, summaries
     # "given" is the share of figures that were released. Method 1 may withhold them all.
     min_given = released_share if method == 2 else 0
     assert min(summary["given"] for summary in summaries.values()) >= min_given, summaries
@@ -113,8 +119,10 @@ def test_a_mean_names_its_range_and_the_share_outside_it():
     ages = ROWS.values["age"]
     (cell,) = cells(tabulate(study_of(inputs, baseline={}, method=2)), "age", "mean")
     assert (cell["clipped_low"], cell["clipped_high"]) == pytest.approx((20, 50))
-    assert cell["value"] == pytest.approx(np.nanmean(ages.clip(20, 50)), abs=3 * cell["noise"])
-    assert cell["outside"] == pytest.approx((ages > 50).sum() / np.isfinite(ages).sum(), abs=3 * cell["outside_noise"])
+    clipped_mean = np.nanmean(ages.clip(20, 50))
+    assert cell["value"] == pytest.approx(clipped_mean, abs=3 * cell["noise"])
+    share_outside = (ages > 50).sum() / np.isfinite(ages).sum()
+    assert cell["outside"] == pytest.approx(share_outside, abs=3 * cell["outside_noise"])
     assert cell["noise"] < 0.3
 
 

@@ -59,7 +59,9 @@ def test_levels_add_up_to_their_group_and_groups_to_the_total(tables):
             counts = np.array([[cell.value for cell in line.cells] for line in table.columns[name]])
             assert counts.min() >= 0
             np.testing.assert_allclose(counts.sum(axis=0), sizes, atol=0.01)
-            np.testing.assert_allclose(counts[:, 1:].sum(axis=1), counts[:, 0], atol=0.01)
+            overall = counts[:, 0]
+            by_group = counts[:, 1:]
+            np.testing.assert_allclose(by_group.sum(axis=1), overall, atol=0.01)
 
 
 def test_counts_and_shares_keep_their_coverage(tables):
@@ -80,8 +82,9 @@ def test_a_level_that_nobody_has_is_rarely_called_present(tables):
     def has_false_level(table):
         """Return whether the table reports missing values, although FRAME has none."""
         rows = [row for row in table.tabulate(name="", caption="").rows if "missing" in row.label.lower()]
-        # A count that may be zero is printed as "0 to N". The last cell holds the margin of the noise.
-        return any(not cell.startswith("0 to") for row in rows for cell in row.cells[:-1])
+        counts = [cell for row in rows for cell in row.cells[:-1]]  # the last cell holds the margin of the noise
+        # A count that may be zero is printed as "0 to N".
+        return any(not count.startswith("0 to") for count in counts)
 
     assert sum(map(has_false_level, tables)) <= 4
 
@@ -91,7 +94,8 @@ def test_forecast_matches_the_margins_and_gives_a_remedy(tables):
     # The overall share of the first level of sign4, which is near 50%.
     shares = [table.columns["sign4"][0].cells[0].share_estimate for table in tables]
     measured = np.median([100 * margin_of(share) for share in shares])
-    forecast = float(re.search(r"±(\d+) overall", notice.sentence)[1])  # in percentage points, like `measured`
+    stated_margin = re.search(r"±(?P<points>\d+) overall", notice.sentence)
+    forecast = float(stated_margin["points"])  # in percentage points, like `measured`
     assert measured <= forecast <= 1.8 * measured
     assert "an agreed range" in notice.remedy
 
@@ -129,10 +133,12 @@ def test_two_exact_groups_get_standardised_differences(tmp_path):
     ages = FRAME.groupby("arm").age
     shares = FRAME.sign3.eq("yes").groupby(FRAME.arm).mean()
     # A standardised mean difference (SMD) divides by the root of the two groups' mean variance.
-    # For a share p, that variance is p − p².
     mean_ages = ages.mean()
-    age_smd = (mean_ages["b"] - mean_ages["a"]) / ages.var().mean() ** 0.5
-    share_smd = (shares["b"] - shares["a"]) / (shares - shares**2).mean() ** 0.5
+    age_sd = ages.var().mean() ** 0.5
+    age_smd = (mean_ages["b"] - mean_ages["a"]) / age_sd
+    share_variances = shares - shares**2
+    share_sd = share_variances.mean() ** 0.5
+    share_smd = (shares["b"] - shares["a"]) / share_sd
     assert table.differences["age", "mean", ""] == pytest.approx(age_smd)
     assert table.differences["sign3", "count", "yes"] == pytest.approx(share_smd)
     printed = table.tabulate(name="", caption="")

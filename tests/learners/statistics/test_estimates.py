@@ -26,4 +26,6 @@ def test_bins_that_differ_in_the_sixteenth_digit_keep_their_counts():
     study = plan_study({"kind": "numeric", "range": [1e15, 1e15 + 16]})
     counts = np.full(total(study.table), 100.0)
     histogram = read_histograms(study, counts)["x"]
-    assert sum(histogram.counts.values()) == counts[: bins(study.table)["y"].start].sum()
+    y_bins = bins(study.table)["y"]
+    x_counts = counts[: y_bins.start]
+    assert sum(histogram.counts.values()) == x_counts.sum()

@@ -84,7 +84,8 @@ def test_every_figure_of_every_group_is_that_of_pandas():
 
 def test_histograms_count_every_row_in_adapted_bins():
     by_column = read_histograms(*run())
-    assert all(sum(histogram.counts.values()) == len(FRAME) for histogram in by_column.values())
+    for column, histogram in by_column.items():
+        assert sum(histogram.counts.values()) == len(FRAME), column
     assert max(by_column["offset"].counts.values()) < len(FRAME) / 4
     assert float(by_column["offset"].quantiles["0.95"]) == FRAME.offset.quantile(0.95)
 
@@ -122,5 +123,7 @@ def test_secure_aggregation_gives_an_exact_verified_table(tmp_path):
     results = kind_of(settings).read_results(federation.parent_bucket, settings.total_rounds)
     lines = lines_of(results["statistics"]["baseline"])
     figures = [lines["age", statistic]["cells"][0]["value"] for statistic in STATISTICS]
-    assert figures == pytest.approx(ages.describe()[list(STATISTICS.values())].tolist())
+    described = ages.describe()
+    expected = [described[pandas_name] for pandas_name in STATISTICS.values()]
+    assert figures == pytest.approx(expected)
     assert {check.verdict for check in verify(federation.parent_bucket, "study")} == {"good"}

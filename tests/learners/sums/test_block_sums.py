@@ -143,7 +143,10 @@ def test_comparison_covers_every_learner_that_adds_up(study):
             classes |= descendants(child)
         return classes
 
-    compared = {type(innermost(learner_of(study(name)))) for name in [*PROPOSED, *WRITTEN]}
+    compared = set()
+    for name in [*PROPOSED, *WRITTEN]:
+        learner = learner_of(study(name))
+        compared.add(type(innermost(learner)))
     block_learners = {kind for kind in descendants(SumLearner) if kind.adds_up and "tests" not in kind.__module__}
     assert block_learners <= compared
 

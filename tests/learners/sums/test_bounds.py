@@ -99,4 +99,5 @@ def test_parent_state_stays_finite_for_any_total(name, noise_sd):
         for round_, planned in enumerate(learner.plan):
             values = scale * generator.normal(size=planned.size)
             state = learner.advance(round_, state, Total(values, learner.study.noise_at(planned.share)))
-        assert all(np.isfinite(tensor).all() for tensor in state.values())
+        for key, tensor in state.items():
+            assert np.isfinite(tensor).all(), key

@@ -50,8 +50,11 @@ def test_the_flow_adds_up_to_the_rows_in_the_files(name, seed):
         ward = "a" if row % 2 == 0 else "b"
         outcome = 1 if row % 3 == 1 else 0
         usual.append(f"q{row},{generator.integers(20, 90)},{generator.random():.3f},{ward},{outcome}")
-    awkward = [[generator.choice(cells) for cells in CELLS] for _ in range(100)]
-    awkward_lines = [",".join(row) for row in awkward if any(row)]
+    awkward_lines = []
+    for _ in range(100):
+        cells = [generator.choice(candidates) for candidates in CELLS]
+        if any(cells):
+            awkward_lines.append(",".join(cells))
     with tempfile.TemporaryDirectory() as folder:
         federation = TableFederation(Path(folder), study, rows=0)
         for file, site_lines in zip(federation.files.values(), (usual, usual[:5]), strict=True):
@@ -59,7 +62,8 @@ def test_the_flow_adds_up_to_the_rows_in_the_files(name, seed):
         federation.start().run()
     fields = kind_of(study).read_results(federation.parent_bucket, study.total_rounds)
     total = 155 + 2 * len(awkward_lines)  # the two sites have 150 and 5 usual rows, and both have the awkward rows
-    assert sum(count["value"] for count in fields["row_flow"]["counts"].values()) == pytest.approx(total)
+    flow_counts = fields["row_flow"]["counts"].values()
+    assert sum(count["value"] for count in flow_counts) == pytest.approx(total)
     first, *later = read_findings(study, fields).flow.stages
     assert first.count == str(total)
     reasons = [reason for stage in (first, *later) for reason, _ in stage.leaving]

@@ -144,7 +144,11 @@ def open_without_person(folder, rows, table, person=None):
 @pytest.mark.parametrize("table", [{"model": "counts"}, {"model": "additive"}, STUDIES["baseline groups"]])
 def test_minimum_uses_the_members_person_column(tmp_path, table):
     def open_with(identifiers, person="id"):
-        rows = [f"{identifier},0.{n},3,a,{n % 2}" for identifier in identifiers for n in range(20)]
+        rows = []
+        for identifier in identifiers:
+            for number in range(20):
+                outcome = number % 2
+                rows.append(f"{identifier},0.{number},3,a,{outcome}")
         return open_without_person(tmp_path, rows, table, person)
 
     with pytest.raises(TaskError, match=r"four\spersons"):
@@ -156,7 +160,10 @@ def test_minimum_uses_the_members_person_column(tmp_path, table):
 @pytest.mark.parametrize(("measured", "fits"), [(0, True), (1, False), (5, True)])
 def test_minimum_applies_to_non_missing_values_per_group(tmp_path, measured, fits):
     """Both wards have 20 rows. All rows of ward a have a value in `days`, but only `measured` rows of ward b do."""
-    days_and_wards = [("3", "a")] * 20 + [("3", "b")] * measured + [("", "b")] * (20 - measured)
+    ward_a = [("3", "a")] * 20
+    ward_b_measured = [("3", "b")] * measured
+    ward_b_missing = [("", "b")] * (20 - measured)
+    days_and_wards = ward_a + ward_b_measured + ward_b_missing
     rows = [f"{n},0.5,{days},{ward},{n % 2}" for n, (days, ward) in enumerate(days_and_wards)]
     site = open_without_person(tmp_path, rows, STUDIES["baseline groups"])
     assert check_table(assess(site.source, site.table), site.access.client, site.settings, site).fits == fits

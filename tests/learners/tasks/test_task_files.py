@@ -25,7 +25,8 @@ from tests.support.learners.task_projects import PROJECT, digest, write
 def test_single_file_digest_ignores_neighbouring_files(tmp_path):
     code = "import numpy, fedbucket, data\n"
     beside = {"other.py": "", "requirements.txt": "numpy", "fedbucket/__init__.py": "", "data/a.csv": ""}
-    assert digest(write(tmp_path, {"numpy.py": code} | beside) / "numpy.py") == sha256(code.encode())
+    folder = write(tmp_path, {"numpy.py": code} | beside)
+    assert digest(folder / "numpy.py") == sha256(code.encode())
 
 
 @pytest.mark.parametrize("name", PROJECT)

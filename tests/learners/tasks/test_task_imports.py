@@ -62,7 +62,9 @@ def test_cached_bytecode_does_not_replace_a_covered_module(tmp_path, imports):
 
 @pytest.mark.parametrize("imports", IMPORTS.values(), ids=IMPORTS)
 def test_two_tasks_each_get_their_own_module_of_one_name(tmp_path, imports):
-    assert [run_approved(write_task(tmp_path / name, imports, name)) for name in ("old", "new")] == ["old", "new"]
+    for name in ("old", "new"):
+        task = write_task(tmp_path / name, imports, name)
+        assert run_approved(task) == name
 
 
 @pytest.mark.parametrize("imports", IMPORTS.values(), ids=IMPORTS)

@@ -45,8 +45,11 @@ def test_onnx_gives_the_same_predictions(case):
     content = to_onnx(model)
     assert oldest_runtime(content) == "1.21"
     assert "TreeEnsemble" in {node.op_type for node in onnx.load_from_string(content).graph.node}
-    inputs = {name: frame[name].to_numpy(object if name == "ward" else float) for name in frame}
-    outputs = onnxruntime.InferenceSession(content).run(None, inputs)[-1]
+    inputs = {}
+    for name in frame:
+        dtype = object if name == "ward" else float
+        inputs[name] = frame[name].to_numpy(dtype)
+    *_, outputs = onnxruntime.InferenceSession(content).run(None, inputs)
     np.testing.assert_allclose(outputs.reshape(expected.shape), expected, rtol=1e-7)
 
 
@@ -69,9 +72,9 @@ def test_xgboost_predictions_match_and_shap_values_add_up(case):
 def test_importances_equal_the_gains_that_xgboost_reads():
     model, _, _ = fit_export_case(classes=2, is_bounded=False, count=1500)
     gains = xgboost.Booster(model_file=bytearray(model.to_xgboost())).get_score(importance_type="total_gain")
-    assert model.importances == pytest.approx(
-        {name: gain / sum(gains.values()) for name, gain in gains.items()}, rel=1e-4
-    )
+    total_gain = sum(gains.values())
+    shares = {name: gain / total_gain for name, gain in gains.items()}
+    assert model.importances == pytest.approx(shares, rel=1e-4)
     assert list(model.importances)[-1] == "ward"
 
 

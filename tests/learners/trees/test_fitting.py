@@ -52,15 +52,20 @@ def test_model_is_independent_of_the_split_into_sites(classes):
     _, whole = fit(table, [rows], rounds=8)
     _, divided = fit(table, [rows.take(part) for part in np.split(order, [1, 8, 500])], rounds=8)
     assert whole["model.gains"].any()
-    assert {name for name in whole if whole[name].tobytes() != divided[name].tobytes()} == set()
+    differing = {name for name in whole if whole[name].tobytes() != divided[name].tobytes()}
+    assert differing == set()
 
 
 def test_fitting_sums_are_multiples_of_the_step():
     """Each row's values are rounded to multiples of STEP, so that sums do not depend on the order of addition."""
     table = tree_table()
     rows = generate(500)
-    # The only site is absent from round 4 on, so the trees stay as that round receives them.
-    _, state = fit(table, [rows], rounds=4, absent=lambda round_: (0,) if round_ > 3 else ())
+
+    def absent_sites(round_):
+        # The only site is absent from round 4 on, so the trees stay as that round receives them.
+        return [0] if round_ >= 4 else []
+
+    _, state = fit(table, [rows], rounds=4, absent=absent_sites)
     total = TreesLearner(StudyParameters(table, rounds=4, rows=500, noise_sd=0.0)).row_sum(4, state, Split(rows, rows))
     assert np.count_nonzero(total % 1) > 100  # whole numbers would pass the next check trivially
     np.testing.assert_array_equal(total / STEP, np.round(total / STEP))
@@ -70,7 +75,8 @@ def test_fitting_sums_are_multiples_of_the_step():
 def test_many_trees_on_one_column_do_not_overshoot():
     random = np.random.default_rng(0)
     x = random.uniform(0, 10, 6000)
-    rows = columns_of(x=x, y=np.sin(3 * x) + random.normal(0, 0.1, len(x)))
+    noise = random.normal(0, 0.1, len(x))
+    rows = columns_of(x=x, y=np.sin(3 * x) + noise)
     model, state = fit(tree_table(0, {"x": NUMERIC}), [rows], rounds=26)
     training_losses = state["model.losses"][:, 0]
     assert np.diff(training_losses).max() < 1e-3
@@ -91,14 +97,22 @@ def test_a_void_round_and_an_absent_site_cost_little(void):
     table = tree_table()
     sites = [generate(500, seed=seed) for seed in range(3)]
     test = generate(3000, seed=9)
-    # All sites miss the void round. Otherwise they take turns to be absent, and every fourth round has all three.
-    model, state = fit(table, sites, rounds=6, absent=lambda round_: range(3) if round_ == void else [round_ % 4])
+
+    def absent_sites(round_):
+        if round_ == void:
+            return range(len(sites))
+        return [round_ % 4]  # the sites take turns; there is no site 3, so every fourth round has them all
+
+    model, state = fit(table, sites, rounds=6, absent=absent_sites)
     assert state["model.fitted_rounds"][0] == (5 if void > 1 else 6)  # round 1 only places bins
     assert quality(model, test) > 0.9
 
 
 def test_nothing_is_fitted_without_the_binning_round():
-    _, state = fit(tree_table(), [generate(300)], rounds=2, absent=lambda round_: (0,) if round_ == 0 else ())
+    def absent_sites(round_):
+        return [0] if round_ == 0 else []  # the only site misses the first round
+
+    _, state = fit(tree_table(), [generate(300)], rounds=2, absent=absent_sites)
     assert state["model.fitted_rounds"][0] == 0
 
 
@@ -153,7 +167,9 @@ def test_any_state_gives_finite_sums_and_the_row_count(classes, scale):
     learner = TreesLearner(StudyParameters(tree_table(classes), rounds=3, rows=200, noise_sd=0.0))
     rows = generate(200, classes)
     random = np.random.default_rng(1)
-    state = {name: scale * random.normal(0.5, 1, tensor.shape) for name, tensor in learner.initial_state().items()}
+    state = {}
+    for name, tensor in learner.initial_state().items():
+        state[name] = scale * random.normal(0.5, 1, tensor.shape)
     for round_, planned in enumerate(learner.plan):
         total = learner.row_sum(round_, state, Split(rows, rows))
         assert total.shape == (planned.size,)

@@ -31,9 +31,8 @@ def test_secure_aggregation_gives_identical_verified_trees(tmp_path):
         federation = TableFederation(tmp_path, settings, rows=300).run()
         # Two binning rounds, three fitting rounds and two evaluation rounds.
         assert [check.verdict for check in verify(federation.parent_bucket, "study")] == ["good"] * 7
-        states.append(
-            {name: tensor.tobytes() for name, tensor in federation.state().items() if name.startswith("model.")}
-        )
+        model_tensors = {name: tensor for name, tensor in federation.state().items() if name.startswith("model.")}
+        states.append({name: tensor.tobytes() for name, tensor in model_tensors.items()})
     assert np.frombuffer(states[0]["model.gains"]).any()
     assert states[0] == states[1]
 
@@ -61,8 +60,10 @@ def test_new_requires_no_privacy_and_masks_from_three_sites(tmp_path):
         assert WARNING in text(run("new", folder, "--model", "trees", "--no-privacy", "--from", *files[:count]))
         settings = read_federation(folder / "federation.toml")
         assert settings.total_rounds == 30
-        assert (settings.secure_aggregation is not None) == is_masked
-    assert {key.stat().st_mode & 0o777 for key in tmp_path.glob("of-3/clients/*.key")} == {0o600}
+        has_secure_aggregation = settings.secure_aggregation is not None
+        assert has_secure_aggregation == is_masked
+    key_permissions = {key.stat().st_mode & 0o777 for key in tmp_path.glob("of-3/clients/*.key")}
+    assert key_permissions == {0o600}
 
 
 @pytest.mark.lengthy
@@ -74,7 +75,9 @@ def test_a_local_run_gives_baselines_a_report_and_exports(tmp_path):
     summary = json.loads((out / "summary.json").read_text())
     page = (out / "report.html").read_text()
     assert summary["evaluation"]["metrics"]["auc"]["value"] > 0.9
-    assert all(summary["by_client"]["site-0"]["metrics"][model]["auc"] > 0.85 for model in ("alone", "pooled"))
+    site_metrics = summary["by_client"]["site-0"]["metrics"]
+    assert site_metrics["alone"]["auc"] > 0.85
+    assert site_metrics["pooled"]["auc"] > 0.85
     assert WARNING in printed
     assert all(part in page for part in (WARNING, "Importance of each column", "Log loss by round", "Calibration"))
     for form, name in (("xgboost", "model.json"), ("onnx", "model.onnx"), ("csv", "importance.csv")):

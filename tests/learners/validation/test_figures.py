@@ -40,7 +40,9 @@ def make_rows(outcome, rows, seed):
     x = random.gamma(2, size=rows) - 2 + seed / 3
     g = random.integers(2, size=rows)
     if outcome == "values":
-        return columns_of(y=500 + 40 * x + 30 * random.standard_t(6, rows), p=505 + 35 * x, t=np.zeros_like(x), g=g)
+        observed = 500 + 40 * x + 30 * random.standard_t(6, rows)
+        predicted = 505 + 35 * x
+        return columns_of(y=observed, p=predicted, t=np.zeros_like(x), g=g)
     risk = 1 / (1 + np.exp(1 - x))
     event = random.exponential(np.exp(1 - x / 2))
     censoring = random.uniform(0, 4, rows)
@@ -85,7 +87,14 @@ def test_pooled_r2_interval_is_capped_at_one():
     assert summary.mean.high == 1
 
 
-@pytest.mark.parametrize("squeeze", [lambda p: 1 - (1 - p) * 1e-9, lambda p: p * 1e-9, lambda p: 0.3 + p / 100])
+@pytest.mark.parametrize(
+    "squeeze",
+    [
+        pytest.param(lambda p: 1 - (1 - p) * 1e-9, id="near 1"),
+        pytest.param(lambda p: p * 1e-9, id="near 0"),
+        pytest.param(lambda p: 0.3 + p / 100, id="near 0.3"),
+    ],
+)
 def test_auc_is_exact_for_tightly_clustered_predictions(squeeze):
     sites = sites_of("classes", 900, 300)
     sites["site-1"].values["p"] = squeeze(sites["site-1"].values["p"])
@@ -102,7 +111,8 @@ def test_rmse_interval_matches_the_bootstrap():
     squared_errors = np.square(rows.values["y"] - rows.values["p"])
     resamples = random.choice(squared_errors, size=(500, len(rows)))
     bootstrap_rmses = np.sqrt(resamples.mean(axis=1))
-    assert high - low == pytest.approx(2 * 1.96 * bootstrap_rmses.std(), rel=0.25)
+    bootstrap_width = 2 * 1.96 * bootstrap_rmses.std()  # of a normal 95% interval
+    assert high - low == pytest.approx(bootstrap_width, rel=0.25)
 
 
 def test_site_concordance_is_harrells_c():
@@ -117,7 +127,9 @@ def test_site_concordance_is_harrells_c():
         ends_earlier = t[:, None] < t
         ends_at_censoring = (t[:, None] == t) & (y == 0)
         is_comparable = (y[:, None] == 1) & (ends_earlier | ends_at_censoring)
-        credit = np.select([p[:, None] > p, p[:, None] == p], [1.0, 0.5], default=0.0)
+        is_higher = p[:, None] > p
+        is_tied = p[:, None] == p
+        credit = np.select([is_higher, is_tied], [1.0, 0.5], default=0.0)
         exact = credit[is_comparable].mean()
         assert results[name].figures["concordance"].value == pytest.approx(exact)
 
@@ -213,7 +225,8 @@ def test_range_over_sites_has_a_caveat_if_the_intervals_overlap(bias, has_caveat
     summary = ValidationResults(overall, results, groups={}, unit="rows", notes=()).to_fields()
     settings = table_settings(rounds=1, table=table.model_dump(mode="json", exclude_unset=True))
     _, mean_error_range = present_validation(settings, summary).context
-    assert ("intervals overlap" in mean_error_range) == has_caveat
+    mentions_overlap = "intervals overlap" in mean_error_range
+    assert mentions_overlap == has_caveat
 
 
 def test_private_rmse_interval_starts_no_lower_than_that_of_the_mae(generator):

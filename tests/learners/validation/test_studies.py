@@ -41,7 +41,9 @@ def frames(tmp_path, monkeypatch):
         random = np.random.default_rng(seed)
         age = random.integers(20, 90, rows)
         ward = random.choice(["a", "b"], rows)
-        risk = expit(0.04 * age - 3 + (ward == "b") + 0.5 * (age >= 70))
+        ward_effect = np.where(ward == "b", 1.0, 0.0)
+        old_age_effect = np.where(age >= 70, 0.5, 0.0)
+        risk = expit(0.04 * age - 3 + ward_effect + old_age_effect)
         columns = {"age": age, "ward": ward, "risk": risk, "days": np.ceil(random.exponential(100 / risk))}
         frames[site] = pd.DataFrame(columns | {"ill": np.where(random.random(rows) < risk, "yes", "no")})
         frames[site].to_csv(f"{site}.csv", index=False)
@@ -216,7 +218,8 @@ def test_a_model_of_mostly_zero_costs_is_validated_with_a_range(frames, tmp_path
     pooled = pd.concat(frames.values())
     least_squares_line = np.polyfit(pooled.age, pooled.cost, deg=1)
     errors = np.polyval(least_squares_line, pooled.age) - pooled.cost
-    assert summary["validation"]["overall"]["metrics"]["mae"]["value"] == pytest.approx(errors.abs().mean(), rel=0.01)
+    metrics = summary["validation"]["overall"]["metrics"]
+    assert metrics["mae"]["value"] == pytest.approx(errors.abs().mean(), rel=0.01)
 
 
 @pytest.mark.lengthy
