@@ -83,7 +83,8 @@ def test_baselines_can_be_trained_later(tmp_path: Path) -> None:
     local.write_text(local.read_text() + FAST_BASELINES)
     for baselines in (False, True):
         _, summary = run_federation(settings, tmp_path / "run", baselines=baselines, changes={"rounds": 1})
-        assert set(summary["alone"]) == (set(ROSTER) if baselines else set())
+        expected_sites = set(ROSTER) if baselines else set()
+        assert set(summary["alone"]) == expected_sites
 
 
 def test_rows_on_which_a_metric_fails_are_logged_and_skipped(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -85,7 +85,7 @@ def inject_into_forks(clinic: Path, mark: Path, statement: str) -> None:
 def test_forks_give_the_model_of_a_single_process(clinic: Path, tmp_path: Path, statement: str) -> None:
     mark = tmp_path / "trained"
     inject_into_forks(clinic, mark, statement)
-    stderr = start_simulation(clinic).communicate(timeout=WAIT_TIMEOUT)[1]
+    _, stderr = start_simulation(clinic).communicate(timeout=WAIT_TIMEOUT)
     assert mark.exists(), "no site was trained in a fork"
     assert model_of(tmp_path / "runs/simulated") == model_of(tmp_path / "runs/clinic"), stderr
 
@@ -110,7 +110,7 @@ def test_interrupt_ends_all_forks(clinic: Path, tmp_path: Path) -> None:
         while not mark.exists() and time.monotonic() < deadline:
             time.sleep(0.01)
         os.killpg(process.pid, signal.SIGINT)  # like Ctrl-C in a terminal, this also reaches the forks
-        stderr = process.communicate(timeout=WAIT_TIMEOUT)[1]
+        _, stderr = process.communicate(timeout=WAIT_TIMEOUT)
     assert process.returncode == 130, stderr
     assert "Traceback" not in stderr
     with pytest.raises(ProcessLookupError):  # no process of the group is left
@@ -135,7 +135,7 @@ def test_multithreaded_task_hangs_no_fork(clinic: Path) -> None:
         task.write(MULTITHREADED_TRAIN)
     with start_simulation(clinic) as process:
         try:
-            stderr = process.communicate(timeout=WAIT_TIMEOUT)[1]
+            _, stderr = process.communicate(timeout=WAIT_TIMEOUT)
         finally:
             process.kill()
     assert process.returncode == 0, stderr

@@ -61,7 +61,10 @@ def test_kills_at_every_step_do_not_change_the_model(
     for pattern in patterns:
         with subprocess.Popen(command("killed"), cwd=folder, stderr=subprocess.DEVNULL) as process:
             deadline = time.monotonic() + WAIT_TIMEOUT
-            while not any(parent.glob(pattern)) and process.poll() is None and time.monotonic() < deadline:
+            while not any(parent.glob(pattern)):
+                has_exited = process.poll() is not None
+                if has_exited or time.monotonic() >= deadline:
+                    break
                 time.sleep(0.002)
             os.kill(process.pid, signal.SIGKILL)
     assert run_to_end(folder, "killed") == expected

@@ -67,7 +67,9 @@ def test_exact_figures_are_printed_but_not_exported(crossed):
     summary = stored_summary | {"evaluation": {"withheld": "too few rows"}}
     result = read_result(summary, read_rounds(run.rounds))
     sites = summary["by_client"].values()
-    mean = np.average([row["metrics"]["federated"]["r2"] for row in sites], weights=[row["rows"] for row in sites])
+    r2_scores = [site["metrics"]["federated"]["r2"] for site in sites]
+    row_counts = [site["rows"] for site in sites]
+    mean = np.average(r2_scores, weights=row_counts)
     assert metric("r2", mean) in str(result.answer)
     assert "not covered by ε" in str(result.answer)
     printed = results_in_words(run, summary)

@@ -20,7 +20,9 @@ class Resubmitted(BaseException):
 
 def run_losing_jobs(folder, monkeypatch, lost_jobs):
     """Run a study in which the sites' first `lost_jobs` jobs fail as if their worker had died."""
-    lines = [f"s{site},{row % 7},{row % 2}" for site in range(SITES) for row in range(40)]
+    lines = []
+    for site in range(SITES):
+        lines += [f"s{site},{row % 7},{row % 2}" for row in range(40)]
     (folder / "rows.csv").write_text("\n".join(["site,x,y", *lines]))
     created = run(
         "new", folder / "study", "--from", folder / "rows.csv", "--target", "y", "--site-column", "site", "--no-privacy"

@@ -22,7 +22,8 @@ ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\n{}"
 def pending_call(caller: Caller) -> Iterator[tuple[socket.socket, Future[tuple[int, Failed | None]]]]:
     """Post from another thread, to a host that has read the request and not answered."""
     with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as executor:
-        host = cast(Host, SimpleNamespace(port=server.getsockname()[1]))
+        _, port = server.getsockname()
+        host = cast(Host, SimpleNamespace(port=port))
         answer = executor.submit(caller.post, host, Request("/", {}, {}, timeout=WAIT_TIMEOUT))
         connection, _ = server.accept()
         with connection:

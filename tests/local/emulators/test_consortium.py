@@ -58,7 +58,8 @@ def test_image_study_runs_in_the_functions_of_both_clouds(tmp_path):
     assert outcome.endings["skin"].reason == "rounds"
     for client in MEMBERS:
         # The functions mirror the bucket's folder with an empty file per image. A sweep may have deleted these files.
-        image_sizes = [path.stat().st_size for path in (tmp_path / "run" / client / "data").rglob("*.png")]
+        mirror = tmp_path / "run" / client / "data"
+        image_sizes = [path.stat().st_size for path in mirror.rglob("*.png")]
         assert not any(image_sizes), "the functions must not keep an image on disk"
         assert "no usable" not in (tmp_path / "run" / client / "functions.log").read_text()
 

@@ -33,7 +33,8 @@ EMULATE = [sys.executable, "-m", "fedbucket", "emulate"]
 
 def read_storage_address(emulator):
     """Return the value of STORAGE_EMULATOR_HOST that the emulator has printed."""
-    return re.search(r"_HOST=(\S+)", emulator.output)[1]
+    assignment = re.search(r"_HOST=(?P<address>\S+)", emulator.output)
+    return assignment["address"]
 
 
 def score_as_deployed(folder, emulated):
@@ -95,7 +96,8 @@ def test_a_killed_emulator_leaves_no_process(tmp_path):
 def test_functions_fit_a_table_and_leave_no_copy_of_its_rows(tmp_path):
     generator = np.random.default_rng(0)
     scratch = tmp_path / "scratch"
-    files = [write_csv(tmp_path / name, table_of(PATIENTS), patients(1500, generator)) for name in ("a.csv", "b é.csv")]
+    table = table_of(PATIENTS)
+    files = [write_csv(tmp_path / name, table, patients(1500, generator)) for name in ("a.csv", "b é.csv")]
     run_successfully("new", tmp_path / "study", "--from", *files)
     settings = tmp_path / "study/federation.toml"
     settings.write_text(settings.read_text().replace("rounds = 15", "rounds = 3"))
@@ -107,7 +109,8 @@ def test_functions_fit_a_table_and_leave_no_copy_of_its_rows(tmp_path):
         assert emulator.stop() == 0, emulator.output
     scored = json.loads((tmp_path / "runs/study/comparison.json").read_text())["federated"]["a"]["metrics"]["auc"]
     assert scored > 0.6
-    assert scored == pytest.approx(score_as_deployed(read_folder(settings), EmulatedRun(tmp_path / "runs/study")))
+    deployed_auc = score_as_deployed(read_folder(settings), EmulatedRun(tmp_path / "runs/study"))
+    assert scored == pytest.approx(deployed_auc)
     personalized = read_json(
         "client", "personalize", tmp_path / "study/clients/a.toml", "--run", tmp_path / "runs/study"
     )
@@ -144,7 +147,8 @@ def test_azure_option_names_missing_tools(tmp_path, monkeypatch):
     error = run("emulate", tmp_path / "loop/federation.toml", "--cloud", "azure", "--out", tmp_path / "run").stderr
     for command in ("install nodejs", "npm install --prefix", "pip install --no-deps"):
         assert command in error
-    assert set(azure_tools.RUNTIME_PINS) <= set((ROOT / "constraints.txt").read_text().split())
+    constraints = (ROOT / "constraints.txt").read_text().split()
+    assert set(azure_tools.RUNTIME_PINS) <= set(constraints)
     assert f"AZURITE_VERSION := {azure_tools.AZURITE_VERSION}" in (ROOT / "Makefile").read_text()
 
 

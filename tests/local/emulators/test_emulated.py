@@ -111,5 +111,6 @@ def test_private_table_study_runs_across_clouds(tmp_path: Path) -> None:
     settings.write_text(settings.read_text().replace("rounds = 15", "rounds = 3").replace('pairs = "auto"', ""))
     folder, summary = run_emulated(settings, "gcp", tmp_path / "run")
     assert set(summary["emulated"]["clients"].values()) == {"gcp", "azure", "own hardware"}
-    assert [len(line["cohort"]) for line in read_rounds(folder.rounds)] == [3] * 9  # 3 fitting rounds, and 6 others
+    cohort_sizes = [len(line["cohort"]) for line in read_rounds(folder.rounds)]
+    assert cohort_sizes == [len(files)] * 9  # 3 fitting rounds, and 6 others
     assert summary["evaluation"]["metrics"]["auc"]["value"] > 0.72

@@ -85,8 +85,12 @@ def test_gcs_enforces_generations_under_a_race() -> None:
         request(url, "POST", "/storage/v1/b?project=p", b'{"name": "bucket"}')
         # Generation 0 means that the object must not exist yet. Otherwise the answer is 412, Precondition Failed.
         upload = "/upload/storage/v1/b/bucket/o?uploadType=media&name={}&ifGenerationMatch={}"
+
+        def create_object(_: int) -> int:
+            return request(url, "POST", upload.format("a", 0), b"x")
+
         with ThreadPoolExecutor(50) as pool:
-            codes = list(pool.map(lambda _: request(url, "POST", upload.format("a", 0), b"x"), range(50)))
+            codes = list(pool.map(create_object, range(50)))
         assert sorted(codes) == [200] + [412] * 49
         assert request(url, "GET", "/storage/v1/b/bucket/o/a?generation=1") == 404  # the object has another generation
 
@@ -135,7 +139,8 @@ def test_acknowledged_writes_survive_a_kill(cloud: str, tmp_path: Path, monkeypa
             before = {info.key: (info.version, info.created) for info in store.list("")}
             emulator.restart()  # immediately, so that a delayed write would be lost
             assert {info.key: (info.version, info.created) for info in store.list("")} == before
-        assert [store.read(f"key-{number}") for number in range(5)] == [bytes(range(number)) for number in range(5)]
+        for number in range(5):
+            assert store.read(f"key-{number}") == bytes(range(number))
         with pytest.raises(AlreadyExists):
             store.create("key-0", b"again")
 

@@ -266,6 +266,10 @@ def test_an_overwritten_object_is_an_event_of_its_own(cloud: Cloud) -> None:
     assert {event_of(cloud, line).version for line in cloud.lines("done.jsonl", "overwritten")} == versions
 
 
+def count_done(attempts: list[DeliveryAttempt]) -> int:
+    return sum(attempt.outcome == "done" for attempt in attempts)
+
+
 def resource_of(line: dict[str, Any]) -> dict[str, Any]:
     """Return the object's metadata from a recorded Pub/Sub delivery."""
     resource: dict[str, Any] = json.loads(base64.b64decode(line["body"]["message"]["data"]))
@@ -280,8 +284,10 @@ def test_gcs_event_has_the_recorded_fields(only_gcs: Cloud) -> None:
     (line,) = only_gcs.lines("done.jsonl", "resource")
     recorded = json.loads((EVENTS / "gcs_notification.json").read_bytes())
     assert line["body"].keys() == recorded["body"].keys()
-    assert line["body"]["message"].keys() == recorded["body"]["message"].keys()
-    assert line["body"]["message"]["attributes"].keys() == recorded["body"]["message"]["attributes"].keys()
+    message = line["body"]["message"]
+    recorded_message = recorded["body"]["message"]
+    assert message.keys() == recorded_message.keys()
+    assert message["attributes"].keys() == recorded_message["attributes"].keys()
     assert resource_of(line).keys() >= resource_of(recorded).keys()
 
 
@@ -298,7 +304,8 @@ def test_azure_event_has_the_fields_of_event_grid(only_azure: Cloud) -> None:
 
 
 def test_large_object_triggers_once_when_complete(cloud: Cloud) -> None:
-    size = 65 * 2**20 if cloud.name == "azure" else 9 * 2**20  # above the sizes at which the SDKs would split it
+    mebibytes = 65 if cloud.name == "azure" else 9  # above the sizes at which the SDKs would split it
+    size = mebibytes * 2**20
     with Router() as router:
         cloud.subscribe(router)
         with open_store(cloud.url).writer("large", size) as out:
@@ -356,7 +363,7 @@ def test_a_function_that_raises_is_called_again_until_it_returns(cloud: Cloud) -
     with Router(on_attempt=attempts.append) as router:
         cloud.subscribe(router)
         cloud.create("fails-2")
-        until(lambda: any(attempt.outcome == "done" for attempt in attempts))
+        until(lambda: count_done(attempts) > 0)
     # On a busy machine, a call may end without an answer.
     answered = [attempt for attempt in attempts if attempt.status != NO_RESPONSE]
     assert [(attempt.status, attempt.outcome) for attempt in answered] == [
@@ -451,18 +458,25 @@ def test_a_router_stops_though_a_function_never_returns(cloud: Cloud) -> None:
 def test_chaos_duplicates_and_reorders_without_loss(cloud: Cloud) -> None:
     attempts: list[DeliveryAttempt] = []
     names = [f"chaos/{number:02}" for number in range(30)]
+
+    def all_are_done() -> bool:
+        done_keys = {line["key"] for line in cloud.lines("done.jsonl")}
+        return done_keys.issuperset(names)
+
     with Router(Chaos(seed=1, fail=0, max_delay=0.2), on_attempt=attempts.append) as router:
         cloud.subscribe(router)
         for name in names:
             cloud.create(name)
-        until(lambda: {line["key"] for line in cloud.lines("done.jsonl")} >= set(names))
+        until(all_are_done)
         until(lambda: router.idle)
     deliveries = [line for line in cloud.lines("calls.jsonl") if line["key"] in names]
     # Each attempt that was answered is a delivery; one without an answer may have reached the function, or not.
     answered = [attempt for attempt in attempts if attempt.status != NO_RESPONSE]
     assert len(names) < len(answered) <= len(deliveries) <= len(attempts)
-    assert [line["key"] for line in deliveries] != sorted(line["key"] for line in deliveries)
-    assert len({event_of(cloud, line).id for line in deliveries}) == len(names)
+    delivered_keys = [line["key"] for line in deliveries]
+    assert delivered_keys != sorted(delivered_keys)
+    event_ids = {event_of(cloud, line).id for line in deliveries}
+    assert len(event_ids) == len(names)
 
 
 def test_chaos_retries_finished_work_and_drops_nothing(cloud: Cloud) -> None:
@@ -471,8 +485,9 @@ def test_chaos_retries_finished_work_and_drops_nothing(cloud: Cloud) -> None:
         cloud.subscribe(router)
         for number in range(8):
             cloud.create(f"undone/{number}")
-        until(lambda: sum(attempt.outcome == "done" for attempt in attempts) == 8)
-    assert any(attempt.status == 200 and attempt.outcome == "again" for attempt in attempts)
+        until(lambda: count_done(attempts) == 8)
+    retried_statuses = {attempt.status for attempt in attempts if attempt.outcome == "again"}
+    assert 200 in retried_statuses
     assert any(attempt.status == NO_RESPONSE for attempt in attempts)
     assert router.dead_letters == []
 
@@ -480,13 +495,13 @@ def test_chaos_retries_finished_work_and_drops_nothing(cloud: Cloud) -> None:
 def test_azure_concurrency_follows_host_json(only_azure: Cloud) -> None:
     attempts: list[DeliveryAttempt] = []
     recorded = json.loads((EVENTS / "event_grid.json").read_text().replace("readmissionparent", emulation.ACCOUNT))[0]
-    container = only_azure.bucket.rpartition("/")[2]
+    _, _, container = only_azure.bucket.rpartition("/")
     with Router(on_attempt=attempts.append) as router:
         only_azure.subscribe(router)
         for number in range(12):
             subject = f"/blobServices/default/containers/{container}/blobs/{number}/naps"
             router.blob({**recorded, "subject": subject})
-        until(lambda: sum(attempt.outcome == "done" for attempt in attempts) == 12)
+        until(lambda: count_done(attempts) == 12)
     starts = [(attempt.started, 1) for attempt in attempts]
     ends = [(attempt.started + attempt.seconds, -1) for attempt in attempts]
     # Each start adds one running call, and each end removes one.

@@ -37,7 +37,8 @@ def test_only_requests_from_this_machine_are_answered(cloud):
     if cloud == "azure" and find_azurite() is None:
         pytest.skip("Azurite is not installed: `make dev`")
     with getattr(processes, cloud)() as variables:
-        port = int(re.search(r"127\.0\.0\.1:(\d+)", str(variables))[1])
+        address = re.search(r"127\.0\.0\.1:(?P<port>\d+)", str(variables))
+        port = int(address["port"])
         for method in ("GET", "PUT", "POST", "DELETE", "OPTIONS"):
             assert [headers for headers in FOREIGN if not is_refused(port, method, headers)] == []
         assert not is_refused(port, "GET", {})

@@ -68,7 +68,11 @@ def test_long_training_resumes_by_redelivery(tmp_path: Path, monkeypatch: pytest
         router.subscribe(emulation.PubSub("alder", host))
         parent_rounds.start(parent, SETTINGS, model)
         parent_rounds.publish(Parent(parent, open_store, time_limit=1), "orchard", 0)
-        until(lambda: exists(parent, str(keys.Answer("orchard", "alder", 0))))
+
+        def has_answered() -> bool:
+            return exists(parent, str(keys.Answer("orchard", "alder", 0)))
+
+        until(has_answered)
         until(lambda: router.idle)
     *paused, done = outcomes(log)
     assert len(paused) >= 2
