@@ -184,8 +184,10 @@ def test_a_record_with_a_wrong_field_is_refused_by_name(record: Document, fields
 # JSON
 
 
+finite_floats = st.floats(allow_nan=False, allow_infinity=False)
+json_scalars = st.none() | st.booleans() | st.integers() | finite_floats | text
 json_values = st.recursive(
-    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | text,
+    json_scalars,
     lambda values: st.lists(values) | st.dictionaries(text, values),
 )
 

@@ -166,7 +166,9 @@ def test_a_key_parses_back_to_itself_and_to_no_other_kind(key: Key) -> None:
 
 @given(st.integers(0, 999_999), st.integers(0, 999_999))
 def test_keys_sort_as_their_rounds_do(one: int, other: int) -> None:
-    assert (str(keys.Model("f", one)) < str(keys.Model("f", other))) == (one < other)
+    key_sorts_first = str(keys.Model("f", one)) < str(keys.Model("f", other))
+    round_is_earlier = one < other
+    assert key_sorts_first == round_is_earlier
 
 
 @given(any_key)
@@ -244,6 +246,7 @@ def test_invalid_round_does_not_parse(number: str) -> None:
 
 @pytest.mark.parametrize("text", EXAMPLES)
 def test_near_misses_do_not_parse(text: str) -> None:
+    _, _, without_first_folder = text.partition("/")
     for changed in (
         text + "\n",
         "\n" + text,
@@ -269,7 +272,7 @@ def test_near_misses_do_not_parse(text: str) -> None:
         text.replace("/", "\u2215"),
         text.replace("/", "%2F"),
         text[:-1],
-        text.partition("/")[2],  # without the first folder
+        without_first_folder,
     ):
         assert keys.parse(changed) is None, changed
 
@@ -280,7 +283,9 @@ def test_edited_key_round_trips_or_does_not_parse(text: str, data: st.DataObject
     position = data.draw(st.integers(0, len(text)))
     inserted = data.draw(st.text(max_size=2))
     removed = data.draw(st.integers(0, 1))
-    changed = text[:position] + inserted + text[position + removed :]
+    before = text[:position]
+    after = text[position + removed :]
+    changed = before + inserted + after
     parsed = keys.parse(changed)
     assert parsed is None or str(parsed) == changed
 

@@ -19,7 +19,8 @@ def exact_delta(mu: float, epsilon: float) -> mp.mpf:
     exact_mu = mp.mpf(mu)
     exact_epsilon = mp.mpf(epsilon)
     first_term = mp.ncdf(exact_mu / 2 - exact_epsilon / exact_mu)
-    return first_term - mp.exp(exact_epsilon) * mp.ncdf(-exact_mu / 2 - exact_epsilon / exact_mu)
+    second_term = mp.exp(exact_epsilon) * mp.ncdf(-exact_mu / 2 - exact_epsilon / exact_mu)
+    return first_term - second_term
 
 
 @pytest.mark.parametrize("epsilon", EPSILONS)
@@ -46,7 +47,10 @@ def test_multipliers_match_reference_values(rounds: int, multiplier: float, epsi
 def test_metric_uses_exactly_its_share_of_mu() -> None:
     z = release_multiplier(1.0, 25, metric_multiplier=10.0)
     # Each of the 25 rounds releases an update and a metric. A release with noise multiplier z adds 1/z² to μ².
-    assert math.sqrt(25 * (1 / z**2 + 1 / 10.0**2)) == pytest.approx(1.0, rel=1e-12)
+    update_cost = 1 / z**2
+    metric_cost = 1 / 10.0**2
+    total_mu = math.sqrt(25 * (update_cost + metric_cost))
+    assert total_mu == pytest.approx(1.0, rel=1e-12)
     with pytest.raises(ValueError, match=r"metrics.noise_multiplier: 25 metrics at 5 cost more than the whole"):
         release_multiplier(1.0, 25, metric_multiplier=5.0)
 

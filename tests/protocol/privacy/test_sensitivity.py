@@ -52,7 +52,9 @@ def neighbour(x, y, adjacency):
 
 
 def distance(one, other):
-    return math.sqrt(sum(((one[name] - other[name]) ** 2).sum() for name in one))
+    differences = (one[name] - other[name] for name in one)
+    squared_distance = sum((difference**2).sum() for difference in differences)
+    return math.sqrt(squared_distance)
 
 
 def test_replace_one_adjacency_doubles_the_sensitivity():
@@ -97,7 +99,8 @@ def test_convex_steps_stay_within_their_sensitivity(generator, adjacency):
         model = softmax_regression()
         for _ in range(steps):
             # The bound assumes that the summed loss is divided by the declared number of rows, not the actual one.
-            (gradient,) = torch.autograd.grad(cross_entropy(model(x), y) * len(x) / declared, model.weight)
+            summed_loss = cross_entropy(model(x), y) * len(x)
+            (gradient,) = torch.autograd.grad(summed_loss / declared, model.weight)
             with torch.no_grad():
                 model.weight -= rate * gradient
         return {"weight": model.weight.detach().double().numpy()}

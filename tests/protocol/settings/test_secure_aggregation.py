@@ -55,7 +55,10 @@ def smallest_readable_sum(clients: int, quorum: int, colluding: int, t: int) -> 
     """
     honest = range(clients - colluding)
     votes_needed = t - colluding
-    possible_absentees = [set(absent) for size in range(clients - quorum + 1) for absent in combinations(honest, size)]
+    max_absent = clients - quorum
+    possible_absentees: list[set[int]] = []
+    for size in range(max_absent + 1):
+        possible_absentees += [set(absent) for absent in combinations(honest, size)]
     fewest = len(honest)
     # `views` has one entry per honest client: the set of clients that the parent showed to it as absent.
     for views in combinations_with_replacement(possible_absentees, len(honest)):
@@ -81,7 +84,8 @@ def test_noise_share_and_lattice_step() -> None:
     settings = masked_settings(TEN, quorum=9, privacy=EXAMPLE_DP)
     assert count_honest_clients(settings) == 8
     assert threshold(settings) == 8
-    assert noise_share_sd(settings) == pytest.approx(noise_sd(settings, 1) / 8**0.5)
+    sd_per_honest_client = noise_sd(settings, 1) / 8**0.5  # their 8 variances add up
+    assert noise_share_sd(settings) == pytest.approx(sd_per_honest_client)
     # The default step is the power of two in (σ/128, σ/64], where σ is the standard deviation of one client's noise.
     assert 64 <= noise_share_sd(settings) / fixed_point_of(settings).step < 128
     assert fixed_point_of(settings).dtype == "U32"

@@ -71,7 +71,8 @@ def changed(text: str, changes: dict[str, Any]) -> dict[str, Any]:
     """The settings in `text`, changed at paths such as `client.0.id`."""
     content = tomllib.loads(text)
     for path, value in changes.items():
-        *parents, name = [int(part) if part.isdigit() else part for part in path.split(".")]
+        steps = [int(part) if part.isdigit() else part for part in path.split(".")]  # list indices and table keys
+        *parents, name = steps
         section: Any = content
         for parent in parents:
             if isinstance(parent, int):
@@ -257,7 +258,13 @@ ALL_MISTAKES = [(FEDERATION, FederationSettings, *mistake) for mistake in FEDERA
 
 def as_error_path(path: str) -> str:
     """`client.0.id` as an error writes it: `client[0].id`."""
-    return "".join(f"[{part}]" if part.isdigit() else f".{part}" for part in path.split(".")).lstrip(".")
+    error_path = ""
+    for part in path.split("."):
+        if part.isdigit():
+            error_path += f"[{part}]"
+        else:
+            error_path += f".{part}"
+    return error_path.lstrip(".")
 
 
 @pytest.mark.parametrize(("text", "kind", "path", "value", "expectation"), ALL_MISTAKES)
@@ -326,8 +333,8 @@ def test_a_federation_without_a_privacy_section_is_refused() -> None:
         b'name = "\xff"',
         b"\0",
         b"{}",
-        b"a = " + b"[" * 10**5 + b"]" * 10**5,
-        b"a = " + b"{a = " * 10**4 + b"1" + b"}" * 10**4,
+        b"a = " + b"[" * 100_000 + b"]" * 100_000,  # deeply nested arrays
+        b"a = " + b"{a = " * 10_000 + b"1" + b"}" * 10_000,  # deeply nested tables
         b"a" + b".a" * 10**4 + b" = 1",
         b"[" + b"a." * 10**4 + b"a]",
         b"a = " + b"9" * 5000,
@@ -613,7 +620,9 @@ def test_every_strategy_is_read_back_as_it_was_published(strategy: dict[str, Any
 
 def test_any_other_strategy_gives_another_digest() -> None:
     digests = {federation(**with_five_clients(strategy=strategy)).sha256 for strategy in STRATEGIES}
-    assert len(digests | {federation(**with_five_clients()).sha256}) == len(STRATEGIES) + 1
+    default_digest = federation(**with_five_clients()).sha256
+    assert len(digests) == len(STRATEGIES)
+    assert default_digest not in digests
 
 
 def test_settings_without_a_strategy_keep_their_digest() -> None:

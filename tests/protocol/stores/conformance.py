@@ -30,7 +30,8 @@ class Findings:
         # Tests that move the store's clock have no parameter for a real bucket, and pytest names that case NOTSET.
         if "NOTSET" in report.nodeid:
             return
-        sentence = report.nodeid.rpartition("::")[2].removeprefix("test_").replace("_", " ")
+        _, _, test_name = report.nodeid.rpartition("::")
+        sentence = test_name.removeprefix("test_").replace("_", " ")
         sentence = sentence.replace("[real]", "").replace("[real-", " [")  # drop the backend's name
         # Setup, call and teardown are reported separately, and all must pass.
         self.passed[sentence] = self.passed.get(sentence, True) and report.passed

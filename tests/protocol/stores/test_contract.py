@@ -267,7 +267,8 @@ def test_the_empty_prefix_lists_the_whole_bucket(bucket: Bucket) -> None:
     bucket.store.create(bucket.key("a/b"), b"")
     keys = [info.key for info in bucket.store.list("")]
     assert keys == sorted(keys)
-    assert [key for key in keys if key.startswith(bucket.prefix)] == [bucket.prefix + "-top", bucket.key("a/b")]
+    created_keys = [key for key in keys if key.startswith(bucket.prefix)]
+    assert created_keys == [bucket.prefix + "-top", bucket.key("a/b")]
 
 
 def test_an_absent_prefix_lists_nothing(bucket: Bucket) -> None:
@@ -280,8 +281,12 @@ def test_an_absent_prefix_lists_nothing(bucket: Bucket) -> None:
 @pytest.mark.lengthy
 def test_a_listing_spans_several_pages(bucket: Bucket) -> None:
     names = [f"many/{number:05d}" for number in range(PAGE + 200)]
+
+    def create_object(name: str) -> None:
+        bucket.store.create(bucket.key(name), b"x")
+
     with ThreadPoolExecutor(16) as pool:
-        list(pool.map(lambda name: bucket.store.create(bucket.key(name), b"x"), names))
+        list(pool.map(create_object, names))
     assert bucket.listed() == names
     assert bucket.listed("many/01") == names[1000:]
 

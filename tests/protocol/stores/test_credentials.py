@@ -197,9 +197,15 @@ def test_function_can_use_a_bucket_in_another_cloud(route: Route) -> None:
 
 def test_many_threads_and_stores_ask_for_one_token(route: Route) -> None:
     stores = [route.open() for _ in range(4)]
+
+    def create_object(number: int) -> None:
+        store = stores[number % len(stores)]
+        store.create(f"a/{number}", b"data")
+
     with ThreadPoolExecutor(20) as pool:
-        list(pool.map(lambda number: stores[number % 4].create(f"a/{number}", b"data"), range(40)))
-    assert [info.key for info in route.open().list("")] == sorted(f"a/{number}" for number in range(40))
+        list(pool.map(create_object, range(40)))
+    listed_keys = [info.key for info in route.open().list("")]
+    assert listed_keys == sorted(f"a/{number}" for number in range(40))
     assert route.token_counts == (1, 1)
 
 
@@ -214,10 +220,15 @@ def test_tokens_are_renewed_shortly_before_they_expire(route: Route, monkeypatch
 
 def shift_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
     """Move the clock of both clouds and of this process."""
-    monkeypatch.setattr(time, "time", lambda: REAL_CLOCK() + seconds)
-    monkeypatch.setattr(
-        _helpers, "utcnow", lambda: datetime.fromtimestamp(REAL_CLOCK() + seconds, UTC).replace(tzinfo=None)
-    )
+
+    def shifted_time() -> float:
+        return REAL_CLOCK() + seconds
+
+    def shifted_utcnow() -> datetime:
+        return datetime.fromtimestamp(shifted_time(), UTC).replace(tzinfo=None)
+
+    monkeypatch.setattr(time, "time", shifted_time)
+    monkeypatch.setattr(_helpers, "utcnow", shifted_utcnow)
 
 
 @pytest.mark.parametrize("route", ["azure-to-gcp"], indirect=True)

@@ -21,7 +21,8 @@ def test_prefix_is_copied_without_directory_markers(bucket, tmp_path):
     for marker in ("my lake", "my lake/year=2024"):
         bucket.replace(bucket.key(marker), b"")
     copy = fetch(bucket.store, bucket.key("my lake"), tmp_path / "copies")
-    files = {path.relative_to(copy).as_posix(): path.read_bytes() for path in copy.rglob("*") if path.is_file()}
+    paths = [path for path in copy.rglob("*") if path.is_file()]
+    files = {path.relative_to(copy).as_posix(): path.read_bytes() for path in paths}
     assert files == {name: name.encode() for name in NAMES}
     assert bucket.listed() == []  # the protocol's own listing skips these names
 

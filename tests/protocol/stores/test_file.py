@@ -100,7 +100,9 @@ def limited_file_size(limit: int) -> Iterator[None]:
 def test_reading_makes_no_folder(store: FileStore) -> None:
     with pytest.raises(NotFound):
         store.read("a")
-    assert list(store.list("")) == list(store.list("a/b")) == list(store.folders()) == []
+    assert list(store.list("")) == []
+    assert list(store.list("a/b")) == []
+    assert list(store.folders()) == []
     assert not store.root.exists()
 
 

@@ -22,7 +22,13 @@ def test_an_empty_object_may_have_no_size() -> None:
         assert store.read("empty", version) == b""
 
 
-@pytest.mark.parametrize("change", [lambda url: f"{url}/", lambda url: url.removeprefix("http://")])
+@pytest.mark.parametrize(
+    "change",
+    [
+        pytest.param(lambda url: f"{url}/", id="trailing slash"),
+        pytest.param(lambda url: url.removeprefix("http://"), id="no scheme"),
+    ],
+)
 def test_emulator_address_is_normalized(change: Callable[[str], str], monkeypatch: pytest.MonkeyPatch) -> None:
     with running("gcs") as url:
         open_with_sdk(url).make()

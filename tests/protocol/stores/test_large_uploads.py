@@ -121,7 +121,13 @@ def test_a_streamed_put_blob_never_replaces_a_blob(denied):
     with bucket_behind_proxy("azure") as proxy:
         store = open_store(proxy.url)
         store.create("a", b"theirs")
-        proxy.rule = lambda request: (403, "Denied") if denied and request.method == "PUT" else None
+
+        def refuse_denied_uploads(request):
+            if denied and request.method == "PUT":
+                return (403, "Denied")
+            return None
+
+        proxy.rule = refuse_denied_uploads
         with pytest.raises(AlreadyExists):
             contract.stream(store, "a", b"ours")
         assert store.read("a") == b"theirs"
@@ -212,7 +218,8 @@ def test_multipart_upload_restarts_after_a_conflict(rival_wins):
             contract.stream(store, "a", DATA)
         assert store.read("a") == (b"theirs" if rival_wins else DATA)
         part_count = math.ceil(len(DATA) / parts.PART)
-        assert sum("partNumber" in path for _, path in proxy.requests) == 2 * part_count
+        part_uploads = [path for _, path in proxy.requests if "partNumber" in path]
+        assert len(part_uploads) == 2 * part_count
         assert "Uploads" not in store._client.list_multipart_uploads(Bucket=proxy.url.removeprefix("s3://"))
 
 
