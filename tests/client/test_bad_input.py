@@ -46,7 +46,8 @@ def learn(assignment: Assignment, /) -> Learned:
     """Return a zero update, if the model has the task's shapes."""
     if {name: array.shape for name, array in layout.load(assignment.model).items()} != SHAPES:
         raise TaskError("the task's model() is not the study's global model")
-    return Learned({name: np.zeros(array.shape) for name, array in FIRST.items() if array.dtype.kind == "f"})
+    floating = {name: array for name, array in FIRST.items() if array.dtype.kind == "f"}
+    return Learned({name: np.zeros(array.shape) for name, array in floating.items()})
 
 
 def refuses_ticket(federation: Federation) -> bool:
@@ -58,11 +59,12 @@ def refuses_ticket(federation: Federation) -> bool:
     return False
 
 
+def read_ticket(federation: Federation) -> bytes:
+    return contents(federation.inboxes["alder"])[TICKET]
+
+
 @settings(max_examples=60)
-@given(
-    hostile.corrupted_documents(valid_bytes(lambda federation: contents(federation.inboxes["alder"])[TICKET]))
-    | st.binary()
-)
+@given(hostile.corrupted_documents(valid_bytes(read_ticket)) | st.binary())
 def test_any_ticket_is_answered_or_refused(data: bytes):
     federation = federation_with_ticket()
     model = federation.parent_bucket.read(MODEL)

@@ -91,6 +91,10 @@ class StepClock:
         return self.now
 
 
+def empty_store() -> MemoryStore:
+    return MemoryStore(clock=lambda: 0.0)
+
+
 @dataclass
 class Case:
     """A training task with its settings and private state, shared by any number of invocations."""
@@ -100,7 +104,7 @@ class Case:
     extra_code: tuple[str, ...] = ()
     normals: Callable[[int], np.ndarray] = np.zeros
     uniforms: Callable[[int], np.ndarray] = np.zeros
-    state: Store = field(default_factory=lambda: MemoryStore(lambda: 0.0))
+    state: Store = field(default_factory=empty_store)
     client: str = "birch"
 
     @property
@@ -127,14 +131,20 @@ class Case:
             Assignment(site_settings.agreement[0], self.settings, 0, self.model, self.mechanism, checkpointer)
         )
 
+    def train_once(self, pace: Pace) -> bytes:
+        """Run one invocation, which resumes from any checkpoint, and return its serialized result."""
+        checkpointer = self.checkpointer(pace)
+        return serialize(self.learn(checkpointer))
+
     def train_uninterrupted(self) -> bytes:
-        return serialize(self.learn(with_empty_state(self).checkpointer(Pace(StepClock()))))
+        checkpointer = with_empty_state(self).checkpointer(Pace(StepClock()))
+        return serialize(self.learn(checkpointer))
 
     def train_with_pauses(self, steps: int) -> tuple[bytes, int]:
         """Train in invocations of `steps` steps. Return the result and the number of invocations."""
         for number in range(1, 1000):
             try:
-                return serialize(self.learn(self.checkpointer(Pace(StepClock(), stop_after=steps)))), number
+                return self.train_once(Pace(StepClock(), stop_after=steps)), number
             except TrainingPaused:
                 continue
         raise AssertionError("training never finished")
@@ -272,7 +282,7 @@ def test_a_sampled_round_starts_again_on_other_rows(tmp_path):
         reversed_rows = {name: rows[::-1] for name, rows in arrays.items()}
     np.savez(tmp_path / "own.npz", **reversed_rows)
     case.uniforms = np.random.default_rng(1).random
-    resumed = serialize(case.learn(case.checkpointer(Pace(StepClock()))))
+    resumed = case.train_once(Pace(StepClock()))
     case.uniforms = np.random.default_rng(1).random
     assert resumed == case.train_uninterrupted()
 
@@ -293,7 +303,7 @@ def test_crashed_training_resumes_from_its_checkpoint(tmp_path: Path, name: str)
     saved = len(case.checkpoints())
     assert saved >= 1
     resumed_clock = StepClock()
-    assert serialize(case.learn(case.checkpointer(Pace(resumed_clock)))) == uninterrupted
+    assert case.train_once(Pace(resumed_clock)) == uninterrupted
     assert resumed_clock.now < steps
 
 
@@ -359,12 +369,15 @@ def test_resumed_dp_sgd_uses_fresh_noise_once_per_step(tmp_path: Path):
     assert len(case.checkpoints()) == 1
     resumed = case.learn(case.checkpointer(Pace(StepClock()))).difference
     assert len(drawn) == draws_per_step * (steps + 1)  # the fourth step ran twice
-    used_noise = drawn[: 3 * draws_per_step] + drawn[4 * draws_per_step :]  # without the lost fourth step
+    first_three_steps = drawn[: 3 * draws_per_step]
+    repeated_fourth_step = drawn[4 * draws_per_step :]
+    used_noise = first_three_steps + repeated_fourth_step
     replayed: Iterator[np.ndarray] = iter(used_noise)
     uninterrupted = replace(with_empty_state(case), normals=lambda _: next(replayed))
-    assert serialize(uninterrupted.learn(uninterrupted.checkpointer(Pace(StepClock())))) == layout.dump(resumed, {})
+    assert uninterrupted.train_once(Pace(StepClock())) == layout.dump(resumed, {})
     assert next(replayed, None) is None
-    assert len({array.tobytes() for array in drawn}) == len(drawn)
+    distinct_draws = {array.tobytes() for array in drawn}
+    assert len(distinct_draws) == len(drawn)
 
 
 # Which checkpoints may be resumed.
@@ -395,9 +408,10 @@ def test_sum_restarts_when_rows_are_reordered(tmp_path: Path):
     with pytest.raises(TrainingPaused):
         case.learn(case.checkpointer(Pace(StepClock(), stop_after=2)))
     with np.load(tmp_path / "own.npz") as arrays:
-        np.savez(tmp_path / "own.npz", **{name: array[::-1] for name, array in arrays.items()})
+        reversed_rows = {name: array[::-1] for name, array in arrays.items()}
+        np.savez(tmp_path / "own.npz", **reversed_rows)
     expected = case.train_uninterrupted()
-    assert serialize(case.learn(case.checkpointer(Pace(StepClock())))) == expected
+    assert case.train_once(Pace(StepClock())) == expected
 
 
 def test_newest_valid_checkpoint_is_used(tmp_path: Path, caplog: pytest.LogCaptureFixture):
@@ -409,7 +423,7 @@ def test_newest_valid_checkpoint_is_used(tmp_path: Path, caplog: pytest.LogCaptu
     case.state.create(str(keys.Checkpoint("orchard", 0, 2)), b"\x08\0\0\0\0\0\0\0{}")  # a truncated header
     case.state.create(str(keys.Checkpoint("orchard", 1, 0)), b"of another round")
     clock = StepClock()
-    assert serialize(case.learn(case.checkpointer(Pace(clock)))) == uninterrupted
+    assert case.train_once(Pace(clock)) == uninterrupted
     assert clock.now == steps - 2 * 3
     assert "000000/0002.safetensors in memory:// is not a valid checkpoint" in caplog.text
 
@@ -423,10 +437,12 @@ def test_overlapping_invocations_give_the_same_result(tmp_path: Path):
         def __call__(self) -> float:
             if self.now == 4:
                 with torch.random.fork_rng():  # a real second invocation would have its own random state
-                    updates.append(serialize(case.learn(case.checkpointer(Pace(StepClock(), save_every=2)))))
+                    overlapping_update = case.train_once(Pace(StepClock(), save_every=2))
+                    updates.append(overlapping_update)
             return super().__call__()
 
-    updates.append(serialize(case.learn(case.checkpointer(Pace(Overlapped(), save_every=1)))))
+    overlapped_update = case.train_once(Pace(Overlapped(), save_every=1))
+    updates.append(overlapped_update)
     assert updates == [uninterrupted, uninterrupted]
     assert [keys.parse(key) for key in case.checkpoints()] == [
         keys.Checkpoint("orchard", 0, number) for number in range(len(case.checkpoints()))
@@ -446,10 +462,13 @@ def test_checkpoint_number_collision_takes_the_next():
         def list(self, prefix: str):
             return state.list(prefix)
 
-    checkpointer = make_checkpointer(Raced(lambda: 0.0), Pace(StepClock(), save_every=0))
+    raced_state = Raced(clock=lambda: 0.0)
+    checkpointer = make_checkpointer(raced_state, Pace(StepClock(), save_every=0))
     checkpointer.step_done(lambda: Checkpoint({}, {"steps": 1}))
-    assert list(contents(state)) == [str(keys.Checkpoint("orchard", 0, number)) for number in (0, 1)]
-    assert state.read(str(keys.Checkpoint("orchard", 0, 0))) == b"another's"
+    taken_key = str(keys.Checkpoint("orchard", 0, 0))
+    next_key = str(keys.Checkpoint("orchard", 0, 1))
+    assert list(contents(state)) == [taken_key, next_key]
+    assert state.read(taken_key) == b"another's"
 
 
 def test_model_is_not_hashed_without_a_checkpoint():
@@ -474,15 +493,15 @@ def test_save_and_pause_times(make_pace: Callable[..., Pace], saved: list[int], 
     clock = Clock(0.0)
     state = MemoryStore(lambda: 0.0)
     checkpointer = make_checkpointer(state, make_pace(clock, 100))
+    paused_at = None
     for _ in range(110):
         clock.advance(1)
         try:
             checkpointer.step_done(lambda: Checkpoint({}, {"second": int(clock.now)}))
         except TrainingPaused:
-            assert clock.now == stopped
+            paused_at = clock.now
             break
-    else:
-        assert stopped is None
+    assert paused_at == stopped
     save_times = []
     for info in state.list(""):
         metadata = layout.layout_of(state.read(info.key)).metadata
@@ -496,7 +515,7 @@ def test_failed_checkpoint_does_not_end_training(tmp_path: Path, caplog: pytest.
     uninterrupted = case.train_uninterrupted()
     crash = Crash(at="create " + str(keys.Checkpoint("orchard", 0, 1)))
     case = replace(case, state=CrashingStore(MemoryStore(lambda: 0.0), crash))
-    assert serialize(case.learn(case.checkpointer(Pace(StepClock(), save_every=2)))) == uninterrupted
+    assert case.train_once(Pace(StepClock(), save_every=2)) == uninterrupted
     assert crash.crashed
     assert "training continues without a checkpoint" in caplog.text
 
@@ -600,8 +619,9 @@ def test_closed_round_stops_training_at_a_checkpoint():
     federation.deliver(TICKET)
     assert learn.steps == 1
     assert not uploaded(federation)
-    state = contents(federation.states["birch"])
-    assert [key for key in state if "releases" in key or "checkpoints" in key] == []
+    for key in contents(federation.states["birch"]):
+        assert "releases" not in key
+        assert "checkpoints" not in key
 
 
 def test_checkpoints_stay_in_private_state():
@@ -646,6 +666,7 @@ def test_federations_share_a_sweeps_time_limit():
 
 
 def test_checkpoint_in_a_closed_round_raises():
-    checkpointer = make_checkpointer(Bucket(lambda: 0.0), Pace(StepClock(), save_every=0), is_round_open=False)
+    saving_every_step = Pace(StepClock(), save_every=0)
+    checkpointer = make_checkpointer(Bucket(lambda: 0.0), saving_every_step, is_round_open=False)
     with pytest.raises(RoundClosed, match="round 0 of orchard closed"):
         checkpointer.step_done(lambda: Checkpoint({}, {}))

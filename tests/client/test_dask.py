@@ -116,7 +116,8 @@ def test_sums_are_identical_and_never_partial(source, root, tmp_path, monkeypatc
         with monkeypatch.context() as patch:
             kill_in_next_task(patch, tmp_path / "worker-killed")
             assert sum_round(table_sums, SETTINGS, LAST_FIT_ROUND).tobytes() == expected
-        assert int((tmp_path / "worker-killed").read_text()) in [worker.pid for worker in workers]
+        killed_pid = int((tmp_path / "worker-killed").read_text())
+        assert killed_pid in [worker.pid for worker in workers]
 
         # A damaged block fails one attempt, and the next attempt succeeds.
         block = max(root.rglob("*.block"))  # an arbitrary block

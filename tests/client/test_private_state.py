@@ -36,8 +36,10 @@ def test_new_files_are_private_under_any_umask(tmp_path: Path) -> None:
         out.write(b"{}")
     mode_by_name = modes(tmp_path / "above")
     files = {"0000.safetensors", "000000.json"}
-    assert {name: mode for name, mode in mode_by_name.items() if name in files} == dict.fromkeys(files, "600")
-    assert {mode for name, mode in mode_by_name.items() if name not in files} == {"700"}
+    for name in files:
+        assert mode_by_name[name] == "600", name
+    folder_modes = {mode for name, mode in mode_by_name.items() if name not in files}
+    assert folder_modes == {"700"}
     assert state.read(KEY) == b"weights without noise"
     with pytest.raises(AlreadyExists):
         state.create(KEY, b"others")
@@ -53,7 +55,8 @@ def test_readable_folder_is_restricted_with_one_warning(tmp_path, caplog, mode, 
     folder.chmod(mode)
     expected_keys = [KEY] if has_state else []
     for _ in range(2):
-        assert [info.key for info in open_state(folder.as_uri()).list("")] == expected_keys
+        state = open_state(folder.as_uri())
+        assert [info.key for info in state.list("")] == expected_keys
     assert modes(folder)["state"] == "700"
     (warning,) = caplog.messages
     assert str(folder) in warning
@@ -84,7 +87,8 @@ def test_world_writable_folder_is_refused_with_a_fix(tmp_path: Path, mode: int) 
     _, _, command = str(refused.value).partition(f"{mode:o}: ")
     subprocess.run(shlex.split(command), check=True)
     assert open_state(folder.as_uri()).read(KEY) == b"weights without noise"
-    assert {mode[1:] for mode in modes(folder).values()} == {"00"}  # no access for the group or for others
+    group_and_other_permissions = {digits[1:] for digits in modes(folder).values()}
+    assert group_and_other_permissions == {"00"}
 
 
 @pytest.mark.parametrize("link", ["orchard", "orchard/checkpoints", "orchard/checkpoints/000000", KEY])

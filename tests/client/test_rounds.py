@@ -254,7 +254,8 @@ def test_round_closed_during_training_gets_no_release(settings: FederationSettin
     client_rounds.handle(client_with_hook(federation, end_round), TICKET)
     assert federation.learners["birch"].calls == [0]
     assert not uploaded(federation)
-    assert set(state_without_agreement(federation.states["birch"])) - before == {str(keys.Attempt("orchard", 0, 0))}
+    after = set(state_without_agreement(federation.states["birch"]))
+    assert after - before == {str(keys.Attempt("orchard", 0, 0))}
 
 
 @with_and_without_dp
@@ -268,7 +269,8 @@ def test_run_finished_during_training_gets_no_release(settings: FederationSettin
     before = set(state_without_agreement(federation.states["birch"]))
     client_rounds.handle(client_with_hook(federation, finish_run), TICKET)
     assert not uploaded(federation)
-    assert set(state_without_agreement(federation.states["birch"])) - before == {str(keys.Attempt("orchard", 0, 0))}
+    after = set(state_without_agreement(federation.states["birch"]))
+    assert after - before == {str(keys.Attempt("orchard", 0, 0))}
 
 
 def test_a_model_other_than_the_ticket_names_is_refused():
@@ -391,7 +393,10 @@ def test_the_newest_attempt_counts():
     federation.sweep_client("birch")
     assert uploaded(federation)
     attempts = [key for key in contents(federation.states["birch"]) if "attempts" in key]
-    assert attempts == [str(keys.Attempt("orchard", 0, number)) for number in range(5)]  # 3 starts, 2 failures
+    starts = 3
+    failures = 2
+    expected_keys = [str(keys.Attempt("orchard", 0, number)) for number in range(starts + failures)]
+    assert attempts == expected_keys
 
 
 def test_attempt_marker_is_renewed_during_training():

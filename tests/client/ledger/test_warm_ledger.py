@@ -130,8 +130,10 @@ def test_two_instances_can_take_turns(federation):
     federation.run()
     chain = Ledger(federation.states["alder"], "data").chain()
     assert [charge.round for charge in chain.charges.values()] == [0, 1, 2, 3]
-    assert compose_costs(chain.costs.values(), 1e-5) == epsilon(events_of(chain.charges.values()), 1e-5)
-    assert compose_costs(chain.costs.values(), 1e-5) == pytest.approx(federation.settings.privacy.epsilon, rel=1e-4)
+    epsilon_from_costs = compose_costs(chain.costs.values(), 1e-5)
+    epsilon_from_charges = epsilon(events_of(chain.charges.values()), 1e-5)
+    assert epsilon_from_costs == epsilon_from_charges
+    assert epsilon_from_costs == pytest.approx(federation.settings.privacy.epsilon, rel=1e-4)
 
 
 def test_only_new_entries_are_verified(federation, monkeypatch):

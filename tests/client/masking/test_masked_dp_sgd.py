@@ -94,7 +94,11 @@ def test_real_training_fits_the_fixed_point_range(train, privacy):
     settings = dp_sgd_settings(train=train, privacy=DP_SGD | privacy, rounds=1)
     inputs, labels = separable(settings.declared("alder").examples)
     rows = TensorDataset(inputs.double(), labels)
-    task = make_task(model=lambda: torch.nn.Linear(4, 3).double(), data=lambda *_: rows, loss=lambda out, _: out.sum())
+    task = make_task(
+        model=lambda: torch.nn.Linear(4, 3).double(),
+        data=lambda *_: rows,
+        loss=lambda outputs, _: outputs.sum(),
+    )
     learn = trainer(task, settings)
     learned = learn(assignment(settings, initial_model(task, settings)))
     difference = learned.difference["bias"]

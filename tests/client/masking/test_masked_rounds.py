@@ -71,7 +71,8 @@ def test_clients_without_an_inbox_take_part() -> None:
 
 def test_masked_bits_look_uniform() -> None:
     federation = start_unmasking(privacy=PRIVATE, strategy={"name": "fedavg", "weights": "uniform"})
-    masked = [layout.load(data)["masked"] for key, data in federation.folder("updates/").items() if "unmask" not in key]
+    updates = [data for key, data in federation.folder("updates/").items() if "unmask" not in key]
+    masked = [layout.load(update)["masked"] for update in updates]
     bits = np.unpackbits(np.concatenate(masked).view(np.uint8))
     assert len(masked) == 5
     standard_error = 0.5 / np.sqrt(len(bits))
@@ -104,13 +105,19 @@ def test_ledger_blocks_a_second_cohort_if_the_note_is_lost() -> None:
         client_rounds.unmask(client, "orchard", 0)
 
 
+def forge_first_digest(members):
+    first, *others = members
+    forged = first.model_copy(update={"body_sha256": "0" * 64})
+    return (forged, *others)
+
+
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
         (lambda members: members[:3], "3 members, and the quorum is 4"),
         (lambda members: members[::-1], "each once and in order"),
         (lambda members: (*members, members[-1]), "each once and in order"),
-        (lambda members: (members[0].model_copy(update={"body_sha256": "0" * 64}), *members[1:]), "did not upload"),
+        (forge_first_digest, "did not upload"),
     ],
 )
 def test_unsafe_cohort_is_refused(change, problem) -> None:

@@ -69,8 +69,11 @@ def vectors() -> dict[str, str]:
 
 def test_documented_vectors_match_the_code() -> None:
     (block,) = re.findall(r"### Test vectors\n.*?```text\n(.*?)```", FORMAT.read_text(encoding="utf-8"), re.DOTALL)
-    documented = dict(line.rsplit(maxsplit=1) for line in block.splitlines())
-    assert {name.strip(): value for name, value in documented.items()} == vectors()
+    documented = {}
+    for line in block.splitlines():
+        name, value = line.rsplit(maxsplit=1)
+        documented[name.strip()] = value
+    assert documented == vectors()
 
 
 def test_upload_matches_the_vectors() -> None:

@@ -88,7 +88,8 @@ def test_epsilon_inverts_the_curve(mu, delta):
     if spent == 0:
         assert gaussian_delta(mu, 0.0) <= delta
     else:
-        assert float(exact_delta(mu, spent)) == pytest.approx(delta, rel=1e-6 if mu < 1e4 else 1e-2)
+        tolerance = 1e-6 if mu < 1e4 else 1e-2
+        assert float(exact_delta(mu, spent)) == pytest.approx(delta, rel=tolerance)
 
 
 def test_large_delta_or_no_events_give_zero_epsilon():
@@ -148,7 +149,10 @@ def test_composition_with_a_nearly_noiseless_release(multiplier):
     both = epsilon([GaussianRelease(multiplier), SampledSteps(0.1, 1.0, 10)], 1e-5)
     assert release_only < both < 1.1 * (release_only + steps_only)
     if multiplier < 1 / 10:  # basic composition (Dwork, Roth 2014, theorem 3.16), with half of δ for each kind
-        assert both == gaussian_epsilon(1 / multiplier, 5e-6) + epsilon([SampledSteps(0.1, 1.0, 10)], 5e-6)
+        half_delta = 5e-6
+        release_part = gaussian_epsilon(1 / multiplier, half_delta)
+        steps_part = epsilon([SampledSteps(0.1, 1.0, 10)], half_delta)
+        assert both == release_part + steps_part
 
 
 def test_full_sampling_equals_gaussian_releases():

@@ -81,14 +81,18 @@ def test_correlated_noise_composed_as_independent_is_caught(generator):
 
     def whitened(path):
         """Undo the correlation between consecutive rounds."""
-        innovations = (path[..., 1:] - rho * path[..., :-1]) / math.sqrt(1 - rho**2)
+        previous = path[..., :-1]
+        current = path[..., 1:]
+        innovations = (current - rho * previous) / math.sqrt(1 - rho**2)
         return np.concatenate([path[..., :1], innovations], axis=-1)
 
     scores = whitened(observed) @ whitened(signal)  # the log-likelihood ratio, up to constants
     report = audited_epsilon(scores[:trials], scores[trials:], DELTA)
     # The true μ is ‖whitened(signal)‖ / multiplier. The first entry of that vector has the square 1, and each later
     # entry has the square (1 + ρ)² / (1 − ρ²) = (1 + ρ) / (1 − ρ).
-    truth = gaussian_epsilon(math.sqrt(1 + (rounds - 1) * (1 + rho) / (1 - rho)) / multiplier, DELTA)
+    later_squares = (rounds - 1) * (1 + rho) / (1 - rho)
+    true_mu = math.sqrt(1 + later_squares) / multiplier
+    truth = gaussian_epsilon(true_mu, DELTA)
     assert claimed_epsilon(multiplier, rounds) == pytest.approx(4.38, abs=0.01)
     assert truth == pytest.approx(27.2, abs=0.1)
     assert 2 * claimed_epsilon(multiplier, rounds) < report.epsilon <= truth
@@ -168,5 +172,7 @@ def test_the_threshold_lies_midway_between_separate_scores():
     absent = np.linspace(0, 1, 40)  # the first 20 scores choose the threshold, and the higher 20 evaluate it
     present = absent + 10
     report = audited_epsilon(present, absent, DELTA)
-    assert report.threshold == pytest.approx((absent[:20].max() + present[:20].min()) / 2)
+    highest_absent = absent[:20].max()
+    lowest_present = present[:20].min()
+    assert report.threshold == pytest.approx((highest_absent + lowest_present) / 2)
     assert report.false_positive_rate == pytest.approx(1 - 0.025 ** (1 / 20))  # the bound for no error in 20

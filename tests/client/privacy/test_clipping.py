@@ -10,7 +10,8 @@ from fedbucket.client.privacy.clipping import clip_l2
 
 
 def joint_norm(tensors):
-    return math.sqrt(sum(float(np.square(tensor).sum()) for tensor in tensors.values()))
+    squared_norms = [float(np.square(tensor).sum()) for tensor in tensors.values()]
+    return math.sqrt(sum(squared_norms))
 
 
 def test_one_norm_is_taken_over_all_tensors():
@@ -24,14 +25,16 @@ def test_small_update_is_unchanged(generator):
     update = {"a": generator.standard_normal((3, 4)), "b": generator.standard_normal(5)}
     clipped = clip_l2(update, 100.0)
     assert clipped.norm == pytest.approx(joint_norm(update))
-    assert all((clipped.tensors[name] == update[name]).all() for name in update)
+    for name in update:
+        assert (clipped.tensors[name] == update[name]).all()
 
 
 def test_the_norm_is_at_most_the_clip_norm_to_the_last_bit(generator):
     for _ in range(100):
         update = generator.standard_normal(300) * 10 ** generator.uniform(-1.5, 1.5)
         clipped = clip_l2({"u": update}, 1.7).tensors["u"]
-        assert sum(Fraction(float(value)) ** 2 for value in clipped) <= Fraction(1.7) ** 2
+        exact_squared_norm = sum(Fraction(float(value)) ** 2 for value in clipped)
+        assert exact_squared_norm <= Fraction(1.7) ** 2
         assert np.linalg.norm(clipped) == pytest.approx(min(1.7, np.linalg.norm(update)), rel=1e-11)
 
 

@@ -38,9 +38,10 @@ def test_rounding_preserves_the_clip_norm(generator, dimension, noise_sd):
 
 def test_rounding_is_towards_zero_and_exact(generator):
     u = generator.standard_normal(1000)
-    step = lattice_step(0.5)
+    step = Fraction(lattice_step(0.5))
     for value, rounded in zip(u, release(u, 0.5, zero_noise), strict=True):
-        assert Fraction(float(rounded)) == math.trunc(Fraction(float(value)) / Fraction(step)) * Fraction(step)
+        whole_steps = math.trunc(Fraction(float(value)) / step)
+        assert Fraction(float(rounded)) == whole_steps * step
 
 
 def test_every_release_lies_on_the_lattice(generator, normals):
@@ -54,7 +55,9 @@ def test_every_release_lies_on_the_lattice(generator, normals):
 def test_noise_is_independent_of_the_value(generator):
     u = generator.standard_normal(100_000)
     noise = release(np.zeros_like(u), 0.7, seeded_noise(1))
-    assert (release(u, 0.7, seeded_noise(1)) == noise + release(u, 0.7, zero_noise)).all()
+    with_noise = release(u, 0.7, seeded_noise(1))
+    without_noise = release(u, 0.7, zero_noise)
+    assert (with_noise == noise + without_noise).all()
 
 
 @pytest.mark.parametrize("u", [0.0, 2.5])
@@ -102,7 +105,9 @@ def test_slack_covers_the_rounding_of_neighbours(generator):
 
 
 def test_the_slack_is_two_steps_in_every_dimension():
-    assert rounding_slack(10**6, 1.0) == 2 * 2.0**-30 * 1000  # 2 · step · √dimension
+    dimension = 10**6
+    step = 2.0**-30
+    assert rounding_slack(dimension, 1.0) == 2 * step * math.sqrt(dimension)
 
 
 @pytest.mark.parametrize("dimension", [1, 650, 10**6, 10**9])
@@ -111,7 +116,8 @@ def test_padded_sensitivity_covers_rounding(dimension, multiplier):
     padded = padded_sensitivity(0.02, multiplier, dimension)
     assert padded >= 0.02 + rounding_slack(dimension, multiplier * padded)
     # The relative padding is about 2 · multiplier · √dimension / 2³⁰, or 1.9e-6 · multiplier at a million dimensions.
-    assert padded == pytest.approx(0.02, rel=5e-6 * multiplier * math.sqrt(dimension / 10**6))
+    largest_padding = 5e-6 * multiplier * math.sqrt(dimension / 10**6)
+    assert padded == pytest.approx(0.02, rel=largest_padding)
 
 
 def test_tensors_keep_their_names_and_shapes(normals):
@@ -131,7 +137,9 @@ def test_a_value_that_does_not_fit_the_lattice_is_refused(value):
 
 def test_the_largest_values_that_fit_are_released():
     """A value must be below 2⁶² steps. The step is 2⁻³⁰ here, so 2³¹ is the largest power of two that fits."""
-    assert release(np.array([2.0**31, -(2.0**31)]), 1.0, zero_noise).tolist() == [2.0**31, -(2.0**31)]
+    largest = 2.0**31
+    released = release(np.array([largest, -largest]), 1.0, zero_noise)
+    assert released.tolist() == [largest, -largest]
 
 
 @pytest.mark.parametrize("difference", [np.zeros(3, np.float32), np.zeros((3, 1)), np.zeros(3, np.int64)])

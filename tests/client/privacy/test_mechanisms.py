@@ -166,6 +166,11 @@ def test_unknown_client_is_refused(privacy: dict[str, Any]):
 # Sensitivity.
 
 
+ROUNDING_FACTOR = 1 + 2**-10
+FOUR_STEPS = {"local_epochs": 4, "learning_rate": 1.5}
+FOUR_STEP_SENSITIVITY = 4 * 1.5 * 2 / 50 * ROUNDING_FACTOR  # steps · η · 2/n, as the test below explains
+
+
 @pytest.mark.parametrize(
     ("privacy", "train", "sensitivity"),
     [
@@ -173,12 +178,8 @@ def test_unknown_client_is_refused(privacy: dict[str, Any]):
         (PRIVATE | {"clip_norm": 0.3}, {"local_epochs": 7, "batch_size": 3, "momentum": 0.9}, 2 * 0.3),
         (PER_EXAMPLE | {"clip_norm": 0.3}, {}, 0.1 * 0.3 / 50),
         (PER_EXAMPLE | {"clip_norm": 0.3, "adjacency": "replace-one"}, {}, 2 * 0.1 * 0.3 / 50),
-        (PER_EXAMPLE, {"local_epochs": 4, "learning_rate": 1.5}, 4 * 1.5 * 2 / 50 * (1 + 2**-10)),
-        (
-            PER_EXAMPLE | {"adjacency": "replace-one"},
-            {"local_epochs": 4, "learning_rate": 1.5},
-            2 * 4 * 1.5 * 2 / 50 * (1 + 2**-10),
-        ),
+        (PER_EXAMPLE, FOUR_STEPS, FOUR_STEP_SENSITIVITY),
+        (PER_EXAMPLE | {"adjacency": "replace-one"}, FOUR_STEPS, 2 * FOUR_STEP_SENSITIVITY),
     ],
     ids=["client", "client, long training", "example", "replaced", "several steps", "several steps, replaced"],
 )
@@ -334,7 +335,9 @@ def test_sensitivity_holds_with_large_weights():
     options = {"learning_rate": LEARNING_RATE, "steps": STEPS, "declared": 10**5}
     update = full_batch_steps(model, inputs, classes, **options)
     neighbour = full_batch_steps(model, inputs[1:], classes[1:], **options)
-    distance = math.sqrt(sum(float(np.sum((update[name] - neighbour[name]) ** 2)) for name in update))
+    differences = [update[name] - neighbour[name] for name in update]
+    squared_distance = sum(float(np.sum(difference**2)) for difference in differences)
+    distance = math.sqrt(squared_distance)
     sensitivity = STEPS * LEARNING_RATE * MAX_GRADIENT_NORM / options["declared"]
     assert 0.5 < distance / sensitivity <= 1 + 1e-9
 

@@ -26,7 +26,9 @@ def test_the_systems_normals_are_normal():
 def test_consecutive_normals_are_uncorrelated():
     draws = system_normals(200_001)
     for transform in (lambda x: x, np.abs):
-        correlation = np.corrcoef(transform(draws[:-1]), transform(draws[1:]))[0, 1]
+        previous = transform(draws[:-1])
+        following = transform(draws[1:])
+        correlation = np.corrcoef(previous, following)[0, 1]
         assert abs(correlation) < 6 / np.sqrt(200_000)  # six standard errors
 
 

@@ -23,7 +23,9 @@ def euler_maruyama(process, start, steps, paths, generator):
     step = process.time / steps
     x = np.full(paths, start)
     for _ in range(steps):
-        x += -process.theta * x * step + process.sigma * math.sqrt(step) * generator.standard_normal(paths)
+        drift = -process.theta * x * step
+        diffusion = process.sigma * math.sqrt(step) * generator.standard_normal(paths)
+        x += drift + diffusion
     return x
 
 
@@ -31,9 +33,10 @@ def test_a_contracted_release_follows_the_exact_transition(normals):
     process = OrnsteinUhlenbeck(theta=1.0, time=0.7, sigma=2.0)
     u = 3.0
     released = process.contraction * release(np.full(50_000, u), process.debiased_sd, normals)
-    a = math.exp(-0.7)
-    s = 2.0 * math.sqrt((1 - math.exp(-2 * 0.7)) / 2)
-    assert kstest(released, norm(a * u, s).cdf).pvalue > 0.01
+    contraction = math.exp(-0.7)  # e^(−θt)
+    unit_variance = (1 - math.exp(-2 * 0.7)) / 2  # (1 − e^(−2θt)) / 2θ, the variance for σ = 1
+    transition = norm(loc=contraction * u, scale=2.0 * math.sqrt(unit_variance))
+    assert kstest(released, transition.cdf).pvalue > 0.01
 
 
 def test_euler_maruyama_converges_to_the_transition(generator):
@@ -72,12 +75,11 @@ def test_noise_is_accurate_for_any_theta(theta):
     mp.dps = 400  # decimal digits of precision for the reference values
     process = OrnsteinUhlenbeck(theta, time, sigma)
     exponent = 2 * mp.mpf(theta) * mp.mpf(time)
-    assert process.noise_sd == pytest.approx(
-        float(sigma * mp.sqrt(-mp.expm1(-exponent) / (2 * mp.mpf(theta)))), rel=1e-14
-    )
-    assert process.debiased_sd == pytest.approx(
-        float(sigma * mp.sqrt(mp.expm1(exponent) / (2 * mp.mpf(theta)))), rel=1e-14
-    )
+    # Both variances are for σ = 1.
+    noise_variance = -mp.expm1(-exponent) / (2 * mp.mpf(theta))
+    debiased_variance = mp.expm1(exponent) / (2 * mp.mpf(theta))
+    assert process.noise_sd == pytest.approx(float(sigma * mp.sqrt(noise_variance)), rel=1e-14)
+    assert process.debiased_sd == pytest.approx(float(sigma * mp.sqrt(debiased_variance)), rel=1e-14)
 
 
 def test_without_reversion_it_is_brownian_motion():
@@ -103,7 +105,8 @@ def test_calibration_matches_the_worked_example():
     assert process.sigma == pytest.approx(11.545, abs=1e-3)
     assert process.contraction == pytest.approx(0.7788, abs=1e-4)
     assert process.noise_sd == pytest.approx(5.1208, abs=1e-4)
-    assert epsilon([GaussianRelease(process.noise_multiplier(2.0))] * 30, 1e-5) == pytest.approx(8.0, abs=1e-7)
+    one_round = GaussianRelease(process.noise_multiplier(2.0))
+    assert epsilon([one_round] * 30, 1e-5) == pytest.approx(8.0, abs=1e-7)
 
 
 @pytest.mark.parametrize(
@@ -133,7 +136,11 @@ def test_renyi_divergence_matches_the_paper():
     orders = [1.5, 2.0, 8.0, 64.0]
     rho_squared = process.sigma**2 / 2  # the paper writes σ as √2·ρ
     growth = math.expm1(2 * process.theta * process.time)
-    paper = [order * process.theta * sensitivity**2 / (2 * rho_squared * growth) for order in orders]
+
+    def renyi_divergence(order):
+        return order * process.theta * sensitivity**2 / (2 * rho_squared * growth)
+
+    paper = [renyi_divergence(order) for order in orders]
     accountant = rdp_privacy_accountant.RdpAccountant(orders)
     accountant.compose(dp_accounting.GaussianDpEvent(process.noise_multiplier(sensitivity)))
     expected, _ = rdp_privacy_accountant.compute_epsilon(orders, paper, 1e-5)
@@ -158,12 +165,16 @@ def test_the_optimal_scale_has_the_least_error(generator):
     best = release_scale("optimal", process, dimension=dimension, clients=clients, update_bound=bound)
 
     def error(scale):
-        return np.square(scale * (u + noise) - u).sum(axis=1).mean()
+        estimates = scale * (u + noise)
+        squared_errors = np.square(estimates - u).sum(axis=1)
+        return squared_errors.mean()
 
     assert 0 < best < 1
-    assert error(best) < min(error(best * 1.1), error(best / 1.1))
-    # The sensitivity of 0.3 is arbitrary, because it cancels out.
-    noise_to_signal = dimension * process.noise_multiplier(0.3) ** 2 * 0.3**2 / (clients * bound**2)
+    assert error(best) < error(best * 1.1)
+    assert error(best) < error(best / 1.1)
+    sensitivity = 0.3  # arbitrary, because it cancels out
+    squared_noise_norm = dimension * process.noise_multiplier(sensitivity) ** 2 * sensitivity**2
+    noise_to_signal = squared_noise_norm / (clients * bound**2)
     assert best == pytest.approx(1 / (1 + noise_to_signal))
 
 

@@ -87,11 +87,14 @@ def test_noised_metric_has_the_charged_noise():
     assert metrics == {"accuracy": pytest.approx((CORRECT + METRIC_Z) / DECLARED, rel=1e-9)}
     mechanism = mechanism_of(with_metrics(), "alder")
     normals = np.random.default_rng(3).standard_normal
-    accuracies = np.array([mechanism.release_accuracy(CORRECT, normals) for _ in range(4000)])
+    draws = 4000
+    accuracies = np.array([mechanism.release_accuracy(CORRECT, normals) for _ in range(draws)])
     noise = accuracies * DECLARED - CORRECT
-    # The sum of squares (χ² with 4000 degrees of freedom) and the mean are each within five standard deviations.
-    assert abs(np.sum(noise**2) / METRIC_Z**2 - 4000) < 5 * math.sqrt(2 * 4000)
-    assert abs(noise.mean()) < 5 * METRIC_Z / math.sqrt(4000)
+    # Each tolerance is five standard deviations of its statistic.
+    chi_squared = np.sum(noise**2) / METRIC_Z**2  # with one degree of freedom per draw
+    assert abs(chi_squared - draws) < 5 * math.sqrt(2 * draws)
+    mean_tolerance = 5 * METRIC_Z / math.sqrt(draws)
+    assert abs(noise.mean()) < mean_tolerance
 
 
 def test_noised_metrics_reach_the_summary_of_their_round():

@@ -264,7 +264,8 @@ def test_a_round_that_closed_while_it_trained_costs_nothing(mechanism: str, how:
     federation.train()
     assert federation.learners["alder"].calls == [0]
     assert federation.noise_draws == []
-    assert state_without_agreement(federation.states["alder"]).keys() - before == {str(keys.Attempt("orchard", 0, 0))}
+    new_keys = state_without_agreement(federation.states["alder"]).keys() - before
+    assert new_keys == {str(keys.Attempt("orchard", 0, 0))}
     assert federation.uploads() == {}
 
 
@@ -378,13 +379,14 @@ def test_client_that_cannot_pay_withdraws(caplog: pytest.LogCaptureFixture):
     federation.set_budget(2.0)
     federation.run()
     assert federation.learners["alder"].calls == []
-    assert state_without_agreement(federation.states["alder"]).keys() == {f"{LEDGER}000000.json"} | {
-        str(keys.Release("orchard", round_, withdrawn=True)) for round_ in range(2)
-    }
-    assert [federation.receipt("alder", round_).outcome for round_ in range(2)] == ["withdrawn"] * 2
-    assert [federation.cohort(round_).withdrawn for round_ in range(2)] == [("alder",)] * 2
-    assert [federation.summary(round_).averaged for round_ in range(2)] == [("birch",)] * 2
-    assert federation.tickets("alder")[1].last == "withdrawn"
+    withdrawals = {str(keys.Release("orchard", round_, withdrawn=True)) for round_ in range(2)}
+    assert state_without_agreement(federation.states["alder"]).keys() == {f"{LEDGER}000000.json"} | withdrawals
+    for round_ in range(2):
+        assert federation.receipt("alder", round_).outcome == "withdrawn"
+        assert federation.cohort(round_).withdrawn == ("alder",)
+        assert federation.summary(round_).averaged == ("birch",)
+    _, second_ticket = federation.tickets("alder")
+    assert second_ticket.last == "withdrawn"
     assert {name for name, _ in federation.noise_draws} == {"birch"}
     noise_multiplier = mechanism_of(federation.settings, "alder").event.noise_multiplier
     cost = gaussian_epsilon([noise_multiplier])
@@ -426,7 +428,8 @@ def test_spending_carries_over_to_the_next_federation():
     apiary = PrivateFederation(agreed_settings("example", name="apiary", quorum=1))
     apiary.states["alder"] = orchard.states["alder"]
     apiary.run()
-    assert [apiary.summary(round_).withdrawn for round_ in range(2)] == [("alder",)] * 2
+    for round_ in range(2):
+        assert apiary.summary(round_).withdrawn == ("alder",)
     assert apiary.charges() == [("orchard", 0), ("orchard", 1)]
 
 
@@ -442,7 +445,8 @@ def test_each_data_set_has_its_own_budget():
 
     apiary.change = discharges
     apiary.run()
-    assert [apiary.summary(round_).averaged for round_ in range(2)] == [PAIR] * 2
+    for round_ in range(2):
+        assert apiary.summary(round_).averaged == PAIR
     _, charges, _ = Ledger(apiary.states["alder"], "discharges").read()
     assert len(charges) == 2
 

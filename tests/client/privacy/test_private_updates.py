@@ -59,7 +59,9 @@ SENSITIVITIES = {"client": 2.0, "example": 0.1 / 100}
 
 def optimal_scale(unit: str) -> float:
     """Return the scale with the least squared error, 1/(1 + d z²Δ²/(K R²)), for d weights and K = 2 clients."""
-    return 1 / (1 + DIMENSION * (Z * SENSITIVITIES[unit]) ** 2 / (2 * BOUNDS[unit] ** 2))
+    noise_variance = (Z * SENSITIVITIES[unit]) ** 2
+    noise_to_signal = DIMENSION * noise_variance / (2 * BOUNDS[unit] ** 2)
+    return 1 / (1 + noise_to_signal)
 
 
 # For each value of the setting `debias`: the factor that multiplies the update and its noise, given the unit.
@@ -75,7 +77,8 @@ def wide_federation(unit: str, learned: Mapping[str, Any], **privacy: Any) -> Pr
     settings = federation_settings(PAIR, rounds=30, quorum=2, privacy=MECHANISMS[unit] | privacy)
     federation = PrivateFederation(settings)
     parent_rounds.start(federation.parent_bucket, settings, model_file(settings, 0, WIDE))
-    federation.stub_training(Learned({name: np.asarray(array, np.float64) for name, array in learned.items()}))
+    difference = {name: np.asarray(array, np.float64) for name, array in learned.items()}
+    federation.stub_training(Learned(difference))
     return federation
 
 
@@ -95,13 +98,27 @@ def test_noise_is_gaussian_with_the_charged_scale(unit: str, debias: str):
     update = update_with_norm(0.9 * BOUNDS[unit])
     federation = wide_federation(unit, {"weight": update}, debias=debias)
     federation.train()
-    noise = (uploaded_weights(federation)["weight"].astype(np.float64) - SCALES[debias](unit) * update).ravel()
-    sd = SCALES[debias](unit) * Z * SENSITIVITIES[unit]
+    scale = SCALES[debias](unit)
+    released = uploaded_weights(federation)["weight"].astype(np.float64)
+    noise = (released - scale * update).ravel()
+    sd = scale * Z * SENSITIVITIES[unit]
     # Each tolerance is five standard deviations of its statistic.
-    assert abs(np.sum(noise**2) / sd**2 - DIMENSION) < 5 * math.sqrt(2 * DIMENSION)
-    assert abs(noise.mean()) < 5 * sd / math.sqrt(DIMENSION)
+    chi_squared = np.sum(noise**2) / sd**2
+    assert abs(chi_squared - DIMENSION) < 5 * math.sqrt(2 * DIMENSION)
+    mean_tolerance = 5 * sd / math.sqrt(DIMENSION)
+    assert abs(noise.mean()) < mean_tolerance
     assert kstest(noise / sd, norm.cdf).pvalue > 1e-3
-    assert abs(noise @ update.ravel()) < 5 * sd * np.linalg.norm(update), "the noise is correlated with the update"
+    alignment = noise @ update.ravel()
+    assert abs(alignment) < 5 * sd * np.linalg.norm(update), "the noise is correlated with the update"
+
+
+def stub_noiseless_training(federation: PrivateFederation, update: np.ndarray) -> None:
+    """Make every client learn `update`, and draw zeros as its noise."""
+
+    def learn(*_: Any) -> Learned:
+        return Learned({"weight": update})
+
+    federation.change = lambda client: replace(client, normals=np.zeros, learn=learn)
 
 
 @pytest.mark.lengthy
@@ -110,14 +127,16 @@ def test_noise_is_gaussian_with_the_charged_scale(unit: str, debias: str):
 def test_noiseless_update_is_clipped_and_scaled(unit: str, debias: str):
     update = update_with_norm(40.0)
     federation = wide_federation(unit, {"weight": update}, debias=debias)
-    federation.change = lambda client: replace(client, normals=np.zeros, learn=lambda *_: Learned({"weight": update}))
+    stub_noiseless_training(federation, update)
     federation.train()
-    clipped = (
-        update / 40.0 if unit == "client" else update
-    )  # the unit "example" clips gradients during training instead
+    if unit == "client":
+        clipped = update / 40.0
+    else:
+        clipped = update  # the unit "example" clips gradients during training instead
     released = uploaded_weights(federation)["weight"]
-    assert released == pytest.approx(SCALES[debias](unit) * clipped, rel=1e-3, abs=1e-6)
-    assert np.linalg.norm(released) == pytest.approx(SCALES[debias](unit) * np.linalg.norm(clipped), rel=2e-4)
+    scale = SCALES[debias](unit)
+    assert released == pytest.approx(scale * clipped, rel=1e-3, abs=1e-6)
+    assert np.linalg.norm(released) == pytest.approx(scale * np.linalg.norm(clipped), rel=2e-4)
 
 
 # For each case: the changes to [privacy], and other settings. A release is rounded to a step that is proportional to
@@ -185,7 +204,7 @@ def test_non_finite_update_is_zeroed_and_only_logged(
     update = update_with_norm(1.0)
     update[3, 4] = math.nan
     federation = wide_federation("client", {"weight": update})
-    federation.change = lambda client: replace(client, normals=np.zeros, learn=lambda *_: Learned({"weight": update}))
+    stub_noiseless_training(federation, update)
     federation.train()
     assert not uploaded_weights(federation)["weight"].any()
     assert "the update is not finite and is replaced by 0" in caplog.text
@@ -365,8 +384,12 @@ def test_privacy_statement_is_correct(unit: str, theta: float, time: float):
         assert statement["contraction"] == pytest.approx(math.exp(-theta * time), rel=1e-12)
         z = statement["noise_multiplier"]
         # The debiased noise has the variance σ² · growth, which must equal (z · sensitivity)².
-        growth = math.expm1(2 * theta * time) / (2 * theta) if theta else time
-        assert statement["sigma"] == pytest.approx(z * statement["sensitivity"] / math.sqrt(growth), rel=1e-12)
+        if theta == 0:
+            growth = time  # the limit of the formula below
+        else:
+            growth = math.expm1(2 * theta * time) / (2 * theta)
+        debiased_sd = z * statement["sensitivity"]
+        assert statement["sigma"] == pytest.approx(debiased_sd / math.sqrt(growth), rel=1e-12)
         assert statement["epsilon_round"] == pytest.approx(gaussian_epsilon([z]), rel=1e-9)
         assert statement["epsilon_federation"] == pytest.approx(gaussian_epsilon([z] * (round_ + 1)), rel=1e-9)
     assert statement["epsilon_federation"] == pytest.approx(EPSILON, rel=1e-6)
