@@ -249,7 +249,8 @@ def write_archive(old, folder, archive):
     with create_archive(archive) as content:
         for path in sorted(folder.rglob("*")):
             name = path.relative_to(folder)
-            disposable = path.suffix in (".html", ".pyc") or any(part.startswith(".") for part in name.parts)
+            is_hidden = any(part.startswith(".") for part in name.parts)
+            disposable = path.suffix in (".html", ".pyc") or is_hidden
             if path.is_file() and not disposable:
                 assert str(old.folder).encode() not in path.read_bytes(), f"{name} holds a path of this machine"
                 content.writestr(ZipInfo(name.as_posix()), path.read_bytes())

@@ -70,9 +70,14 @@ def documented_names(source):
     """Return the dotted names below `fedbucket` that the docs mention; some are file names and do not resolve."""
     pages = [source / "README.md", *source.glob("docs/**/*.md"), *source.glob("examples/*.ipynb")]
     text = "\n".join(page.read_text() for page in pages)
-    # The lookbehind skips a "fedbucket" that is the end of a longer name or of a path.
-    names = set(re.findall(r"(?<![\w./-])fedbucket(?:\.[A-Za-z]\w*)+", text))
-    for module, imported in re.findall(r"from (fedbucket[\w.]*) import (\w+(?:, \w+)*)", text):
+    not_inside_a_name_or_path = r"(?<![\w./-])"
+    dotted_name = r"fedbucket(?:\.[A-Za-z]\w*)+"  # such as "fedbucket.client.rounds"
+    names = set(re.findall(not_inside_a_name_or_path + dotted_name, text))
+
+    module_name = r"fedbucket[\w.]*"
+    name_list = r"\w+(?:, \w+)*"
+    import_statement = f"from ({module_name}) import ({name_list})"  # such as "from fedbucket import connect, load"
+    for module, imported in re.findall(import_statement, text):
         names.update(f"{module}.{name}" for name in imported.split(", "))
     return names
 
@@ -91,7 +96,10 @@ def python_api(names):
                 yield f"{name} ({position}: {parameter.name})"
         elif inspect.isclass(value):
             bases = (base for base in value.__mro__ if base.__module__.startswith("fedbucket"))
-            members = {member for base in bases for member in (*vars(base), *inspect.get_annotations(base))}
+            members = set()
+            for base in bases:
+                members.update(vars(base))
+                members.update(inspect.get_annotations(base))
             yield from (f"{name} .{member}" for member in members if not member.startswith("_"))
 
 
@@ -110,12 +118,17 @@ def describe(source, settings_module="fedbucket.exchange.settings"):
     """
     kinds = {name: resolve_name(f"{settings_module}:{name}Settings") for name in ("Federation", "Client", "Parent")}
     main_command = resolve_name(project(source)["scripts"]["fedbucket"])
+    setting_paths = set()
+    for name, kind in kinds.items():
+        setting_paths.update(settings(kind, name.lower()))
+    makefile = (source / "Makefile").read_text()
+    make_targets = re.findall(r"^([a-z][\w-]*):", makefile, re.MULTILINE)  # such as "test" in "test: install"
     return {
         "commands": dict(sorted(commands(main_command))),
         "terraform": dict(sorted(terraform(source))),
-        "settings": sorted({path for name, kind in kinds.items() for path in settings(kind, name.lower())}),
+        "settings": sorted(setting_paths),
         "extras": sorted(project(source)["optional-dependencies"]),
-        "make targets": sorted(set(re.findall(r"^([a-z][\w-]*):", (source / "Makefile").read_text(), re.MULTILINE))),
+        "make targets": sorted(set(make_targets)),
         "examples": sorted(file.parent.name for file in source.glob("examples/*/__main__.py")),
     }
 

@@ -81,7 +81,9 @@ def write_tables():
         doses = random.integers(5, 50, 500)
         routes = random.choice(["oral", "injected"], 500)
         # A higher dose brings the illness sooner, and the oral route delays it.
-        mean_days_to_onset = 100 * np.exp((28 - doses) / 15 + 0.5 * (routes == "oral"))
+        dose_effect = (28 - doses) / 15
+        route_effect = np.where(routes == "oral", 0.5, 0.0)
+        mean_days_to_onset = 100 * np.exp(dose_effect + route_effect)
         onsets = random.exponential(mean_days_to_onset)
         follow_up = random.uniform(50, 200, 500)
         days = np.ceil(np.minimum(onsets, follow_up))
@@ -233,7 +235,10 @@ def read_results(name):
         model = "run"
     risk_options = ("--horizon", 60, "--client", "study/clients/a.toml") if name.startswith("survival") else ()
     rows = csv.DictReader(io.StringIO(fedbucket("predict", model, "new.csv", *risk_options)))
-    results = {"predictions": [{column: number_or_text(cell) for column, cell in row.items()} for row in rows]}
+    predictions = []
+    for row in rows:
+        predictions.append({column: number_or_text(cell) for column, cell in row.items()})
+    results = {"predictions": predictions}
     if name.startswith(("glm", "survival")):
         estimates = load("run/model.safetensors").estimates.model_dump(mode="json")
         results |= {key: estimates[key] for key in ("rows", "cases", "coefficients", "curves")}
@@ -268,8 +273,10 @@ def record(name, finished):
     printed = read_state(name)
     if finished:
         printed["results"] = read_results(name)
-    Path("printed.json").write_text(json.dumps(printed, indent=1).replace(Path.cwd().as_uri(), HERE))
-    relocate_members(Path.cwd().as_uri(), HERE)
+    local_url = Path.cwd().as_uri()
+    portable_json = json.dumps(printed, indent=1).replace(local_url, HERE)
+    Path("printed.json").write_text(portable_json)
+    relocate_members(local_url, HERE)
     Path("grove.invitation.json").unlink(missing_ok=True)
 
 

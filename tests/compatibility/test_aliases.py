@@ -57,7 +57,8 @@ def accepts_released_arguments(function, released):
 
 def is_field(owner, name):
     """Return whether a class annotates `name`. `hasattr` does not find a field that has no default."""
-    return any(name in inspect.get_annotations(base) for base in getattr(owner, "__mro__", ()))
+    bases = getattr(owner, "__mro__", ())  # empty unless `owner` is a class
+    return any(name in inspect.get_annotations(base) for base in bases)
 
 
 def find_breaks(path, released, owner):
@@ -127,7 +128,8 @@ def test_a_pickle_keeps_a_field_that_was_renamed():
 
 
 def test_every_moved_module_exists():
-    assert [current for current in MOVED.values() if find_spec(f"fedbucket.{current}") is None] == []
+    missing = [current for current in MOVED.values() if find_spec(f"fedbucket.{current}") is None]
+    assert missing == []
 
 
 @pytest.mark.lengthy

@@ -90,7 +90,9 @@ class MixedConsortium:
             party(self.root, "report", *where, "--out", "report.html")
         cohorts = list((self.root / "parent/grove/rounds" / name).glob("*/cohort.json"))
         assert cohorts
-        assert all(f'"{site}"' in cohort.read_text() for cohort in cohorts for site in SITES)
+        for cohort in cohorts:
+            for site in SITES:
+                assert f'"{site}"' in cohort.read_text()
 
 
 def list_pairings():
@@ -150,7 +152,9 @@ def test_both_versions_read_the_same_baseline_table(consortium):
     consortium.run_study("baseline", "pilot/federation.toml", "--statistics", "--by", "route")
     consortium.assert_complete("baseline")
     reading = ("statistics", "--parent", consortium.url, "--study", "grove.baseline", "--json")
-    first, second = (json.loads(party(consortium.root, *reading)) for party in set(consortium.members.values()))
+    parties = set(consortium.members.values())  # one per version
+    outputs = [party(consortium.root, *reading) for party in parties]
+    first, second = map(json.loads, outputs)
     assert first["columns"] == second["columns"]
 
 

@@ -110,13 +110,17 @@ def list_keywords(schema):
 
 def test_every_keyword_of_the_schemas_is_evaluated():
     structural = {"$defs", "$ref", "anyOf", "oneOf", "properties", "propertyNames", "additionalProperties"}
-    assert set(list_keywords(list(read_schemas().values()))) <= {*CONSTRAINTS, *structural, "items", "prefixItems"}
+    evaluated = {*CONSTRAINTS, *structural, "items", "prefixItems"}
+    schemas = list(read_schemas().values())
+    assert set(list_keywords(schemas)) <= evaluated
 
 
 @pytest.mark.lengthy
 def test_a_release_has_its_schema_and_this_version_is_later(released, version):
     assert version == run_released(released, "-c", "import fedbucket; print(fedbucket.__version__)").strip()
-    assert json.loads(run_released(released, Path(__file__).with_name("released_schema.py"))) == read_schemas()[version]
+    script = Path(__file__).with_name("released_schema.py")
+    printed_schema = json.loads(run_released(released, script))
+    assert printed_schema == read_schemas()[version]
     assert parse_version(fedbucket.__version__) > parse_version(version)
 
 

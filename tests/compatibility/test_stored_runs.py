@@ -55,10 +55,13 @@ def assert_finished_with_one_charge_per_round():
     assert json_output(*READERS["status"])["finished"] == "rounds"
     json_output(*READERS["verify"])  # asserts that the command succeeds
     summaries = [json.loads(path.read_text()) for path in BUCKET.glob("rounds/*/summary.json")]
-    assert [len(summary["averaged"]) for summary in summaries] == [len(CLIENTS)] * ROUNDS
+    assert len(summaries) == ROUNDS
+    for summary in summaries:
+        assert len(summary["averaged"]) == len(CLIENTS)
     for client in CLIENTS:
         ledger = json_output("privacy", "ledger", f"study/clients/{client}.toml", "--run", "run", "--json")
-        assert [charge["round"] for charge in ledger["charges"]] == list(range(ROUNDS))
+        charged_rounds = [charge["round"] for charge in ledger["charges"]]
+        assert charged_rounds == list(range(ROUNDS))
         assert 0.9 * EPSILON < ledger["epsilon_spent"] <= EPSILON
 
 
@@ -83,10 +86,13 @@ def test_verify_finds_a_changed_update_in_a_stored_run(stored):
 @pytest.mark.parametrize("stored", FINISHED, indirect=True)
 def test_a_finished_run_gives_its_report_and_its_model(stored):
     report = json_output("report", "run", "--json")
-    assert [line["round"] for line in report["rounds"]] == list(range(ROUNDS))
+    reported_rounds = [line["round"] for line in report["rounds"]]
+    assert reported_rounds == list(range(ROUNDS))
     assert report["summary"]["privacy"]["epsilon"] == EPSILON
     model = fedbucket.load("run/model.safetensors", task="study/task.py")
-    assert all(weights.isfinite().all() and weights.any() for weights in model.parameters())
+    for weights in model.parameters():
+        assert weights.isfinite().all()
+        assert weights.any()
 
 
 @pytest.mark.lengthy
@@ -94,7 +100,8 @@ def test_a_finished_run_gives_its_report_and_its_model(stored):
 def test_rerun_keeps_objects_and_summary_fields(stored):
     before = read_objects()
     summary = json.loads(Path("run/summary.json").read_text())
-    assert field_names(summary) - field_names(run_study()) == set()
+    lost_fields = field_names(summary) - field_names(run_study())
+    assert lost_fields == set()
     assert before.items() <= read_objects().items()
     assert_finished_with_one_charge_per_round()
 

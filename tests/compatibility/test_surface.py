@@ -52,7 +52,8 @@ def current():
 @pytest.mark.parametrize("part", ["commands", "settings", "terraform", "extras", "make targets", "examples"])
 def test_released_interfaces_still_exist(earlier, current, part):
     assert earlier[part]
-    assert set(earlier[part]) - set(current[part]) == set()
+    lost_interfaces = set(earlier[part]) - set(current[part])
+    assert lost_interfaces == set()
 
 
 @pytest.mark.parametrize("part", ["commands", "terraform"])
@@ -67,14 +68,16 @@ def test_an_existing_command_or_module_requires_nothing_new(earlier, current, pa
 def test_python_api_keeps_parameters_and_attributes(earlier):
     # An entry is a dotted name, which may be followed by a space and one of its parameters or attributes.
     names = {entry.split()[0] for entry in earlier["python"]}
-    assert set(earlier["python"]) - set(python_api(names)) == set()
+    lost_entries = set(earlier["python"]) - set(python_api(names))
+    assert lost_entries == set()
 
 
 @pytest.mark.parametrize("commit", COMMITS[1:])  # the first commit predates the single `fedbucket` package
 def test_every_released_module_path_is_found(commit):
     released = set(json.loads((FIXTURES / commit / "surface.json").read_text())["modules"])
     assert "fedbucket.client.rounds" in released
-    assert {name for name in released - REMOVED if find_spec(name) is None} == set()
+    lost_modules = {name for name in released - REMOVED if find_spec(name) is None}
+    assert lost_modules == set()
 
 
 def test_settings_keep_their_digests(earlier, tmp_path):

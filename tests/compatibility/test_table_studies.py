@@ -40,7 +40,7 @@ def unpack(commit, name, tmp_path, monkeypatch):
 
 def stored_objects():
     """Return the content of every object in the parent's bucket and in the clients' private state."""
-    files = [path for path in Path().rglob("*") if {"parent", "private"} & set(path.parts)]
+    files = [path for path in Path().rglob("*") if "parent" in path.parts or "private" in path.parts]
     assert files
     return {path: path.read_bytes() for path in files if path.suffix in (".json", ".safetensors")}
 
@@ -91,7 +91,9 @@ def without_corrected_intervals(results):
         return {"rows": part["rows"], "metrics": metrics}
 
     validation = results["validation"]
-    parts = {kind: {name: select(part) for name, part in validation[kind].items()} for kind in ("sites", "groups")}
+    parts = {}
+    for kind in ("sites", "groups"):
+        parts[kind] = {name: select(part) for name, part in validation[kind].items()}
     return results | {"validation": {"overall": select(validation["overall"]), **parts}}
 
 
@@ -111,8 +113,9 @@ def without_adjusted_counts(earlier, current):
             continue
         for line, adjusted in zip(earlier[field]["lines"], current[field]["lines"], strict=True):
             if line["statistic"] in ("count", "missing") and "cells" in line:
-                values = [cell["value"] for cell in line.pop("cells")]
-                assert [cell["value"] for cell in adjusted["cells"]] == pytest.approx(values, abs=3 * earlier["error"])
+                earlier_counts = [cell["value"] for cell in line.pop("cells")]
+                adjusted_counts = [cell["value"] for cell in adjusted["cells"]]
+                assert adjusted_counts == pytest.approx(earlier_counts, abs=3 * earlier["error"])
     return earlier
 
 
@@ -128,7 +131,9 @@ def test_a_finished_study_verifies_and_gives_the_same_figures(commit, name, unpa
     assert earlier["status"]["finished"]
     state = read_state(name)
     assert_same_state(state, earlier)
-    assert field_names({key: earlier[key] for key in state}) - field_names(state) == set()
+    earlier_state = {key: earlier[key] for key in state}
+    lost_fields = field_names(earlier_state) - field_names(state)
+    assert lost_fields == set()
     is_corrected = (commit, name) == ("d0f592f", "statistics")
     if is_corrected:
         expected = without_corrected_figures(earlier["results"])
