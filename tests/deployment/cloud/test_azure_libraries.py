@@ -21,6 +21,10 @@ print(pyarrow.__file__, *[list(next(read_raw(file, ["dose"])).columns["dose"].te
 """
 
 
+def count_shared_library_bytes(folder):
+    return sum(file.stat().st_size for file in folder.rglob("*.so*"))
+
+
 @pytest.mark.lengthy
 @pytest.mark.skipif(sys.platform != "linux", reason="Azure runs Linux libraries")
 def test_trimmed_pyarrow_reads_parquet_and_csv(tmp_path):
@@ -34,8 +38,8 @@ def test_trimmed_pyarrow_reads_parquet_and_csv(tmp_path):
     command = [sys.executable, "-B", "-c", PRINT_DOSES_SCRIPT, tmp_path / "a.parquet", tmp_path / "a.csv"]
     printed = subprocess.run(command, cwd=tmp_path / LIBRARY_FOLDER, capture_output=True, text=True, check=True).stdout
     assert printed == f"{tmp_path / LIBRARY_FOLDER / 'pyarrow/__init__.py'} ['1.5', '2.5'] ['3.5']\n"
-    full = sum(file.stat().st_size for file in (tmp_path / "full").rglob("*.so*"))
-    trimmed = sum(file.stat().st_size for file in (tmp_path / LIBRARY_FOLDER).rglob("*.so*"))
+    full = count_shared_library_bytes(tmp_path / "full")
+    trimmed = count_shared_library_bytes(tmp_path / LIBRARY_FOLDER)
     assert trimmed < 0.65 * full
 
 

@@ -24,9 +24,12 @@ client = [{ id = "north", examples = 10 }]
 def conflicts(folder, *contents, cloud="gcp"):
     """Write one requirements file per text in `contents`, and return their conflicts with the pins and each other."""
     (folder / "pins.txt").write_text("numpy==2.4.6\ntorch==2.13.0\ntyping-extensions==4.16.0\n")
+    files = []
     for number, content in enumerate(contents):
-        (folder / f"{number}.txt").write_text(content)
-    return find_conflicts(cloud, folder / "pins.txt", [folder / f"{number}.txt" for number in range(len(contents))])
+        file = folder / f"{number}.txt"
+        file.write_text(content)
+        files.append(file)
+    return find_conflicts(cloud, folder / "pins.txt", files)
 
 
 def write_task(folder, requirements, encoding="utf-8"):
@@ -128,4 +131,5 @@ def test_start_warns_the_parent(tmp_path, requirements, is_warned):
     task = write_task(tmp_path / "project", requirements)
     result = run("start", tmp_path / "federation.toml", "--parent", (tmp_path / "bucket").as_uri(), "--task", task)
     assert result.exit_code == 0, result.output
-    assert ("requires numpy==1.0" in text(result)) == is_warned
+    has_warning = "requires numpy==1.0" in text(result)
+    assert has_warning == is_warned

@@ -75,18 +75,34 @@ def test_bill_matches_a_calculation_by_hand(run: Path, prices: Path) -> None:
     bill: Counter[tuple[str, str]] = Counter()
     for item in json.loads(command_output("cost", run, "--prices", prices, "--json"))["items"]:
         bill[item["of"], item["payer"]] += item["dollars"]
+    # The prices of PRICES, in dollars per request, per GB or per second.
+    gcp_write = 0.000005
+    gcp_read = 0.0000004
+    gcp_egress = 0.12
+    gcp_vcpu = 0.000024
+    gcp_gib = 0.0000025
+    azure_write = 0.0000065
+    azure_read = 0.0000005
+    azure_egress = 0.087
+    azure_gib = 0.000026
+
     # The parent pays for 19 writes (including lists), 36 reads, 1 GB sent to Azure, and 100 s of 1 vCPU and 1 GiB.
-    parent = 19 * 0.000005 + 36 * 0.0000004 + 0.12 + 100 * (0.000024 + 0.0000025)
+    parent_per_second = gcp_vcpu + gcp_gib
+    parent_requests = 19 * gcp_write + 36 * gcp_read
+    parent = parent_requests + gcp_egress + 100 * parent_per_second
     # Each client pays for 4 writes, 5 reads and 1,000 s with 4 GiB. Birch also pays for sending 1 GB out of Azure.
-    alder = 4 * 0.000005 + 5 * 0.0000004 + 1000 * (0.000024 + 4 * 0.0000025)
-    birch = 4 * 0.0000065 + 5 * 0.0000005 + 1000 * 4 * 0.000026 + 0.087
+    alder_training = 1000 * (gcp_vcpu + 4 * gcp_gib)
+    alder = 4 * gcp_write + 5 * gcp_read + alder_training
+    birch_training = 1000 * 4 * azure_gib
+    birch = 4 * azure_write + 5 * azure_read + birch_training + azure_egress
     assert bill["a round", "parent"] == pytest.approx(parent)
     assert bill["a round", "clients"] == pytest.approx(alder + birch)
     assert round(parent, 2) == 0.12
     assert round(alder + birch, 2) == 0.23
     # The timer fires every 10 minutes for 31 days, or 4,464 times. Each firing takes 3 lists, 1 read and 0.5 s.
-    # The fixed monthly cost is 0.60.
-    month = 4464 * (3 * 0.000005 + 1 * 0.0000004 + 0.5 * (0.000024 + 0.0000025)) + 0.60
+    per_firing = 3 * gcp_write + gcp_read + 0.5 * parent_per_second
+    fixed_per_month = 0.60
+    month = 4464 * per_firing + fixed_per_month
     assert bill["an idle month", "parent"] == pytest.approx(month)
     assert round(month, 2) == 0.73
 
@@ -102,7 +118,8 @@ def test_bill_states_its_date_and_omissions(run: Path, prices: Path) -> None:
 def test_shipped_prices_are_complete() -> None:
     shipped = tomllib.loads((Path(__file__).parents[3] / "fedbucket/deployment/cloud/prices.toml").read_text())
     assert shipped.keys() == PRICES.keys()
-    assert all(shipped[cloud].keys() == PRICES[cloud].keys() | {"job"} for cloud in ("gcp", "azure"))
+    for cloud in ("gcp", "azure"):
+        assert shipped[cloud].keys() == PRICES[cloud].keys() | {"job"}
 
 
 def test_missing_price_or_counts_are_reported(run: Path, prices: Path) -> None:
@@ -139,8 +156,10 @@ def test_a_round_takes_the_requests_that_are_billed(count: int) -> None:
     # The difference is one round. ROUND has its fixed requests to the parent's bucket, ANSWER the further requests
     # per client, and OWN the requests to each client's buckets.
     for kind in ROUND:
-        assert parent_in_three[kind] - parent_in_two[kind] == ROUND[kind] + count * ANSWER[kind], kind
-        assert clients_in_three[kind] - clients_in_two[kind] == count * OWN[kind], kind
+        parent_per_round = parent_in_three[kind] - parent_in_two[kind]
+        clients_per_round = clients_in_three[kind] - clients_in_two[kind]
+        assert parent_per_round == ROUND[kind] + count * ANSWER[kind], kind
+        assert clients_per_round == count * OWN[kind], kind
 
 
 def count_protected_round(clients, *, private, masked):
@@ -166,8 +185,13 @@ def count_protected_round(clients, *, private, masked):
 def test_a_protected_round_takes_the_requests_that_are_billed(clients, private, masked):
     at_parent, at_clients = count_protected_round(clients, private=private, masked=masked)
     billed = REQUESTS[private, masked]
-    assert at_parent == {kind: billed.round[kind] + clients * billed.answer[kind] for kind in ROUND}
-    assert at_clients == {kind: clients * billed.own[kind] for kind in ROUND}
+    billed_at_parent = {}
+    billed_at_clients = {}
+    for kind in ROUND:
+        billed_at_parent[kind] = billed.round[kind] + clients * billed.answer[kind]
+        billed_at_clients[kind] = clients * billed.own[kind]
+    assert at_parent == billed_at_parent
+    assert at_clients == billed_at_clients
 
 
 @pytest.mark.parametrize("section", [{"privacy": PRIVATE}, {"secure_aggregation": {"colluding": 1}}])

@@ -66,7 +66,8 @@ def test_a_federation_full_of_probes_makes_the_same_models() -> None:
     for state in without_events.states.values():
         state.create(keys.probe("", PROBE), b"")
     without_events.run(lossy=True)
-    assert [without_events.summary(round_).averaged for round_ in range(3)] == [CLIENTS] * 3
+    for round_ in range(3):
+        assert without_events.summary(round_).averaged == CLIENTS
 
 
 def test_client_cannot_create_a_triggering_probe() -> None:
@@ -140,12 +141,16 @@ def functions(bucket: str) -> Iterator[None]:
     stop = Event()
     handlers = side({"FEDBUCKET_PARENT": f'bucket = "{bucket}"', "FEDBUCKET_ALERTS": "true"})
 
+    _, _, bucket_name = bucket.partition("://")
+
+    def deliver(event: ObjectCreated) -> None:
+        dispatch.on_object("file", read=lambda: [event], steps=lambda: {}, side=lambda: handlers)
+
     def trigger() -> None:
         while not stop.wait(0.05):
             dispatch.on_timer(lambda: handlers)
             for info in open_store(bucket).list("orchard/public/models/"):
-                event = ObjectCreated(bucket.partition("://")[2], info.key, "event", info.version)
-                dispatch.on_object("file", lambda event=event: [event], lambda: {}, lambda: handlers)
+                deliver(ObjectCreated(bucket_name, info.key, "event", info.version))
 
     thread = Thread(target=trigger)
     thread.start()
@@ -174,9 +179,12 @@ def test_responsive_functions_pass_and_write_only_probes(parent: Path, tmp_path:
     findings: list[dict[str, Any]] = json.loads(result.stdout)
     by_check = {finding["check"]: finding["sound"] for finding in findings}
     assert [by_check[check] for check in ("event trigger", "timer trigger", "alerts")] == [True] * 3
-    new_keys = {info.key for info in open_store(bucket).list("")} - {str(keys.Settings("orchard"))}
+    stored_keys = {info.key for info in open_store(bucket).list("")}
+    new_keys = stored_keys - {str(keys.Settings("orchard"))}
     assert new_keys
-    assert all(key.rpartition("/")[2].startswith("probe-") for key in new_keys)
+    for key in new_keys:
+        _, _, file_name = key.rpartition("/")
+        assert file_name.startswith("probe-")
 
 
 def test_silent_functions_fail_the_trigger_checks(parent: Path) -> None:
@@ -206,4 +214,6 @@ def test_local_settings_get_usage_advice(tmp_path: Path, settings: str) -> None:
     result = doctor(path)
     assert result.exit_code == doctor().exit_code == 1
     assert "`terraform output -raw settings > deployed.toml` writes them" in result.stderr
-    assert result.stderr.splitlines()[1:] == doctor().stderr.splitlines()[1:]
+    _problem, *advice = result.stderr.splitlines()
+    _problem, *advice_without_arguments = doctor().stderr.splitlines()
+    assert advice == advice_without_arguments

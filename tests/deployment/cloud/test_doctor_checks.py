@@ -139,5 +139,5 @@ def test_the_doctor_compares_the_masking_key_with_the_roster(key, started, sound
     verdict = run_check(write_client(tmp_path, more=agreement), "masking key")
     assert verdict["sound"] is sound
     for private, _ in pairs.values():
-        secret = private.split(":")[1].strip()
+        _key_type, secret = private.strip().split(":")
         assert secret not in str(verdict)

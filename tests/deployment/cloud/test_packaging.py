@@ -80,7 +80,11 @@ def test_zip_contains_only_its_own_roles_code(cloud: str, tmp_path: Path) -> Non
             "fedbucket/protocol/stores/gcs.py",
         } <= files
         assert not [name for name in files if "__pycache__" in name or name == "__init__.py"]
-        packages = {name.split("/")[1] for name in files if name.count("/") > 1}
+        packages = set()
+        for name in files:
+            if name.count("/") > 1:
+                _root, subpackage, *_ = name.split("/")
+                packages.add(subpackage)
         assert packages <= {"protocol", "tables", "learners", "aggregator", "client", "deployment"}
         assert "fedbucket/aliases.toml" in files
         assert not [name for name in files if name.startswith(("fedbucket/tables/sql/", "fedbucket/deployment/cloud/"))]
@@ -334,7 +338,9 @@ def test_table_client_has_the_same_pins_without_torch(cloud: str, tmp_path: Path
             assert [name for name in content.namelist() if name.startswith("requirements")] == ["requirements.txt"]
             lines = content.read("requirements.txt").decode().splitlines()
         required[kind] = {line.partition(" ;")[0] for line in lines}  # without environment markers
-    names = {kind: {pin.partition("==")[0] for pin in pins} for kind, pins in required.items()}
+    names = {}
+    for kind, pins in required.items():
+        names[kind] = {pin.partition("==")[0] for pin in pins}  # without versions
     assert required["tables"] <= required["task"], "run `make requirements`"
     assert "torch" in names["task"] - names["tables"]
     # Even a table client needs dp-accounting, to compose any DP-SGD charges in its ledger.

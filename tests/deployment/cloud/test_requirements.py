@@ -42,7 +42,8 @@ for_each_function = pytest.mark.parametrize("function", EXTRAS)
 
 @for_each_function
 def test_function_pins_match_the_constraints(function: str) -> None:
-    pins = {name: str(pin.specifier) for name, pin in read_requirements(ROOT / "constraints.txt").items()}
+    constraints = read_requirements(ROOT / "constraints.txt")
+    pins = {name: str(pin.specifier) for name, pin in constraints.items()}
     used = [
         pin for pin in read_requirements(ROOT / function).values() if any(applies(pin, version) for version in PYTHONS)
     ]
@@ -78,12 +79,15 @@ def test_the_pins_allow_the_python_of_debian_12():
     bounds = {
         canonicalize_name(package.name): SpecifierSet(package.metadata.get("Requires-Python", "")) for package in pinned
     }
-    assert [name for name, bound in bounds.items() if name in needed and "3.11.2" not in bound] == []
+    for name, bound in bounds.items():
+        if name in needed:
+            assert "3.11.2" in bound, name
 
 
 def read_requirements(path: Path) -> dict[str, Requirement]:
     """Return the requirements in a file, by name."""
-    texts = [line for line in path.read_text(encoding="utf-8").splitlines() if line and not line.startswith("#")]
+    lines = path.read_text(encoding="utf-8").splitlines()
+    texts = [line for line in lines if line and not line.startswith("#")]
     return {canonicalize_name(requirement.name): requirement for requirement in map(Requirement, texts)}
 
 
@@ -160,4 +164,5 @@ def test_sbom_is_valid_and_lists_the_pins(cloud: str, side: str) -> None:
     assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(process.stdout) is None
     versions = {component["name"]: component["version"] for component in json.loads(process.stdout)["components"]}
     pins = read_requirements(ROOT / function)
-    assert versions == {name: str(pin.specifier).removeprefix("==") for name, pin in pins.items()}
+    pinned_versions = {name: str(pin.specifier).removeprefix("==") for name, pin in pins.items()}
+    assert versions == pinned_versions

@@ -113,7 +113,8 @@ def test_the_manual_gives_the_noise_that_new_computes(tmp_path, sites):
             tmp_path / name, ExternalRequest(tmp_path / "initial.npz", examples, 8, masked)
         )
         description = str(describe_site_noise(settings, 10_000))
-        figures.append(re.search(r"about (\S+)", description)[1])
+        match = re.search(r"about (?P<figure>\S+)", description)  # such as "about 0.5"
+        figures.append(match["figure"])
     assert f"| {sites} | {' | '.join(figures)} |" in (ROOT / "docs/how-to/finished-weights.md").read_text()
 
 

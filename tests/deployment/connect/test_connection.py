@@ -38,7 +38,8 @@ def test_without_noise_the_model_is_numpys_weighted_mean(tmp_path, generator, is
         federation.finish_round(lambda client, _: trained[client])
     connection = federation.connect()
     assert list(connection.rounds(timeout=0)) == []
-    expected = np.average([update["w"] for update in trained.values()], axis=0, weights=list(EXAMPLES.values()))
+    tensors = [update["w"] for update in trained.values()]
+    expected = np.average(tensors, axis=0, weights=list(EXAMPLES.values()))
     np.testing.assert_allclose(connection.final_model().weights["w"], expected, atol=1e-6)
     has_masked_tensor = "masked" in layout.load(federation.upload())
     assert has_masked_tensor == is_masked
@@ -62,7 +63,8 @@ def test_noise_matches_the_analytic_gaussian_mechanism(tmp_path, options, varian
     sd = sensitivity * math.sqrt(num_rounds) / mu
     federation = Federation(tmp_path, *options, initial=WIDE)
     federation.finish_round(lambda _, weights: weights)
-    assert federation.model(1)["w"].std() == pytest.approx(sd * math.sqrt(variance) / len(EXAMPLES), rel=0.03)
+    sd_of_mean = sd * math.sqrt(variance) / len(EXAMPLES)
+    assert federation.model(1)["w"].std() == pytest.approx(sd_of_mean, rel=0.03)
 
 
 @pytest.mark.parametrize("start", [np.float32(0), np.float16(1), np.float64(-5)], ids=repr)
@@ -72,7 +74,8 @@ def test_private_submit_clips_and_charges_any_values(tmp_path, monkeypatch, star
     monkeypatch.setattr("fedbucket.deployment.runtime.client_side.system_normals", np.zeros)
     federation = Federation(tmp_path, *DP_ONLY, initial={"w": np.full(4, start)})
     assert poll(federation.connect()).submit({"w": np.array([value, 9, 9, 9])})
-    assert np.linalg.norm(layout.load(federation.upload())["w"] - start) == pytest.approx(length, abs=2e-3)
+    change = layout.load(federation.upload())["w"] - start
+    assert np.linalg.norm(change) == pytest.approx(length, abs=2e-3)
     assert federation.count_charges() == 1
 
 
@@ -103,7 +106,8 @@ def test_submit_can_be_retried_after_invalid_weights(tmp_path, weights, message)
 
 def test_counters_and_extra_state_are_not_uploaded(tmp_path):
     model = torch.nn.BatchNorm1d(2)
-    federation = Federation(tmp_path, initial={name: tensor.numpy() for name, tensor in model.state_dict().items()})
+    initial = {name: tensor.numpy() for name, tensor in model.state_dict().items()}
+    federation = Federation(tmp_path, initial=initial)
     round_ = poll(federation.connect())
     model.load_state_dict(round_.state_dict())
     model(torch.full((4, 2), 5.0))
@@ -191,7 +195,9 @@ def test_a_study_with_another_trainer_takes_no_weights(tmp_path):
 
 def test_settings_that_are_not_the_pinned_ones_give_no_round(tmp_path):
     federation = Federation(tmp_path)
-    federation.file().write_text(federation.file().read_text().replace(federation.settings.sha256, "0" * 64))
+    client_file = federation.file()
+    with_wrong_pin = client_file.read_text().replace(federation.settings.sha256, "0" * 64)
+    client_file.write_text(with_wrong_pin)
     with pytest.raises(ConsentRefused, match="pinned"):
         poll(federation.connect())
     with pytest.raises(SettingsError, match="'other'"):

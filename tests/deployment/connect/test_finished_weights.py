@@ -35,7 +35,8 @@ def test_server_optimizer_only_averages_statistics_and_named_tensors(tmp_path):
     for _ in range(2):
         federation.finish_round(lambda client, weights: dict.fromkeys(weights, np.full(1, 0.125)))
     # Every site submits 0.125, so only a tensor with server momentum ends at another value.
-    assert [name for name, array in federation.model(2).items() if array != 0.125] == ["w"]
+    with_momentum = [name for name, array in federation.model(2).items() if array != 0.125]
+    assert with_momentum == ["w"]
 
 
 def test_trained_weights_are_not_taken_for_statistics():
@@ -105,7 +106,9 @@ def test_submit_returns_false_if_another_script_submits_first(tmp_path):
             assert poll(federation.connect()).submit(shift_weights(INITIAL, 1))
             return INITIAL["w"]
 
-    assert poll(federation.connect()).submit(INITIAL | {"w": Overtaken()}) is False
+    round_ = poll(federation.connect())
+    is_submitted = round_.submit(INITIAL | {"w": Overtaken()})
+    assert is_submitted is False
     assert federation.count_charges() == 1
 
 

@@ -123,7 +123,8 @@ def test_keras_model_loads_through_its_function(tmp_path, monkeypatch):
     with pytest.raises(TaskError, match="pass the function"):
         round_.load_into(build_keras())
     model = round_.load_into(build_keras)
-    bias = next(array for name, array in federation.model(1).items() if name.endswith("bias"))
+    global_weights = federation.model(1)
+    bias = next(array for name, array in global_weights.items() if name.endswith("bias"))
     np.testing.assert_array_equal(model.layers[-1].bias.value.detach(), bias)
 
 

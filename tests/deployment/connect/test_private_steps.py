@@ -121,6 +121,18 @@ def scale_gradients(factor):
     return scaled
 
 
+def hidden_batch_statistic(weights, batch):
+    """Return a factor that depends on the whole batch, unless the weights are zero."""
+    inputs, _ = batch
+    return 1 + (inputs * weights["weight"]).mean()
+
+
+def other_rows_targets(weights, batch):
+    """Return, as a column, the target of the row two positions before each row."""
+    _, targets = batch
+    return np.roll(targets, 2)[:, None]
+
+
 CALL_NUMBERS = itertools.count(1)
 LATE_FACTORS = itertools.chain([1] * 8, itertools.repeat(2))  # the factor changes only after eight calls
 
@@ -128,8 +140,8 @@ LATE_FACTORS = itertools.chain([1] * 8, itertools.repeat(2))  # the factor chang
 # its seed. A batch is (inputs, targets).
 FAULTY_FUNCTIONS = {
     "batch statistics": scale_gradients(lambda weights, batch: batch[0].mean()),
-    "batch statistics that zero weights hide": scale_gradients(lambda w, batch: 1 + (batch[0] * w["weight"]).mean()),
-    "another row's target": scale_gradients(lambda weights, batch: np.roll(batch[1], 2)[:, None]),
+    "batch statistics that zero weights hide": scale_gradients(hidden_batch_statistic),
+    "another row's target": scale_gradients(other_rows_targets),
     "state": scale_gradients(lambda weights, batch: next(CALL_NUMBERS)),
     "state after a warm-up": scale_gradients(lambda weights, batch: next(LATE_FACTORS)),
     "own randomness": scale_gradients(lambda weights, batch: np.random.random()),

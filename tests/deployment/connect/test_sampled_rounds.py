@@ -32,7 +32,8 @@ def test_step_sums_a_fresh_sample_over_its_expected_size(tmp_path, call):
     np.testing.assert_allclose(steps[is_sampled], 1 / (0.25 * 300), rtol=1e-2)
     assert is_sampled.mean() == pytest.approx(0.25, abs=0.04)
     ever_sampled = is_sampled.any(axis=0)
-    assert ever_sampled.mean() == pytest.approx(1 - (1 - 0.25) ** len(steps), abs=0.09)
+    never_sampled_probability = (1 - 0.25) ** len(steps)
+    assert ever_sampled.mean() == pytest.approx(1 - never_sampled_probability, abs=0.09)
     sample_sizes = is_sampled.sum(axis=1)
     assert len(set(sample_sizes)) > 1
 

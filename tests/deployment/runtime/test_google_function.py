@@ -47,5 +47,6 @@ def test_paused_event_is_redelivered_but_not_dead_lettered():
     failure_answers = ["raised"] * 3
     timer_answers = ["paused"]
     assert answers == pause_answers + failure_answers + timer_answers
-    assert [line["outcome"] for line in log] == ["paused"] * 3 + ["failed"] * 3 + ["paused"]
+    outcomes = [line["outcome"] for line in log]
+    assert outcomes == ["paused", "paused", "paused", "failed", "failed", "failed", "paused"]
     assert [line["attempt"] for line in log[:3]] == [1, 49, 50]

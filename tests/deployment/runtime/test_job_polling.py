@@ -36,7 +36,8 @@ def execute(folder, environment, due, is_finished=False, stopped_at=inf):
         return sum(slept)
 
     polling = JobPolling(environment, now, slept.append)
-    client = SimpleNamespace(open_parent=lambda _: parent, state=MemoryStore(lambda: 0.0))
+    state = MemoryStore(clock=lambda: 0.0)
+    client = SimpleNamespace(open_parent=lambda _: parent, state=state)
 
     def sweep():
         is_due = bool(steps) and steps[0] <= now()

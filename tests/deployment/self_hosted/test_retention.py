@@ -157,7 +157,8 @@ def test_finished_run_can_be_pruned_entirely() -> None:
     bucket = run_with_incidents().parent_bucket
     prune_all(bucket, before_round=99)
     assert verdicts(bucket) == ["pruned"] * 3
-    assert not [key for key in contents(bucket) if "/updates/" in key and key.endswith(".safetensors")]
+    remaining_updates = [key for key in contents(bucket) if "/updates/" in key and key.endswith(".safetensors")]
+    assert remaining_updates == []
 
 
 class InterruptedStore(MemoryStore):
