@@ -87,8 +87,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             grids[item.parent, item.originalname].append(item)
     for grid in grids.values():
         # Parameter values need not be hashable, so they are compared by identity.
-        cases = [{(name, id(value)) for name, value in item.callspec.params.items()} for item in grid]
-        for index in set(range(len(grid))) - choose_covering(cases):
+        cases = []
+        for item in grid:
+            parameters = item.callspec.params
+            cases.append({(name, id(value)) for name, value in parameters.items()})
+        redundant_indices = set(range(len(grid))) - choose_covering(cases)
+        for index in redundant_indices:
             grid[index].add_marker(pytest.mark.slow)
 
 

@@ -153,7 +153,8 @@ def test_one_invalid_risk_cannot_decide_the_verdict(tmp_path, invalid_risks, is_
 
 def test_score_warnings_name_the_input_and_file(cli):
     Path("score.TOML").write_text('link = "logit"\nintercept = -4\n[coefficients]\nage = 0.03\n')
-    gaps = patients(0).assign(age=lambda frame: frame.age.mask(frame.index < 30))
+    gaps = patients(0)
+    gaps["age"] = gaps.age.mask(gaps.index < 30)  # the first 30 ages are missing
     # Site b has an event in every 20th row, and gives the age in months.
     died = (np.arange(800) % 20 == 19).astype(int)
     files = write(a=gaps, b=patients(1, 800).assign(died=died).eval("age = 12 * age"))
@@ -168,7 +169,8 @@ def test_cox_validation_reports_short_follow_up(cli):
     frames = {}
     for seed, (site, end) in enumerate({"long": 36, "short": 12}.items()):
         age = patients(seed).age
-        time = np.random.default_rng(seed).exponential(40 * np.exp(-0.04 * (age - 60)))
+        mean_survival = 40 * np.exp(-0.04 * (age - 60))  # 40 months at age 60, and about 4 % less per further year
+        time = np.random.default_rng(seed).exponential(mean_survival)
         died = (time < end).astype(int)
         frames[site] = pd.DataFrame({"age": age, "months": np.minimum(time, end) + 0.01, "died": died})
     files = write(**frames)
@@ -190,7 +192,9 @@ def test_private_validation_counts_unscorable_rows(cli):
     cli(f"new fit --model glm --target died --input log(age) --no-privacy {write(a=patients())}")
     cli("run fit/federation.toml")
     # At site c, 200 rows have age 0, for which log(age) is undefined.
-    files = write(b=patients(1), c=patients(2).assign(age=lambda frame: frame.age.mask(frame.index < 200, 0)))
+    with_zero_ages = patients(2)
+    with_zero_ages.loc[with_zero_ages.index < 200, "age"] = 0
+    files = write(b=patients(1), c=with_zero_ages)
     cli(f"new study --validate fit --epsilon 4 {files}")
     flow = json.loads(cli(f"run {FEDERATION_FILE} --json"))["row_flow"]
     assert flow["counts"]["incomplete"]["value"] == pytest.approx(200, abs=15)
@@ -210,18 +214,26 @@ def test_validation_marks_narrow_intervals_and_shows_a_site_without_events(cli):
 
 @pytest.mark.lengthy
 def test_calibration_warning_ignores_small_sites(cli):
-    files = write(a=patients(0), b=patients(1).assign(died=[1] * 3 + [0] * 397), c=patients(2, 25).assign(died=0))
+    with_three_events = patients(1).assign(died=[1] * 3 + [0] * 397)
+    small_without_events = patients(2, rows=25).assign(died=0)
+    files = write(a=patients(0), b=with_three_events, c=small_without_events)
     cli(f"new study --validate-column risk --target died --no-privacy {files}")
     printed = cli(f"run {FEDERATION_FILE}")
-    ratio, sites = re.search(r"far off: observed over expected was ([\d.]+) \(.*?\) at (.+?)\.", printed).groups()
-    assert float(ratio) == pytest.approx(3 / patients(1).risk.sum(), abs=0.005)
-    assert sites == "b"
+    # Matches, for example, "far off: observed over expected was 0.03 (0.01 to 0.09) at b."
+    ratio = r"(?P<ratio>[\d.]+)"
+    interval = r"\(.*?\)"
+    sites = r"(?P<sites>.+?)"
+    warning = re.search(rf"far off: observed over expected was {ratio} {interval} at {sites}\.", printed)
+    expected_events = patients(1).risk.sum()
+    assert float(warning["ratio"]) == pytest.approx(3 / expected_events, abs=0.005)
+    assert warning["sites"] == "b"
 
 
 @pytest.mark.parametrize(("high", "warns"), [(100, False), (1000, True)])
 def test_loose_bounds_warning_stays_out_of_the_draft(cli, high, warns):
     printed = cli(f"new study --model glm --family gaussian --target age --bounds 0 {high} {write(a=patients())}")
-    assert ("a quarter of its bounds" in printed) == warns
+    has_warning = "a quarter of its bounds" in printed
+    assert has_warning == warns
     assert "quarter" not in Path(FEDERATION_FILE).read_text()
 
 
@@ -230,15 +242,20 @@ def test_the_noised_total_of_a_count_has_its_margin(cli):
     frame = patients(rows=4000)
     cli(f"new study --model glm --family poisson --target age --input risk --bounds 0 100 {write(a=frame)}")
     cli(f"run {FEDERATION_FILE} --no-baselines")
-    match = re.search(r"age adds up to ([\d,]+)\s±\s([\d,]+)", Path("runs/study/report.html").read_text())
-    total, margin = (int(number.replace(",", "")) for number in match.groups())
+    report = Path("runs/study/report.html").read_text()
+    # Matches, for example, "age adds up to 240,000 ± 1,200".
+    match = re.search(r"age adds up to (?P<total>[\d,]+)\s±\s(?P<margin>[\d,]+)", report)
+    total = int(match["total"].replace(",", ""))
+    margin = int(match["margin"].replace(",", ""))
     assert abs(total - frame.age.sum()) < 3 * margin
     assert 3 * margin < frame.age.sum() / 10
 
 
 @pytest.mark.lengthy
 def test_withheld_level_causes_only_one_warning(cli):
-    frame = patients(rows=400).assign(died=[0, 1, 1] * 133 + [0], ward=["rare"] * 21 + ["a", "b"] * 189 + ["a"])
+    died = [0, 1, 1] * 133 + [0]  # two of every three rows
+    wards = ["rare"] * 21 + ["a", "b"] * 189 + ["a"]
+    frame = patients(rows=400).assign(died=died, ward=wards)
     cli(f"new study --model glm --target died --input ward --reference ward=a --no-privacy {write(a=frame)}")
     cli(f"run {FEDERATION_FILE} --no-baselines")
     summary = fedbucket.open("runs/study").summary

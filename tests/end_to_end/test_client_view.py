@@ -131,10 +131,17 @@ def test_failure_is_reported_at_every_poll_until_fixed(caplog):
         raise TaskError("more rows than declared")
 
     federation = new_federation()
-    assert [poll_once(federation, "alder", learn=fail) for _ in range(3)] == [FAILURE] * 3
+    for _ in range(3):
+        assert poll_once(federation, "alder", learn=fail) == FAILURE
     assert caplog.text.count("more rows than declared") == 3
     assert poll_once(federation, "alder") == SUCCESS
     assert list(federation.parent_bucket.list(keys.updates("orchard", "alder")))
+
+
+def count_averaged_rounds(federation, client):
+    """Return the number of rounds that averaged this client's update."""
+    summaries = [federation.summary(round_) for round_ in range(federation.settings.rounds)]
+    return sum(client in summary.averaged for summary in summaries)
 
 
 @pytest.mark.parametrize("budget_share", [1.0, 0.7])
@@ -151,7 +158,7 @@ def test_insufficient_budget_warns_once(caplog, budget_share):
 
     federation.client = client
     federation.run()
-    paid_rounds = sum("alder" in federation.summary(round_).averaged for round_ in range(5))
+    paid_rounds = count_averaged_rounds(federation, "alder")
     warnings = [message for message in caplog.messages if "covers only" in message]
     if budget_share < 1:
         assert paid_rounds < 5
@@ -169,5 +176,5 @@ def test_the_budget_warning_counts_reservations(caplog):
     other_study = federation_settings(privacy=PRIVATE | {"epsilon": 0.7 * budget.epsilon})
     Ledger(alder.state, alder.settings.dataset).reserve(budget, plan_spending("alder", other_study))
     federation.run()
-    paid_rounds = sum("alder" in federation.summary(round_).averaged for round_ in range(5))
+    paid_rounds = count_averaged_rounds(federation, "alder")
     assert f"alder covers only {paid_rounds} of the 5" in caplog.text

@@ -16,7 +16,9 @@ from tests.support.studies.parties import Parties
 
 pytestmark = pytest.mark.lengthy
 ROWS = patients(1200, np.random.default_rng(0))
-INCLUDED = int(((ROWS.values["age"] >= 40) & (ROWS.values["ward"] > 0)).sum())  # ward 0 is "a"
+IS_OLD_ENOUGH = ROWS.values["age"] >= 40
+IS_IN_WARD_B_OR_C = ROWS.values["ward"] > 0  # ward 0 is "a"
+INCLUDED = int(np.sum(IS_OLD_ENOUGH & IS_IN_WARD_B_OR_C))
 NEW = ("new", "s", "--from", "a.csv", "--model", "glm", "--include", "age >= 40", "--include", "ward in b, c")
 
 
@@ -53,7 +55,9 @@ def test_baseline_table_counts_included_rows_by_group(invoke):
         # The lines that name no column hold the groups' row counts.
         sizes = {row["group"]: row for row in csv.DictReader(file) if not row["column"]}
     assert list(sizes) == ["all", "ward: b", "ward: c"]
-    assert float(sizes["all"]["value"]) == pytest.approx(INCLUDED, abs=6 * float(sizes["all"]["noise"]))
+    noisy_count = float(sizes["all"]["value"])
+    noise = float(sizes["all"]["noise"])
+    assert noisy_count == pytest.approx(INCLUDED, abs=6 * noise)
 
 
 def test_derived_study_can_change_the_criteria(tmp_path, monkeypatch, caplog):

@@ -128,7 +128,8 @@ def test_restored_parent_bucket_gives_the_same_models(delivered: int, lost: int)
         federation.deliver(federation.events.pop(0))
     created_keys = list(dict.fromkeys(key for key, _ in federation.parent_bucket.attempts))
     backup = contents(federation.parent_bucket)
-    federation.restore({key: backup[key] for key in created_keys[: len(created_keys) - lost]})
+    surviving_keys = created_keys[: len(created_keys) - lost]
+    federation.restore({key: backup[key] for key in surviving_keys})
     assert federation.run().models == UNDISTURBED
     assert_verifies(federation)
 
@@ -166,12 +167,14 @@ def test_stuck_client_is_left_out_of_the_next_study(tmp_path: Path):
     first = Federation(federation_settings(rounds=2))
     first.offline = {"birch"}
     first.run()
-    assert [first.summary(round_).absent for round_ in range(2)] == [("birch",)] * 2
+    for round_ in range(2):
+        assert first.summary(round_).absent == ("birch",)
     second = start_follow_up(first, federation_settings(("alder", "cedar"), rounds=3, name="orchard-2"), tmp_path)
     started_at = second.clock.now
     second.run()
     assert second.clock.now - started_at < DEADLINE  # no round waited for its deadline
-    assert [second.summary(round_).averaged for round_ in range(3)] == [("alder", "cedar")] * 3
+    for round_ in range(3):
+        assert second.summary(round_).averaged == ("alder", "cedar")
     assert_verifies(second)
 
 
@@ -181,7 +184,8 @@ def test_follow_up_study_adds_a_client(tmp_path: Path):
     second = start_follow_up(first, federation_settings(rounds=2, privacy=PRIVATE, name="orchard-2"), tmp_path)
     second.set_budget(2 * EPSILON, "alder", "birch")
     second.run()
-    assert [second.summary(round_).averaged for round_ in range(2)] == [CLIENTS] * 2
+    for round_ in range(2):
+        assert second.summary(round_).averaged == CLIENTS
     assert {client: spent(second, client)[0] for client in CLIENTS} == {"alder": 4, "birch": 4, "cedar": 2}
     assert_verifies(second)
 
@@ -212,7 +216,8 @@ def test_corrected_study_needs_a_new_name(tmp_path: Path):
     with pytest.raises(DifferentContent, match="a study cannot be changed: give this one another name"):
         starting.start(wrong.parent_bucket, corrected, wrong.models[0])
     second = start_follow_up(wrong, federation_settings(rounds=2, name="orchard-2"), tmp_path).run()
-    assert [second.summary(round_).averaged for round_ in range(2)] == [CLIENTS] * 2
+    for round_ in range(2):
+        assert second.summary(round_).averaged == CLIENTS
     wrong.run()
     assert wrong.ending().reason == "void"
     assert wrong.ending().round == 3
@@ -249,15 +254,20 @@ def test_extension_continues_the_model_and_the_ledger(tmp_path: Path):
     second = start_follow_up(first, federation_settings(rounds=10, privacy=PRIVATE, name="orchard-2"), tmp_path)
     final_weights = layout.load(first.models[-1])
     initial_weights = layout.load(second.models[0])
-    assert all((final_weights[name] == initial_weights[name]).all() for name in final_weights)
+    for name in final_weights:
+        assert (final_weights[name] == initial_weights[name]).all()
     second.set_budget(2 * EPSILON, *CLIENTS)
     second.run()
-    assert [second.summary(round_).averaged for round_ in range(10)] == [CLIENTS] * 10
+    for round_ in range(10):
+        assert second.summary(round_).averaged == CLIENTS
     multipliers = [stated_multiplier(first, round_) for round_ in range(3)]
     multipliers += [stated_multiplier(second, round_) for round_ in range(10)]
     total_epsilon = private.gaussian_epsilon(multipliers)
     assert EPSILON < total_epsilon < 1.6 * EPSILON  # two studies compose to less than the sum of their ε
-    assert [spent(second, client) for client in CLIENTS] == [(13, pytest.approx(total_epsilon))] * 3
+    for client in CLIENTS:
+        charge_count, epsilon_spent = spent(second, client)
+        assert charge_count == 3 + 10  # the rounds of both studies
+        assert epsilon_spent == pytest.approx(total_epsilon)
     assert_verifies(second)
 
 

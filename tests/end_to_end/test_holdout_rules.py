@@ -73,7 +73,11 @@ def test_key_without_dp_is_public_and_differs_by_site():
 
 def test_identical_rows_are_held_out_independently_by_each_key(tmp_path):
     study = study_of()
-    counts = [len(split_of(tmp_path, ["p,50,1"] * 100, study, bytes([key])).held_out) for key in range(200)]
+    identical_rows = ["p,50,1"] * 100
+    counts = []
+    for key in range(200):
+        split = split_of(tmp_path, identical_rows, study, bytes([key]))
+        counts.append(len(split.held_out))
     # The count is binomial, with 100 rows and a probability of 0.2.
     assert np.mean(counts) == pytest.approx(20, abs=1)
     assert np.std(counts) == pytest.approx(4, abs=0.6)
@@ -118,9 +122,17 @@ def test_late_outcome_stays_within_the_privacy_bound(tmp_path, person):
     study = study_of(person=person)
     learner = kind_of(study).learner
     empty = split_of(tmp_path, [], study)
+
+    def split_one_row(row_age, outcome):
+        return split_of(tmp_path, [f"p{row_age},{row_age},{outcome}"], study)
+
+    def is_held_out(row_age):
+        return len(split_one_row(row_age, outcome="1").held_out) > 0
+
     # Find a row that is held out once its outcome is known.
-    age = next(age for age in range(99) if len(split_of(tmp_path, [f"p{age},{age},1"], study).held_out))
-    waiting, known = (split_of(tmp_path, [f"p{age},{age},{y}"], study) for y in ("", "1"))
+    age = next(age for age in range(99) if is_held_out(age))
+    waiting = split_one_row(age, outcome="")
+    known = split_one_row(age, outcome="1")
     state = learner.initial_state()
     cost = 0.0  # the row's privacy cost, as a fraction of one total
     for round_, planned in enumerate(learner.plan):
@@ -137,7 +149,11 @@ def test_late_outcome_stays_within_the_privacy_bound(tmp_path, person):
 def test_parent_corrects_for_holdout_weights(tmp_path):
     """Sites scale down left-out and held-out rows in their sums. The reported counts must undo that scaling."""
     study = study_of()
-    with_outcome = [f"p,{n % 90},{n // 7 % 2}" for n in range(5000)]
+    with_outcome = []
+    for row in range(5000):
+        age = row % 90
+        outcome = row // 7 % 2  # alternates every seven rows
+        with_outcome.append(f"p,{age},{outcome}")
     without_outcome = ["p,1,"] * 300
     split = split_of(tmp_path, with_outcome + without_outcome, study)
     learner = kind_of(study).learner
@@ -176,7 +192,8 @@ def test_the_statement_and_the_planned_charge_follow_the_rule(table, costs_both)
     study = table_settings(table=schema({"age": NUMERIC}, **{"method": 2} | table), rounds=8)
     cost = budgets.estimate_cost(None, BUDGET, "a", study).after
     assert cost == pytest.approx(BOTH_TOTALS if costs_both else 4, abs=0.02)
-    assert ("true bound is ε = 5.99" in privacy_statement(study).guarantee) == costs_both
+    states_larger_bound = "true bound is ε = 5.99" in privacy_statement(study).guarantee
+    assert states_larger_bound == costs_both
 
 
 def start_and_approve(grove, **table):
