@@ -28,8 +28,10 @@ def test_a_character_above_ffff_is_escaped_with_eight_digits() -> None:
 
 def test_all_bidirectional_controls_are_detected() -> None:
     characters = map(chr, range(sys.maxunicode + 1))
-    controls = {"LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"}
-    assert not [char for char in characters if unicodedata.bidirectional(char) in controls and is_visible(char)]
+    control_classes = {"LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"}
+    controls = [char for char in characters if unicodedata.bidirectional(char) in control_classes]
+    undetected = [char for char in controls if is_visible(char)]
+    assert not undetected
 
 
 def test_letters_of_any_language_stay_as_they_are() -> None:

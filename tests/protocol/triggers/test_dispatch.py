@@ -42,7 +42,12 @@ def lines() -> Iterator[Callable[[], list[dict[str, Any]]]]:
     original_level = root.level
     root.addHandler(handler)
     root.setLevel(logging.INFO)
-    yield lambda: [json.loads(line) for line in out.getvalue().splitlines()]
+
+    def read_records() -> list[dict[str, Any]]:
+        log_lines = out.getvalue().splitlines()
+        return [json.loads(line) for line in log_lines]
+
+    yield read_records
     root.removeHandler(handler)
     root.setLevel(original_level)
 
@@ -113,8 +118,11 @@ def test_retryable_error_is_raised(error: Exception, lines: Any) -> None:
 
 
 def test_pause_is_raised_but_not_logged_as_a_failure(lines: Any) -> None:
+    def pausing_handler(_: ObjectCreated) -> None:
+        raise TrainingPaused("saved after 405 s")
+
     with pytest.raises(TrainingPaused):
-        on_object("gs", lambda: [UPDATE], steps, side(fail(TrainingPaused("saved after 405 s"))))
+        on_object("gs", lambda: [UPDATE], steps, side(pausing_handler))
     (line,) = lines()
     assert line["severity"] == "INFO"
     assert line["outcome"] == "paused"
@@ -122,8 +130,11 @@ def test_pause_is_raised_but_not_logged_as_a_failure(lines: Any) -> None:
 
 
 def test_failure_logs_the_delivery_attempt(lines: Any) -> None:
+    def failing_handler(_: ObjectCreated) -> None:
+        raise StoreUnavailable("no answer")
+
     with pytest.raises(StoreUnavailable):
-        on_object("gs", lambda: [replace(UPDATE, attempt=4)], steps, side(fail(StoreUnavailable("no answer"))))
+        on_object("gs", lambda: [replace(UPDATE, attempt=4)], steps, side(failing_handler))
     (line,) = lines()
     assert line["outcome"] == "failed"
     assert line["attempt"] == 4
@@ -168,13 +179,20 @@ def test_an_object_in_another_bucket_is_not_handled(lines: Any) -> None:
 
 def test_the_url_of_the_bucket_may_end_with_a_slash() -> None:
     handled: list[ObjectCreated] = []
-    on_object("gs", lambda: [UPDATE], steps, lambda: Side(None, "gs://parent/", handled.append, lambda _: None))
+
+    def open_side() -> Side:
+        return Side(client=None, bucket="gs://parent/", handle=handled.append, sweep=lambda _: None)
+
+    on_object("gs", lambda: [UPDATE], steps, open_side)
     assert handled == [UPDATE]
 
 
 def test_keys_map_to_their_steps() -> None:
     keys = ["public/models/000001.safetensors", "updates/a/000001.withdrawn.json", "rounds/000001/receipts/a.json"]
-    assert [steps()[type(parse(f"readmission/{key}"))].name for key in keys] == ["publish", "record", "aggregate"]
+    parsed_keys = [parse(f"readmission/{key}") for key in keys]
+    step_by_key_type = steps()
+    step_names = [step_by_key_type[type(key)].name for key in parsed_keys]
+    assert step_names == ["publish", "record", "aggregate"]
 
 
 def test_each_sweep_has_its_own_id_and_raises_failures(lines: Any) -> None:

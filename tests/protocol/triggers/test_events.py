@@ -56,7 +56,9 @@ def changed(payload_name: str, path: str, value: Any) -> Any:
     """Return a copy of the named payload with `value` at a path such as `0.data.eTag`. MISSING deletes the field."""
     content = copy.deepcopy(PAYLOADS[payload_name])
     node = content
-    *parents, name = [int(part) if part.isdigit() else part for part in path.split(".")]
+    parts = path.split(".")
+    subscripts = [int(part) if part.isdigit() else part for part in parts]  # a number is a list index
+    *parents, name = subscripts
     for parent in parents:
         node = node[parent]
     if value is MISSING:
@@ -99,7 +101,10 @@ def test_payload_identifies_the_created_object(payload_name: str) -> None:
 
 @pytest.mark.parametrize("payload_name", PARSE)
 def test_a_redelivery_is_the_same_event(payload_name: str) -> None:
-    assert PARSE[payload_name](copy.deepcopy(PAYLOADS[payload_name])) == PARSE[payload_name](PAYLOADS[payload_name])
+    parse_events = PARSE[payload_name]
+    payload = PAYLOADS[payload_name]
+    redelivered = copy.deepcopy(payload)
+    assert parse_events(redelivered) == parse_events(payload)
 
 
 REQUIRED_FIELDS = [
@@ -356,11 +361,14 @@ def test_a_key_that_is_not_utf8_is_malformed() -> None:
 # Random changes
 
 
-json_values = st.recursive(
-    st.none() | st.booleans() | st.integers() | st.text(),
-    lambda values: st.lists(values, max_size=3) | st.dictionaries(st.text(), values, max_size=3),
-    max_leaves=8,
-)
+def json_containers(values: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
+    arrays = st.lists(values, max_size=3)
+    objects = st.dictionaries(st.text(), values, max_size=3)
+    return arrays | objects
+
+
+json_scalars = st.none() | st.booleans() | st.integers() | st.text()
+json_values = st.recursive(json_scalars, json_containers, max_leaves=8)
 
 
 @given(st.sampled_from(sorted(PLAIN_JSON)), st.data())

@@ -72,7 +72,12 @@ def open_bytes(data: bytes) -> tuple[RecordingStore, WeightFile]:
 
 
 def values_of(pieces: list[Piece]) -> np.ndarray[Any, Any]:
-    return np.concatenate([VALUES[piece.name].ravel()[piece.start : piece.start + piece.count] for piece in pieces])
+    piece_values = []
+    for piece in pieces:
+        flat_tensor = VALUES[piece.name].ravel()
+        end = piece.start + piece.count
+        piece_values.append(flat_tensor[piece.start : end])
+    return np.concatenate(piece_values)
 
 
 shapes = st.lists(st.lists(st.integers(0, 6), max_size=3).map(tuple), max_size=6)
@@ -83,7 +88,10 @@ def test_stripes_hold_every_element_once_and_in_order(shapes: list[tuple[int, ..
     tensors = [Tensor(f"t{number}", "F32", shape, 0, 0) for number, shape in enumerate(shapes)]
     all_stripes = list(stripes(tensors, elements))
     pieces = [piece for stripe in all_stripes for piece in stripe]
-    striped_elements = [(piece.name, piece.start + i) for piece in pieces for i in range(piece.count)]
+    striped_elements = []
+    for piece in pieces:
+        positions = range(piece.start, piece.start + piece.count)
+        striped_elements += [(piece.name, position) for position in positions]
     all_elements = [(tensor.name, i) for tensor in tensors for i in range(tensor.count)]
     assert striped_elements == all_elements
     sizes = [sum(piece.count for piece in stripe) for stripe in all_stripes]
@@ -115,7 +123,9 @@ def test_empty_stripe_reads_an_empty_array() -> None:
 
 def test_stripes_skip_integer_tensors() -> None:
     _, file = open_bytes(layout.dump({"w": np.ones(3), "steps": np.ones((), np.int64)}, {}))
-    assert [piece.name for stripe in stripes(file.layout.floating, 10) for piece in stripe] == ["w"]
+    all_stripes = stripes(file.layout.floating, 10)
+    striped_names = [piece.name for stripe in all_stripes for piece in stripe]
+    assert striped_names == ["w"]
 
 
 def test_adjacent_tensors_share_one_request() -> None:
@@ -144,7 +154,9 @@ def test_no_request_is_larger_than_its_stripe() -> None:
 def test_head_and_raw_bytes_in_order_are_the_file() -> None:
     data = file_bytes(MIXED)
     _, file = open_bytes(data)
-    parts = [raw for stripe in stripes(file.layout.floating, 9) for _, raw in file.read_raw(stripe)]
+    parts = []
+    for stripe in stripes(file.layout.floating, 9):
+        parts += [raw for _, raw in file.read_raw(stripe)]
     assert file.read_head() + b"".join(parts) == data
 
 

@@ -80,7 +80,8 @@ def test_every_dtype_that_torch_writes_is_read(dtype: str) -> None:
     loaded = layout.load(data)
     assert parsed.metadata == {"round": "7"}
     assert parsed.size == len(data)
-    assert {name: tensor.shape for name, tensor in parsed.tensors.items()} == {str(shape): shape for shape in SHAPES}
+    parsed_shapes = {name: tensor.shape for name, tensor in parsed.tensors.items()}
+    assert parsed_shapes == {str(shape): shape for shape in SHAPES}
     for name, tensor in written.items():
         assert parsed.tensors[name].dtype == dtype
         assert parsed.tensors[name].count == tensor.numel()
@@ -96,7 +97,8 @@ def test_every_dtype_is_read_where_they_are_mixed() -> None:
     parsed = layout.layout_of(data)
     for name, tensor in parsed.tensors.items():
         tensor_data = data[parsed.data_begin :]
-        assert tensor_data[tensor.begin : tensor.end] == written[name].flatten().view(torch.uint8).numpy().tobytes()
+        written_bytes = written[name].flatten().view(torch.uint8)
+        assert tensor_data[tensor.begin : tensor.end] == written_bytes.numpy().tobytes()
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -104,7 +106,8 @@ def test_any_name_is_read(name: str) -> None:
     arrays = {name: np.arange(3.0), "other": np.zeros((), np.int8)}
     data = safetensors.numpy.save(arrays, {name: name})
     assert layout.layout_of(data).metadata == {name: name}
-    assert all(is_identical(layout.load(data)[key], arrays[key]) for key in arrays)
+    loaded = layout.load(data)
+    assert all(is_identical(loaded[key], arrays[key]) for key in arrays)
 
 
 def test_a_file_without_tensors_is_read() -> None:
@@ -153,7 +156,9 @@ def test_package_reads_our_files(arrays: Arrays, metadata: dict[str, str]) -> No
     loaded = safetensors.numpy.load(data)
     assert loaded.keys() == arrays.keys()
     assert all(is_identical(loaded[name], arrays[name]) for name in arrays)
-    assert all(is_identical(layout.load(data)[name], arrays[name]) for name in arrays)
+    for name, array in arrays.items():
+        loaded_by_us = layout.load(data)[name]
+        assert is_identical(loaded_by_us, array)
 
 
 @given(arrays_of_any_kind, any_metadata, st.randoms())
@@ -183,8 +188,11 @@ def test_written_bytes_match_the_specification() -> None:
         '"b":{"dtype":"F32","shape":[1],"data_offsets":[4,8]},"é":{"dtype":"I16","shape":[1],"data_offsets":[8,10]}}'
     ).encode()
     header += b" " * (-len(header) % 8)  # padding to a multiple of 8 bytes
-    # The data are the float32 1.0 twice and the int16 2, in little-endian order.
-    assert data == len(header).to_bytes(8, "little") + header + b"\0\0\x80\x3f" * 2 + b"\x02\0"
+    # All numbers are little-endian.
+    length_prefix = len(header).to_bytes(8, "little")
+    float32_one = b"\0\0\x80\x3f"
+    int16_two = b"\x02\0"
+    assert data == length_prefix + header + float32_one + float32_one + int16_two
 
 
 @given(arrays_of_any_kind)
@@ -237,8 +245,12 @@ def with_entry(value: str) -> bytes:
 
 VALID = layout.dump({"a": np.arange(3, dtype="<f4"), "b": np.arange(2, dtype="<i2")}, {"round": "7"})
 HEADER_LENGTH = int.from_bytes(VALID[:8], "little")
+DATA_BEGIN = 8 + HEADER_LENGTH  # after the 8 bytes that hold the header's length, and the header
 
 A_TENSOR = b'"w":{"dtype":"F32","shape":[1],"data_offsets":[0,4]}'
+NESTING_DEPTH = 10**5
+DEEP_LIST = "[" * NESTING_DEPTH + "]" * NESTING_DEPTH  # [[…]]
+DEEP_OBJECT = b'{"a":' * NESTING_DEPTH + b"1" + b"}" * NESTING_DEPTH  # {"a":{"a":…1}}
 
 MALFORMED: dict[str, bytes] = {
     "no bytes": b"",
@@ -272,8 +284,8 @@ MALFORMED: dict[str, bytes] = {
     "a number": file_of(10),
     "a string": file_of("w"),
     "a deep list": file_of(b"[" * 10**6),
-    "a deep shape": with_entry('{"dtype":"F32","data_offsets":[0,4],"shape":' + "[" * 10**5 + "]" * 10**5 + "}"),
-    "deep metadata": file_of(b'{"__metadata__":' + b'{"a":' * 10**5 + b"1" + b"}" * 10**5 + b"}"),
+    "a deep shape": with_entry('{"dtype":"F32","data_offsets":[0,4],"shape":' + DEEP_LIST + "}"),
+    "deep metadata": file_of(b'{"__metadata__":' + DEEP_OBJECT + b"}"),
     "metadata of numbers": file_of({"__metadata__": {"round": 7}}),
     "metadata of lists": file_of({"__metadata__": {"round": ["7"]}}),
     "metadata of null": file_of({"__metadata__": {"round": None}}),
@@ -449,8 +461,9 @@ def test_no_laxer_than_the_package_on_changed_bytes(
     changes: list[tuple[int, int, bytes]],
 ) -> None:
     data = VALID
-    for position, removed, inserted in changes:
-        data = data[:position] + inserted + data[position + removed :]
+    for begin, removed_count, inserted in changes:
+        end = begin + removed_count
+        data = data[:begin] + inserted + data[end:]
     assert_no_laxer_than_the_package(data)
 
 
@@ -460,8 +473,11 @@ NEW_TOKENS = [
     '"a"', '"b"', '""', '"\\ud800"', '"\\ud83e\\uddb4"', '"\\u0061"', '"\\/"', '"\\x"', '"\t"', '"__metadata__"',
     '"dtype"', '"shape"', '"data_offsets"', ",", ":", "[", "]", "{", "}", " ", "\n", "\f", "\ufeff", "\0",
 ]  # fmt: skip
+VALID_HEADER = VALID[8:DATA_BEGIN].decode()
+QUOTED_STRING = r'"[^"]*"'  # such as "dtype", with its quotation marks
+PUNCTUATION = r'[^\w"]'  # such as a bracket, a comma or a space
 # The JSON tokens of the valid header: quoted strings, punctuation, and the numbers between them.
-HEADER_TOKENS = [part for part in re.split(r'("[^"]*"|[^\w"])', VALID[8 : 8 + HEADER_LENGTH].decode()) if part]
+HEADER_TOKENS = [part for part in re.split(f"({QUOTED_STRING}|{PUNCTUATION})", VALID_HEADER) if part]
 
 
 @settings(max_examples=1000)
@@ -474,7 +490,8 @@ def test_no_laxer_than_the_package_on_changed_tokens(changes: dict[int, str], in
     parts = list(HEADER_TOKENS)
     for index, token in changes.items():
         parts[index] = token + parts[index] if insert else token
-    assert_no_laxer_than_the_package(file_of("".join(parts).encode(), VALID[8 + HEADER_LENGTH :]))
+    changed_header = "".join(parts).encode()
+    assert_no_laxer_than_the_package(file_of(changed_header, VALID[DATA_BEGIN:]))
 
 
 @pytest.mark.parametrize("name", MALFORMED)
@@ -505,9 +522,14 @@ def test_bfloat16_rounding_matches_torch(values: list[float]) -> None:
     assert ours.tobytes() == theirs.view(torch.uint16).numpy().tobytes()
 
 
+# The largest float16 is 65504, and values from 65520 round to infinity.
+NEAR_FLOAT16_OVERFLOW = [65504.0, 65519.0, 65520.0, -65520.0]
+SMALLEST_POSITIVE_FLOAT16 = 2.0**-24
+NEAR_FLOAT16_UNDERFLOW = [factor * SMALLEST_POSITIVE_FLOAT16 for factor in (1, 0.5, -0.5, 0.75)]
+
+
 @given(st.lists(st.floats(width=32, allow_nan=False, allow_infinity=False), min_size=1, max_size=50))
-# The largest float16 is 65504, and values from 65520 round to infinity. The smallest positive float16 is 2⁻²⁴.
-@example([0.0, -0.0, 1.0, 65504.0, 65519.0, 65520.0, -65520.0, 2.0**-24, 2.0**-25, -(2.0**-25), 3 * 2.0**-26])
+@example([0.0, -0.0, 1.0, *NEAR_FLOAT16_OVERFLOW, *NEAR_FLOAT16_UNDERFLOW])
 def test_float16_rounding_matches_torch(values: list[float]) -> None:
     """The inputs are float32, because torch rounds a float64 twice."""
     ours = layout.encode("F16", np.array(values))
@@ -520,8 +542,10 @@ def test_float16_rounding_matches_torch(values: list[float]) -> None:
 def test_float16_rounds_to_nearest(value: float) -> None:
     assume(abs(value) < 65504)
     rounded = layout.encode("F16", np.array([value]))
+    rounding_error = abs(float(rounded[0]) - value)
     for neighbour in (np.nextafter(rounded, np.float16(-inf)), np.nextafter(rounded, np.float16(inf))):
-        assert abs(float(rounded[0]) - value) <= abs(float(neighbour[0]) - value)
+        neighbour_error = abs(float(neighbour[0]) - value)
+        assert rounding_error <= neighbour_error
 
 
 def test_every_bfloat16_round_trips() -> None:
