@@ -11,8 +11,9 @@ from typing import NamedTuple
 from zipfile import ZipFile
 
 _IGNORED_FILES = re.compile(r"__pycache__/")
-# A SHA-256 digest, or a fingerprint of eight groups of four hexadecimal digits.
-_DIGEST = re.compile(r"\b[0-9a-f]{64}\b|\b[0-9a-f]{4}(?:-[0-9a-f]{4}){7}\b")
+_SHA256 = r"\b[0-9a-f]{64}\b"
+_FINGERPRINT = r"\b[0-9a-f]{4}(?:-[0-9a-f]{4}){7}\b"  # such as 3f2a-91bc-07de-55a0-c4e1-8b36-d290-6f7c
+_DIGEST = re.compile(f"{_SHA256}|{_FINGERPRINT}")
 _MEASURED_FIELDS = (".preflight.round_seconds", ".preflight.total_seconds")
 # The scenarios' task files are the product's templates, so even a reworded comment would change these digests.
 _SOURCE_DIGEST_FIELDS = (".task_sha256", ".summary.task_sha256")
@@ -29,7 +30,8 @@ class Contents(NamedTuple):
 
 
 def list_files(folder):
-    names = (path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
+    files = (path for path in folder.rglob("*") if path.is_file())
+    names = (path.relative_to(folder).as_posix() for path in files)
     return {name for name in names if not _IGNORED_FILES.search(name)}
 
 
@@ -48,7 +50,8 @@ def _parse_file(path):
         case ".json":
             return Contents(_format_json(json.loads(path.read_text())))
         case ".jsonl":
-            return Contents(_format_json([json.loads(line) for line in path.read_text().splitlines()]))
+            records = [json.loads(line) for line in path.read_text().splitlines()]
+            return Contents(_format_json(records))
         case ".toml":
             return Contents(_format_json(tomllib.loads(path.read_text())), path.read_text())
         case ".csv" | ".status":

@@ -17,7 +17,9 @@ def make_table(rows, seed):
     random = np.random.default_rng(seed)
     dose = random.integers(5, 50, rows)
     route = random.choice(["oral", "injected", "patch"], rows)
-    risk = (dose - 30) / 15 - 0.02 * dose * (route == "oral") + 0.2 * seed
+    oral_dose = np.where(route == "oral", dose, 0)
+    site_effect = 0.2 * seed
+    risk = (dose - 30) / 15 - 0.02 * oral_dose + site_effect
     onset = random.exponential(100 * np.exp(-risk))
     follow_up = random.uniform(50, 200, rows)
     table = pd.DataFrame({"dose": dose, "route": route, "country": "CH"})

@@ -84,7 +84,8 @@ def seed_randomness(name, folder):
     os.environ[sitecustomize.STREAM] = name
     os.environ[sitecustomize.COUNTERS] = f"{folder}/draws-"
     os.environ[sitecustomize.ANY_CALLER] = "1"
-    keys = (sha256(f"{name}/{number}".encode()).digest() for number in itertools.count())
+    key_seeds = (f"{name}/{number}".encode() for number in itertools.count())
+    keys = (sha256(key_seed).digest() for key_seed in key_seeds)
     X25519PrivateKey.generate = lambda: X25519PrivateKey.from_private_bytes(next(keys))
     if name in TORCH_SCENARIOS:
         import_module("torch").manual_seed(0)

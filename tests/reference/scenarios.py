@@ -151,7 +151,8 @@ def python_api(transcript):
         transcript.save("probabilities", np.asarray(probabilities).tolist())
         inputs = table[["dose", "route"]]
         estimator = fedbucket.FederatedClassifier().fit(inputs, table.outcome, sites=table.site)
-        transcript.save("estimator", estimator.predict_proba(inputs[:10], sites=table.site[:10]).tolist())
+        estimator_probabilities = estimator.predict_proba(inputs[:10], sites=table.site[:10])
+        transcript.save("estimator", estimator_probabilities.tolist())
 
 
 def poll_until_finished(transcript, parent, study_folder, poll_clients):
@@ -164,7 +165,9 @@ def poll_until_finished(transcript, parent, study_folder, poll_clients):
 
 
 def submit_weights(round_):
-    round_.submit({name: 0.9 * array + 0.7 for name, array in round_.weights.items()})
+    # An arbitrary, repeatable change stands in for training.
+    trained_weights = {name: 0.9 * array + 0.7 for name, array in round_.weights.items()}
+    round_.submit(trained_weights)
 
 
 def train_privately(round_):
@@ -240,7 +243,9 @@ def consortium(transcript):
 
 def interface(transcript):
     # In the help, a command is one or two words at the start of an indented line.
-    commands = re.findall(r"(?m)^  ([a-z]+(?: [a-z]+)?)  ", transcript.run("--help"))
+    command_name = r"[a-z]+(?: [a-z]+)?"  # such as "run" or "privacy calibrate"
+    help_text = transcript.run("--help")
+    commands = re.findall(rf"^  ({command_name})  ", help_text, re.MULTILINE)
     groups = [command.split()[0] for command in commands]
     for command in sorted({*commands, *groups}):
         transcript.run(f"{command} --help")
