@@ -51,7 +51,8 @@ def test_rounds_record_cohorts_and_incidents() -> None:
     assert [line["withdrawn"] for line in lines] == [[], ["birch"], []]
     assert [line["absent"] for line in lines] == [[], [], ["cedar"]]
     # Birch and cedar are weighted by their 50 and 7 declared examples.
-    assert lines[0]["shared_mean"]["accuracy"] == pytest.approx((0.75 * 50 + 1.0 * 7) / 57)
+    weighted_accuracy = (0.75 * 50 + 1.0 * 7) / (50 + 7)
+    assert lines[0]["shared_mean"]["accuracy"] == pytest.approx(weighted_accuracy)
     for line in lines:
         assert line["norms"].keys() == set(line["cohort"])
         assert line["relative_change"] > 0
@@ -77,14 +78,16 @@ def test_unverified_device_of_an_earlier_round_is_reported() -> None:
 def test_byte_counts_survive_pruning() -> None:
     federation = run_with_incidents()
     bucket = federation.parent_bucket
-    before = [line["bytes"] for line in read_bucket(bucket, "orchard")[1]]
+    _, lines_before = read_bucket(bucket, "orchard")
+    before = [line["bytes"] for line in lines_before]
     sizes = {info.key: info.size for info in bucket.list("orchard/")}
     updates = [sizes[f"orchard/updates/{client}/000000.safetensors"] for client in CLIENTS]
     model = sizes["orchard/public/models/000000.safetensors"]
     assert before[0] == {"model_down": 3 * model, "updates_up": sum(updates)}
     for round_, removable in list_removable_updates(bucket, "orchard", before=2).items():
         prune(bucket, "orchard", round_, removable)
-    assert [line["bytes"] for line in read_bucket(bucket, "orchard")[1]] == before
+    _, lines_after = read_bucket(bucket, "orchard")
+    assert [line["bytes"] for line in lines_after] == before
 
 
 def test_times_are_those_of_the_stores_clock() -> None:
@@ -123,8 +126,9 @@ def test_copied_bucket_with_meaningless_times_has_a_page() -> None:
     assert page_of(federation).open == []  # no HTML element is left unclosed
     summary, lines = read_bucket(federation.parent_bucket, "orchard")
     assert summary["seconds"] is None
-    assert all(end >= start for line in lines for _, _, start, end in line["spans"])
-    assert all(seconds >= 0 for line in lines for seconds in line["seconds"].values())
+    for line in lines:
+        assert all(end >= start for _, _, start, end in line["spans"])
+        assert all(seconds >= 0 for seconds in line["seconds"].values())
 
 
 def test_page_shows_and_labels_shared_metrics() -> None:

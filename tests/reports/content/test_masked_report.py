@@ -29,8 +29,10 @@ def test_the_page_names_both_epsilons_wherever_it_names_one() -> None:
 
 
 def test_faults_are_listed_by_round_and_client() -> None:
-    # One row per round, without its number: who was masked, who unmasked the sum, the time taken, and the faults.
-    rows = [row[1:] for row in page(masked()).rows if len(row) > 1 and row[1].startswith(("all five", "nobody"))]
+    report = page(masked())
+    unnumbered_rows = [row[1:] for row in report.rows if len(row) > 1]
+    # One row per round: who was masked, who unmasked the sum, the time taken, and the faults.
+    rows = [row for row in unnumbered_rows if row[0].startswith(("all five", "nobody"))]
     assert rows[0] == ["all five sites", "all but client-05", "0.50 s", "none"]
     faults = [row[3] for row in rows[:5]]
     assert faults[2] == f"void: {VOID_REASONS['shares']}; client-02 and client-04 dispute a share"

@@ -58,7 +58,9 @@ def test_private_test_table_is_marked_as_outside_the_guarantee(make_run, has_not
 
 
 def test_largest_losses_are_named_first() -> None:
-    local_only = {client: 0.94 + 0.002 * index for index, client in enumerate(names(10))}
+    # Every local-only model beats the federated one, and later clients beat it by more.
+    clients = names(10)
+    local_only = {client: 0.94 + 0.002 * index for index, client in enumerate(clients)}
     scores = comparison_fields(
         federated={"accuracy": 0.931},
         alone={"accuracy": local_only},
@@ -94,7 +96,8 @@ def test_first_screen_names_clients_never_averaged() -> None:
 )
 def test_abnormal_ending_is_highlighted(finished: str | None, is_abnormal: bool) -> None:
     report = page_with_changes(plain(), finished={"reason": finished, "round": 40})
-    assert ('class="ending wrong"' in report.source) == is_abnormal
+    is_highlighted = 'class="ending wrong"' in report.source
+    assert is_highlighted == is_abnormal
 
 
 @pytest.mark.parametrize(
@@ -123,7 +126,8 @@ def test_the_terminal_has_the_tables_of_the_page() -> None:
     text = results_in_words(RunFolder(Path("runs/level")), evenly_spread()[0], verbose=True)
     lines = [" ".join(line.split()) for line in text.splitlines()]
     assert "Performance on 449 test rows" in lines
-    assert any(line.startswith("accuracy") and line.endswith("+82.6 (79.6 to 85.6)") for line in lines)
+    accuracy_lines = [line for line in lines if line.startswith("accuracy")]
+    assert any(line.endswith("+82.6 (79.6 to 85.6)") for line in accuracy_lines)
     assert "client-10 449 10.0 % 92.7 % 92.6 % 94.0 % −0.1 (−3.1 to 2.9)" in lines
     assert any("(not significantly): client-10 (−0.1)" in line for line in lines)
 

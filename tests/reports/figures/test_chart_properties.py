@@ -35,8 +35,9 @@ def series(draw, values=FINITE, size=6):
     if draw(st.booleans()):
         return draw(st.lists(values, min_size=size, max_size=size))
     base = draw(values)
-    gap = draw(st.sampled_from([0, 2e-16, 1e-13, 1e-9, 1e-6]))
-    return [base * (1 - gap * index) for index in range(size)]
+    relative_gap = draw(st.sampled_from([0, 2e-16, 1e-13, 1e-9, 1e-6]))
+    factors = [1 - relative_gap * index for index in range(size)]
+    return [base * factor for factor in factors]
 
 
 @st.composite
@@ -59,7 +60,8 @@ def assert_drawn(svg):
     for element in elements:
         for name in COORDINATES & element.attrib.keys():
             numbers = element.attrib[name].replace("%", "").replace(",", " ").split()
-            assert all(abs(float(number)) < 1e7 for number in numbers), (name, element.attrib)
+            for number in numbers:
+                assert abs(float(number)) < 1e7, (name, element.attrib)
 
 
 @few_examples
@@ -68,7 +70,9 @@ def assert_drawn(svg):
 def test_an_axis_spans_its_values_and_has_distinct_labels(values):
     scale = choose_axis(values, [])
     assert scale.low < scale.high
-    assert all(-1e-6 <= scale.share(value) <= 1 + 1e-6 for value in values)
+    tolerance = 1e-6
+    for value in values:
+        assert -tolerance <= scale.share(value) <= 1 + tolerance
     labels = [f"{mark:.6g}" for mark in ticks(scale.low, scale.high, 6)]
     assert 1 <= len(labels) <= 6
     assert len(set(labels)) == len(labels)
@@ -110,7 +114,10 @@ def test_a_forest_plot(values, scale):
 @few_examples
 @given(series(), series(), SCALES, SCALES, st.integers(1, 6), st.booleans())
 def test_lines_and_points(places, values, x_scale, y_scale, count, is_scatter):
-    points = [Point(at, value, min(values), max(values)) for at, value in zip(sorted(places), values, strict=True)]
+    low = min(values)
+    high = max(values)
+    coordinates = zip(sorted(places), values, strict=True)
+    points = [Point(x, y, low, high) for x, y in coordinates]
     drawn = (Series("a", tuple(points[:count]), is_scatter), Series("b", (Point(places[0], values[0]),)))
     footer_cell = (places[0], "7")
     footer_row = ("a", (footer_cell,))

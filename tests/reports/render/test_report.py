@@ -71,7 +71,9 @@ def test_every_element_of_the_page_is_closed_in_order(run: Any) -> None:
 def test_page_has_no_external_resources(run: Any) -> None:
     report = page_of(run)
     # Outside CSS comments and base64 data, "//" would be part of a URL.
-    assert "//" not in re.sub(r"/\*.*?\*/|;base64,[^\"]*", "", report.source)
+    css_comment = r"/\*.*?\*/"  # such as /* print */
+    base64_data = r';base64,[^"]*'  # such as ;base64,UEsD//8= up to the attribute's closing quotation mark
+    assert "//" not in re.sub(f"{css_comment}|{base64_data}", "", report.source)
     assert not report.attributes("src")
     assert all(address.startswith(("#", "data:")) for address in report.attributes("href"))
     assert "url(" not in report.source
@@ -289,7 +291,8 @@ def test_client_sampling_claims_no_amplification() -> None:
     sentence = (
         "Each round's sample of sites is public, so sampling does not lower ε. ε covers taking part in every round."
     )
-    assert sentence in page_with_changes(private(), privacy=make_privacy(names(10)) | {"sample": 3}).text
+    sampled_privacy = make_privacy(names(10)) | {"sample": 3}
+    assert sentence in page_with_changes(private(), privacy=sampled_privacy).text
     assert sentence not in page(private()).text
 
 
@@ -329,7 +332,9 @@ def test_a_round_without_a_score_leaves_a_gap_in_the_curve() -> None:
 def test_clients_that_lose_are_named_first() -> None:
     report = page(regression())
     assert "local-only model (significantly): valley (−0.07). Two sites gain significantly" in report.text
-    assert [row[0] for row in report.rows if row[0] in {"north", "south", "valley"}][:3] == ["valley", "north", "south"]
+    row_labels = [row[0] for row in report.rows]
+    listed_sites = [label for label in row_labels if label in {"north", "south", "valley"}]
+    assert listed_sites[:3] == ["valley", "north", "south"]
 
 
 def test_the_table_says_who_was_missing_and_why() -> None:
@@ -368,7 +373,8 @@ def test_crowded_timeline_names_steps_and_slowest_clients() -> None:
     report = page(many_clients())
     label_ys = [float(y) for y in re.findall(r'y="([\d.]+)" class="name end">', report.source)]
     assert len(label_ys) == 4  # the steps publish, record, aggregate and evaluate
-    assert min(below - above for above, below in pairwise(label_ys)) > 12  # px, the height of a letter
+    label_gaps = [below - above for above, below in pairwise(label_ys)]
+    assert min(label_gaps) > 12  # px, the height of a letter
     assert re.search(r"A round of median length; slowest: (client-\d+ 0.22 s, ){2}client-\d+ 0.22 s", report.text)
 
 
@@ -377,7 +383,9 @@ def test_tooltips_match_the_table() -> None:
     rows = {row[0]: row for row in report.rows}
     tooltips = re.findall(r"<title>round (\d+): (.*?)</title>", report.source)
     assert len(tooltips) == 43  # 40 scores and 3 marks of void rounds
-    assert all(" ".join(value.split()) in rows[round_] for round_, value in tooltips)
+    for round_, tooltip in tooltips:
+        with_plain_spaces = " ".join(tooltip.split())
+        assert with_plain_spaces in rows[round_]
 
 
 def test_the_facts_identify_the_run() -> None:
@@ -430,8 +438,10 @@ def test_answer_uses_site_rows_unless_the_test_set_is_larger(rows, uses_site_row
     answer = read_answer(report)
     assert answer.startswith("On their own held-out rows, 3 of 10 sites did better") == uses_site_rows
     # The local-only mean is (3 × 70 % + 7 × 90 %) / 10 = 84 %.
-    assert ("was 80.0 %, against 84.0 % for local-only" in " ".join(answer.split())) == uses_site_rows
-    assert ("better at 3 of the sites, and significantly worse at 7" in report.text) == uses_site_rows
+    states_site_means = "was 80.0 %, against 84.0 % for local-only" in " ".join(answer.split())
+    assert states_site_means == uses_site_rows
+    states_site_counts = "better at 3 of the sites, and significantly worse at 7" in report.text
+    assert states_site_counts == uses_site_rows
     assert "On 449 test rows" in report.text
 
 
@@ -442,9 +452,11 @@ def test_ties_and_exact_scores_are_marked(make_run, is_private) -> None:
     summary, _ = make_run()
     report = page_with_changes(make_run(), by_client=dict.fromkeys(summary["by_client"], scores))
     assert "both scored the same" in report.text
-    site_table = report.text.split("AUC at each site")[1].split("Measured on")[0]
+    _, after_heading, *_ = report.text.split("AUC at each site")
+    site_table, _, _ = after_heading.partition("Measured on")
     assert "+0.0" not in site_table
-    assert ("The figures in this table have no noise" in report.text) == is_private
+    is_marked_exact = "The figures in this table have no noise" in report.text
+    assert is_marked_exact == is_private
 
 
 def test_majority_class_remains_without_baselines() -> None:

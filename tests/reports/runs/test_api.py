@@ -40,7 +40,9 @@ def test_functions_and_task_file_give_the_same_model() -> None:
     assert torch.get_num_threads() == threads, "the run must not change the caller's number of threads"
     assert run.summary["task"] is None
     with torch.no_grad():
-        torch.testing.assert_close(run.model().state_dict(), fedbucket.open("by-command").model().state_dict())
+        from_functions = run.model()
+        from_task_file = fedbucket.open("by-command").model()
+        torch.testing.assert_close(from_functions.state_dict(), from_task_file.state_dict())
     assert {(receipt.round, receipt.client) for receipt in run.receipts} == {
         (round_, client) for round_ in range(2) for client in run.summary["clients"]
     }
@@ -71,7 +73,9 @@ def test_run_exposes_plain_objects_and_frames() -> None:
     run = fedbucket.open(write_run("first", spent=2.5))
     assert [round_.number for round_ in run.rounds] == [0, 1, 2, 3, 4]
     frame = run.metrics.frame()
-    assert frame[frame.name == "shared/accuracy"].client.dropna().unique().tolist() == [CLIENTS[1]]
+    shared_accuracy = frame[frame.name == "shared/accuracy"]
+    sharing_clients = shared_accuracy.client.dropna().unique()
+    assert sharing_clients.tolist() == [CLIENTS[1]]
     assert run.ledger.frame().to_dict("records") == [
         {
             "client": CLIENTS[0],
@@ -115,7 +119,11 @@ def test_unknown_function_names_are_refused() -> None:
 
 def test_void_run_raises_and_a_rejected_client_warns() -> None:
     functions = new_federation()
-    broken = functions | {"loss": lambda output, target: output.sum() * float("nan")}
+
+    def nan_loss(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
+        return output.sum() * float("nan")
+
+    broken = functions | {"loss": nan_loss}
     with pytest.raises(RunStopped, match="nothing was learned"):
         fedbucket.run("clinic", broken, changes={"rounds": 1}, baselines=False, quiet=True)
 
@@ -159,7 +167,9 @@ def test_custom_train_is_seeded_per_client_and_round() -> None:
     for out in ("one", "two"):
         fedbucket.run("clinic", functions, changes=TWO_ROUNDS, out=out, quiet=True)
     # Each run makes six draws: three clients in two rounds.
-    assert sorted(draws[:6]) == sorted(draws[6:])
+    first_run = draws[:6]
+    second_run = draws[6:]
+    assert sorted(first_run) == sorted(second_run)
     assert len({number for *_, number in draws}) == 6
 
 
@@ -183,8 +193,9 @@ def test_custom_train_works_under_client_level_dp() -> None:
         settings.write_text(text.replace("add-or-remove", "replace-one"))
     run = fedbucket.run("private", functions, changes=TWO_ROUNDS, quiet=True)
     assert {account.unit for account in run.ledger} == {"client"}
-    weight_changes = np.concatenate(
-        [(run.weights(1)[name] - weights).ravel() for name, weights in run.weights(0).items()]
-    )
+    initial = run.weights(0)
+    trained = run.weights(1)
+    tensor_changes = [trained[name] - initial[name] for name in initial]
+    weight_changes = np.concatenate([change.ravel() for change in tensor_changes])
     # Training changes every weight by the same amount, so any spread comes from the privacy noise.
     assert weight_changes.std() > 0.1, "the update has no noise"

@@ -26,7 +26,8 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def recorded_series(run: Path) -> dict[str, list[float]]:
     """Return the series in rounds.jsonl by name, with one number per round."""
-    lines = [json.loads(line) for line in (run / "rounds.jsonl").read_text().splitlines()]
+    round_log = (run / "rounds.jsonl").read_text()
+    lines = [json.loads(line) for line in round_log.splitlines()]
     norms = {f"update_norm/{client}": [line["norms"][client] for line in lines] for client in CLIENTS}
     return norms | {"test/accuracy": [line["metrics"]["accuracy"] for line in lines]}
 
@@ -84,8 +85,11 @@ def test_tensorboard_export_is_readable_and_idempotent(run: Path) -> None:
     events = EventAccumulator(str(run / "tensorboard"))
     events.Reload()
     for name, values in recorded_series(run).items():
-        assert [event.value for event in events.Scalars(name)] == [float(np.float32(value)) for value in values]
-        assert [event.step for event in events.Scalars(name)] == list(range(len(values)))
+        exported = events.Scalars(name)
+        in_single_precision = [float(np.float32(value)) for value in values]
+        round_numbers = list(range(len(values)))
+        assert [event.value for event in exported] == in_single_precision
+        assert [event.step for event in exported] == round_numbers
     assert [event.value for event in events.Scalars(SPENT_EPSILON_METRIC)] == [3.25]
     assert b"train.learning_rate" in events.SummaryMetadata("_hparams_/session_start_info").plugin_data.content
 
@@ -165,6 +169,7 @@ def test_bucket_can_be_exported(tmp_path: Path) -> None:
         bucket.create(key, data)
     assert "--out FOLDER" in command_output("export", bucket.url, "--to", "json", status=2)
     command_output("export", bucket.url, "--to", "json", "--out", "there")
-    assert {row["round"] for row in json.loads(Path("there/run.json").read_text())["metrics"]} == {0, 1, 2}
+    exported = json.loads(Path("there/run.json").read_text())
+    assert {row["round"] for row in exported["metrics"]} == {0, 1, 2}
     newest = bucket.read("orchard/public/models/000003.safetensors")
     assert Path("there/model.safetensors").read_bytes() == newest

@@ -35,7 +35,11 @@ from tests.support.ui.terminal import terminal
 def after_one_round(**sections: object) -> Federation:
     """Return a federation that is 10 s into the second of three rounds. The first round took 60 s."""
     settings = federation_settings(metrics={"share": "open"}, **sections)
-    federation = Federation(settings, metrics=lambda client, round_: {"accuracy": 0.5 + 0.1 * round_}).start()
+
+    def rising_accuracy(client: str, round_: int) -> dict[str, float]:
+        return {"accuracy": 0.5 + 0.1 * round_}
+
+    federation = Federation(settings, metrics=rising_accuracy).start()
     federation.clock.advance(60)
     federation.deliver_until(keys.Model("orchard", 1))
     federation.clock.advance(10)
@@ -71,7 +75,9 @@ def test_reported_epsilon_matches_the_ledger() -> None:
     _, charges, _ = ledger.read()
     spent = epsilon(events_of(charges), PRIVATE["delta"])
     # In Gaussian DP, the rounds' μ² add up. One of three equal rounds therefore has the study's μ divided by √3.
-    assert spent == pytest.approx(gaussian_epsilon(gaussian_mu(8.0, 1e-5) / 3**0.5, 1e-5), rel=1e-3)
+    study_mu = gaussian_mu(8.0, 1e-5)
+    round_mu = study_mu / 3**0.5
+    assert spent == pytest.approx(gaussian_epsilon(round_mu, 1e-5), rel=1e-3)
     statement = Watch(federation.parent_bucket, "orchard", None).poll().privacy
     assert statement == f"ε = {spent:.3g} of the agreed ε = 8 (unit: one client, replace-one; δ = 1e-05)"
 
@@ -122,9 +128,11 @@ def test_terminal_is_redrawn_until_the_federation_ends(tmp_path: Path) -> None:
     with terminal(60) as (out, reader):
         process = subprocess.Popen(command, stdout=out, cwd=tmp_path, env=os.environ | {"COLUMNS": "", "LINES": ""})
         drawn = read_until(" left", reader)
-        assert drawn.startswith("\x1b[H\x1b[J")  # the control codes that clear the screen
+        clear_screen = "\x1b[H\x1b[J"
+        assert drawn.startswith(clear_screen)
         assert "δ = 1e-05" in re.sub(r"\s+", " ", drawn)
-        assert max(len(line) for line in re.split(r"\r\n|\x1b\[H\x1b\[J", drawn)) < 60
+        screen_lines = drawn.replace(clear_screen, "\r\n").split("\r\n")
+        assert max(len(line) for line in screen_lines) < 60
         finished_run = contents(Federation(federation.settings).run().parent_bucket)
         # Add the models last, because a new model marks its round as complete.
         new_keys = finished_run.keys() - contents(bucket).keys()
