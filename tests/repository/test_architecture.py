@@ -76,7 +76,8 @@ DISTRIBUTIONS = {
 
 def find_misplaced_imports(allowed_paths: tuple[str, ...], modules: set[str], typing: bool = True) -> list[str]:
     """Return the imports of `modules` outside `allowed_paths`. `typing` includes the imports for type checkers."""
-    misplaced = [entry for entry in imports() if entry.top in modules and not entry.path.startswith(allowed_paths)]
+    restricted = [entry for entry in imports() if entry.top in modules]
+    misplaced = [entry for entry in restricted if not entry.path.startswith(allowed_paths)]
     if not typing:
         misplaced = [entry for entry in misplaced if not entry.typing]
     return [str(entry) for entry in misplaced]
@@ -101,15 +102,20 @@ def test_every_python_file_belongs_to_a_known_package() -> None:
 
 def test_every_folder_of_an_installed_package_is_a_package() -> None:
     folders = {path.parent for path in sources() if path.relative_to(ROOT).parts[0] in PACKAGES}
-    assert [folder for folder in sorted(folders) if not (folder / "__init__.py").exists()] == []
+    without_init = [folder for folder in folders if not (folder / "__init__.py").exists()]
+    assert sorted(without_init) == []
 
 
 def test_uninstalled_folders_are_imported_only_from_later_ones():
     ranks = {folder: rank for rank, folder in enumerate(UNINSTALLED)}
     candidates = [entry for entry in imports() if entry.top in ranks]
     assert candidates
-    # Any other importer has rank -1, so it may import none of these folders.
-    upward = [str(entry) for entry in candidates if ranks[entry.top] > ranks.get(package_of(entry.path), -1)]
+    upward = []
+    for entry in candidates:
+        # Any other importer has rank -1, so it may import none of these folders.
+        importer_rank = ranks.get(package_of(entry.path), -1)
+        if ranks[entry.top] > importer_rank:
+            upward.append(str(entry))
     assert upward == []
 
 
@@ -130,7 +136,7 @@ def test_only_its_own_folder_imports_a_kind_of_model() -> None:
     for entry in imports():
         if not entry.module.startswith("fedbucket.learners."):
             continue
-        folder = entry.module.split(".")[2]  # "trees" for fedbucket.learners.trees.kind
+        _fedbucket, _learners, folder, *_ = entry.module.split(".")
         is_outside = not entry.path.startswith((f"fedbucket/learners/{folder}/", "fedbucket/learners/superseded/"))
         if entry.path.startswith("fedbucket/learners/stacking/") and folder in ("additive", "trees"):
             continue  # stacking combines these two kinds
@@ -174,7 +180,11 @@ def test_every_internal_import_names_a_path_in_the_checkout() -> None:
         for entry in imports()
         if entry.module.startswith("fedbucket.") and not entry.path.startswith(ALSO_FOR_OLDER_VERSIONS)
     }
-    assert [name for name, path in paths.items() if not is_module(path) and not is_defined_in_package(path)] == []
+    unresolved = []
+    for name, path in paths.items():
+        if not is_module(path) and not is_defined_in_package(path):
+            unresolved.append(name)
+    assert unresolved == []
 
 
 def is_module(path) -> bool:
@@ -201,13 +211,18 @@ def test_import_cycle_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_subpackages_are_imported_by_full_name() -> None:
     """A bare `import client` would load a user's own client.py."""
-    bare = [str(entry) for entry in imports() if entry.module.partition(".")[0] in INSTALLED]
+    bare = []
+    for entry in imports():
+        root_package, *_ = entry.module.split(".")
+        if root_package in INSTALLED:
+            bare.append(str(entry))
     assert bare == []
 
 
 def test_the_wheels_packages_are_the_folders_that_exist() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
-    assert declared == sorted({module_of(path.parent / "__init__.py") for path in production()})
+    existing = {module_of(path.parent / "__init__.py") for path in production()}
+    assert declared == sorted(existing)
 
 
 def test_cloud_sdks_stay_with_the_stores_and_the_functions() -> None:
@@ -220,7 +235,8 @@ def test_torch_stays_with_the_clients() -> None:
 
 def test_the_client_imports_torch_only_to_check_a_device() -> None:
     """Lazy imports and imports for type checkers count too."""
-    paths = {entry.path for entry in imports() if entry.path.startswith("fedbucket/client/") and entry.top == "torch"}
+    client_imports = [entry for entry in imports() if entry.path.startswith("fedbucket/client/")]
+    paths = {entry.path for entry in client_imports if entry.top == "torch"}
     assert paths == {"fedbucket/client/device.py"}
 
 
@@ -304,12 +320,19 @@ def read_pyproject() -> dict[str, list[Requirement]]:
     """Return the requirements by extra, with the base dependencies under the empty name."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = {"": project["dependencies"], **project["optional-dependencies"]}
-    return {extra: [Requirement(text) for text in texts] for extra, texts in extras.items()}
+    requirements = {}
+    for extra, texts in extras.items():
+        requirements[extra] = [Requirement(text) for text in texts]
+    return requirements
 
 
 def read_constraints() -> dict[str, str]:
-    lines = [line.split("#")[0].strip() for line in (ROOT / "constraints.txt").read_text().splitlines()]
-    pins = [line.split("==") for line in lines if line]
+    pins = []
+    for line in (ROOT / "constraints.txt").read_text().splitlines():
+        constraint, _, _comment = line.partition("#")
+        constraint = constraint.strip()
+        if constraint:
+            pins.append(constraint.split("=="))
     assert all(len(pin) == 2 for pin in pins), "every line of constraints.txt is name==version"
     names = [canonicalize_name(name) for name, _ in pins]
     assert len(set(names)) == len(names), "no name is pinned twice"
@@ -317,7 +340,11 @@ def read_constraints() -> dict[str, str]:
 
 
 def declared(*extras: str) -> set[str]:
-    return {canonicalize_name(requirement.name) for extra in extras for requirement in read_pyproject()[extra]}
+    names: set[str] = set()
+    for extra in extras:
+        requirements = read_pyproject()[extra]
+        names.update(canonicalize_name(requirement.name) for requirement in requirements)
+    return names
 
 
 def test_every_dependency_has_a_pin_that_it_allows() -> None:
@@ -472,7 +499,9 @@ def test_every_module_imports_with_its_extra() -> None:
 
     missing_by_module = {}
     for module in modules:
-        required = {name for imported in transitive_imports(module, modules) for name in needed.get(imported, ())}
+        required: set[str] = set()
+        for imported in transitive_imports(module, modules):
+            required.update(needed.get(imported, ()))
         missing = required - installed_with(role_of(module))
         if missing:
             missing_by_module[module] = sorted(missing)
@@ -494,20 +523,24 @@ def drawn_tree() -> dict[str, str]:
     """Return each exception's base class, as drawn in the docstring of protocol/errors.py."""
     path: list[str] = []  # the classes from the root to the current line
     parents = {}
+    # The root is drawn as in "    Name", and a subclass as in "    │   ├── Name".
+    indent_level = "(?:│   |    )"
+    branch = "[├└]── "
     for line in (errors.__doc__ or "").splitlines():
-        # A subclass is drawn as in "    │   ├── Name".
-        match = re.match(r"    ((?:│   |    )*)(?:[├└]── )(\w+)", line)
-        if match:
-            indentation, name = match.groups()
+        subclass = re.match(rf"    ({indent_level}*){branch}(\w+)", line)
+        root = re.fullmatch(r"    (?P<name>\w+)", line)
+        if subclass:
+            indentation, name = subclass.groups()
             depth = len(indentation) // 4 + 1  # each level is indented by four characters
             path = [*path[:depth], name]
             parents[name] = path[depth - 1]
-        elif match := re.fullmatch(r"    (\w+)", line):  # the root
-            path = [match[1]]
+        elif root:
+            path = [root["name"]]
     return parents
 
 
-EXCEPTIONS = [value for value in vars(errors).values() if isinstance(value, type) and issubclass(value, Exception)]
+CLASSES_IN_ERRORS = [value for value in vars(errors).values() if isinstance(value, type)]
+EXCEPTIONS = [kind for kind in CLASSES_IN_ERRORS if issubclass(kind, Exception)]
 
 
 def test_documented_exception_tree_is_correct() -> None:
@@ -536,7 +569,9 @@ def test_every_exception_is_defined_in_the_tree() -> None:
 
 def test_no_lazy_tempfile_import_or_stray_signal_handler():
     """No function imports `tempfile`, and only the command line installs signal handlers: see docs/development.md."""
-    files = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
+    files = []
+    for package in PACKAGES:
+        files.extend((ROOT / package).rglob("*.py"))
     handler = re.compile(r"signal\.signal\((?!.*SIG_IGN)")  # ignoring a signal installs no handler
     assert [path for path in files if re.search(r"(?m)^ +(import|from) tempfile", path.read_text())] == []
     assert {path.parent.name for path in files if handler.search(path.read_text())} == {"cli"}

@@ -51,7 +51,13 @@ FORMAT = (ROOT / "docs" / "specification" / "format.md").read_text(encoding="utf
 SETTINGS = (ROOT / "docs" / "reference" / "settings.md").read_text(encoding="utf-8")
 
 # These would run this test again, change the environment that it runs in, or fetch the project.
-NOT_RUN = re.compile(r"make (test|dev|lint|installation|clean)|\.ci/run|git clone |cd fedbucket$|(\S*/)?pip install ")
+NOT_RUN = re.compile(
+    r"make (test|dev|lint|installation|clean)"
+    r"|\.ci/run"
+    r"|git clone "
+    r"|cd fedbucket$"
+    r"|(\S*/)?pip install "  # also with a path, as in ".venv/bin/pip install ."
+)
 # These take minutes, so only `make test-all` runs them.
 SLOW = ("make breast-cancer", "make loans", "make cnn", "python -m examples")
 PYTHON_PAGES = ("README.md", "csv-to-predictions.md")  # the pages whose Python blocks are run too
@@ -100,7 +106,7 @@ def table(text: str) -> dict[str, list[str]]:
     unescaped_bar = r"(?<!\\)\|"
     rows = [re.split(unescaped_bar, line.strip("|\n")) for line in lines]
     cells = [[cell.strip() for cell in row] for row in rows]
-    return {row[0].strip("`"): row[1:] for row in cells if row[0].startswith("`")}
+    return {first.strip("`"): others for first, *others in cells if first.startswith("`")}
 
 
 def listed(text: str) -> list[str]:
@@ -129,7 +135,8 @@ def is_slow(step: tuple[str, str]) -> bool:
 
 
 WITH_STEPS = [path for path in DOCUMENTS if steps(path)]
-SLOW_COMMANDS = [code for path in WITH_STEPS for language, code in steps(path) if is_slow((language, code))]
+ALL_STEPS = [step for path in WITH_STEPS for step in steps(path)]
+SLOW_COMMANDS = [code for language, code in ALL_STEPS if is_slow((language, code))]
 
 
 @pytest.fixture
@@ -239,22 +246,29 @@ def test_relative_links_resolve(path: Path) -> None:
 
 
 def test_every_page_is_reachable_from_the_navigation() -> None:
-    navigation = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("\nnav:")[2]
+    site_settings = (ROOT / "mkdocs.yml").read_text(encoding="utf-8")
+    _, _, navigation = site_settings.partition("\nnav:")
     reachable = set()
     pending = [ROOT / name for name in re.findall(r"[\w./-]+\.md", navigation)]
     while pending:
         path = pending.pop()
         reachable.add(path)
-        targets = [(path.parent / link.partition("#")[0]).resolve() for link in links(path.read_text(encoding="utf-8"))]
-        pending += [
-            target for target in targets if target.suffix == ".md" and target.is_file() and target not in reachable
-        ]
+        for link in links(path.read_text(encoding="utf-8")):
+            linked_file, _, _anchor = link.partition("#")
+            target = (path.parent / linked_file).resolve()
+            is_page = target.suffix == ".md" and target.is_file()
+            if is_page and target not in reachable:
+                pending.append(target)
     assert set(DOCUMENTS) - reachable == set()
 
 
 @pytest.mark.parametrize("path", [path for path in DOCUMENTS if path.name != "CHANGELOG.md"], ids=named)
 def test_every_test_that_a_page_cites_exists(path: Path) -> None:
-    for file, function in re.findall(r"`(tests/[\w/]+\.py)(?:::(\w+))?`", path.read_text(encoding="utf-8")):
+    # A citation looks like `tests/ui/test_a.py` or `tests/ui/test_a.py::test_b`.
+    cited_file = r"(tests/[\w/]+\.py)"
+    optional_function = r"(?:::(\w+))?"
+    citations = re.findall(f"`{cited_file}{optional_function}`", path.read_text(encoding="utf-8"))
+    for file, function in citations:
         assert (ROOT / file).is_file(), file
         if function:
             assert f"def {function}(" in (ROOT / file).read_text(encoding="utf-8"), f"{file}::{function}"
@@ -375,7 +389,11 @@ def test_an_update_written_as_the_format_says_is_accepted(tmp_path: Path) -> Non
     key = keys.Answer(settings.name, "alder", 0)
     model = bucket.root / str(keys.Model(settings.name, 0))
     out = tmp_path / "update.safetensors"
-    namespace["write_update"](model, "alder", lambda weights: {name: w / 2 for name, w in weights.items()}, out)
+
+    def halve(weights: dict[str, Any]) -> dict[str, Any]:
+        return {name: array / 2 for name, array in weights.items()}
+
+    namespace["write_update"](model, "alder", halve, out)
     bucket.create(str(key), out.read_bytes())
     record(_parent(bucket), key)
     assert _receipt(bucket, settings, "alder").outcome == "accepted"
@@ -448,11 +466,16 @@ def test_docs_list_exactly_the_log_fields(caplog: pytest.LogCaptureFixture, monk
         lambda: parent_rounds.STEPS,
         lambda: dispatch.Side(None, "gs://parent", _log_error, lambda _: None),
     )
-    written = {name for line in caplog.text.splitlines() for name in json.loads(line)}
+    log_records = [json.loads(line) for line in caplog.text.splitlines()]
+    written = {name for log_record in log_records for name in log_record}
     pages = "\n".join(path.read_text(encoding="utf-8") for path in DOCUMENTS)
     tables = map(table, re.findall(r"(?:^\|.*\n)+", pages, re.MULTILINE))
+
+    def count_written_fields(candidate: dict[str, list[str]]) -> int:
+        return len(written & candidate.keys())
+
     # The table of log fields may be on any page. Take the table that lists the most written fields.
-    field_table = max(tables, key=lambda candidate: len(written & candidate.keys()))
+    field_table = max(tables, key=count_written_fields)
     documented = {name for first_cell in field_table for name in re.findall(r"\w+", first_cell)}
     assert documented == written
     names = [step.name for step in (*parent_rounds.STEPS.values(), *client_rounds.STEPS.values())]
@@ -509,16 +532,21 @@ def documented_settings(heading: str) -> dict[str, list[str]]:
     ("takes `name` as in …").
     """
     text = section(SETTINGS, heading)
-    items = re.findall(r"^- `(\w+)`(?: \((required|`.*?`)\))?: (.*)$", text, re.MULTILINE)
+    # An item looks like "- `momentum` (`0.0`): SGD momentum".
+    setting_name = r"`(\w+)`"
+    optional_default = r"(?: \((required|`.*?`)\))?"
+    items = re.findall(rf"^- {setting_name}{optional_default}: (.*)$", text, re.MULTILINE)
     rows = {name: [shown_default or "none", meaning] for name, shown_default, meaning in items}
     variant = re.search(r" with (\w+) = (.*)", heading)
     if variant:
         tag_name, tag_values = variant.groups()
         rows.setdefault(tag_name, ["required", tag_values])
-    for names, target in re.findall(r"takes (`[^.]*`)\s+as in \[.*?\]\(#([\w-]+)\)", text):
+    name_list = r"(`[^.]*`)"  # such as "`epsilon` and `delta`"
+    section_link = r"\[.*?\]\(#([\w-]+)\)"  # such as "[FedAvg](#strategy-with-name--fedavg)"
+    for names, target in re.findall(rf"takes {name_list}\s+as in {section_link}", text):
         (source,) = (title for title in headings(SETTINGS) if anchor(title) == target)
         inherited = documented_settings(source)
-        rows |= {name: inherited[name] for name in re.findall(r"`(\w+)`", names)}
+        rows |= {name: inherited[name] for name in re.findall(setting_name, names)}
     return rows
 
 

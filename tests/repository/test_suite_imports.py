@@ -14,7 +14,9 @@ def find_test_imports(source):
         if isinstance(node, ast.Import):
             names += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
-            module = "." * node.level + (node.module or "")
+            module = "." * node.level  # the leading dots of a relative import
+            if node.module:
+                module += node.module
             names += [f"{module}.{alias.name}" for alias in node.names]
     in_suite = [name for name in names if name.startswith(("tests.", "."))]
     return [name for name in in_suite if ".test_" in name or ".conftest" in name]

@@ -214,13 +214,16 @@ def test_new_model_needs_one_folder_and_two_edits(tmp_path):
     assert local["setting"] == 1000
     assert "--smoothing: expected greater than 0" in local["invalid"]
     assert "--smoothing needs --model means" in local["misplaced"]
-    probabilities = [float(line.split(",")[1]) for line in local["predicted"].splitlines()[1:]]
+    _header, *predicted_lines = local["predicted"].splitlines()
+    predictions = [line.split(",") for line in predicted_lines]
+    probabilities = [float(probability) for _label, probability, *_ in predictions]
     # Without the smoothing, some probabilities would be near 0 or 1, because no row in the east is well.
     assert min(probabilities) > 0.3
     assert max(probabilities) < 0.7
     assert min(local["scores"][model]["auc"] for model in ("federated", "alone", "pooled")) > 0.8
     assert local["scores"]["constant"]["auc"] == 0.5
-    assert [line.split(",")[0] for line in local["predicted"].splitlines()[1:3]] == ["well", "ill"]
+    labels = [label for label, *_ in predictions]
+    assert labels[:2] == ["well", "ill"]
     assert "The first class is most frequent at west." in local["printed"]
     for page in (local["page"], consortium["page"]):
         assert "The first class is most frequent at <b>" in page
