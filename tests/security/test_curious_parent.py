@@ -128,7 +128,8 @@ def test_reordered_rounds_cost_only_the_agreed_epsilon():
             federation.train(round_=round_)
         except ConsentRefused:
             assert round_ >= 5
-    assert sorted(federation.charges()) == [("orchard", round_) for round_ in range(5)]
+    one_charge_per_round = [("orchard", round_) for round_ in range(5)]
+    assert sorted(federation.charges()) == one_charge_per_round
     assert spent(federation) == pytest.approx(EPSILON)
 
 
@@ -331,7 +332,8 @@ def test_clients_shown_different_models_answer_once():
     federation.train("alder")
     federation.train("birch")
     assert [federation.charges(client) for client in PAIR] == [[("orchard", 0)]] * 2
-    assert all(len(digests) == 1 for digests in federation.uploads().values())
+    for digests in federation.uploads().values():
+        assert len(digests) == 1
 
 
 def constant_model(federation: PrivateFederation, weight: float, dtype: type = np.float32) -> Arrays:
@@ -386,9 +388,9 @@ def test_sensitivity_holds_for_crafted_weights(mechanism: str, epochs: int, weig
     neighbour = release_without_noise(tmp_path, mechanism, epochs, weight, NEIGHBOURS[mechanism])
     for name in original.difference:
         assert np.isfinite(original.difference[name]).all()
-    distance = np.sqrt(
-        sum(np.sum((original.difference[name] - tensor) ** 2) for name, tensor in neighbour.difference.items())
-    )
+    gaps = (original.difference[name] - tensor for name, tensor in neighbour.difference.items())
+    squared_distance = sum(np.sum(gap**2) for gap in gaps)
+    distance = np.sqrt(squared_distance)
     assert distance <= original.sensitivity * (1 + 1e-9)
     # At zero weights, the distance must be substantial. Otherwise the test could not detect a wrong bound.
     if weight == 0:
@@ -398,7 +400,11 @@ def test_sensitivity_holds_for_crafted_weights(mechanism: str, epochs: int, weig
 def test_update_without_dp_reveals_a_single_row(tmp_path: Path):
     """Mechanism "none" promises nothing: on a model of zeros, a linear layer's gradient is the row times a vector."""
     federation = federation_with_task(tmp_path, federation_settings(PAIR, rounds=1))
-    rewrite(tmp_path / "own.npz", lambda inputs, targets: (inputs[:1], targets[:1]))
+
+    def keep_first_row(inputs, targets):
+        return inputs[:1], targets[:1]
+
+    rewrite(tmp_path / "own.npz", keep_first_row)
     publish(federation, 0, constant_model(federation, 0.0))
     federation.train()
     weights, _ = federation.update()

@@ -74,7 +74,11 @@ def test_replayed_update_is_rejected(replayed: keys.Answer, code: str):
 def test_claimed_weight_is_ignored():
     federation = Federation()
     claims = {"num_examples": "1000000000", "examples": "1000000000", "weight": "1e9"}
-    federation.overrides[("birch", 0)] = lambda: put(as_birch(federation), update_key(), honest_update(**claims))
+
+    def upload_with_claims():
+        return put(as_birch(federation), update_key(), honest_update(**claims))
+
+    federation.overrides[("birch", 0)] = upload_with_claims
     assert federation.run().models == reference(federation.settings, [CLIENTS] * 3)
 
 
@@ -100,9 +104,12 @@ def test_norm_bound_limits_a_clients_influence():
     federation.run()
     assert federation.summary(0).averaged == CLIENTS
     next_model = layout.load(federation.models[1])
-    distance = np.sqrt(sum(np.sum((next_model[name] - array) ** 2) for name, array in unchanged.items()))
+    changes = (next_model[name] - array for name, array in unchanged.items())
+    squared_distance = sum(np.sum(change**2) for change in changes)
+    distance = np.sqrt(squared_distance)
     # Only birch moves the mean, by its update's norm times its share of the examples.
-    assert distance == pytest.approx(bound * EXAMPLES["birch"] / sum(EXAMPLES.values()), rel=1e-3)
+    total_examples = sum(EXAMPLES.values())
+    assert distance == pytest.approx(bound * EXAMPLES["birch"] / total_examples, rel=1e-3)
 
 
 @pytest.mark.parametrize(
@@ -127,7 +134,11 @@ def test_receipt_escapes_control_characters(update: bytes):
 
 def test_second_upload_to_a_key_is_refused():
     federation = Federation()
-    federation.overrides[("birch", 0)] = lambda: as_birch(federation).create(update_key(), honest_update())
+
+    def upload_first_answer():
+        return as_birch(federation).create(update_key(), honest_update())
+
+    federation.overrides[("birch", 0)] = upload_first_answer
     federation.start().deliver_until(keys.Receipt("orchard", 0, "birch"))
     with pytest.raises(AlreadyExists):
         as_birch(federation).create(update_key(), b"another answer")
@@ -220,7 +231,8 @@ def test_inspection_and_pruning_ignore_a_flood():
     assert status(store, "orchard") == status(undisturbed.parent_bucket, "orchard")
     assert read_bucket(store, "orchard") == read_bucket(undisturbed.parent_bucket, "orchard")
     removable = list_removable_updates(store, "orchard", 999_999)
-    assert {round_: len(updates) for round_, updates in removable.items()} == dict.fromkeys(range(3), len(CLIENTS))
+    count_by_round = {round_: len(updates) for round_, updates in removable.items()}
+    assert count_by_round == dict.fromkeys(range(3), len(CLIENTS))
 
 
 def test_flooded_object_costs_few_requests():
@@ -242,7 +254,8 @@ def test_a_huge_update_is_rejected_unread():
     federation.watch = lambda store: CrashingStore(store, plan)
     parent_rounds.record(federation.parent, keys.Answer("orchard", "birch", 0))
     assert federation.receipt("birch", 0).code == "too-large"
-    assert [call for call in plan.calls if update_key() in call] == [f"stat {update_key()}"]
+    calls_on_update = [call for call in plan.calls if update_key() in call]
+    assert calls_on_update == [f"stat {update_key()}"]
 
 
 # Rounds that are not open.
@@ -270,9 +283,13 @@ def test_false_metric_can_end_a_run_early():
     settings = federation_settings(rounds=6, metrics={"share": "open"}, stop={"patience": 2})
     honest_run = Federation(settings, metrics=lambda client, round_: {"accuracy": 0.1 * round_}).run()
     assert honest_run.ending().reason == "rounds"
-    attacked_run = Federation(
-        settings, metrics=lambda client, round_: {"accuracy": -1e6 * round_ if client == "birch" else 0.1 * round_}
-    )
+
+    def falsified_by_birch(client, round_):
+        if client == "birch":
+            return {"accuracy": -1e6 * round_}
+        return {"accuracy": 0.1 * round_}
+
+    attacked_run = Federation(settings, metrics=falsified_by_birch)
     assert attacked_run.run().ending().reason == "patience"
     assert attacked_run.ending().round == 3  # the best round, and then two rounds without an improvement
 

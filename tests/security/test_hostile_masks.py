@@ -79,7 +79,8 @@ def test_receipt_names_the_validated_bytes(
                 write(original.replace(b'"body"', b'"none"'))  # the same size, but without a required field
             return 0  # `WatchedStore` passes this value to its second hook, which ignores it
 
-        parent = Parent(WatchedStore(bucket, before, lambda number: None), lambda _: bucket, time_limit=0)
+        swapping_bucket = WatchedStore(bucket, before, after=lambda number: None)
+        parent = Parent(swapping_bucket, lambda _: bucket, time_limit=0)
         # The parent may notice the swap or reject the update. If it accepts one, that must be the original.
         with suppress(VersionMismatch):
             parent_rounds.record(parent, key)
@@ -110,7 +111,13 @@ def test_model_stays_trainable_after_a_corrupt_sum() -> None:
 
 def with_field(field: str, value: object) -> Any:
     """Return a function that sets one field in a JSON answer."""
-    return lambda answer: json.dumps(json.loads(answer) | {field: value}).encode()
+
+    def set_field(answer: bytes) -> bytes:
+        content = json.loads(answer)
+        content[field] = value
+        return json.dumps(content).encode()
+
+    return set_field
 
 
 @pytest.mark.parametrize(
@@ -148,7 +155,8 @@ def test_harmless_complaint_excludes_nobody() -> None:
     replace_upload(federation, UNMASK_ANSWER, json.dumps(complaint).encode())
     federation.offline.add("alder")
     federation.run()
-    assert [federation.summary(round_).averaged for round_ in range(2)] == [FIVE_CLIENTS, tuple(HONEST)]
+    assert federation.summary(0).averaged == FIVE_CLIENTS
+    assert federation.summary(1).averaged == tuple(HONEST)
 
 
 def test_broken_inbox_does_not_block_unmasking(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -103,8 +103,9 @@ def test_inconsistent_shares_identify_their_dealer(monkeypatch: pytest.MonkeyPat
     federation = MaskedFederation(masked_settings(rounds=2)).start()
 
     def split_inconsistently(*arguments: Any) -> list[int]:
+        honest_shares = split(*arguments)
         # Adding a term of degree 7 moves the shares off the low-degree polynomial that encodes the secret.
-        return [(share + index**7) % PRIME for index, share in enumerate(split(*arguments))]
+        return [(share + index**7) % PRIME for index, share in enumerate(honest_shares)]
 
     with monkeypatch.context() as patched:
         patched.setattr(upload, "split", split_inconsistently)
@@ -166,14 +167,16 @@ def test_late_update_keeps_its_self_mask() -> None:
     federation.sweep_parent()
     federation.deliver_all()
     secrets = outcome(federation).secrets
-    assert all(list(revealed.pairs) == ["elm"] for revealed in secrets.values())
+    for revealed in secrets.values():
+        assert list(revealed.pairs) == ["elm"]
     words = layout.load(late.parent_bucket.read(str(uploaded)))["masked"].copy()  # 32-bit integers
     # Remove elm's pairwise masks. In each pair, the client with the later name has subtracted the mask.
     for other, revealed in secrets.items():
         sign = +1 if other < "elm" else -1
         add_mask(words, PAIR, int(revealed.pairs["elm"], 16), first=0, sign=sign)
     # Unmasked words would be a few hundred fixed-point steps in size. Masked words fill the whole 32-bit range.
-    assert np.abs(words.view(np.int32).astype(float)).max() > 2**28, "the late update has no self mask"
+    signed_words = words.view(np.int32).astype(float)
+    assert np.abs(signed_words).max() > 2**28, "the late update has no self mask"
 
 
 def test_replayed_model_reveals_an_update_without_dp() -> None:

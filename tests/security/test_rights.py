@@ -44,7 +44,8 @@ def test_documented_permissions_suffice():
     federation = RestrictedFederation().run(duplicates=True)
     assert federation.models == reference(federation.settings, [CLIENTS] * 3)
     without_events = RestrictedFederation(federation_settings(privacy=PRIVATE)).run(lossy=True)
-    assert [without_events.summary(round_).averaged for round_ in range(3)] == [CLIENTS] * 3
+    for round_ in range(3):
+        assert without_events.summary(round_).averaged == CLIENTS
     without_events.assert_sound()
 
 

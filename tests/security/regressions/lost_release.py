@@ -67,7 +67,8 @@ def repeat_request(
         accident(federation.states["alder"])
         federation.parent_bucket.remove(UPDATE)
         if new_models:
-            other_weights = {name: tensor + tensor.dtype.type(attempt + 1) for name, tensor in FIRST.items()}
+            shift = attempt + 1
+            other_weights = {name: tensor + tensor.dtype.type(shift) for name, tensor in FIRST.items()}
             federation.parent_bucket.replace(MODEL, model_file(federation.settings, 0, other_weights))
     charge_count = federation.charges().count(("orchard", 0))
     uploaded_digests = federation.uploads()[UPDATE]

@@ -21,8 +21,9 @@ def clipped_sum(model: nn.Module, x: Tensor, y: Tensor, slots: Slots) -> np.ndar
     step = one_step(
         model, cross_entropy, x, y, learning_rate=1.0, clip_norm=1.0, declared_examples=declared_examples, slots=slots
     )
+    flat_step = np.concatenate([tensor.ravel() for tensor in step.values()])
     # The step is that sum divided by the declared number of examples.
-    return declared_examples * np.concatenate([tensor.ravel() for tensor in step.values()])
+    return declared_examples * flat_step
 
 
 if __name__ == "__main__":

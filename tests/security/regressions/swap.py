@@ -147,8 +147,14 @@ def attack(bucket: FileStore, way: Callable[[Path], "contextmanager[Replace]"]) 
 def main() -> int:
     """Print the report, and return 0 if the claim holds."""
     with TemporaryDirectory() as folder:
-        seen = [attack(FileStore(Path(folder) / way.__name__), way) for way in SWAP_METHODS]
-        control = [attack(TrustingStore(Path(folder) / f"{way.__name__} trusted"), way) for way in SWAP_METHODS]
+        seen = []
+        for way in SWAP_METHODS:
+            store = FileStore(Path(folder) / way.__name__)
+            seen.append(attack(store, way))
+        control = []
+        for way in SWAP_METHODS:
+            trusting_store = TrustingStore(Path(folder) / f"{way.__name__} trusted")
+            control.append(attack(trusting_store, way))
     refusals = {refused_by for _, refused_by in seen}
     report = {
         "case": "swap",

@@ -137,7 +137,8 @@ def test_a_lost_withdrawal_is_made_again_and_costs_nothing() -> None:
         federation.train()
         federation.states["alder"].remove(WITHDRAWN)
         federation.parent_bucket.remove(str(keys.Answer("orchard", "alder", 0, withdrawn=True)))
-    assert [len(digests) for digests in federation.uploads().values()] == [1]  # the same bytes both times
+    (withdrawal_digests,) = federation.uploads().values()
+    assert len(withdrawal_digests) == 1  # the same bytes both times
     assert federation.charges() == []
     federation.set_budget(50.0)
     federation.train()

@@ -76,7 +76,9 @@ def file_of(client: str, order: list[str] | None = None) -> bytes:
     shapes = {name: ("F32", array.shape) for name, array in MODEL.items()}
     header = layout.encode_header(shapes, {"federation": "orchard", "round": "0", "client": client}, order)
     shift = 0.01 * (1 + CLIENTS.index(client))
-    return header + b"".join((MODEL[name] + np.float32(shift)).tobytes() for name in ("left", "right"))
+    left = MODEL["left"] + np.float32(shift)
+    right = MODEL["right"] + np.float32(shift)
+    return header + left.tobytes() + right.tobytes()
 
 
 def not_finite(original: bytes) -> bytes:
