@@ -93,7 +93,8 @@ def _report(tally: Tally, mutant_seeds: dict[str, int | None]) -> None:
 
 
 def _summarize(tally: Tally, mutant_seeds: dict[str, int | None], first_seed: int, seconds: float) -> dict[str, object]:
-    schedules_needed = {name: seed - first_seed + 1 for name, seed in mutant_seeds.items() if seed is not None}
+    detecting_seeds = {name: seed for name, seed in mutant_seeds.items() if seed is not None}
+    schedules_needed = {name: seed - first_seed + 1 for name, seed in detecting_seeds.items()}
     return {
         "schedules": tally.schedules,
         "store_calls": tally.store_calls,

@@ -75,7 +75,8 @@ def altered(data: bytes) -> bytes:
     """Return an altered copy of a file. The copy of a valid update is a valid update too."""
     try:
         metadata = layout.layout_of(data).metadata
-        arrays = {name: array + array.dtype.type(1) for name, array in layout.load(data).items()}
+        originals = layout.load(data)
+        arrays = {name: array + array.dtype.type(1) for name, array in originals.items()}
     except Exception:  # noqa: BLE001 - the file is malformed on purpose
         return data + b"!"
     return layout.dump(arrays, metadata)

@@ -55,7 +55,8 @@ def quiet_and_memoized() -> Iterator[None]:
 
 def run_all(seeds: Sequence[int], workers: int | None = None) -> Tally:
     """Run the schedules of `seeds` in worker processes."""
-    chunks = [seeds[begin : begin + _SCHEDULES_PER_CHUNK] for begin in range(0, len(seeds), _SCHEDULES_PER_CHUNK)]
+    chunk_starts = range(0, len(seeds), _SCHEDULES_PER_CHUNK)
+    chunks = [seeds[start : start + _SCHEDULES_PER_CHUNK] for start in chunk_starts]
     with _pool(workers) as pool:
         return sum(pool.map(run_some, chunks), Tally())
 

@@ -112,15 +112,18 @@ def _is_excused(world: World, task: Task, trigger: Trigger, error: BaseException
         case Unavailable() | Killed():
             return True
         case LedgerError():
-            return is_state_damaged or (world.scenario.masked and had_interference)
+            is_masking_disturbed = world.scenario.masked and had_interference
+            return is_state_damaged or is_masking_disturbed
         case TrainingPaused():  # training may pause only if delays have used up much of the time limit
             return world.scheduler.now - task.began_at > TIME_LIMIT / 2
         case SecondCohort():
             return was_asked_twice
         case ConsentRefused():
             agrees_late = world.scenario.agrees_after.get(trigger.actor, 0) > 0
+            if agrees_late:
+                return True
             may_refuse_shares = had_interference or was_asked_twice or is_state_damaged
-            return agrees_late or (world.scenario.masked and may_refuse_shares)
+            return world.scenario.masked and may_refuse_shares
         case CohortUnreadable() | NotFound() | VersionMismatch():
             return is_state_damaged or bool(world.parent.tampered)
         case DifferentContent() if trigger.actor == PARENT:
@@ -149,7 +152,8 @@ def _owes_tickets(world: World, task: Task, round_: int, exempt_clients: set[str
     participants = participants_of(world, round_)
     for client, inbox in world.inboxes.items():
         key = keys.Ticket(name, round_)
-        if client not in participants or client in (exempt_clients or ()):
+        is_exempt = exempt_clients is not None and client in exempt_clients
+        if client not in participants or is_exempt:
             continue
         if not inbox.has(key):
             raise Violation("every participant gets the round's ticket", f"{task.name} left {client} without {key}")
@@ -162,7 +166,9 @@ def _owes_tickets(world: World, task: Task, round_: int, exempt_clients: set[str
 def _owes_receipt(world: World, task: Task, key: keys.Answer) -> None:
     parent = world.parent
     name = world.settings.name
-    if parent.has(keys.Receipt(name, key.round, key.client)) or parent.has(keys.Model(name, key.round + 1)):
+    receipt_key = keys.Receipt(name, key.round, key.client)
+    next_model_key = keys.Model(name, key.round + 1)
+    if parent.has(receipt_key) or parent.has(next_model_key):
         return
     if not parent.existed_at(keys.Model(name, key.round), task.began) or not parent.existed_at(key, task.began):
         return
@@ -210,7 +216,8 @@ def _find_obligation(world: World, task: Task, decision: keys.Cohort | keys.Outc
     is_author = parent.first[str(decision)].by == task.name
 
     # A redelivery is exempt if it started before the first delivery froze the decision.
-    if is_same_event and (existed_at_start or is_author):
+    must_know_decision = existed_at_start or is_author
+    if is_same_event and must_know_decision:
         return "the task that freezes a decision acts on it"
     if existed_at_start and parent.age(decision, task.began_at) > TIME_LIMIT + _CLOCK_RESOLUTION:
         return "another task completes an abandoned decision"
@@ -237,15 +244,19 @@ def _owes_pending_work(world: World, task: Task, event_id: str) -> None:
 def _owes_answer(world: World, task: Task, client: str, round_: int) -> None:
     parent = world.parent
     name = world.settings.name
-    if parent.has(keys.Model(name, round_ + 1)) or not parent.existed_at(keys.Model(name, round_), task.began):
-        return  # the round is over, or a forged ticket arrived before it opened
+    if parent.has(keys.Model(name, round_ + 1)):
+        return  # the round is over
+    if not parent.existed_at(keys.Model(name, round_), task.began):
+        return  # a forged ticket arrived before the round opened
     if parent.has(keys.UnmaskRequest(name, client, round_)):
         return  # its cohort is frozen, and an update would come too late
     if client not in participants_of(world, round_):
         return
     answer_keys = [keys.Answer(name, client, round_, withdrawn) for withdrawn in (False, True)]
-    has_answered = any(parent.has(key) or str(key) in parent.tampered for key in answer_keys)
-    if not is_final(world, round_) and not has_answered:
+    for key in answer_keys:
+        if parent.has(key) or str(key) in parent.tampered:
+            return  # the client has answered
+    if not is_final(world, round_):
         raise Violation("every open round is answered", f"{task.name} left round {round_} without an answer")
 
 
@@ -254,8 +265,12 @@ def _owes_answer_to_newest_round(world: World, task: Task, client: str) -> None:
     state = world.states[client]
     round_ = world.newest(task.began)
     marker_keys = [key for key in state.first if key.startswith(training_marker_prefixes(world, round_))]
-    # A marker that was written after the sweep started counts as brand new.
-    ages = [state.age(key, task.began_at) if state.existed_at(key, task.began) else 0.0 for key in marker_keys]
+    ages = []
+    for key in marker_keys:
+        if state.existed_at(key, task.began):
+            ages.append(state.age(key, task.began_at))
+        else:
+            ages.append(0.0)  # a marker that was written after the sweep started counts as brand new
     if all(age > TIME_LIMIT + _CLOCK_RESOLUTION for age in ages):
         _owes_answer(world, task, client, round_)
 

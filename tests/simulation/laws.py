@@ -169,7 +169,8 @@ def _cohort_is_legal(world: World, round_: int, cohort: Cohort) -> None:
     if members != sorted(set(members)):
         raise Violation("a cohort is sorted", f"round {round_}: {members}")
     earlier_receipts = [receipt for step, receipt in receipts(world, round_) if step < frozen.step]
-    possible_listings = [earlier_receipts[:count] for count in range(len(earlier_receipts) + 1)]
+    possible_counts = range(len(earlier_receipts) + 1)  # from no receipt to all of them
+    possible_listings = [earlier_receipts[:count] for count in possible_counts]
     if not any(_follows_from_receipts(world, cohort, listing, age) for listing in possible_listings):
         outcomes = {receipt.client: receipt.outcome for receipt in earlier_receipts}
         raise Violation(
@@ -234,7 +235,9 @@ def _only_the_winner_aggregates(world: World, round_: int, cohort: Cohort) -> No
         frozen = _creation_of(world, keys.Cohort(world.settings.name, round_))
     model = str(keys.Model(world.settings.name, round_ + 1))
     for creation in world.parent.attempts:
-        if creation.key == model and creation.event_id != decided_by and creation.at - frozen.at < TIME_LIMIT:
+        is_model_from_loser = creation.key == model and creation.event_id != decided_by
+        seconds_since_freeze = creation.at - frozen.at
+        if is_model_from_loser and seconds_since_freeze < TIME_LIMIT:
             raise Violation("only the winner of the race aggregates", f"{creation.by} lost, but tried to write {model}")
 
 

@@ -119,7 +119,10 @@ class Masking:
         examples = [entry.examples for entry in entries if entry]
         step = fixed_point_of(self._settings).step
         total_weight = sum(weight_of(self._settings, count) for count in examples)
-        totals = {name: sum(update.steps[name] for update in updates) for name in updates[0].steps}
+        tensor_names = updates[0].steps.keys()
+        totals = {}
+        for name in tensor_names:
+            totals[name] = sum(update.steps[name] for update in updates)
 
         flat_total = np.concatenate([np.ravel(total) for total in totals.values()])
         norm = step * np.linalg.norm(flat_total.astype(float))
@@ -142,8 +145,11 @@ class Masking:
         # Under DP, the mechanism has already multiplied the difference by the client's weight.
         scale = 1 if settings.guarantee else weight_of(settings, entry.examples)
         step = fixed_point_of(settings).step
-        # Round to the nearest fixed-point step, with ties rounded up.
-        steps = {name: np.floor(array * (scale / step) + 0.5).astype(np.int64) for name, array in difference.items()}
+        steps = {}
+        for name, array in difference.items():
+            exact_steps = array * (scale / step)
+            # Round to the nearest fixed-point step, with ties rounded up.
+            steps[name] = np.floor(exact_steps + 0.5).astype(np.int64)
         masked = Masked(party.client, party.binding.round, self._scheduler.step, difference, steps)
         self.plaintexts[sha256(update).hexdigest()] = masked
         return update

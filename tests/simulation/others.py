@@ -88,7 +88,11 @@ class ExternalActors:
         """Return whether one of the client's uploads is currently missing from the parent bucket, or replaced."""
         parent = self._world.parent
         client_keys = [key for key in parent.tampered if f"/{client}/" in key]
-        return any(not parent.has(key) or parent.read(key) != parent.bytes_of(key) for key in client_keys)
+        for key in client_keys:
+            is_intact = parent.has(key) and parent.read(key) == parent.bytes_of(key)
+            if not is_intact:
+                return True
+        return False
 
     def lose(self, key: str) -> None:
         """Let the parent lose an update, until an operator restores it."""

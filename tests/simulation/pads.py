@@ -34,7 +34,8 @@ def check(world: World, cohorts: list[Cohort]) -> None:
     windows = np.concatenate([np.lib.stride_tricks.sliding_window_view(words, _WINDOW) for words in views])
     windows = windows[np.argsort(windows[:, 0])]  # close windows become neighbours
     # The words wrap around, so read their differences as signed. The distance of two windows is their largest gap.
-    gaps = (windows[1:] - windows[:-1]).view(fixed_point_of(world.settings).signed)
+    signed_dtype = fixed_point_of(world.settings).signed
+    gaps = np.diff(windows, axis=0).view(signed_dtype)
     smallest_distance = np.abs(gaps.astype(np.float64)).max(axis=1).min()
     word_bits = 8 * windows.itemsize
     if smallest_distance < 2.0 ** (word_bits - _SPARE_BITS):

@@ -11,7 +11,8 @@ from scipy.special import ndtr
 def epsilon_of(multipliers: Iterable[float], delta: float) -> float:
     """Return the total ε at `delta` of releases with these noise multipliers, by Gaussian DP (Dong et al. 2019)."""
     # A release has μ = 1 / multiplier, and the squares of μ add up under composition.
-    return _epsilon(math.sqrt(math.fsum(multiplier**-2 for multiplier in multipliers)), delta)
+    mu_squared = math.fsum(multiplier**-2 for multiplier in multipliers)
+    return _epsilon(math.sqrt(mu_squared), delta)
 
 
 @lru_cache(maxsize=4096)

@@ -22,7 +22,7 @@ from tests.simulation.price import epsilon_of
 from tests.simulation.scenario import budget_of
 from tests.simulation.scheduler import Violation
 from tests.simulation.world import TIME_LIMIT, CompletedTraining, World
-from tests.support.federations.arithmetic import difference, trained_weights
+from tests.support.federations.arithmetic import Arrays, difference, trained_weights
 
 
 def check(world: World, client: str) -> None:
@@ -78,10 +78,9 @@ def _one_release_per_round(world: World, client: str, round_: int) -> None:
                 f"{upload.by} uploaded {upload.key}, which {client} had not stored",
             )
         if not world.scenario.private and not world.scenario.masked:
-            weights = trained_weights(layout.load(world.parent.bytes_of(keys.Model(name, round_))), client, round_)
-            uploaded_weights = layout.load(upload.data)
-            if any(np.any(uploaded_weights[tensor] != weights[tensor]) for tensor in weights):
-                raise Violation("an update equals the result of training", f"{upload.key} differs")
+            model = world.parent.bytes_of(keys.Model(name, round_))
+            weights = trained_weights(layout.load(model), client, round_)
+            _update_matches_training(upload.key, layout.load(upload.data), weights)
 
 
 def _upload_is_masked(world: World, upload: Creation) -> None:
@@ -93,8 +92,14 @@ def _upload_is_masked(world: World, upload: Creation) -> None:
         raise Violation("every uploaded update is masked", f"{upload.key} is not masked")
     model = world.parent.bytes_of(keys.Model(world.settings.name, masked.round))
     learned = difference(layout.load(model), masked.client, masked.round)
-    if not world.scenario.private and any(np.any(masked.difference[name] != learned[name]) for name in learned):
-        raise Violation("an update equals the result of training", f"{upload.key} differs")
+    if not world.scenario.private:
+        _update_matches_training(upload.key, masked.difference, learned)
+
+
+def _update_matches_training(key: str, sent: Arrays, trained: Arrays) -> None:
+    for name in trained:
+        if np.any(sent[name] != trained[name]):
+            raise Violation("an update equals the result of training", f"{key} differs")
 
 
 def _uploads(world: World, client: str, round_: int) -> list[Creation]:
@@ -238,7 +243,10 @@ def _release_is_paid(world: World, round_: int, release: Creation, chain: Chain,
     fewest_charges = list(study_charges).index(charge_digest) + 1
     charge_counts = range(fewest_charges, len(study_charges) + 1)
     epsilons = [_epsilon(charges[:count], statement["delta"]) for count in charge_counts]
-    if not any(abs(statement["epsilon_federation"] - spent) < 1e-6 * spent for spent in epsilons):
+    stated = statement["epsilon_federation"]
+    relative_tolerance = 1e-6
+    is_correct = any(abs(stated - spent) < relative_tolerance * spent for spent in epsilons)
+    if not is_correct:
         raise Violation("an update states the correct ε", f"{release.key}: not one of {epsilons}")
 
 

@@ -6,7 +6,6 @@ the default run. A *law* is an invariant that every schedule must satisfy.
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from itertools import pairwise
 
 from tests.simulation import duties, laws
 from tests.simulation.choices import Choices, RandomChoices, ReplayedChoices
@@ -66,23 +65,31 @@ def shrink(failed: Outcome) -> Outcome:
     while best.departures:
         size = len(best.departures)
         parts = min(parts, size)
-        for subset in _without_a_part(list(best.departures.items()), parts):
-            candidate = run(failed.seed, subset)
-            if candidate.law == failed.law and len(candidate.departures) < size:
-                best = candidate
-                parts = max(2, parts - 1)
-                break
-        else:  # no part can be removed, so try smaller parts, down to single departures
-            if parts == size:
-                break
-            parts = min(size, 2 * parts)
+        smaller = _find_smaller_failure(best, parts)
+        if smaller is not None:
+            best = smaller
+            parts = max(2, parts - 1)
+        elif parts == size:
+            break  # not even a single departure can be removed
+        else:
+            parts = min(size, 2 * parts)  # try smaller parts
     return best
+
+
+def _find_smaller_failure(failed: Outcome, parts: int) -> Outcome | None:
+    """Remove each of `parts` slices of the departures in turn. Return the first smaller violation of the same law."""
+    for subset in _without_a_part(list(failed.departures.items()), parts):
+        candidate = run(failed.seed, subset)
+        if candidate.law == failed.law and len(candidate.departures) < len(failed.departures):
+            return candidate
+    return None
 
 
 def _without_a_part(items: list[tuple[str, str]], parts: int) -> Iterator[dict[str, str]]:
     """Split the departures into `parts` slices. For each slice, yield all the departures outside it."""
-    edges = [number * len(items) // parts for number in range(parts + 1)]
-    for begin, end in pairwise(edges):
+    for part in range(parts):
+        begin = part * len(items) // parts
+        end = (part + 1) * len(items) // parts
         yield dict(items[:begin] + items[end:])
 
 

@@ -82,7 +82,9 @@ class Scheduler:
 
     def run(self, is_over: Callable[[], bool]) -> None:
         """Run tasks until `is_over()` is true or no task is left."""
-        while not is_over() and (self._ready or self._delayed):
+        while not is_over():
+            if not self._ready and not self._delayed:
+                return
             self._wake_due_tasks()
             self._resume(self._pick())
 
@@ -113,7 +115,8 @@ class Scheduler:
 
     def is_running(self, name: str) -> bool:
         """Return whether another task whose name contains `name` has started and not yet ended."""
-        return any(task.context is not None and name in task.name for task in self._waiting_tasks())
+        started_tasks = (task for task in self._waiting_tasks() if task.context is not None)
+        return any(name in task.name for task in started_tasks)
 
     def close(self) -> None:
         """Kill all suspended tasks."""

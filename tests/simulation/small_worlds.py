@@ -149,7 +149,8 @@ def _check_end(race: Race, federation: Federation, run: "Run") -> None:
         federation.assert_sound()
         race.check(federation)
     except (AssertionError, FedbucketError) as failure:
-        steps = " ".join(f"{number} dies" if dies else str(number) for number, dies in run.taken)
+        step_labels = [f"{number} dies" if dies else str(number) for number, dies in run.taken]
+        steps = " ".join(step_labels)
         failure.add_note(f"{race.name}, in the order {steps}")
         raise
 
@@ -203,8 +204,9 @@ class Run:
         draws = [np.random.default_rng(number).standard_normal for number in range(len(self.functions))]
         self.federation.watch = lambda store: _SteppedStore(store, self)
         self.federation._normals = lambda count: draws[self._current](count)
-        self._contexts = [greenlet(partial(self._run, number)) for number in range(len(self.functions))]
-        for number in range(len(self.functions)):
+        function_numbers = range(len(self.functions))
+        self._contexts = [greenlet(partial(self._run, number)) for number in function_numbers]
+        for number in function_numbers:
             self._switch(number)  # run the function up to its first store call
 
     @property
@@ -225,9 +227,11 @@ class Run:
     def run_until_write(self, number: int) -> list[_Call]:
         """Run a function until it would change a store, or ends. Return the calls that it made."""
         calls = []
-        while (call := self.waiting[number]) is not None and not call.writes():
+        call = self.waiting[number]
+        while call is not None and not call.writes():
             calls.append(call)
             self.advance(number, dies=False)
+            call = self.waiting[number]
         return calls
 
     def advance(self, number: int, dies: bool) -> None:
@@ -318,10 +322,12 @@ class _SteppedStore:
             self._run.note(("commit", key, error_type))
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
-        return iter(self._step(lambda: tuple(self._inner.list(prefix)), "list", prefix))
+        listing = self._step(lambda: tuple(self._inner.list(prefix)), "list", prefix)
+        return iter(listing)
 
     def folders(self) -> Iterator[str]:
-        return iter(self._step(lambda: tuple(self._inner.folders()), "folders", ""))
+        names = self._step(lambda: tuple(self._inner.folders()), "folders", prefix="")
+        return iter(names)
 
     def _step(self, call: Callable[[], Any], name: str, prefix: str) -> Any:
         self._run.suspend_before(_Call(self._inner, prefix, creates=name == "create"))

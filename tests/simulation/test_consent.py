@@ -130,15 +130,18 @@ class World:
         for settings in self.studies:
             for client in CLIENTS:
                 approval = self.approval(client, settings)
-                if approval and (self.is_revoked(client, settings) or self.consortium.clock() >= approval.expires_at):
+                if not approval:
+                    continue
+                if self.is_revoked(client, settings) or self.consortium.clock() >= approval.expires_at:
                     charged = self.consortium.charged_rounds(settings)[client]
                     self.charged_at_end.setdefault((client, settings.name), charged)
 
 
 def learn_weights_or_sum(assignment, learn):
     if not assignment.settings.uses_sums:
+        update = learn(assignment).difference
         # Scale the update down, so that it stays within the norm bound.
-        return Learned({name: array * 1e-6 for name, array in learn(assignment).difference.items()})
+        return Learned({name: array * 1e-6 for name, array in update.items()})
     total = learner_of(assignment.settings).row_sum(assignment.round, layout.load(assignment.model), Split(ROWS, ROWS))
     return Learned({SUM: total}, is_sum=True)
 

@@ -83,7 +83,8 @@ def check_invariants(consortium, settings, accident, earlier_charges):
     distinct_uploads_per_key = Counter(key for key, _content in distinct_writes if "/updates/" in key)
     assert max(distinct_uploads_per_key.values(), default=1) == 1, "two different uploads under one key"
     consortium.assert_clean()
-    assert all(exists(state, str(keys.Closed(settings.name))) for state in consortium.states.values())
+    closed_key = str(keys.Closed(settings.name))
+    assert all(exists(state, closed_key) for state in consortium.states.values())
 
 
 @pytest.mark.parametrize("accident", ENDINGS)

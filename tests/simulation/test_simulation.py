@@ -71,7 +71,9 @@ def test_departures_reproduce_a_schedule(seed: int):
 @pytest.mark.lengthy
 def test_failing_schedule_shrinks_to_a_minimal_one():
     with campaign.find_mutant(QUORUM_MUTANT).applied():
-        failed = next(outcome for outcome in map(run, range(100)) if outcome.law and len(outcome.departures) > 50)
+        outcomes = (run(seed) for seed in range(100))
+        failures = (outcome for outcome in outcomes if outcome.law)
+        failed = next(failure for failure in failures if len(failure.departures) > 50)
         smallest = shrink(failed)
         assert smallest.law == failed.law
         assert len(smallest.departures) <= 10

@@ -58,7 +58,9 @@ def owes_requests(world: World, task: Task, round_: int, exempt_clients: set[str
         if not world.parent.has(key):
             raise Violation("every client is asked for its shares", f"{task.name} did not write {key}")
         inbox = world.inboxes.get(client)
-        if inbox is not None and client not in exempt_clients and not inbox.has(keys.UnmaskTicket(name, round_)):
+        if inbox is None or client in exempt_clients:
+            continue
+        if not inbox.has(keys.UnmaskTicket(name, round_)):
             raise Violation("every client is asked for its shares", f"{task.name} sent {client} no ticket")
 
 
@@ -77,7 +79,10 @@ def owes_outcome(world: World, task: Task, round_: int) -> None:
     ]
     is_undisturbed = not parent.tampered and not world.external.by_hand
     is_late = parent.age(key, task.began_at) > DEADLINE + _CLOCK_RESOLUTION
-    if cohort.void or is_late or (is_undisturbed and len(responders) >= threshold(world)):
+    is_due = cohort.void or is_late
+    if not is_due and is_undisturbed:
+        is_due = len(responders) >= threshold(world)
+    if is_due:
         raise Violation(
             "the outcome of unmasking is decided when due",
             f"{task.name} left round {round_} open, with answers from {responders}",
