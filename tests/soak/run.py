@@ -155,5 +155,8 @@ def find_problems(store: Store, expected: Mapping[int, str], newest: int) -> Seq
 
 def models_in(store: Store, rounds_: int) -> dict[int, str]:
     """Return for each round up to `rounds_` the SHA-256 of its global model's file."""
-    numbers = range(rounds_ + 1)
-    return {round_: sha256(store.read(str(keys.Model(NAME, round_)))).hexdigest() for round_ in numbers}
+    digests = {}
+    for round_ in range(rounds_ + 1):
+        key = str(keys.Model(NAME, round_))
+        digests[round_] = sha256(store.read(key)).hexdigest()
+    return digests

@@ -32,8 +32,11 @@ def test_killed_processes_do_not_change_the_models(tmp_path: Path) -> None:
 
 def test_seed_determines_the_disturbances() -> None:
     for draw_disturbances in (kills, outages):
-        assert list(islice(draw_disturbances(7, VICTIMS), 20)) == list(islice(draw_disturbances(7, VICTIMS), 20))
-        assert list(islice(draw_disturbances(7, VICTIMS), 20)) != list(islice(draw_disturbances(8, VICTIMS), 20))
+        original = list(islice(draw_disturbances(7, VICTIMS), 20))
+        with_same_seed = list(islice(draw_disturbances(7, VICTIMS), 20))
+        with_other_seed = list(islice(draw_disturbances(8, VICTIMS), 20))
+        assert original == with_same_seed
+        assert original != with_other_seed
 
 
 def test_every_applicable_disturbance_is_drawn() -> None:
