@@ -77,7 +77,8 @@ def test_the_epsilon_and_its_warning_are_those_of_the_ledger(single_member, sect
     single_member.start(**sections)
     screen = text(single_member.approve("alder"))
     reserved = read_json("privacy", "ledger", single_member.client_toml)["epsilon_with_reservations"]
-    printed_epsilon = float(re.search(r"ε = ([\d.]+) per row, δ = 1e-5", screen)[1])
+    statement = re.search(r"ε = (?P<epsilon>[\d.]+) per row, δ = 1e-5", screen)
+    printed_epsilon = float(statement["epsilon"])
     assert 10 < reserved <= printed_epsilon < reserved + 0.1
     assert f"ε = {printed_epsilon:g} is a weak guarantee" in screen
 

@@ -164,7 +164,9 @@ def test_a_withdrawal_survives_a_backup_from_before_it(privacy, is_deleted):
         consortium.bucket.remove(str(keys.Departure(settings.name, "alder")))
     consortium.settle()
     assert consortium.ending(settings) == ("rounds", 3)
-    assert not any(exists(consortium.bucket, str(keys.Answer(settings.name, "alder", round_))) for round_ in range(3))
+    for round_ in range(3):
+        answer_key = keys.Answer(settings.name, "alder", round_)
+        assert not exists(consortium.bucket, str(answer_key))
     assert consortium.charged_rounds(settings)["alder"] == []
     consortium.assert_clean()
 

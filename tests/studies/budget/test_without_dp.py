@@ -36,7 +36,8 @@ CHOSEN_MODELS = {
 def test_exact_model_studies_warn_of_reconstruction(model, privacy, expects_warning):
     table = schema({"age": NUMERIC, "days": NUMERIC}, model=model, method=2, **CHOSEN_MODELS[model])
     study = table_settings(table=table, privacy=privacy, rounds=1 if model == "validation" else 8)
-    is_warned = any("reconstruct single rows" in warning for warning in kind_of(study).describe().warnings)
+    description = kind_of(study).describe()
+    is_warned = any("reconstruct single rows" in warning for warning in description.warnings)
     assert is_warned == expects_warning
 
 

@@ -29,7 +29,8 @@ def test_identifier_distinguishes_identical_rows(tmp_path, column, identify, mos
     if most_rows == 1:
         assert "one person" not in details
     else:
-        printed_epsilon = re.search(rf"{most_rows} rows has ε = (\S+) instead of 4", details)[1]
+        warning = re.search(rf"{most_rows} rows has ε = (?P<epsilon>\S+) instead of 4", details)
+        printed_epsilon = warning["epsilon"]
         assert float(printed_epsilon) == pytest.approx(guarantee.epsilon_together(most_rows), rel=0.005)
         assert "e+" not in printed_epsilon
 

@@ -8,7 +8,12 @@ from fedbucket.studies.create.trial import federation_from
 
 def test_zero_epsilon_is_refused(tmp_path):
     file = tmp_path / "north.csv"
-    file.write_text("age,ill\n" + "".join(f"{20 + row % 47},{row % 2}\n" for row in range(200)))
+    lines = ["age,ill\n"]
+    for row in range(200):
+        age = 20 + row % 47
+        ill = row % 2
+        lines.append(f"{age},{ill}\n")
+    file.write_text("".join(lines))
     with pytest.raises(SettingsError, match=r"privacy\.epsilon"):
         federation_from(tmp_path / "study", [file], target="ill", epsilon=0)
     assert not (tmp_path / "study").exists()

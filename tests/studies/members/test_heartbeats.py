@@ -52,7 +52,8 @@ def test_cold_instances_send_one_heartbeat_per_hour(party):
         consortium.sweep_parent()
         consortium.clock.advance(600)
     created = sorted(info.created for info in heartbeats(consortium.bucket, party))
-    assert created == [created[0] + HOUR * hour for hour in range(26)]
+    hourly_times = [created[0] + HOUR * hour for hour in range(26)]
+    assert created == hourly_times
 
 
 def test_running_client_waits_until_a_heartbeat_is_due():
@@ -74,8 +75,13 @@ def test_running_client_waits_until_a_heartbeat_is_due():
 @pytest.mark.parametrize("clock_offset", [-400 * DAY, 400 * DAY])
 def test_wrong_member_clock_changes_neither_rate_nor_age(clock_offset):
     consortium = Consortium([FIRST])
+
+    def wrong_clock():
+        return consortium.clock() + clock_offset
+
     for _ in range(3):
-        relay.send_heartbeats(replace(consortium.member(FIRST), clock=lambda: consortium.clock() + clock_offset))
+        member = replace(consortium.member(FIRST), clock=wrong_clock)
+        relay.send_heartbeats(member)
         consortium.clock.advance(600)
     # Only the first call has sent a heartbeat, which is now 3 × 600 seconds old.
     assert read_presence(consortium.bucket, NAME, FIRST, consortium.clock()) == Presence(1800, fedbucket.__version__)
@@ -171,7 +177,13 @@ def test_approvals_decide_after_the_timeout():
     assert opening(consortium, settings).outcome == "started"
 
 
-@pytest.mark.parametrize(("quorum", "silence"), [(len(CLIENTS) - 1, 2 * DAY), (len(CLIENTS), DAY - 1)])
+@pytest.mark.parametrize(
+    ("quorum", "silence"),
+    [
+        (len(CLIENTS) - 1, 2 * DAY),  # silent for long, but not needed
+        (len(CLIENTS), DAY - 1),  # needed, but silent for less than a day
+    ],
+)
 def test_unneeded_or_slow_member_does_not_block(quorum, silence):
     """A member delays the start only if the quorum needs it and it has sent no heartbeat for a day."""
     consortium = Consortium()

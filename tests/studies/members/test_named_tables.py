@@ -172,7 +172,9 @@ class TestOffers:
         assert len(list(network.bucket.list("one/updates/hill/_offers/"))) == 1
 
     def test_each_table_has_its_own_declaration(self, network):
-        Path("births.csv").write_text("Births of 2024\n\n" + Path("births.csv").read_text().replace("yes", "ja"))
+        births = Path("births.csv")
+        with_german_yes = births.read_text().replace("yes", "ja")
+        births.write_text("Births of 2024\n\n" + with_german_yes)
         assert "130 rows" in network.offer()
         network.start_births()
         assert "[tables.births.file.columns.ventilated]" in network.approve("births", status=1)
