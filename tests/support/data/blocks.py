@@ -29,7 +29,8 @@ def visits(seed=0, rows=1200):
     """Return a table with duplicate rows, missing cells, a rare outcome, and person IDs in upper and lower case."""
     random = np.random.default_rng(seed)
     age = random.normal(60, 10, rows).round()
-    risk = (1 / (1 + np.exp((65 - age) / 10))).round(3)
+    log_odds = (age - 65) / 10
+    risk = np.round(1 / (1 + np.exp(-log_odds)), 3)
     frame = pd.DataFrame({"age": age, "risk": risk, "months": (random.exponential(5 / risk) + 0.1).round(1)})
     frame["ward"] = random.choice(["a", "b", "c"], rows)
     is_unlabelled = random.random(rows) < 0.05

@@ -55,7 +55,10 @@ def patients(count, generator):
     age = generator.uniform(20, 90, count)
     ph = generator.normal(7.4, 0.08, count)
     ward = generator.integers(3, size=count)
-    logits = (age - 60) / 15 - 14 * (ph - 7.4) + (ward == 2) - 0.5
+    age_effect = (age - 60) / 15
+    ph_effect = -14 * (ph - 7.4)
+    ward_effect = np.where(ward == 2, 1, 0)
+    logits = age_effect + ph_effect + ward_effect - 0.5
     outcomes = logits + generator.logistic(size=count) > 0  # true with probability sigmoid(logits)
     return columns_of(age=age.round(1), ph=ph.round(3), ward=ward, y=outcomes)
 

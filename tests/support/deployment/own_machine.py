@@ -93,7 +93,7 @@ class ClientMachine:
     def run(self, *options: str) -> tuple[int, str]:
         """Run the client, and return its exit status and stderr."""
         with self.running(*options) as process:
-            stderr = process.communicate(timeout=WAIT_TIMEOUT)[1]
+            _, stderr = process.communicate(timeout=WAIT_TIMEOUT)
             return process.returncode, stderr
 
 

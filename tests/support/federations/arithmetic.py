@@ -51,7 +51,11 @@ def difference(model: Arrays, client: str, round_: int, times: int = 0) -> dict[
 def trained_weights(model: Arrays, client: str, round_: int) -> dict[str, NDArray[Any]]:
     """Return the weights that a client uploads, without noise."""
     change = difference(model, client, round_)
-    return {name: (model[name].astype(np.float64) + change[name]).astype(model[name].dtype) for name in change}
+    weights = {}
+    for name in change:
+        unrounded = model[name].astype(np.float64) + change[name]
+        weights[name] = unrounded.astype(model[name].dtype)
+    return weights
 
 
 class Learner:
@@ -112,7 +116,9 @@ def file_of(arrays: Arrays, metadata: Mapping[str, str], order: Sequence[str] | 
         header[name] = {"dtype": dtype, "shape": list(arrays[name].shape), "data_offsets": [begin, end]}
     text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
     text += b" " * (-len(text) % 8)  # pad to a multiple of 8 bytes
-    return len(text).to_bytes(8, "little") + text + b"".join(arrays[name].tobytes() for name in names)
+    length_prefix = len(text).to_bytes(8, "little")
+    tensor_data = b"".join(arrays[name].tobytes() for name in names)
+    return length_prefix + text + tensor_data
 
 
 def model_file(

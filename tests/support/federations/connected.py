@@ -64,10 +64,11 @@ class Federation:
         for client in self.settings.roster:
             state = f'state = "{(folder / client).as_uri()}"\n'
             agreement_lines = f'parent = "{self.bucket.url}"\nsettings_sha256 = "{self.settings.sha256}"\n'
+            client_toml = self.file(client)
             # `state` is a top-level setting, so it goes first. The file's last section is [[agreement]].
-            self.file(client).write_text(state + self.file(client).read_text() + agreement_lines)
+            client_toml.write_text(state + client_toml.read_text() + agreement_lines)
             if self.settings.guarantee:
-                run_successfully("privacy", "open", self.file(client))
+                run_successfully("privacy", "open", client_toml)
         self.start_output = run_successfully("start", self.folder / "federation.toml", "--parent", self.bucket.url)
 
     def file(self, client="north"):

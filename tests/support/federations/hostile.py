@@ -97,14 +97,18 @@ def corrupted_bytes(draw: st.DrawFn, data: bytes) -> bytes:
     """Return `data` with bytes changed, cut, doubled or appended."""
     for _ in range(draw(st.integers(1, 3))):
         begin = draw(st.integers(0, len(data)))
-        end = draw(st.integers(begin, min(len(data), begin + 40)) | st.just(len(data)))
-        replacement = draw(st.binary(max_size=8) | st.just(data[begin:end] * 2))
+        nearby_ends = st.integers(begin, min(len(data), begin + 40))
+        end_of_data = st.just(len(data))
+        end = draw(nearby_ends | end_of_data)
+        doubled = data[begin:end] * 2
+        replacement = draw(st.binary(max_size=8) | st.just(doubled))
         data = data[:begin] + replacement + data[end:]
     return data
 
 
 _HEADER_LENGTHS = (0, 1, 2, 7, 8, 2**31, 2**32, 2**63 - 1, 2**63, 2**64 - 8, 2**64 - 1)
-_NUMBERS = st.integers(-2, 40) | st.sampled_from((2**31, 2**32, 2**53, 2**62, 2**63 - 1, 2**63, 2**64, 2**64 + 4))
+_NEAR_NUMERIC_LIMITS = (2**31, 2**32, 2**53, 2**62, 2**63 - 1, 2**63, 2**64, 2**64 + 4)
+_NUMBERS = st.integers(-2, 40) | st.sampled_from(_NEAR_NUMERIC_LIMITS)
 # For each dtype, its `struct` format and some bit patterns. For a float, the patterns are a quiet NaN, a signalling
 # NaN, +inf, -inf, a subnormal number, -0, the largest finite number and 1.
 _SPECIAL_VALUES = {

@@ -96,9 +96,10 @@ class PrivateFederation(Federation):
 
     def set_budget(self, epsilon: float, *clients: str) -> None:
         """Set the budget of these clients, by default of alder."""
+        chosen_clients = clients or ("alder",)
 
         def change(client: Client) -> Client:
-            if client.settings.id not in (clients or ("alder",)):
+            if client.settings.id not in chosen_clients:
                 return client
             assert client.settings.budget is not None
             budget = client.settings.budget.model_copy(update={"epsilon": epsilon})

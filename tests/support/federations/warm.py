@@ -17,7 +17,10 @@ class WarmFederation(MaskedFederation):
     """
 
     def __init__(self, settings):
-        super().__init__(settings, watch=lambda store: WatchedStore(store, self._count, lambda _: None))
+        def with_counting(store):
+            return WatchedStore(store, before=self._count, after=lambda _: None)
+
+        super().__init__(settings, watch=with_counting)
         self.requests = Counter()
         self._clients = {}
         self._party = "parent"

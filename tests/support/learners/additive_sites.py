@@ -21,7 +21,9 @@ def draw(count, seed, classes=2, level=0.0, mean_age=0.0, interaction=0.0):
     generator = np.random.default_rng(seed)
     age, dose, noise = generator.normal([mean_age, 0, 0], 1, (count, 3)).T
     ward = generator.integers(3, size=count)
-    score = level + dose + interaction * age * (dose + 1.5 * (ward == 2)) + generator.logistic(size=count)
+    ward_term = np.where(ward == 2, 1.5, 0)
+    interaction_effect = interaction * age * (dose + ward_term)
+    score = level + dose + interaction_effect + generator.logistic(size=count)
     target = score
     if classes:
         class_boundaries = range(classes - 1)

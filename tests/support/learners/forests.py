@@ -28,7 +28,8 @@ def generate(count, classes=2, seed=0):
     is_missing = random.random(count) < 0.15
     b_factor = np.where(is_missing, 2, np.sign(np.log(b) - 10))  # 1 above the median of b, and -1 below it
     is_odd_ward = ward % 2 == 1
-    signal = 2 * np.sign(a) * b_factor + np.where(is_odd_ward & (a > 0.5), 2, 0)
+    ward_effect = np.where(is_odd_ward & (a > 0.5), 2, 0)
+    signal = 2 * np.sign(a) * b_factor + ward_effect
     noisy = signal + random.normal(size=count)
     if classes:
         class_boundaries = np.linspace(-3, 3, classes + 1)[1:-1]

@@ -34,7 +34,10 @@ def write_sites(folder, frame):
 
 def _normalise_statsmodels_term(term):
     """Turn a term such as `age:C(stage)[T.2]` into `age × stage: 2`, with sorted factors."""
-    factors = [factor.replace("C(", "").replace(")[T.", ": ").rstrip("]") for factor in term.split(":")]
+    factors = []
+    for factor in term.split(":"):
+        column_and_level = factor.replace("C(", "").rstrip("]")  # "stage)[T.2"
+        factors.append(column_and_level.replace(")[T.", ": "))
     return " × ".join(sorted(factors)).lower()
 
 

@@ -52,10 +52,11 @@ def rows(count, target="binary", seed=0):
         age = round(draw.uniform(20, 90), 1)
         ward = draw.choice(["north", "south", "007", "true", "3"])
         seen = date(2010, 1, 1) + timedelta(draw.randrange(3650))
-        dose = "" if draw.random() < 0.2 else round(draw.uniform(0, 5), 2)
+        is_dose_missing = draw.random() < 0.2
+        dose = "" if is_dose_missing else round(draw.uniform(0, 5), 2)
         ward_effect = 20 if ward == "south" else 0
         year_effect = 2 * (seen.year - 2015)
-        missing_dose_effect = 10 if dose == "" else 0
+        missing_dose_effect = 10 if is_dose_missing else 0
         risk = age + ward_effect + year_effect + missing_dose_effect + draw.gauss(0, 10)
         yield [number, age, dose, ward, f"{seen:%d.%m.%Y}", _choose_outcome(risk, target)]
 

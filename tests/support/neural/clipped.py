@@ -63,9 +63,12 @@ def reference_clipped_sum(model, x, y, clip_norm):
     parameters = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
     sums = {name: torch.zeros(parameter.shape, dtype=torch.float64) for name, parameter in parameters.items()}
     for i in range(len(x)):
-        loss = functional.cross_entropy(model(x[i : i + 1]), y[i : i + 1])
-        gradients = [gradient.double() for gradient in torch.autograd.grad(loss, list(parameters.values()))]
-        norm = math.sqrt(sum(float(gradient.square().sum()) for gradient in gradients))
+        batch_of_one = slice(i, i + 1)
+        loss = functional.cross_entropy(model(x[batch_of_one]), y[batch_of_one])
+        gradients = torch.autograd.grad(loss, list(parameters.values()))
+        gradients = [gradient.double() for gradient in gradients]
+        squared_norm = sum(float(gradient.square().sum()) for gradient in gradients)
+        norm = math.sqrt(squared_norm)
         for total, gradient in zip(sums.values(), gradients, strict=True):
             total += gradient * min(1.0, clip_norm / norm)
     return sums

@@ -87,16 +87,29 @@ def _group_norm(random: Random, tokens: int, width: int) -> nn.Module:
     return nn.Sequential(nn.Conv1d(tokens, 12, 3, padding=1), nn.GroupNorm(random.choice((1, 2, 3)), 12), nn.ReLU())
 
 
+def _layer_norm(random: Random, tokens: int, width: int) -> nn.Module:
+    features = 11
+    return nn.Sequential(nn.Linear(width, features), nn.LayerNorm(features), nn.GELU())
+
+
+def _linear(random: Random, tokens: int, width: int) -> nn.Module:
+    features = random.randint(3, 40)
+    return nn.Sequential(nn.Linear(width, features), nn.ReLU())
+
+
+def _conv1d(random: Random, tokens: int, width: int) -> nn.Module:
+    channels = random.randint(2, 20)
+    return nn.Sequential(nn.Conv1d(tokens, channels, kernel_size=3, padding=1), nn.Tanh())
+
+
 BODIES: Mapping[str, Callable[[Random, int, int], nn.Module]] = {
-    "linear": lambda random, tokens, width: nn.Sequential(nn.Linear(width, random.randint(3, 40)), nn.ReLU()),
-    "conv1d": lambda random, tokens, width: nn.Sequential(
-        nn.Conv1d(tokens, random.randint(2, 20), 3, padding=1), nn.Tanh()
-    ),
+    "linear": _linear,
+    "conv1d": _conv1d,
     "conv2d": _conv2d,
     "lstm": lambda random, tokens, width: OutputOnly(nn.LSTM(width, random.randint(2, 13), batch_first=True)),
     "attention": _attention,
     "transformer": Encoder,
-    "layer norm": lambda random, tokens, width: nn.Sequential(nn.Linear(width, 11), nn.LayerNorm(11), nn.GELU()),
+    "layer norm": _layer_norm,
     "group norm": _group_norm,
     "embedding": lambda random, tokens, width: Tokens(width),
     "tied weights": lambda random, tokens, width: Tied(width, random.randint(2, 9)),

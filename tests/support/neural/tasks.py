@@ -80,5 +80,6 @@ def final_metrics(task, settings):
 def separable(rows=96, columns=4):
     """Return random inputs, and binary labels that a linear model can predict exactly."""
     inputs = torch.randn(rows, columns, generator=torch.Generator().manual_seed(rows))
-    labels = (inputs[:, 0] + inputs[:, -1] > 0).long()
+    scores = inputs[:, 0] + inputs[:, -1]
+    labels = torch.where(scores > 0, 1, 0)
     return inputs, labels

@@ -42,7 +42,8 @@ def write_run(name: str, correct: int = 90, answer: int = 30, spent: float | Non
     summary_fields = {"gains": {}, "privacy": privacy, "settings": settings, "date": "2026-03-01"}
     summary = make_summary(CLIENTS, rounds, metrics={"federated": {"accuracy": correct / 100}}, **summary_fields)
     (folder / "summary.json").write_text(json.dumps(summary))
-    (folder / "rounds.jsonl").write_text("".join(json.dumps(line) + "\n" for line in rounds))
+    log_lines = [json.dumps(round_) + "\n" for round_ in rounds]
+    (folder / "rounds.jsonl").write_text("".join(log_lines))
     # By model and then by set of rows. The name of the common test set is "".
     scores = {
         "federated": {"": make_scores(correct)},

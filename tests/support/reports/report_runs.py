@@ -45,7 +45,10 @@ def make_rounds(
         _, _, round_start, _ = spans[0]
         _, _, _, round_end = spans[-1]
         # A noisy learning curve that rises towards 0.931, the final accuracy in `make_summary`.
-        accuracy = 0.931 - 0.6 * math.exp(-6 * (number + 1) / amount) + rng.uniform(-0.006, 0.006)
+        rounds_done = number + 1
+        shortfall = 0.6 * math.exp(-6 * rounds_done / amount)
+        jitter = rng.uniform(-0.006, 0.006)
+        accuracy = 0.931 - shortfall + jitter
         rounds.append(
             {
                 "round": number,
@@ -57,7 +60,7 @@ def make_rounds(
                 "metrics": {"accuracy": accuracy},
                 "shared_metrics": {},
                 "norms": {client: rng.uniform(0.3, 0.6) for client in clients},
-                "relative_change": 0.4 / (number + 1),
+                "relative_change": 0.4 / rounds_done,
                 "bytes": {kind: byte_count * len(clients) for kind, byte_count in bytes_per_client.items()},
                 "seconds": {"train": 1.2, "total": round_end - round_start},
                 "spans": spans,
@@ -142,7 +145,11 @@ def comparison_fields(
     baselines = {"pooled": pooled, "constant": constant, "alone": mean_alone}
 
     def gains(over: Mapping[str, float]) -> Json:
-        return {name: gain(signs[name] * (federated[name] - over[name]), half) for name in federated}
+        by_metric = {}
+        for name in federated:
+            improvement = signs[name] * (federated[name] - over[name])
+            by_metric[name] = gain(improvement, half)
+        return by_metric
 
     return {
         "metrics": {"federated": federated, "pooled": pooled, "constant": constant, "alone": alone_by_client},

@@ -27,7 +27,8 @@ _uses = itertools.count()  # numbers the calls of `seed_noise`, so that each cal
 def seed_noise(name):
     """Within the context, seed `os.urandom` from `name`. Also seed torch, if it has been imported."""
     seed = zlib.crc32(ascii((NOISE_SEED, name)).encode())
-    if torch := sys.modules.get("torch"):
+    torch = sys.modules.get("torch")
+    if torch:
         torch.default_generator.manual_seed(seed)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(sitecustomize.STREAM, str(seed))

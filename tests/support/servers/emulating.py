@@ -39,7 +39,9 @@ class EmulateProcess:
 
     def wait_until(self, condition):
         deadline = time.monotonic() + WAIT_TIMEOUT
-        while self.process.poll() is None and time.monotonic() < deadline and not condition(self.output):
+        while self.process.poll() is None and time.monotonic() < deadline:
+            if condition(self.output):
+                break
             time.sleep(0.1)
         assert condition(self.output), self.output
 

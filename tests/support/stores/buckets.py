@@ -58,9 +58,15 @@ def contents(store: Store) -> dict[str, bytes]:
 
 def state_without_agreement(state: Store) -> dict[str, bytes]:
     """Return a client's private state without its record of the agreed settings."""
-    return {key: data for key, data in contents(state).items() if not isinstance(keys.parse(key), keys.Agreed)}
+    kept = {}
+    for key, data in contents(state).items():
+        is_agreement = isinstance(keys.parse(key), keys.Agreed)
+        if not is_agreement:
+            kept[key] = data
+    return kept
 
 
 def foreign_keys(store: Store) -> list[str]:
     """Return the keys in a bucket that are not part of the protocol."""
-    return [info.key for info in store.list("") if keys.parse(info.key) is None and not keys.is_heartbeat(info.key)]
+    unrecognized = [info.key for info in store.list("") if keys.parse(info.key) is None]
+    return [key for key in unrecognized if not keys.is_heartbeat(key)]

@@ -99,6 +99,7 @@ class _Handler(BaseHTTPRequestHandler):
         response = connection.getresponse()
         data = response.read()
         connection.close()
+        is_cut_without_body = fault == CUT and not data
         if fault == DENIED and response.status in (409, 412):  # the object already exists
             message = "me@example does not have storage.objects.delete access to the Google Cloud Storage object."
             error_headers = [
@@ -106,7 +107,7 @@ class _Handler(BaseHTTPRequestHandler):
                 ("x-ms-error-code", "AuthorizationPermissionMismatch"),
             ]
             self._answer(403, error_headers, json.dumps({"error": {"code": 403, "message": message}}).encode())
-        elif fault == LOST or (fault == CUT and not data):
+        elif fault == LOST or is_cut_without_body:
             self.close_connection = True
         else:
             response_headers = response.getheaders()

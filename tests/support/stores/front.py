@@ -61,7 +61,8 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         proxy = self.server.proxy
         body = self.read_body()
-        headers = {name.lower(): value for name, value in self.headers.items() if name.lower() != "expect"}
+        headers = {name.lower(): value for name, value in self.headers.items()}
+        headers.pop("expect", None)
         request = Request(self.command, self.path, headers, body)
         proxy.requests.append((request.method, request.path))
         refusal = proxy.rule(request)

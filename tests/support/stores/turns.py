@@ -92,7 +92,10 @@ def after(*runs: tuple[int, int]) -> Chooser:
 
     For example, `after((0, 2), (1, 5))` lets function 0 make two calls, and then function 1 make five.
     """
-    planned = iter([number for number, count in runs for _ in range(count)])
+    call_order = []
+    for function_index, call_count in runs:
+        call_order += [function_index] * call_count
+    planned = iter(call_order)
 
     def choose(waiting: list[int]) -> int:
         for number in planned:  # the iterator resumes where the previous choice left it

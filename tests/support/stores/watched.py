@@ -145,7 +145,7 @@ class CountingStore(WatchedStore):
     """A store that counts, in `asked`, the bytes requested by range reads."""
 
     def __init__(self, inner: Store) -> None:
-        super().__init__(inner, lambda call: 0, lambda number: None)
+        super().__init__(inner, before=lambda call: 0, after=lambda number: None)  # the hooks do nothing
         self.asked = 0
 
     def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:

@@ -183,12 +183,14 @@ class Consortium:
         """Advance the clock by `after` seconds, then fire timers and deliver events until nothing more is created."""
         self.clock.advance(after)
         previous_count = None
-        while (count := self._count_objects()) != previous_count:
+        count = self._count_objects()
+        while count != previous_count:
             previous_count = count
             self.sweep_clients()
             self.deliver_until()
             self.sweep_parent()
             self.deliver_until()
+            count = self._count_objects()
 
     def ledger(self, client: str, dataset: str = "data") -> Ledger:
         return Ledger(self.states[client], dataset)
@@ -212,7 +214,11 @@ class Consortium:
             assert self.ledger(client).chain().reservations == {}, client
 
     def _count_objects(self) -> int:
-        return sum(len(list(bucket.list(""))) for bucket in (self.bucket, *self.states.values()))
+        count = 0
+        for bucket in (self.bucket, *self.states.values()):
+            objects = list(bucket.list(""))
+            count += len(objects)
+        return count
 
     def _bucket_with_events(self, name: str) -> Bucket:
         return Bucket(self.clock, f"memory://{name}", lambda key: self.events.append(ObjectCreated(name, key, key)))

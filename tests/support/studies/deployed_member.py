@@ -32,7 +32,8 @@ def network(tmp_path, monkeypatch):
 
 def instance(name="copies"):
     """Return a new instance of the member's function, which keeps its local copies in the folder `name`."""
-    return side({"FEDBUCKET_CLIENT": Path("client.toml").read_text()}, Path.cwd(), Path.cwd() / name)
+    environment = {"FEDBUCKET_CLIENT": Path("client.toml").read_text()}
+    return side(environment, folder=Path.cwd(), data=Path.cwd() / name)
 
 
 def has_decided(network):

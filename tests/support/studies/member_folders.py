@@ -91,8 +91,9 @@ class MemberFolders:
         smokers = random.random(ROWS) < 0.5
         is_exception = random.random(ROWS) < 0.2
         sick = np.where(is_exception, ~smokers, smokers)
-        rows = zip(smokers, sick, strict=True)
-        lines = [",".join("yes" if cell else "no" for cell in row) for row in rows]
+        smoker_cells = np.where(smokers, "yes", "no")
+        sick_cells = np.where(sick, "yes", "no")
+        lines = [",".join(row) for row in zip(smoker_cells, sick_cells, strict=True)]
         (folder / "rows.csv").write_text("\n".join(["smoker,sick", *lines]))
         client_toml = CLIENT.format(
             client=client, folder=folder.as_uri(), budget=self.budget, id=ID, parent=self.bucket.url

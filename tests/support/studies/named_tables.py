@@ -38,7 +38,12 @@ COUNT = "--statistics --counts"  # the options of `start` for a study that only 
 def write_table(path, rows, target="sick", person="patient_id", per_person=1):
     """Write a random CSV table with `per_person` rows per person. `target` and `person` are column names."""
     draw = random.Random(rows)
-    lines = [f"{row // per_person},{draw.choice(['no', 'yes'])},{draw.choice(['no', 'yes'])}" for row in range(rows)]
+    lines = []
+    for row in range(rows):
+        person_id = row // per_person
+        smoker = draw.choice(["no", "yes"])
+        outcome = draw.choice(["no", "yes"])
+        lines.append(f"{person_id},{smoker},{outcome}")
     Path(path).write_text("\n".join([f"{person},smoker,{target}", *lines]) + "\n")
 
 
@@ -125,7 +130,9 @@ class Network:
 
     def charged(self, dataset="data"):
         """Return the names of the studies that have charges in a ledger."""
-        return {charge.federation for charge in Ledger(self.member().state, dataset).chain().charges.values()}
+        ledger = Ledger(self.member().state, dataset)
+        charges = ledger.chain().charges.values()
+        return {charge.federation for charge in charges}
 
     def reserved(self, dataset="data"):
         """Return the names of the studies that have reservations in a ledger."""

@@ -87,7 +87,8 @@ class Parties:
     def admit(self, *clients):
         for client in clients:
             self.join(client)
-        return self.parent("admit " + " ".join(str(self.card(client)) for client in clients))
+        card_paths = [str(self.card(client)) for client in clients]
+        return self.parent("admit " + " ".join(card_paths))
 
     @property
     def store(self):

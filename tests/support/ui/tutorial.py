@@ -65,14 +65,18 @@ class TutorialRunner(ExitStack):
         if self.cloud == "azure":
             for old, new in IN_AZURE.items():
                 page = page.replace(old, new)
-        for language, content in re.findall(r"^```(\w+)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL):
-            if language == "python" and (self.cloud == "azure" or "for Azure" not in content):
-                file_name = re.match(r"# (\w+\.py)", content)[1]  # a script's first line names its file
-                (self.folder / file_name).write_text(content)
+        code_block = r"^```(?P<language>\w+)\n(?P<content>.*?)^```$"  # such as "```python\nprint()\n```"
+        for language, content in re.findall(code_block, page, re.MULTILINE | re.DOTALL):
+            if language == "python":
+                if self.cloud != "azure" and "for Azure" in content:
+                    continue
+                first_line = re.match(r"# (?P<file_name>\w+\.py)", content)
+                (self.folder / first_line["file_name"]).write_text(content)
             elif language == "text":
                 self.watch(content.splitlines())
             elif language == "console":
-                for step in re.split(r"(?m)^\$ ", content)[1:]:
+                _, *steps = re.split(r"^\$ ", content, flags=re.MULTILINE)  # each step starts with the prompt "$ "
+                for step in steps:
                     command, *shown = step.splitlines()
                     self.type(command, *shown)
 
