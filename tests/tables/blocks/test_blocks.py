@@ -61,7 +61,8 @@ def assert_same_rows(source, table, **options):
         assert rows.counts == MemoryRows(expected).counts
         parts = list(rows.parts())
     pd.testing.assert_frame_equal(sort_rows(parts), sort_rows([expected]))
-    assert np.sum([part.left_out for part in parts], axis=0).tolist() == list(expected.left_out)
+    total_left_out = np.sum([part.left_out for part in parts], axis=0)
+    assert total_left_out.tolist() == list(expected.left_out)
     return parts
 
 
@@ -92,7 +93,8 @@ def test_compressed_file_follows_its_declaration(tmp_path):
 def test_identical_rows_give_blocks_of_the_usual_size(tmp_path, options):
     (tmp_path / "same.csv").write_text("age,ward,y,id\n" + "50,a,1,\n" * 3000)
     parts = assert_same_rows(tmp_path / "same.csv", TABLE, **options)
-    assert max(len(part.training) + len(part.held_out) for part in parts) <= BLOCK_ROWS
+    block_sizes = [len(part.training) + len(part.held_out) for part in parts]
+    assert max(block_sizes) <= BLOCK_ROWS
 
 
 def test_a_table_without_a_used_row_has_one_empty_block(source):
@@ -146,7 +148,16 @@ def test_only_abandoned_folders_are_deleted(root):
     assert list(root.iterdir()) == [kept.path]
 
 
-@pytest.mark.parametrize("damage", [lambda path: path.unlink(), lambda path: path.write_bytes(path.read_bytes()[::-1])])
+def delete_file(path):
+    path.unlink()
+
+
+def reverse_bytes(path):
+    intact = path.read_bytes()
+    path.write_bytes(intact[::-1])
+
+
+@pytest.mark.parametrize("damage", [delete_file, reverse_bytes])
 def test_a_lost_or_damaged_block_is_an_error_and_is_rebuilt(source, root, damage):
     with open_rows(source, TABLE, holdout_key=KEY) as rows:
         last_block = max(root.rglob("*.block"))
@@ -178,6 +189,9 @@ def test_row_and_space_limits_ignore_the_inclusion_criteria(source, monkeypatch,
 
 
 def test_a_table_that_changes_while_it_is_read_gives_no_blocks(source, monkeypatch):
-    monkeypatch.setattr(partitions.Partitioner, "add", lambda *_: visits().to_parquet(source / "late.parquet"))
+    def write_late_shard(*_):
+        visits().to_parquet(source / "late.parquet")
+
+    monkeypatch.setattr(partitions.Partitioner, "add", write_late_shard)
     with pytest.raises(TaskError, match="changed while it was read"):
         open_rows(source, TABLE)

@@ -115,7 +115,9 @@ def test_survey_samples_evenly_and_keeps_rare_values(scratch, tmp_path):
 def test_integer_amounts_are_not_taken_for_row_numbers(scratch, tmp_path):
     random = np.random.default_rng(0)
     rows = np.arange(20_000)
-    frame = pd.DataFrame({"line": 3 * rows, "income": random.integers(10**6, size=len(rows)), "y": rows % 2})
+    line_numbers = 3 * rows
+    incomes = random.integers(10**6, size=len(rows))
+    frame = pd.DataFrame({"line": line_numbers, "income": incomes, "y": rows % 2})
     frame.to_csv(tmp_path / "a.csv", index=False)
     assert list(propose([tmp_path / "a.csv"]).ignored) == ["line"]
 
@@ -124,8 +126,10 @@ def test_files_that_are_large_only_together_share_one_sample(scratch, monkeypatc
     # A narrow table counts as eight columns wide, so the limit is 3,000 rows. Each of the three files has 2,000.
     monkeypatch.setattr(limits, "LARGE_VALUES", 8 * 3000)
     files = [tmp_path / f"{site}.csv" for site in range(3)]
+    row_numbers = np.arange(2000)
+    frame = pd.DataFrame({"x": row_numbers / 4, "code": row_numbers % 500})
     for file in files:
-        pd.DataFrame({"x": np.arange(2000) / 4, "code": np.arange(2000) % 500}).to_csv(file, index=False)
+        frame.to_csv(file, index=False)
     sites = Sites(files)
     assert sum(map(len, sites.values("x"))) <= 1000
     assert not sites.is_sampled("code")

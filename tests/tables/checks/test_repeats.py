@@ -11,13 +11,21 @@ RANDOM = np.random.default_rng(0)
 ROWS = 1200
 SORTED_PERSONS = np.arange(ROWS) // 4  # each row's person, with four adjacent rows per person
 SHUFFLED_PERSONS = RANDOM.permutation(SORTED_PERSONS)  # the same persons, with their rows shuffled
+
+
+def make_token(person):
+    """Return a pseudonym of 16 hexadecimal digits."""
+    unique_message = b"\0" * int(person)
+    return sha256(unique_message).hexdigest()[:16]
+
+
 IDENTIFIERS = {
     "id": SHUFFLED_PERSONS,
     "mother_id": SHUFFLED_PERSONS,
     "akte": SHUFFLED_PERSONS + 1000,  # German for a case file
     "who": SORTED_PERSONS + 1,
     "code": [f"K-{person}" for person in SHUFFLED_PERSONS],
-    "token": [sha256(bytes(int(person))).hexdigest()[:16] for person in SHUFFLED_PERSONS],
+    "token": [make_token(person) for person in SHUFFLED_PERSONS],
     "bsn": RANDOM.integers(10**8, 10**9, ROWS)[SHUFFLED_PERSONS],  # the Dutch citizen number, of nine digits
 }
 OTHER_COLUMNS = {
@@ -36,8 +44,9 @@ OTHER_COLUMNS = {
 
 def write(folder, columns):
     header = list(columns)
-    lines = [header, *zip(*columns.values(), strict=True)]
-    (folder / "rows.csv").write_text("".join(",".join(map(str, line)) + "\n" for line in lines))
+    rows = [header, *zip(*columns.values(), strict=True)]
+    lines = [",".join(map(str, row)) for row in rows]
+    (folder / "rows.csv").write_text("\n".join(lines) + "\n")
     return folder / "rows.csv"
 
 
@@ -55,7 +64,10 @@ def test_repeats_within_a_protected_person_do_not_count(tmp_path, person, expect
 @pytest.mark.parametrize("form", ["{number}", "{letter}{number}"])
 def test_irregular_identifiers_are_found_in_any_order(tmp_path, form):
     # The name "walnut" gives no hint. Without the first 50 rows, some persons have fewer than four rows.
-    cells = [form.format(letter="XYZ"[person % 3], number=3 * person) for person in SHUFFLED_PERSONS[50:]]
+    cells = []
+    for person in SHUFFLED_PERSONS[50:]:
+        letter = "XYZ"[person % 3]
+        cells.append(form.format(letter=letter, number=3 * person))
     file = write(tmp_path, {"walnut": cells, "weight": OTHER_COLUMNS["bmi"][50:]})
     assert dict(find_repeats(file, person=None)) == {"walnut": 4}
 

@@ -41,16 +41,16 @@ NAMES = list(COLUMNS)
 
 def draw_rows(seed, count=80):
     draw = random.Random(seed)
-    return [
-        [
-            round(draw.uniform(-3000, 3000), 2),
-            None if draw.random() < 0.1 else round(draw.uniform(0.5, 3), 3),
-            date(2023, 1, 1) + timedelta(draw.randrange(700)),
-            draw.choice(["Gériatrie", "Day care"]),
-            draw.choice(["no", "yes"]),
-        ]
-        for _ in range(count)
-    ]
+    rows = []
+    for _ in range(count):
+        cost = round(draw.uniform(-3000, 3000), 2)
+        is_dose_missing = draw.random() < 0.1
+        dose = None if is_dose_missing else round(draw.uniform(0.5, 3), 3)
+        seen = date(2023, 1, 1) + timedelta(draw.randrange(700))
+        ward = draw.choice(["Gériatrie", "Day care"])
+        died = draw.choice(["no", "yes"])
+        rows.append([cost, dose, seen, ward, died])
+    return rows
 
 
 def as_csv(rows, names=NAMES, **options):
@@ -76,7 +76,9 @@ def assert_rows(source, rows, tmp_path):
             np.testing.assert_array_equal(
                 actual.values[name][actual_order], expected.values[name][expected_order], name
             )
-    assert sorted(np.concatenate([part.values["cost"] for part in split])) == sorted(row[0] for row in rows)
+    read_costs = np.concatenate([part.values["cost"] for part in split])
+    written_costs = [cost for cost, *_ in rows]
+    assert sorted(read_costs) == sorted(written_costs)
 
 
 def write_dialect(path, rows, draw):
@@ -142,13 +144,18 @@ def draw_cell(draw):
 def parse_cells(cells, settings):
     """Parse `cells` as each column of TABLE. Return a row per cell, with each column's value and missing flag."""
     block = parse_raw(TABLE.columns, RawBlock(dict.fromkeys(NAMES, cells), ","), FileFormat(**settings))
-    return np.column_stack([array for name in NAMES for array in (block[name].values, block[name].missing)])
+    values_and_flags = []
+    for name in NAMES:
+        values_and_flags += [block[name].values, block[name].missing]
+    return np.column_stack(values_and_flags)
 
 
 @pytest.mark.parametrize("settings", [{}, {"decimal": ","}, {"thousands": "", "missing": ("9", "yes")}])
 def test_cell_parses_the_same_in_any_context(settings):
     draw = random.Random(0)
-    cells = sorted({draw_cell(draw) for _ in range(900)} | {"1,234", "1.234", "1e999", "0" * 1001, "+1", "1.", ".5"})
+    random_cells = {draw_cell(draw) for _ in range(900)}
+    edge_cases = {"1,234", "1.234", "1e999", "0" * 1001, "+1", "1.", ".5"}
+    cells = sorted(random_cells | edge_cases)
     expected = parse_cells(RawColumn(cells), settings)
     np.testing.assert_array_equal(parse_cells(ArrowText(pa.array(cells)), settings), expected)
     alone = [parse_cells(ArrowText(pa.array([cell])), settings) for cell in cells]
@@ -159,7 +166,11 @@ def test_cell_parses_the_same_in_any_context(settings):
 def test_one_more_row_changes_no_other_row_and_is_never_refused(tmp_path, seed):
     draw = random.Random(seed)
     rows = draw_rows(seed, 30)
-    extra = [draw.choice([draw_cell(draw), "x" * 200_000, "1,5", "13/01/2024"]) for _ in range(4)] + ["yes"]
+    extra = []
+    for _column in ("cost", "dose", "seen", "ward"):
+        awkward_cells = [draw_cell(draw), "x" * 200_000, "1,5", "13/01/2024"]
+        extra.append(draw.choice(awkward_cells))
+    extra.append("yes")  # a valid target
     position = draw.randrange(len(rows))
     before = tmp_path / "before.csv"
     before.write_text(as_csv(rows), encoding="utf-8")
@@ -194,7 +205,9 @@ def test_arrow_splits_a_line_as_the_plain_splitter_does(seed):
 def test_parquet_shards_with_hive_partitions_give_the_same_rows(tmp_path):
     rows = draw_rows(1)
     columns = zip(*rows, strict=True)
-    arrow = pa.table(dict(zip(NAMES, columns, strict=True)) | {"unused": [[1]] * len(rows)})
+    cells_by_name = dict(zip(NAMES, columns, strict=True))
+    cells_by_name["unused"] = [[1]] * len(rows)  # a column of lists
+    arrow = pa.table(cells_by_name)
     arrow = arrow.set_column(1, "dose", arrow["dose"].cast(pa.float32()))
     parquet.write_to_dataset(arrow, tmp_path / "lake", partition_cols=["ward"])
     (tmp_path / "lake/_SUCCESS").write_text("done")
@@ -260,7 +273,15 @@ def test_stray_quotation_marks_never_swallow_rows(tmp_path):
     assert_rows(detect(declared(path), TABLE).source, rows, tmp_path)
 
 
-@pytest.mark.parametrize("damage", [lambda data: data[:-20], lambda data: gzip.compress(data)[:-20]])
+def truncate(data):
+    return data[:-20]
+
+
+def compress_and_truncate(data):
+    return truncate(gzip.compress(data))
+
+
+@pytest.mark.parametrize("damage", [truncate, compress_and_truncate])
 def test_a_truncated_file_is_refused(tmp_path, damage):
     path = tmp_path / "a.csv"
     path.write_bytes(damage(as_csv(draw_rows(6)).encode()))
@@ -306,8 +327,10 @@ def test_numbers_are_read_as_people_write_them():
 def test_dates_are_read_without_guessing_the_order():
     written = ["2024-03-04T23:59:00-08:00", "2024/3/4", "20240304", "04MAR2024:08:30:00", "4. März 2024", "04.03.2024"]
     written += ["Monday, March 4th, 2024", "4 de marzo de 2024", "04-Mar-24"]
-    assert {parse_day(text) for text in written} == {date(2024, 3, 4).toordinal()}
-    assert parse_day("3/4/24 8:30 PM", "%m/%d/%Y") == parse_day("45355", "excel") == date(2024, 3, 4).toordinal()
+    march_4 = date(2024, 3, 4).toordinal()
+    assert {parse_day(text) for text in written} == {march_4}
+    assert parse_day("3/4/24 8:30 PM", "%m/%d/%Y") == march_4
+    assert parse_day("45355", "excel") == march_4
     assert np.isnan([parse_day(text) for text in ("04/03/2024", "30/01/2024", "2023-02-29", "March 2024")]).all()
 
 

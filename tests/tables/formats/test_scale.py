@@ -47,9 +47,14 @@ def write_rows(path, cells):
 @contextmanager
 def traced_memory():
     """Yield a function that returns the peak of allocated memory so far, in bytes."""
+
+    def read_peak():
+        _current, peak = tracemalloc.get_traced_memory()
+        return peak
+
     tracemalloc.start()
     try:
-        yield lambda: tracemalloc.get_traced_memory()[1]
+        yield read_peak
     finally:
         tracemalloc.stop()
 
@@ -172,7 +177,8 @@ def test_an_oversized_cell_is_missing(tmp_path, name):
 
 def test_wide_parquet_rows_are_decoded_in_smaller_blocks(tmp_path, monkeypatch):
     monkeypatch.setattr("fedbucket.tables.formats.arrow._PARQUET_BLOCK_BYTES", 10_000)
-    path = write_rows(tmp_path / "a.parquet", [str(row).zfill(1000) for row in range(100)])
+    long_cells = [str(row).zfill(1000) for row in range(100)]
+    path = write_rows(tmp_path / "a.parquet", long_cells)
     sizes = [len(block.columns["x"]) for block in read_raw(path, ["x"])]
     assert max(sizes) <= 10
     assert sum(sizes) == 100
@@ -197,7 +203,14 @@ def test_version_1_holds_out_by_the_shortest_form_of_each_number(tmp_path, monke
         value = draw.uniform(-1, 1) * 10 ** draw.randint(-6, 18)
         decimals = draw.randint(0, 18)
         cells.append(f"{value:.{decimals}f}")
-    shortest_forms = [repr(float(cell)).removesuffix(".0") if cell else "" for cell in cells]
+
+    def shortest_form(cell):
+        if not cell:
+            return ""
+        return repr(float(cell)).removesuffix(".0")
+
     rows = read_rows(write_rows(tmp_path / "a.csv", cells), make_table(version=1))
     # Version 1 holds out a row if the CRC-32 of its cells, joined by NUL, is divisible by 5.
-    assert rows.held_out.tolist() == [crc32(f"{form}\0no".encode()) % 5 == 0 for form in shortest_forms]
+    joined_rows = [f"{shortest_form(cell)}\0no" for cell in cells]
+    checksums = [crc32(row.encode()) for row in joined_rows]
+    assert rows.held_out.tolist() == [checksum % 5 == 0 for checksum in checksums]

@@ -73,7 +73,9 @@ def test_stale_parts_are_refused_with_a_remedy(write_export, case):
 
 
 def test_stray_marker_does_not_block_a_clean_export(write_export):
-    assert [shard.name for shard in list_shards(write_export("t", CLEAN | {"t/_started_3": ""}))] == [NEW]
+    stray_marker = {"t/_started_3": ""}
+    export = write_export("t", CLEAN | stray_marker)
+    assert [shard.name for shard in list_shards(export)] == [NEW]
 
 
 def test_the_footer_of_an_unchanged_object_is_read_once(monkeypatch, tmp_path):

@@ -46,8 +46,10 @@ def test_outliers_are_clipped_and_missing_values_imputed() -> None:
     agreed = table(columns=COLUMNS | {"a": {"kind": "numeric", "range": [0, 10], "missing": 10}})
     cells = block("-99,car,1,2020-01-02,no", "1e9,car,1,2020-01-02,no", ",car,1,2020-01-02,no", "x,car,1,2020-01-02,no")
     # The range [0, 10] maps to [-1, 1]. The factor 2 undoes the division by √4 for the four input columns.
-    assert (2 * encode_block(agreed, cells).inputs[:, 0]).tolist() == [-1, 1, 1, 1]
-    assert (2 * encode_block(table(), cells).inputs[:, 0]).tolist() == [-1, 1, 0, 0], "the default is the midpoint"
+    with_agreed_fill = 2 * encode_block(agreed, cells).inputs[:, 0]
+    assert with_agreed_fill.tolist() == [-1, 1, 1, 1]
+    with_default_fill = 2 * encode_block(table(), cells).inputs[:, 0]
+    assert with_default_fill.tolist() == [-1, 1, 0, 0], "the default is the midpoint"
 
 
 def test_encoded_rows_have_a_norm_of_at_most_one() -> None:
@@ -71,14 +73,18 @@ def test_level_may_be_spelled_like_a_missing_value() -> None:
 def test_a_fifth_is_held_out_with_identical_rows_together() -> None:
     rows = [f"{number},car,1,2020-01-02,no" for number in range(1000)]
     held = select_held_out(table(), block(*rows, *rows))
-    assert held[:1000].tolist() == held[1000:].tolist()
-    assert 150 < held[:1000].sum() < 250
+    held_originals = held[: len(rows)]
+    held_copies = held[len(rows) :]
+    assert held_originals.tolist() == held_copies.tolist()
+    assert 150 < held_originals.sum() < 250
 
 
 def test_split_ignores_the_formatting_of_cells() -> None:
     as_typed = [f"{number},{number % 2},{number / 8:.3f},2020-01-02,no" for number in range(200)]
     as_saved = [f"{number}.0,{number % 2}.0,{number / 8},2020-01-02 00:00:00,no" for number in range(200)]
-    assert select_held_out(table(), block(*as_typed)).tolist() == select_held_out(table(), block(*as_saved)).tolist()
+    held_as_typed = select_held_out(table(), block(*as_typed))
+    held_as_saved = select_held_out(table(), block(*as_saved))
+    assert held_as_typed.tolist() == held_as_saved.tolist()
 
 
 def test_extra_row_changes_no_other_row(tmp_path: Path) -> None:
@@ -99,9 +105,11 @@ def test_extra_row_changes_no_other_row(tmp_path: Path) -> None:
 def test_copy_of_the_built_in_task_works_as_a_custom_task(tmp_path: Path) -> None:
     built_in = task_file(tmp_path, "table")
     (tmp_path / "task.py").write_text(built_in.read_text())
-    (tmp_path / "loans.csv").write_text(
-        "a,b,c,d,bad\n" + "".join(f"{n},car,1,,{'no' if n % 2 else 'yes'}\n" for n in range(40))
-    )
+    lines = ["a,b,c,d,bad\n"]
+    for number in range(40):
+        bad = "yes" if number % 2 == 0 else "no"
+        lines.append(f"{number},car,1,,{bad}\n")
+    (tmp_path / "loans.csv").write_text("".join(lines))
     copy = load_task(task_file(tmp_path, "task.py"), table())
     original = load_task(built_in, table())
     copy_rows = copy.data(str(tmp_path / "loans.csv"), "train")
@@ -136,7 +144,8 @@ def test_the_built_in_task_needs_the_section(tmp_path: Path) -> None:
     ],
 )
 def test_a_section_that_contradicts_itself_is_refused_by_name(change: dict[str, Any], message: str) -> None:
-    assert any(message in problem for problem in table(**change).contradictions())
+    problems = table(**change).contradictions()
+    assert any(message in problem for problem in problems)
 
 
 def test_built_in_model_loads_from_settings_or_summary(tmp_path: Path) -> None:

@@ -32,7 +32,11 @@ def test_a_fifth_of_every_group_of_identical_rows_is_held_out(generator):
 def test_one_more_row_in_any_place_adds_one_row_to_one_set(generator, monkeypatch, colliding):
     if colliding:  # allow only seven hash values, so that different rows share a hash
         mix = holdout._mix
-        monkeypatch.setattr(holdout, "_mix", lambda words: mix(words) % np.uint64(7))
+
+        def mix_with_collisions(words):
+            return mix(words) % np.uint64(7)
+
+        monkeypatch.setattr(holdout, "_mix", mix_with_collisions)
     for _ in range(100):
         cells = generator.choice([0.0, -0.0, 1.0, np.nan], size=(60, 2))
         without_row = count_rows_by_set(np.delete(cells, generator.integers(60), axis=0))

@@ -55,14 +55,24 @@ def write(folder, rows, header="age,day,ward,y"):
 def test_rows_that_fail_a_criterion_or_lack_its_value_are_left_out(tmp_path, conditions, ages, version):
     table = with_criteria(table_of(INPUTS, version=version), conditions)
     path = write(tmp_path, ROWS)
-    assert sorted(age for part in read_split(path, table) for age in part.values["age"]) == ages
+    training, held_out = read_split(path, table)
+    included_ages = [*training.values["age"], *held_out.values["age"]]
+    assert sorted(included_ages) == ages
     assert len(read_rows(path, table).targets) == len(ages)
 
 
 @pytest.mark.parametrize("person", [None, "id"])
 def test_excluded_rows_change_neither_split_nor_weights(tmp_path, person):
-    rows = [f"{16 + index % 5},2020-01-01,a,{index % 2},p{index % 37}" for index in range(200)]
-    adults = [row for row in rows if int(row.split(",")[0]) >= 18]
+    rows = []
+    adults = []
+    for index in range(200):
+        age = 16 + index % 5
+        outcome = index % 2
+        person_id = f"p{index % 37}"
+        row = f"{age},2020-01-01,a,{outcome},{person_id}"
+        rows.append(row)
+        if age >= 18:
+            adults.append(row)
     header = "age,day,ward,y,id"
     per_person = person is not None
     selected = read_split(write(tmp_path, rows, header), table_of(INPUTS, person=person, include=ADULTS), per_person)
@@ -143,7 +153,12 @@ def set_up_site(folder, min_rows, privacy, **table):
     Return a function that computes the site's sum for a round, the findings of `check`, and the study's plan of rounds.
     """
     wards = ["a", "b", ""]
-    path = write(folder, [f"{age},2020-01-01,{wards[age % 3]},{age % 2}" for age in range(78)])
+    rows = []
+    for age in range(78):
+        ward = wards[age % 3]
+        outcome = age % 2
+        rows.append(f"{age},2020-01-01,{ward},{outcome}")
+    path = write(folder, rows)
     settings = table_settings(table=schema(INPUTS, include=ADULTS, **table), privacy=privacy)
     content = {"id": "a", "data": str(path), "min_rows": min_rows}
     client = validate(

@@ -7,8 +7,12 @@ from fedbucket.tables.schema.proposal import propose
 
 
 def proposal_with(tmp_path, name, values):
-    rows = "".join(f"{value},{row % 7},{row % 2}\n" for row, value in enumerate(values))
-    (tmp_path / "a.csv").write_text(f"{name},x,y\n{rows}")
+    lines = [f"{name},x,y\n"]
+    for row, value in enumerate(values):
+        x = row % 7
+        y = row % 2
+        lines.append(f"{value},{x},{y}\n")
+    (tmp_path / "a.csv").write_text("".join(lines))
     return propose([tmp_path / "a.csv"])
 
 
@@ -23,7 +27,10 @@ def proposal_with(tmp_path, name, values):
 def test_an_evenly_spread_count_is_an_input(tmp_path, name, low, high, is_doubted):
     proposal = proposal_with(tmp_path, name, np.random.default_rng(0).integers(low, high, 120))
     assert proposal.table.columns[name].kind == "numeric"
-    assert (name in proposal.doubtful) is is_doubted
+    if is_doubted:
+        assert name in proposal.doubtful
+    else:
+        assert name not in proposal.doubtful
 
 
 @pytest.mark.parametrize(

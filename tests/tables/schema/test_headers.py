@@ -20,7 +20,10 @@ COLUMNS = {
 def write(path, first_line, names):
     """Write `first_line`, followed by random rows of the COLUMNS in `names`. Return a list with the one file."""
     draw = random.Random(0)
-    rows = (",".join(COLUMNS[name](draw) for name in names) for _ in range(400))
+    rows = []
+    for _ in range(400):
+        cells = [COLUMNS[name](draw) for name in names]
+        rows.append(",".join(cells))
     path.write_text("\n".join([first_line, *rows]) + "\n")
     return [path]
 

@@ -39,7 +39,10 @@ def draft(tmp_path):
     """A function that writes a.parquet with the columns x, y and `columns`, and drafts a study of that file."""
 
     def draft(request=GLM, scope=None, **columns):
-        frame = pd.DataFrame({"x": np.arange(ROWS) % 17 / 2, "y": np.arange(ROWS) % 3 == 0} | columns)
+        row_numbers = np.arange(ROWS)
+        x = (row_numbers % 17) / 2  # 0 to 8, in steps of 0.5
+        y = row_numbers % 3 == 0  # true in every third row
+        frame = pd.DataFrame({"x": x, "y": y} | columns)
         frame.to_parquet(tmp_path / "a.parquet", row_group_size=250)
         return draft_trial(tmp_path / "study", [tmp_path / "a.parquet"], request, scope or Scope())
 

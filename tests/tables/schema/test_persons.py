@@ -37,7 +37,13 @@ def visits(person, count, generator):
 
 def rows_with_repeated_ids(rows_per_id):
     """Return 400 rows of an ID, an age and an outcome. The IDs are not consecutive numbers."""
-    return [[13 * (row // rows_per_id), row % 17, row % 2] for row in range(400)]
+    rows = []
+    for row in range(400):
+        person_id = 13 * (row // rows_per_id)
+        age = row % 17
+        outcome = row % 2
+        rows.append([person_id, age, outcome])
+    return rows
 
 
 def by_person(**more):
@@ -50,7 +56,10 @@ def test_removing_a_person_moves_every_sum_by_at_most_the_bound(tmp_path, genera
     settings = by_person()
     header = ["id", *PATIENTS, "y"]
     learner = learner_of(settings)
-    others = [row for n in range(60) for row in visits(f"p{n}", 1 + n % 4, generator)]
+    others = []
+    for number in range(60):
+        visit_count = 1 + number % 4
+        others += visits(f"p{number}", visit_count, generator)
     without = read_split(write(tmp_path / "without.csv", header, others), settings.table, per_person=True)
     states = list(honest_states(learner, without.training))
     largest_moves = np.zeros(settings.total_rounds)
@@ -59,7 +68,8 @@ def test_removing_a_person_moves_every_sum_by_at_most_the_bound(tmp_path, genera
         varied_count = count // 4
         identical_rows = visits(person, 1, generator) * (count - varied_count)
         rows = [*others, *identical_rows, *visits(person, varied_count, generator)]
-        file = write(tmp_path / "with.csv", header, [rows[index] for index in generator.permutation(len(rows))])
+        shuffled_rows = [rows[index] for index in generator.permutation(len(rows))]
+        file = write(tmp_path / "with.csv", header, shuffled_rows)
         with_person = read_split(file, settings.table, per_person=True)
         for round_, honest in enumerate(states):
             for state in (honest, hostile_state(honest, generator)):
@@ -78,7 +88,9 @@ def test_removing_a_person_moves_every_sum_by_at_most_the_bound(tmp_path, genera
 
 def test_persons_are_held_out_whole_and_anonymous_rows_dropped(tmp_path):
     # Person n has the age n, so the ages in a set show which persons it holds.
-    rows = [[f"p{n}", n, 7.4, "a", visit % 2] for visit in range(3) for n in range(500)]
+    rows = []
+    for outcome in (0, 1, 0):  # three visits per person
+        rows += [[f"p{n}", n, 7.4, "a", outcome] for n in range(500)]
     rows.append(["", 999, 7.4, "a", 1])  # an anonymous row
     split = read_split(write(tmp_path / "a.csv", ["id", *PATIENTS, "y"], rows), by_person().table, per_person=True)
     trained, held_out = (set(side.values["age"]) for side in split)
@@ -96,8 +108,12 @@ def test_more_rows_per_person_do_not_hurt(generator):
         rows = patients(2500, generator)
         five_per_person = Columns(rows.values, person_weights(np.arange(2500) // 5))
         one_per_person = rows.take(slice(0, None, 5))
-        models = (fit(table, training, seed=seed)[0] for training in (five_per_person, one_per_person))
-        losses.append([measure(model.outputs(test.values), test.values["y"])["log_loss"] for model in models])
+        seed_losses = []
+        for training in (five_per_person, one_per_person):
+            model, *_ = fit(table, training, seed=seed)
+            metrics = measure(model.outputs(test.values), test.values["y"])
+            seed_losses.append(metrics["log_loss"])
+        losses.append(seed_losses)
     with_five, with_one = np.mean(losses, axis=0)
     assert with_five <= with_one
 
@@ -125,7 +141,11 @@ def test_new_finds_the_person_column_and_proposes_that_unit(tmp_path, generator,
 
 
 def test_the_person_column_can_be_named_or_declined(tmp_path, generator):
-    rows = [[n // 2, *row] for n in range(60) for row in visits(7001 + 13 * n, 3, generator)]
+    rows = []
+    for person in range(60):
+        household = person // 2
+        record_number = 7001 + 13 * person
+        rows += [[household, *visit] for visit in visits(record_number, 3, generator)]
     file = write(tmp_path / "north.csv", ["household", "MRN", *PATIENTS, "y"], rows)
     assert propose([file], person="household").table.person == "household"
     declined = propose([file], person="").table
@@ -148,12 +168,18 @@ def test_level_needs_twenty_persons_to_be_proposed(tmp_path):
 
 
 def test_missing_header_is_refused_without_quoting_the_row(tmp_path, generator):
-    rows = [row for n in range(200) for row in visits(f"P{7001 + n}", 1, generator)]
+    rows = []
+    for number in range(7001, 7201):
+        rows += visits(f"P{number}", 1, generator)
     with pytest.raises(TaskError, match="header") as refusal:
         propose([write(tmp_path / "a.csv", None, rows)])
     assert "P7001" not in str(refusal.value)
     # A first line of years is a header, although it holds numbers.
-    years = [[*generator.normal(50, 9, 3).round(1), n % 2] for n in range(200)]
+    years = []
+    for row in range(200):
+        yearly_values = generator.normal(50, 9, size=3).round(1)
+        outcome = row % 2
+        years.append([*yearly_values, outcome])
     table = propose([write(tmp_path / "b.csv", ["2019", "2020", "2021", "y"], years)]).table
     assert set(table.features) == {"2019", "2020", "2021"}
 
@@ -183,20 +209,34 @@ def test_unit_person_needs_a_valid_person_column(sections, named):
 
 def test_measurements_are_not_taken_for_persons_or_identifiers(tmp_path):
     # The names resemble identifiers, but "PT" can also be a prothrombin time, and "cell_number" a count of cells.
-    rows = [[11 + row % 40, row % 50 / 4, row % 35 * 3, row % 2] for row in range(400)]
+    rows = []
+    for row in range(400):
+        prothrombin_time = 11 + row % 40
+        member = (row % 50) / 4
+        cell_count = (row % 35) * 3
+        outcome = row % 2
+        rows.append([prothrombin_time, member, cell_count, outcome])
     table = propose([write(tmp_path / "a.csv", ["PT", "member", "cell_number", "y"], rows)]).table
     assert table.person is None
     assert set(table.features) == {"PT", "member", "cell_number"}
 
 
 def test_unknown_patient_code_keeps_the_person_column(tmp_path):
-    # The IDs run from -1 to 48, where -1 stands for an unknown patient.
-    rows = [[row % 50 - 1, row % 7, row % 2] for row in range(400)]
+    rows = []
+    for row in range(400):
+        patient_id = row % 50 - 1  # from -1 to 48, where -1 stands for an unknown patient
+        x = row % 7
+        y = row % 2
+        rows.append([patient_id, x, y])
     assert propose([write(tmp_path / "a.csv", ["pt_id", "x", "y"], rows)]).table.person == "pt_id"
 
 
 def test_the_numbered_header_that_pandas_writes_is_a_header(tmp_path):
-    rows = [[row % 7, row % 5, row % 3, row % 2] for row in range(200)]
+    rows = []
+    for row in range(200):
+        inputs = [row % 7, row % 5, row % 3]
+        target = row % 2
+        rows.append([*inputs, target])
     assert set(propose([write(tmp_path / "a.csv", ["0", "1", "2", "target"], rows)]).table.features) == {"0", "1", "2"}
 
 
@@ -218,6 +258,11 @@ def test_unused_repeating_identifier_warns(tmp_path, repeats, person, warns):
 
 @pytest.mark.parametrize(("rare", "kind"), [(1, "category"), (731, "numeric")])
 def test_rare_flag_is_a_category_but_a_rare_number_is_not(tmp_path, rare, kind):
-    rows = [[rare if n < 7 else 0, n % 17, n % 2] for n in range(400)]
+    rows = []
+    for row in range(400):
+        flag = rare if row < 7 else 0
+        age = row % 17
+        outcome = row % 2
+        rows.append([flag, age, outcome])
     table = propose([write(tmp_path / "a.csv", ["flag", "age", "y"], rows)], model="additive").table
     assert table.columns["flag"].kind == kind

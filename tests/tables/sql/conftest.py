@@ -39,7 +39,9 @@ def extract(tmp_path, monkeypatch):
     monkeypatch.delenv("FEDBUCKET_DATABASE_PASSWORD", raising=False)
 
     def run(url, query, *options, status=0, **arguments):
-        Path("cohort.sql").write_bytes(query if isinstance(query, bytes) else query.encode())
+        if not isinstance(query, bytes):
+            query = query.encode()
+        Path("cohort.sql").write_bytes(query)
         environment = {"FEDBUCKET_DATABASE_URL": url, **arguments.pop("env", {})}
         invocation = CliRunner().invoke(main, ["extract", "cohort.sql", *options], env=environment, **arguments)
         assert invocation.exit_code == status, f"{invocation.output}\n{invocation.exception!r}"

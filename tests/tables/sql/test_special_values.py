@@ -45,7 +45,8 @@ def test_an_interval_that_may_have_years_gets_a_warning(extract, any_database):
     _prefix, subject, *_ = warning.split(":")
     assert subject == " column 'lived'"
     # The interval is 65 years, counted as 360 days each with DuckDB and 365 with PostgreSQL. In fact, 23,742 days pass.
-    assert int(cells("lived")[0]) == (23400 if "duckdb" in any_database.url else 23725)
+    days_per_year = 360 if "duckdb" in any_database.url else 365
+    assert int(cells("lived")[0]) == 65 * days_per_year
     assert int(cells("days")[0]) == 23742
 
 
@@ -59,7 +60,8 @@ def test_error_names_the_column_of_an_out_of_range_date(extract, any_database):
 def test_both_drivers_of_postgresql_give_the_same_unusual_values(extract, any_database):
     expected = {"TIME '24:00'": "24:00:00", "INTERVAL '24 hours'": "1", "B'1'": "1", "B'0101'": "0101"}
     expected |= {"DATE '9999-12-31'": date.max, "'NaN'::float8": None, "'Infinity'::numeric": "inf"}
-    extract(any_database.url, "SELECT " + ", ".join(f"{value} AS c{place}" for place, value in enumerate(expected)))
+    columns = ", ".join(f"{literal} AS c{index}" for index, literal in enumerate(expected))
+    extract(any_database.url, f"SELECT {columns}")
     assert first_row() == list(expected.values())
 
 
@@ -74,7 +76,10 @@ def test_bits_are_numbers_and_zero_dates_are_missing(extract, mariadb):
     )
     done = extract(mariadb.url, "SELECT * FROM t")
     assert first_row() == ["1", "272", None, None, "2024-03-04", "0000-00-00", "10"]
-    quoted_columns = [line.split("'")[1] for line in list_value_warnings(done)]
+    quoted_columns = []
+    for warning in list_value_warnings(done):
+        _prefix, column, *_ = warning.split("'")
+        quoted_columns.append(column)
     assert quoted_columns == ["born", "seen"]
 
 

@@ -51,7 +51,8 @@ def test_mixed_sqlite_values_are_converted_independently(extract, sqlite):
 
 @pytest.mark.parametrize("kind", ["BIGINT", "NUMERIC(21, 2)", "NUMERIC"])
 def test_large_identifiers_stay_distinct_beside_a_null(extract, database, kind):
-    identifiers = [str(sign * (2**62 + step)) for sign in (1, -1) for step in (0, 1)]
+    large = 2**62  # a float cannot tell this number from the next integer
+    identifiers = [str(number) for number in (large, large + 1, -large, -large - 1)]
     values = ", ".join(f"({identifier})" for identifier in identifiers)
     database.execute(f"CREATE TABLE t (x {kind}); INSERT INTO t VALUES (NULL), {values}")
     extract(database.url, "SELECT x FROM t")
@@ -117,7 +118,9 @@ def draw_patients(rows):
         smokes = bool(random.random() < 0.4)
         day = date(2020, 1, 1) + timedelta(int(random.integers(1000)))
         weight = None if number < 40 else round(random.normal(75, 9), 1)
-        relapse = "yes" if random.logistic() < dose - 5 + smokes else "no"
+        smoking_effect = 1 if smokes else 0
+        log_odds = dose - 5 + smoking_effect
+        relapse = "yes" if random.logistic() < log_odds else "no"
         patient_id = -(2**62) - number // 2
         yield patient_id, dose, weight, smokes, str(day), f"{day} 23:30:00", f"{day} 23:30:00+00", relapse
 
@@ -134,7 +137,8 @@ def test_extract_and_csv_give_the_same_study(extract, database, monkeypatch):
     database.execute(f"CREATE TABLE t ({columns}); INSERT INTO t VALUES {values}")
     extract(database.url, "SELECT * FROM t", "--out", "extract/site.parquet")
     if database.dialect == "sqlite":  # it stores booleans as 0 and 1
-        rows = [[int(cell) if isinstance(cell, bool) else cell for cell in row] for row in rows]
+        for index, row in enumerate(rows):
+            rows[index] = [int(cell) if isinstance(cell, bool) else cell for cell in row]
     Path("csv").mkdir()
     with Path("csv/site.csv").open("w", newline="") as file:
         header = list(kinds)
