@@ -41,7 +41,8 @@ def start(*options, **more):
 
 def ending_of(output):
     """Return the lines of the output's last paragraph."""
-    return output.rpartition("\n\n")[2].splitlines()
+    _, _, last_paragraph = output.rpartition("\n\n")
+    return last_paragraph.splitlines()
 
 
 def without_notices(output):
@@ -66,7 +67,8 @@ def test_many_sites_and_columns_lengthen_neither_output():
         key.unlink()
     started = start("--task", "table")
     assert len(ending_of(without_notices(started))) <= 13
-    assert max(len(line) for line in started.splitlines() if "file://" not in line) <= 100
+    lines_without_urls = [line for line in started.splitlines() if "file://" not in line]
+    assert max(map(len, lines_without_urls)) <= 100
     assert all(f"'lab_{number}'" in started for number in range(40))
 
 
@@ -80,8 +82,10 @@ def test_many_members_lengthen_only_the_warnings_of_a_proposal(tmp_path):
     summary, _, rest = "\n".join(ending_of(output)).partition("\nwarning: ")
     assert "Last seen" in summary
     after_warnings = rest[rest.index("Member list") :]
-    assert len(summary.splitlines()) + len(after_warnings.splitlines()) <= 15
-    assert max(len(line) for line in ending_of(output) if "file://" not in line) <= 100
+    lines_without_warnings = summary.splitlines() + after_warnings.splitlines()
+    assert len(lines_without_warnings) <= 15
+    lines_without_urls = [line for line in ending_of(output) if "file://" not in line]
+    assert max(map(len, lines_without_urls)) <= 100
 
 
 def test_start_prints_privacy_digest_and_next_command():
@@ -173,6 +177,8 @@ def test_help_of_new_has_common_search_terms(word):
 def test_every_example_in_the_help_has_options_that_exist(name):
     command = load_command(name)
     flags = {flag for option in command.params for flag in option.opts}
-    used = {word for line in command.examples.values() for word in shlex.split(line) if word.startswith("--")}
+    used = set()
+    for example in command.examples.values():
+        used |= {word for word in shlex.split(example) if word.startswith("--")}
     assert used
     assert used <= flags

@@ -42,7 +42,12 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def rounds_of(run: Path) -> list[dict[str, object]]:
-    return [json.loads(line) for line in (run / "rounds.jsonl").read_text().splitlines()]
+    round_log = (run / "rounds.jsonl").read_text()
+    return [json.loads(line) for line in round_log.splitlines()]
+
+
+def logged_round_numbers(run: Path) -> list[object]:
+    return [line["round"] for line in rounds_of(run)]
 
 
 def test_run_writes_summary_model_and_report(finished: Path) -> None:
@@ -53,9 +58,13 @@ def test_run_writes_summary_model_and_report(finished: Path) -> None:
     assert summary["clients"] == ["hospital-a", "hospital-b", "hospital-c"]
     assert 0 < summary["federated_accuracy"] <= 1
     assert f"On {summary['test_examples']} test rows" in (run / "report.html").read_text()
-    assert all(client["own"] and "constant" in client["metrics"] for client in summary["by_client"].values())
-    assert [line["round"] for line in rounds_of(run)] == list(range(ROUNDS))
-    assert all(line["accuracy"] is not None and line["spans"] for line in rounds_of(run))
+    for scores in summary["by_client"].values():
+        assert scores["own"]  # measured on the client's own rows
+        assert "constant" in scores["metrics"]
+    assert logged_round_numbers(run) == list(range(ROUNDS))
+    for line in rounds_of(run):
+        assert line["accuracy"] is not None
+        assert line["spans"]
     assert "clinic" in (run / "report.html").read_text()
     times = []
     for line in rounds_of(run):
@@ -102,7 +111,8 @@ def test_bucket_report_matches_the_run_folder(finished: Path) -> None:
     ]
     summary = json.loads((finished / "runs" / "clinic" / "summary.json").read_text())
     shared_fields = {"rounds", "planned_rounds", "clients", "settings_sha256", "model_sha256", "finished", "seed"}
-    assert {name: report["summary"][name] for name in shared_fields} == {name: summary[name] for name in shared_fields}
+    for name in shared_fields:
+        assert report["summary"][name] == summary[name], name
 
 
 def test_start_writes_the_same_objects_as_run(finished: Path) -> None:
@@ -115,7 +125,8 @@ def test_start_writes_the_same_objects_as_run(finished: Path) -> None:
 
 def test_status_and_verify_take_the_url_of_a_parent_bucket(finished: Path, tmp_path: Path) -> None:
     bucket = tmp_path / "bucket"
-    subprocess.run(["cp", "-r", str(finished / "runs" / "clinic" / "buckets" / "parent"), str(bucket)], check=True)
+    original = finished / "runs" / "clinic" / "buckets" / "parent"
+    subprocess.run(["cp", "-r", str(original), str(bucket)], check=True)
     assert f"{ROUNDS} rounds, 0 bad" in fedbucket("verify", bucket.as_uri(), cwd=tmp_path).stdout
     subprocess.run(["cp", "-r", str(bucket / "clinic"), str(bucket / "other")], check=True)
     assert "clinic, other" in fedbucket("status", bucket.as_uri(), cwd=tmp_path, status=1).stderr
@@ -159,13 +170,18 @@ def test_killed_run_resumes_to_the_same_model(finished: Path) -> None:
     for model_count in (1, 3):
         process = subprocess.Popen(command, cwd=finished, stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
         deadline = time.monotonic() + WAIT_TIMEOUT
-        while len(list(models.glob("*"))) < model_count and time.monotonic() < deadline:
+        while time.monotonic() < deadline:
+            published = list(models.glob("*"))
+            if len(published) >= model_count:
+                break
             time.sleep(0.005)
         os.kill(process.pid, signal.SIGKILL)
         process.wait()
     fedbucket("run", "clinic/federation.toml", "--out", "runs/killed", cwd=finished)
-    assert model_of(finished / "runs" / "killed") == model_of(finished / "runs" / "clinic")
-    assert [line["round"] for line in rounds_of(finished / "runs" / "killed")] == list(range(ROUNDS))
+    resumed = finished / "runs" / "killed"
+    uninterrupted = finished / "runs" / "clinic"
+    assert model_of(resumed) == model_of(uninterrupted)
+    assert logged_round_numbers(resumed) == list(range(ROUNDS))
 
 
 def interrupted(
@@ -252,7 +268,7 @@ def test_corrupt_run_file_is_named_and_recreated(finished: Path, tmp_path: Path,
     if name == "rounds.jsonl":
         log.unlink()
     fedbucket("run", finished / "clinic" / "federation.toml", "--out", tmp_path / "copy", cwd=tmp_path)
-    assert [line["round"] for line in rounds_of(tmp_path / "copy")] == list(range(ROUNDS))
+    assert logged_round_numbers(tmp_path / "copy") == list(range(ROUNDS))
     fedbucket("report", tmp_path / "copy", cwd=tmp_path)
 
 
@@ -263,7 +279,8 @@ def test_a_run_starts_from_given_weights(finished: Path) -> None:
     first = finished / "runs" / "init" / "buckets" / "parent" / "clinic" / "public" / "models" / "000000.safetensors"
     saved = layout.load(weights_file.read_bytes())
     started = layout.load(first.read_bytes())
-    assert all((saved[name] == started[name]).all() for name in saved)
+    for name in saved:
+        assert (saved[name] == started[name]).all(), name
     again = ("run", "clinic/federation.toml", "--out", "runs/init")
     fedbucket(*again, "--init", weights_file, cwd=finished)
     other = finished / "runs" / "init" / "model.safetensors"
@@ -362,13 +379,16 @@ def test_template_split_is_stable_when_a_row_is_removed(tmp_path: Path) -> None:
 
     def split(name: str, rows: list[str]) -> list[tuple[float, ...]]:
         (tmp_path / "rows.csv").write_text("\n".join([header, *rows]))
-        return [tuple(inputs.tolist()) for inputs, _ in cast(Dataset, task.data(str(tmp_path / "rows.csv"), name))]
+        dataset = cast(Dataset, task.data(str(tmp_path / "rows.csv"), name))
+        return [tuple(inputs.tolist()) for inputs, _ in dataset]
 
     for name in ("train", "validation"):
         full_set = split(name, rows)
         assert len(full_set) > 10
         for left_out in range(0, len(rows), 7):
-            reduced_set = split(name, rows[:left_out] + rows[left_out + 1 :])
+            remaining_rows = rows.copy()
+            del remaining_rows[left_out]
+            reduced_set = split(name, remaining_rows)
             # No row has joined the split or changed its order, and at most one has left it.
             assert [row for row in full_set if row in reduced_set] == reduced_set
             assert len(full_set) - len(reduced_set) in (0, 1)

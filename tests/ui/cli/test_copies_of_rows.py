@@ -70,7 +70,8 @@ def list_copies():
 def test_a_signal_deletes_every_copy(number, status):
     """Ctrl-C exits with status 1, and the other signals with 128 plus their number."""
     with holding() as process:
-        assert [path.parent.stat().st_mode & 0o777 for path in list_copies()] == [0o700] * 3
+        folder_permissions = [path.parent.stat().st_mode & 0o777 for path in list_copies()]
+        assert folder_permissions == [0o700] * 3  # only the owner has access
         process.send_signal(number)
         assert process.wait(WAIT_TIMEOUT) == status
         assert "unwound" in process.stdout.read()
@@ -121,7 +122,11 @@ def test_an_output_is_written_where_nothing_can_be_locked(monkeypatch):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("command", ["check study/clients/a.toml", "run study/federation.toml --simulate"])
 def test_table_is_downloaded_only_into_client_scratch(tmp_path, monkeypatch, command):
-    rows = "age,ill\n" + "".join(f"{20 + number % 61},{number % 2}\n" for number in range(200))
+    rows = "age,ill\n"
+    for number in range(200):
+        age = 20 + number % 61
+        ill = number % 2
+        rows += f"{age},{ill}\n"
     for name in ("a.csv", "b.csv"):
         Path(name).write_text(rows)
     run("new", "study", "--from", "a.csv", "b.csv", "--target", "ill", "--model", "glm", "--no-privacy")

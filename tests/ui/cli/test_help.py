@@ -80,7 +80,10 @@ def test_the_shell_completes_commands_options_and_choices(typed, expected):
 @pytest.mark.parametrize("width", [50, 80])
 def test_help_lists_every_command_under_its_role(width):
     output = CliRunner().invoke(main, ["--help"], terminal_width=width).output
-    sections = {part.partition(":")[0]: " ".join(part.split()) for part in output.split("\n\n")}
+    sections = {}
+    for paragraph in output.split("\n\n"):
+        heading, _, _ = paragraph.partition(":")
+        sections[heading] = " ".join(paragraph.split())
     for role, names in ROLES.items():
         for name in names:
             summary = inspect.cleandoc(load_command(name).help).splitlines()[0]
@@ -88,9 +91,12 @@ def test_help_lists_every_command_under_its_role(width):
 
 
 def test_a_group_lists_only_its_own_commands():
-    listed = CliRunner().invoke(main, ["privacy", "--help"]).output.partition("Commands:")[2]
-    expected = [name.split()[1] for name in COMMANDS if name.startswith("privacy ")]
-    assert [line.split()[0] for line in listed.strip().splitlines()] == expected
+    output = CliRunner().invoke(main, ["privacy", "--help"]).output
+    _, _, command_section = output.partition("Commands:")
+    entries = [line.split() for line in command_section.strip().splitlines()]
+    listed = [name for name, *_summary in entries]
+    expected = [name.removeprefix("privacy ") for name in COMMANDS if name.startswith("privacy ")]
+    assert listed == expected
 
 
 @pytest.mark.parametrize(

@@ -92,8 +92,13 @@ def test_a_safetensors_file_of_another_shape_is_not_read(client):
 
 
 def test_a_wide_file_is_refused_from_its_header():
-    header = ",".join(f"gene{number}" for number in range(5000))
-    rows = (",".join([str(number)] * 5000) for number in range(1000))
+    column_count = 5000
+
+    def constant_row(number):
+        return ",".join([str(number)] * column_count)
+
+    header = ",".join(f"gene{number}" for number in range(column_count))
+    rows = (constant_row(number) for number in range(1000))
     Path("wide.csv").write_text("\n".join([header, *rows]))
     assert "at most 2,000 columns" in run_capped("new", "study", "--from", "wide.csv")
 

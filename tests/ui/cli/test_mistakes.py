@@ -299,8 +299,8 @@ def test_a_table_without_rows_is_named(clinic: Path, run_cli: RunCli, lines: int
 def test_row_count_mismatch_warns_before_training(clinic: Path, run_cli: RunCli, declared: int) -> None:
     change(clinic / "federation.toml", "examples = 150", f"examples = {declared}")
     output = run_cli("run", "clinic/federation.toml", status=0)
-    present = int(re.search(rf"hospital-b: {declared} examples are declared .*there are (\d+) to train on", output)[1])
-    assert 100 < present < 150
+    warning = re.search(rf"hospital-b: {declared} examples are declared .*there are (?P<rows>\d+) to train on", output)
+    assert 100 < int(warning["rows"]) < 150
     assert output.index("are declared") < output.index("round 1/")
     page = Path("runs/clinic/report.html").read_text()
     assert "Declared examples" in page
@@ -345,14 +345,16 @@ def test_run_fails_if_every_update_diverges(clinic: Path, run_cli: RunCli) -> No
     assert "use a smaller learning_rate" in output
     assert "round 1/2 is void: no update was averaged" in output
     assert "accuracy" not in output
-    assert "%" not in output.partition("No round was averaged")[2]
+    _, _, after_warning = output.partition("No round was averaged")
+    assert "%" not in after_warning
     summary = json.loads(Path("runs/clinic/summary.json").read_text())
     assert next(iter(summary)) == "warning"
     assert summary["exit_status"] == 4
     assert summary["federated_accuracy"] is None
     assert summary["alone_accuracy"] is None
     page = Path("runs/clinic/report.html").read_text()
-    assert "No round was averaged" in page.partition("<h2")[0]
+    introduction, _, _ = page.partition("<h2")
+    assert "No round was averaged" in introduction
     assert "the final model is the untrained initial model" in page
     assert "no common test set" not in page
     assert "Accuracy on the common test set" not in page
@@ -381,7 +383,8 @@ def test_typo_gets_a_line_number_and_suggestion(clinic: Path, run_cli: RunCli) -
     change(clinic / "federation.toml", "examples = 150", "exmples = 150")
     change(clinic / "federation.toml", "rounds = 2\n", "rounds = 2\nlocal_epochs = 3\n")
     output = run_cli("run", "clinic/federation.toml")
-    first_words = [line.partition(" ")[0] for line in (clinic / "federation.toml").read_text().splitlines()]
+    settings_lines = (clinic / "federation.toml").read_text().splitlines()
+    first_words = [line.partition(" ")[0] for line in settings_lines]
     for path, meant in (("train.learning_rte", "learning_rate"), ("client[1].exmples", "examples")):
         _section, typo = path.split(".")
         line = first_words.index(typo) + 1
@@ -429,7 +432,8 @@ def test_a_mistake_in_local_toml_has_its_line(clinic: Path, run_cli: RunCli) -> 
 
 def write_weights(path: Path, metadata: dict[str, str] | None = None, **arrays: NDArray[Any]) -> Path:
     """Write a safetensors file. Underscores in a keyword become dots, so `e_weight` is the tensor "e.weight"."""
-    path.write_bytes(layout.dump({name.replace("_", "."): array for name, array in arrays.items()}, metadata or {}))
+    tensors = {name.replace("_", "."): array for name, array in arrays.items()}
+    path.write_bytes(layout.dump(tensors, metadata or {}))
     return path
 
 
@@ -495,7 +499,8 @@ def test_initial_weights_take_the_model_dtype(clinic: Path, run_cli: RunCli, dty
     file = write_weights(Path("given"), e_weight=np.ones((4, 3), dtype))
     parent = Path("bucket").resolve().as_uri()
     run_cli("start", "clinic/federation.toml", "--parent", parent, "--init", file, "--task", "clinic/tied.py", status=0)
-    assert {array.dtype for array in read_initial_model("bucket").values()} == {np.dtype(np.float32)}
+    dtypes = {array.dtype for array in read_initial_model("bucket").values()}
+    assert dtypes == {np.dtype(np.float32)}
 
 
 def test_big_endian_weights_are_converted(clinic: Path, run_cli: RunCli) -> None:
@@ -510,7 +515,9 @@ def test_safetensors_file_is_not_mistaken_for_a_zip(clinic: Path, run_cli: RunCl
     """A safetensors file starts with its header's length. The bytes of 19,280 are "PK", the zip signature."""
     header = b'{"w":{"dtype":"F32","shape":[1],"data_offsets":[0,4]}}'.ljust(19280)
     file = Path("given.safetensors")
-    file.write_bytes(len(header).to_bytes(8, "little") + header + bytes(4))
+    length_prefix = len(header).to_bytes(8, "little")
+    float32_zero = bytes(4)
+    file.write_bytes(length_prefix + header + float32_zero)
     assert file.read_bytes().startswith(b"PK")
     run_cli("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init", file, status=0)
     assert read_initial_model("bucket").keys() == {"w"}
@@ -521,8 +528,9 @@ def test_unsupported_weight_files_are_refused(clinic: Path, run_cli: RunCli) -> 
     np.savez("nothing.npz")
     np.save("one.npy", np.ones(3))
     np.savez_compressed("damaged.npz", w=np.random.default_rng(0).random(999))
-    intact = Path("damaged.npz").read_bytes()
-    Path("damaged.npz").write_bytes(intact[:600] + b"\xff" * 20 + intact[620:])
+    archive = bytearray(Path("damaged.npz").read_bytes())
+    archive[600:620] = b"\xff" * 20  # inside the compressed array
+    Path("damaged.npz").write_bytes(archive)
     np.savez("long.npz", w=np.ones(3, np.longdouble))
     Path("old.pt").write_bytes(b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19.")  # the signature of PyTorch's old format
     command = ("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init")
@@ -571,7 +579,8 @@ def test_run_does_not_overwrite_unrelated_files(clinic: Path, run_cli: RunCli, n
     Path("mine", name).write_text("mine")
     output = run_cli("run", "clinic/federation.toml", "--out", "mine")
     assert f"mine holds {name}, and no run that made them" in output
-    assert [path.read_text() for path in Path("mine").iterdir()] == ["mine"]
+    (only_file,) = Path("mine").iterdir()
+    assert only_file.read_text() == "mine"
 
 
 def test_run_fails_if_its_folder_is_deleted(clinic: Path, run_cli: RunCli, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -686,7 +695,8 @@ def test_open_metrics_are_listed_as_not_covered(clinic: Path, run_cli: RunCli) -
     for client in (clinic / "clients").glob("*.toml"):
         change(client, "share_metrics = false", "share_metrics = true")
     output = run_cli("run", "clinic/federation.toml", status=0)
-    assert "metrics shared openly" in output.partition("Not covered by ε:")[2]
+    _, _, not_covered = output.partition("Not covered by ε:")
+    assert "metrics shared openly" in not_covered
 
 
 def test_reserved_tensor_name_is_refused(clinic: Path, run_cli: RunCli) -> None:

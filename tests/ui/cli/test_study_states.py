@@ -81,14 +81,17 @@ def test_every_reading_command_answers_in_every_state(grove, place, study, tmp_p
     arguments = (place, "--federation", study)
     model_status = 0 if has_model else 1
     assert run("status", *arguments).exit_code == run("watch", *arguments, "--once").exit_code == status
-    assert read_json("status", *arguments)["waiting"] == (state == "waiting")
+    is_waiting = state == "waiting"
+    assert read_json("status", *arguments)["waiting"] == is_waiting
     assert run("report", *arguments, "--out", tmp_path / "page.html").exit_code == 0
-    assert fedbucket.open(place, study).finished == (state not in {"waiting", "running"})
+    has_ended = state not in {"waiting", "running"}
+    assert fedbucket.open(place, study).finished == has_ended
     scored = run("predict", place, grove.root / "alder/rows.csv", "--federation", study)
     assert scored.exit_code == model_status, scored.output
     is_relayed = place == grove.file("birch")
     exported = run("export", *arguments, "--to", "json", "--out", tmp_path / "export")
-    nothing_to_export = state == "waiting" or (is_relayed and state == "running")
+    awaits_relayed_results = is_relayed and state == "running"
+    nothing_to_export = is_waiting or awaits_relayed_results
     assert exported.exit_code == (1 if nothing_to_export else 0), exported.output
     # `verify` needs the parent bucket, which a relayed member's commands cannot read.
     assert run("verify", *arguments).exit_code == (1 if is_relayed else 0)

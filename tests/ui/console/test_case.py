@@ -50,7 +50,8 @@ def read_risk(page):
 
 def read_factor(page):
     """Return the factor by which the input "smoker" multiplies the case's odds."""
-    return float(re.search(r"smoker: \w+ × ([\d.]+)", page)[1])
+    effect = re.search(r"smoker: \w+ × (?P<factor>[\d.]+)", page)  # such as "smoker: yes × 3.9"
+    return float(effect["factor"])
 
 
 def test_additive_risk_is_shown_beside_the_prevalence(folders):
@@ -144,8 +145,10 @@ def test_case_shows_site_effect_and_pairs(tmp_path):
         client=[{"id": entry.id, "examples": 1600} for entry in folders.entries],
     )
     page = text(ConsoleUser(folders.file("birch")).post("score/case", "grove.first", input0="1", input1="1"))
-    assert float(re.search(r"Site: ours × ([\d.]+)", page)[1]) > 1.4
-    assert float(re.search(r"smoker: yes with treated: yes × ([\d.]+)", page)[1]) < 0.8
+    site_effect = re.search(r"Site: ours × (?P<factor>[\d.]+)", page)
+    assert float(site_effect["factor"]) > 1.4
+    pair_effect = re.search(r"smoker: yes with treated: yes × (?P<factor>[\d.]+)", page)
+    assert float(pair_effect["factor"]) < 0.8
     assert "what two inputs add together" in page
     assert "includes the effect of the site" in page
 

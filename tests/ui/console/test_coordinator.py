@@ -13,7 +13,8 @@ FORM = {"new_name": "second", "included": ["alder", "birch"], "privacy.epsilon":
 
 
 def shown_digest(page):
-    return re.search(r'name="digest" value="(\w+)"', page.text)[1]
+    form_field = re.search(r'name="digest" value="(?P<digest>\w+)"', page.text)
+    return form_field["digest"]
 
 
 @pytest.mark.lengthy

@@ -48,7 +48,10 @@ def test_secret_is_exchanged_for_a_restricted_cookie(alder):
 
 def test_single_use_link_works_once(alder):
     link = f"/?secret={alder.guard.issue_single_use_secret()}"
-    assert [alder.app.test_client().get(link).status_code for _ in range(2)] == [303, 403]
+    first_visit = alder.app.test_client().get(link)
+    second_visit = alder.app.test_client().get(link)
+    assert first_visit.status_code == 303  # redirected
+    assert second_visit.status_code == 403  # forbidden
 
 
 @pytest.mark.parametrize(

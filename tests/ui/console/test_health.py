@@ -59,7 +59,8 @@ def test_missing_table_is_shown_locally_and_soon_retried(folders, alder, coordin
             r"running at our site, but has failed\. Last poll \d+ s ago.*rows\.csv.*Next attempt in 9 min", page
         )
     assert "rows.csv" not in pages["coordinator"]
-    assert not any(b"rows.csv" in content for content in list_files(folders.root / "parent").values())
+    parent_files = list_files(folders.root / "parent")
+    assert not any(b"rows.csv" in content for content in parent_files.values())
     assert has_answered(folders)
     # The table is restored during pause 3, and the last pause comes after the client's answer.
     seconds_until_answer = sum(pauses[3:-1])

@@ -134,8 +134,9 @@ def test_a_withdrawal_says_what_it_ends_and_shows_who_decided(folders, alder, qu
     alder.post("approve", **approval_form(folders, folders.start(round={"quorum": quorum, "deadline": "1h"})))
     assert warning in text(alder.get("withdraw"))
     alder.post("withdraw", decider="Dr Elm")
+    timestamp = r"[\d-]+ [\d:]+ UTC"  # such as "2026-03-01 14:05 UTC"
     for page in ("review", "sheet"):
-        assert re.search(r"by Dr Ash .* Withdrawn by Dr Elm on [\d-]+ [\d:]+ UTC", text(alder.post(page)))
+        assert re.search(f"by Dr Ash .* Withdrawn by Dr Elm on {timestamp}", text(alder.post(page)))
 
 
 def test_repeated_rows_get_a_question_and_its_consequence(folders, alder):

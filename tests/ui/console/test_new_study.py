@@ -193,7 +193,8 @@ def test_weaker_protection_than_the_source_must_be_accepted(coordinator):
 )
 def test_error_names_the_field_instead_of_a_flag(coordinator, fields, problem):
     page = check(coordinator, **fields)
-    alert = html.unescape(re.search(r'role="alert">(.*?)</p>', page.text, re.DOTALL)[1])
+    alert_element = re.search(r'role="alert">(?P<message>.*?)</p>', page.text, re.DOTALL)
+    alert = html.unescape(alert_element["message"])
     assert page.status_code == 422
     assert "Check the study" in page.text
     assert re.search(problem, alert)

@@ -37,7 +37,9 @@ def test_overview_lists_the_newest_study_first(folders, party):
     # A study's name is followed by its kind, or by the warning that it has no DP.
     study_names = re.findall(r"grove\.([\w-]+) (?:Count|Prediction|No differential privacy)", page)
     assert study_names[:4] == ["a-new", "exact", "c-next", "b-old"]
-    row = r"Exactly\? grove.exact No differential privacy Count (rows.csv )?\d+ \w+ \d{4} Finished 800 rows"
+    optional_table = r"(rows.csv )?"
+    day = r"\d+ \w+ \d{4}"  # such as "1 Mar 2026"
+    row = rf"Exactly\? grove.exact No differential privacy Count {optional_table}{day} Finished 800 rows"
     assert re.search(row, page)
     by_purpose = read_study_rows(visitor.browser.get(f"{visitor.guard.prefix}/?sort=purpose"))
     assert by_purpose.startswith(" And again?")
@@ -59,7 +61,8 @@ def test_budget_shows_shares_and_studies_without_dp(alder):
 
 def test_coordinator_sees_a_lower_bound_of_spending(folders, coordinator):
     page = text(coordinator.overview())
-    bound = float(re.search(r"At least ε = ([\d.]+) per row, δ = 1e-5 , for 2 other studies", page)[1])
+    statement = re.search(r"At least ε = (?P<epsilon>[\d.]+) per row, δ = 1e-5 , for 2 other studies", page)
+    bound = float(statement["epsilon"])
     spent = read_json("studies", folders.file("alder"))["budget"]["epsilon_spent"]
     assert spent - 0.1 < bound <= spent
     assert "No overall guarantee. grove.exact" in page

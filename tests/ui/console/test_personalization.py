@@ -44,11 +44,12 @@ def test_member_personalizes_and_scores_locally(tmp_path):
     assert scoring_page.count('name="model" value="own"') == 2  # in the forms for a case and a file
     # The form numbers its inputs and their levels. Input 0 is `smoker`, and its level 0 is "no".
     non_smoker_page = text(birch.post("score/case", input0="0", model="own"))
-    risk = re.search(r"estimated risk is (\d+) %", non_smoker_page)[1]
-    assert int(risk) == pytest.approx(80, abs=6)
+    risk = re.search(r"estimated risk is (?P<percent>\d+) %", non_smoker_page)
+    assert int(risk["percent"]) == pytest.approx(80, abs=6)
     for model, prediction in (("own", "yes"), ("", "no")):  # "" selects the federated model
         scored = birch.post("score/table", table=(io.BytesIO(b"smoker\nno\n"), "new.csv"), model=model).text
-        encoded = re.search(r'base64,([^"]+)', scored)[1]
-        _header, first_row, *_ = base64.b64decode(encoded).decode().split()
+        download_link = re.search(r'base64,(?P<encoded>[^"]+)', scored)
+        csv_text = base64.b64decode(download_link["encoded"]).decode()
+        _header, first_row, *_ = csv_text.split()
         assert first_row.startswith(prediction)
     assert ConsoleUser(folders.bucket.url).post("personalize").status_code == 404

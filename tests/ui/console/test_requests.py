@@ -44,7 +44,9 @@ def count_requests(monkeypatch):
 
     def counted(method):
         def call(store, *arguments, **options):
-            requests.append((method.__name__, store.url.rpartition("/")[2], *arguments[:1]))
+            _, _, store_name = store.url.rpartition("/")
+            key_or_prefix = arguments[:1]  # empty for `folders`, which takes neither
+            requests.append((method.__name__, store_name, *key_or_prefix))
             return method(store, *arguments, **options)
 
         return call

@@ -48,7 +48,8 @@ def score_case(visitor, age, smoker):
 
 def predictions(page):
     """Return the CSV text that a page embeds in its download link."""
-    return b64decode(re.search(r"base64,([^\"]+)", page.text)[1]).decode()
+    download_link = re.search(r'base64,(?P<encoded>[^"]+)', page.text)
+    return b64decode(download_link["encoded"]).decode()
 
 
 @pytest.mark.parametrize("client", ["alder", "birch"])
@@ -71,8 +72,11 @@ def test_a_typed_case_gets_the_prediction_of_the_downloaded_model(alder, tmp_pat
     path.write_bytes(alder.get("model.safetensors").data)
     risks = fedbucket.load(path).predict_proba({"age": [71.125, 35], "smoker": ["yes", "no"]})[:, 1]
     pages = [score_case(alder, age="71.125", smoker="yes"), score_case(alder, age="35", smoker="no")]
-    rows = [next(csv.DictReader(io.StringIO(predictions(page)))) for page in pages]
-    console_risks = [float(row["probability_yes"]) for row in rows]
+    console_risks = []
+    for page in pages:
+        csv_file = io.StringIO(predictions(page))
+        first_row = next(csv.DictReader(csv_file))
+        console_risks.append(float(first_row["probability_yes"]))
     assert console_risks == pytest.approx(risks)
     assert console_risks[0] > console_risks[1]
 
@@ -108,7 +112,10 @@ def test_both_parties_get_the_report_and_tables(folders, alder, coordinator, tmp
         assert "The model predicts sick = yes" in text(visitor.get())
         assert "Model (safetensors)" in text(visitor.get("details"))
         assert "Back to the study" in text(visitor.get("report"))
-        assert {"metrics.csv", "run.json"} <= set(ZipFile(io.BytesIO(visitor.get("results.zip").data)).namelist())
+        download = visitor.get("results.zip")
+        file_names = ZipFile(io.BytesIO(download.data)).namelist()
+        assert "metrics.csv" in file_names
+        assert "run.json" in file_names
 
 
 def test_a_finished_study_cannot_be_left_or_stopped(alder, coordinator):

@@ -66,7 +66,8 @@ def test_column_types_are_kept_and_rare_levels_dropped(frame, library):
     frame["stay"] = pd.to_timedelta(rng.integers(1, 900, 900), "h")
     frame["seen"] = pd.Timestamp("2020-01-01") + pd.to_timedelta(rng.integers(900, size=900), "D")
     if library == "polars":
-        frame = pl.from_pandas(frame).with_columns(pl.col("grade").cast(pl.String).cast(pl.Enum(levels)))
+        ordered_grade = pl.col("grade").cast(pl.String).cast(pl.Enum(levels))
+        frame = pl.from_pandas(frame).with_columns(ordered_grade)
     elif library == "arrow":
         frame = pa.table(frame)
     study = fedbucket.new(frame, model="glm", **EXACT)
@@ -112,8 +113,10 @@ def test_a_run_is_validated_and_a_horizon_takes_a_frame(frame):
     frame["days"] = np.random.default_rng(1).exponential(300, 900).round(1)
     survival = fedbucket.new(frame, site="hospital", time="days", event={"died": 1}, privacy=False).run()
     frame.to_csv("own.csv", index=False)
-    risks = [survival.model().at_horizon(100, source).predict(frame[:5]) for source in (frame, "own.csv")]
-    assert risks[0] == pytest.approx(risks[1])
+    cases = frame[:5]
+    risks_from_frame = survival.model().at_horizon(100, frame).predict(cases)
+    risks_from_file = survival.model().at_horizon(100, "own.csv").predict(cases)
+    assert risks_from_frame == pytest.approx(risks_from_file)
     for table in (*validation.tables.values(), *survival.result.tables.values()):
         assert not table.frame().select_dtypes("number").empty, table.name
 
@@ -145,7 +148,10 @@ def test_an_error_names_the_argument_and_leaves_no_file(frame, scratch, argument
 
 
 def test_every_cli_option_is_a_documented_argument(frame):
-    names = {name for request in list_request_classes() for name in list_options(request)} - {"inputs"}
+    names = set()
+    for request in list_request_classes():
+        names.update(list_options(request))
+    names.discard("inputs")
     assert names == ModelOptions.__annotations__.keys()
     reference = (ROOT / "docs/reference/api.md").read_text()
     assert [name for name in names if f"`{name}`" not in reference] == []
@@ -173,7 +179,9 @@ def test_no_copy_of_the_rows_outlasts_a_call(frame, scratch):
     study.save("draft")
     assert [path.name for path in Path("draft").iterdir()] == ["federation.toml"]
     study.save("whole", rows=True)
-    assert {path.stat().st_mode & 0o777 for path in Path("whole/data").glob("*.parquet")} == {0o600}
+    saved_tables = Path("whole/data").glob("*.parquet")
+    permissions = {path.stat().st_mode & 0o777 for path in saved_tables}
+    assert permissions == {0o600}  # only the owner has access
     assert fedbucket.run("whole", simulate=True).result.answer
     with pytest.raises(FedbucketError, match="expected a new folder"):  # the run above has created runs/study
         study.run(out="runs/study")
@@ -227,7 +235,9 @@ def test_a_model_scores_typed_columns_as_it_was_fitted_on_them(frame):
 def test_plot_table_does_not_clash_with_an_export(frame):
     tables = fedbucket.new(frame, model="glm", main_input="treated", per_site=True, **EXACT).run().result.tables
     plotted = tables["by-site-plot"].frame()
-    assert list(plotted.estimate[:3]) == pytest.approx(list(np.exp(tables["by-site"].frame().estimate)))
+    exported = tables["by-site"].frame()
+    site_odds_ratios = list(np.exp(exported.estimate))
+    assert list(plotted.estimate[:3]) == pytest.approx(site_odds_ratios)
     assert plotted.measure[0].startswith("Odds ratio")
 
 

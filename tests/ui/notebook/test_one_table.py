@@ -114,7 +114,8 @@ def test_site_codes_that_are_equal_as_numbers_are_not_merged(frame, codes):
 def test_long_texts_survive_the_split(frame):
     frame["note"] = "word " * 250 + "end"
     new(frame, "--site-column", "hospital", "--target", "died")
-    assert set(pd.concat(read_sites().values()).note) == set(frame.note)
+    rejoined = pd.concat(read_sites().values())
+    assert set(rejoined.note) == set(frame.note)
 
 
 def test_a_number_with_a_labelled_code_stays_a_number(frame):

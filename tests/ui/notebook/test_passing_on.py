@@ -33,7 +33,9 @@ def reload(value):
 
 def test_private_pickle_holds_no_exact_figure(rows):
     fitted = fedbucket.FederatedClassifier().fit(rows[[AGE]], rows.ill, sites=rows.site)
-    stored = {value for _, value, _ in pickletools.genops(pickle.dumps(fitted)) if isinstance(value, int | float | str)}
+    instructions = pickletools.genops(pickle.dumps(fitted))
+    arguments = (argument for _opcode, argument, _position in instructions)
+    stored = {argument for argument in arguments if isinstance(argument, int | float | str)}
     loaded = reload(reload(fitted))  # twice, because a loaded estimator must be picklable too
 
     # Keep only figures with many decimals, because a round figure such as 0.5 may be in the pickle by coincidence.
@@ -67,4 +69,6 @@ def test_a_draft_from_paths_has_only_the_settings(rows, tmp_path):
     study = fedbucket.new(paths, target="ill")
     draft = study.save(tmp_path / "draft")
     assert list(draft.parent.rglob("*")) == [draft]
-    assert len(list(study.save(tmp_path / "whole", rows=True).parent.rglob("*.key"))) == 3
+    whole_folder = study.save(tmp_path / "whole", rows=True).parent
+    key_files = list(whole_folder.rglob("*.key"))
+    assert len(key_files) == 3

@@ -15,14 +15,18 @@ pytestmark = pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
 RANDOM = np.random.default_rng(0)
 COSTS = RANDOM.lognormal(3, 1, 600)
 HEIGHTS = RANDOM.normal(170, 10, 600)
+CODE_NUMBERS = [f"{number}.{number % 3}" for number in range(10, 60)]  # "10.1", "11.2", "12.0", …
 # 250 diagnosis codes, in alphabetical order. A code needs at least 20 rows or persons to become a published level.
-CODES = [f"{letter}{number}.{number % 3}" for letter in "EIJKN" for number in range(10, 60)]
+CODES = [letter + number for letter in "EIJKN" for number in CODE_NUMBERS]
 
 
 def propose(y, columns=None, **options):
     """Propose a study of the target `y`, and return its `[table]` settings and the text of its notices."""
     index = np.arange(len(y))
-    frame = pd.DataFrame({"site": np.where(index % 2, "a", "b"), "age": index % 61 + 20, "y": y, **(columns or {})})
+    sites = np.where(index % 2 == 1, "a", "b")
+    ages = index % 61 + 20  # 20 to 80
+    extra_columns = columns or {}
+    frame = pd.DataFrame({"site": sites, "age": ages, "y": y, **extra_columns})
     study = fedbucket.new(frame, site="site", **{"target": "y"} | options)
     return study.settings.table, "\n".join(notice.line for notice in study.notices)
 
@@ -131,7 +135,9 @@ def test_frequent_codes_beyond_the_limit_are_not_called_rare():
 
 def test_most_frequent_codes_are_kept_in_name_order(monkeypatch):
     monkeypatch.setattr(defaults, "MAX_FEATURES", 124)  # leaves room for 120 codes
-    codes = pd.Categorical(np.repeat(CODES, [20] * 130 + [21] * 60 + [22] * 60), CODES[::-1], ordered=True)
+    rows_per_code = [20] * 130 + [21] * 60 + [22] * 60  # the last 120 codes are the most frequent
+    cells = np.repeat(CODES, rows_per_code)
+    codes = pd.Categorical(cells, categories=list(reversed(CODES)), ordered=True)
     table, _ = propose(np.arange(len(codes)) % 3 == 0, {"diagnosis": codes}, categories=["diagnosis"])
     assert table.columns["diagnosis"].levels == tuple(CODES[130:])
 

@@ -83,7 +83,8 @@ def test_a_kept_run_has_a_report_that_offers_word(study, tmp_path):
 
 def count_parsed_tables():
     gc.collect()
-    return sum(type(value) is SiteFacts for value in gc.get_objects())
+    parsed_tables = [value for value in gc.get_objects() if type(value) is SiteFacts]
+    return len(parsed_tables)
 
 
 def test_a_run_leaves_no_rows_threads_or_settings_behind(study):

@@ -102,7 +102,9 @@ def test_duplicate_messages_cause_one_training(machine: ClientMachine) -> None:
         assert (status, outcome) == (0, "done"), log
         assert exists(open_store(machine.state), answer_key(probe_name, "event")), "the doctor is answered"
         assert executions_due(running=0) == 0
-    assert len(list(open_store(machine.state).list(keys.attempts("orchard", 0)))) == 1
+    state = open_store(machine.state)
+    attempts = list(state.list(keys.attempts("orchard", 0)))
+    assert len(attempts) == 1
 
 
 @pytest.mark.lengthy

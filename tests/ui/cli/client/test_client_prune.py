@@ -60,8 +60,10 @@ def test_prune_removes_and_records_only_closed_releases(federation: PrivateFeder
     before = contents(state)
     assert prune(federation) == [0, 1]
     after = contents(state)
-    assert before.keys() - after.keys() == {release(0), release(1)}
-    assert after.keys() - before.keys() == {PRUNING_ENTRY}
+    removed = before.keys() - after.keys()
+    assert removed == {release(0), release(1)}
+    added = after.keys() - before.keys()
+    assert added == {PRUNING_ENTRY}
     chain = Ledger(state, "data").chain()
     assert chain.pruned == set(list(chain.charges)[:2])
     assert prune(federation) == []
@@ -108,7 +110,8 @@ def test_prune_works_without_a_ledger() -> None:
     state = federation.states["alder"]
     removable = list_removable_releases(state, federation.parent_bucket, "orchard")
     prune_releases(state, "data", removable.values())
-    assert [info.key for info in state.list(keys.releases("orchard"))] == [release(2)]
+    remaining = state.list(keys.releases("orchard"))
+    assert [info.key for info in remaining] == [release(2)]
 
 
 def test_command_previews_and_asks(tmp_path: Path, federation: PrivateFederation) -> None:
@@ -128,5 +131,8 @@ def test_command_previews_and_asks(tmp_path: Path, federation: PrivateFederation
     assert "of rounds 0–1, would be removed" in prompt
     assert release(0) in contents(state)
     assert "orchard: 2 removed" in run_prune("--yes")
-    assert {release(0), release(1), release(2)} & contents(state).keys() == {release(2)}
+    remaining = contents(state)
+    assert release(0) not in remaining
+    assert release(1) not in remaining
+    assert release(2) in remaining
     assert run_prune("--yes") == "orchard: nothing to remove\n"

@@ -88,7 +88,16 @@ def models_in_one_process(folder: Path, settings: FederationSettings) -> list[by
     client_config = client_settings("alder", settings).model_copy(update={"data": "own.npz"})
     learn = LocalTraining(client_config, folder, no_noise, no_noise)
     state = MemoryStore(lambda: 0.0)
-    client = Client(client_config, lambda _: parent, None, state, learn, no_noise, time_limit=0, pace=Pace(lambda: 0.0))
+    client = Client(
+        client_config,
+        open_parent=lambda _: parent,
+        inbox=None,
+        state=state,
+        learn=learn,
+        normals=no_noise,
+        time_limit=0,
+        pace=Pace(lambda: 0.0),
+    )
     parent_rounds.start(parent, settings, initial_model(task(folder, SLOW), settings))
     for _ in range(settings.rounds):
         client_rounds.sweep(client)
@@ -116,8 +125,12 @@ def test_killed_client_resumes_from_s3(tmp_path: Path, bucket: str):
     (tmp_path / "own.npz").unlink()
     machine.start()
     state: Store = open_store(machine.state)
+
+    def has_checkpoint() -> bool:
+        return any(state.list(keys.checkpoints("orchard", 0)))
+
     with machine.running("--every", "1", seconds_a_step=0.1) as process:
-        wait_until(lambda: any(state.list(keys.checkpoints("orchard", 0))), process)
+        wait_until(has_checkpoint, process)
         process.kill()  # as a power cut does
         assert process.wait(WAIT_TIMEOUT) == -signal.SIGKILL
     assert not any(state.list(keys.releases("orchard")))
@@ -367,7 +380,9 @@ def test_interrupted_executions_give_the_same_model(tmp_path: Path):
             _, log = process.communicate(timeout=WAIT_TIMEOUT)
         assert process.returncode == PAUSED, log
         assert "a task's own train() will restart" in log
-        assert len(list(open_store(machine.state).list(keys.checkpoints("orchard", 0)))) == execution + 1
+        state = open_store(machine.state)
+        checkpoints = list(state.list(keys.checkpoints("orchard", 0)))
+        assert len(checkpoints) == execution + 1
     status, log = machine.run("--once")
     assert status == 0, log
     assert "update uploaded" in log
@@ -380,8 +395,13 @@ def test_concurrent_execution_skips_the_round(tmp_path: Path):
     machine = ClientMachine(tmp_path, PLAIN)
     machine.toml.write_text(machine.toml.read_text().replace("time_limit = 1", "time_limit = 600"))
     machine.start()
+
+    def has_started_training() -> bool:
+        state = open_store(machine.state)
+        return any(state.list(keys.attempts("orchard", 0)))
+
     with machine.running("--once", seconds_a_step=1) as process:
-        wait_until(lambda: any(open_store(machine.state).list(keys.attempts("orchard", 0))), process)
+        wait_until(has_started_training, process)
         status, log = machine.run("--once")
         assert status == 0, log
         assert "skipped, as it may still be running" in log

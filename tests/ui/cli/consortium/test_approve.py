@@ -44,7 +44,8 @@ def test_approval_reserves_the_cost_and_reaches_the_parent(grove, client):
     assert approval.expires_at - approval.decided_at == 2 * 86400
     assert approval.approver == "Data office"
     assert len(grove.reservations(client)) == 1
-    assert list(read_decisions(grove.bucket, settings).ready) == (["alder"] if client == "alder" else [])
+    ready_before_sweep = ["alder"] if client == "alder" else []  # birch's function must relay its approval first
+    assert list(read_decisions(grove.bucket, settings).ready) == ready_before_sweep
     grove.sweep(client)
     assert client in read_decisions(grove.bucket, settings).ready
     assert "Approved by Data office" in grove.file(client).with_name("approval-grove.first.html").read_text()
@@ -85,7 +86,7 @@ def test_unaffordable_study_needs_partial(grove):
     assert grove.approve("alder", "--partial").exit_code == 0
     rounds = stored_approval(grove, "alder", "second").rounds
     assert 0 < rounds < second.total_rounds
-    second_reservation = grove.reservations("alder")[1]
+    _, second_reservation = grove.reservations("alder")
     assert sum(group.count for group in second_reservation.rounds) == rounds
 
 

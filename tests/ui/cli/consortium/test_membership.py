@@ -60,7 +60,8 @@ def test_join_creates_settings_ledger_and_card(parties):
     assert 'decimal = ","' in (parties.root / "lyon/client.toml").read_text()
     assert settings.membership_of("cardio").id == parties.members.id
     private_folders = (parties.root / "lyon/private/lyon").iterdir()  # for the state, the approvals and the keys
-    assert [path.stat().st_mode & 0o777 for path in private_folders] == [0o700] * 3
+    permissions = [path.stat().st_mode & 0o777 for path in private_folders]
+    assert permissions == [0o700] * 3  # only the owner has access
     assert genesis(parties, "lyon").unit == "example"
     assert read_card(parties.card("lyon")).member.examples in (110, 120, 130)  # 150 rows, less a held-out fifth
 
@@ -131,8 +132,13 @@ def test_data_that_do_not_fit_get_no_card_until_they_are_declared(parties):
     assert read_card(parties.card("lyon")).member.id == "lyon"
 
 
+def drop_last_quarter(text):
+    kept_length = len(text) * 3 // 4
+    return text[:kept_length]
+
+
 DAMAGES = {
-    "cut": lambda text: text[: len(text) * 3 // 4],
+    "cut": drop_last_quarter,
     "edited": lambda text: text.replace('"cardio"', '"cardia"'),
     "empty": lambda _: "",
     "other": lambda _: '{"inbox": null}',

@@ -53,7 +53,8 @@ def test_held_out_rows_replace_a_missing_test_set() -> None:
         by_client = {client: {"rows": 100, "own": True, "metrics": {}} for client in federated}
         (folder / "summary.json").write_text(json.dumps(summary | {"metrics": {}, "by_client": by_client}))
     runs = json.loads(command_output("compare", "one", "two", "--json"))["runs"]
-    assert [run["metrics"]["accuracy"] for run in runs.values()] == pytest.approx([0.7, 0.8])
+    accuracies = [run["metrics"]["accuracy"] for run in runs.values()]
+    assert accuracies == pytest.approx([0.7, 0.8])
     gain = runs["two"]["gains_over_the_first"]["accuracy"]
     assert gain["gain"] == pytest.approx(0.1)
     assert 0.05 < gain["low"] < 0.1 < gain["high"] < 0.15

@@ -106,7 +106,9 @@ def test_missing_ledger_is_not_opened_silently(run_fedbucket):
 def test_seeds_give_the_composed_epsilon(run_fedbucket):
     composed = json.loads(run_fedbucket("run", SETTINGS, "--seeds", 2, "--simulate", "--json"))["composed"]
     # In Gaussian differential privacy, two runs with the same μ compose to √2 · μ.
-    assert composed["epsilon"] == pytest.approx(gaussian_epsilon(2**0.5 * gaussian_mu(4, 1e-5), 1e-5))
+    mu_per_run = gaussian_mu(4, 1e-5)
+    composed_mu = 2**0.5 * mu_per_run
+    assert composed["epsilon"] == pytest.approx(gaussian_epsilon(composed_mu, 1e-5))
 
 
 @pytest.mark.lengthy
@@ -212,7 +214,8 @@ def test_only_levels_above_the_threshold_are_kept(run_cli):  # noqa: F811
 
 def test_rows_of_a_schema_without_ranges_are_bounded_and_distinct(run_fedbucket):
     table = read_federation(SETTINGS).table
-    assert any(hasattr(column, "range") and column.range is None for column in table.features.values())
+    ranges = [column.range for column in table.features.values() if hasattr(column, "range")]
+    assert None in ranges
     inputs = read_rows("a.csv", table).inputs
     assert np.linalg.norm(inputs, axis=1).max() <= 1 + 1e-6
     assert len(np.unique(inputs, axis=0)) > 0.9 * len(inputs)

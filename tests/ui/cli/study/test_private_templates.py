@@ -98,8 +98,10 @@ def test_image_labels_are_stable_when_a_class_is_absent(tmp_path):
     invoke("new", tmp_path / "own", "--template", "image")
     # An 8-bit image at full brightness, and a 16-bit image at a fifth of full brightness.
     for name, pixels in {"square": np.uint8(255), "stripes": np.uint16(65535 // 5)}.items():
-        (tmp_path / "site" / name).mkdir(parents=True)
-        image.fromarray(np.full((40, 30), pixels)).save(tmp_path / "site" / name / "scan.PNG")
+        class_folder = tmp_path / "site" / name
+        class_folder.mkdir(parents=True)
+        scan = image.fromarray(np.full((40, 30), pixels))
+        scan.save(class_folder / "scan.PNG")
     inputs, labels = load_task(tmp_path / "own").data(str(tmp_path / "site"), "test").tensors
     template_classes = ["disc", "square", "cross", "stripes"]
     assert labels.tolist() == [template_classes.index("square"), template_classes.index("stripes")]

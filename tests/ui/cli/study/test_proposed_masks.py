@@ -28,7 +28,12 @@ def new(tmp_path):
         random = np.random.default_rng(0)
         files = [tmp_path / f"site-{site}.csv" for site in range(sites)]
         for file in files:
-            rows = (f"{random.uniform(20, 90):.1f},{random.uniform(1, 9):.2f},{random.integers(2)}" for _ in range(80))
+            rows = []
+            for _ in range(80):
+                age = random.uniform(20, 90)
+                years = random.uniform(1, 9)
+                died = random.integers(2)
+                rows.append(f"{age:.1f},{years:.2f},{died}")
             file.write_text("\n".join(["age,years,died", *rows]))
         new.result = run("new", tmp_path / name, *options, "--from", *files)
         return tmp_path / name / "federation.toml"
@@ -48,8 +53,8 @@ def test_new_shows_the_fallback_epsilon(new, sites, fallback_epsilon):
     settings = read_folder(new(sites)).settings  # `read_folder` checks that every client agrees
     assert settings.round.quorum == sites
     assert epsilon_if_masks_fail(settings) == pytest.approx(fallback_epsilon, abs=0.1)
-    shown = re.search(r"ε = (\S+) if it fails", text(new.result))[1]
-    assert float(shown) == pytest.approx(fallback_epsilon, abs=0.15)
+    shown = re.search(r"ε = (?P<epsilon>\S+) if it fails", text(new.result))
+    assert float(shown["epsilon"]) == pytest.approx(fallback_epsilon, abs=0.15)
 
 
 @pytest.mark.parametrize("privacy", [(), ("--no-privacy",)])

@@ -42,7 +42,13 @@ def write(name="north.csv", separator=",", **formatters):
         "sex": lambda: draw.choice(["female", "male"]),
         "outcome": lambda: draw.choice(["alive", "dead"]),
     }
-    rows = [[formatters.get(column, str)(make()) for column, make in columns.items()] for _ in range(300)]
+    rows = []
+    for _ in range(300):
+        row = []
+        for column, draw_cell in columns.items():
+            reformat = formatters.get(column, str)
+            row.append(reformat(draw_cell()))
+        rows.append(row)
     Path(name).parent.mkdir(exist_ok=True)
     with Path(name).open("w", newline="", encoding="utf-8") as file:
         csv.writer(file, delimiter=separator).writerows([list(columns), *rows])
@@ -67,6 +73,11 @@ def month_of(cell):
 def in_mg_per_dl(cell):
     """Convert a glucose value from mmol/L."""
     return f"{float(cell) * 18:.0f}"
+
+
+def with_missing_code(cell):
+    """Replace a low weight with -999, a common code for a missing value."""
+    return "-999" if float(cell) < 55 else cell
 
 
 def as_code(cell):
@@ -105,7 +116,7 @@ def test_new_declares_each_file_and_names_clients_by_their_folders():
     ("column", "change", "advice"),
     [
         ("glucose", in_mg_per_dl, "factor"),
-        ("weight", lambda cell: "-999" if float(cell) < 55 else cell, 'missing = ["-999"]'),
+        ("weight", with_missing_code, 'missing = ["-999"]'),
         ("weight", as_code, "category"),
         ("sex", lambda cell: cell[0], "levels"),
         ("seen", lambda cell: f"01/{month_of(cell)}/2024", 'date_format = "%d/%m/%Y"'),
@@ -129,7 +140,9 @@ def test_check_fails_until_fix_has_declared_the_file(declarations):
     assert 'decimal = ","' in cli("check", CLIENT, status=1).output
     assert CLIENT.read_text() == before
     cli("check", CLIENT, "--fix")
-    assert set(before.splitlines()) < set(CLIENT.read_text().splitlines())
+    lines_before = set(before.splitlines())
+    lines_after = set(CLIENT.read_text().splitlines())
+    assert lines_before < lines_after  # lines were added, and none was removed
     assert read_client(CLIENT).file.column("seen").date_format == "%m/%d/%Y"
     cli("check", CLIENT)
 

@@ -169,8 +169,10 @@ def test_parent_reads_a_statistics_study(parties, monkeypatch, caplog):
     result = json.loads(parties.parent("statistics --study cardio.readmission --json"))
     counts = result["columns"]["readmitted"]["counts"]
     # Each of the three sites has 150 stays of 0 to 30 days. The 18 lengths above 12 days lead to a readmission.
-    assert counts["yes"] / (counts["yes"] + counts["no"]) == pytest.approx(18 / 31, abs=0.1)
-    assert 300 < counts["yes"] + counts["no"] < 480
+    stay_count = counts["yes"] + counts["no"]
+    readmission_rate = counts["yes"] / stay_count
+    assert readmission_rate == pytest.approx(18 / 31, abs=0.1)
+    assert 300 < stay_count < 480
     assert (parties.root / "parent/runs/cardio.readmission/statistics.html").exists()
 
 

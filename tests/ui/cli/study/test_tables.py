@@ -96,7 +96,12 @@ def test_pure_noise_yields_no_range(run_cli: RunCli) -> None:
 def test_statistics_resolve_narrow_and_binary_columns(run_cli: RunCli, model: str) -> None:
     draw = np.random.default_rng(0)
     for name in ("north", "south"):
-        rows = [f"{draw.normal(7.4, 0.08):.3f},{int(draw.random() < 0.75)},{row % 2}" for row in range(3000)]
+        rows = []
+        for row in range(3000):
+            ph = draw.normal(7.4, 0.08)
+            treated = 1 if draw.random() < 0.75 else 0
+            target = row % 2
+            rows.append(f"{ph:.3f},{treated},{target}")
         Path(f"{name}.csv").write_text("\n".join(["ph,treated,target", *rows]))
     run_cli("new", "study", "--model", model, "--from", "north.csv", "south.csv")
     columns = json.loads(run_cli("statistics", "study/federation.toml", "--json"))["columns"]
@@ -228,7 +233,11 @@ def test_none_is_a_level_in_text_and_missing_in_numbers(run_cli: RunCli) -> None
 
 
 def test_spreadsheet_artifacts_are_ignored(run_cli: RunCli) -> None:
-    rows = [f"{row};{row % 7};{'yes' if row >= 300 else 'no'};" for row in range(600)]
+    rows = []
+    for row in range(600):
+        months = row % 7
+        relapse = "yes" if row >= 300 else "no"
+        rows.append(f"{row};{months};{relapse};")
     Path("table.csv").write_text("\n".join(["sep=;", ";months;relapse;", *rows]))
     output = run_cli("new", "loans", "--model", "logistic", "--from", "table.csv")
     assert "Classification of 'relapse'" in output
@@ -296,7 +305,17 @@ def test_statistics_inherit_secure_aggregation(run_cli: RunCli) -> None:
     assert all(b'"masked"' in update.read_bytes() for update in updates)
 
 
-ROWS = "".join(f"{row / 7:.3f},{'ab'[row % 2]},{'yes' if row % 3 else 'no'}\n" for row in range(60))
+def format_valid_row(number: int) -> str:
+    x = number / 7
+    category = "a" if number % 2 == 0 else "b"
+    target = "no" if number % 3 == 0 else "yes"
+    return f"{x:.3f},{category},{target}\n"
+
+
+ROWS = "".join(format_valid_row(number) for number in range(60))
+FREE_TEXT_ROWS = "".join(f"1,a,no {row} at all\n" for row in range(99))
+IDENTIFIER_ROWS = "".join(f"i{row},k{row},{row % 2}\n" for row in range(60))
+WIDE_HEADER = ",".join(f"c{column}" for column in range(10_000))
 
 
 @pytest.mark.parametrize(
@@ -312,12 +331,9 @@ ROWS = "".join(f"{row / 7:.3f},{'ab'[row % 2]},{'yes' if row % 3 else 'no'}\n" f
             "'target' has 'yes' in every row: name another",
         ),
         (b"x,c,target\n", "'target' has nothing but empty cells"),
-        (("x,c,target\n" + "".join(f"1,a,no {row} at all\n" for row in range(99))).encode(), "has 99 different texts"),
-        (("id,key,target\n" + "".join(f"i{row},k{row},{row % 2}\n" for row in range(60))).encode(), "is an identifier"),
-        (
-            (",".join(f"c{column}" for column in range(10_000)) + "\n").encode(),
-            "expected at most 2,000 columns, got 10,000",
-        ),
+        (b"x,c,target\n" + FREE_TEXT_ROWS.encode(), "has 99 different texts"),
+        (b"id,key,target\n" + IDENTIFIER_ROWS.encode(), "is an identifier"),
+        (WIDE_HEADER.encode() + b"\n", "expected at most 2,000 columns, got 10,000"),
     ],
     ids=["no table", "a short row", "one class", "no rows", "free text", "identifiers only", "10,000 columns"],
 )
@@ -334,8 +350,9 @@ def test_check_lists_missing_and_extra_columns(run_cli: RunCli) -> None:
     file = write("north", 300)
     run_cli("new", "loans", "--model", "logistic", "--from", file, write("south", 200, seed=1))
     assert "north.csv fits what was agreed for loans; nothing was sent" in run_cli("check", "loans/clients/north.toml")
-    rows = file.read_text().replace("months", "term").splitlines()
-    file.write_text("\n".join([f"{rows[0]},race", *(f"{row},x" for row in rows[1:])]))
+    header, *rows = file.read_text().replace("months", "term").splitlines()
+    widened_rows = [f"{row},x" for row in rows]
+    file.write_text("\n".join([f"{header},race", *widened_rows]))
     output = run_cli("check", "loans/clients/north.toml", status=1)
     assert "lacks agreed columns: months" in output
     assert "not in the schema: term and race" in output

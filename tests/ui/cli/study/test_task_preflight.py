@@ -118,4 +118,5 @@ def test_preflight_checks_a_task_folder(tmp_path, scale, outcome):
     grove.start(terms={"task_sha256": read_task_files(task).sha256}, task=task, privacy=PRIVACY, table=None)
     assert check(grove)["preflight"]["outcome"] == outcome
     grove.approve("alder")
-    assert len(grove.reservations("alder")) == (1 if outcome == "passed" else 0)
+    expected_reservations = 1 if outcome == "passed" else 0
+    assert len(grove.reservations("alder")) == expected_reservations
