@@ -172,6 +172,7 @@ class Sites:
             yield from self._compare_numbers(name)
         elif kind == "category":
             yield from self._compare_levels(name)
+            yield from self._list_merged_codes(name)
 
     def list_time_doubts(self, name: str) -> Iterator[str]:
         """Yield a doubt if a column's numbers may be dates, or may differ in unit from another file's durations."""
@@ -233,6 +234,22 @@ class Sites:
                     f"if the spellings differ, declare `levels` in {column_heading(name)}"
                 )
                 return
+
+    def _list_merged_codes(self, name: str) -> Iterator[str]:
+        """Yield a doubt if one file has two codes that count as one level, such as 250.1 and 250.10, or 1 and 1,000."""
+        for texts in self.values(name):
+            first_code_by_key: dict[str, str] = {}
+            for text in texts:
+                code = tidy_text(text)
+                if not _PLAIN_NUMBER.fullmatch(code):
+                    continue
+                first_code = first_code_by_key.setdefault(level_key(code), code)
+                if first_code.removesuffix(".0") != code.removesuffix(".0"):  # exports often write 1 as 1.0
+                    yield (
+                        f"has {first_code!r} and {code!r}, which are read as one level: if they differ, list both in "
+                        "the column's `levels` in federation.toml"
+                    )
+                    return
 
     def _label(self, detection: Detection) -> str:
         """Return a file's name, with as many parent folders as are needed to make it unique."""
