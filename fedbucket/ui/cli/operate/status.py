@@ -48,21 +48,23 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
         assessment.pop("pair_effects", None)
         # With `status.copied`, `store` is only a member's own copy of the study's records, and has no uploads to check.
         strays = [] if status.copied else find_stray_uploads(store, name)
+        table_change = None if outcome else _describe_table_change(run, settings)
 
         if as_json:
             warning = outcome.warning if outcome else None
             content = {"warning": warning, **asdict(status), **assessment}
             if is_client_file(run):
                 content["own"] = asdict(read_own_part(Path(run), store, name))
+                content["table_changed"] = table_change
             content["misnamed_uploads"] = [asdict(stray) for stray in strays]
             click.echo(json.dumps(content, indent=2))
         else:
             lines = [status_table(status)]
             lines += [escape_invisible(Notice("unused-update", text).line) for text in describe_stray_uploads(strays)]
             lines += describe_own_part(run, store, name)
-            if outcome is None:
-                lines += _list_table_warnings(run, settings)
-            elif assessment:
+            if table_change:
+                lines.append(escape_invisible(Notice("table-changed", table_change).line))
+            if assessment:
                 lines += describe_result(read_findings(settings, assessment, outcome.fitted))
             if settings.uses_dp or settings.in_consortium or assessment:
                 lines.append(f"privacy: {privacy_statement(settings)}")
@@ -70,12 +72,9 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
         raise SystemExit(outcome.exit_status if outcome else AS_INTENDED)
 
 
-def _list_table_warnings(run: str, settings: FederationSettings) -> list[str]:
+def _describe_table_change(run: str, settings: FederationSettings) -> str | None:
     """Return a warning if `run` is a member's client.toml, and its table has changed since it approved the study."""
     if not is_client_file(run) or not settings.in_consortium:
-        return []
+        return None
     review = review_table(open_member(Path(run)), settings, with_query=True)
-    warning = describe_changes(review, settings.name)
-    if warning:
-        return [escape_invisible(Notice("table-changed", warning).line)]
-    return []
+    return describe_changes(review, settings.name) or None
