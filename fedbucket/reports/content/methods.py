@@ -132,7 +132,9 @@ def _format_limit(limit: object) -> str:
     return format_compact(limit) if isinstance(limit, float) else str(limit)
 
 
-def describe_protocol(run: RunFacts, settings: FederationSettings | None, summary: Mapping[str, Any]) -> Iterator[str]:
+def describe_protocol(
+    run: RunFacts, settings: FederationSettings | None, summary: Mapping[str, Any], *, is_local_bucket: bool = False
+) -> Iterator[str]:
     """Yield the sentences on which sites were missing, whether the study ended early, and what the sites shared."""
     yield from _describe_missing_sites(run, summary)
     if run.not_taking_part:
@@ -151,7 +153,8 @@ def describe_protocol(run: RunFacts, settings: FederationSettings | None, summar
     aggregation_clause = ""
     if run.stated_privacy.secure_aggregation:
         aggregation_clause = ", by secure aggregation"
-    if run.bucket_only:  # read from the parent bucket, not from a local run's folder
+    is_deployed = run.bucket_only and not is_local_bucket
+    if is_deployed:
         yield f"Each site kept its records and shared {uploads}{aggregation_clause}."
     else:
         yield f"The study ran on one machine, where each site contributed {uploads}{aggregation_clause}."

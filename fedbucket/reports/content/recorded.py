@@ -53,7 +53,7 @@ class Recorded:
     @cached_property
     def result(self) -> StudyResult:
         """The report's content: the main result, the tables and plots, and the methods paragraph."""
-        return read_result(self.summary, self.rounds)
+        return read_result(self.summary, self.rounds, is_local_bucket=self.is_local_bucket)
 
     @property
     def title(self) -> str:
