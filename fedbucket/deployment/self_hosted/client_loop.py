@@ -85,6 +85,7 @@ class Participation:
         self._table_errors: dict[str, str] = {}  # the last message by federation, so that it is logged once
         self._problems: dict[str, Problem] = {}
         self._idle_reported: set[tuple[str, str]] = set()  # pairs of federation and reason
+        self._answered_rounds: dict[str, int] = {}  # by federation, the last round whose answer's origin was checked
         self._was_interrupted = False
         self._has_ledger = False
         self._ended: list[str] = []
@@ -354,7 +355,7 @@ class Participation:
         elif is_stopped(parent, name):
             reason = "stop"
             message = "the coordinator has requested a stop; waiting for the final model"
-        elif self._answered_elsewhere(parent, name, newest):
+        elif self._detect_answer_from_elsewhere(parent, name, newest):
             reason = "another machine"
             level = logging.WARNING
             message = (
@@ -371,12 +372,20 @@ class Participation:
             self._idle_reported.add((name, reason))
             log.log(level, "%s: %s", name, message)
 
-    def _answered_elsewhere(self, parent: Store, name: str, round_: int) -> bool:
-        """Return whether the parent has this client's answer, although private state has no release for the round."""
+    def _detect_answer_from_elsewhere(self, parent: Store, name: str, round_: int) -> bool:
+        """Return whether the parent has this client's answer, although private state has no release for the round.
+
+        An answer never changes, so it is checked once. Later calls for that round return False without a request.
+        """
+        if self._answered_rounds.get(name) == round_:
+            return False
         answers = [keys.Answer(name, self.settings.id, round_, withdrawn) for withdrawn in (False, True)]
+        if not any(exists(parent, str(key)) for key in answers):
+            return False
         releases = [keys.Release(name, round_, withdrawn) for withdrawn in (False, True)]
-        is_answered = any(exists(parent, str(key)) for key in answers)
-        return is_answered and not any(exists(self._client.state, str(key)) for key in releases)
+        was_released_here = any(exists(self._client.state, str(key)) for key in releases)
+        self._answered_rounds[name] = round_
+        return not was_released_here
 
     def _was_not_averaged(self, name: str) -> bool:
         """Return whether the client's latest answer skipped the round, was rejected, or was left out of the average."""
