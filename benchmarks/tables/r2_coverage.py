@@ -9,10 +9,12 @@ whole table. Each run draws rows with replacement, and evaluates the model on th
 
 from itertools import product
 from pathlib import Path
+from typing import Any
 
 import click
 import numpy as np
 import pandas as pd
+from numpy.typing import NDArray
 
 from benchmarks.printing import publish
 from benchmarks.tables.coverage import score_estimate, summarise_trials
@@ -20,8 +22,9 @@ from benchmarks.tables.validation import ALL, make_table, run_study
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
 from fedbucket.learners.evaluation.error_sums import ErrorSums, read_error_moments
 from fedbucket.learners.evaluation.figures import SHARES
+from fedbucket.learners.evaluation.risk_sums import RiskSums
 from fedbucket.learners.results.intervals import Estimate
-from fedbucket.learners.sums.learner import Total
+from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
@@ -58,15 +61,18 @@ def fit_population(source: str) -> tuple[Floats, Floats]:
     return outcomes, design @ coefficients
 
 
-def evaluate_r2(
-    outcomes: Floats, predictions: Floats, noise_sd: float, generator: np.random.Generator
-) -> Estimate | None:
-    """Return r² from the evaluation rounds of a training study; None if it is withheld.
+def run_evaluation_rounds(
+    sums: ErrorSums | RiskSums,
+    predictions: Floats,
+    outcomes: NDArray[Any],
+    noise_sd: float,
+    generator: np.random.Generator,
+) -> State:
+    """Simulate the evaluation rounds of a training study, and return the final state.
 
     Args:
         noise_sd: the standard deviation of the noise in a round that would get the whole privacy budget.
     """
-    sums = ErrorSums()
     state = dict(sums.initial_state())
     weights = np.ones(len(outcomes))
     for index, budget_share in enumerate(SHARES):
@@ -74,6 +80,14 @@ def evaluate_r2(
         exact = sums.sum_rows(index, state, predictions, outcomes, weights)
         noised = exact + generator.normal(0, round_noise_sd, sums.size)
         state |= sums.step(index, state, Total(noised, round_noise_sd))
+    return state
+
+
+def evaluate_r2(
+    outcomes: Floats, predictions: Floats, noise_sd: float, generator: np.random.Generator
+) -> Estimate | None:
+    """Return r² from the evaluation rounds of a training study; None if it is withheld."""
+    state = run_evaluation_rounds(ErrorSums(), predictions, outcomes, noise_sd, generator)
     return evaluate_errors(read_error_moments(state)).metrics.get("r2")
 
 

@@ -6,14 +6,13 @@ from scipy.special import expit, softmax
 from sklearn.metrics import log_loss, r2_score, roc_auc_score
 
 from benchmarks.tables.coverage import score_evaluation, summarise_trials
+from benchmarks.tables.r2_coverage import run_evaluation_rounds
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
 from fedbucket.learners.evaluation.error_sums import ErrorSums, read_error_moments
-from fedbucket.learners.evaluation.figures import SHARES
 from fedbucket.learners.evaluation.risk_bins import RiskBins
 from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import RiskCounts, RiskSums, read_risk_counts
 from fedbucket.learners.evaluation.table_metrics import measure
-from fedbucket.learners.sums.learner import Total
 from fedbucket.studies.audit.hostile_tables import hostile_state
 
 HIGH_NOISE_SD = 7.5  # four clients at ε = 1
@@ -52,17 +51,10 @@ def evaluate(outputs, outcomes, noise_sd, generator):
     """Simulate both rounds of an evaluation. `noise_sd` is the noise of a round that would get the whole budget."""
     is_number = outputs.shape[1] == 1
     if is_number:
-        sums = ErrorSums()
-        outputs = outputs[:, 0]
-    else:
-        sums = RiskSums(outputs.shape[1], is_noised=noise_sd > 0)
-    state = sums.initial_state()
-    # SHARES has each round's share of the budget. The noise's variance is inversely proportional to that share.
-    for index, sd in enumerate(noise_sd / np.sqrt(SHARES)):
-        total = sums.sum_rows(index, state, outputs, outcomes, np.ones(len(outcomes)))
-        state |= sums.step(index, state, Total(total + generator.normal(0, sd, sums.size), sd))
-    if is_number:
+        state = run_evaluation_rounds(ErrorSums(), outputs[:, 0], outcomes, noise_sd, generator)
         return evaluate_errors(read_error_moments(state))
+    sums = RiskSums(outputs.shape[1], is_noised=noise_sd > 0)
+    state = run_evaluation_rounds(sums, outputs, outcomes, noise_sd, generator)
     return evaluate_risks(read_risk_counts(state))
 
 
