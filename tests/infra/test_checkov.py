@@ -32,10 +32,10 @@ def test_checkov_passes_and_every_skip_is_justified(checkov: Path):
     assert report["summary"]["parsing_errors"] == 0
     assert report["summary"]["resource_count"] > 100
     skipped = {check["check_id"] for check in report["results"]["skipped_checks"]}
-    reasons = {}
+    justified = set()
     for path in INFRA.rglob("*.tf"):
         for skip_comment in re.findall(r"checkov:skip=(.*)", path.read_text()):
             check_id, reason = skip_comment.split(": ", 1)
-            reasons[check_id] = reason
-    assert skipped == reasons.keys()
-    assert all(len(reason) > 20 for reason in reasons.values())
+            assert len(reason) > 20, f"{path}: {check_id}"
+            justified.add(check_id)
+    assert skipped == justified

@@ -1,7 +1,5 @@
 """A local run with secure aggregation gives the same bytes after kills, and with delayed or repeated events."""
 
-import os
-import signal
 import subprocess
 import sys
 import time
@@ -66,5 +64,5 @@ def test_kills_at_every_step_do_not_change_the_model(
                 if has_exited or time.monotonic() >= deadline:
                     break
                 time.sleep(0.002)
-            os.kill(process.pid, signal.SIGKILL)
+            process.kill()
     assert run_to_end(folder, "killed") == expected
