@@ -66,7 +66,9 @@ def test_script_needs_no_main_guard_and_no_torch() -> None:
 def test_local_run_without_a_summary_only_rehearses_privacy() -> None:
     run = fedbucket.run("clinic", new_federation(), changes=TWO_ROUNDS, baselines=False, quiet=True)
     Path(run.place, "summary.json").unlink()
-    assert "only rehearses privacy" in fedbucket.open(run.place).result.privacy
+    result = fedbucket.open(run.place).result
+    assert "only rehearses privacy" in result.privacy
+    assert "ran on one machine" in result.methods
 
 
 def test_run_exposes_plain_objects_and_frames() -> None:

@@ -160,10 +160,13 @@ def test_an_approval_binds_the_declarations_of_its_own_columns(
     single_member.step(answered_rounds)
     append(single_member.client_toml, declaration)
     single_member.step(2)
+    status = read_json("status", single_member.client_toml, "--study", "first")
     if keeps_answering:
+        assert status["table_changed"] is None
         assert single_member.has_answered(answered_rounds)
         assert "table-changed" not in list_notice_codes(single_member)
     else:
+        assert "changed" in status["table_changed"]
         assert not single_member.has_answered(answered_rounds)
         assert "table-changed" in list_notice_codes(single_member)
 

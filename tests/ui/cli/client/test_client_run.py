@@ -432,6 +432,20 @@ def test_invalid_device_is_reported_at_startup(tmp_path: Path):
     assert "Traceback" not in log
 
 
+def test_another_machine_is_reported_after_an_own_answer(caplog: pytest.LogCaptureFixture):
+    federation = Federation(federation_settings(inboxes=False)).start()
+    client = federation.client("birch")
+    participation = Participation(client, alone=True)
+    assert participation.poll()  # answers round 0
+    assert participation.poll()  # is idle, and finds that the answer is its own
+    for other in ("alder", "cedar"):
+        federation.sweep_client(other)
+    federation.sweep_parent()
+    federation.upload("birch", 1, b"from another machine")
+    assert participation.poll()
+    assert "round 1 was already answered" in caplog.text
+
+
 def test_another_machine_is_reported_after_waiting_for_the_first_model(caplog: pytest.LogCaptureFixture):
     federation = Federation(federation_settings(inboxes=False))
     client = federation.client("birch")
