@@ -46,7 +46,9 @@ def is_incomplete(run: RunFacts) -> bool:
     """Return whether any round was void, or lacks the update of a client that was asked to take part."""
     sampled_per_round = run.stated_privacy.sample  # None if every client takes part
     expected_updates = sampled_per_round or len(run.clients)
-    return any(round_.void or len(round_.cohort) < expected_updates for round_ in run.rounds)
+    has_void_round = any(round_.void for round_ in run.rounds)
+    update_counts = (len(round_.cohort) for round_ in run.rounds)
+    return has_void_round or any(updates < expected_updates for updates in update_counts)
 
 
 def count_incidents(rounds: Sequence[ReportedRound]) -> list[tuple[int, str]]:

@@ -49,6 +49,8 @@ _RATIO_TICKS = (
     (0.01, 0.1, 1.0, 10.0, 100.0),
 )
 _SUFFIXES = ((1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k"))
+_ABBREVIATED_FROM = 1e4  # smaller numbers are written in full
+_ABBREVIATED_BELOW = 1e15  # larger numbers get an exponent instead of a suffix
 
 
 @dataclass(frozen=True)
@@ -128,7 +130,8 @@ class FittedAxis:
 def fit_axis(axis: Axis, values: Iterable[float | None]) -> FittedAxis:
     """Fit an axis to its data. Without fixed `limits`, it covers all finite values and its reference line."""
     candidates = axis.limits or (*values, axis.reference)
-    finite = [clamp(value) for value in candidates if value is not None and math.isfinite(value)]
+    present = (value for value in candidates if value is not None)
+    finite = [clamp(value) for value in present if math.isfinite(value)]
     if axis.scale == "log":
         return _fit_log_axis(axis, finite)
 
@@ -166,7 +169,7 @@ def _fit_log_axis(axis: Axis, values: list[float]) -> FittedAxis:
 
 def _abbreviate(value: float) -> str:
     """Format a number. From 10⁴ to 10¹⁵ it gets a suffix, as in 25k."""
-    if 1e4 <= abs(value) < 1e15:
+    if _ABBREVIATED_FROM <= abs(value) < _ABBREVIATED_BELOW:
         for unit, suffix in _SUFFIXES:
             if abs(value) >= unit:
                 return f"{value / unit:.6g}{suffix}"
@@ -181,7 +184,9 @@ def _ratio_ticks(low: float, high: float) -> list[float]:
     """
     for candidates in _RATIO_TICKS:
         inside = [value for value in candidates if low <= value <= high]
-        is_covered = candidates[0] / _RATIO_OVERHANG <= low and high <= _RATIO_OVERHANG * candidates[-1]
+        lowest_covered = candidates[0] / _RATIO_OVERHANG
+        highest_covered = _RATIO_OVERHANG * candidates[-1]
+        is_covered = lowest_covered <= low and high <= highest_covered
         if is_covered and len(inside) <= _MAX_TICKS:
             if len(inside) >= _MIN_RATIO_TICKS:
                 return inside
@@ -195,11 +200,14 @@ def _date_ticks(low: float, high: float) -> list[tuple[float, str]]:
     last_year = _to_date(high).year
     years = []
     if last_year > first_year:
-        years = [int(year) for year in ticks(first_year, last_year, _MAX_YEAR_TICKS) if year == int(year)]
+        year_ticks = ticks(first_year, last_year, _MAX_YEAR_TICKS)  # may include fractions, such as 2020.5
+        years = [int(year) for year in year_ticks if year == int(year)]
     if len(years) > 1:
-        return [(float(date(year, 1, 1).toordinal()), str(year)) for year in years]
+        new_years_days = [date(year, 1, 1) for year in years]
+        return [(float(day.toordinal()), str(day.year)) for day in new_years_days]
     inset = (high - low) / 6  # a full date is too wide to be centred on an end of the axis
-    return [(value, _to_date(value).isoformat()) for value in (low + inset, high - inset)]
+    tick_days = (low + inset, high - inset)
+    return [(day, _to_date(day).isoformat()) for day in tick_days]
 
 
 def _to_date(ordinal: float) -> date:

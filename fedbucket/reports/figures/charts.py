@@ -67,7 +67,10 @@ def choose_axis(needed: Sequence[float], optional: Sequence[float]) -> Scale:
     # Extend both ends to multiples of the ticks' step. Do so twice, since the longer axis can have a larger step.
     for _ in range(2):
         tick_values = ticks(low, high, max_ticks=6)
-        spacing = tick_values[1] - tick_values[0] if len(tick_values) > 1 else high - low
+        if len(tick_values) > 1:
+            spacing = tick_values[1] - tick_values[0]
+        else:
+            spacing = high - low
         step = float(f"{spacing:.3g}")  # remove the subtraction's floating-point error
         low = round_tick(step * floor(low / step + STEP_TOLERANCE))
         high = round_tick(step * ceil(high / step - STEP_TOLERANCE))

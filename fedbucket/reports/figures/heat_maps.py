@@ -15,6 +15,9 @@ _MIN_WIDTH = 230  # px: the plot's width on a phone
 _LINE_HEIGHT = 14  # px, between staggered labels
 _KEY_STEPS = 4  # swatches on each side of zero
 _SWATCH_WIDTH = 4  # percent of the plot's width
+_KEY_CENTRE = 50  # percent of the plot's width
+_TITLE_GAP = 20  # px from the cells to the baseline of the axis's title, not counting the lines of labels
+_KEY_ROOM = 26  # px below that baseline
 
 
 def draw_heat_map(plot: HeatMap) -> Chart:
@@ -38,9 +41,9 @@ def draw_heat_map(plot: HeatMap) -> Chart:
 
     # Below the cells come the columns' labels, the axis's title and the key. Distances are in px.
     column_labels, num_lines = _label_columns(plot, top=height + 16)
-    title_baseline = height + 20 + _LINE_HEIGHT * num_lines
+    title_baseline = height + _TITLE_GAP + _LINE_HEIGHT * num_lines
     key_top = title_baseline + 10
-    total_height = title_baseline + 26
+    total_height = title_baseline + _KEY_ROOM
     parts += column_labels
     parts.append(text(plot.y_label, x=TITLE_INSET - left, y=-8, class_="name"))
     parts.append(text(plot.x_label, x="50%", y=title_baseline, class_="name middle"))
@@ -75,7 +78,7 @@ def _draw_key(limit: float, top: int) -> list[Markup]:
     """Return a centred row of swatches from −`limit` to `limit`, with a label at each end."""
     swatches = []
     for step in range(-_KEY_STEPS, _KEY_STEPS + 1):
-        centre_percent = 50 + _SWATCH_WIDTH * step
+        centre_percent = _KEY_CENTRE + _SWATCH_WIDTH * step
         left_percent = centre_percent - _SWATCH_WIDTH // 2
         swatches.append(
             _draw_cell(step / _KEY_STEPS, x=f"{left_percent}%", y=top, width=f"{_SWATCH_WIDTH}%", height=10)

@@ -20,6 +20,7 @@ LETTER = 7.2  # an upper estimate of a character's width in a 12 px label, in px
 LARGEST = 1e300
 SMALLEST = 1e-300
 _NEAR_ZERO = 1000 * SMALLEST  # `constant_axis_margin` treats magnitudes up to this as zero
+_CONSTANT_MARGIN_SHARE = 0.1  # of any larger magnitude
 _MAX_OVERSHOOT = 1000  # a value is placed at most this many axis lengths outside its axis
 _SPREAD_PASSES = 20  # separating two labels can push one into a third, so `spread_labels` repeats
 _SMALLEST_RELATIVE_SPAN = 1e-12  # an axis that is shorter, relative to its values, gets a single tick
@@ -79,7 +80,7 @@ class Scale:
 def constant_axis_margin(value: float) -> float:
     """Return the margin for an axis whose data all equal `value`: a tenth of its magnitude, or 1 if it is near zero."""
     if abs(value) > _NEAR_ZERO:
-        return 0.1 * abs(value)
+        return _CONSTANT_MARGIN_SHARE * abs(value)
     return 1.0
 
 
@@ -133,7 +134,8 @@ def ticks(low: float, high: float, max_ticks: int, steps: Sequence[float] = (1, 
             last = floor(high / step + STEP_TOLERANCE)
             tick_count = last - first + 1
             if tick_count <= max_ticks:
-                return [round_tick(index * step) for index in range(first, last + 1)]
+                multiples = range(first, last + 1)
+                return [round_tick(multiple * step) for multiple in multiples]
         exponent += 1
 
 

@@ -84,14 +84,17 @@ def timeline_chart(round_: ReportedRound, clients: Sequence[str]) -> Chart:
         height = THIN
         if is_parent or len(rows) <= _MAX_LABELLED_ROWS:
             height = THICK
-            parts.append(text(shorten_name(name), x=-10, y=y + height / 2 + TEXT_DROP, class_="name end"))
+            baseline = y + height / 2 + TEXT_DROP
+            parts.append(text(shorten_name(name), x=-10, y=baseline, class_="name end"))
         style = "parents" if is_parent else "clients"
         for span in spans:
             percent = 100 * (span.end - span.start) / (total_seconds or 1)
             width = f"{max(_MIN_BAR_PERCENT, percent):.2f}%"
             x = scale.across(span.start - start)
             # A bar fills the middle two thirds of its row.
-            parts.append(tag("rect", class_=style, x=x, width=width, y=y + height / 6, height=height * 2 / 3))
+            bar_top = y + height / 6
+            bar_height = height * 2 / 3
+            parts.append(tag("rect", class_=style, x=x, width=width, y=bar_top, height=bar_height))
         y += height
 
     grid = _draw_time_axis(scale, bottom=y)

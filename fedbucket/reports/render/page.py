@@ -69,7 +69,10 @@ def _describe_protocol(run: RunFacts, summary: Mapping[str, Any]) -> dict[str, A
     """Return the template's values on how the study ran: its privacy, its rounds and a typical round's timeline."""
     settings = read_settings(summary)
     kind = None if settings is None else kind_of(settings)
-    metrics = metric_order({name for round_ in run.rounds for name in run.measured(round_)})
+    measured_names: set[str] = set()
+    for round_ in run.rounds:
+        measured_names.update(run.measured(round_))
+    metrics = metric_order(measured_names)
     typical_round = find_typical_round(run.rounds)
     uses_sums = settings is not None and settings.uses_sums
     return {

@@ -110,7 +110,8 @@ def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int)
     SubElement(root, "title").text = plain_text(caption)
     SubElement(root, "rect", width="100%", height="100%", fill="white")
     left = max(chart.left for _, chart in charts)
-    column_width = left + plot_width + max(chart.right for _, chart in charts) + _MARGIN
+    right = max(chart.right for _, chart in charts)
+    column_width = left + plot_width + right + _MARGIN
     top = _MARGIN
     if len(charts) == 1:  # the caption serves as the chart's title
         charts = [("", chart) for _, chart in charts]
@@ -155,8 +156,12 @@ def _convert_to_pixels(element: Element, width: int) -> None:
         element.tag = "g"
         element.attrib = {}
         for shape in element:
-            corners = (corner.split(",") for corner in shape.attrib["points"].split())
-            shape.set("points", " ".join(f"{float(x) * width / 100:.1f},{y}" for x, y in corners))
+            corners = []
+            for corner in shape.attrib["points"].split():
+                x_percent, y = corner.split(",")
+                x_pixels = float(x_percent) * width / 100
+                corners.append(f"{x_pixels:.1f},{y}")
+            shape.set("points", " ".join(corners))
     elif element.tag == "svg":
         element.set("width", str(width))
     for name in ("x", "x1", "x2", "cx", "width"):

@@ -120,7 +120,10 @@ def abridge_table(table: Table, max_lines: int) -> list[str]:
 
     # Drop columns from the right until the others fit beside a shortened label.
     label_width, *value_widths = (width + _GAP for width in _measure_columns(cells))
-    while len(value_widths) > 1 and min(label_width, _NARROWEST_LABEL) + sum(value_widths) > COLUMNS:
+    while len(value_widths) > 1:
+        needed_width = min(label_width, _NARROWEST_LABEL) + sum(value_widths)
+        if needed_width <= COLUMNS:
+            break
         value_widths.pop()
     label_room = max(COLUMNS - sum(value_widths), _NARROWEST_LABEL) - _GAP
 

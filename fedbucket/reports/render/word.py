@@ -44,7 +44,8 @@ def write_document(result: StudyResult, title: str) -> bytes:
     tables = list(result.list_tables())
     if result.flow:
         tables.append(result.flow.table)
-    document = _create_document(title, is_wide=any(len(table.head) > _MAX_PORTRAIT_COLUMNS for table in tables))
+    has_wide_table = any(len(table.head) > _MAX_PORTRAIT_COLUMNS for table in tables)
+    document = _create_document(title, is_wide=has_wide_table)
     document.add_heading(plain_text(title), 1)
     if result.answer is not None:
         paragraph = document.add_paragraph(plain_text(result.answer.before))
@@ -201,7 +202,8 @@ def _share_width(columns: Sequence[str], available: int) -> list[int]:
     spare = available - sum(minimums)
     if spare < 0:  # the page is too narrow, so all columns shrink by the same factor
         return [available * width // sum(minimums) for width in minimums]
-    return [width + spare * share // sum(shares) for width, share in zip(minimums, shares, strict=True)]
+    extra_widths = [spare * share // sum(shares) for share in shares]
+    return [minimum + extra for minimum, extra in zip(minimums, extra_widths, strict=True)]
 
 
 def _format_cell(paragraph: Paragraph, is_number: bool, is_bold: bool) -> None:

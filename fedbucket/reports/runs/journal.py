@@ -44,7 +44,8 @@ class Journal:
         closed_rounds = newest_model(self.store, self.settings.name) or 0  # model n exists once n rounds have closed
         lines = read_rounds(self.path)[:closed_rounds]  # after a power failure, the log may be ahead of the bucket
         with replacing(self.path) as draft:
-            draft.write_text("".join(json.dumps(line) + "\n" for line in lines))  # drops a truncated last line
+            json_lines = [json.dumps(line) + "\n" for line in lines]
+            draft.write_text("".join(json_lines))  # drops a truncated last line
         self._next_round = len(lines)
         self.offset = max((end for _, _, _, end in list_spans(lines)), default=0.0)
 
@@ -107,7 +108,8 @@ def is_measurable(rounds: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether the last line of rounds.jsonl has a finite metric, or no metrics at all."""
     if not rounds or not rounds[-1]["metrics"]:
         return True
-    return any(value is not None for value in rounds[-1]["metrics"].values())
+    last_metrics = rounds[-1]["metrics"]
+    return any(value is not None for value in last_metrics.values())
 
 
 def read_rounds(path: Path) -> list[dict[str, Any]]:

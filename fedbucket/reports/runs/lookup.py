@@ -122,7 +122,9 @@ def _open_parent(run: str) -> PrunableStore:
 
 
 def _has_federation(store: Store, name: str) -> bool:
-    return bool(re.fullmatch(keys.FEDERATION_OR_STUDY, name)) and exists(store, str(keys.Settings(name)))
+    if not re.fullmatch(keys.FEDERATION_OR_STUDY, name):
+        return False
+    return exists(store, str(keys.Settings(name)))
 
 
 def read_recorded_run(run: str, federation: str | None = None) -> Recorded:
