@@ -184,7 +184,8 @@ def _describe_updates(settings: FederationSettings) -> SummaryLine:
 def _describe_visible_updates(settings: FederationSettings) -> str:
     if settings.secure_aggregation is None:
         return "ours separately"
-    if any(notice.code in _SITE_EFFECT_CODES for notice in kind_of(settings).describe().notices):
+    notices = kind_of(settings).describe().notices
+    if any(notice.code in _SITE_EFFECT_CODES for notice in notices):
         return "their total over members, which shows our own outcome rate"
     return "only their total over members"
 

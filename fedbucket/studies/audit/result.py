@@ -47,7 +47,8 @@ class Audited:
         relative_effect = self.largest_move or 0.0
         if relative_effect > 1 or math.isnan(relative_effect):
             return False
-        results = (self.canary_bound, self.trained, self.trained_general)
-        return all(result is None or result.epsilon <= self.claimed for result in results)
+        lower_bounds = (self.canary_bound, self.trained, self.trained_general)
+        epsilons = (bound.epsilon for bound in lower_bounds if bound is not None)
+        return all(epsilon <= self.claimed for epsilon in epsilons)
 
     kept = claim_holds  # this property's name in earlier releases

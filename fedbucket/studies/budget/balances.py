@@ -227,7 +227,12 @@ def read_balances(member: Member) -> list[Balance]:
 
 def list_ledger_tables(client: ClientSettings, dataset: str, budget: Budget) -> tuple[str, ...]:
     """Return the names of the tables that the ledger `dataset` pays for, in studies with this budget's unit."""
-    return tuple(name for name in client.list_tables() if dataset_for(client.with_table(name), budget) == dataset)
+    names = []
+    for name in client.list_tables():
+        paying_ledger = dataset_for(client.with_table(name), budget)
+        if paying_ledger == dataset:
+            names.append(name)
+    return tuple(names)
 
 
 def list_studies_without_dp(member: Member, tables: Sequence[str] = ()) -> list[str]:
@@ -312,7 +317,9 @@ def _find_newest_study(member: Member, dataset: str) -> FederationSettings | Non
     newest_first = sorted(proposals, reverse=True)
     for _, _, settings in newest_first:
         table = find_table_name(client, settings)
-        if table is None or settings.guarantee is None or settings.entry(client.id) is None:
+        if table is None or settings.guarantee is None:  # no ledger would be charged
+            continue
+        if settings.entry(client.id) is None:  # the study does not list this member
             continue
         if dataset_for(client.with_table(table), settings.guarantee) == dataset:
             return settings

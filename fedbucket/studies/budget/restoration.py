@@ -60,7 +60,8 @@ def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
     """
     settings = read_settings(member.state, study.federation)
     guarantee = settings.guarantee
-    if settings.sha256 != study.settings_sha256 or guarantee is None or settings.entry(member.id) is None:
+    has_signed_settings = settings.sha256 == study.settings_sha256
+    if not has_signed_settings or guarantee is None or settings.entry(member.id) is None:
         raise LedgerError(
             f"the coordinator published other settings for {study.federation} than those that {member.id} signed "
             f"({study.settings_sha256}), so its cost is unknown. Restore a newer backup, or treat the budget as spent"

@@ -255,7 +255,11 @@ def _describe_invalid_cells(checked: Checked) -> Iterator[str]:
     labels = {"missing": "empty", "outside": "outside the agreed values", "unreadable": "not a number or date"}
     for name, column in checked.columns.items():
         counts = column.model_dump()
-        shares = [f"{percent(counts[kind] / rows)} {label}" for kind, label in labels.items() if counts[kind]]
+        shares = []
+        for kind, label in labels.items():
+            if counts[kind]:
+                share = percent(counts[kind] / rows)
+                shares.append(f"{share} {label}")
         if not shares:
             continue
         line = f"{name}: {series(shares)}"

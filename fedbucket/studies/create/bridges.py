@@ -72,7 +72,8 @@ def flower_task(app: str, project: Path) -> str:
 
 
 def _format_toml(config: Mapping[str, Any]) -> str:
-    return "\n".join(f"{json.dumps(name)} = {json.dumps(value)}" for name, value in config.items())
+    assignments = [f"{json.dumps(name)} = {json.dumps(value)}" for name, value in config.items()]
+    return "\n".join(assignments)
 
 
 def _flatten(config: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:

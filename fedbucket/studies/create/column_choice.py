@@ -11,8 +11,11 @@ from fedbucket.tables.schema.persons import find_persons
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import join_first_few
 
-# What surrounds a column's name in an option: log(x), x:y, x=LEVEL, x >= 18, x in …, x is …
-_SEPARATORS = re.compile(r"^log\(|\)$|[:=<>!]| (?:not )?in | is ")
+# What surrounds a column's name in an option.
+_LOG_CALL = r"^log\(|\)$"  # log(x)
+_SYMBOL_OPERATOR = "[:=<>!]"  # x:y, x=LEVEL, x >= 18
+_WORD_OPERATOR = " (?:not )?in | is "  # x in …, x not in …, x is …
+_SEPARATORS = re.compile(f"{_LOG_CALL}|{_SYMBOL_OPERATOR}|{_WORD_OPERATOR}")
 
 
 def narrow_columns(sites: Sites, request: ModelRequest, scope: Scope) -> None:
@@ -70,4 +73,5 @@ def _find_referenced_columns(names: Collection[str], request: ModelRequest, scop
         if isinstance(value, str):
             candidates.add(value)
             candidates.update(_SEPARATORS.split(value))
-    return {match_name(candidate.strip(), names) for candidate in candidates} & set(names)
+    matched_names = {match_name(candidate.strip(), names) for candidate in candidates}
+    return matched_names & set(names)

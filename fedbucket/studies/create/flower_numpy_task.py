@@ -45,7 +45,8 @@ def initial_weights() -> Weights:
         model_classes = [cls for cls in list_subclasses(torch.nn.Module) if not cls.__module__.startswith("torch.")]
         if len(model_classes) == 1 and not implements("get_parameters"):
             model = model_classes[0]()
-            return named([tensor.numpy() for tensor in model.state_dict().values()])
+            tensors = model.state_dict().values()
+            return named([tensor.numpy() for tensor in tensors])
 
     reply = send("get_parameters", {"getparametersins.config": ConfigRecord()}, INITIAL_NODE_CONFIG)
     record = reply["getparametersres.parameters"]
@@ -91,13 +92,15 @@ def named(arrays: list[np.ndarray]) -> Weights:
 
 def list_subclasses(base: type) -> list[type]:
     """Return the subclasses of `base` that the app's module defines or imports."""
-    return [value for value in vars(code).values() if isinstance(value, type) and issubclass(value, base)]
+    classes = [value for value in vars(code).values() if isinstance(value, type)]
+    return [cls for cls in classes if issubclass(cls, base)]
 
 
 def implements(method: str) -> bool:
     """Return whether the app overrides a method of NumPyClient."""
     default = getattr(NumPyClient, method)
-    return any(getattr(client_class, method) is not default for client_class in list_subclasses(NumPyClient))
+    implementations = (getattr(client_class, method) for client_class in list_subclasses(NumPyClient))
+    return any(implementation is not default for implementation in implementations)
 
 
 def client_app() -> ClientApp:

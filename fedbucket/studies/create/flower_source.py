@@ -50,7 +50,9 @@ def _passes_client_fn(node: ast.AST) -> bool:
     """Return whether a node is the call `ClientApp(client_fn)`."""
     if not isinstance(node, ast.Call) or _last_name(node.func) != "ClientApp":
         return False
-    return bool(node.args) or any(keyword.arg == "client_fn" for keyword in node.keywords)
+    if node.args:  # `client_fn` is the first positional parameter
+        return True
+    return any(keyword.arg == "client_fn" for keyword in node.keywords)
 
 
 def infer_train_config(client: ast.Module, server: ast.Module, run_config: Mapping[str, Any]) -> dict[str, Any]:

@@ -87,7 +87,9 @@ def data(source: str, split: str) -> Dataset[tuple[Tensor, ...]] | None:
             images = arrays["images"]
             labels = arrays["labels"]
     # Split by a hash of each image. For privacy, adding an image must not move another one to a different split.
-    held_out = np.array([crc32(image.tobytes()) % VALIDATION == 0 for image in images], dtype=bool)
+    hashes = (crc32(image.tobytes()) for image in images)
+    held_out = np.array([image_hash % VALIDATION == 0 for image_hash in hashes], dtype=bool)
     in_split = {"train": ~held_out, "validation": held_out, "test": np.ones_like(held_out)}[split]
-    inputs = torch.from_numpy(images[in_split]).float().unsqueeze(1) / 255
+    inputs = torch.from_numpy(images[in_split]).float()
+    inputs = inputs.unsqueeze(1) / 255  # add the channel axis, and scale 8-bit pixels to [0, 1]
     return TensorDataset(inputs, torch.from_numpy(labels[in_split]).long())

@@ -63,7 +63,8 @@ def model() -> nn.Module:
 
 
 def choose_split(text: str) -> str:
-    return "validation" if crc32(text.encode()) % VALIDATION == 0 else "train"
+    is_held_out = crc32(text.encode()) % VALIDATION == 0
+    return "validation" if is_held_out else "train"
 
 
 def data(source: str, split: str) -> Dataset[tuple[Tensor, ...]] | None:
@@ -79,4 +80,5 @@ def data(source: str, split: str) -> Dataset[tuple[Tensor, ...]] | None:
     texts = [row["text"] for row in rows]
     tokenizer = AutoTokenizer.from_pretrained(ENCODER)
     tokens = tokenizer(texts, padding="max_length", truncation=True, max_length=LENGTH, return_tensors="pt")
-    return TensorDataset(tokens["input_ids"], torch.tensor([LABELS.index(row["label"]) for row in rows]))
+    class_indices = [LABELS.index(row["label"]) for row in rows]
+    return TensorDataset(tokens["input_ids"], torch.tensor(class_indices))

@@ -130,6 +130,7 @@ def _format_value(value: Any) -> str:
 def _shorten_numbers(value: Any) -> Any:
     if isinstance(value, list):
         return [_shorten_numbers(element) for element in value]
-    if isinstance(value, float) and value.is_integer() and abs(value) < _INTEGER_LIMIT:
+    is_whole_float = isinstance(value, float) and value.is_integer()
+    if is_whole_float and abs(value) < _INTEGER_LIMIT:
         return int(value)
     return value

@@ -44,13 +44,15 @@ def model() -> nn.Module:
 
 def encode(text: str) -> list[int]:
     words = re.findall(r"\w+", text.lower())[:LENGTH]
-    ids = [1 + crc32(word.encode()) % (WORDS - 1) for word in words]
+    hashes = [crc32(word.encode()) for word in words]
+    ids = [1 + word_hash % (WORDS - 1) for word_hash in hashes]  # from 1, because 0 is padding
     padding = [0] * (LENGTH - len(ids))
     return ids + padding
 
 
 def choose_split(text: str) -> str:
-    return "validation" if crc32(text.encode()) % VALIDATION == 0 else "train"
+    is_held_out = crc32(text.encode()) % VALIDATION == 0
+    return "validation" if is_held_out else "train"
 
 
 def data(source: str, split: str) -> Dataset[tuple[Tensor, ...]] | None:

@@ -366,7 +366,9 @@ def _check_site(client: str, source: Source, table: Table) -> Checked:
 def _describe_copies(checked: Mapping[str, Checked], table: Table) -> dict[str, str]:
     """Return a warning, keyed by the encoder's column, if texts or images repeat within a site or between sites."""
     within_sites = sum(site.copies for site in checked.values())
-    sites_per_content = Counter(content for site in checked.values() for content in site.contents)
+    sites_per_content = Counter[bytes]()
+    for site in checked.values():
+        sites_per_content.update(site.contents.keys())  # once per site, however many rows have it
     between_sites = sites_per_content.total() - len(sites_per_content)  # a text or image at k sites is k − 1 copies
     if table.encoder is None or not (within_sites or between_sites):
         return {}

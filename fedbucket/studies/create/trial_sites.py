@@ -22,7 +22,9 @@ from fedbucket.wording import make_id
 
 DATA_FOLDER = "data"
 _SPLIT_SEED = 0  # the same table always gives the same sites
-_FILE_SUFFIXES = re.compile(r"(\.\w+)?(\.(gz|bz2|xz|zip))?$")  # such as .csv or .csv.gz
+_FORMAT_SUFFIX = r"\.\w+"
+_COMPRESSION_SUFFIX = r"\.(gz|bz2|xz|zip)"
+_FILE_SUFFIXES = re.compile(f"({_FORMAT_SUFFIX})?({_COMPRESSION_SUFFIX})?$")  # such as .csv or .csv.gz
 
 
 @dataclass(frozen=True)
@@ -187,7 +189,8 @@ def _name_sites(tables: Mapping[str, TableSource], rows_without_site: int = 0) -
     suggested_ids = [make_id(name) for name in tables]
     # "A+" and "A-" both suggest the id "a". Neither gets it, because `TableModel.at_site` derives an id from a site's
     # name in the same way, and would confuse the two sites. `_make_unique` replaces each "" by a numbered id.
-    unambiguous_ids = [client if suggested_ids.count(client) == 1 else "" for client in suggested_ids]
+    shared_ids = {client for client in suggested_ids if suggested_ids.count(client) > 1}
+    unambiguous_ids = ["" if client in shared_ids else client for client in suggested_ids]
     unique_ids = _make_unique(unambiguous_ids, reserved=suggested_ids)
     ids = dict(zip(tables, unique_ids, strict=True))
     return TrialSites({ids[name]: table for name, table in tables.items()}, ids, rows_without_site)
@@ -230,7 +233,10 @@ def _make_unique(suggested_ids: Sequence[str], reserved: Sequence[str] = ()) -> 
 
 
 def _resolve(file: Path | str) -> PurePosixPath:
-    return PurePosixPath(str(file) if in_bucket(str(file)) else Path(file).resolve().as_posix())
+    if in_bucket(str(file)):
+        return PurePosixPath(str(file))
+    absolute_path = Path(file).resolve()
+    return PurePosixPath(absolute_path.as_posix())
 
 
 def _require_distinct_files(files: Sequence[Path | str]) -> None:

@@ -156,8 +156,8 @@ def add_budget(
         budget = defaults.model_dump(include={"unit", "adjacency", "epsilon", "delta"})
     else:
         budget = dict(_DEFAULT_BUDGET)
-    has_new_unit = defaults is None or (unit is not None and unit != defaults.unit)
-    if has_new_unit:
+    keeps_unit = defaults is not None and unit in (None, defaults.unit)
+    if not keeps_unit:
         budget["adjacency"] = "replace-one" if unit == "client" else "add-or-remove"
     budget |= {name: value for name, value in options.items() if value is not None}
     values = {"budget": budget}
@@ -183,7 +183,10 @@ def add_stores(draft: Draft, given: Mapping[str, str | None]) -> Draft:
     for name, url in given.items():
         if url is None:
             continue
-        urls[name] = url if "://" in url else Path(url).resolve().as_uri()
+        if "://" in url:
+            urls[name] = url
+        else:
+            urls[name] = Path(url).resolve().as_uri()
         current_url = getattr(settings, name)
         if current_url is not None:
             _require_unchanged(draft.path, name, current_url, urls[name])
@@ -386,6 +389,11 @@ def sign_card(
     return card.model_copy(update={"signature": signature.hex()})
 
 
+def _holds_ledger_or_release(state: Store) -> bool:
+    stored_keys = (keys.parse(info.key) for info in state.list(""))
+    return any(isinstance(key, keys.LedgerEntry | keys.Release) for key in stored_keys)
+
+
 def _require_no_earlier_ledger(state: Store, indexed: list[IndexedLedger]) -> None:
     """Raise LedgerError if the user's index or the private state shows an earlier ledger or release.
 
@@ -397,7 +405,7 @@ def _require_no_earlier_ledger(state: Store, indexed: list[IndexedLedger]) -> No
             f"these data already have a privacy ledger in {indexed[0].state}. Keep it: join with --client "
             f"{indexed[0].client}, or with --state if it has moved, or restore it from a backup"
         )
-    elif any(isinstance(keys.parse(info.key), keys.LedgerEntry | keys.Release) for info in state.list("")):
+    elif _holds_ledger_or_release(state):
         problem = (
             f"{state.url} holds another ledger or earlier releases. Name that ledger with --dataset, or restore it"
         )

@@ -92,7 +92,8 @@ def change_members(
         raise SettingsError(current.consortium, [*problems, "nothing was changed"])
 
     entries |= {card.member.id: card.member for card in cards}
-    members = [entry.model_dump() for client, entry in sorted(entries.items()) if client not in removed]
+    remaining_ids = [client for client in sorted(entries) if client not in removed]
+    members = [entries[client].model_dump() for client in remaining_ids]
     return validate(Members, current.model_dump() | {"members": members}, current.consortium)
 
 
@@ -115,7 +116,11 @@ def describe_changes(current: Members, changed: Members) -> list[str]:
     """Return one line per member of either list, which says how the member's entry has changed."""
     before = {member.id: member for member in current.members}
     after = {member.id: member for member in changed.members}
-    return [f"{client}: {_describe_change(before.get(client), after.get(client))}" for client in sorted(before | after)]
+    lines = []
+    for client in sorted(before | after):
+        change = _describe_change(before.get(client), after.get(client))
+        lines.append(f"{client}: {change}")
+    return lines
 
 
 def _describe_change(before: MemberEntry | None, after: MemberEntry | None) -> str:

@@ -164,7 +164,8 @@ def _list_uses(settings: ClientSettings, name: str) -> list[tuple[str, str | Non
     """Return each (consortium, label) that maps to the table `name`. The label is None where it is the default."""
     uses: list[tuple[str, str | None]] = []
     for membership in settings.consortium:
-        if (membership.default_table or DEFAULT_TABLE) == name:
+        default_table = membership.default_table or DEFAULT_TABLE
+        if default_table == name:
             uses.append((membership.name, None))
         for label, table in membership.tables.items():
             if table == name:

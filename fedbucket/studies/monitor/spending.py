@@ -70,8 +70,12 @@ def sum_spending(studies: Iterable[StudyDetails], proposed: FederationSettings |
             without_dp[settings.study.table].append(settings.name)
         elif rounds:
             costs[settings.study.table].append((settings.guarantee, spent_share(settings, range(rounds))))
-    tables = sorted(costs.keys() | without_dp.keys(), key=lambda table: table or "")
-    return [TableSpending(table, _compose_by_unit(costs[table]), tuple(without_dp[table])) for table in tables]
+    tables = costs.keys() | without_dp.keys()
+    spendings = []
+    for table in sorted(tables, key=lambda label: label or ""):  # None, the default table, comes first
+        total_costs = _compose_by_unit(costs[table])
+        spendings.append(TableSpending(table, total_costs, tuple(without_dp[table])))
+    return spendings
 
 
 def _has_started(details: StudyDetails) -> bool:

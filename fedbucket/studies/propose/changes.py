@@ -107,7 +107,9 @@ def _belongs_to_part(path: str, parts: Collection[str]) -> bool:
     if path.startswith("table.columns."):  # a column's name may contain dots, so a prefix could match another column
         column_path, _, _ = path.rpartition(".")
         return column_path in parts
-    return any(path == part or path.startswith(f"{part}.") for part in parts)
+    if path in parts:
+        return True
+    return any(path.startswith(f"{part}.") for part in parts)
 
 
 def _describe_parties_and_protection(

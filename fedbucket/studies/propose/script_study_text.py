@@ -70,7 +70,8 @@ def list_script_notices(settings: FederationSettings, weights: Weights) -> list[
 
 def _list_normalisation_notices(weights: Weights) -> Iterator[Notice]:
     # Batch normalisation starts with running variances of exactly 1, so such a layer has never been trained.
-    has_initial_variances = any((weights[name] == 1).all() for name in list_variances(weights))
+    variances_by_layer = (weights[name] for name in list_variances(weights))
+    has_initial_variances = any((variances == 1).all() for variances in variances_by_layer)
     if has_initial_variances:
         yield Notice(
             "lost-state",

@@ -175,8 +175,9 @@ def _without_training(original: Mapping[str, Any], model: Any) -> dict[str, Any]
     """Return the content without the settings of local training, and without others that `model` cannot have."""
     content = {name: value for name, value in original.items() if name not in _LOCAL_TRAINING_SECTIONS}
     privacy = content.get("privacy")
-    if model in SUM_MODELS and isinstance(privacy, dict) and privacy.get("mechanism") == "ornstein-uhlenbeck":
-        content["privacy"] = privacy | {"sampling_probability": None}  # only local training samples rows
+    uses_ou_mechanism = isinstance(privacy, dict) and privacy.get("mechanism") == "ornstein-uhlenbeck"
+    if model in SUM_MODELS and uses_ou_mechanism:
+        content["privacy"] = content["privacy"] | {"sampling_probability": None}  # only local training samples rows
     if model in REPORTS:
         content["rounds"] = 1
         if isinstance(content.get("table"), dict):
@@ -237,7 +238,9 @@ def _list_unused_settings(model: str | None, holdout: object) -> set[str]:
     # study that is derived from them inherits it. Members with fedbucket 0.2.0 refuse the setting, however, so it is
     # passed on only by studies that need a newer version anyway.
     needs_newer_version = holdout == "secret"
-    keeps_outcome_required = model is not None and (MODELS[model].is_descriptive or needs_newer_version)
+    keeps_outcome_required = False
+    if model is not None:
+        keeps_outcome_required = MODELS[model].is_descriptive or needs_newer_version
     if not keeps_outcome_required:
         unused.add("outcome_required")
     return unused
