@@ -111,7 +111,8 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
     )
     with open_private(folder / _MANIFEST) as file:
         file.write(manifest.model_dump_json().encode())
-    log.info("wrote %d blocks, %.0f MB in all", len(blocks), sum(info.size for info in blocks) / 1e6)
+    megabytes = sum(info.size for info in blocks) / 1e6
+    log.info("wrote %d blocks, %.0f MB in all", len(blocks), megabytes)
     return manifest
 
 

@@ -87,7 +87,9 @@ class RowPlan:
     @property
     def keeps_persons(self) -> bool:
         """Whether the rows are returned with each row's person index."""
-        return self.table.needs_persons or (self.with_persons and self.table.person is not None)
+        if self.table.needs_persons:
+            return True
+        return self.with_persons and self.table.person is not None
 
     @property
     def groups_persons(self) -> bool:

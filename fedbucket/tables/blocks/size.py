@@ -27,8 +27,9 @@ def is_large(source: str | Path, columns: int, most_values: int | None = None) -
         most_values: how many values fit into memory; by default, `limits.LARGE_VALUES`.
     """
     path = Path(source)
+    is_small_file = path.is_file() and path.stat().st_size < _SMALL_FILE_BYTES
     # A "statistical" file is one from SAS, SPSS or Stata.
-    if path.is_file() and path.stat().st_size < _SMALL_FILE_BYTES and detect_kind(path) in ("workbook", "statistical"):
+    if is_small_file and detect_kind(path) in ("workbook", "statistical"):
         return False
     max_rows = rows_within(most_values or limits.LARGE_VALUES, columns)
     running_totals = accumulate(_count_in_pieces(source))

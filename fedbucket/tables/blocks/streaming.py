@@ -21,7 +21,8 @@ from fedbucket.tables.rows.parsing import read_blocks
 
 def needs_streaming(source: str | Path, table: Table) -> bool:
     """Return whether a table is too large for memory. Tables of version 1 or with an encoder are never streamed."""
-    return table.version > 1 and table.encoder is None and is_large(source, len(table.read_columns))
+    can_stream = table.version > 1 and table.encoder is None
+    return can_stream and is_large(source, len(table.read_columns))
 
 
 def stream_rows(source: str | Path, table: Table) -> Iterator[Columns]:

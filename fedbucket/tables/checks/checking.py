@@ -185,8 +185,9 @@ class _CellCounts:
         self._totals.update(_count_rows(self._table, block))
         for name, column in self._table.columns.items():
             possible_range = _find_possible_range(self._table, name)
-            is_target = name == self._table.target
-            separate_negatives = is_target and (self._table.has_log_link or self._table.never_negative)
+            separate_negatives = False
+            if name == self._table.target:
+                separate_negatives = self._table.has_log_link or self._table.never_negative
             invalid = _count_invalid_cells(column, block[name], self._strays[name], possible_range, separate_negatives)
             self._invalid[name].update(invalid)
             if isinstance(column, Category):
@@ -196,6 +197,10 @@ class _CellCounts:
     def summarise(self) -> dict[str, Any]:
         """Return the counts as fields of `Checked`."""
         strays = {name: dict(texts.most_common(_REPORTED_STRAYS)) for name, texts in self._strays.items() if texts}
+        levels = {}
+        for name, rows_by_index in self._levels.items():
+            *rows_per_level, _other_rows = rows_by_index.tolist()
+            levels[name] = tuple(rows_per_level)
         return {
             "rows": self._totals["rows"],
             "without_target": self._totals["without_target"],
@@ -203,7 +208,7 @@ class _CellCounts:
             "columns": {name: CheckedColumn(**counts) for name, counts in self._invalid.items()},
             "classes": {level: self._totals[f"class {level}"] for level in self._table.classes},
             "strays": strays,
-            "levels": {name: tuple(counts[:-1].tolist()) for name, counts in self._levels.items()},
+            "levels": levels,
             "raw_durations": tuple(sorted(self._raw_durations)),
         }
 

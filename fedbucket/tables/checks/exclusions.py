@@ -116,8 +116,8 @@ class OutcomeLosses:
         )
         table = self._table
         remedy = _REMEDY
-        has_follow_up_time = table.survival or (table.validation and table.validation.time)
-        if has_follow_up_time:
+        validates_survival = table.validation and table.validation.time
+        if table.survival or validates_survival:
             remedy += " A censored row needs the time of its last follow-up."
         sentence = f"Which rows are left out{where} depends strongly on the outcome, which biases the result."
         causes = _name_causes(self._gaps_in_lost_rows, self.lost)
@@ -136,7 +136,8 @@ class OutcomeLosses:
             lost_share = 1 - usable / rows
             other_lost_share = 1 - (self.usable - usable) / other_rows
             # The standard error of the difference between two proportions.
-            standard_error = math.sqrt(overall_share * (1 - overall_share) * (1 / rows + 1 / other_rows))
+            pooled_variance = overall_share * (1 - overall_share)
+            standard_error = math.sqrt(pooled_variance * (1 / rows + 1 / other_rows))
             required_difference = max(_MIN_SHARE_DIFFERENCE, _SIGNIFICANT_Z * standard_error)
             is_significant = lost_share - other_lost_share > required_difference
             lost_rows = rows - usable
@@ -175,7 +176,8 @@ def _count_gaps(table: Table, rows: Columns) -> Counter[str]:
 
 
 def _name_causes(gaps: Counter[str], lost: int) -> str:
-    columns = [repr(name) for name, cells in gaps.most_common() if cells > _MIN_CAUSE_SHARE * lost]
+    negligible_cells = _MIN_CAUSE_SHARE * lost
+    columns = [repr(name) for name, cells in gaps.most_common() if cells > negligible_cells]
     if columns:
         return f", mainly for lack of a valid {join_first_few(columns)}"
     return ""

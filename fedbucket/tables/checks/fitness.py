@@ -29,6 +29,7 @@ FREQUENT = 20  # a value or a fault that occurs in at least this many rows is no
 # An unknown class with this many times the rows of an agreed class is probably a different spelling of that class.
 _MISSPELLING_RATIO = 10
 _MIN_CLASS_ROWS = 5  # a stray outcome may be a misspelled class if it has this many rows, or a tenth of all outcomes
+_QUOTED_STRAYS = 3  # a message quotes at most this many unlisted or unreadable values
 
 
 @dataclass(frozen=True)
@@ -253,7 +254,8 @@ def _describe_lost_levels(checked: Checked, table: Table, name: str, column: Cat
 
 
 def _quote_strays(strays: dict[str, int]) -> str:
-    return ", ".join(repr(text) for text in list(strays)[:3])
+    examples = list(strays)[:_QUOTED_STRAYS]
+    return ", ".join(repr(text) for text in examples)
 
 
 def _count_frequent(strays: dict[str, int]) -> int:

@@ -28,19 +28,34 @@ from fedbucket.tables.formats.sources import RawBlock, Source, declaration_of, l
 from fedbucket.tables.schema.persons import are_measurements, names_person
 
 # Column names that suggest the identifier of a relative, a household or a case (German: Fall).
-_RELATIVES = re.compile(
-    r"(?i)(mother|father|parent|child|baby|family|household|hh|case|fall)[\W_]*(id|no|nr|num|code)?"
-)
+_RELATIVE_WORD = "mother|father|parent|child|baby|family|household|hh|case|fall"
+_ID_WORD = "id|no|nr|num|code"
+_RELATIVES = re.compile(rf"(?i)({_RELATIVE_WORD})[\W_]*({_ID_WORD})?")  # such as mother_id or FallNr
 _PLACES = re.compile(r"(?i)zip|post|plz|fips")  # names of columns with postal or county codes
-_CODE = re.compile(r"(?i)[a-z][a-z_ /-]*\d[\d_/-]*")  # such as P-00417
+_CODE_PREFIX = "[a-z][a-z_ /-]*"
+_CODE_NUMBER = r"\d[\d_/-]*"
+_CODE = re.compile(f"(?i){_CODE_PREFIX}{_CODE_NUMBER}")  # such as P-00417
 _TOKEN = re.compile(
     r"(?i)(?=.*\d)(?=.*[a-z])[a-z\d+/=_-]{8,}"  # letters mixed with digits
     r"|[\da-f]{8,}"  # a hash
     r"|\S+@\S+"  # an email address
     r"|\d{2,}(-\d{2,})+"  # groups of digits
 )
-# Dates and periods that resemble identifiers, such as 20261231, 2026-W05 or 31DEC2026.
-_DATE = re.compile(r"(?i)(19|20)\d\d-?(0\d|1[0-2]|w\d\d)(-?[0-3]\d)?|\d\d?-?([a-z]{3}|\d\d?-)-?(19|20)?\d\d")
+# Dates and periods that resemble identifiers.
+_DATE = re.compile(
+    r"""
+    # The year first, as in 20261231 or 2026-W05:
+    (19|20)\d\d -?            # the year
+    (0\d | 1[0-2] | w\d\d)    # the month or the week
+    (-? [0-3]\d)?             # the day, if any
+    |
+    # The day first, as in 31DEC2026 or 31-12-26:
+    \d\d? -?                  # the day
+    ([a-z]{3} | \d\d?-) -?    # the month's name or number
+    (19|20)? \d\d             # the year
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
 _SAMPLED_VALUES = 1000  # a column's pattern is judged by its first distinct values, up to this many
 _MANY_VALUES = 30  # a column with this many distinct values is not a plain category
 _MIN_FORM_SHARE = 0.9  # the share of a column's values that must follow a pattern
@@ -135,8 +150,10 @@ def _find_identifiers(
             once_per_unit = [cell for cell, _ in distinct_pairs]
         counts = Counter(cell for cell in once_per_unit if cell)
         # If most persons have a row with the value 1, the column is a visit number and not an identifier.
-        if units is not None and counts["1"] > len(set(units)) / 2:
-            continue
+        if units is not None:
+            num_persons = len(set(units))
+            if counts["1"] > num_persons / 2:
+                continue
         most_units = max(counts.values(), default=0)
         if only_repeated and most_units <= 1:
             continue
@@ -186,7 +203,9 @@ def _drop_units(pairs: Tally, source: Source) -> Tally:
 
 
 def _has_identifier_name(column: str) -> bool:
-    return names_person(column) or is_identifier_name(column) or _RELATIVES.fullmatch(column) is not None
+    if names_person(column) or is_identifier_name(column):
+        return True
+    return _RELATIVES.fullmatch(column) is not None
 
 
 def _read_candidates(
@@ -229,7 +248,8 @@ def _may_identify(name: str, cells: Sequence[str]) -> bool:
     is_spread = max(counts.values(), default=0) <= counts.total() / 4  # no single value dominates
     are_short = all(len(text) <= _MAX_IDENTIFIER_LENGTH for text in counts)
     is_place = _PLACES.search(name) is not None
-    return _has_identifier_name(name) or (is_spread and are_short and not is_place)
+    has_identifier_form = is_spread and are_short and not is_place
+    return _has_identifier_name(name) or has_identifier_form
 
 
 def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
@@ -252,7 +272,8 @@ def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attr
     sample = list(counts)[:_SAMPLED_VALUES]
     if _are_mostly(sample, _DATE.fullmatch):
         return False
-    if all(text.isdecimal() and len(text) <= _MAX_SERIAL_DIGITS for text in counts):
+    are_whole_numbers = all(text.isdecimal() for text in counts)
+    if are_whole_numbers and all(len(text) <= _MAX_SERIAL_DIGITS for text in counts):
         return _are_serial_numbers(counts, cells, attributes)
     if _are_mostly(sample, _TOKEN.fullmatch):
         return True
@@ -264,7 +285,8 @@ def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attr
 
 
 def _are_mostly(texts: Sequence[str], has_form: Callable[[str], object]) -> bool:
-    return sum(bool(has_form(text)) for text in texts) >= _MIN_FORM_SHARE * len(texts)
+    num_matches = sum(1 for text in texts if has_form(text))
+    return num_matches >= _MIN_FORM_SHARE * len(texts)
 
 
 def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
@@ -273,7 +295,8 @@ def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: 
     low = numbers[0]
     high = numbers[-1]
     are_years = low >= _FIRST_YEAR and high <= _LAST_YEAR
-    are_mostly_round = sum(number % 10 == 0 for number in numbers) > len(numbers) / 2
+    multiples_of_ten = sum(number % 10 == 0 for number in numbers)
+    are_mostly_round = multiples_of_ten > len(numbers) / 2
     if are_years or are_mostly_round:
         return False
     if len(counts) >= _MANY_VALUES and _has_constant_attribute(cells, attributes):
@@ -281,19 +304,24 @@ def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: 
 
     is_consecutive = len(numbers) >= _MIN_FORM_SHARE * (high - low + 1)
     present = [cell for cell in cells if cell]
-    runs = 1 + sum(before != after for before, after in pairwise(present))  # stretches of equal adjacent values
+    value_changes = sum(before != after for before, after in pairwise(present))
+    runs = 1 + value_changes  # stretches of equal adjacent values
     is_grouped = len(counts) >= _MIN_FORM_SHARE * runs  # equal values are mostly in adjacent rows
-    is_balanced = len(set(counts.values())) == 1 or _repeat_evenly(counts)
+    are_equally_frequent = len(set(counts.values())) == 1
+    is_balanced = are_equally_frequent or _repeat_evenly(counts)
     if is_consecutive:
         # Small consecutive numbers could also be ages or scores, so they need further evidence.
-        is_numbered_from_one = low <= 1 and (is_grouped or is_balanced)
+        has_regular_repeats = is_grouped or is_balanced
+        is_numbered_from_one = low <= 1 and has_regular_repeats
         return low >= _MIN_LONG_SERIAL or is_numbered_from_one
 
     # Numbers with gaps count as identifiers only if chance is unlikely to explain their repeats.
     repeats_often = len(counts) <= _MAX_DISTINCT_SHARE * counts.total()
+    if not repeats_often:
+        return False
     is_sparse = high - low > max(_SPARSE_SPAN_PER_CELL * counts.total(), _MIN_SPARSE_SPAN)
     is_grouped_serial = is_grouped and low >= _MIN_LONG_SERIAL
-    return repeats_often and (is_sparse or _repeat_evenly(counts) or is_grouped_serial)
+    return is_sparse or _repeat_evenly(counts) or is_grouped_serial
 
 
 def _repeat_evenly(counts: Counter[str]) -> bool:
@@ -303,7 +331,9 @@ def _repeat_evenly(counts: Counter[str]) -> bool:
     Poisson, with a variance of about their mean, or more. A much smaller variance suggests a schedule.
     """
     repeats = np.array(list(counts.values())) - 1
-    return bool(repeats.sum() >= _MIN_REPEATS and repeats.var() < _EVEN_DISPERSION * repeats.mean())
+    if repeats.sum() < _MIN_REPEATS:
+        return False
+    return bool(repeats.var() < _EVEN_DISPERSION * repeats.mean())
 
 
 def _has_constant_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -> bool:

@@ -39,11 +39,11 @@ class RowGroups:
         self._contents: Counter[bytes] = Counter()  # how often each text or image occurs, by its digest
         self._row_hashes = Tally(source)
         self._trained_persons = Tally(source)
-        self._numbers = {
-            name: Tally(source)
-            for name, column in table.columns.items()
-            if isinstance(column, Numeric) and (column.unit or column.plausible)
-        }
+        numeric_columns = {name: column for name, column in table.columns.items() if isinstance(column, Numeric)}
+        self._numbers: dict[str, Tally] = {}
+        for name, column in numeric_columns.items():
+            if column.unit or column.plausible:
+                self._numbers[name] = Tally(source)
 
     def add(self, block: Block) -> None:
         """Count the next rows."""

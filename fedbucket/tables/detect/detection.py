@@ -157,7 +157,8 @@ def _resolve_ambiguous_numbers(
     separator = detection.survey.separator
     proven_marks = evidence.keys() & {".", ","}
     # Only a file with semicolons casts doubt on the point in 1.234. The comma in 1,234 is doubtful in any file.
-    is_unclear = has_no_clue and (separator == ";" or "," in ambiguous_marks)
+    has_doubtful_mark = separator == ";" or "," in ambiguous_marks
+    is_unclear = has_no_clue and has_doubtful_mark
     uses_both_marks = proven_marks == {".", ","}
     if uses_both_marks or is_unclear:
         guess = "," if separator == ";" and "," in ambiguous_marks else "."
@@ -197,8 +198,10 @@ def _collect_decimal_evidence(texts: Counter[str], least_cells: int) -> dict[str
         whole, point, fraction = text.partition(".")
         # To save time, skip a plain decimal such as 1.5 once the point is proven. With three digits after the point, as
         # in 1.234, the cell could be ambiguous, and must still be examined.
-        adds_nothing = cells["."] >= least_cells and whole.lstrip("-").isdigit() and len(fraction) < 3
-        if "," in text or (point and not adds_nothing):
+        is_point_proven = cells["."] >= least_cells
+        adds_nothing = is_point_proven and whole.lstrip("-").isdigit() and len(fraction) < 3
+        has_informative_point = point and not adds_nothing
+        if "," in text or has_informative_point:
             evidence = decimal_evidence(text)
             examples[evidence] = text
             cells[evidence] += rows
@@ -207,7 +210,12 @@ def _collect_decimal_evidence(texts: Counter[str], least_cells: int) -> dict[str
 
 def count_dates(texts: Mapping[str, int], form: str | None) -> int:
     """Return how many cells are dates under a format."""
-    return sum(rows for text, rows in texts.items() if not math.isnan(parse_day(text, form)))
+    date_cells = 0
+    for text, rows in texts.items():
+        day = parse_day(text, form)
+        if not math.isnan(day):
+            date_cells += rows
+    return date_cells
 
 
 def _detect_dates(detection: Detection, study_formats: Mapping[str, str | None], are_known_dates: bool) -> None:
@@ -258,8 +266,11 @@ def _are_unambiguous_dates(texts: Mapping[str, int]) -> bool:
     cells = sum(texts.values())
     if cells == 0 or count_dates(texts, form=None) != cells:
         return False
-    has_dotted_date = any(text[:1].isdigit() and "." in text[:3] for text in texts)  # 1.2.2026 or 31.12.2026
-    return not has_dotted_date
+    for text in texts:
+        starts_with_digit = text[:1].isdigit()
+        if starts_with_digit and "." in text[:3]:  # a dotted date, such as 1.2.2026 or 31.12.2026
+            return False
+    return True
 
 
 def _guess_date_format(texts: Mapping[str, int]) -> str:

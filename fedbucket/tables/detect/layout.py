@@ -83,8 +83,11 @@ def _split_first_lines(path: Path, declared: FileFormat) -> list[list[str]]:
         lines[0] = ""
     splits = []
     for separator in declared.separator or SEPARATORS:
-        rows = (split_row(line, separator, declared.quoting) for line in lines)
-        splits.append([row if isinstance(row, list) else [] for row in rows])  # a string reports a quoting error
+        rows = []
+        for line in lines:
+            cells = split_row(line, separator, declared.quoting)
+            rows.append(cells if isinstance(cells, list) else [])  # a string reports a quoting error
+        splits.append(rows)
     return max(splits, key=_find_usual_width)  # the most rows of equal width, and then the most columns
 
 
@@ -140,10 +143,15 @@ def _start_with_row_names(rows: list[list[str]], width: int) -> bool:
 
     Row names must be unique. If every row ends with an empty cell, a trailing separator explains the width instead.
     """
-    if len(rows) < _MIN_NAMED_ROWS or any(len(row) != width for row in rows):
+    if len(rows) < _MIN_NAMED_ROWS:
+        return False
+    if any(len(row) != width for row in rows):
         return False
     first_cells = {row[0] for row in rows}
-    return len(first_cells) == len(rows) and any(row[-1] for row in rows)
+    if len(first_cells) != len(rows):
+        return False
+    last_cells = (row[-1] for row in rows)
+    return any(last_cells)
 
 
 def _has_number(row: list[str]) -> bool:
@@ -200,11 +208,13 @@ def _is_plausible(declared: FileFormat, other: FileFormat, survey: Survey) -> bo
         for column_name, counts in survey.values.items():
             texts.append(column_name)
             texts.extend(counts.keys())
-        quoted = [text for text in texts if len(text) > 1 and text.startswith('"') and text.endswith('"')]
+        after_opening_quote = [text.removeprefix('"') for text in texts if text.startswith('"')]
+        quoted = [text for text in after_opening_quote if text.endswith('"')]
         return len(quoted) < 2
     if declared.skip_malformed:
         return True
     # Lines may be skipped only if they are a footer: a few single cells after the last row.
     last_row_line = survey.rows + 1 + other.title_lines  # the 1 is the header
-    is_footer = all(skipped.cells == 1 and skipped.line > last_row_line for skipped in survey.skipped)
-    return is_footer and len(survey.skipped) <= _MAX_FOOTER_LINES
+    are_single_cells = all(skipped.cells == 1 for skipped in survey.skipped)
+    follow_last_row = all(skipped.line > last_row_line for skipped in survey.skipped)
+    return are_single_cells and follow_last_row and len(survey.skipped) <= _MAX_FOOTER_LINES

@@ -136,7 +136,10 @@ class Survey:
             return cells
         self.durations.add(name)
         # A cell that is no duration has NaN days, for which `typed_text` is empty. It keeps its own text.
-        return RawColumn([typed_text(day) or text for day, text in zip(days.tolist(), cells.texts(), strict=True)])
+        texts = []
+        for day, own_text in zip(days.tolist(), cells.texts(), strict=True):
+            texts.append(typed_text(day) or own_text)
+        return RawColumn(texts)
 
     def present(self, name: str) -> Counter[str]:
         """Return the counts of a column without its missing values."""
@@ -148,7 +151,8 @@ class Survey:
     def holds_numbers(self, name: str, share: float) -> bool:
         """Return whether the fraction of a column's non-missing cells that are numbers is at least `share`."""
         present = self.present(name)
-        numbers = sum(rows for text, rows in present.items() if not math.isnan(parse_number(text)))
+        numeric_texts = (text for text in present if not math.isnan(parse_number(text)))
+        numbers = sum(present[text] for text in numeric_texts)
         required = share * present.total()  # 0 for a column without values, which does not count as numeric
         return required > 0 and numbers >= required
 

@@ -37,7 +37,9 @@ _BYTE_ORDER_MARKS = {
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
-_INSIDE_QUOTES = re.compile(r'(?:[^"]++|"")*+')  # text that does not close a quoted cell
+# Text that does not close a quoted cell, because its quotation marks are doubled, as in: a ""b"" c
+_QUOTED_TEXT = r'(?:[^"]++|"")*+'  # ++ and *+ repeat without backtracking
+_INSIDE_QUOTES = re.compile(_QUOTED_TEXT)
 _FIX_HINT = "`fedbucket check --fix` proposes the [file] section of client.toml"
 
 
@@ -57,7 +59,8 @@ def open_bytes(path: Path, stored: IO[bytes] | None = None) -> Iterator[IO[bytes
             opener = match_signature(head, _COMPRESSED)
             if head.startswith(b"PK\x03\x04"):  # a zip archive
                 archive = stack.enter_context(zipfile.ZipFile(file))
-                members = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
+                file_names = [name for name in archive.namelist() if not name.endswith("/")]
+                members = [name for name in file_names if "__MACOSX" not in name]  # macOS adds a folder of metadata
                 if len(members) != 1:
                     raise TaskError(f"{path}: expected one file in the archive, got {len(members)}: unpack it")
                 file = stack.enter_context(archive.open(members[0]))
@@ -76,7 +79,8 @@ def open_text(path: Path, encoding: str | None, stored: IO[bytes] | None = None)
         file.seek(0)
         codec = match_signature(head, _BYTE_ORDER_MARKS) or encoding
         # In UTF-16, each ASCII character has one zero byte: the second in little-endian order, and else the first.
-        if codec is None and len(head) == 4 and head.count(0) == 2:
+        looks_like_utf16 = len(head) == 4 and head.count(0) == 2
+        if codec is None and looks_like_utf16:
             codec = "utf-16-be" if head[0] == 0 else "utf-16-le"
         error_handler = WESTERN if codec in (None, "utf-8-sig") else "replace"
         with io.TextIOWrapper(file, codec or "utf-8", error_handler) as text:
@@ -88,7 +92,7 @@ def _cell_pattern(separator: str) -> re.Pattern[str]:
     """Return the pattern of one cell. Its group `unclosed` matches if the text ends inside quotation marks."""
     escaped_separator = re.escape(separator)
     space = "" if separator == " " else " *+"
-    content = r'(?P<quoted>(?:[^"]++|"")*+)'
+    content = f"(?P<quoted>{_QUOTED_TEXT})"
     closing_quote = rf'"{space}(?={escaped_separator}|\Z)'
     quoted_cell = rf'"{content}(?:{closing_quote}|(?P<unclosed>\Z))'
     bare_cell = rf'(?!")[^{escaped_separator}]*+'
@@ -172,7 +176,9 @@ def _name_other_format(line: str) -> str | None:
         return "an empty file"
     if "\0" in line:
         return "binary data"
-    if re.match(r'\s*(\{\s*("|$)|\[\s*(\{|\[|$))', line):  # starts with {" or [{ or [[, or is a lone { or [
+    object_start = r'\{\s*("|$)'  # {" or a lone {
+    array_start = r"\[\s*(\{|\[|$)"  # [{ or [[ or a lone [
+    if re.match(rf"\s*({object_start}|{array_start})", line):
         return "JSON"
     return None
 

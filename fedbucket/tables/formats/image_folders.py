@@ -82,9 +82,13 @@ def open_image_folder(folder: Path) -> RawTable:
 
     def read(positions: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
         paths = sorted(find_images(folder))
-        classes = [path.partition("/")[0] if "/" in path else "" for path in paths]
+        classes = []
+        for path in paths:
+            class_folder, slash, _ = path.partition("/")
+            classes.append(class_folder if slash else "")
         columns = (paths, classes)
         for start in range(0, len(paths), BLOCK_ROWS):
-            yield [RawColumn(columns[position][start : start + BLOCK_ROWS]) for position in positions]
+            rows = slice(start, start + BLOCK_ROWS)
+            yield [RawColumn(columns[position][rows]) for position in positions]
 
     return RawTable([IMAGE, CLASS], read)

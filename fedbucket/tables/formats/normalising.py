@@ -24,7 +24,9 @@ _PUNCTUATION = str.maketrans(
     dict.fromkeys(_DASHES, "-") | dict.fromkeys(_APOSTROPHES, "'") | dict.fromkeys(_INVISIBLE, "")
 )
 _DECIMAL = re.compile(r"(-?\d+)[.,](\d+)")
-_CURRENCY = r"(?:(?:us|[acr])?[$€£¥₹₩₽₺₪]|usd|eur|gbp|chf|jpy|cad|aud|sek|nok|dkk|pln|czk|inr|kr\.?|zł)"
+_CURRENCY_SYMBOL = "(?:us|[acr])?[$€£¥₹₩₽₺₪]"  # such as €, us$ or r$
+_CURRENCY_ABBREVIATION = r"usd|eur|gbp|chf|jpy|cad|aud|sek|nok|dkk|pln|czk|inr|kr\.?|zł"
+_CURRENCY = f"(?:{_CURRENCY_SYMBOL}|{_CURRENCY_ABBREVIATION})"
 # A number with any comparison sign, currency or percent sign around it, such as <0.6, -$1,200 or 12 %.
 _DECORATED = re.compile(
     r"(?:[<>]=?|[≤≥~])? ?"  # a limit of detection, or an approximation
@@ -40,8 +42,13 @@ _AMBIGUOUS = re.compile(r"[1-9]\d{0,2}(?P<mark>[.,])\d{3}")  # 1,234 or 1.234
 _RAISED_OR_LOWERED_DIGIT = re.compile("[⁰¹²³⁴-⁹₀-₉]")
 _NOT_A_NUMBER = ("", "", "")  # no sign, digits or exponent
 
-# Matches 2026-01-02, 2026/01/02, 2026.01.02 and 20260102. A time may follow, after a space or a "t".
-_ISO = re.compile(r"(?P<year>\d{4})(?P<mark>[-/.]?)(?P<month>\d\d)(?P=mark)(?P<day>\d\d)(?:$|[ t])")
+# Matches 2026-01-02, 2026/01/02, 2026.01.02 and 20260102.
+_ISO = re.compile(
+    r"(?P<year>\d{4})(?P<mark>[-/.]?)"
+    r"(?P<month>\d\d)(?P=mark)"  # the same mark again
+    r"(?P<day>\d\d)"
+    r"(?:$|[ t])"  # the end, or the space or "t" before a time of day
+)
 # Captures the first part of a date, the punctuation after it, and the other two parts. A part may be a month's name.
 _THREE_PARTS = re.compile(
     r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,? )?+"  # a weekday
@@ -150,7 +157,9 @@ def parse_number(cell: str, thousands: str = ",") -> float:
     ambiguous = _AMBIGUOUS.fullmatch(digits)
     grouped = _GROUPED.fullmatch(digits)
     # The mark in 1,234 is a decimal mark if an exponent follows, or if the file groups digits with another mark.
-    is_decimal = ambiguous is not None and (bool(exponent) or ambiguous["mark"] != thousands)
+    is_decimal = False
+    if ambiguous:
+        is_decimal = bool(exponent) or ambiguous["mark"] != thousands
     if grouped and not is_decimal:
         whole = grouped["whole"].replace(grouped["mark"], "")
         fraction = grouped["fraction"] or ""
@@ -222,8 +231,10 @@ def _parse_date(cell: str, form: str | None) -> date | None:
     """Try an ISO date, Excel's day number, three parts in a known order, and `strptime`; may raise ValueError."""
     text = fold_text(cell)
     iso = _ISO.match(text)
-    if iso and (iso["mark"] or not form):  # a declared format decides what eight bare digits mean
-        return date(int(iso["year"]), int(iso["month"]), int(iso["day"]))
+    if iso:
+        defers_to_format = form and not iso["mark"]  # a declared format decides what eight bare digits mean
+        if not defers_to_format:
+            return date(int(iso["year"]), int(iso["month"]), int(iso["day"]))
     if form == "excel":
         return date.fromordinal(_EXCEL_EPOCH + int(parse_number(text, thousands="")))
     parts = _THREE_PARTS.fullmatch(text)
@@ -247,12 +258,14 @@ def _arrange_date(parts: re.Match[str], form: str | None) -> date | None:
     first, mark, second, third = parts.groups()
     declared_order = _read_field_order(form or "")
     starts_with_year = len(first) == 4 and first.isdigit()
-    is_dotted_with_year = mark.startswith(".") and len(third) == 4  # such as 31.12.2026
+    ends_with_year = len(third) == 4
+    may_end_with_year = declared_order != "ymd" or ends_with_year
+    is_dotted_with_year = mark.startswith(".") and ends_with_year  # such as 31.12.2026
     if starts_with_year:
         order = "ymd"
     elif first in _MONTHS:
         order = "mdy"
-    elif second in _MONTHS and (declared_order != "ymd" or len(third) == 4):
+    elif second in _MONTHS and may_end_with_year:
         # 05-Jan-26 starts with the day, unless the format puts the year first. 05-Jan-2026 does so under any format.
         order = "dmy"
     elif len(declared_order) == 3:  # the format has a day, a month and a year
@@ -262,8 +275,8 @@ def _arrange_date(parts: re.Match[str], form: str | None) -> date | None:
     else:
         return None
     fields = dict(zip(order, (first, second, third), strict=True))
-    has_year_and_day = len(fields["y"]) in (2, 4) and (fields["y"] + fields["d"]).isdigit()
-    if not has_year_and_day:
+    has_year = len(fields["y"]) in (2, 4) and fields["y"].isdigit()
+    if not has_year or not fields["d"].isdigit():
         return None
     year = int(fields["y"])
     if len(fields["y"]) == 2:

@@ -51,6 +51,7 @@ def _cast_to_text(path: Path, name: str, column: arrow.ChunkedArray) -> list[str
     if arrow.types.is_dictionary(column.type):
         column = column.cast(column.type.value_type)
     try:
-        return [cell or "" for cell in column.cast(arrow.string()).to_pylist()]
+        cells = column.cast(arrow.string()).to_pylist()
+        return [cell or "" for cell in cells]  # a null cell is None
     except arrow.ArrowException as error:
         raise TaskError(f"{path}: expected numbers, strings or dates in {name!r}, got {column.type}") from error

@@ -39,10 +39,14 @@ _OTHER_FORMATS = {
     b"\xd0\xcf\x11\xe0": "an old Excel file",
     b"\x1f\x8b": "compressed",
 }
-_NUMBER = re.compile(r"\s*[-+]?[\d.,]*\d[\d.,]*(?:[eE][-+]?\d+)?\s*")  # such as 12, -1,5 or 2.5e-3
-_DECIMAL_COMMA = re.compile(r"\s*[-+]?(\d+|\d{1,3}(\.\d{3})+),\d+\s*")  # such as 1234,5 or 1.234,5
+_DIGITS_AND_MARKS = r"[\d.,]*\d[\d.,]*"  # with at least one digit
+_EXPONENT = r"[eE][-+]?\d+"
+_NUMBER = re.compile(rf"\s*[-+]?{_DIGITS_AND_MARKS}(?:{_EXPONENT})?\s*")  # such as 12, -1,5 or 2.5e-3
+_GROUPED_BY_POINTS = r"\d{1,3}(\.\d{3})+"
+_DECIMAL_COMMA = re.compile(rf"\s*[-+]?(\d+|{_GROUPED_BY_POINTS}),\d+\s*")  # such as 1234,5 or 1.234,5
 _REPORTED_LINES = 10_000  # lines between two progress reports
 _MAX_LISTED_COLUMNS = 5  # in an error message
+_MAX_QUOTED_CHARACTERS = 80  # of a header, in an error message
 
 
 class _OpenTable(NamedTuple):
@@ -139,7 +143,8 @@ def describe_missing(missing: Sequence[str], names: Sequence[str]) -> str:
         remainder = ""
         if len(columns) > _MAX_LISTED_COLUMNS:
             remainder = f" and {len(columns) - _MAX_LISTED_COLUMNS} more"
-        return ", ".join(escape_invisible(repr(name)) for name in columns[:_MAX_LISTED_COLUMNS]) + remainder
+        quoted_names = [escape_invisible(repr(name)) for name in columns[:_MAX_LISTED_COLUMNS]]
+        return ", ".join(quoted_names) + remainder
 
     return f"agreed columns are missing: {list_names(missing)}; the file has {list_names(names)}"
 
@@ -173,10 +178,15 @@ def _open_text(path: Path, encoding: str, every_row: bool) -> _OpenTable:
     """Open a CSV file with the separator that splits its header into the most names, and check those names."""
     headers = {separator: _read_header(path, encoding, separator) for separator in _SEPARATORS}
     separator = max(_SEPARATORS, key=lambda candidate: len(headers[candidate]))
-    names = [name.strip() or default_column_name(place) for place, name in enumerate(headers[separator], start=1)]
+    names = []
+    for position, label in enumerate(headers[separator], start=1):
+        names.append(label.strip() or default_column_name(position))
     min_columns = 1 if every_row else 2
     if len(names) < min_columns:
-        actual = escape_invisible(repr(names[0][:80])) if names else "an empty file"
+        actual = "an empty file"
+        if names:
+            excerpt = names[0][:_MAX_QUOTED_CHARACTERS]
+            actual = escape_invisible(repr(excerpt))
         raise TaskError(
             f"{path}: expected a table: names in the first line, with one of , ; | or a tab between them, got {actual}"
         )
@@ -261,7 +271,8 @@ def _read_records(
                 raise _unclosed_quote_error(path, line)
             if line == 1 and cells and re.fullmatch("sep=.?", cells[0]):  # Excel's hint at the separator
                 continue
-            if any(cells) or (every_row and is_past_header):
+            keeps_empty_row = every_row and is_past_header
+            if any(cells) or keeps_empty_row:
                 is_past_header = True
                 yield line, cells
 

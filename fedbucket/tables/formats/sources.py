@@ -109,13 +109,16 @@ def _is_shard(folder: Path, file: Path) -> bool:
         is_metadata = part.startswith("_") and "=" not in part  # _year=2026 is a Hive partition
         if is_metadata or part.startswith((".", "~$")):  # hidden files, and Excel's lock files
             return False
-    return file.suffix.lower() not in _NOT_TABLES and file.is_file() and file.stat().st_size > 0
+    if file.suffix.lower() in _NOT_TABLES:
+        return False
+    return file.is_file() and file.stat().st_size > 0
 
 
 def fingerprint(path: Path) -> tuple[object, ...]:
     """Return a value that changes when a file, or any file of a folder, changes."""
-    files = sorted(path.rglob("*")) if path.is_dir() else [path]
-    return tuple((file, file.stat().st_mtime_ns, file.stat().st_size) for file in files if file.is_file())
+    entries = sorted(path.rglob("*")) if path.is_dir() else [path]
+    files = (entry for entry in entries if entry.is_file())
+    return tuple((file, file.stat().st_mtime_ns, file.stat().st_size) for file in files)
 
 
 def detect_kind(path: Path) -> str:
@@ -174,7 +177,11 @@ def require_readable_width(source: str | Path, columns: int) -> None:
 
 def tidy_names(labels: Iterable[object]) -> list[str]:
     """Return a header's labels as tidied column names. An empty label gets a default name from its position."""
-    return [tidy_text(str(label)) or default_column_name(position) for position, label in enumerate(labels, start=1)]
+    names = []
+    for position, label in enumerate(labels, start=1):
+        name = tidy_text(str(label))
+        names.append(name or default_column_name(position))
+    return names
 
 
 def _parse_partitions(folder: Path, shard: Path) -> dict[str, str]:

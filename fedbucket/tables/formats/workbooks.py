@@ -105,7 +105,8 @@ def open_statistical(path: Path, declared: FileFormat) -> RawTable:
         num_rows = len(values[wanted[0]])
         for start in range(0, num_rows, BLOCK_ROWS):
             advance(start / num_rows)
-            yield [_label_cells(values[name][start : start + BLOCK_ROWS], labels.get(name, {})) for name in wanted]
+            rows = slice(start, start + BLOCK_ROWS)
+            yield [_label_cells(values[name][rows], labels.get(name, {})) for name in wanted]
 
     return RawTable(names, read)
 

@@ -53,7 +53,8 @@ class Columns:
 
     def chunks(self, size: int = _CHUNK_ROWS) -> Iterator["Columns"]:
         """Yield the rows in consecutive parts of at most `size`."""
-        return (self.take(slice(start, start + size)) for start in range(0, len(self), size))
+        starts = range(0, len(self), size)
+        return (self.take(slice(start, start + size)) for start in starts)
 
 
 @dataclass(frozen=True)
@@ -115,7 +116,8 @@ def read_split(
         weights = person_weights(splitter.persons())
     else:
         weights = np.ones(len(is_held_out))
-    keeps_persons = table.needs_persons or (with_persons and table.person is not None)
+    has_requested_persons = with_persons and table.person is not None
+    keeps_persons = table.needs_persons or has_requested_persons
     rows = Columns(
         splitter.parsed(),
         weights,

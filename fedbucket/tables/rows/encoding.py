@@ -357,7 +357,8 @@ def select_held_out(table: Table, block: Block) -> NDArray[np.bool_]:
     their spelling: once a column has an empty cell, many programs write 1.0 for every 1 in it.
     """
     columns = [_canonical_texts(table.columns[name], block[name]) for name in sorted(table.columns)]
-    hashes = [crc32("\0".join(row).encode()) for row in zip(*columns, strict=True)]
+    row_texts = ("\0".join(row) for row in zip(*columns, strict=True))
+    hashes = [crc32(text.encode()) for text in row_texts]
     return np.array([row_hash % HELD_OUT == 0 for row_hash in hashes], np.bool_)  # about one row in `HELD_OUT`
 
 
@@ -379,7 +380,8 @@ def _are_canonical_numbers(texts: Sequence[str]) -> bool:
     """Return whether all texts are already canonical. One regex match is faster than formatting every number."""
     lines = "\n".join(texts) + "\n"
     # The count rules out a text with its own line break, which would match as two numbers.
-    return lines.count("\n") == len(texts) and _CANONICAL_LINES.fullmatch(lines) is not None
+    has_one_line_per_text = lines.count("\n") == len(texts)
+    return has_one_line_per_text and _CANONICAL_LINES.fullmatch(lines) is not None
 
 
 def _format_canonical(value: float) -> str:

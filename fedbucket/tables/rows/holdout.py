@@ -113,7 +113,8 @@ def held_out_inputs(inputs: Sequence[NDArray[Any]]) -> NDArray[np.bool_]:
 
 def held_out_persons(identifiers: Sequence[str]) -> NDArray[np.bool_]:
     """Return which persons the earlier rules hold out, with all their rows, by an unkeyed hash of the identifier."""
-    return np.array([text_code(identifier) % HELD_OUT == 0 for identifier in identifiers], np.bool_)
+    hashes = map(text_code, identifiers)
+    return np.array([person_hash % HELD_OUT == 0 for person_hash in hashes], np.bool_)
 
 
 def hash_rows_by_key(columns: Sequence[NDArray[Any]], key: bytes) -> UInt64s:
@@ -148,7 +149,9 @@ def _duplicate_index(columns: Sequence[NDArray[Any]], hashes: UInt64s) -> UInt64
     cells = cells[:, order]
     position = np.arange(len(order))
     starts_run = np.ones(len(order), np.bool_)
-    starts_run[1:] = (cells[:, 1:] != cells[:, :-1]).any(axis=0)
+    current_rows = cells[:, 1:]
+    previous_rows = cells[:, :-1]
+    starts_run[1:] = (current_rows != previous_rows).any(axis=0)
     run_start = np.maximum.accumulate(np.where(starts_run, position, 0))
     index = np.zeros(len(hashes), np.uint64)
     index[candidates[order]] = position - run_start

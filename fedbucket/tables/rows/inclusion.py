@@ -29,7 +29,9 @@ _BOUNDS = {
 }
 _SPELLINGS = {"≥": ">=", "≤": "<=", "==": "=", "≠": "!="}
 _SYMBOL_OPERATOR = ">=|<=|==|!=|[<>=≥≤≠]"
-_WORD_OPERATOR = r"(?<=\s)(?:not in|in)(?=[\s(\[])"  # after a space, and before a space or an opening bracket
+_AFTER_SPACE = r"(?<=\s)"
+_BEFORE_SPACE_OR_BRACKET = r"(?=[\s(\[])"
+_WORD_OPERATOR = f"{_AFTER_SPACE}(?:not in|in){_BEFORE_SPACE_OR_BRACKET}"  # as in: stage in (I, II)
 # The part of a condition after the column's name. Its two groups are the operator, and the value or values.
 _CONDITION = re.compile(rf"\s*({_SYMBOL_OPERATOR}|{_WORD_OPERATOR})\s*(\S.*)", re.DOTALL)
 _EXAMPLES = "'age >= 18', 'admitted < 2026-01-01' or 'ward in a, b'"
@@ -119,7 +121,8 @@ def _parse_levels(column: Category, operator: str, text: str) -> tuple[str, ...]
         raise ValueError(f"expected levels among {', '.join(map(repr, column.levels))}, got {unknown[0]!r}")
     if operator in ("=", "in"):
         return tuple(level for level in column.levels if level in named_levels)
-    return tuple(level for level in column.levels if level != "" and level not in named_levels)
+    excluded_levels = {"", *named_levels}
+    return tuple(level for level in column.levels if level not in excluded_levels)
 
 
 def _split_list(text: str, levels: Sequence[str]) -> list[str]:

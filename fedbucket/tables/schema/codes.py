@@ -46,7 +46,8 @@ def _look_like_codes(rows_by_value: Counter[float]) -> bool:
     repeats_often = distinct <= rows_by_value.total() / _ROWS_PER_CODE
     if distinct < _MIN_CODES or not repeats_often:
         return False
-    if not all(value > 0 and value.is_integer() for value in rows_by_value):
+    are_positive_integers = all(value > 0 and value.is_integer() for value in rows_by_value)
+    if not are_positive_integers:
         return False
     values = sorted(map(int, rows_by_value))
     digits = len(str(values[0]))
@@ -58,5 +59,6 @@ def _look_like_codes(rows_by_value: Counter[float]) -> bool:
     tenth = len(values) // 10
     central = values[tenth : len(values) - tenth]  # an outlier must not widen the range
     step = math.gcd(*(value - central[0] for value in central))  # a measurement may use only every k-th integer
-    # The range has room for about (last - first) / step values. Codes take up only a small share of them.
-    return len(central) < _MAX_DENSITY * (central[-1] - central[0]) / step
+    span = central[-1] - central[0]
+    # The range has room for about span / step values. Codes take up only a small share of them.
+    return len(central) < _MAX_DENSITY * span / step

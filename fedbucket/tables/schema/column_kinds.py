@@ -80,8 +80,12 @@ def propose_target(file: Path, name: str, counts: ValueCounts, task: str | None 
         )
     number_range = find_number_range(counts)
     numbers = [number for number in map(cell_to_number, counts.words) if not math.isnan(number)]
-    is_continuous = len(numbers) > _MAX_INTEGER_CLASSES or not all(number.is_integer() for number in numbers)
-    is_regression = task == "regression" or (task is None and is_continuous)
+    has_many_numbers = len(numbers) > _MAX_INTEGER_CLASSES
+    is_continuous = has_many_numbers or not all(number.is_integer() for number in numbers)
+    if task is None:
+        is_regression = is_continuous
+    else:
+        is_regression = task == "regression"
     if number_range and is_regression:
         return {"kind": "numeric", "range": number_range}
     if distinct > MAX_CLASSES:
@@ -127,7 +131,8 @@ def propose_input(
     is_unnamed_first_column = name == default_column_name(1)  # typical of a data frame's exported index
     has_identifier_name = is_identifier_name(name) and not is_measured
     has_many_values = distinct > counts.present / _MAX_ROWS_PER_IDENTIFIER and distinct > MIN_EVIDENCE
-    if has_many_values and (has_identifier_name or is_unnamed_first_column):
+    name_suggests_identifier = has_identifier_name or is_unnamed_first_column
+    if has_many_values and name_suggests_identifier:
         return "is an identifier, by its name"
     if not is_measured and holds_identifiers(name, list(counts.words)):
         return "is an identifier"
@@ -156,8 +161,10 @@ def _propose_category(counts: ValueCounts, *, is_requested: bool) -> dict[str, A
             return f"has {distinct:,} {MANY_CODES}"
     max_levels = None if is_requested else MAX_LEVELS
     frequent = dict(counts.words.most_common(max_levels))
-    common = [text for text in counts.common() if text == "" or text in frequent]  # "" stands for missing cells
-    persons_with_other_values = sum(counts.holders(text) for text in counts.words.keys() - common)
+    candidates = {"", *frequent}  # "" stands for missing cells
+    common = [text for text in counts.common() if text in candidates]
+    other_values = counts.words.keys() - common
+    persons_with_other_values = sum(counts.holders(text) for text in other_values)
     is_nearly_constant = len(common) == 1 and persons_with_other_values < MIN_PERSONS
     has_common_value = any(text != "" for text in common)
     if not has_common_value or is_nearly_constant:
@@ -208,7 +215,8 @@ def find_shared_format(sites: Sites, name: str) -> dict[str, str]:
         examples += [(text, iso) for text, iso in islice(iso_by_text.items(), _DATE_EXAMPLES) if iso]
     for date_format in FORMATS:
         # The format None reads ISO dates.
-        if all(cell_to_day(text, date_format) == cell_to_day(iso, form=None) for text, iso in examples):
+        are_read_correctly = (cell_to_day(text, date_format) == cell_to_day(iso, form=None) for text, iso in examples)
+        if all(are_read_correctly):
             return {"format": date_format} if date_format else {}
     return {}
 
@@ -225,7 +233,8 @@ def adapt_to_sums(column: dict[str, Any], counts: ValueCounts) -> dict[str, Any]
         return without_range(column)
     if column["kind"] == "numeric" and counts.words.keys() == {"0", "1"}:
         return {"kind": "category", "levels": ["0", "1"]}
-    if column["kind"] == "numeric" and len(counts.words) == 2 and counts.words.keys() <= set(counts.common()):
+    has_two_numbers = column["kind"] == "numeric" and len(counts.words) == 2
+    if has_two_numbers and set(counts.words).issubset(counts.common()):
         return {"kind": "category", "levels": counts.common()}
     return without_range(column)
 
@@ -251,7 +260,9 @@ def _is_row_number(counts: ValueCounts, files: int, sampled_from: int) -> bool:
     Measurements repeat by chance, so integers that lie close together and never repeat are row numbers with gaps.
     """
     values = [cell_to_number(text) for text in counts.words]
-    if len(values) <= MIN_EVIDENCE or not all(value.is_integer() for value in values):
+    if len(values) <= MIN_EVIDENCE:
+        return False
+    if not all(value.is_integer() for value in values):
         return False
     max_occurrences = max(counts.words.values())
     if max_occurrences > files:
@@ -281,4 +292,5 @@ def is_measurement(name: str, counts: ValueCounts, files: int) -> bool:
         return bool(high < _MIN_PHONE_NUMBER)  # a "cell number" may be a telephone number
     has_repeats = max(counts.words.values()) > files  # each file may number its rows from 1
     is_clustered = upper_quartile - lower_quartile < _CLUSTERED_SHARE * (high - low)
-    return bool(high < _MAX_UNNAMED_COUNT and (has_repeats or is_clustered))
+    is_distributed_like_counts = has_repeats or is_clustered
+    return bool(high < _MAX_UNNAMED_COUNT and is_distributed_like_counts)

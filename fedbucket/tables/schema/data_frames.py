@@ -97,10 +97,12 @@ def _make_storable(column: Any) -> Any:
     arrow_type = column.type
     if pa.types.is_dictionary(arrow_type):
         whole = column.combine_chunks()
-        levels = pa.array([_name_level(level) for level in whole.dictionary.to_pylist()], pa.string())
+        level_names = [_name_level(level) for level in whole.dictionary.to_pylist()]
+        levels = pa.array(level_names, pa.string())
         return pa.DictionaryArray.from_arrays(whole.indices.cast(pa.int32()), levels, ordered=arrow_type.ordered)
     if pa.types.is_time(arrow_type):
-        return pa.array([typed_text(value) for value in column.to_pylist()], pa.string())
+        texts = [typed_text(value) for value in column.to_pylist()]
+        return pa.array(texts, pa.string())
     if pa.types.is_binary_view(arrow_type):
         return column.cast(pa.binary())
     if pa.types.is_string_view(arrow_type):

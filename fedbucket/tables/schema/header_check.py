@@ -24,7 +24,8 @@ def require_header_of_names(file: Path, counts: Mapping[str, ValueCounts]) -> No
     Two kinds of name are accepted anyway: consecutive numbers, and those that `_are_named_after_levels` recognises.
     """
     numbers = [int(name) for name in counts if name.isdecimal()]
-    is_numbered = len(numbers) > 1 and all(second == first + 1 for first, second in pairwise(numbers))
+    are_consecutive = all(second == first + 1 for first, second in pairwise(numbers))
+    is_numbered = len(numbers) > 1 and are_consecutive
     names = list(counts)
     if is_numbered:  # 0, 1, 2, … is a real header: pandas writes it for unnamed columns
         names = [name for name in names if not name.isdecimal()]

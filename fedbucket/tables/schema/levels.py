@@ -48,8 +48,10 @@ def find_event(levels: Sequence[str]) -> str | None:
     # A few names are clear enough to decide alone, even if the other level's name is unknown.
     cases = [level for level in levels if _simplify(level) in ("case", "cases", "dead", "death", "died", "deceased")]
     # But if both levels name events, such as "dead" and "relapsed", neither is chosen.
-    if len(cases) == 1 and not all(_EVENTS.fullmatch(_simplify(level)) for level in levels):
-        return cases[0]
+    if len(cases) == 1:
+        are_both_events = all(_EVENTS.fullmatch(_simplify(level)) for level in levels)
+        if not are_both_events:
+            return cases[0]
     controls = [level for level in levels if _simplify(level) in ("control", "controls", "censored", "healthy")]
     if len(controls) == 1:
         return second if controls == [first] else first
@@ -99,7 +101,9 @@ def arrange_levels(levels: Sequence[str], orders: Iterable[Sequence[str]]) -> li
     ranked_levels = [level for level in levels if level_key(level) in ranks]
     if len(ranked_levels) < 2:
         return None
-    return sorted(levels, key=lambda level: ranks.get(level_key(level), len(ranks)))
+    ranked_levels.sort(key=lambda level: ranks[level_key(level)])
+    undeclared_levels = [level for level in levels if level_key(level) not in ranks]
+    return ranked_levels + undeclared_levels
 
 
 def _simplify(level: str) -> str:

@@ -28,8 +28,11 @@ _PERSON_WORD = (
 _ID_WORD = "id|uid|uuid|guid|no|nr|nbr|num|number|nummer|key|code|ref|hash"
 _KNOWN_ID_NAME = "mrn|usubjid|ssn|pid|empi|nhs|nhsno|nhsnumber|medicalrecordnumber|eid|rid"
 _PERSON_COLUMN = re.compile(f"({_PERSON_WORD})({_ID_WORD})?|({_ID_WORD})({_PERSON_WORD})|{_KNOWN_ID_NAME}")
-_CODE = re.compile(r"(?=.*[A-Za-z])(?=(.*\d){4})[\w-]+")  # at least one letter and four digits, such as P-00417
-_BARE_ID = re.compile(r"(?i)u?id|nr|id[\W_]?(nr|no|num|number|code)")  # does not say what is identified
+_HAS_LETTER = "(?=.*[A-Za-z])"
+_HAS_FOUR_DIGITS = r"(?=(.*\d){4})"  # or more
+_CODE = re.compile(rf"{_HAS_LETTER}{_HAS_FOUR_DIGITS}[\w-]+")  # such as P-00417
+_ID_WITH_SUFFIX = r"id[\W_]?(nr|no|num|number|code)"  # such as id_no
+_BARE_ID = re.compile(f"(?i)u?id|nr|{_ID_WITH_SUFFIX}")  # does not say what is identified
 _MIN_PERSONS = 10  # the minimum number of distinct values in a person column
 _MIN_ROWS_PER_LEVEL = 12  # on average; a column with few values and this many rows each is a category
 _MIN_IDENTIFIERS = 30  # the minimum number of distinct identifiers if the column's name does not mention a person
@@ -72,14 +75,17 @@ def holds_identifiers(column: str, values: Sequence[str]) -> bool:
         return len(values) >= _MIN_PERSONS
     # These endings are weak evidence: a "number" may be a count, and a "key" a category's code.
     has_identifier_name = is_identifier_name(column) and not column.lower().endswith(("number", "nummer", "key"))
-    return len(values) >= _MIN_IDENTIFIERS and (has_identifier_name or _are_codes(values))
+    if len(values) < _MIN_IDENTIFIERS:
+        return False
+    return has_identifier_name or _are_codes(values)
 
 
 def are_measurements(values: Iterable[str]) -> bool:
     """Return whether distinct values look like measurements, because several are fractional or negative."""
     numbers = (parse_number(text) for text in islice(values, _SAMPLED_VALUES))
     small_numbers = [value for value in numbers if abs(value) < _MAX_MEASUREMENT]
-    return sum(value < 0 or not value.is_integer() for value in small_numbers) >= _MIN_MEASUREMENTS
+    measurements = [value for value in small_numbers if value < 0 or not value.is_integer()]
+    return len(measurements) >= _MIN_MEASUREMENTS
 
 
 def find_persons(sites: Sites, names: Sequence[str], wanted: str | None = None) -> Persons | None:
@@ -188,15 +194,18 @@ def describe_repeated_identifiers(sites: Sites, names: Sequence[str]) -> dict[st
 
 def _looks_like_person_ids(column: str, values: Sequence[str]) -> bool:
     """Return whether a column has many distinct values, and is either named just "id" or the like, or holds codes."""
-    return len(values) >= _MIN_IDENTIFIERS and (_BARE_ID.fullmatch(column) is not None or _are_codes(values))
+    if len(values) < _MIN_IDENTIFIERS:
+        return False
+    return _BARE_ID.fullmatch(column) is not None or _are_codes(values)
 
 
 def _are_codes(values: Sequence[str]) -> bool:
     """Return whether all values are codes with the same letters. Diagnosis codes and dates are not."""
     sample = values[:_SAMPLED_VALUES]
-    # A text that starts with a digit may be a date, such as 01-Jan-2026.
-    look_like_codes = all(_CODE.fullmatch(text) and not re.match(r"\d", text) for text in sample)
-    if not look_like_codes:
-        return False
+    for text in sample:
+        if not _CODE.fullmatch(text):
+            return False
+        if re.match(r"\d", text):  # a text that starts with a digit may be a date, such as 01-Jan-2026
+            return False
     without_digits = {re.sub(r"\d+", "", text) for text in sample}
     return len(without_digits) == 1

@@ -188,7 +188,9 @@ def _choose_person_column(sites: Sites, candidates: list[str], person: str | Non
     if person == "":  # the user has stated that there is no such column
         return None, None
     persons = find_persons(sites, candidates, person)
-    if persons is not None and (person or persons.most_rows > 1):
+    if persons is None:
+        return None, None
+    if person or persons.most_rows > 1:
         return persons, persons.column
     return persons, None
 
@@ -210,7 +212,8 @@ def _propose_target_column(
         duration.pop("missing", None)  # rows without a target are left out
         return duration, False
     column = propose_target(first_file, target, counts, task)
-    may_be_count = is_prediction and task is None and "levels" in column and not sites.is_category(target)
+    has_guessed_classes = task is None and "levels" in column
+    may_be_count = is_prediction and has_guessed_classes and not sites.is_category(target)
     if may_be_count and is_count(target, counts):
         return propose_target(first_file, target, counts, task="regression"), True
     return column, False
@@ -272,7 +275,8 @@ def _rank_codes(
     codes = {}
     for name, column in features.items():
         rows_by_value = counts[name].words
-        if name in requested and column["kind"] == "category" and len(rows_by_value) > MAX_LEVELS:
+        is_requested_category = name in requested and column["kind"] == "category"
+        if is_requested_category and len(rows_by_value) > MAX_LEVELS:
             rows_by_level = Counter({level: rows_by_value[level] for level in column["levels"]})
             codes[name] = [level for level, _ in rows_by_level.most_common()]
     return codes
@@ -283,7 +287,10 @@ def _find_unnamed_event(sites: Sites, target: str, levels: Sequence[str], counts
 
     None is returned if the classes' names or a declared order already say which is the event, or if neither is rare.
     """
-    if find_event(levels) is not None or arrange_levels(levels, sites.list_orders(target)) is not None:
+    if find_event(levels) is not None:
+        return None
+    declared_order = arrange_levels(levels, sites.list_orders(target))
+    if declared_order is not None:
         return None
     return find_rare_class(levels, counts)
 
@@ -310,7 +317,8 @@ def _propose_inputs(
         else:
             features[name] = proposed
     if not features:
-        reasons = "; ".join(f"{name!r} {reason}" for name, reason in list(ignored.items())[:_MAX_LISTED_REASONS])
+        listed_names = list(ignored)[:_MAX_LISTED_REASONS]
+        reasons = "; ".join(f"{name!r} {ignored[name]}" for name in listed_names)
         raise TaskError(f"{first_file}: expected a column that a model can learn {target!r} from, got none: {reasons}")
     return features, ignored
 
@@ -345,8 +353,10 @@ def _propose_input(
         is_coded: treat the values as a category's levels, even if they look like numbers or dates.
         is_requested: whether the user has named this input.
     """
-    if sites.is_category(name) and (is_requested or len(counts.words) <= MAX_LEVELS):
-        is_coded = True
+    if sites.is_category(name):
+        has_few_values = len(counts.words) <= MAX_LEVELS
+        if is_requested or has_few_values:
+            is_coded = True
     duration = propose_duration(sites, name, counts)
     if duration is not None:
         return duration

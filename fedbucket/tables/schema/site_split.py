@@ -161,7 +161,8 @@ def _deal_block(cells: RawColumn, *, sites: int, permute: Callable[[int], Indice
         return site_of_row
     persons = parse_identifiers(cells)
     # The prefix makes this hash independent of the unkeyed hold-out split, which hashes the bare identifier.
-    site_of_person = np.array([int(text_code(f"site of {key}")) % sites for key in persons.keys])
+    hashes = (int(text_code(f"site of {key}")) for key in persons.keys)
+    site_of_person = np.array([person_hash % sites for person_hash in hashes])
     return np.where(persons.missing, site_of_row, site_of_person[persons.key_indices])
 
 
@@ -281,7 +282,10 @@ def _build_typed_array(parts: Sequence[RawColumn]) -> Any:
     if any(days is not None for days in durations):
         filled = []
         for part, days in zip(parts, durations, strict=True):
-            filled.append(np.full(len(part), np.nan) if days is None else days)
+            if days is None:
+                filled.append(np.full(len(part), np.nan))
+            else:
+                filled.append(days)
         microseconds = np.round(np.concatenate(filled) * _MICROSECONDS_PER_DAY)
         with_nulls = pa.array(microseconds, from_pandas=True)  # NaN becomes null
         return with_nulls.cast(pa.int64(), safe=False).cast(pa.duration("us"))

@@ -35,7 +35,9 @@ _MAX_CODES = 10  # a numeric column with at most this many distinct values may h
 _QUICK_CHECK_TEXTS = 20  # a column is parsed for dates only if there is a date among this many most frequent texts
 _ZERO_ONE = {"0", "1"}
 _YES_NO = {"yes", "y", "no", "n"}
-_PLAIN_NUMBER = re.compile(r"-?\d+([.,]\d+)?")
+_FRACTION = r"[.,]\d+"
+_PLAIN_NUMBER = re.compile(rf"-?\d+({_FRACTION})?")  # such as 12, -1.5 or 1,5
+_CENTRAL_QUANTILES = (0.1, 0.9)  # the ends of a column's central range
 
 
 class _CentralRange(NamedTuple):
@@ -98,8 +100,10 @@ class Sites:
 
     def names_site(self, name: str) -> bool:
         """Return whether a column names the site: it is constant within each file, and differs between all files."""
+        if len(self.files) < 2:
+            return False
         # In files of a single row, every column is constant.
-        if len(self.files) < 2 or all(detection.survey.rows <= 1 for detection in self.detections):
+        if all(detection.survey.rows <= 1 for detection in self.detections):
             return False
         levels_by_file = [set(map(level_key, texts)) for texts in self.values(name)]
         if any(len(levels) != 1 for levels in levels_by_file):
@@ -216,7 +220,10 @@ class Sites:
 
     def _compare_levels(self, name: str) -> Iterator[str]:
         """Yield a doubt if a column mixes 0/1 with yes/no, or if two files have no level in common."""
-        keys_by_file = [set(map(level_key, texts)) - {""} for texts in self.values(name)]
+        keys_by_file = []
+        for texts in self.values(name):
+            keys = {level_key(text) for text in texts}
+            keys_by_file.append(keys - {""})  # the empty key is a missing value
         merged = _merge_booleans(sorted(set().union(*keys_by_file)))
         if merged.keys() & _ZERO_ONE and merged.keys() & _YES_NO:  # a questionnaire may use 1 for no
             yield (
@@ -284,7 +291,13 @@ def _detect_all(sources: Sequence[Source]) -> list[Detection]:
         if len(sources) > 1 and rows > max_rows:
             # Start over with samples. A file that is large by itself has been sampled already, and is not read again.
             already_sampled = {detection.source: detection for detection in detections if detection.survey.is_large}
-            return [already_sampled.get(file) or detect(file, files=len(sources)) for file in sources]
+            samples = []
+            for file in sources:
+                if file in already_sampled:
+                    samples.append(already_sampled[file])
+                else:
+                    samples.append(detect(file, files=len(sources)))
+            return samples
     return detections
 
 
@@ -292,7 +305,9 @@ def _may_be_levels(texts: Counter[str], *, is_target: bool) -> bool:
     """Return whether a column of a few distinct numbers may be a category: classes, two codes, or bands like "<65"."""
     if len(texts) > _MAX_CODES:
         return False
-    return is_target or len(texts) <= 2 or any(re.search("[<>≤≥]", text) for text in texts)
+    if is_target or len(texts) <= 2:
+        return True
+    return any(re.search("[<>≤≥]", text) for text in texts)
 
 
 def _choose_spellings(counts: Counter[str]) -> dict[str, str]:
@@ -323,7 +338,9 @@ def _merge_booleans(keys: Sequence[str]) -> dict[str, str]:
     present = set(keys) - {""}
     with_implied_words = set(present)  # below, 0 and 1 add the pair of words that they stand for
     if present & _ZERO_ONE:
-        has_lone_letter = len(present & {"y", "n"}) == 1 or len(present & {"t", "f"}) == 1
+        yes_no_letters = present & {"y", "n"}
+        true_false_letters = present & {"t", "f"}
+        has_lone_letter = len(yes_no_letters) == 1 or len(true_false_letters) == 1
         if len(present) <= 2 or has_lone_letter:  # up to two spellings are kept as the levels themselves
             return {}
         with_implied_words |= {"no", "yes"} if present & _YES_NO else {"false", "true"}
@@ -365,7 +382,10 @@ def _standardise_numbers(detection: Detection, name: str) -> dict[str, str]:
     for text in detection.survey.present(name):
         value = parse_number(text, mark)
         # Plain digits stay as they are, because a float would lose leading zeros and round a long identifier.
-        standard[text] = text if math.isnan(value) or text.isdigit() else repr(value)
+        if math.isnan(value) or text.isdigit():
+            standard[text] = text
+        else:
+            standard[text] = repr(value)
     return standard
 
 
@@ -389,5 +409,7 @@ def _find_central_range(numbers: Mapping[float, int]) -> tuple[float, float]:
     """Return the 10th and the 90th percentile, given the number of rows with each value."""
     values = sorted(numbers)
     totals = np.cumsum([numbers[value] for value in values])
-    low, high = np.searchsorted(totals, [0.1 * totals[-1], 0.9 * totals[-1]]).tolist()
+    num_rows = totals[-1]
+    ranks = [share * num_rows for share in _CENTRAL_QUANTILES]
+    low, high = np.searchsorted(totals, ranks).tolist()
     return values[low], values[high]

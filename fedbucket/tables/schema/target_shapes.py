@@ -17,7 +17,9 @@ import numpy as np
 from fedbucket.tables.formats.cells import cell_to_number
 from fedbucket.tables.schema.value_counts import ValueCounts
 
-_CLASS_NAME = re.compile(r"(?i)(^|[\W_])(stage|grade|class|digit|category|type|ecog)$")
+_WORD_START = r"(^|[\W_])"
+_CLASS_WORD = "stage|grade|class|digit|category|type|ecog"
+_CLASS_NAME = re.compile(f"(?i){_WORD_START}({_CLASS_WORD})$")  # such as tumour_stage, but not postage
 _LARGEST_COUNT = 50  # among a few small integers, a value above this limit is taken for a code, such as 99
 
 # A count has the values 0 to k without a gap. Its *tail* is the values from the most frequent one, the mode, up to k.
@@ -43,7 +45,8 @@ def is_count(name: str, counts: ValueCounts) -> bool:
     rows_by_value = {cell_to_number(text): rows for text, rows in counts.words.items()}
     if _CLASS_NAME.search(name):
         return False
-    if not all(0 <= value <= _LARGEST_COUNT and value.is_integer() for value in rows_by_value):
+    are_small_integers = all(0 <= value <= _LARGEST_COUNT and value.is_integer() for value in rows_by_value)
+    if not are_small_integers:
         return False
     frequencies = []  # of the values 0, 1, 2, …, up to the first gap
     for value in range(_LARGEST_COUNT + 1):
@@ -71,7 +74,11 @@ def _has_declining_tail(frequencies: Sequence[int], total: int) -> bool:
         return False
     # Allow a rise of up to three standard errors: the difference of two Poisson counts has their sum as its variance.
     # The last value is exempt, as it may stand for "k or more".
-    return all(later <= earlier + 3 * math.sqrt(earlier + later) for earlier, later in pairwise(tail[:-1]))
+    for earlier, later in pairwise(tail[:-1]):
+        standard_error = math.sqrt(earlier + later)
+        if later > earlier + 3 * standard_error:
+            return False
+    return True
 
 
 def find_rare_class(levels: Sequence[str], counts: ValueCounts) -> str | None:
@@ -98,7 +105,11 @@ def explain_log_link(by_site: Sequence[Counter[float]]) -> str | None:
     if varies_widely and is_skewed:
         return "is skewed"
     large_sites = [site for site in by_site if site.total() >= _MIN_SITE_ROWS]
-    means = [np.average(list(site), weights=list(site.values())) for site in large_sites]
+    means = []
+    for site in large_sites:
+        site_values = list(site.keys())
+        site_rows = list(site.values())
+        means.append(np.average(site_values, weights=site_rows))
     if means and max(means) > _SITE_FACTOR * min(means):
         return "differs between sites by a factor"
     return None
@@ -116,7 +127,8 @@ def is_amount_with_refunds(by_site: Sequence[Counter[float]]) -> bool:
         return False
     without_refunds = []
     for site in by_site:
-        without_refunds.append(Counter({value: rows for value, rows in site.items() if value >= 0 and rows > 0}))
+        non_negative = {value: rows for value, rows in site.items() if value >= 0 and rows > 0}
+        without_refunds.append(Counter(non_negative))
     return explain_log_link(without_refunds) is not None
 
 

@@ -175,7 +175,8 @@ def _may_be_category(counts: ValueCounts, is_requested: bool) -> bool:
 def has_common_codes(counts: ValueCounts) -> bool:
     """Return whether 2 to `MAX_LEVELS` frequent values cover at least half of a column's non-missing cells."""
     common = [rows for _, rows in counts.words.most_common(MAX_LEVELS) if rows >= MIN_PERSONS]
-    return len(common) > 1 and sum(common) >= counts.present / 2
+    has_several_codes = len(common) > 1
+    return has_several_codes and sum(common) >= counts.present / 2
 
 
 def _group_persons(cells: RawColumn, identifiers: ParsedCells) -> Iterator[tuple[str, list[str]]]:
@@ -219,7 +220,8 @@ def _find_range(values: Mapping[str, float], counts: ValueCounts) -> list[float]
     rows = sum(count for _, count in parsed)
     if not rows or rows < _MIN_PARSED_SHARE * counts.words.total():
         return None
-    cumulative_shares = [total / rows for total in accumulate(count for _, count in parsed)]
+    cumulative_rows = accumulate(count for _, count in parsed)
+    cumulative_shares = [total / rows for total in cumulative_rows]
     ascending = [value for value, _ in parsed]
     low = ascending[bisect_right(cumulative_shares, _TAIL_SHARE)]
     high = ascending[bisect_left(cumulative_shares, 1 - _TAIL_SHARE)]

@@ -106,7 +106,8 @@ def _convert_column(values: Sequence[Any], arrow_type: Any) -> Any:
         return pa.array(values, arrow_type, from_pandas=True)  # NaN becomes null, which a decimal column needs
     if set(map(type, values)) <= {str, type(None)}:  # nothing needs formatting
         return pa.array(values, arrow_type)
-    return pa.array([None if value is None else format_cell(value) for value in values], arrow_type)
+    texts = [None if value is None else format_cell(value) for value in values]
+    return pa.array(texts, arrow_type)
 
 
 def format_cell(value: Any) -> str:

@@ -23,7 +23,8 @@ _SECRET_NAME = r"pwd|pass|secret|token|key"
 # An option in an ODBC connection string has its value in braces, as in PWD={a;b}, or bare, as in PWD=ab.
 _BRACED_VALUE = r"\{((?:[^}]|\}\})*)\}"  # within the braces, }} stands for }
 _BARE_VALUE = r"([^;]*)"
-_SECRET_IN_OPTIONS = re.compile(rf"(?:{_SECRET_NAME})\w*\s*=\s*(?:{_BRACED_VALUE}|{_BARE_VALUE})", re.IGNORECASE)
+_SECRET_ASSIGNMENT = rf"(?:{_SECRET_NAME})\w*\s*=\s*"  # such as "PWD=" or "Password = "
+_SECRET_IN_OPTIONS = re.compile(f"{_SECRET_ASSIGNMENT}(?:{_BRACED_VALUE}|{_BARE_VALUE})", re.IGNORECASE)
 # The line of a query that a PostgreSQL error quotes, and below it the caret that points at the mistake.
 _CURSOR_EXCERPT = re.compile(r'(LINE 1: )(DECLARE "\w+" CURSOR FOR )(.*\n)( *)\^')
 _PASSWORD_REFUSED = re.compile(r"no password supplied|password authentication failed")

@@ -11,7 +11,9 @@ from pathlib import Path
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import FedbucketError
 
-_COMMENT = r"--[^\n]*|/\*.*?\*/"
+_LINE_COMMENT = r"--[^\n]*"  # -- like this
+_BLOCK_COMMENT = r"/\*.*?\*/"  # /* like this */
+_COMMENT = f"{_LINE_COMMENT}|{_BLOCK_COMMENT}"
 _IN_SINGLE_QUOTES = r"'[^']*'"
 _IN_DOUBLE_QUOTES = r'"[^"]*"'
 _IN_BACKTICKS = r"`[^`]*`"
@@ -22,8 +24,10 @@ _COMMENT_OR_QUOTED = re.compile(f"{_COMMENT}|{_IN_SINGLE_QUOTES}|{_IN_DOUBLE_QUO
 # Captures a name in double quotes. Comments and other quoted texts match too, so that quotes inside them are skipped.
 _SQLITE_QUOTED = re.compile(f"{_COMMENT}|{_IN_SINGLE_QUOTES}|{_IN_BACKTICKS}|{_IN_BRACKETS}|{_QUOTED_NAME}", re.DOTALL)
 _PARENTHESES = re.compile(r"\([^()]*\)")
+_LIMIT_KEYWORD = r"\b(limit|offset|top|fetch\s+(?:first|next))\b"
 # `find_row_limit` first replaces strings and expressions in parentheses by "#", so TOP (10) is matched as TOP #.
-_ROW_LIMIT = re.compile(r"\b(limit|offset|top|fetch\s+(?:first|next))\b\s*(?:\d|#|rows?\b)", re.IGNORECASE)
+_LIMIT_SIZE = r"(?:\d|#|rows?\b)"
+_ROW_LIMIT = re.compile(rf"{_LIMIT_KEYWORD}\s*{_LIMIT_SIZE}", re.IGNORECASE)  # such as LIMIT 5 or FETCH FIRST ROW
 _SAMPLE_KEYWORD = r"\b(tablesample|using\s+sample)\b"
 _SAMPLE_SIZE = r"[\s\d.%(]*(?:percent[\s(]*)?"  # such as " 10% (" or " 10 PERCENT (", or only spaces
 # Matches a sampling clause, unless its method is BERNOULLI, which may follow the size: USING SAMPLE 10% (bernoulli).

@@ -26,8 +26,13 @@ _POSTGRESQL_INTERVAL = 1186
 _MYSQL_DATES = (7, 10, 12, 14)  # the protocol's codes of TIMESTAMP, DATE, DATETIME and NEWDATE
 _MYSQL_BIT = 16
 _MYSQL_MAX_BIT_WIDTH = 64
-# PostgreSQL's dates and times that Python cannot represent: infinity, 24:00, years after 9999, and years BC.
-_BEYOND_PYTHON = re.compile(r"-?infinity|24:00:00.*|\d{5,}-.*|.* BC")
+# PostgreSQL's dates and times that Python cannot represent.
+_BEYOND_PYTHON = re.compile(
+    r"-?infinity"
+    r"|24:00:00.*"  # the end of a day, with any time zone
+    r"|\d{5,}-.*"  # a year after 9999, as in 10000-01-01
+    r"|.* BC"  # such as 0044-03-15 BC
+)
 
 
 def choose_cleaner(dialect: str, column: Sequence[Any]) -> Callable[[Any], Any] | None:
@@ -125,7 +130,8 @@ def _register_with_psycopg(connection: Any, oid: int) -> None:
         def load(self, data: Any) -> Any:
             # psycopg would read an infinite interval as zero. Testing for the "y" of "infinity" first avoids decoding
             # every cell.
-            if data[-1:] == b"y" and bytes(data).decode() in _INFINITE:
+            may_be_infinite = data[-1:] == b"y"
+            if may_be_infinite and bytes(data).decode() in _INFINITE:
                 return bytes(data).decode()
             try:
                 return standard.load(data)

@@ -49,7 +49,9 @@ _TSQL_STATEMENTS = re.compile(
 _PLAIN_STRING = re.compile(r"'(?P<quotes>.*)'|\$\$(?P<dollars>.+)\$\$", re.DOTALL)
 _DUCKDB_SPACES = re.compile(r"[\u200b-\u200f\u2060\ufeff]")  # invisible; SQLGlot takes them for letters
 _EXECUTABLE_COMMENT = re.compile(r"/\*M?!")  # MySQL and MariaDB run the SQL in such a comment
-_ATTACHED_NUMBER = re.compile(r"^\d[\d.]*(?:E[+-]?\d+)?(?=[A-Z])")  # servers read `1.0INTO` as two tokens
+_NUMBER_LITERAL = r"\d[\d.]*(?:E[+-]?\d+)?"  # such as 1.0 or 2E-3
+_BEFORE_LETTER = "(?=[A-Z])"
+_ATTACHED_NUMBER = re.compile(f"^{_NUMBER_LITERAL}{_BEFORE_LETTER}")  # servers read `1.0INTO` as two tokens
 
 
 @dataclass(frozen=True)
