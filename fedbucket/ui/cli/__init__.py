@@ -187,7 +187,10 @@ def load_command(name: str) -> click.Command:
 
 def find_nearest_commands(before: str, typed: str) -> list[str]:
     """Return the commands whose last word is closest to `typed`. A command in the group `before` is preferred."""
-    last_words = {name: name.rpartition(" ")[2] for name in [*COMMANDS, *GROUPS]}
+    last_words = {}
+    for name in [*COMMANDS, *GROUPS]:
+        _group, _, last_word = name.rpartition(" ")
+        last_words[name] = last_word
     closest = get_close_matches(typed.lower(), set(last_words.values()), n=1, cutoff=_MIN_SIMILARITY)
     if not closest:
         return []

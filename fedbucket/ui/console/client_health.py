@@ -19,6 +19,7 @@ from fedbucket.ui.console.pages import ConsoleUser
 from fedbucket.wording import SPACE, duration, series
 
 _RECENT_POLL = 3600  # seconds; a client that is not running but has polled within this time may be started by cron
+_MINUTES_FROM = 90  # seconds; a shorter duration is shown in seconds
 
 
 @dataclass(frozen=True)
@@ -139,6 +140,6 @@ def _list_open_rounds(studies: Sequence[StudyDetails]) -> list[tuple[str, int]]:
 
 def _format_rough_duration(seconds: float) -> str:
     """Format a duration in whole seconds or, from a minute and a half on, in whole minutes."""
-    if seconds < 90:
+    if seconds < _MINUTES_FROM:
         return f"{max(0, round(seconds))}{SPACE}s"
     return duration(60 * round(seconds / 60))

@@ -263,11 +263,12 @@ def _name_table(label: str) -> str:
 def _render_other_table(consortium: _Consortium) -> str | None:
     """Return the form again, with the columns of the newly chosen table. Return None if no study has used the table."""
     label = read_field("table")
-    studies = [
-        settings
-        for settings in study_source.list_schemas(consortium.studies)
-        if settings.study and (settings.study.table or "") == label
-    ]
+    studies = []
+    for settings in study_source.list_schemas(consortium.studies):
+        if settings.study:
+            study_label = settings.study.table or ""  # the form's label for the default table is empty
+            if study_label == label:
+                studies.append(settings)
     if not studies:
         return None
     source = study_source.from_study(study_source.choose_widest(studies))
@@ -297,6 +298,9 @@ def _keep_earlier_sizes(source: DraftSource, members: Members, included: list[st
     sizes = {}
     for member in members.members:
         entry = source.earlier.entry(member.id)
-        if member.id in included and entry is not None and entry.examples > (member.examples or 0):
+        if member.id not in included or entry is None:
+            continue
+        examples_on_card = member.examples or 0
+        if entry.examples > examples_on_card:
             sizes[f"client.{member.id}.examples"] = entry.examples
     return sizes

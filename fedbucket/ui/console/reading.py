@@ -74,7 +74,10 @@ class Reading:
 
     def read_details(self, store: Store, name: str, client: str | None) -> StudyDetails:
         """Return a study's details, from the cache if the study had ended before."""
-        key = proposal_key(name) if keys.consortium_of(name) else str(keys.Settings(name))
+        if keys.consortium_of(name):
+            key = proposal_key(name)
+        else:
+            key = str(keys.Settings(name))
         try:
             proposal = store.stat(key)
         except FedbucketError as error:

@@ -103,7 +103,8 @@ def render_newer_study(name: str, error: UpgradeNeeded) -> str:
     """Return the page of a study that needs a later version. The member can still decline it or withdraw from it."""
     member = open_member(current_party().client_file)
     decision = read_own_decision(member, name)
-    can_decide = decision == "undecided" and error.concerns(member.id) and is_waiting(study_store(member, name), name)
+    owes_decision = decision == "undecided" and error.concerns(member.id)
+    can_decide = owes_decision and is_waiting(study_store(member, name), name)
     return render(
         "newer.html", name=name, reason=str(error), digest=error.settings_sha256, decision=decision, is_open=can_decide
     )

@@ -406,7 +406,8 @@ class StudyForm:
 
     def _read_grid(self) -> list[float]:
         try:
-            return [float(time) for time in self._read("grid").replace(",", " ").split()]
+            times = self._read("grid").replace(",", " ").split()
+            return [float(time) for time in times]
         except ValueError:
             raise RequestError("grid", f"expected times such as 12, 24, 36, got {self._read('grid')!r}") from None
 

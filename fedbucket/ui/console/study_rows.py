@@ -104,6 +104,7 @@ def _build_row(details: StudyDetails) -> StudyRow:
     deadline = None
     if study_settings is not None and details.proposed_at is not None and _needs_decision(details):
         deadline = details.proposed_at + study_settings.wait
+    notes = (note for note in _list_notes(details) if note)
     return StudyRow(
         details,
         title=shorten(study_settings.purpose, _TITLE_WORDS) if study_settings else study.federation,
@@ -111,7 +112,7 @@ def _build_row(details: StudyDetails) -> StudyRow:
         table=study.table,
         state=_describe_state(details),
         answer=_find_answer(details),
-        notes=tuple(full_stop(capitalize_first(note)) for note in _list_notes(details) if note),
+        notes=tuple(full_stop(capitalize_first(note)) for note in notes),
         deadline=deadline,
     )
 
@@ -156,7 +157,8 @@ def _list_notes(details: StudyDetails) -> Iterable[str | None]:
     if findings is not None and has_answer:
         yield from mark_notices(findings.notices)
     yield study.terms_warning
-    if status is not None and (has_answer or not status.finished):  # otherwise the result already shows these warnings
+    result_shows_warnings = status is not None and not has_answer and status.finished
+    if status is not None and not result_shows_warnings:
         yield "; ".join(list_exceptions(status.decisions, status.missing))
         yield status.outcome.warning if status.outcome else None
     has_decided = study.decision not in (None, "undecided")

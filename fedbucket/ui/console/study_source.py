@@ -70,7 +70,11 @@ def list_schemas(studies: Sequence[StudyDetails]) -> list[FederationSettings]:
 
 def choose_widest(studies: Sequence[FederationSettings]) -> FederationSettings:
     """Return the study with the most columns, since a regression or a validation drops those that it does not use."""
-    return max(studies, key=lambda settings: len(settings.table.columns) if settings.table else 0)
+
+    def count_columns(settings: FederationSettings) -> int:
+        return len(settings.table.columns) if settings.table else 0
+
+    return max(studies, key=count_columns)
 
 
 def from_study(earlier: FederationSettings) -> DraftSource:

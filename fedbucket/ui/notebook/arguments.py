@@ -99,7 +99,8 @@ def choose_request_class(model: str | None, given: Mapping[str, Any]) -> type[Mo
     candidates = []
     for request_class in list_request_classes():
         options = list_options(request_class)
-        if any(option.selects and given.get(name) for name, option in options.items()):
+        selecting_names = [name for name, option in options.items() if option.selects]
+        if any(given.get(name) for name in selecting_names):
             candidates.append(request_class)
     if model is not None or not candidates:
         return request_named(model)
@@ -184,7 +185,11 @@ def require_supported_argument(function: str, name: str) -> None:
 def _refuse_inapplicable(name: str) -> None:
     """Raise the error for an argument that is unsupported, belongs to another kind of study, or is unknown."""
     require_supported_argument("new", name)
-    models = [repr(model) for model in MODELS if name in list_options(request_named(model))]
+    models = []
+    for model in MODELS:
+        options = list_options(request_named(model))
+        if name in options:
+            models.append(repr(model))
     if models:
         raise RequestError(name, f"applies only with model={' or '.join(models)}")
     known_names = {usage.partition("=")[0] for usage in _map_flags().values()}

@@ -333,7 +333,8 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         if classes is None:
             classes = _parse_labels(model.classes)
         labels = np.asarray(classes)
-        has_distinct_label_per_class = len(labels) == len(model.classes) and len(np.unique(labels)) == len(labels)
+        has_label_per_class = len(labels) == len(model.classes)
+        has_distinct_label_per_class = has_label_per_class and len(np.unique(labels)) == len(labels)
         if not has_distinct_label_per_class:
             raise UnusableInput(f"classes: expected a label for each of {model.classes}, got {labels.tolist()}")
         estimator = cls._wrap(model)
@@ -449,7 +450,9 @@ def _name_classes(classes: NDArray[Any]) -> list[str]:
     """
     texts = [str(label) for label in classes]
     keys = {level_key(text) for text in texts} - {""}  # a label that is read as missing has the empty key
-    is_plain = len(keys) == len(texts) and all(re.fullmatch(r"[\w -]+", text) for text in texts)
+    stay_distinct = len(keys) == len(texts)
+    plain_label = r"[\w -]+"  # letters, digits, underscores, spaces and hyphens
+    is_plain = stay_distinct and all(re.fullmatch(plain_label, text) for text in texts)
     looks_boolean = "yes" in keys or "true" in keys or keys.issubset(BOOLEAN_BY_SPELLING)
     # Spellings of a Boolean are never merged in a column with only two levels.
     may_have_synonyms = len(texts) != 2 and looks_boolean

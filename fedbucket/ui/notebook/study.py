@@ -29,7 +29,9 @@ from fedbucket.ui.notebook.arguments import naming_arguments, reword_flags
 _SILENT_SECONDS = 3  # a shorter run shows no progress
 # Advice to edit the [file] section of a client.toml, which a data frame does not have.
 _FILE_SECTION_ADVICE = re.compile(
-    r"declare (a `factor`|`levels`|`missing[^`]*`) in \[file\.[^\]]*\]( of the client\.toml of \S+)?"
+    r"declare (a `factor`|`levels`|`missing[^`]*`)"  # the setting
+    r" in \[file\.[^\]]*\]"  # its section, such as [file.columns.age]
+    r"( of the client\.toml of \S+)?"  # the site, if it is named
 )
 _LIBRARIES = ("fedbucket", "sklearn", "joblib")  # `warn_caller` skips the stack frames of these packages
 

@@ -58,7 +58,9 @@ def write_root(root: Root, record: Record, draft: Draft, invitation: Invitation,
     table = invitation.table
     schema_has_encoder = table is not None and table.encoder is not None
     needs_encoders = options.encoders or bool(draft.settings.encoder) or schema_has_encoder
-    needs_torch = needs_encoders or (table is not None and kind_named(table.model).needs_torch)
+    needs_torch = needs_encoders
+    if not needs_torch and table is not None:
+        needs_torch = kind_named(table.model).needs_torch
     tasks = list(options.tasks)
     if needs_torch:
         tasks.append(BUILT_IN["table"])  # packaging this task brings in PyTorch

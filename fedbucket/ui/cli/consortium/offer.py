@@ -126,7 +126,8 @@ def _describe_ledger(draft: Draft) -> str:
     """Name the ledger of the draft's table, the other tables that share it, and its budget."""
     settings = draft.table_settings
     tables = draft.settings.list_tables()
-    other_tables = [name for name, table in tables.items() if table.dataset == settings.dataset and name != draft.table]
+    ledger_tables = [name for name, table in tables.items() if table.dataset == settings.dataset]
+    other_tables = [name for name in ledger_tables if name != draft.table]
     if other_tables:
         text = f"{settings.dataset!r}, shared with the table {', '.join(other_tables)}"
     else:

@@ -30,14 +30,16 @@ def command(source: str, port: int, no_browser: bool, origin: str | None, until_
     CLIENT is a member's client.toml, and PARENT_URL the coordinator's bucket. The console listens on this machine only,
     acts with your permissions and keeps no state. Whoever has its link can decide in your organisation's name.
     """
-    is_url_or_toml_file = "://" in source or (source.endswith(".toml") and Path(source).is_file())
-    if not is_url_or_toml_file:
-        raise click.UsageError(f"expected the URL of a shared bucket or a client.toml, got {source!r}")
+    is_url = "://" in source
+    if not is_url:
+        is_toml_file = source.endswith(".toml") and Path(source).is_file()
+        if not is_toml_file:
+            raise click.UsageError(f"expected the URL of a shared bucket or a client.toml, got {source!r}")
     with plain_errors("console"):
         from fedbucket.ui.console.server import serve_console  # imports Flask
 
         # Report an invalid URL or invalid settings before the server starts.
-        if "://" in source:
+        if is_url:
             open_store(source)
         else:
             read_client(Path(source))

@@ -109,7 +109,10 @@ def draw_sparkline(values: Sequence[float]) -> str:
     finite = [value for value in values if isfinite(value)]
     low = min(finite, default=0.0)
     high = max(finite, default=0.0)
-    scale = (len(_BARS) - 1) / (high - low) if high > low else 0.0
+    tallest_bar = len(_BARS) - 1
+    scale = 0.0
+    if high > low:
+        scale = tallest_bar / (high - low)
     bars = []
     for value in values:
         if isfinite(value):

@@ -200,8 +200,10 @@ def _export_xgboost(run: str, federation: str | None, out: str | None) -> Path:
 
 def _find_fitted_model(run: str, federation: str | None, out: str | None, suffix: str) -> TableModel:
     """Return the table model to export. Only a run's folder has a default output, so a bucket or a file needs `out`."""
-    if out is None and ("://" in run or Path(run).is_file()):
-        raise click.UsageError(f"name the file with --out FILE{suffix}")
+    if out is None:
+        is_bucket_or_file = "://" in run or Path(run).is_file()
+        if is_bucket_or_file:
+            raise click.UsageError(f"name the file with --out FILE{suffix}")
     model = find_table_model(run, federation)
     model.require_fitted(run)
     return model

@@ -144,7 +144,8 @@ def _require_safe_output(out: Path | None, inputs: Iterable[Path | None]) -> Non
     if out is None or not out.is_file():
         return
     input_files = [path for path in inputs if path is not None and path.is_file()]
-    if out.suffix == ".safetensors" or any(path.samefile(out) for path in input_files):
+    is_model_file = out.suffix == ".safetensors"
+    if is_model_file or any(path.samefile(out) for path in input_files):
         raise FedbucketError(f"--out {out} would overwrite an input or a model: name another file")
 
 
@@ -172,7 +173,8 @@ def _print_file(path: Path) -> None:
     stdout = sys.stdout.buffer
     with path.open("rb") as file:
         if is_terminal:
-            stdout.writelines(escape_invisible(line.decode()).encode() for line in file)
+            escaped_lines = (escape_invisible(line.decode()) for line in file)
+            stdout.writelines(line.encode() for line in escaped_lines)
         else:
             stdout.writelines(file)
     stdout.flush()

@@ -85,12 +85,13 @@ def command(
             if examples is None:
                 raise click.UsageError("DP-SGD: --examples missing: the noise depends on the expected batch size")
             steps = rounds * count_steps(local_epochs or 1, sampling_probability)
+            num_clients = clients or 1
             noise = StepNoise(
                 multiplier=calibrate_sampled(target, delta, sampling_probability, steps),
                 clip_norm=require_positive("--clip-norm", clip_norm),
                 steps=steps,
-                clients=clients or 1,
-                batch=sampling_probability * examples * (clients or 1),
+                clients=num_clients,
+                batch=sampling_probability * examples * num_clients,
                 step_size=None if learning_rate is None else require_positive("--learning-rate", learning_rate),
             )
             click.echo(_describe_dp_sgd(noise, target, delta, examples, weights, as_json))
@@ -99,8 +100,10 @@ def command(
         if local_epochs or weights:
             raise click.UsageError("--local-epochs and --weights are for DP-SGD: add --sampling-probability")
         sensitivity = _compute_sensitivity(unit, clip_norm, examples, learning_rate)
-        if quorum is not None and (clients is None or quorum > clients):
-            raise click.UsageError(f"--quorum {quorum}: expected --clients, and a quorum no larger than that")
+        if quorum is not None:
+            has_enough_clients = clients is not None and quorum <= clients
+            if not has_enough_clients:
+                raise click.UsageError(f"--quorum {quorum}: expected --clients, and a quorum no larger than that")
         calibration, notices = _calibrate_ou(target, delta, rounds, sensitivity, unit, examples, theta, time)
         if clients is not None:
             multiplier = calibration["noise_multiplier"]
@@ -124,7 +127,8 @@ def _calibrate_ou(
     process = calibrate(multiplier, sensitivity, theta, time)
     total_epsilon = epsilon([GaussianRelease(multiplier)] * rounds, delta)
     notices = _warn_of_weakness(total_epsilon, delta, examples)
-    mu_by_round = [rounds_so_far**0.5 / multiplier for rounds_so_far in range(1, rounds + 1)]
+    round_counts = range(1, rounds + 1)
+    mu_by_round = [rounds_so_far**0.5 / multiplier for rounds_so_far in round_counts]  # Gaussian DP: μ = √rounds / z
     calibration = {
         "unit": unit,
         "adjacency": adjacency,

@@ -69,7 +69,10 @@ def command(client: Path, federation: str | None, as_json: bool, fix: bool = Fal
             raise click.UsageError(
                 f"{client} is a federation.toml: leave out --study and --table, or name a client.toml"
             )
-        click.echo(format_readable_json(report) if as_json else escape_invisible("\n".join(lines)))
+        if as_json:
+            click.echo(format_readable_json(report))
+        else:
+            click.echo(escape_invisible("\n".join(lines)))
         if not report["fits"]:
             raise SystemExit(1)
 

@@ -240,7 +240,8 @@ def _check_privacy_options(epsilon: float | None, no_privacy: bool) -> None:
 
 def _check_options_without_tables(cards: Path | None, needs_tables: bool, has_privacy_option: bool) -> None:
     """Raise UsageError if a command without --from has an option that needs tables, or that --deployed ignores."""
-    if cards is not None and (needs_tables or has_privacy_option):
+    has_study_option = needs_tables or has_privacy_option
+    if cards is not None and has_study_option:
         raise click.UsageError("--deployed takes no data, model or privacy option: edit the federation.toml it writes")
     if needs_tables:
         raise click.UsageError(_EXPECTED_TABLES)

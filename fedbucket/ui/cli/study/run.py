@@ -153,7 +153,10 @@ def _compare_seeds(runs: list[RunFolder], settings: FederationSettings, as_json:
     """Return the comparison of the seeds' runs, and their combined privacy cost."""
     from fedbucket.local.run import composed_guarantee
 
-    comparison = compare({f"seed {seed}": read_recorded_run(str(run.path)) for seed, run in enumerate(runs)})
+    recorded_runs = {}
+    for seed, run in enumerate(runs):
+        recorded_runs[f"seed {seed}"] = read_recorded_run(str(run.path))
+    comparison = compare(recorded_runs)
     guarantee = composed_guarantee(settings, len(runs))
     cost = None
     if guarantee:

@@ -49,5 +49,6 @@ def _format_fingerprint(name: str, text: str) -> str:
     digest = sha256(f"{name} {text}".encode())
     number = int(digest, 16) % 10**_FINGERPRINT_DIGITS
     digits = str(number).zfill(_FINGERPRINT_DIGITS)
-    groups = [digits[start : start + _GROUP_DIGITS] for start in range(0, len(digits), _GROUP_DIGITS)]
+    group_starts = range(0, len(digits), _GROUP_DIGITS)
+    groups = [digits[start : start + _GROUP_DIGITS] for start in group_starts]
     return f"{name:<20} " + " ".join(groups)

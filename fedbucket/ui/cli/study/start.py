@@ -148,7 +148,8 @@ def command(
 
     with plain_errors(), choice.naming_flags(), show_reading(sys.stderr):
         draft = read_toml(federation) if federation else {}
-        is_stand_alone = purpose is None and consortium is None and earlier is None and "study" not in draft
+        has_proposal_option = purpose is not None or consortium is not None or earlier is not None
+        is_stand_alone = not has_proposal_option and "study" not in draft
         if is_stand_alone:
             has_model_option = not choice.is_default
             has_study_option = (
@@ -221,7 +222,10 @@ def _publish(parent: str, prepared: PreparedStudy, yes: bool, verbose: bool) -> 
     if verbose:
         echo_lines(format_details(settings, model))
 
-    has_question = bool(outdated_members) or (is_interactive() and prepared.needs_confirmation)
+    if outdated_members:
+        has_question = True
+    else:
+        has_question = is_interactive() and prepared.needs_confirmation
     must_ask = has_question and not yes
     if must_ask:
         verb = "propose" if settings.in_consortium else "start"

@@ -122,7 +122,8 @@ def _describe_changes(content: Mapping[str, Any], federation: Path | None) -> It
     """Yield which columns got differentially private ranges and levels in federation.toml, and which did not."""
     if content["replaced"]:
         yield f"{federation}: {count(len(content['replaced']), 'column')} now with ranges and levels from the counts"
-    if any(content["columns"][name]["kind"] == "category" for name in content["replaced"]):
+    replaced_columns = (content["columns"][name] for name in content["replaced"])
+    if any(column["kind"] == "category" for column in replaced_columns):
         yield (
             'Levels that are too rare to detect under the noise now count as "other". '
             "Publishing the remaining levels' names costs at most a further δ."
