@@ -222,7 +222,10 @@ def ranges(numbers: Sequence[int]) -> str:
             runs.append([value])
     texts = []
     for run in runs:
-        texts.append(f"{run[0]}–{run[-1]}" if len(run) > 1 else str(run[0]))
+        if len(run) > 1:
+            texts.append(f"{run[0]}–{run[-1]}")
+        else:
+            texts.append(str(run[0]))
     return join_first_few(texts, most=8)
 
 
