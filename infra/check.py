@@ -101,7 +101,8 @@ def report_results(results: Iterator[Result]) -> int:
     for status in ("FAILED", "NOT CHECKED"):
         if names[status]:
             print(f"\n{status}:", *names[status], sep="\n  ")
-    print(", ".join(f"{len(checks)} {status.lower()}" for status, checks in names.items()))
+    totals = [f"{len(checks)} {status.lower()}" for status, checks in names.items()]
+    print(", ".join(totals))
     if names["FAILED"]:
         return 1
     return 2 if names["NOT CHECKED"] else 0
@@ -122,7 +123,8 @@ def main() -> int:
         root = Path(scratch, "infra")
         cache = Path(scratch, "providers")
         copy_sources(Path(__file__).parent, root)
-        names = sorted({path.parent.relative_to(root).as_posix() for path in root.rglob("*.tf")})
+        terraform_folders = {path.parent for path in root.rglob("*.tf")}
+        names = sorted(folder.relative_to(root).as_posix() for folder in terraform_folders)
         unknown = set(chosen_names) - set(names)
         if unknown:
             parser.error(f"no Terraform folder {', '.join(sorted(unknown))}; expected one of: {', '.join(names)}")
