@@ -74,5 +74,6 @@ class HashedObject:
 
 def _hash_blocks(data: memoryview) -> bytes:
     """Return the concatenated SHA-256 digests of the blocks of `data`."""
-    blocks = (data[begin : begin + _BLOCK_BYTES] for begin in range(0, len(data), _BLOCK_BYTES))
+    block_starts = range(0, len(data), _BLOCK_BYTES)
+    blocks = (data[start : start + _BLOCK_BYTES] for start in block_starts)
     return b"".join(hashlib.sha256(block).digest() for block in blocks)

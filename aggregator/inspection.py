@@ -189,7 +189,8 @@ def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str
     def summary_of(round_: int) -> Summary | None:
         return read_summary(store, settings.name, round_)
 
-    has_model_changed = any(_changed_model(summary_of(round_)) for round_ in reversed(range(rounds)))
+    summaries_newest_first = (summary_of(round_) for round_ in reversed(range(rounds)))
+    has_model_changed = any(_changed_model(summary) for summary in summaries_newest_first)
     never_averaged, causes = _find_never_averaged(store, settings, rounds, summary_of)
 
     asked_clients = set(settings.roster)

@@ -141,7 +141,8 @@ def _open_update(store: Store, key: keys.Answer, model: WeightFile, expected: Ma
     info = store.stat(str(key))
     # Twice the model's header leaves room for other dtypes and metadata.
     max_header = 2 * model.layout.data_begin + _HEADER_SLACK_BYTES
-    max_size = max_header + _WIDEST_DTYPE_BYTES * sum(tensor.count for tensor in expected.values())
+    num_elements = sum(tensor.count for tensor in expected.values())
+    max_size = max_header + _WIDEST_DTYPE_BYTES * num_elements
     if info.size > max_size:
         raise UpdateRejected(RejectionCode.TOO_LARGE, f"{info.size} bytes, expected at most {max_size}")
     try:
@@ -200,7 +201,12 @@ def _count_out_of_order(names: list[str], order: list[str]) -> int:
     For the names a, b, c, d and the order c, d, a, b, the count is 1: only c does not follow b.
     """
     positions = {name: position for position, name in enumerate(order)}
-    return sum(positions[successor] != positions[name] + 1 for name, successor in pairwise(names))
+    out_of_order = 0
+    for name, successor in pairwise(names):
+        follows_directly = positions[successor] == positions[name] + 1
+        if not follows_directly:
+            out_of_order += 1
+    return out_of_order
 
 
 def _check_origin(metadata: Mapping[str, str], key: keys.Answer) -> None:
@@ -260,7 +266,9 @@ def _shared_metrics(metadata: Mapping[str, str], settings: FederationSettings) -
 def _are_valid_metrics(metrics: Any) -> bool:
     if not isinstance(metrics, dict) or len(metrics) > MAX_METRICS:
         return False
-    return all(len(name) <= MAX_METRIC_NAME and _is_valid_metric_value(value) for name, value in metrics.items())
+    if any(len(name) > MAX_METRIC_NAME for name in metrics):
+        return False
+    return all(_is_valid_metric_value(value) for value in metrics.values())
 
 
 def _is_valid_metric_value(value: Any) -> bool:

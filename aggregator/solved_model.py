@@ -64,7 +64,8 @@ class SolvedModel:
         if stored.layout != layout.layout_of(self.data):
             return False
         stored_state = _read_state(stored)
-        return all(_is_close(stored_state[name], tensor) for name, tensor in layout.load(self.data).items())
+        solved_state = layout.load(self.data)
+        return all(_is_close(stored_state[name], tensor) for name, tensor in solved_state.items())
 
 
 def add_sums(inputs: Inputs, round_: int) -> Total | None:

@@ -223,8 +223,10 @@ def list_departed(store: Store, federation: str, round_: int, clients: Collectio
     """Return the `clients` that have left a started study, or whose approved rounds end before `round_`."""
     if not clients:
         return []
-    limits = {client: decision.rounds for client, decision in read_opening(store, federation).ready.items()}
-    exhausted = {client for client, limit in limits.items() if limit is not None and limit <= round_}
+    exhausted = set()
+    for client, decision in read_opening(store, federation).ready.items():
+        if decision.rounds is not None and decision.rounds <= round_:
+            exhausted.add(client)
     return [client for client in clients if client in exhausted or has_departed(store, federation, client)]
 
 

@@ -118,7 +118,9 @@ def _mean_metrics(cohort: Cohort) -> Metrics:
 
 def _weighted_mean(values: list[tuple[int, float]]) -> float:
     # The built-in sum of floats changed in Python 3.12, and the summary must be identical everywhere.
-    return fsum(weight * value for weight, value in values) / sum(weight for weight, _ in values)
+    weighted_sum = fsum(weight * value for weight, value in values)
+    total_weight = sum(weight for weight, _ in values)
+    return weighted_sum / total_weight
 
 
 def _track_progress(value: float | None, previous_summary: Summary | None) -> tuple[float | None, int]:

@@ -288,7 +288,8 @@ def read_answers(
             matches_key = keys.UnmaskAnswer(answer.federation, answer.client, answer.round) == key
             answers[client] = (answer, sha256(data)) if matches_key else None
 
-    if len(refusals) == len(answers) and len(answers) > secure_aggregation(settings).colluding:
+    are_all_unreadable = len(refusals) == len(answers)
+    if are_all_unreadable and len(answers) > secure_aggregation(settings).colluding:
         raise refusals[0]
     return answers
 

@@ -118,7 +118,8 @@ def _find_wrong_receipts(
         update_key = keys.Answer(settings.name, client, cohort.round)
         skip_key = keys.Answer(settings.name, client, cohort.round, withdrawn=True)
         # Ignore any object that was put in the place of a pruned update.
-        answers = [key for key in (update_key, skip_key) if str(key) not in pruned_keys and exists(store, str(key))]
+        unpruned_keys = [key for key in (update_key, skip_key) if str(key) not in pruned_keys]
+        answers = [key for key in unpruned_keys if exists(store, str(key))]
         is_skip_missing = receipt.outcome == "withdrawn" and skip_key not in answers
         if not answers or is_skip_missing:
             # Only an accepting receipt has an `update`. If that update is missing, the caller reports it when it

@@ -47,7 +47,8 @@ def find_outcome_discrepancy(store: Store, settings: FederationSettings, cohort:
     answers = read_answers(store, settings, cohort, clients_to_ask(settings, previous_outcome))
     accepted = select_accepted(unmasking, answers)
     digests = {client: sha256 for client, (_, sha256) in accepted.items()}
-    unverified = sorted(client for client, sha256 in outcome.answers.items() if digests.get(client) != sha256)
+    recorded_digests = outcome.answers
+    unverified = sorted(client for client in recorded_digests if digests.get(client) != recorded_digests[client])
     if unverified:
         return (
             f"the answers of {', '.join(unverified)} are missing, differ from the record in {key}, or are not valid "

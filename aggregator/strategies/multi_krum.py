@@ -84,7 +84,8 @@ def select_nearest(
     num_neighbours = len(members) - byzantine - 2  # n − f − 2, as Krum's score is defined
     scores = []
     for index, row in enumerate(squared_distances.tolist()):
-        distances_to_others = sorted(row[:index] + row[index + 1 :])
+        del row[index]  # the update's distance to itself
+        distances_to_others = sorted(row)
         scores.append(sum(distances_to_others[:num_neighbours]))
 
     def sort_key(index: int) -> tuple[float, int, int]:

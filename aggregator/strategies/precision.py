@@ -56,7 +56,9 @@ def weights(settings: FederationSettings, members: Sequence[StoredUpdate], moved
     precisions = []
     for inverse_size, noise_variance in zip(inverse_sizes, noise_variances, strict=True):
         precisions.append(1 / (heterogeneity * inverse_size + noise_variance))
-    return [max(1, round(_MAX_WEIGHT * precision / max(precisions))) for precision in precisions]
+    highest_precision = max(precisions)
+    scaled_precisions = [_MAX_WEIGHT * precision / highest_precision for precision in precisions]
+    return [max(1, round(precision)) for precision in scaled_precisions]
 
 
 def _sum(values: Iterable[float]) -> float:
