@@ -11,7 +11,7 @@ import azure.functions as func
 
 from fedbucket.protocol.errors import TrainingPaused
 from fedbucket.protocol.triggers import dispatch, logs
-from fedbucket.protocol.triggers.events import from_event_grid, parse_json
+from fedbucket.protocol.triggers.events import ObjectCreated, from_event_grid, parse_json
 from fedbucket.protocol.triggers.steps import Steps
 
 logs.log_as_json()
@@ -42,8 +42,13 @@ def on_object(message: func.QueueMessage, again: func.Out[str]) -> None:
     If training pauses before the function's time limit, enqueue a copy of the message, so that a new call resumes
     training. The copy starts a new delivery count, so pauses do not use up the queue's retries.
     """
+
+    def read_events() -> list[ObjectCreated]:
+        delivery = parse_json(message.get_body())
+        return from_event_grid(delivery)
+
     try:
-        dispatch.on_object("az", lambda: from_event_grid(parse_json(message.get_body())), steps, side)
+        dispatch.on_object("az", read_events, steps, side)
     except TrainingPaused:
         again.set(message.get_body().decode())
 

@@ -10,7 +10,7 @@ from typing import Any
 import azure.functions as func
 
 from fedbucket.protocol.triggers import dispatch, logs
-from fedbucket.protocol.triggers.events import from_event_grid, parse_json
+from fedbucket.protocol.triggers.events import ObjectCreated, from_event_grid, parse_json
 from fedbucket.protocol.triggers.steps import Steps
 
 logs.log_as_json()
@@ -35,7 +35,12 @@ def side() -> dispatch.Side:
 @app.queue_trigger(arg_name="message", queue_name="%FEDBUCKET_QUEUE%", connection="FEDBUCKET_QUEUE_CONNECTION")
 def on_object(message: func.QueueMessage) -> None:
     """Run the step that a new object triggers."""
-    dispatch.on_object("az", lambda: from_event_grid(parse_json(message.get_body())), steps, side)
+
+    def read_events() -> list[ObjectCreated]:
+        delivery = parse_json(message.get_body())
+        return from_event_grid(delivery)
+
+    dispatch.on_object("az", read_events, steps, side)
 
 
 @app.timer_trigger(arg_name="timer", schedule="%FEDBUCKET_TIMER%")
