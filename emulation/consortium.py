@@ -235,7 +235,9 @@ def _form_consortium(parties: _Parties, setup: StudySetup) -> str:
         joining.add_membership(draft, invitation, relayed=True).write()
         parties.run(client, f"join ../parent/{_CONSORTIUM}.invitation.json --budget 10")
 
-        open_store(data_bucket).create("births.csv", b"preterm,ventilated\n" + b"no,no\nyes,yes\n" * 80)
+        births_per_outcome = 80
+        births_csv = b"preterm,ventilated\n" + b"no,no\nyes,yes\n" * births_per_outcome
+        open_store(data_bucket).create("births.csv", births_csv)
         parties.run(client, f"offer client.toml --table births --data {data_bucket}/births.csv --yes")
 
     cards = " ".join(f"../{client}/{client}.card.json" for client in MEMBERS)

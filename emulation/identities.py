@@ -272,7 +272,9 @@ def token_gateway(
             claims = trusted.claims(token)
         except jwt.InvalidTokenError:
             return None
-        if kind != "Bearer" or claims["iss"] != trusted.name or claims["aud"] != audience:
+        if kind != "Bearer":
+            return None
+        if claims["iss"] != trusted.name or claims["aud"] != audience:
             return None
         if claims["exp"] <= time.time():
             return None
