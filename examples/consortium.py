@@ -101,8 +101,12 @@ class Parties:
     def wait_for(self, *paths: Path) -> None:
         """Wait until these files exist."""
         deadline = time.monotonic() + _STEP_TIMEOUT
-        while missing := [path for path in paths if not path.exists()]:
-            has_crashed = any(service.poll() is not None for service in self._services.values())
+        while True:
+            missing = [path for path in paths if not path.exists()]
+            if not missing:
+                return
+            exit_codes = (service.poll() for service in self._services.values())  # None for a running service
+            has_crashed = any(code is not None for code in exit_codes)
             if has_crashed or time.monotonic() > deadline:
                 raise click.ClickException(f"{missing[0]} did not appear: see service.log in {self.root}/*/")
             time.sleep(0.1)

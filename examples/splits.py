@@ -10,7 +10,8 @@ Indices = NDArray[np.intp]
 
 def even(labels: Sized, clients: int, random: np.random.Generator) -> list[Indices]:
     """Divide the examples at random into equal parts, so that all clients have about the same class mix."""
-    return [np.sort(part) for part in np.array_split(random.permutation(len(labels)), clients)]
+    shuffled = random.permutation(len(labels))
+    return [np.sort(part) for part in np.array_split(shuffled, clients)]
 
 
 def by_class(
@@ -63,12 +64,16 @@ def case_mix(
     Args:
         shares: for each client, its share of all examples, and the share of its own examples that have class 1.
     """
-    # [client, class]: the requested share of all examples
-    demand = np.array([[size * (1 - case_rate), size * case_rate] for size, case_rate in shares])
+    sizes, case_rates = np.array(shares).T
+    control_shares = sizes * (1 - case_rates)
+    case_shares = sizes * case_rates
+    demand = np.column_stack([control_shares, case_shares])  # [client, class]: the requested share of all examples
     parts: list[list[Indices]] = [[] for _ in shares]
     for label in (0, 1):
         examples = random.permutation(np.flatnonzero(labels == label))
-        boundaries = np.cumsum(demand[:, label])[:-1] / demand[:, label].sum()
+        class_demand = demand[:, label]
+        cumulative_shares = np.cumsum(class_demand) / class_demand.sum()
+        boundaries = cumulative_shares[:-1]  # the last client takes the rest
         cuts = (boundaries * len(examples)).round().astype(int)
         for client, part in enumerate(np.split(examples, cuts)):
             parts[client].append(part)

@@ -67,7 +67,10 @@ def encode(loans: NDArray[np.str_]) -> Data:
     one_hot = []
     for attribute, codes in CODES.items():
         one_hot += [(_column(loans, attribute) == code).astype(float) for code in codes]
-    numbers = [_column(loans, attribute).astype(float) / unit for attribute, unit in UNITS.items()]
+    numbers = []
+    for attribute, unit in UNITS.items():
+        amounts = _column(loans, attribute).astype(float)
+        numbers.append(amounts / unit)
     rows = np.column_stack(one_hot + numbers)
     rows /= np.linalg.norm(rows, axis=1, keepdims=True)
     return Data(rows.astype(np.float32), (_column(loans, OUTCOME) == "bad").astype(np.int64))
@@ -76,7 +79,9 @@ def encode(loans: NDArray[np.str_]) -> Data:
 def partition_indices(split: str, loans: NDArray[np.str_], random: np.random.Generator) -> list[Indices]:
     """Return the indices of each lender's loans, under one of `SPLITS`."""
     if split == "purpose":
-        return [np.flatnonzero(np.isin(_column(loans, PURPOSE), purposes)) for purposes in LENDERS.values()]
+        loan_purposes = _column(loans, PURPOSE)
+        lender_masks = [np.isin(loan_purposes, purposes) for purposes in LENDERS.values()]
+        return [np.flatnonzero(mask) for mask in lender_masks]
     return even(_column(loans, OUTCOME), len(LENDERS), random)
 
 
@@ -93,8 +98,10 @@ def partition_data(seed: int, split: str = "purpose") -> tuple[dict[str, Data], 
     """Return each client's examples, and the test set, which joins all lenders' held-out loans."""
     splits = lenders(seed, split)
     held_out = [test for _, test in splits.values()]
-    test = Data(np.concatenate([part.inputs for part in held_out]), np.concatenate([part.targets for part in held_out]))
-    return {lender: train for lender, (train, _) in splits.items()}, test
+    test_inputs = np.concatenate([part.inputs for part in held_out])
+    test_targets = np.concatenate([part.targets for part in held_out])
+    training_by_lender = {lender: train for lender, (train, _) in splits.items()}
+    return training_by_lender, Data(test_inputs, test_targets)
 
 
 @click.command()

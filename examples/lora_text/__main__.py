@@ -42,7 +42,8 @@ def load_labelled_texts() -> dict[str, list[tuple[str, bool]]]:
         for client, name in CLIENTS.items():
             file = files.extractfile(f"hutto_ICWSM_2014/{name}_GroundTruth.txt")
             assert file is not None
-            rows = [line.split("\t") for line in file.read().decode("utf-8", errors="replace").splitlines()]
+            content = file.read().decode("utf-8", errors="replace")
+            rows = [line.split("\t") for line in content.splitlines()]
             rated_texts[client] = [
                 (text, float(rating) > 0) for _, rating, text in rows if abs(float(rating)) > NEUTRAL_LIMIT
             ]

@@ -78,8 +78,13 @@ class _Hospital:
         if takes_metformin:
             self._add_events(_DRUG, person, METFORMIN, 2022)
 
-        logit = -1 + 0.02 * (age - 55) + 0.3 * (hba1c - 7.5) + 0.9 * has_heart_failure
-        logit += math.log(METFORMIN_ODDS_RATIO) * takes_metformin
+        logit = -1.0  # of admission, at age 55 with an HbA1c of 7.5
+        logit += 0.02 * (age - 55)
+        logit += 0.3 * (hba1c - 7.5)
+        if has_heart_failure:
+            logit += 0.9
+        if takes_metformin:
+            logit += math.log(METFORMIN_ODDS_RATIO)
         is_admitted = self._random.logistic() < logit  # true with probability sigmoid(logit)
         self._add_events(_VISIT, person, INPATIENT if is_admitted else OUTPATIENT, 2023)
         self._add_events(_VISIT, person, INPATIENT if self._happens(0.2) else OUTPATIENT, 2022)
@@ -104,4 +109,6 @@ def generate_database(url: str, persons: int, seed: int) -> None:
     with create_engine(url, poolclass=NullPool).begin() as connection:
         _SCHEMA.create_all(connection, checkfirst=False)
         for table, rows in hospital.rows.items():
-            connection.execute(table.insert(), [dict(zip(table.columns.keys(), row, strict=True)) for row in rows])
+            column_names = table.columns.keys()
+            records = [dict(zip(column_names, row, strict=True)) for row in rows]
+            connection.execute(table.insert(), records)

@@ -22,7 +22,9 @@ ROWS = 500
 def read_rows(part: int) -> tuple[Any, Any]:
     """Return the images and labels of site number `part`, or of the test set if `part` is `len(SITES)`."""
     pixels, labels = load_digits(return_X_y=True)
-    rows = np.random.default_rng(0).permutation(len(labels))[part * ROWS : (part + 1) * ROWS]
+    shuffled = np.random.default_rng(0).permutation(len(labels))
+    start = part * ROWS
+    rows = shuffled[start : start + ROWS]
     images = (pixels[rows] - 5) / 6  # standardise with public constants: the site's own statistics are private
     return images.astype(np.float32), labels[rows]
 

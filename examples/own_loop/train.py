@@ -84,7 +84,8 @@ def take_part(settings: Path, rank: int, ranks: int) -> None:
 def main(path: Path) -> None:
     if path.suffix == ".npz":
         torch.manual_seed(0)
-        arrays: dict[str, Any] = {name: tensor.numpy() for name, tensor in build_model().state_dict().items()}
+        initial_weights = build_model().state_dict()
+        arrays: dict[str, Any] = {name: tensor.numpy() for name, tensor in initial_weights.items()}
         np.savez(path, **arrays)
     elif distributed.is_torchelastic_launched():
         # The timeout is long because a broadcast waits for the next round, and therefore for the other sites.

@@ -34,11 +34,25 @@ LARGEST_NORM = 3.0  # with seed 0, honest updates have norms from 0.4 to 1.4, an
 Weights = Mapping[str, NDArray[np.float64]]
 Attack = Callable[[Weights, Weights], Weights]  # (global model, honest difference) → the difference that is sent
 
+
+def _scale_by_100(_model: Weights, update: Weights) -> Weights:
+    return {name: 100 * delta for name, delta in update.items()}
+
+
+def _flip_sign(_model: Weights, update: Weights) -> Weights:
+    return {name: -delta for name, delta in update.items()}
+
+
+def _move_to_constant(model: Weights, update: Weights) -> Weights:
+    """Return the difference that sets every weight to `CONSTANT`."""
+    return {name: CONSTANT - model[name].astype(np.float64) for name in update}
+
+
 ATTACKS: dict[str, Attack | None] = {
     "nobody lies": None,
-    "scaled by 100": lambda _, update: {name: 100 * delta for name, delta in update.items()},
-    "sign turned": lambda _, update: {name: -delta for name, delta in update.items()},
-    "a constant": lambda model, update: {name: CONSTANT - model[name].astype(np.float64) for name in update},
+    "scaled by 100": _scale_by_100,
+    "sign turned": _flip_sign,
+    "a constant": _move_to_constant,
 }
 STRATEGIES: dict[str, dict[str, Any]] = {
     "mean": {"strategy": {"name": "fedavg"}},
