@@ -126,7 +126,8 @@ class Cluster:
         """Wait until the cluster has a worker, and return each worker's number of threads by its address."""
         if self.client.status != "running":
             raise ConnectionError("the scheduler is gone")
-        while not (threads_by_address := self.client.nthreads()):
+        threads_by_address = self.client.nthreads()
+        while not threads_by_address:
             # An adaptive cluster starts workers only when a task is waiting, so submit a dummy task. It must carry no
             # data, because the new workers have not been checked yet.
             dummy_task = self.client.submit(int, pure=False)
@@ -134,6 +135,7 @@ class Cluster:
                 self.client.wait_for_workers(1, timeout=self._settings.timeout)
             finally:
                 dummy_task.release()
+            threads_by_address = self.client.nthreads()
         return dict(threads_by_address)
 
     def _wait_for(self, future: Any) -> Any:

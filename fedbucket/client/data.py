@@ -95,7 +95,11 @@ def find_query_digest(folder: Path, data: str, identities: Sequence[Identity] = 
     except NotFound:
         return None
     # A single object is examined whatever its suffix. Under a prefix, only the Parquet files are.
-    candidates = [info for info in objects.values() if info.key == name or info.key.lower().endswith(_PARQUET)]
+    candidates = []
+    for info in objects.values():
+        is_single_object = info.key == name
+        if is_single_object or info.key.lower().endswith(_PARQUET):
+            candidates.append(info)
     return combine_digests({read_object_digest(store, info) for info in candidates})
 
 
@@ -261,8 +265,9 @@ def _list_prefix(store: Store, prefix: str) -> dict[str, ObjectInfo]:
 def _check_path(name: str) -> None:
     """Raise ValueError unless each part of a name is one file name, so that a copy stays inside its folder."""
     for part in name.split("/"):
-        is_file_name = part not in ("", ".", "..") and PurePath(part).name == part
-        if not is_file_name or "\0" in part or len(part.encode()) > _MAX_NAME_BYTES:
+        is_reserved = part in ("", ".", "..")
+        is_file_name = PurePath(part).name == part and "\0" not in part
+        if is_reserved or not is_file_name or len(part.encode()) > _MAX_NAME_BYTES:
             raise ValueError(f"the object name {name!r} cannot be a local path: rename it")
 
 
@@ -305,8 +310,11 @@ def _is_in_versioned_table(store: Store, name: str) -> bool:
         return any(list_folder(*path))
 
     # Walk up through the partition folders, such as year=2024, and through Iceberg's folder "data".
-    while parts and ("=" in parts[-1] or parts[-1] == "data"):
+    while parts:
         folder = parts.pop()  # `parts` is now the path of this folder's parent
+        is_partition = "=" in folder
+        if not is_partition and folder != "data":
+            break
         with suppress(AccessDenied):
             if folder == "data":
                 has_log = any(info.key.endswith(".metadata.json") for info in list_folder(*parts, "metadata"))

@@ -18,6 +18,7 @@ log = logging.getLogger(__name__)
 
 _FOLDER_MODE = 0o700
 _FILE_MODE = 0o600
+_PERMISSION_BITS = 0o777  # read, write and execute, for owner, group and others
 _GROUP_AND_OTHER_BITS = 0o077  # the permission bits of group and others
 
 
@@ -39,7 +40,7 @@ def open_state(url: str, identities: Sequence[Identity] = ()) -> PrunableStore:
 
 
 def _require_owner_only(folder: Path) -> None:
-    mode = folder.stat().st_mode & 0o777
+    mode = folder.stat().st_mode & _PERMISSION_BITS
     if mode & _GROUP_AND_OTHER_BITS:
         command = f"chmod -R go= {shlex.quote(str(folder))}"
         problem = f"{folder}: expected a folder that only its owner can access, got mode {mode:o}: {command}"

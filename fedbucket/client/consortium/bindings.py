@@ -165,7 +165,8 @@ def has_released(member: Member, federation: str) -> bool:
     if any(isinstance(key, keys.Release) and not key.withdrawn for key in releases):
         return True
     chains = read_chains(member.state, member.client.entries)  # each chain holds one ledger's entries
-    return any(charge.federation == federation for chain in chains for charge in chain.charges.values())
+    charges = (charge for chain in chains for charge in chain.charges.values())
+    return any(charge.federation == federation for charge in charges)
 
 
 def list_changes(bound: BoundTable, current: BoundTable, folder: Path) -> list[str]:

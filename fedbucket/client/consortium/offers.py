@@ -35,8 +35,11 @@ def record_offer(member: Member, consortium: str, table: str, examples: int | No
 
 def list_own_offers(member: Member, consortium: str) -> list[Offer]:
     """Return the newest offer or retraction of each table. Only the member's own buckets are read."""
-    newest = _list_newest(member, consortium).values()
-    return [Offer.from_bytes(member.approvals.read(str(key)), str(key)) for key in newest]
+    offers = []
+    for key in _list_newest(member, consortium).values():
+        content = member.approvals.read(str(key))
+        offers.append(Offer.from_bytes(content, str(key)))
+    return offers
 
 
 def send_offers(member: Member, consortium: str) -> None:
@@ -59,8 +62,10 @@ def send_offers(member: Member, consortium: str) -> None:
         number = 0
         if newest is not None:
             uploaded = Offer.read(parent, str(newest))
+            if uploaded == offer:
+                continue
             # After a restored backup, the parent can have a newer offer than the client.
-            if uploaded is not None and (uploaded == offer or uploaded.offered_at > offer.offered_at):
+            if uploaded is not None and uploaded.offered_at > offer.offered_at:
                 continue
             number = newest.number + 1
         key = keys.Offer(consortium, member.id, offer.table, number)

@@ -185,7 +185,8 @@ def prepare_study(
             if not is_out_of_study:
                 raise
         return None
-    if settings.entry(member.id) is None or exists(member.state, str(keys.Closed(federation))):
+    is_on_roster = settings.entry(member.id) is not None
+    if not is_on_roster or exists(member.state, str(keys.Closed(federation))):
         return None
 
     copy_status(member, federation)

@@ -72,7 +72,8 @@ def _list_tasks(folder: Path, paths: Iterable[Path]) -> dict[str, str]:
 def detect_installed(member: Member) -> Installed:
     """Return the tasks and libraries that this process has."""
     tasks = dict(member.list_tasks())
-    array_tasks = tuple(sorted(digest for digest, path in tasks.items() if member.is_array_task(path)))
+    array_task_digests = [digest for digest, path in tasks.items() if member.is_array_task(path)]
+    array_tasks = tuple(sorted(array_task_digests))
     lacks_encoders = member.has_torch and not member.has_encoders
     return Installed(tasks=tasks, has_torch=member.has_torch, array_tasks=array_tasks, lacks_encoders=lacks_encoders)
 

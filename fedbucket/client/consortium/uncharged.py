@@ -66,7 +66,9 @@ class _LedgerSummary:
 
     def covers(self, study: str, uploaded: tuple[int, ...]) -> bool:
         """Return whether the ledgers know the study, and have a charge for each of its `uploaded` rounds."""
-        return study in self.studies and all((study, round_) in self.rounds for round_ in uploaded)
+        if study not in self.studies:
+            return False
+        return all((study, round_) in self.rounds for round_ in uploaded)
 
 
 def require_complete_ledger(client: Client, study: str, *, in_round: bool = False) -> None:

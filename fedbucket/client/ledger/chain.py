@@ -224,7 +224,8 @@ class Chain:
 
     def copy(self) -> "Chain":
         """Return a copy that can be extended without affecting the readers of this chain."""
-        return Chain(**{name: copy(value) for name, value in vars(self).items()})
+        copied_fields = {name: copy(value) for name, value in vars(self).items()}
+        return Chain(**copied_fields)
 
     def charge_of(self, settings_sha256: str, round_: int) -> str | None:
         """Return the SHA-256 of the entry that charges a round of a federation; None if none does."""

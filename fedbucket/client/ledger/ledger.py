@@ -129,7 +129,8 @@ class Ledger:
         """Return the chain of all entries in `folder`. `earlier` is a verified start of that chain, or None."""
         start = earlier.length if earlier else 0
         new_keys = list(islice(folder, start, None))
-        if new_keys != [self._key(number) for number in range(start, len(folder))]:
+        expected_keys = [self._key(number) for number in range(start, len(folder))]
+        if new_keys != expected_keys:
             prefix = keys.ledger(self._dataset)
             raise LedgerError(f"the privacy ledger under {prefix} in {self.state.url} is missing entries; restore it")
 

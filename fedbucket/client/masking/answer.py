@@ -42,8 +42,9 @@ def check_cohort(party: Party, request: UnmaskRequest, own_body: str | None) -> 
     members = [member.client for member in request.members]
     bodies = {member.client: member.body_sha256 for member in request.members}
     problem = None
-    is_valid_list = members == sorted(set(members)) and set(members) <= set(settings.roster)
-    if not is_valid_list:
+    are_sorted_and_distinct = members == sorted(set(members))
+    are_on_roster = set(members) <= set(settings.roster)
+    if not are_sorted_and_distinct or not are_on_roster:
         problem = "it must list only sites of the roster, each once and in order"
     elif len(members) < settings.round.quorum:
         problem = f"it has {len(members)} members, and the quorum is {settings.round.quorum}"
@@ -61,7 +62,9 @@ def _reveal_shares(party: Party, dealt: Dealt, absent_clients: Sequence[str]) ->
     roster = party.settings.roster
     num_secrets = len(roster) + 1  # secret 0 is the dealer's own, and secret k belongs to its pair with client k
     row = party.open(dealt.client, dealt.row, dealt.body_sha256)  # None if decryption fails
-    if row is None or len(row) != SHARE_BYTES * num_secrets or len(dealt.commitments) != HASH_BYTES * num_secrets:
+    if row is None or len(row) != SHARE_BYTES * num_secrets:
+        return None
+    if len(dealt.commitments) != HASH_BYTES * num_secrets:
         return None
     shares = _split_bytes(row, SHARE_BYTES)
     commitments = _split_bytes(dealt.commitments, HASH_BYTES)

@@ -119,7 +119,8 @@ def _epsilon_from_rates(hit_rate: float, false_alarm_rate: float, delta: float) 
 
 
 def _split_in_half(name: str, scores: NDArray[np.float64]) -> list[NDArray[np.float64]]:
-    if scores.ndim != 1 or len(scores) < 4 or np.isnan(scores).any():
+    has_valid_shape = scores.ndim == 1 and len(scores) >= 4
+    if not has_valid_shape or np.isnan(scores).any():
         raise ValueError(f"{name}: expected at least 4 scores in one dimension, none of them NaN")
     return np.array_split(scores, 2)
 

@@ -24,8 +24,9 @@ from fedbucket.protocol.weights import layout
 # on handwritten digits, with ten clients and the unit "client" (benchmarks.privacy.privacy_price). A ratio of 0.10 gave
 # an accuracy of 11 %, which is chance, and a ratio of 0.30 gave 26 %.
 _MIN_SIGNAL_TO_NOISE = 0.2
+_POWERS_OF_TEN = [10.0**exponent for exponent in range(-3, 12)]
 # The values of ε that a warning can suggest: 0.001, 0.002, 0.005, 0.01, …
-_SUGGESTED_EPSILONS = [digit * 10.0**power for power, digit in product(range(-3, 12), (1, 2, 5))]
+_SUGGESTED_EPSILONS = [digit * power for power, digit in product(_POWERS_OF_TEN, (1, 2, 5))]
 
 
 @dataclass(frozen=True)
@@ -188,8 +189,11 @@ def require_reachable_tolerance(settings: FederationSettings, model: Mapping[str
             ],
         )
 
-    squares = [float(np.square(tensor, dtype=np.float64).sum()) for tensor in model.values()]
-    initial_norm = math.sqrt(sum(squares))
+    squared_norms = []
+    for tensor in model.values():
+        squared_norm = np.square(tensor, dtype=np.float64).sum()
+        squared_norms.append(float(squared_norm))
+    initial_norm = math.sqrt(sum(squared_norms))
     largest_norm = initial_norm + settings.rounds * (level.signal + level.noise)
     floor = level.noise / largest_norm
     if tolerance < floor:
