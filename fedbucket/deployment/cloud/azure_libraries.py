@@ -22,8 +22,19 @@ _UNUSED_FOLDERS = {"include", "test", "tests"}
 _UNUSED_SUFFIXES = {".a", ".cmake", ".cuh", ".h", ".hpp", ".pyc"}  # not .pyi: lazy_loader reads stubs at import
 _NEEDED_PROGRAM = "torch_shm_manager"  # importing torch needs this program; the others in torch/bin are tests
 # Arrow's RPC and S3 clients, and copies of a library under names that only a linker uses.
-_UNUSED_ARROW = re.compile(r"pyarrow/(.*flight.*|libarrow_s3\..*|_s3fs\..*|libarrow_python\w*\.so(\.\d+\.\d+\.\d+)?)")
-_STRIPPED_FILES = re.compile(re.escape(LIBRARY_FOLDER) + r"(torch/lib|pyarrow)/[^/]+\.so[.\d]*")
+_UNUSED_ARROW = re.compile(
+    r"""
+    pyarrow/(
+        .*flight.*                                  # libarrow_flight.so.2100
+        | libarrow_s3\..*                           # libarrow_s3.so.2100
+        | _s3fs\..*                                 # _s3fs.pyx
+        | libarrow_python\w*\.so(\.\d+\.\d+\.\d+)?  # libarrow_python.so and .so.2100.0.0, but not .so.2100
+    )
+    """,
+    re.VERBOSE,
+)
+_SHARED_LIBRARY = r"[^/]+\.so[.\d]*"  # such as libtorch.so or libarrow.so.2100
+_STRIPPED_FILES = re.compile(re.escape(LIBRARY_FOLDER) + rf"(torch/lib|pyarrow)/{_SHARED_LIBRARY}")
 _ELF64_MAGIC = b"\x7fELF\x02\x01"  # the first bytes of a 64-bit little-endian ELF file
 _ELF64_HEADER_BYTES = 64
 

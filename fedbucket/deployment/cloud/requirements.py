@@ -30,7 +30,9 @@ PYTHONS = {"gcp": "3.12", "azure": "3.13"}  # as in infra/modules/functions-*
 
 _COMMENT = re.compile(r"(^|\s)#.*")
 _INCLUDED_FILE = re.compile(r"-r|-c|--requirement|--constraint")
-_LOCAL_PATH = re.compile(r"(-e\s*|--editable[\s=]+)?(\.|/|~|file:)")  # such as ../library or -e ./library
+_EDITABLE_OPTION = r"(-e\s*|--editable[\s=]+)"
+_PATH_START = r"(\.|/|~|file:)"
+_LOCAL_PATH = re.compile(rf"{_EDITABLE_OPTION}?{_PATH_START}")  # such as ../library or -e ./library
 _URL = re.compile(r"[\w+]+://")  # such as https:// or git+ssh://
 _ADVICE = (
     "Remove or relax these lines. A study's digest covers its task's requirements.txt, so ask the coordinator for a "

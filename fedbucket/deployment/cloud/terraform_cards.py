@@ -15,7 +15,9 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import Identifier, validate
 
 Uuid = Annotated[str, Field(pattern=r"^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$")]
-Bucket = Annotated[str, Field(pattern=r"^(gs://[a-z0-9._-]+|az://[a-z0-9]+/[a-z0-9-]+)$")]
+_GOOGLE_BUCKET = r"gs://[a-z0-9._-]+"  # such as gs://north-inbox
+_AZURE_CONTAINER = r"az://[a-z0-9]+/[a-z0-9-]+"  # a storage account and its container, such as az://north/inbox
+Bucket = Annotated[str, Field(pattern=rf"^({_GOOGLE_BUCKET}|{_AZURE_CONTAINER})$")]
 
 
 class GoogleIdentity(Document):

@@ -33,7 +33,9 @@ FOLDER = "cloud"
 _INFRA = Path(__file__).with_name("terraform")  # symbolic links in a checkout, copies in a wheel
 _RECORD = "fedbucket.json"
 _VARIABLES = "fedbucket.auto.tfvars.json"
-_BACKEND = re.compile(r'\bbackend\s+"|\bcloud\s*\{')  # a block that moves Terraform's state out of terraform.tfstate
+_BACKEND_BLOCK = r'\bbackend\s+"'  # as in: backend "gcs" {
+_CLOUD_BLOCK = r"\bcloud\s*\{"  # as in: cloud {
+_BACKEND = re.compile(f"{_BACKEND_BLOCK}|{_CLOUD_BLOCK}")  # either moves Terraform's state out of terraform.tfstate
 _STORAGE_RESOURCE_TYPES = ("google_storage_bucket", "azurerm_storage_account")
 _HEADING = "# Written by fedbucket, which replaces this file. Put your own changes into override.tf.\n"
 
@@ -161,7 +163,8 @@ class Root:
 
     def may_hold_storage(self) -> bool:
         """Return whether Terraform's state may have a bucket or storage account. False means that it has none."""
-        has_backend = any(_BACKEND.search(path.read_text(encoding="utf-8")) for path in self.folder.glob("*.tf"))
+        sources = (path.read_text(encoding="utf-8") for path in self.folder.glob("*.tf"))
+        has_backend = any(_BACKEND.search(source) for source in sources)
         state = _read_json(self.folder / "terraform.tfstate") or {}
         try:
             if self._read_all_outputs():  # the root has been applied

@@ -31,7 +31,9 @@ _USER_OR_GROUP = {  # by cloud: the pattern of a user or group, and its descript
     "gcp": (rf"(user|group):{_EMAIL}", "user:EMAIL or group:EMAIL"),
     "azure": (_UUID, "the object id of a user or group"),
 }
-_IMAGE = r"[a-z0-9-]+(\.[a-z0-9-]+)+/[\w./:@-]+"
+_REGISTRY_HOST = r"[a-z0-9-]+(\.[a-z0-9-]+)+"
+_IMAGE_PATH = r"[\w./:@-]+"  # with any tag or digest
+_IMAGE = f"{_REGISTRY_HOST}/{_IMAGE_PATH}"  # such as north.azurecr.io/client:1
 _REGISTRY = rf"(?i)/subscriptions/{_UUID}/resourceGroups/[^/]+/providers/Microsoft\.ContainerRegistry/registries/\w+"
 _DATA_SCHEME_AND_VARIABLE = {"gcp": ("gs://", "data_bucket"), "azure": ("az://", "data_container")}
 # An Azure name may have 20 characters: this many from the party's name, and 8 random ones.

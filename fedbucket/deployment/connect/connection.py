@@ -361,9 +361,13 @@ class Connection:
         self._download = _Download(key, version, content)
 
         weights = layout.load(content)
-        if not all(np.isfinite(array).all() for array in weights.values()):
+        are_finite = all(np.isfinite(array).all() for array in weights.values())
+        if not are_finite:
             raise InvalidTensorFile(f"global model {number} of {self.study} is not finite: ask the coordinator")
-        negative = [repr(name) for name in list_variances(weights) if (weights[name] < 0).any()]
+        negative = []
+        for name in list_variances(weights):
+            if (weights[name] < 0).any():
+                negative.append(repr(name))
         if negative:
             self._warn_once(
                 "lost-state",

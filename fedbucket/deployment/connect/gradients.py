@@ -78,7 +78,9 @@ def read_examples(examples: Any) -> Arrays:
     if not isinstance(examples, tuple | dict):
         raise TaskError(f"{expected}, got {type(examples).__name__}")
     columns = flatten_tree(examples)
-    if not columns or any(column.ndim == 0 or column.dtype.kind not in _NUMERIC_KINDS for column in columns.values()):
+    has_scalar = any(column.ndim == 0 for column in columns.values())
+    are_numeric = all(column.dtype.kind in _NUMERIC_KINDS for column in columns.values())
+    if not columns or has_scalar or not are_numeric:
         raise TaskError(f"{expected}. Convert lists with numpy.array, and encode text as numbers")
     return columns
 

@@ -241,8 +241,8 @@ def _list_differences(submitted: Arrays, expected: Arrays) -> Iterator[str]:
 
 def _check_values(local_weights: Arrays, global_weights: Arrays, is_private: bool) -> None:
     """Warn of weights that are unchanged or not finite. Without DP, weights that are not finite raise TaskError."""
-    non_finite_names = [repr(name) for name, array in local_weights.items() if not np.isfinite(array).all()]
-    listing = join_first_few(non_finite_names)
+    non_finite_names = [name for name, array in local_weights.items() if not np.isfinite(array).all()]
+    listing = join_first_few([repr(name) for name in non_finite_names])
     if non_finite_names and not is_private:
         raise TaskError(
             f"expected finite weights, got NaN or infinity in {listing}: check the data and the learning rate, and "

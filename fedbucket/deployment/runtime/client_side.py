@@ -102,7 +102,8 @@ def member_of(client: Client, folder: Path, source: str, data: Path | None = Non
         missing = "approvals" if settings.approvals is None else "masking_keys"
         raise SettingsError(source, [f"{missing}: is missing: a member of a consortium needs a bucket for it"])
     urls = (settings.state or "", settings.approvals, settings.masking_keys)
-    if len({url.rstrip("/") for url in urls}) < len(urls):
+    distinct_urls = {url.rstrip("/") for url in urls}
+    if len(distinct_urls) < len(urls):
         raise SettingsError(source, ["state, approvals and masking_keys: expected three different buckets"])
 
     is_function = isinstance(client.learn, SiteUpdates) and client.learn.is_function

@@ -53,7 +53,8 @@ def _check_table(
     if table.encoder is not None and table.encoder.reads == "image":
         digests_in_memory = DigestCache(state=None, federation=settings.name)
         source = locate_images(folder, client, cache, digests_in_memory, after_download=lambda *_: None)
-        if Path(source).is_dir() and find_manifest(Path(source)) is None:
+        images = Path(source)
+        if images.is_dir() and find_manifest(images) is None:
             return  # there is no header, and each file is a row
     else:
         source = client_source(folder, client, cache)

@@ -247,7 +247,8 @@ class Participation:
         if problem is None:
             return
         will_be_retried = name in self._active and name in self._failed
-        is_waiting_for_retry = will_be_retried and time.time() < (problem.retry_at or 0.0)
+        retry_at = problem.retry_at or 0.0  # without a time for the retry, there is no wait
+        is_waiting_for_retry = will_be_retried and time.time() < retry_at
         if not is_waiting_for_retry:
             del self._problems[name]
 
@@ -267,7 +268,8 @@ class Participation:
             self._finish(parent, name, finished)
             return True
 
-        if self._check_libraries and name not in self._libraries_checked and exists(parent, str(keys.Settings(name))):
+        is_unchecked = name not in self._libraries_checked
+        if self._check_libraries and is_unchecked and exists(parent, str(keys.Settings(name))):
             self._check_libraries(read_settings(parent, name))
             self._libraries_checked.add(name)
         answer = None

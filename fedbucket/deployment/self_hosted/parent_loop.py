@@ -162,8 +162,11 @@ def _is_done(store: Store, until: str | None, all_finished: bool) -> bool:
     if until is not None:
         name = find_study(store, until)
         return name is not None and exists(store, str(keys.Finished(name)))
+    if not all_finished:
+        return False
     # A bucket with a consortium is never done, because another study may be proposed.
-    return all_finished and not any(list_member_lists(store, folder) for folder in store.folders())
+    has_consortium = any(list_member_lists(store, folder) for folder in store.folders())
+    return not has_consortium
 
 
 def list_finished(store: Store) -> list[str]:
@@ -182,7 +185,9 @@ def report_outcomes(store: Store, finished_before: Collection[str]) -> int:
     started = list_federations(store)
     is_any_running = any(name not in finished for name in started)
     if finished and not names and not is_any_running:
-        names = [max(finished, key=lambda name: store.stat(str(keys.Finished(name))).created)]
+        finish_times = {name: store.stat(str(keys.Finished(name))).created for name in finished}
+        last_finished = max(finished, key=lambda name: finish_times[name])
+        names = [last_finished]
     return report_federations(store, names)
 
 
