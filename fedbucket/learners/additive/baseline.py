@@ -25,8 +25,8 @@ def fit_sites_without_noise(table: Table, sites: Mapping[str, Columns]) -> Addit
     """Return the model fitted to convergence on all sites' rows, with site effects if the table has them."""
     total_rows = max(sum(map(len, sites.values())), 1)
     learner = AdditiveLearner(StudyParameters(table, _MAX_ROUNDS, total_rows, noise_sd=0.0, sites=tuple(sites)))
-    # No row is held out.
-    splits = {site: Split(training=rows, held_out=rows.take(slice(0))) for site, rows in sites.items()}
+    no_rows = slice(0)
+    splits = {site: Split(training=rows, held_out=rows.take(no_rows)) for site, rows in sites.items()}
 
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):

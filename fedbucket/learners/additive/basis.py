@@ -118,7 +118,8 @@ def rank_knots(knots: Floats, mass: Floats) -> Floats:
     Sparse tails get a wider span of ranks than their share of the rows, so that a curve can still vary there.
     """
     widths = np.diff(knots)
-    rows_between = np.where(widths > 0, (mass[:-1] + mass[1:]) / 2, 0.0)
+    interval_mass = (mass[:-1] + mass[1:]) / 2  # the mean of each interval's two knots
+    rows_between = np.where(widths > 0, interval_mass, 0.0)
     spread = np.sqrt(rows_between * widths)
     if not spread.sum() > 0:  # also true for NaN
         return np.zeros(len(knots))

@@ -38,7 +38,8 @@ def list_effects(model: AdditiveModel, closed: Collection[str] = ()) -> list[Eff
 
 def list_pair_effects(model: AdditiveModel) -> list[PairEffect]:
     """Return the effect of every interaction, the most important first."""
-    return sorted((_compute_pair_effect(model, pair) for pair in model.pairs), key=lambda effect: -effect.importance)
+    effects = [_compute_pair_effect(model, pair) for pair in model.pairs]
+    return sorted(effects, key=lambda effect: -effect.importance)
 
 
 def _compute_pair_effect(model: AdditiveModel, pair: Pair) -> PairEffect:
@@ -81,7 +82,9 @@ def _round_points(points: np.ndarray) -> np.ndarray:
 
     Points that are 0.03 apart get two decimals, and points that are 0.08 apart get one.
     """
-    median_gap = float(np.median(np.diff(points))) if len(points) > 1 else 1.0
+    median_gap = 1.0
+    if len(points) > 1:
+        median_gap = float(np.median(np.diff(points)))
     step_exponent = np.floor(np.log10(_MAX_ROUNDING_STEP * median_gap))
     decimals = int(np.clip(-step_exponent, -_MAX_DECIMALS, _MAX_DECIMALS))
     return np.unique(points.round(decimals)) + 0.0  # adding 0 turns −0.0 into 0.0

@@ -147,7 +147,8 @@ def _has_loss_increased(fit: AdditiveState, loss: float) -> bool:
     if fit.accepted_loss == _UNKNOWN_LOSS:
         return False
     # The weights have the shape (features, outputs), and there is one penalty per feature.
-    penalty_increase = fit.penalties @ (fit.weights**2 - fit.accepted_weights**2).sum(axis=1) / 2
+    squared_weight_increases = (fit.weights**2 - fit.accepted_weights**2).sum(axis=1)
+    penalty_increase = fit.penalties @ squared_weight_increases / 2
     increase = loss - fit.accepted_loss + penalty_increase
     return bool(increase > _LOSS_TOLERANCE * fit.accepted_loss)
 

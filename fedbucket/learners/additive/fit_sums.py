@@ -134,7 +134,9 @@ class NodeDesign:
             upper_weight = position.fraction
             lower_weight = 1 - position.fraction
             adjacent_products = np.append(gram.diagonal(1), 0)  # uᵀv; 0 for the last node, which has no next one
-            squares += lower_weight**2 * diagonal.take(position.lower) + upper_weight**2 * diagonal.take(position.upper)
+            from_lower_node = lower_weight**2 * diagonal.take(position.lower)
+            from_upper_node = upper_weight**2 * diagonal.take(position.upper)
+            squares += from_lower_node + from_upper_node
             squares += 2 * lower_weight * upper_weight * adjacent_products.take(position.lower)
         return np.sqrt(squares)
 
@@ -298,7 +300,9 @@ def _softmax_derivatives(scores: Floats, classes: np.ndarray) -> _Derivatives:
         one_hot = one_hot[:, 1:]
     else:
         # ‖p − one_hot‖² = Σp² + 1 − 2·p[true class], which is largest if the least probable class is the true one.
-        bound = np.sqrt((probabilities**2).sum(axis=1) + 1 - 2 * probabilities.min(axis=1))
+        sum_of_squares = (probabilities**2).sum(axis=1)
+        lowest_probability = probabilities.min(axis=1)
+        bound = np.sqrt(sum_of_squares + 1 - 2 * lowest_probability)
     residuals = probabilities - one_hot
     curvatures = probabilities * (1 - probabilities)
     return _Derivatives(loss, residuals, curvatures, bound)
@@ -309,7 +313,8 @@ def _huber_derivatives(scores: Floats, targets: Floats, state: State) -> _Deriva
     errors = scores - standardize(targets, state)[:, None]  # shape (n, 1)
     residuals = np.clip(errors, -threshold, threshold)
     # Huber's loss: error²/2 up to the threshold, and threshold·(|error| − threshold/2) beyond it.
-    loss = np.minimum(residuals * (errors - residuals / 2), LARGEST_RESIDUAL**2)[:, 0]
+    uncapped_loss = residuals * (errors - residuals / 2)
+    loss = np.minimum(uncapped_loss[:, 0], LARGEST_RESIDUAL**2)
     return _Derivatives(loss, residuals, curvatures=np.ones_like(errors), bound=np.full(len(errors), threshold))
 
 
@@ -318,7 +323,8 @@ def _tweedie_derivatives(scores: Floats, targets: Floats, state: State, private:
     scores, amounts = scale_amounts(scores, targets[:, None], state)  # both of shape (n, 1)
     # With r = √prediction, the residual is r − amount / r. It equals −threshold at `clipping_root`, the positive root
     # of r² + threshold·r − amount. For a smaller r the residual is clipped, so the loss continues as a straight line.
-    clipping_root = 2 * amounts / (threshold + np.sqrt(threshold**2 + 4 * amounts))
+    discriminant = threshold**2 + 4 * amounts
+    clipping_root = 2 * amounts / (threshold + np.sqrt(discriminant))
     clipping_scores = 2 * np.log(np.maximum(clipping_root, _SMALLEST_SCALE))  # a score is log(prediction) = 2·log(r)
     raised_scores = np.maximum(scores, clipping_scores)
     losses, residuals, curvatures = measure_tweedie_loss(raised_scores, amounts)

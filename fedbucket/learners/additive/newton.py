@@ -133,7 +133,9 @@ class Newton(ABC):
         declared_variance = (declared_rows / 5) ** 2  # assumes a standard error of 20 % in the declared number
         noise_variance = noise_sd**2 * len(counts)
         weight = declared_variance / (declared_variance + noise_variance)
-        return max(1.0, weight * float(counts.sum()) + (1 - weight) * declared_rows)
+        counted_rows = float(counts.sum())
+        estimated_rows = weight * counted_rows + (1 - weight) * declared_rows
+        return max(1.0, estimated_rows)
 
 
 def _centre_and_scale(knots: Floats, counts: Floats, noise_sd: float) -> Floats:

@@ -180,9 +180,10 @@ class NoisyNewton(Newton):
         step[active] = eigenvectors @ (eigenvectors.T @ gradient / curvatures)  # divide in the eigenbasis
 
         newton_decrement = (gradient * step[active]).sum()
-        # The gradient's noise has the variance (threshold·noise_sd)². On average, each direction adds that variance,
-        # divided by its curvature, to the decrement.
-        noise_allowance = _PROGRESS_FACTOR * (threshold * noise_sd) ** 2 * (1 / curvatures).sum()
+        # On average, each direction adds the gradient's noise variance, divided by its curvature, to the decrement.
+        noise_variance = (threshold * noise_sd) ** 2
+        inverse_curvature_sum = (1 / curvatures).sum()
+        noise_allowance = _PROGRESS_FACTOR * noise_variance * inverse_curvature_sum
         excess = max(0.0, float(newton_decrement - noise_allowance))
         # A Newton step is predicted to lower the loss by half of `newton_decrement`. The clients divided each row by
         # the norm of its features, so multiplying by the typical norm restores the scale of the loss.
@@ -223,7 +224,8 @@ class NoisyNewton(Newton):
         return {"fit.threshold": np.array([threshold])}
 
     def _target_mean_square(self, fit: AdditiveState) -> float:
-        target = float(np.clip(_MEAN_SQUARE_FACTOR * self._noise_per_row(fit) ** (1 / 3), *_MEAN_SQUARE_LIMITS))
+        unclipped_target = _MEAN_SQUARE_FACTOR * self._noise_per_row(fit) ** (1 / 3)
+        target = float(np.clip(unclipped_target, *_MEAN_SQUARE_LIMITS))
         if self.study.table.has_log_link:
             # Aim lower if many amounts are 0. Their small residuals would otherwise pull the threshold towards 0.
             target *= _AMOUNT_CLIPPING * Amounts.from_state(fit.tensors).positive_share

@@ -83,7 +83,8 @@ def is_private(state: State) -> bool:
 
 
 def _learns_ranges(table: Table) -> bool:
-    return any(not isinstance(column, Category) and column.range is None for column in table.columns.values())
+    continuous_columns = (column for column in table.columns.values() if not isinstance(column, Category))
+    return any(column.range is None for column in continuous_columns)
 
 
 def _find_clipped_tail(model: AdditiveModel, threshold: float) -> int:
@@ -103,7 +104,8 @@ def _find_clipped_tail(model: AdditiveModel, threshold: float) -> int:
     # The fit adapts the threshold to the size of the residuals, so a small threshold usually means that the inputs
     # explain the tail. But it is also small if most rows have the same target. The tail is then still clipped, which
     # shows in an intercept that is nearer to the median than to the mean.
-    stays_near_median = abs(model.intercept[0] - median) < abs(model.intercept[0] - mean)
+    intercept = model.intercept[0]
+    stays_near_median = abs(intercept - median) < abs(intercept - mean)
     if stays_near_median or threshold > _UNEXPLAINED_RATIO * mean_distance:
         return int(np.sign(mean - median))
     return 0

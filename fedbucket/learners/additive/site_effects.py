@@ -61,7 +61,9 @@ class SiteEffects:
         """Append each site's row count to the sum of the marginal round."""
         counts = np.bincount(rows.values[SITE], rows.weights, self.count + 1)[:-1]  # drop the count of "no site"
         # The squares of the two factors add up to 1, so a row still adds a norm of at most 1.
-        return np.append(math.sqrt(1 - _COUNT_SHARE) * marginals, math.sqrt(_COUNT_SHARE) * counts)
+        marginal_factor = math.sqrt(1 - _COUNT_SHARE)
+        count_factor = math.sqrt(_COUNT_SHARE)
+        return np.append(marginal_factor * marginals, count_factor * counts)
 
     def take_counts(self, total: Total) -> tuple[State, Total]:
         """Split the marginal round's total into the sites' row counts (as a state tensor) and the remaining total.

@@ -51,7 +51,8 @@ class AmountRounds:
         self._study = study
         self._terms = {term.name: term for term in terms_of(study.table)}
         self.before_fit = (SumRound(MAGNITUDES, len(CENTRES), magnitudes_share),)
-        self.after_fit = tuple(SumRound(LEVEL, len(_SUM_SCALES), level_share * share) for share in _LEVEL_SHARES)
+        round_shares = [level_share * share for share in _LEVEL_SHARES]
+        self.after_fit = tuple(SumRound(LEVEL, len(_SUM_SCALES), share) for share in round_shares)
 
     def initial_state(self) -> State:
         """Return the tensors before the first round."""

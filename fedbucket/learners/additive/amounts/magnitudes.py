@@ -78,8 +78,10 @@ class Amounts(NamedTuple):
         log_sd = max(self.log_sd, _MIN_LOG_SD)
         cap_z_score = (math.log(max(cap, _TINY)) - self.log_median) / log_sd
         log_normal_mean = math.exp(min(self.log_median + log_sd**2 / 2, _MAX_LOG_MEAN))
+        rows_share_above_cap = _NORMAL.cdf(-cap_z_score)
+        amount_share_above_cap = _NORMAL.cdf(log_sd - cap_z_score)  # those rows' share of the total amount
         # E[max(amount − cap, 0)] of a log-normal amount.
-        excess = log_normal_mean * _NORMAL.cdf(log_sd - cap_z_score) - cap * _NORMAL.cdf(-cap_z_score)
+        excess = log_normal_mean * amount_share_above_cap - cap * rows_share_above_cap
         lost_per_row = max(self.positive_share * excess, 0.0)
         # The total is what the cap keeps plus what it removes. The estimated mean stands in for the part that is kept.
         kept_per_row = max(self.mean, _TINY)
@@ -145,7 +147,8 @@ def describe_amounts(counts: Floats, rows: float, noise_sd: float) -> Amounts:
     shares = np.append(zero_rows, counts) / max(rows, positives)
     mean = float(shares @ values)
     # The variance and the deviance are those of value / mean. `_MIN_LOG_SD` adds the spread within a bin.
-    variance = float(shares @ (values / mean - 1) ** 2) + _MIN_LOG_SD**2
+    relative_deviations = values / mean - 1
+    variance = float(shares @ relative_deviations**2) + _MIN_LOG_SD**2
     log_predictions = np.zeros(len(values))  # predict the mean, which is 1 in these units
     losses, _, _ = measure_tweedie_loss(log_predictions, values / mean)
     deviance = 2 * float(shares @ losses) + _MIN_LOG_SD**2  # Tweedie's loss is half the deviance
@@ -187,5 +190,7 @@ def _find_log_quantile(counts: Floats, share: float) -> float:
     rank = share * cumulative[-1]
     index = int(np.searchsorted(cumulative, rank))
     share_above = (cumulative[index] - rank) / counts[index]  # the share of this bin's rows above the quantile
-    # On the log scale, a bin has the width log 2. Go half a width up to its edge, and `share_above` of a width back.
-    return float(math.log(CENTRES[index]) + math.log(2) * (0.5 - share_above))
+    log_bin_width = math.log(2)
+    widths_from_centre = 0.5 - share_above  # half a width up to the bin's edge, and `share_above` of a width back
+    log_centre = math.log(CENTRES[index])
+    return float(log_centre + log_bin_width * widths_from_centre)

@@ -174,7 +174,8 @@ class PairFit:
             # where length² is about the total variance of all features. The ridge adds its own curvature, `penalty`,
             # and counting it twice shortens the step.
             floor = floor_scale * _VARIANCE_FLOOR * length
-            return slope * (_OVERLAP_FACTOR * variances / length + floor) + 2 * penalty
+            loss_curvature = slope * (_OVERLAP_FACTOR * variances / length + floor)
+            return loss_curvature + 2 * penalty
 
         parts = self.sums.split(gradient.copy())
         pair_scales, curve_scales = self.sums.read_scales(state)

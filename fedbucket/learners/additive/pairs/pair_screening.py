@@ -113,16 +113,16 @@ def _estimate_gains(
     mean_squared_length = max(product_variances.sum(), 1e-12)
     row_scale = math.sqrt((1 - STATISTICS_SHARE) / mean_squared_length)
     curvature = row_scale * slope * product_variances
-    # The gradient's variance if there is no interaction: the sampling variance plus the privacy noise.
-    null_variance = row_scale**2 * residual_squares * (product_variances + 1e-6) + total.noise_sd**2
+    sampling_variance = row_scale**2 * residual_squares * (product_variances + 1e-6)
+    null_variance = sampling_variance + total.noise_sd**2  # the gradient's variance if there is no interaction
+    signal = typical_weight * curvature  # the gradient that a typical interaction would cause
     # A Newton step gains in proportion to gradient² / curvature. Each squared gradient therefore gets the weight
-    #     (1 / curvature) × signal² / (signal² + null_variance),
-    # where signal = typical_weight × curvature is the gradient that a typical interaction would cause.
-    weights = typical_weight**2 * curvature / ((typical_weight * curvature) ** 2 + null_variance)
+    #     (1 / curvature) × signal² / (signal² + null_variance).
+    weights = typical_weight**2 * curvature / (signal**2 + null_variance)
 
     # Add up the directions of each pair of columns.
     membership = np.eye(len(sums.terms))[sums.owners]  # shape (features, inputs): 1 at each feature's own input
     gains = membership.T @ (weights * (gradient**2 - null_variance)) @ membership
     # Without an interaction, a normal gradient's square has the mean `null_variance` and the variance 2·null_variance².
-    gain_sds = np.sqrt(2 * membership.T @ (weights * null_variance) ** 2 @ membership)
-    return gains, gain_sds
+    gain_variances = 2 * membership.T @ (weights * null_variance) ** 2 @ membership
+    return gains, np.sqrt(gain_variances)

@@ -79,7 +79,9 @@ class PairSums:
         self.owners = np.repeat(np.arange(len(terms)), features_per_input)
         self.is_screened = self.owners[:, None] < self.owners  # each pair of different inputs, once
         self.screening_size = int(self.is_screened.sum()) + 2  # with the sums of squared residuals and of slopes
-        self.fitting_size = self.pairs * WIDTH**2 + len(terms) * WIDTH + self._num_levels
+        num_pair_weights = self.pairs * WIDTH**2
+        num_curve_weights = len(terms) * WIDTH
+        self.fitting_size = num_pair_weights + num_curve_weights + self._num_levels
 
     def split(self, values: Floats) -> PairWeights:
         """Return views of the parts of a vector of `fitting_size`."""
@@ -127,7 +129,9 @@ class PairSums:
         gradient = np.where(is_candidate, products, 0.0)[self.is_screened]
         statistics = np.array([rows.weights @ residuals**2, rows.weights @ slopes])
         # The squared factors of the gradient and the two statistics add up to 1, which bounds a row's norm by 1.
-        return np.append(math.sqrt(1 - STATISTICS_SHARE) * gradient, math.sqrt(STATISTICS_SHARE / 2) * statistics)
+        gradient_factor = math.sqrt(1 - STATISTICS_SHARE)
+        statistic_factor = math.sqrt(STATISTICS_SHARE / 2)
+        return np.append(gradient_factor * gradient, statistic_factor * statistics)
 
     def fit(self, state: State, rows: Columns, positions: list[Position], scores: Floats) -> Floats:
         """Return a fitting round's sum: the negative gradient of the loss, with the pairs added to `scores`."""
@@ -157,7 +161,10 @@ class PairSums:
         # The levels correct the additive model's intercepts, and use that model's clipping threshold unchanged.
         level_residuals, _ = _compute_residuals(self._table, self._target, scores, rows, state, threshold_factor=1.0)
         level_gradient = np.bincount(sites, rows.weights * level_residuals, minlength=self._num_levels)
-        pair_gradients = [features[first].T @ (row_factors[:, None] * features[second]) for first, second in pairs]
+        pair_gradients = []
+        for first, second in pairs:
+            weighted_second = row_factors[:, None] * features[second]
+            pair_gradients.append(features[first].T @ weighted_second)
         gradient = PairWeights(
             pairs=np.array(pair_gradients),
             curves=np.array([row_factors @ input_features for input_features in features]),
@@ -171,7 +178,9 @@ class PairSums:
         first, second = read_pairs(state, len(self.terms)).T
         # A pair's features are the outer product of its two inputs' features, so their squared norms multiply.
         products = squares[:, first] * squares[:, second]
-        return np.asarray(np.sqrt(_LENGTH_FLOOR**2 + squares @ curve_scales**2 + products @ pair_scales**2))
+        curve_squares = squares @ curve_scales**2
+        pair_squares = products @ pair_scales**2
+        return np.asarray(np.sqrt(_LENGTH_FLOOR**2 + curve_squares + pair_squares))
 
 
 def _square_lengths(features: list[Floats]) -> Floats:
