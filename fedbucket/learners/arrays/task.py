@@ -194,8 +194,9 @@ def dump_initial_model(task: ArrayTask, settings: FederationSettings, given: Wei
     weights = task.initial_weights(settings.train.seed)
     if given is not None:
         numbered = {f"arr_{index}": name for index, name in enumerate(weights)}
+        are_given_numbered = given.keys() == numbered.keys()
         # If the task itself uses the numbered names, match by name, because its order may differ.
-        if given.keys() == numbered.keys() and given.keys() != weights.keys():
+        if are_given_numbered and given.keys() != weights.keys():
             given = {name: given[numbered_name] for numbered_name, name in numbered.items()}
         problem = f"the given weights are not those of initial_weights() in {task.path}"
         weights = conform_weights(given, weights, problem, "expected a file with the same names and shapes")

@@ -21,7 +21,8 @@ def as_weights(value: Any, call: str) -> Weights:
     Args:
         call: the task's function that returned `value`, as error messages name it.
     """
-    if not isinstance(value, Mapping) or not all(isinstance(name, str) for name in value):
+    is_keyed_by_name = isinstance(value, Mapping) and all(isinstance(name, str) for name in value)
+    if not is_keyed_by_name:
         raise TaskError(f'{call} returned {type(value).__name__}, expected arrays by name: {{"coef": array}}')
     weights = {name: np.array(array) for name, array in value.items()}
     invalid_names = [
@@ -59,7 +60,8 @@ def list_non_finite(weights: Weights) -> list[str]:
 
 def is_unchanged(weights: Weights, before: Weights) -> bool:
     """Return whether every floating-point array is the same in `weights` and `before`."""
-    return all(np.array_equal(array, before[name]) for name, array in select_floating(weights).items())
+    floating = select_floating(weights)
+    return all(np.array_equal(array, before[name]) for name, array in floating.items())
 
 
 def _is_floating(array: NDArray[Any]) -> bool:
