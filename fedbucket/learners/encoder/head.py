@@ -84,7 +84,8 @@ class Head:
         # Shorten each row's component along each direction by that direction's share in `damping`.
         components = rows @ self.directions
         removed = to_grid(components * self.damping) @ self.directions.T
-        whitened = math.sqrt(1 - INTERCEPT**2) * normalize(rows - removed)  # with the constant, the norm is at most 1
+        embedding_norm = math.sqrt(1 - INTERCEPT**2)  # with the constant, the norm is at most 1
+        whitened = embedding_norm * normalize(rows - removed)
         return to_grid(np.column_stack([whitened, np.full(len(rows), INTERCEPT)]))
 
     def probabilities(self, embeddings: Floats) -> Floats:

@@ -207,7 +207,8 @@ class HeadLearner(SumLearner):
         sums = total.values[:-1]
         squared_norm = max(float(sums @ sums), 1e-12)  # the floor prevents a division by 0
         # Noise alone is expected to add noise_sd² per element to the squared norm.
-        signal_share = max(0.0, 1 - len(sums) * total.noise_sd**2 / squared_norm)
+        squared_noise_norm = len(sums) * total.noise_sd**2
+        signal_share = max(0.0, 1 - squared_noise_norm / squared_norm)
         centre = signal_share * sums / _EMBEDDING_WEIGHT / rows  # undo the clients' weight, average, and shrink
         return {"model.centre": centre, "fit.rows": np.array([rows])}
 

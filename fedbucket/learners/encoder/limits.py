@@ -65,7 +65,8 @@ def check_sizes(config: Mapping[str, Any], reads: str, size: int) -> None:
     """Check the sizes in a config.json, for texts of `size` tokens or images of `size` × `size` pixels."""
     for name, maximum in _MAX_SIZES.items():
         values = _as_list(config.get(name))
-        are_in_range = all(isinstance(value, int | float) and value <= maximum for value in values)
+        are_numbers = all(isinstance(value, int | float) for value in values)
+        are_in_range = are_numbers and all(value <= maximum for value in values)
         if len(values) > _MAX_LIST_LENGTH or not are_in_range:
             raise ValueError(f"expected at most {maximum:,} as {name}, got {config[name]!r:.40}")
     heads = config.get("num_attention_heads") or config.get("n_heads")
@@ -185,7 +186,11 @@ def _bound_expansion(step: Mapping[str, Any]) -> int:
 def _check_search_time(pattern: Mapping[str, str]) -> None:
     """Raise ValueError if searching for a pattern could be slow."""
     ((form, text),) = pattern.items()  # either {"String": text} or {"Regex": text}
-    has_valid_length = 0 < len(text) <= _MAX_STRING
-    is_bounded = has_valid_length and (form == "String" or _LINEAR_REGEX.fullmatch(text) is not None)
+    if not 0 < len(text) <= _MAX_STRING:
+        is_bounded = False
+    elif form == "String":
+        is_bounded = True
+    else:
+        is_bounded = _LINEAR_REGEX.fullmatch(text) is not None
     if not is_bounded:
         raise ValueError(f"its tokenizer searches for {text!r:.40}, and that search's running time has no known bound")

@@ -20,6 +20,7 @@ from fedbucket.learners.encoder.limits import limit_text_length
 from fedbucket.protocol.errors import TaskError, UnreadableInput
 from fedbucket.protocol.settings.tables.encoder import CONFIG, PREPROCESSOR, TOKENIZER, WEIGHTS, Encoder
 
+_MAX_PIXEL_VALUE = 255
 # Settings with these words in their names can make transformers fetch kernels or read further files.
 _IGNORED_SETTINGS = ("implementation", "quantization", "transformers_", "kernel_config", "custom_", "dtype", "fusion")
 
@@ -73,8 +74,10 @@ class Network:
         return embedding
 
     def _tokenize(self, text: str) -> dict[str, torch.Tensor]:
-        text = (self._encoder.prefix or "") + text
-        return self._as_input(self._tokenizer.encode(text[: self._max_characters]).ids)
+        if self._encoder.prefix:
+            text = self._encoder.prefix + text
+        tokens = self._tokenizer.encode(text[: self._max_characters])
+        return self._as_input(tokens.ids)
 
     def _as_input(self, ids: list[int]) -> dict[str, torch.Tensor]:
         """Return a batch of one text, cut after `encoder.size` tokens."""
@@ -85,7 +88,7 @@ class Network:
         settings = self._preprocessor
         values = pixels.astype(np.float64)
         if settings.get("do_rescale", True):
-            values = values * settings.get("rescale_factor", 1 / 255)
+            values = values * settings.get("rescale_factor", 1 / _MAX_PIXEL_VALUE)
         if settings.get("do_normalize", True):
             values = (values - settings.get("image_mean", 0.5)) / settings.get("image_std", 0.5)
         channels_first = values.transpose(2, 0, 1)
@@ -108,8 +111,8 @@ def _build_model(files: Mapping[str, bytes]) -> Any:
     """Build the model in float32 and evaluation mode from its files' bytes; raise ValueError if it lacks a weight."""
     settings = {}
     for name, value in json.loads(files[CONFIG]).items():
-        is_ignored = name.startswith("_") or any(word in name for word in _IGNORED_SETTINGS)
-        if not is_ignored:
+        has_ignored_word = any(word in name for word in _IGNORED_SETTINGS)
+        if not name.startswith("_") and not has_ignored_word:
             settings[name] = value
     config = transformers.AutoConfig.for_model(**settings)
     architecture: Any = transformers.MODEL_MAPPING[type(config)]

@@ -116,8 +116,9 @@ def propose_encoder(
     if person != "":  # an empty name states that there is no person column
         candidates = [name for name in other_columns if name != target]
         persons = find_persons(sites, candidates, person)
-    # Use a person column if the user named it, or if some person has several rows.
-    if persons and (person or persons.most_rows > 1):
+    has_repeated_person = persons is not None and persons.most_rows > 1
+    wants_person_column = bool(person) or has_repeated_person  # `person` is the column that the user named
+    if persons and wants_person_column:
         person = persons.column
     else:
         person = None
@@ -203,8 +204,9 @@ def _choose_classes(sites: Sites, target: str, counts: ValueCounts) -> list[str]
     # Accept a target with few classes even if most rows are in rare classes. Such a data set is small, and the warning
     # about excess noise then asks the user for more rows.
     has_few_classes = len(rows_by_value) <= _FEW_CLASSES
-    are_usable = 2 <= len(levels) <= MAX_CLASSES and (covers_most_rows or has_few_classes)
-    if not are_usable or are_measurements(rows_by_value):
+    has_enough_coverage = covers_most_rows or has_few_classes
+    has_valid_count = 2 <= len(levels) <= MAX_CLASSES
+    if not has_valid_count or not has_enough_coverage or are_measurements(rows_by_value):
         raise TaskError(
             f"{sites.files[0]}: expected 2 to {MAX_CLASSES:,} classes in {target!r}, each with {MIN_PERSONS} rows "
             f"or more, that cover most rows; got {len(levels)} among {len(rows_by_value):,} values. Images need a "

@@ -107,7 +107,9 @@ def _list_tokens(tokenizer: Mapping[str, Any]) -> Iterator[str]:
     for entry in tokenizer["model"].get("vocab", ()):
         token = entry if isinstance(entry, str) else entry[0]  # a unigram model lists tokens with their scores
         if is_byte_level:
-            token = bytes(_map_bytes().get(character, 0) for character in token).decode(errors="ignore")
+            byte_of_character = _map_bytes()
+            token_bytes = bytes(byte_of_character.get(character, 0) for character in token)
+            token = token_bytes.decode(errors="ignore")
         yield token.lstrip("#▁ ")
 
 
@@ -117,4 +119,7 @@ def _map_bytes() -> dict[str, int]:
     # A printable Latin-1 byte stands for itself. The other bytes get the code points from 256 on, in order.
     printable = [*range(33, 127), *range(161, 173), *range(174, 256)]
     others = [byte for byte in range(256) if byte not in printable]
-    return {chr(byte): byte for byte in printable} | {chr(256 + index): byte for index, byte in enumerate(others)}
+    byte_of_character = {chr(byte): byte for byte in printable}
+    for code_point, byte in enumerate(others, start=256):
+        byte_of_character[chr(code_point)] = byte
+    return byte_of_character
