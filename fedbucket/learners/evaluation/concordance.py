@@ -29,7 +29,8 @@ def count_concordant(risks: Floats, times: Floats, events: NDArray[Any]) -> tupl
     pairs = np.zeros(len(risks))
     for row in np.flatnonzero(is_event).tolist():
         start = int(first_comparable[row])
-        wins = (1 + np.sign(risks[row] - risks[start:])) / 2  # 1 if concordant, 0.5 if tied, and otherwise 0
+        risk_differences = risks[row] - risks[start:]
+        wins = (1 + np.sign(risk_differences)) / 2  # 1 if concordant, 0.5 if tied, and otherwise 0
         concordant[start:] += wins
         pairs[start:] += 1
         concordant[row] += wins.sum()

@@ -63,7 +63,8 @@ def present_pairs(pairs: Sequence[PairEffect], table: Table, names: Names) -> tu
     if not pairs:
         return [], []
     rows = chain.from_iterable(pair.values for pair in pairs)
-    largest_effect = max(abs(value) for row in rows for value in row)
+    effects = chain.from_iterable(rows)
+    largest_effect = max(abs(effect) for effect in effects)
     colour_limit = largest_effect or 1.0  # the colour scale needs a range even if every effect is 0
     plots = tuple(_plot_pair(pair, colour_limit, table, names) for pair in pairs)
     caption = f"What each pair of columns adds to {_describe_score(table, names)}, beyond their own effects"
@@ -120,7 +121,9 @@ def _label_points(kind: str, points: Sequence[str | float]) -> tuple[str, ...]:
     if kind == "category":
         return tuple(name_level(str(level)) for level in points)
     if kind == "date":
-        valid_days = [min(max(int(day), 1), date.max.toordinal()) for day in points]
+        first_day = date.min.toordinal()
+        last_day = date.max.toordinal()
+        valid_days = [min(max(int(day), first_day), last_day) for day in points]
         return tuple(date.fromordinal(day).isoformat() for day in valid_days)
     return tuple(f"{point:.10g}".replace("-", "\N{MINUS SIGN}") for point in points)
 

@@ -97,7 +97,9 @@ class ErrorSums:
         deviations = np.clip(deviations / limit, -1, 1)
         errors = np.clip(errors / limit, -1, 1)
         is_clipped = magnitudes > limit
-        sums = np.array([np.ones(len(magnitudes)), deviations, deviations**2, errors**2, is_clipped]) @ weights
+        ones = np.ones(len(magnitudes))  # their sum counts the rows
+        row_statistics = np.array([ones, deviations, deviations**2, errors**2, is_clipped])
+        sums = row_statistics @ weights
         return np.pad(sums * _WEIGHTS, (0, self.size - len(sums)))  # both rounds' vectors have the same length
 
     def step(self, index: int, state: State, total: Total) -> State:
@@ -127,8 +129,11 @@ def _find_limit(counts: Floats, noise_sd: float) -> float:
     if not len(occupied):
         return _NOISY_LIMIT
     last = int(occupied[-1])
-    while last + 1 < len(counts) and counts[last + 1] > _NEIGHBOUR_SDS * noise_sd + _EMPTY_COUNT:
-        last += 1
+    for neighbour in range(last + 1, len(counts)):
+        seems_occupied = counts[neighbour] > _NEIGHBOUR_SDS * noise_sd + _EMPTY_COUNT
+        if not seems_occupied:
+            break
+        last = neighbour
 
     cumulative = np.cumsum(counts[occupied[0] : last + 1])
     rows = cumulative[-1]
@@ -136,7 +141,9 @@ def _find_limit(counts: Floats, noise_sd: float) -> float:
     # highest edge with noise_sd × edge² / rows ≤ `_AFFORDABLE_NOISE`.
     covers_enough = cumulative >= (1 - _MAX_CLIPPED_SHARE) * rows  # for each bin, from the first occupied one
     covering_bin = occupied[0] + int(np.argmax(covers_enough))
-    affordable_bin = int(np.searchsorted(noise_sd * _ERROR_EDGES**2, _AFFORDABLE_NOISE * rows, "right")) - 1
+    noise_by_edge = noise_sd * _ERROR_EDGES**2
+    num_affordable_edges = int(np.searchsorted(noise_by_edge, _AFFORDABLE_NOISE * rows, side="right"))
+    affordable_bin = num_affordable_edges - 1
     # Take the higher of the two, but never go beyond the last occupied bin, or the last edge.
     limit_bin = min(max(covering_bin, affordable_bin), last, len(_ERROR_EDGES) - 1)
     return float(_ERROR_EDGES[limit_bin])

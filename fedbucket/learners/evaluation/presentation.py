@@ -159,11 +159,15 @@ def _tabulate(evaluation: Evaluation, names: Names) -> exhibits.Table:
     """Return the table of metrics. No standard error is shown for the share above the cap, or for an upper bound."""
     rows = []
     for name in metric_order([*evaluation.metrics, *evaluation.withheld_metrics]):
-        heading = label(name) if name == "r2" else capitalize_first(label(name))  # r² stays in lower case
+        heading = label(name)
+        if name != "r2":  # r² stays in lower case
+            heading = capitalize_first(heading)
         estimate = evaluation.metrics.get(name)
         if estimate is None:
             rows.append(Row(heading, (WITHHELD, "")))
-        elif name == SHARE_ABOVE_CAP or (name == RATIO and _is_ratio_upper_bound(evaluation)):
+            continue
+        is_upper_bound = name == RATIO and _is_ratio_upper_bound(evaluation)
+        if name == SHARE_ABOVE_CAP or is_upper_bound:
             rows.append(Row(heading, (_format_metric(evaluation, name), "")))
         else:
             rows.append(Row(heading, (format_ratio(estimate), format_significant(estimate.error, 2))))

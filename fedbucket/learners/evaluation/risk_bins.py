@@ -78,7 +78,8 @@ class RiskBins:
     @cached_property
     def _typical_logits(self) -> Floats:
         """Log-odds that stand in for the rows of each bin, shape (k + 1, points)."""
-        inner_widths = self.widths[1:-1] if len(self.edges) > 1 else np.ones(1)
+        has_inner_bins = len(self.edges) > 1
+        inner_widths = self.widths[1:-1] if has_inner_bins else np.ones(1)
         neighbour_widths = inner_widths[[0, -1]]  # the bins next to the two open-ended ones
         lower_tail, upper_tail = np.clip(_OUTER_WIDTH_RATIO * neighbour_widths, _MIN_OUTER_SD, _OUTER_SD)
         return self._sample_logits(lower_tail, upper_tail)
@@ -95,8 +96,12 @@ class RiskBins:
         """
         logits = logit(self.edges)
         tail = -np.log(_BIN_QUANTILES)  # quantiles of the exponential distribution with scale 1
-        inner = logits[:-1, None] + np.diff(logits)[:, None] * _BIN_QUANTILES
-        return np.vstack([logits[0] - lower_tail * tail, inner, logits[-1] + upper_tail * tail])
+        inner_starts = logits[:-1, None]
+        inner_widths = np.diff(logits)[:, None]
+        inner_bins = inner_starts + inner_widths * _BIN_QUANTILES
+        first_bin = logits[0] - lower_tail * tail
+        last_bin = logits[-1] + upper_tail * tail
+        return np.vstack([first_bin, inner_bins, last_bin])
 
 
 @renamed_arguments(most="max_edges")
@@ -112,7 +117,9 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, max_edge
             noise, and less binning error.
     """
     # Give the two open-ended outer bins a width of 1, like the others, and divide every bin into cells.
-    cell_edges = np.linspace(GRID[0] - 1, GRID[-1] + 1, _CELLS_PER_BIN * (len(GRID) + 1) + 1)
+    num_grid_bins = len(GRID) + 1
+    num_cells = _CELLS_PER_BIN * num_grid_bins
+    cell_edges = np.linspace(GRID[0] - 1, GRID[-1] + 1, num_cells + 1)
     cell_middles = (cell_edges[1:] + cell_edges[:-1]) / 2
     pooled = counts.sum(axis=(0, 1))
     pooled_sd = noise_sd * math.sqrt(2 * len(counts))  # a pooled count adds up two noised counts per output
@@ -125,14 +132,18 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, max_edge
     positives = rows * expit(cell_middles)  # as the model predicts them, because the counted positives are too noisy
     negatives = rows - positives
     # Average the two outcomes' cumulative distributions, so that a rare outcome has equal weight in placing the edges.
-    balanced_cdf = np.cumsum(positives / positives.sum() + negatives / negatives.sum()) / 2
+    positive_distribution = positives / positives.sum()
+    negative_distribution = negatives / negatives.sum()
+    balanced_cdf = np.cumsum(positive_distribution + negative_distribution) / 2
 
     # Choose the number of bins from the size of an equally informative balanced sample, because the rarer outcome
     # limits the precision. For n rows with a share p of positives, that size is 4·n·p·(1 − p).
-    balanced_rows = 4 * positives.sum() * (1 - positives.sum() / rows.sum())
+    positive_share = positives.sum() / rows.sum()
+    balanced_rows = 4 * positives.sum() * (1 - positive_share)
     rows_per_noise = balanced_rows / len(counts) / max(later_noise_sd, _TINY)  # for one output
-    # The upper limit is the number of bins that `max_edges` edges delimit.
-    num_bins = int(np.clip(round(_BINS_FACTOR * rows_per_noise ** (1 / 3)), _MIN_BINS, max_edges + 1))
+    ideal_bins = round(_BINS_FACTOR * rows_per_noise ** (1 / 3))
+    max_bins = max_edges + 1
+    num_bins = int(np.clip(ideal_bins, _MIN_BINS, max_bins))
     edge_quantiles = np.arange(1, num_bins) / num_bins
     edge_logits = np.interp(edge_quantiles, np.append(0.0, balanced_cdf), cell_edges)
     return expit(edge_logits)
@@ -155,7 +166,8 @@ def _fit_normal(cell_middles: Floats, counts: Floats, noise_sd: float) -> Floats
     fitted_rows = np.maximum(least_squares_rows, noise_sd + 1)  # noise can make the estimate zero or negative
     misfit_sd = _MISFIT_SHARE * counts.max()
     variance = noise_sd**2 + 1 + misfit_sd**2  # the 1 keeps it positive without noise or rows
-    negative_log_likelihoods = np.square(counts - fitted_rows[:, None] * binned).sum(axis=1) / (2 * variance)
+    residuals = counts - fitted_rows[:, None] * binned
+    negative_log_likelihoods = np.square(residuals).sum(axis=1) / (2 * variance)
     relative_likelihoods = np.exp(negative_log_likelihoods.min() - negative_log_likelihoods)
     # Multiply by `sds` as a prior that favours broad candidates: too wide bins do less harm than misplaced bins.
     weights = relative_likelihoods * sds.ravel()

@@ -58,7 +58,9 @@ def evaluate_risks(total: RiskCounts, largest_error: float = LARGEST_ERROR) -> E
     pooled = total.counts.sum(axis=0)  # from shape (outputs, 2, bins) to (2, bins): negative rows, then positive rows
     noise_variance = len(total.counts) * total.noise_sd**2
     row_cells = _select_row_cells(pooled.shape, is_binary)
-    rows = estimate_from_sd(float((row_cells * pooled).sum()), math.sqrt(row_cells.sum() * noise_variance))
+    row_count = float((row_cells * pooled).sum())
+    row_count_sd = math.sqrt(row_cells.sum() * noise_variance)
+    rows = estimate_from_sd(row_count, row_count_sd)
 
     auc = _estimate_mean_auc(total, largest_error)
     metrics = {"auc": auc, "log_loss": _estimate_log_loss(total, row_cells, pooled, noise_variance)}
@@ -89,7 +91,8 @@ def count_expected(total: RiskCounts) -> Estimate:
     # The sum would be smallest if every prediction lay at its bin's lower edge. Use that sum as a floor for the
     # estimate and, after allowing for its noise, for the interval.
     sum_at_lower_edges = float(total.bins.edges @ rows_by_bin[1:])  # the first bin's lower edge is 0
-    noise_margin = _SIGNIFICANT_SDS * math.sqrt(2) * total.noise_sd * float(np.linalg.norm(total.bins.edges))
+    margin_per_bin = _SIGNIFICANT_SDS * math.sqrt(2) * total.noise_sd
+    noise_margin = margin_per_bin * float(np.linalg.norm(total.bins.edges))
     lowest_plausible = sum_at_lower_edges - noise_margin
     midpoint = (low + high) / 2  # equals `expected`, up to rounding
     value = max(midpoint, sum_at_lower_edges)
@@ -126,7 +129,9 @@ def _estimate_mean_auc(total: RiskCounts, largest_error: float) -> Estimate | st
     estimates_by_output = [_estimate_auc(counts, total) for counts in total.counts[is_visible]]
     aucs, variances, binning_sds = np.array(estimates_by_output).T
     # The outputs' random errors are treated as independent, but their binning errors may all have the same sign.
-    mean_error = math.hypot(math.sqrt(variances.sum()), binning_sds.sum()) / len(aucs)
+    random_error = math.sqrt(variances.sum())
+    binning_error = binning_sds.sum()
+    mean_error = math.hypot(random_error, binning_error) / len(aucs)
     mean = estimate_from_sd(float(aucs.mean()), mean_error).within(0, 1)
 
     # Find the share of the classes that noise hides. Without noise, an invisible class has no rows, and is ignored.
@@ -135,7 +140,9 @@ def _estimate_mean_auc(total: RiskCounts, largest_error: float) -> Estimate | st
         hidden_share = 1 - is_visible.mean()
     low, high = mean.ends
     # The hidden classes count with an AUC of 0 at the lower end, and of 1 at the upper end.
-    widened = estimate_from_bounds(mean.value, (1 - hidden_share) * low, (1 - hidden_share) * high + hidden_share)
+    widened_low = (1 - hidden_share) * low
+    widened_high = (1 - hidden_share) * high + hidden_share
+    widened = estimate_from_bounds(mean.value, widened_low, widened_high)
     error = max(mean.error, widened.error)
     if error <= largest_error:
         return widened.model_copy(update={"error": error})
@@ -236,13 +243,17 @@ def _shrink_offset(measured: Estimate | None, binning_sd: float) -> Estimate:
     prior_variance = (_USUAL_BINNING * binning_sd) ** 2
     total_variance = max(prior_variance + measured.error**2, 1e-300)  # the floor prevents a division by 0
     weight = prior_variance / total_variance
-    return estimate_from_sd(weight * measured.value, math.hypot(weight * measured.error, (1 - weight) * binning_sd))
+    measurement_error = weight * measured.error
+    uncorrected_error = (1 - weight) * binning_sd
+    return estimate_from_sd(weight * measured.value, math.hypot(measurement_error, uncorrected_error))
 
 
 def _compute_roc_curve(counts: Floats) -> tuple[tuple[float, float], ...]:
     """Return the points (false positive rate, true positive rate) from counts of shape (2, bins), negatives first."""
     # Lower the threshold bin by bin, starting at the highest risk.
-    shares_above = np.cumsum(counts[:, ::-1], axis=1) / counts.sum(axis=1, keepdims=True).clip(_TINY)
+    rows_above = np.cumsum(counts[:, ::-1], axis=1)
+    rows_by_outcome = counts.sum(axis=1, keepdims=True)
+    shares_above = rows_above / rows_by_outcome.clip(min=_TINY)
     # Noised counts can be negative, so force the rates to lie in [0, 1] and never to decrease.
     rates = np.maximum.accumulate(np.clip(shares_above, 0, 1), axis=1)
     stride = math.ceil(counts.shape[1] / _ROC_POINTS)

@@ -60,17 +60,25 @@ def find_miscalibration(table: Table, parts: Iterable[tuple[Floats, Columns]]) -
     observed = observed_counts / total_weight
 
     # Anscombe's transformation: arcsin √((x + 3/8) / (n + 3/4)) has a variance of about 1/(4n), even for a rare class.
-    smoothed_shares = (total_weight * np.array([predicted, observed]) + 3 / 8) / (total_weight + 3 / 4)
+    counts = total_weight * np.array([predicted, observed])
+    smoothed_shares = (counts + 3 / 8) / (total_weight + 3 / 4)
     predicted_angles, observed_angles = np.arcsin(np.sqrt(smoothed_shares))
     z_scores = 2 * math.sqrt(total_weight) * np.abs(predicted_angles - observed_angles)
     log_odds_ratios = 2 * np.log(np.tan(predicted_angles) / np.tan(observed_angles))  # the odds are tan²(angle)
     z_scores[np.abs(log_odds_ratios) <= math.log(_NOTABLE_RATIO)] = 0.0  # too small to matter
 
-    # With two classes, judge the second, which is the positive class. Otherwise judge the class with the clearest gap.
-    index = 1 if len(table.classes) == 2 else int(z_scores.argmax())
+    if len(table.classes) == 2:
+        index = 1  # the positive class
+    else:
+        index = int(z_scores.argmax())  # the class with the clearest gap
     if z_scores[index] <= _SIGNIFICANT_Z:
         return None
     return Miscalibration(table.classes[index], float(predicted[index]), float(observed[index]))
+
+
+def _measure_moments(values: Floats) -> tuple[int, float, float]:
+    """Return the size, mean and variance of `values`."""
+    return len(values), float(values.mean()), float(values.var())
 
 
 def _pool_deviations(parts: list[tuple[int, float, float]]) -> float:
@@ -94,8 +102,8 @@ def _check_mean(parts: Iterable[tuple[Floats, Floats, Floats]]) -> Miscalibratio
         errors = predictions - targets
         prediction_sum += float(weights @ predictions)
         target_sum += float(weights @ targets)
-        error_moments.append((len(errors), float(errors.mean()), float(errors.var())))
-        target_moments.append((len(targets), float(targets.mean()), float(targets.var())))
+        error_moments.append(_measure_moments(errors))
+        target_moments.append(_measure_moments(targets))
     if total_weight < _MIN_ROWS:
         return None
 
