@@ -44,7 +44,11 @@ def base_of(task: Task, module: Module, other_seed: int) -> dict[str, Tensor]:
     if not weights:
         return {}
     rebuilt = list_frozen(task.model(other_seed))
-    return {name: tensor for name, tensor in weights.items() if name in rebuilt and torch.equal(tensor, rebuilt[name])}
+    base = {}
+    for name, tensor in weights.items():
+        if name in rebuilt and torch.equal(tensor, rebuilt[name]):
+            base[name] = tensor
+    return base
 
 
 def check_base_digest(base: Mapping[str, Tensor], expected: str, where: Path | str) -> None:

@@ -78,7 +78,8 @@ class GlobalModels:
         # A verdict also depends on which batch norms became group norms, which a parent can change between rounds.
         # So these conversions are part of the cache key. Otherwise a verdict would depend on the round in which its
         # shape was first seen, and so one example could affect how the other examples of its shape are computed.
-        conversions = [(name, array.tobytes()) for name, array in layout.load(model).items() if name.endswith(GROUPS)]
+        recorded_groups = {name: array for name, array in layout.load(model).items() if name.endswith(GROUPS)}
+        conversions = [(name, groups.tobytes()) for name, groups in recorded_groups.items()]
         verdicts = None
         if is_per_example:
             cache_key = (settings.name, task, *conversions)

@@ -70,7 +70,7 @@ def load_global_model(model: Any, content: bytes) -> Module:
         task = _build_task_without_data(model, "load_into()")
         with keep_generators():
             module = task.model(seed=0)
-    elif has_keras_layers(model) and not set(layout.load(content)).issubset(model.state_dict()):
+    elif has_keras_layers(model) and not _has_all_weight_names(model, content):
         raise TaskError(
             "load_into(): this Keras model has other weight names than the global model. Keras numbers the layers of "
             "each new model, so pass the function that builds it: model = global_model.load_into(build_model)"
@@ -79,6 +79,12 @@ def load_global_model(model: Any, content: bytes) -> Module:
         module = model
     load_into(module, content)
     return module
+
+
+def _has_all_weight_names(module: Module, content: bytes) -> bool:
+    """Return whether `module` has a tensor for every name in the weight file `content`."""
+    global_names = set(layout.load(content))
+    return global_names.issubset(module.state_dict())
 
 
 class ScriptModel:

@@ -164,7 +164,8 @@ class NeuralSite(Site[Module]):
             log_probabilities = np.log(np.maximum(outputs, np.finfo(np.float64).tiny))  # avoids log(0)
             return score_output(self._task, dataset, log_probabilities)
         low, high = range_ends(table.columns[table.target])
-        scaled = np.clip(2 * (outputs - low) / (high - low) - 1, -1, 1)  # map the agreed range to [−1, 1]
+        unclipped = 2 * (outputs - low) / (high - low) - 1  # map the agreed range to [−1, 1]
+        scaled = np.clip(unclipped, -1, 1)
         return score_output(self._task, dataset, scaled)
 
     def measure(self, model: Module, test: str) -> Metrics:

@@ -52,4 +52,7 @@ class SiteData:
         if not self._cache_bytes:
             return False
         tensors = in_memory(examples)
-        return tensors is not None and sum(tensor.nbytes for tensor in tensors) <= self._cache_bytes
+        if tensors is None:
+            return False
+        data_bytes = sum(tensor.nbytes for tensor in tensors)
+        return data_bytes <= self._cache_bytes

@@ -90,7 +90,8 @@ class Task:
             )
         self._require_supported_state(model)
         trained = [weight for weight in model.parameters() if weight.requires_grad]
-        if not any(weight.is_floating_point() and weight.numel() > 0 for weight in trained):
+        floating_elements = sum(weight.numel() for weight in trained if weight.is_floating_point())
+        if floating_elements == 0:
             raise TaskError(f"{self.path}: model() has no weights to train, expected at least one floating parameter")
         self._require_supported_base(model)
         if has_large_base(model):
@@ -286,7 +287,8 @@ class Task:
 
 def has_large_base(module: Module) -> bool:
     """Return whether a module's frozen weights are so large that no spare copy of it should stay in memory."""
-    frozen_bytes = sum(weight.numel() * weight.itemsize for weight in module.parameters() if not weight.requires_grad)
+    frozen = (weight for weight in module.parameters() if not weight.requires_grad)
+    frozen_bytes = sum(weight.numel() * weight.itemsize for weight in frozen)
     return frozen_bytes > _LARGE_BASE_BYTES
 
 

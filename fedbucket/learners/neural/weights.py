@@ -63,12 +63,14 @@ def load_given_weights(
     Raises:
         TaskError: the names or shapes differ from the module's, or two names of a tied weight have different values.
     """
-    if given.keys() == {f"arr_{number}" for number in range(len(module.state_dict()))}:
-        given = {name: given[f"arr_{number}"] for number, name in enumerate(module.state_dict())}
+    numbered = {f"arr_{number}": name for number, name in enumerate(module.state_dict())}
+    if given.keys() == numbered.keys():
+        given = {name: given[numbered_name] for numbered_name, name in numbered.items()}
     apply_recorded_conversion(module, given)
     given = _with_spectral_vectors(module, given)
 
-    changed_names = [name for name in base.keys() & given.keys() if not has_values(base[name], given[name])]
+    given_frozen_names = base.keys() & given.keys()
+    changed_names = [name for name in given_frozen_names if not has_values(base[name], given[name])]
     require_unchanged_base(task, changed_names)
     given = {name: array for name, array in given.items() if name not in base}
     state = {name: tensor for name, tensor in module.state_dict().items() if name not in base}

@@ -120,4 +120,5 @@ def train_to_convergence(
 def _copy_trained(module: Module) -> dict[str, Any]:
     """Return a copy of the module's state without its frozen weights."""
     frozen = list_frozen(module)
-    return deepcopy({name: value for name, value in module.state_dict().items() if name not in frozen})
+    trained_state = {name: value for name, value in module.state_dict().items() if name not in frozen}
+    return deepcopy(trained_state)

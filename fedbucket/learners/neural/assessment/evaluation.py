@@ -209,4 +209,6 @@ def _without_cache(output: Any) -> Any:
     """If the output is a dict, drop its entries that hold no tensor, such as a language model's attention cache."""
     if not isinstance(output, dict):
         return output
-    return type(output)(**{key: value for key, value in output.items() if list_tensors(value)})
+    entries_with_tensors = {key: value for key, value in output.items() if list_tensors(value)}
+    output_class = type(output)
+    return output_class(**entries_with_tensors)

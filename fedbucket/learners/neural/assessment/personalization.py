@@ -93,7 +93,9 @@ def personalize_module(
 
 def find_persons(task: Task, source: str, table: Table | None) -> Indices | None:
     """Return a number for the person of each training row, if the built-in table task has a person column."""
-    if table is None or table.person is None or task.path not in BUILT_IN.values():
+    if table is None or table.person is None:
+        return None
+    if task.path not in BUILT_IN.values():
         return None
     _, persons = read_training_rows(source, table)
     return persons
@@ -161,7 +163,8 @@ class _FineTuner:
         weights = start.clone()
         average = start.clone()
         step = 0
-        max_distance = _INITIAL_DISTANCE * (float(start.norm()) or 1.0)
+        weight_scale = float(start.norm()) or 1.0  # weights that are all 0 must still be able to move
+        max_distance = _INITIAL_DISTANCE * weight_scale
         squared_gradient_sum = 0.0
         for candidate_steps in self.list_steps():
             remaining_steps = candidate_steps - step
@@ -222,7 +225,10 @@ class _FineTuner:
 
         parts = []
         for parameter, part in zip(self._parameters, torch.split(self.global_weights, self._sizes), strict=True):
-            parts.append(part * scale if id(parameter) in last_layer_ids else part)
+            if id(parameter) in last_layer_ids:
+                parts.append(part * scale)
+            else:
+                parts.append(part)
         return torch.cat(parts)
 
     def _draw_batches(self, rows: Indices) -> Iterator[list[int]]:

@@ -100,7 +100,13 @@ def _replace_scalars_with_nan(output: Any) -> Any:
 
     A scalar summarises the model's output on all rows, so it would be wrong for a subset or for a constant answer.
     """
-    return map_tensors(lambda tensor: torch.tensor(math.nan) if tensor.ndim == 0 else tensor, output)
+
+    def replace_scalar(tensor: torch.Tensor) -> torch.Tensor:
+        if tensor.ndim == 0:
+            return torch.tensor(math.nan)
+        return tensor
+
+    return map_tensors(replace_scalar, output)
 
 
 def _best_constant(
@@ -118,9 +124,11 @@ def _best_constant(
         return log_shares.reshape(1, -1, *trailing_axes)
     mean = training_targets.to(output.dtype).mean(dim=0, keepdim=True)
     if not task.has_own_loss:
+        if not _are_binary(training_targets):
+            return mean
         # Guess the scale from the model's outputs: values outside [0, 1] cannot be probabilities.
-        are_logits = _are_binary(training_targets) and ((output < 0) | (output > 1)).any()
-        return mean.logit(eps=_MIN_PROBABILITY) if are_logits else mean
+        is_logit = (output < 0) | (output > 1)
+        return mean.logit(eps=_MIN_PROBABILITY) if is_logit.any() else mean
 
     def loss(answer: torch.Tensor) -> float:
         with suppress(TaskError):  # a loss may reject the wrong scale, such as a negative logit given as a probability
@@ -138,7 +146,10 @@ def _log_shares(training_targets: torch.Tensor, classes: int) -> torch.Tensor:
 
 
 def _predicts_classes(output: torch.Tensor, target: torch.Tensor) -> bool:
-    return not target.is_floating_point() and output.ndim == target.ndim + 1 and output.shape[1] > 1
+    if target.is_floating_point():
+        return False
+    has_class_axis = output.ndim == target.ndim + 1
+    return has_class_axis and output.shape[1] > 1
 
 
 def _are_binary(targets: torch.Tensor) -> bool:
@@ -199,7 +210,10 @@ def _jackknife(examples: torch.Tensor, measure: Callable[[torch.Tensor | None], 
     metrics = _drop_non_finite(measure(None))
     try:
         with warnings.catch_warnings(action="ignore"):  # a task's AUC may warn if the remaining rows lack a class
-            replicates = [_drop_non_finite(measure(row_groups != group)) for group in range(group_count)]
+            replicates = []
+            for group in range(group_count):
+                is_kept = row_groups != group
+                replicates.append(_drop_non_finite(measure(is_kept)))
     except TaskError:
         replicates = []  # the metrics then have no interval
     return Scores(rows=example_count, metrics=metrics, partial=tuple(replicates))

@@ -113,7 +113,8 @@ def _describe_target_dtype(task: Task, module: Module, output: Tensor, targets: 
 
 
 def _describe_default_loss_conflict(task: Task, output: Any, targets: Tensor) -> str | None:
-    if isinstance(output, Mapping) and ("loss" in output or "logits" in output):
+    output_names = output.keys() if isinstance(output, Mapping) else ()
+    if "loss" in output_names or "logits" in output_names:
         return None
     if not isinstance(output, Tensor):
         remedy = "return the part to train on, or add a loss()"
@@ -141,7 +142,8 @@ def _find_extreme_rows(inputs: Tensor) -> Tensor | None:
     """
     is_integer = inputs.dtype in (torch.int32, torch.int64)
     is_table = inputs.ndim == 2 and inputs.shape[1] <= _MAX_TABLE_COLUMNS
-    if is_table and (is_integer or inputs.is_floating_point()):
+    is_numeric = is_integer or inputs.is_floating_point()
+    if is_table and is_numeric:
         lowest_rows = torch.unique(inputs.argmin(0))
         highest_rows = torch.unique(inputs.argmax(0))
         return inputs[torch.cat([lowest_rows, highest_rows])]

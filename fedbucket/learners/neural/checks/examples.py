@@ -101,7 +101,10 @@ def require_stable_split(task: Task, source: str, dataset: Dataset[Any]) -> None
         dataset: all training examples, as data() has given them.
     """
     tensors = in_memory(dataset)
-    if tensors is None or sum(tensor.nbytes for tensor in tensors) > _MAX_RELOAD_BYTES:
+    if tensors is None:
+        return
+    data_bytes = sum(tensor.nbytes for tensor in tensors)
+    if data_bytes > _MAX_RELOAD_BYTES:
         return
     inputs = tensors[0]
     held_out = _load_inputs(task, source, "validation")

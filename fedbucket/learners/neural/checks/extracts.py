@@ -113,8 +113,10 @@ def _extract_npz(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
         raise ValueError(f"{source} is read as a whole, and has more than {_MAX_BYTES} bytes")
     with np.load(source) as file:
         arrays = dict(file)
-    row_count = max(len(array) for array in arrays.values() if array.ndim)
-    per_row_arrays = {name: array[:size] for name, array in arrays.items() if array.ndim and len(array) == row_count}
+    lengths = {name: len(array) for name, array in arrays.items() if array.ndim > 0}
+    row_count = max(lengths.values())
+    per_row_names = [name for name, length in lengths.items() if length == row_count]
+    per_row_arrays = {name: arrays[name][:size] for name in per_row_names}
 
     def write(path: Path, without: Collection[int]) -> None:
         remaining = {name: np.delete(array, list(without), axis=0) for name, array in per_row_arrays.items()}
@@ -140,11 +142,13 @@ def _extract_parquet(source: Path, size: int) -> tuple[Extract, NDArray[np.int64
         table = pyarrow.Table.from_batches(first_batch, file.schema_arrow)
 
     def write(path: Path, without: Collection[int]) -> None:
-        pyarrow.parquet.write_table(table.filter([row not in without for row in range(len(table))]), path)
+        is_kept = [row not in without for row in range(len(table))]
+        pyarrow.parquet.write_table(table.filter(is_kept), path)
 
-    is_integer = pyarrow.types.is_integer
-    is_floating = pyarrow.types.is_floating
-    numbers = [column.to_numpy() for column in table.columns if is_integer(column.type) or is_floating(column.type)]
+    numbers = []
+    for column in table.columns:
+        if pyarrow.types.is_integer(column.type) or pyarrow.types.is_floating(column.type):
+            numbers.append(column.to_numpy())
     return write, _order_rows(numbers, len(table))
 
 

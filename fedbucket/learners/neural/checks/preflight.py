@@ -130,7 +130,8 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
         raise TaskError(f"{task.path}: {zeros_note}; nothing was charged")
 
     if sum_rows.lazy.singles:  # some rows were computed one at a time, on the general path
-        rows = [sum_rows.rows.load(index) for index in range(min(_REORDERED_ROWS, len(sample)))]
+        row_count = min(_REORDERED_ROWS, len(sample))
+        rows = [sum_rows.rows.load(index) for index in range(row_count)]
         with task.blamed("training"):
             if depends_on_order(GeneralPath(module, task.loss, own_model.load_base), rows):
                 raise UnsupportedModel(f"{task.path}: {DEPENDS_ON_ORDER}; nothing was charged")
@@ -224,7 +225,9 @@ def _check_on_synthetic_row(trial: _Trial) -> tuple[str, ...]:
         with task.blamed("training"):
             error_of_every_row = PathChooser(general, own_model).find_constant_error(trial.synthetic_row)
             _raise_if_programming_error(error_of_every_row)
-    can_stack = has_only_tensors((inputs, targets)) and all(tensor.ndim > 0 for tensor in list_tensors(row))
+    can_stack = False
+    if has_only_tensors((inputs, targets)):
+        can_stack = all(tensor.ndim > 0 for tensor in list_tensors(row))
     needs_trial_batch = is_per_example or bool(list_frozen(module))
     if needs_trial_batch and can_stack:
         # If collate() makes several rows of one example, the loss may validly compare them or weight their classes.
@@ -248,7 +251,8 @@ def _raise_if_programming_error(error: BaseException | None) -> None:
     if error is None:
         return
     cause = error.__cause__ or error
-    if isinstance(cause, TypeError | NameError | ImportError) or _MISMATCH.search(str(cause)):
+    is_coding_mistake = isinstance(cause, TypeError | NameError | ImportError)
+    if is_coding_mistake or _MISMATCH.search(str(cause)):
         raise error
 
 
@@ -279,7 +283,8 @@ def _has_gradient_in_batch(task: Task, module: Module, sample: Subset[Any], devi
         parts = next(iter(load_batches(task, sample, batch_size=_SAMPLED_ROWS)))
         loss = compute_loss(task, module, parts, device)
         loss.backward()  # type: ignore[no-untyped-call]
-    return any(weight.grad is not None and weight.grad.norm() > _CLEAR_GRADIENT for weight in module.parameters())
+    gradients = (weight.grad for weight in module.parameters() if weight.grad is not None)
+    return any(gradient.norm() > _CLEAR_GRADIENT for gradient in gradients)
 
 
 def _note_shapes(task: Task, sums: RowSums, chooser: PathChooser) -> list[str]:
@@ -290,8 +295,10 @@ def _note_shapes(task: Task, sums: RowSums, chooser: PathChooser) -> list[str]:
     """
     rows = sums.rows
     general_path_count = sums.lazy.singles
-    shape_count = len({describe_layout(rows.load(index)) for index in range(len(rows))})
-    if shape_count == 1 and general_path_count > 1 and chooser.is_vectorised(rows.load(0)):
+    shapes = {describe_layout(rows.load(index)) for index in range(len(rows))}
+    shape_count = len(shapes)
+    computes_one_shape_singly = shape_count == 1 and general_path_count > 1
+    if computes_one_shape_singly and chooser.is_vectorised(rows.load(0)):
         return [
             "rows of this length are computed one at a time, because such lengths usually vary. If all rows have one "
             "shape, micro_batch = 64 in client.toml is several times faster"

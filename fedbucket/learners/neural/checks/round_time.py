@@ -171,4 +171,6 @@ def _count_rows(rows: Dataset[Any]) -> int:
 
 def _sample_evenly(rows: Dataset[Any], size: int) -> Dataset[Any]:
     """Return `size` evenly spaced rows of a data set. Rows are repeated if the data set has fewer."""
-    return Subset(rows, np.linspace(0, _count_rows(rows) - 1, size).astype(int).tolist())
+    last_row = _count_rows(rows) - 1
+    indices = np.linspace(0, last_row, size).astype(int)
+    return Subset(rows, indices.tolist())

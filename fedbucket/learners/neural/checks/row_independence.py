@@ -157,7 +157,9 @@ def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | No
         return False
     train, held_out = splits
 
-    removed = {row for row in range(row_count // 2) if row % 3 != 0}
+    first_half = range(row_count // 2)
+    every_third = first_half[::3]
+    removed = set(first_half) - set(every_third)
     removed.add(row_count - 1)
     reduced_train, reduced_held_out = _load(task, write_extract, folder / "fewer" / source.name, without=removed)
     new_train = reduced_train - train
@@ -239,5 +241,6 @@ def _encode_rows(task: Task, dataset: Any) -> Rows:
     with task.blamed("data()"):
         rows = [collate_examples(task, [dataset[index]]) for index in range(len(dataset))]
     for row in rows:
-        counts[b"".join(part.numpy().tobytes() for part in list_tensors(row))] += 1
+        row_bytes = b"".join(part.numpy().tobytes() for part in list_tensors(row))
+        counts[row_bytes] += 1
     return counts

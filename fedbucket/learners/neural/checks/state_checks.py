@@ -78,7 +78,8 @@ def checksum_buffers(module: Module) -> dict[str, object]:
 
 def compare_buffers(module: Module, before: Mapping[str, object]) -> set[str]:
     """Return the names of the buffers that have changed since `checksum_buffers` returned `before`."""
-    return {name for name, checksum in checksum_buffers(module).items() if checksum != before.get(name)}
+    after = checksum_buffers(module)
+    return {name for name in after if after[name] != before.get(name)}
 
 
 def note_changed_buffers(names: set[str]) -> Iterator[str]:
@@ -129,4 +130,5 @@ def _differ(first: Tensor | None, second: Tensor | None) -> bool:
         return False
     if first is None or second is None:
         return True
-    return bool((first - second).norm() > _ROUNDING_TOLERANCE * first.norm())
+    distance = (first - second).norm()
+    return bool(distance > _ROUNDING_TOLERANCE * first.norm())

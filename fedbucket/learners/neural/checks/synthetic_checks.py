@@ -106,7 +106,7 @@ def _loses_gradient(task: Task, module: Module, inputs: Any, output: Any, target
 
 def _loses_output_gradient(task: Task, output: Any, targets: Any) -> bool:
     """Return whether some output has a gradient in the batch, but a negligible one row by row."""
-    has_output_per_row = all(tensor.shape[:1] == (_ROWS,) for tensor in list_tensors(output))
+    has_output_per_row = all(tensor.ndim > 0 and len(tensor) == _ROWS for tensor in list_tensors(output))
     if not has_output_per_row:
         return False
     batch_gradients, row_gradients = _output_gradients(task, output, targets)
@@ -124,9 +124,12 @@ def _loses_weight_gradient(task: Task, module: Module, inputs: Any, targets: Any
 
     rows = torch.arange(_ROWS)
     batch_gradient_norm = gradient_norm(rows)
+    has_batch_gradient = batch_gradient_norm > 0
+    if not has_batch_gradient:
+        return False
     threshold = _NEGLIGIBLE_SHARE * batch_gradient_norm
     single_row_norms = (gradient_norm(row) for row in rows.split(1))  # type: ignore[no-untyped-call, unused-ignore]
-    return bool(batch_gradient_norm > 0) and not any(norm > threshold for norm in single_row_norms)
+    return not any(norm > threshold for norm in single_row_norms)
 
 
 def _loses_class_weights(task: Task, output: Any, like: Any, generator: torch.Generator) -> bool:
@@ -166,12 +169,18 @@ def _loses_class_weights(task: Task, output: Any, like: Any, generator: torch.Ge
         return False
     first_factors, second_factors = row_factors.reshape(2, classes)  # each class occurs twice, with different outputs
     depends_only_on_class = torch.allclose(first_factors, second_factors, rtol=1e-3)
-    return depends_only_on_class and bool(row_factors.max() > _UNEVEN_WEIGHT_RATIO * row_factors.min())
+    are_uneven = bool(row_factors.max() > _UNEVEN_WEIGHT_RATIO * row_factors.min())
+    return depends_only_on_class and are_uneven
 
 
 def _output_gradients(task: Task, output: Any, targets: Any) -> tuple[list[Tensor], list[Tensor]]:
     """Return the loss's gradient with respect to each floating output, twice: for the batch, and row by row."""
-    leaves = map_tensors(lambda tensor: tensor.detach().requires_grad_(tensor.is_floating_point()), output)
+
+    def make_leaf(tensor: Tensor) -> Tensor:
+        is_differentiable = tensor.is_floating_point()
+        return tensor.detach().requires_grad_(is_differentiable)
+
+    leaves = map_tensors(make_leaf, output)
     floating = [tensor for tensor in list_tensors(leaves) if tensor.requires_grad]
 
     def differentiate_rows(rows: Tensor) -> list[Tensor]:

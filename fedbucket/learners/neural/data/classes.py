@@ -34,7 +34,8 @@ def align_classes(output: Any, target: Any, predicts_next: bool = False) -> tupl
 
     # Hugging Face puts the classes last, and PyTorch second. If both layouts fit, "logits" indicates Hugging Face.
     has_classes_last = target.shape == scores.shape[:-1] and not target.is_floating_point()
-    if has_classes_last and (has_logits or not _has_classes_second(scores, target)):
+    is_pytorch_layout = not has_logits and _has_classes_second(scores, target)
+    if has_classes_last and not is_pytorch_layout:
         scores = scores.movedim(-1, 1)
     if scores.shape[1] < 2 or not _has_classes_second(scores, target):
         return None

@@ -79,7 +79,11 @@ def collate_examples(task: Task, examples: Sequence[Any]) -> list[Batch]:
         inputs, target = task.split_example(example, "data()")
         pair = (_lists_as_tensors(inputs), _lists_as_tensors(target))
         groups[describe_layout(pair)].append(pair)
-    return [Batch(*default_collate(group), len(group)) for group in groups.values()]  # type: ignore[call-arg]
+    batches = []
+    for group in groups.values():
+        stacked_inputs, stacked_targets = default_collate(group)
+        batches.append(Batch(stacked_inputs, stacked_targets, rows=len(group)))
+    return batches
 
 
 def load_row(task: Task, dataset: Dataset[Any], index: int) -> Batch:
@@ -119,19 +123,23 @@ def compute_loss(task: Task, module: Module, parts: Sequence[Batch], device: str
     if task.has_own_loss and len(layouts) == 1:
         return task.loss(*join_rows(pairs))
     losses = [task.loss(*pair) * part.rows for pair, part in zip(pairs, parts, strict=True)]
-    return torch.stack(losses).sum() / sum(part.rows for part in parts)
+    row_count = sum(part.rows for part in parts)
+    return torch.stack(losses).sum() / row_count
 
 
 def _is_pair_of_tensors(example: Any) -> bool:
-    return type(example) is tuple and len(example) == 2 and all(type(element) is Tensor for element in example)
+    is_pair = type(example) is tuple and len(example) == 2
+    return is_pair and all(type(element) is Tensor for element in example)
 
 
 def _lists_as_tensors(value: Any) -> Any:
     """Return a value with each list of numbers, such as a tokenizer's output, as one tensor."""
     if isinstance(value, Mapping):
         return {key: _lists_as_tensors(element) for key, element in value.items()}
-    if isinstance(value, list) and all(isinstance(leaf, int | float) for leaf in list_leaves(value)):
-        return torch.tensor(value)
+    if isinstance(value, list):
+        has_only_numbers = all(isinstance(leaf, int | float) for leaf in list_leaves(value))
+        if has_only_numbers:
+            return torch.tensor(value)
     if isinstance(value, tuple | list):
         elements = [_lists_as_tensors(element) for element in value]
         if hasattr(value, "_fields"):  # a named tuple

@@ -36,10 +36,14 @@ def walk_objects(root: Any, skip: Callable[[Any], bool] = lambda _: False) -> It
         value = waiting.pop()
         if type(value) in PLAIN_TYPES:
             yield value
-        elif id(value) not in seen and not isinstance(value, _SHARED) and not skip(value):
-            seen[id(value)] = value
-            yield value
-            waiting += _list_parts(value)
+            continue
+        if id(value) in seen:
+            continue
+        if isinstance(value, _SHARED) or skip(value):
+            continue
+        seen[id(value)] = value
+        yield value
+        waiting += _list_parts(value)
 
 
 @lru_cache(maxsize=1024)
@@ -61,7 +65,8 @@ def replace_tensors(function: Callable[[Tensor], Tensor], value: Any) -> Any:
     """Return a copy of a value with `function` applied to each tensor, also to those inside objects."""
     if has_only_tensors(value):
         return map_tensors(function, value)
-    replaced = {id(part): function(part) for part in walk_objects(value) if isinstance(part, Tensor)}
+    tensors = (part for part in walk_objects(value) if isinstance(part, Tensor))
+    replaced = {id(tensor): function(tensor) for tensor in tensors}
     return copy.deepcopy(value, memo=replaced)  # deepcopy takes each entry of `memo` as that object's copy
 
 

@@ -216,7 +216,8 @@ def call_arguments(module: Module, inputs: Any) -> tuple[tuple[Any, ...], dict[s
     if isinstance(inputs, Mapping):
         all_keys_are_parameters = inputs.keys() <= names
         takes_whole_dict = positional_count == 1 and names.isdisjoint(inputs)  # as in forward(batch, **kwargs)
-        if all_keys_are_parameters or (takes_kwargs and not takes_whole_dict):
+        takes_any_keys = takes_kwargs and not takes_whole_dict
+        if all_keys_are_parameters or takes_any_keys:
             return (), dict(inputs)
     elif 1 < len(inputs) <= positional_count:
         return tuple(inputs), {}

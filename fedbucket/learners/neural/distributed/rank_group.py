@@ -79,7 +79,10 @@ class RankGroup:
 
     def serve(self, answer: Callable[[Frames], Frames]) -> None:
         """Reply to the requests of rank 0 until it calls `dismiss`; raises RankLost if rank 0 ends without doing so."""
-        while frames := self._receive(0):
+        while True:
+            frames = self._receive(0)
+            if not frames:  # the request to stop
+                break
             self._send(0, answer(frames))
         with suppress(RankLost):
             self._send(0, [])  # acknowledge the request to stop

@@ -162,7 +162,8 @@ class DividedSums:
             The flat total, and how many examples failed or had a non-finite gradient.
         """
         request = RankRequest(step="sum", all_slots=len(rows))
-        busy_ranks = [rank for rank, span in enumerate(spans) if rank != 0 and span.stop > span.start]
+        ranks_with_slots = [rank for rank, span in enumerate(spans) if span.stop > span.start]
+        busy_ranks = [rank for rank in ranks_with_slots if rank != 0]  # rank 0 is this process
         for rank in busy_ranks:
             span_rows = torch.from_numpy(rows[spans[rank]])
             self._ranks.request(rank, pack(request, span_rows, *weights))

@@ -63,6 +63,7 @@ def is_personalized(folder: Path) -> bool:
 
     for path in filter(Path.is_file, (folder / WEIGHTS, folder / OTHER_WEIGHTS)):
         with safe_open(path, "pt") as file:  # type: ignore[no-untyped-call, unused-ignore]
-            if PERSONALIZED in (file.metadata() or {}):
+            metadata = file.metadata() or {}
+            if PERSONALIZED in metadata:
                 return True
     return False

@@ -69,7 +69,9 @@ def _is_close(expected: Tensor, actual: Tensor, tolerance: float) -> bool:
     actual = actual.to(expected)
     if torch.equal(expected, actual):
         return True
-    return bool(torch.dist(expected.float(), actual.float()) <= tolerance * expected.float().norm())
+    distance = torch.dist(expected.float(), actual.float())
+    allowed_distance = tolerance * expected.float().norm()
+    return bool(distance <= allowed_distance)
 
 
 def _outputs_differ(trained: Adapted, loaded: Adapted, tolerance: float) -> bool:

@@ -126,7 +126,9 @@ def _write_and_compare(task: Task, adapted: Adapted, folder: Path) -> bool:
         return find_difference(adapted, base, folder)
 
     can_save_base = hasattr(adapted.base, "save_pretrained")
-    is_loaded_by_name = can_save_base and (adapted.base_name is not None or is_classifier(adapted))
+    is_loaded_by_name = False
+    if can_save_base:
+        is_loaded_by_name = adapted.base_name is not None or is_classifier(adapted)
     if is_loaded_by_name:
         difference = compare(partial(load_published_base, adapted))
     else:

@@ -92,7 +92,10 @@ class Adapted:
         """Write the adapter into a folder, where `PeftModel.from_pretrained` finds it without further arguments."""
         from safetensors.torch import save_file
 
-        weights = {name: tensor.detach().cpu().contiguous().clone() for name, tensor in self.collect_weights().items()}
+        weights = {}
+        for name, tensor in self.collect_weights().items():
+            # safetensors refuses tensors that are not contiguous, or that share memory.
+            weights[name] = tensor.detach().cpu().contiguous().clone()
         save_file(weights, folder / WEIGHTS, {"format": "pt"})
         config = deepcopy(self.config)
         config.inference_mode = True

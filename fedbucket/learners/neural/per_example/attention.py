@@ -36,7 +36,8 @@ def multi_head_attention(taps: "Taps", *args: Any, **kwargs: Any) -> tuple[Tenso
     # With two heads, the parts are Q₀ Q₁ K₀ K₁ V₀ V₁, so `parts[head::heads]` is one head's (Q, K, V). Slicing avoids a
     # reordering copy.
     parts = projected.chunk(3 * heads, dim=2)
-    attended = torch.cat([_attend(parts[head::heads], mask, dropout) for head in range(heads)], dim=2)
+    parts_by_head = [parts[head::heads] for head in range(heads)]
+    attended = torch.cat([_attend(head_parts, mask, dropout) for head_parts in parts_by_head], dim=2)
     output = taps.linear(attended, call.out_proj_weight, call.out_proj_bias)
     return output.transpose(0, 1).contiguous(), None
 
@@ -68,7 +69,9 @@ def _is_plain_self_attention(call: SimpleNamespace) -> bool:
         return False
 
     def is_additive(mask: Tensor | None, shape: tuple[int, int]) -> bool:
-        return mask is None or (mask.dtype == call.query.dtype and mask.shape == shape)
+        if mask is None:
+            return True
+        return mask.dtype == call.query.dtype and mask.shape == shape
 
     time, batch, _ = call.query.shape
     return is_additive(call.attn_mask, (time, time)) and is_additive(call.key_padding_mask, (batch, time))

@@ -266,7 +266,8 @@ class ClippedGradients:
 
         Call this again for every pass: some of the results are copies, which `ModelState` would not restore.
         """
-        return {name: _arrange_in_memory(weight.detach()) for name, weight in self._list_trained().items()}
+        trained = self._list_trained()
+        return {name: _arrange_in_memory(weight.detach()) for name, weight in trained.items()}
 
     def _find_tapped_layers(self, state: ModelState, inputs: Any, targets: Any) -> dict[str, Layer]:
         """Find the layers to tap. The trial runs on zeros, so the choice does not depend on any example.

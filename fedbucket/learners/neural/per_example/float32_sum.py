@@ -104,7 +104,8 @@ class _GroupSum:
             if product.bias is not None:
                 self._sums[product.bias] = sums[product.bias].view(-1)
 
-        self._block_counts = [ceil(total.numel() / _COORDINATES_PER_NORM) for total in self._sums.values()]
+        parameter_sizes = [total.numel() for total in self._sums.values()]
+        self._block_counts = [ceil(size / _COORDINATES_PER_NORM) for size in parameter_sizes]
         shape = (sum(self._block_counts), _COORDINATES_PER_NORM)
         self._gradient, self._group_sum = torch.zeros((2, *shape), dtype=torch.float32, device="cpu")
         self._gradient_parts = self._view_by_parameter(self._gradient)

@@ -113,7 +113,9 @@ class LookupGradient:
     values: Tensor
 
     def squared_norms(self) -> Tensor:
-        return torch.cat([_squared_row_norms(self.values[chunk].flatten(1).double()) for chunk in self._slices()])
+        chunks = (self.values[examples] for examples in self._slices())
+        squares_by_chunk = [_squared_row_norms(chunk.flatten(1).double()) for chunk in chunks]
+        return torch.cat(squares_by_chunk)
 
     def add_to(self, sums: Sums, factors: Tensor) -> None:
         for chunk in self._slices():
@@ -125,7 +127,8 @@ class LookupGradient:
 
     def _slices(self) -> list[slice]:
         chunk_size = max(1, _FLOAT64_CHUNK // self.values[0].numel())
-        return [slice(start, start + chunk_size) for start in range(0, len(self.values), chunk_size)]
+        starts = range(0, len(self.values), chunk_size)
+        return [slice(start, start + chunk_size) for start in starts]
 
 
 @renamed_fields(seen="layer_inputs")
@@ -255,7 +258,9 @@ def _choose_form(
 ) -> Outer | Product:
     """Return the cheaper `Outer` form if each example has one input row, and otherwise a `Product`."""
     if deltas.shape[1] == 1:  # `deltas` has the shape (examples, input rows, out)
-        return Outer(weight, bias, deltas[:, 0].double(), to_rows(inputs)[:, 0].double())
+        delta_per_example = deltas[:, 0].double()
+        input_per_example = to_rows(inputs)[:, 0].double()
+        return Outer(weight, bias, delta_per_example, input_per_example)
     return Product(weight, bias, deltas, inputs, to_rows)
 
 

@@ -59,7 +59,8 @@ def needs_single_rows(model: nn.Module, functions: Collection[str], device: torc
     used = _ALWAYS_USED | {name.strip("_").removeprefix("special_") for name in functions}
     # TorchScript hides its calls, so such a model may use any operation.
     is_opaque = any(isinstance(layer, torch.jit.ScriptModule) for layer in model.modules())
-    return any(couples_rows(name, device) for name in OPERATIONS if is_opaque or name in used)
+    possible_operations = [name for name in OPERATIONS if is_opaque or name in used]
+    return any(couples_rows(name, device) for name in possible_operations)
 
 
 @cache

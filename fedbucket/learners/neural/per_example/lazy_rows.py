@@ -103,7 +103,11 @@ class LazyRows:
 
     def __getitem__(self, rows: Slots) -> "LazyRows":
         """Return the rows with these numbers, without loading them."""
-        return replace(self, count=len(rows), load=lambda index: self.load(int(rows[index])))
+
+        def load_selected(index: int) -> Row:
+            return self.load(int(rows[index]))
+
+        return replace(self, count=len(rows), load=load_selected)
 
     @renamed_arguments(done="slots_done")
     def plan_work(self, slots: Slots, is_vectorised: Callable[[Row], bool], slots_done: int = 0) -> Iterator[Work]:

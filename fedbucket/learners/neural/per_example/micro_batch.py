@@ -39,7 +39,8 @@ def usual_micro_batch(model: nn.Module, layers: Mapping[str, Layer], row: int) -
         row: the number of elements of an example.
     """
     tensors = (*model.named_parameters(), *model.named_buffers())
-    has_untapped_matrix = any(tensor.ndim > 1 and name not in layers for name, tensor in tensors)
+    untapped = (tensor for name, tensor in tensors if name not in layers)
+    has_untapped_matrix = any(tensor.ndim > 1 for tensor in untapped)
     if not layers or has_untapped_matrix:
         return DEFAULT_MICRO_BATCH  # the activations of an untapped layer, such as a frozen encoder, are unknown
 
@@ -48,7 +49,8 @@ def usual_micro_batch(model: nn.Module, layers: Mapping[str, Layer], row: int) -
     output_elements = sum(layer.shape.numel() for layer in layers.values())
     activations = input_elements + output_elements  # per example
     # A layer with T output vectors per example may feed an attention matrix of T² scores.
-    attention_scores = sum(layer.shape[:-1].numel() ** 2 for layer in layers.values())
+    vector_counts = [layer.shape[:-1].numel() for layer in layers.values()]
+    attention_scores = sum(count**2 for count in vector_counts)
     size = DEFAULT_MICRO_BATCH
     if activations + attention_scores <= _MODEST_ACTIVATIONS and weight_count <= _MODEST_WEIGHTS:
         size *= 2

@@ -167,7 +167,8 @@ class _WatchedWeights:
         changed = [
             name for name, fingerprint in self._fingerprints.items() if self._read_fingerprint(name) != fingerprint
         ]
-        if self._load is not None and any(name not in self._originals for name in changed):
+        lacks_originals = any(name not in self._originals for name in changed)
+        if self._load is not None and lacks_originals:
             base = self._load()
             self._originals |= {name: base[name] for name in changed}
         for name in changed:
@@ -209,7 +210,10 @@ def _must_not_restore(value: Any) -> bool:
     """
     if isinstance(value, nn.Module):
         return isinstance(value, LazyModuleMixin)  # its initialisation cannot be undone
-    return isinstance(value, Dataset | DataLoader) or str(type(value).__module__).startswith("fedbucket.")
+    if isinstance(value, Dataset | DataLoader):
+        return True
+    defining_module = str(type(value).__module__)
+    return defining_module.startswith("fedbucket.")
 
 
 def _evenly_spaced_indices(tensor: Tensor) -> Tensor:
@@ -233,7 +237,9 @@ def _collapse_expanded_axes(tensor: Tensor) -> Tensor:
     """
     if tensor.layout != torch.strided or 0 not in tensor.stride():
         return tensor
-    index = tuple(slice(1) if stride == 0 else slice(None) for stride in tensor.stride())
+    first_element = slice(1)
+    whole_axis = slice(None)
+    index = tuple(first_element if stride == 0 else whole_axis for stride in tensor.stride())
     return tensor[index]
 
 
@@ -259,7 +265,9 @@ def _list_views(container: Any) -> list[Any]:
 
 
 def _holds_same_objects(view: Any, items: list[Any]) -> bool:
-    return len(view) == len(items) and all(map(is_, view, items))
+    if len(view) != len(items):
+        return False
+    return all(map(is_, view, items))  # compares the pairs with `is`
 
 
 def _refill(container: Any, contents: list[list[Any]]) -> None:

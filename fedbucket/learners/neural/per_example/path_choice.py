@@ -239,7 +239,8 @@ def _list_long_axes(inputs: object) -> list[int]:
     lengths = []
     for tensor in list_tensors(inputs):
         shape = tuple(tensor.shape)
-        lengths += [length for length in shape if length > _SHORT_AXIS and shape.count(length) == 1]
+        unique_lengths = [length for length in shape if shape.count(length) == 1]
+        lengths += [length for length in unique_lengths if length > _SHORT_AXIS]
     return lengths
 
 

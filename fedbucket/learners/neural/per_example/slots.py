@@ -41,7 +41,8 @@ def micro_batches(slots: int, micro_batch: int, slots_done: int = 0) -> Iterator
         size = 1
     else:
         size = requested - requested % LANES
-    return (slice(start, min(start + size, slots)) for start in range(slots_done, slots, size))
+    starts = range(slots_done, slots, size)
+    return (slice(start, min(start + size, slots)) for start in starts)
 
 
 def fill_slots(examples: Any, slots: Slots) -> Any:

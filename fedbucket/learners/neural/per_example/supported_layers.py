@@ -113,12 +113,14 @@ def explain_vmap_error(error: RuntimeError) -> None:
             "the model uses gradient checkpointing, with which torch cannot compute per-example gradients: turn it "
             "off, and lower micro_batch in client.toml to save memory"
         ) from error
-    if "vmap" in str(error) and any(word in str(error) for word in ("inplace", "in-place", "scatter_")):
+    message = str(error)
+    mentions_in_place_write = any(word in message for word in ("inplace", "in-place", "scatter_"))
+    if "vmap" in message and mentions_in_place_write:
         raise UnsupportedModel(
             "the model or its loss writes an example's values into a new tensor in place, for which torch cannot "
             "compute per-example gradients: use F.one_hot instead of scatter_, or the operation without its underscore"
         ) from error
-    if "data-dependent control flow" in str(error):
+    if "data-dependent control flow" in message:
         raise UnsupportedModel(
             "the model branches on an example's values (`if` on a tensor, or .item()), for which torch cannot "
             "compute per-example gradients: write it with torch.where"

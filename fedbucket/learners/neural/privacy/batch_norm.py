@@ -75,7 +75,10 @@ def apply_recorded_conversion(model: nn.Module, arrays: Mapping[str, NDArray[Any
 
 def lacks_statistics(layer: nn.Module) -> bool:
     """Return whether a layer was converted to GroupNorm, or is a batch normalisation with untrained statistics."""
-    return hasattr(layer, GROUPS) or (is_batch_norm(layer) and _is_untrained(layer))
+    was_converted = hasattr(layer, GROUPS)
+    if was_converted:
+        return True
+    return is_batch_norm(layer) and _is_untrained(layer)
 
 
 def _find_layers_using_batch_statistics(model: nn.Module) -> dict[str, Any]:

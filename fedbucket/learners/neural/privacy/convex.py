@@ -84,7 +84,8 @@ def full_batch_steps(
     parameters = dict(model.named_parameters())
     initial = {name: parameter.detach().double() for name, parameter in parameters.items()}
     max_norm = _max_initial_norm(initial["weight"].shape, learning_rate, steps, declared)
-    norm = math.sqrt(sum(float(tensor.square().sum()) for tensor in initial.values()))
+    squared_norms = [float(tensor.square().sum()) for tensor in initial.values()]
+    norm = math.sqrt(sum(squared_norms))
     if not norm <= max_norm:  # also true for NaN
         raise InvalidTensorFile(
             f"the global model's weights have the norm {norm:.3g}: above {max_norm:.3g}, float64 rounding can exceed "
@@ -102,8 +103,12 @@ def full_batch_steps(
         optimizer.step()
         checkpointer.step_done(partial(snapshot, weights, optimizer, {"steps": step + 1}))
 
-    trained = {name: tensor.detach() for name, tensor in weights.items() if tensor.requires_grad}
-    return {name: (tensor - initial[name]).cpu().numpy() for name, tensor in trained.items()}
+    changes = {}
+    for name, tensor in weights.items():
+        if tensor.requires_grad:
+            change = tensor.detach() - initial[name]
+            changes[name] = change.cpu().numpy()
+    return changes
 
 
 def _max_initial_norm(shape: tuple[int, ...], learning_rate: float, steps: int, declared: int) -> float:

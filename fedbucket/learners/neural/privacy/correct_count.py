@@ -163,7 +163,8 @@ def _are_correct(task: Task, outputs: torch.Tensor, targets: Any) -> torch.Tenso
         labels = targets.rows
     else:
         labels = map_tensors(lambda tensor: tensor.unsqueeze(1), targets)
-    if outputs.ndim != 3 or not isinstance(labels, torch.Tensor) or labels.shape != outputs.shape[:2]:
+    has_one_label_per_row = isinstance(labels, torch.Tensor) and labels.shape == outputs.shape[:2]
+    if outputs.ndim != 3 or not has_one_label_per_row:
         raise UnsupportedModel(
             f"{task.path}: a noised accuracy can be shared only if a row has one row of outputs and one class: "
             f"expected shapes (n, classes) and (n,), got {tuple(outputs.shape[1:])} and "
