@@ -88,8 +88,10 @@ def kind_of(settings: FederationSettings, task: TaskCode | None = None) -> Model
     if settings.is_external:
         return kind_named("external")(settings)
     # A table model that is not fitted from sums is trained by a task. If that task is known, it decides the kind.
-    if settings.table is not None and (settings.uses_sums or task is None):
-        return kind_named(settings.table.model)(settings, task)
+    if settings.table is not None:
+        table_decides = settings.uses_sums or task is None
+        if table_decides:
+            return kind_named(settings.table.model)(settings, task)
     if task is None:
         return TaskKind(settings)
     return kind_of_task(task)(settings, task)

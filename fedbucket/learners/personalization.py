@@ -68,7 +68,12 @@ def split_folds(groups: Indices, count: int) -> list[tuple[Indices, Indices]]:
     # Groups 0, 1, 2, 3, … land at 0, 0.62, 0.24, 0.85, … in [0, 1), and each fold takes an equal part of that interval.
     positions = group_of_row * _INVERSE_GOLDEN_RATIO % 1
     fold_of_row = (positions * count).astype(np.int64)
-    return [(np.flatnonzero(fold_of_row != fold), np.flatnonzero(fold_of_row == fold)) for fold in range(count)]
+    folds = []
+    for fold in range(count):
+        fitting_rows = np.flatnonzero(fold_of_row != fold)
+        validation_rows = np.flatnonzero(fold_of_row == fold)
+        folds.append((fitting_rows, validation_rows))
+    return folds
 
 
 def choose_candidate(global_loss: float, losses: Iterable[float]) -> int | None:

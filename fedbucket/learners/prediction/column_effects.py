@@ -48,7 +48,8 @@ class PairEffect(Document):
     @model_validator(mode="after")
     def _check_shape(self) -> Self:
         rows, columns = map(len, self.at)
-        is_full_grid = len(self.values) == rows and all(len(row) == columns for row in self.values)
+        are_rows_complete = all(len(row) == columns for row in self.values)
+        is_full_grid = len(self.values) == rows and are_rows_complete
         if not rows or not columns or not is_full_grid:
             raise ValueError("expected one value for each combination of points")
         return self

@@ -92,9 +92,10 @@ def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
         raise TaskError(f"expected each column once in the data frame, got {duplicates[0]!r} more than once")
 
     columns = {name: frame[labels[names.index(name)]] for name in table.inputs}
-    scalars = [name for name, values in columns.items() if isinstance(values, str) or not hasattr(values, "__len__")]
-    if scalars:
-        raise TaskError(f"expected a sequence of values for {scalars[0]!r}, got a single value: put it in a list")
+    for name, values in columns.items():
+        is_scalar = isinstance(values, str) or not hasattr(values, "__len__")
+        if is_scalar:
+            raise TaskError(f"expected a sequence of values for {name!r}, got a single value: put it in a list")
     return {name: _list_values(values) for name, values in columns.items()}
 
 
@@ -132,7 +133,8 @@ def _list_values(values: Any) -> Any:
 def _format_cells(column: Numeric | Category | Date | None, values: Any, schema_version: int) -> list[str]:
     """Return a column's values as text, in the spelling that the schema expects."""
     if isinstance(column, Numeric) and column.duration:
-        return [typed_text(count_days(value)) or _format_cell(value) for value in values]
+        day_texts = [typed_text(count_days(value)) for value in values]  # empty for a value that is not a duration
+        return [text or _format_cell(value) for text, value in zip(day_texts, values, strict=True)]
     if isinstance(column, Date) and schema_version == 1:  # later versions read an ISO date under any format
         return [_format_cell(value, column.format) for value in values]
     if not isinstance(column, Category):
