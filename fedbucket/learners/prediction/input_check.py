@@ -157,7 +157,8 @@ class InputCheck:
     def _count_outside(self, name: str, values: Floats) -> int:
         low, high = self._ranges[name]
         margin = _RANGE_MARGIN * (high - low) if self._has_learned_range(name) else 0.0
-        return int(np.count_nonzero((values < low - margin) | (values > high + margin)))
+        is_outside = (values < low - margin) | (values > high + margin)
+        return int(np.count_nonzero(is_outside))
 
     def _describe(self, name: str, kind: str) -> str:
         """Return the note on a column's cells of one `kind`: "later", "missing", "outside" or "unknown"."""
