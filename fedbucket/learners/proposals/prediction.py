@@ -103,7 +103,8 @@ class PredictionRequest(ModelRequest):
         inputs = self.inputs or scope.columns or ()
         requested = set(categories) | {match_name(name, sites.names) for name in inputs}
         task = scope.task
-        if task is None and (self.link or self.exposure_column):
+        implies_numeric_target = bool(self.link or self.exposure_column)
+        if task is None and implies_numeric_target:
             task = "regression"
 
         def propose_for(model: str | None) -> SchemaProposal:

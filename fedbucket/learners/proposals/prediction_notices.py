@@ -21,6 +21,10 @@ from fedbucket.tables.schema.value_counts import count_numbers
 from fedbucket.wording import series
 
 
+def _are_integers(levels: tuple[str, ...]) -> bool:
+    return all(level.removeprefix("-").isdigit() for level in levels)
+
+
 def explain_target(proposal: SchemaProposal, scope: Scope) -> Iterator[Notice]:
     """Yield a note on each choice that was guessed from the target's values, with the flag that overrides it."""
     target = proposal.table.target
@@ -28,7 +32,7 @@ def explain_target(proposal: SchemaProposal, scope: Scope) -> Iterator[Notice]:
     if proposal.is_count:
         sentence = f"{target!r} looks like a count, and is predicted as a number."
         yield Notice("proposed-target", sentence, remedy="For classes, pass --task classification.")
-    elif scope.task is None and len(classes) > 2 and all(level.removeprefix("-").isdigit() for level in classes):
+    elif scope.task is None and len(classes) > 2 and _are_integers(classes):
         sentence = f"The integers in {target!r} are predicted as {len(classes)} classes."
         yield Notice("proposed-target", sentence, remedy="For a number, pass --task regression.")
     if proposal.has_rare_event and scope.event_level is None:

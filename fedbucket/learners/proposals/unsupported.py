@@ -19,8 +19,12 @@ NO_WEIGHTS = (
     "and for several rows of one person use --person"
 )
 NO_OFFSET = "an offset is given as the column of the time or size at risk, without a logarithm: use --exposure"
-_SPLINE = re.compile(r"\b(s|bs|ns|cr|cc|te|rcs|p?splines?|poly)\(|(\^|\*\*) ?\d")  # such as "bs(age)" or "age^2"
-_FORMULA = re.compile(r"[~+*]|\b(C|I|factor)\(")  # such as "y ~ age + sex" or "factor(stage)"
+_SPLINE_CALL = r"\b(s|bs|ns|cr|cc|te|rcs|p?splines?|poly)\("  # as in "bs(age)"
+_POWER = r"(\^|\*\*) ?\d"  # as in "age^2" or "age ** 2"
+_SPLINE = re.compile(f"{_SPLINE_CALL}|{_POWER}")
+_FORMULA_OPERATOR = r"[~+*]"  # as in "y ~ age + sex"
+_FORMULA_CALL = r"\b(C|I|factor)\("  # as in "factor(stage)"
+_FORMULA = re.compile(f"{_FORMULA_OPERATOR}|{_FORMULA_CALL}")
 
 
 def require_no_formula(field: str, text: str, names: Collection[str]) -> None:
