@@ -61,7 +61,10 @@ def partial_likelihood(
     s0 = totals[:, :1]
     s1 = totals[:, 1:]
     means = s1 / s0  # x̄, the hazard-weighted mean of the inputs in each event's risk set
-    log_likelihood = float(log_hazards[event_rows].sum() - np.log(s0[:, 0]).sum())
+    # Each event multiplies the likelihood by its row's hazard, divided by S₀.
+    log_numerator = log_hazards[event_rows].sum()
+    log_denominator = np.log(s0[:, 0]).sum()
+    log_likelihood = float(log_numerator - log_denominator)
 
     # Accumulate the baseline hazard dΛ = 1 / S₀ (column 0) and x̄·dΛ over each row's time at risk.
     increments = np.column_stack([np.ones(len(event_rows)), means]) / s0

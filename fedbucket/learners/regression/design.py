@@ -332,7 +332,8 @@ class Design:
         column = self.inputs[name]
         if not isinstance(column, Category):
             return [Factor(name, _VALUE)]
-        return [Factor(name, level) for level in self.table.included_levels(name) if level != self.reference_of(name)]
+        levels = self.table.included_levels(name)
+        return [Factor(name, level) for level in levels if level != self.reference_of(name)]
 
     def _name_factor(self, factor: Factor) -> str:
         if factor.column == SITE:

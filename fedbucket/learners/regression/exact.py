@@ -103,7 +103,8 @@ class ExactLearner(SumLearner):
         sizes += [(FIT, fit_size)] * self.study.rounds
         if self._table.survival:
             sizes.append(("curves", LifeTable(self._table).size))
-        return tuple(SumRound(kind, DIGITS * size, share=1 / len(sizes)) for kind, size in sizes)
+        equal_share = 1 / len(sizes)
+        return tuple(SumRound(kind, DIGITS * size, share=equal_share) for kind, size in sizes)
 
     def initial_state(self) -> State:
         return model_tensors(self._design, is_noised=False) | {
@@ -238,7 +239,9 @@ class ExactLearner(SumLearner):
         if self._table.survival:
             return [rows]
         has_own_intercept = SITE in rows.values and self._table.family != "gaussian"
-        is_constant = not responses.any() or (self._table.family == "binomial" and responses.all())
+        has_only_zeros = not responses.any()
+        has_only_ones = self._table.family == "binomial" and responses.all()
+        is_constant = has_only_zeros or has_only_ones
         # `rows` may be only one block of the table. The marker shows that the outcome varies in the whole table.
         if has_own_intercept and is_constant and OUTCOME_VARIES not in rows.values:
             return []
@@ -328,9 +331,11 @@ class ExactLearner(SumLearner):
 
         # Terms that are aliased from the start are collinear. If they become aliased later, the cause is separation:
         # the information weights each row by its fitted variance, which tends to 0 if the row is predicted perfectly.
-        is_collinear = blocking_terms.any() and (not fit.fitted_rounds or fit.status == FitStatus.COLLINEAR)
-        if is_collinear:
-            return updates | _status_tensor(FitStatus.COLLINEAR) | {"model.flagged": blocking_terms.astype(np.float64)}
+        if blocking_terms.any():
+            is_collinear = not fit.fitted_rounds or fit.status == FitStatus.COLLINEAR
+            if is_collinear:
+                flagged = blocking_terms.astype(np.float64)
+                return updates | _status_tensor(FitStatus.COLLINEAR) | {"model.flagged": flagged}
         return updates | self._newton_step(fit, sums, inverse, blocking_terms, parameters)
 
     def _newton_step(
@@ -430,8 +435,9 @@ class ExactLearner(SumLearner):
         if sums.meat is not None:
             factor = 1.0
             if self._table.person and not self._table.survival:
-                # The first ratio corrects for few clusters, and the second for the fitted parameters.
-                factor = persons / max(persons - 1, 1) * (rows - 1) / (rows - parameters)
+                few_clusters_factor = persons / max(persons - 1, 1)
+                degrees_of_freedom = rows - parameters
+                factor = few_clusters_factor * (rows - 1) / degrees_of_freedom
             return np.asarray(factor * inverse @ sums.meat @ inverse)
         if self._table.family == "gaussian":
             residual_sum_of_squares = -2 * sums.log_likelihood

@@ -68,7 +68,8 @@ def log_likelihood(family: Family, response: Floats, linear: Floats) -> float:
     if family == "binomial":
         return float((response * linear - np.logaddexp(0, linear)).sum())
     if family == "poisson":
-        return float((response * np.minimum(linear, LARGEST_LOG) - mean_of(family, linear)).sum())
+        row_log_likelihoods = response * np.minimum(linear, LARGEST_LOG) - mean_of(family, linear)
+        return float(row_log_likelihoods.sum())
     return -float(np.square(response - linear).sum()) / 2
 
 
@@ -88,6 +89,8 @@ def sum_goodness(family: Family, response: Floats, linear: Floats) -> Floats:
     # For a count y, `log_likelihood` is y·log(mean) − mean, without the constant −log(y!). The saturated fit has
     # mean = y. A count of 0 adds nothing to either of the sums below.
     counts, repeats = np.unique(response[response > 0], return_counts=True)
-    log_factorials = repeats @ np.array([math.lgamma(min(count, _LARGEST_COUNT) + 1) for count in counts.tolist()])
+    capped_counts = (min(count, _LARGEST_COUNT) for count in counts.tolist())
+    log_factorials = np.array([math.lgamma(count + 1) for count in capped_counts])
+    omitted_constant = repeats @ log_factorials
     saturated_likelihood = repeats @ (counts * np.log(counts) - counts)
-    return np.array([likelihood - log_factorials, 2 * (saturated_likelihood - likelihood), pearson])
+    return np.array([likelihood - omitted_constant, 2 * (saturated_likelihood - likelihood), pearson])

@@ -101,8 +101,9 @@ class LifeTable:
 
     def count(self, counts: Floats) -> tuple[float, float]:
         """Return the numbers of rows and of events in a total of `sum_rows`. Events after the grid are not counted."""
-        # Each group's cells start with the events of each interval, so `events` has the shape (groups, intervals).
-        events = counts.reshape(len(self.groups), -1)[:, : len(self.grid) - 1]
+        cells_by_group = counts.reshape(len(self.groups), -1)
+        intervals = len(self.grid) - 1
+        events = cells_by_group[:, :intervals]  # each group's cells start with the events of each interval
         return float(counts.sum()), float(events.sum())
 
     def count_groups(self, state: State) -> dict[str, float]:
@@ -136,7 +137,8 @@ class LifeTable:
             at_risk = counts[is_at_risk].sum()
             survivors = counts[survives].sum()
             # Each cell has independent noise, so the noise in `at_risk` grows with the square root of their number.
-            if at_risk <= max(_NO_ROWS, _SIGNIFICANT_SDS * noise_sd * np.sqrt(is_at_risk.sum())):
+            noise_threshold = _SIGNIFICANT_SDS * noise_sd * np.sqrt(is_at_risk.sum())
+            if at_risk <= max(_NO_ROWS, noise_threshold):
                 break
             if survivors <= _NO_ROWS:
                 # No row is counted as surviving, so end the curve at 0. log S has no interval there, so keep the

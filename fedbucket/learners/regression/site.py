@@ -35,7 +35,7 @@ class RegressionSite(SumSite):
         for term in sorted(log_terms):
             column = design.source(term)
             values_by_part = (design.values_of(column, part.training.values) for part in rows.parts())
-            excluded = sum(int((values <= 0).sum()) for values in values_by_part)
+            excluded = sum(int((values <= 0).sum()) for values in values_by_part)  # these rows have no logarithm
             if excluded:
                 doubt = f"The term {term!r} leaves out the rows with 0 or less, which can bias the estimates."
                 detail = f"This affects {excluded:,} of this site's {rows.counts.training:,} rows."

@@ -124,8 +124,9 @@ class RegressionTableModel(TableModel):
             return _find_average_risk(estimates, self.horizon)
         if not self.classes or estimates.cases is None or not 0 < estimates.cases < estimates.rows:
             return None
-        share = estimates.cases / estimates.rows
-        return tuple(share if level == self.outcome_class else 1 - share for level in self.classes)
+        case_share = estimates.cases / estimates.rows
+        other_share = 1 - case_share
+        return tuple(case_share if level == self.outcome_class else other_share for level in self.classes)
 
     def explain_row(self, row: Parsed) -> Explanation:
         family = self.table.family

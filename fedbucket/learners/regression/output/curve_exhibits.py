@@ -178,7 +178,8 @@ class Curves:
     def _regular_times(self) -> tuple[float, ...]:
         """Every k-th time of the grid, with k chosen from `_STRIDES` so that there are at most `_MAX_TIMES` times."""
         grid = self.survival.grid
-        stride = min(stride for stride in _STRIDES if len(grid) <= stride * _MAX_TIMES)
+        sufficient_strides = [stride for stride in _STRIDES if len(grid) <= stride * _MAX_TIMES]
+        stride = min(sufficient_strides)
         return grid[stride - 1 :: stride]  # with a stride of 6, months 1, 2, 3, … give 6, 12, 18, …
 
     def _list_times(self) -> list[float]:
@@ -190,13 +191,15 @@ class Curves:
 
         In the second case, one of `_regular_times` is preferred.
         """
-        shortest_curve = min(self.groups.values(), key=len)
+        curves = self.groups.values()
+        shortest_curve = min(curves, key=len)
         common_times = [point.time for point in shortest_curve]
         if self.survival.horizon is not None and self.survival.horizon in common_times:
             return self.survival.horizon
         reliable_times = []  # never empty, because the first time qualifies
         for index, time in enumerate(common_times):
-            if all(curve[index].at_risk >= _MIN_SHARE_AT_RISK * curve[0].at_risk for curve in self.groups.values()):
+            has_enough_at_risk = (curve[index].at_risk >= _MIN_SHARE_AT_RISK * curve[0].at_risk for curve in curves)
+            if all(has_enough_at_risk):
                 reliable_times.append(time)
         regular_reliable_times = set(reliable_times) & set(self._regular_times)
         if regular_reliable_times:

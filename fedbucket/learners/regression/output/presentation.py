@@ -254,7 +254,8 @@ def _list_notes(terms: TermTable) -> Iterator[str]:
         yield f"Each {terms.measure} shows an association, not a cause."
     if terms.is_stratified and len(terms.names.settings.roster) > 1:
         yield "The model is stratified by site."
-    if any(terms.design.is_site_effect(term) and terms.effect(term) is None for term in terms.coefficients):
+    site_terms = (term for term in terms.coefficients if terms.design.is_site_effect(term))
+    if any(terms.effect(term) is None for term in site_terms):
         yield "A site whose own figure is withheld is still adjusted for."
     if terms.design.table.regression.interactions:
         yield "With an interaction, an input's estimate applies when the other input is 0 or at its reference level."
@@ -268,7 +269,9 @@ def _list_data(estimates: Estimates) -> Iterator[DataTable]:
     ):
         rows = [record.model_dump() for record in records]
         if rows:
-            yield DataTable(name, columns=list(rows[0]), rows=[list(row.values()) for row in rows])
+            field_names = list(rows[0])
+            cells_by_row = [list(row.values()) for row in rows]
+            yield DataTable(name, columns=field_names, rows=cells_by_row)
 
 
 def _tabulate_estimates(estimates: Estimates) -> DataTable:
@@ -289,5 +292,6 @@ def _tabulate_estimates(estimates: Estimates) -> DataTable:
         shown_fields = fields
         if coefficient.low is None:  # without its interval, a number would look more reliable than it is
             shown_fields = ["term", "withheld"]
-        rows.append([getattr(coefficient, name) if name in shown_fields else None for name in fields])
+        shown_cells = {name: getattr(coefficient, name) for name in shown_fields}
+        rows.append([shown_cells.get(name) for name in fields])
     return DataTable("estimates", (*ESTIMATE_COLUMNS, *extra_fields), rows)

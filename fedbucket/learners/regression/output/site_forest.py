@@ -62,8 +62,10 @@ class SiteForest:
         if self.by_term:
             measure = capitalize_first(self.terms.measure)
             head = ("Site", f"{measure} ({CI})", capitalize_first(self.terms.names.nouns))
-            rows = tuple(row for term in self.by_term for row in self._list_rows(term))
-            yield Table("by-site", f"{measure}s by site", head, rows, _NOTES, self.terms.axis)
+            rows: list[Row] = []
+            for term in self.by_term:
+                rows.extend(self._list_rows(term))
+            yield Table("by-site", f"{measure}s by site", head, tuple(rows), _NOTES, self.terms.axis)
 
     def describe(self) -> Iterator[str]:
         """Yield the summary as a sentence, if the main input has a single term."""

@@ -71,8 +71,10 @@ def _update_version(content: dict[str, Any], section: dict[str, Any], changed: C
 
 def is_exact(content: Mapping[str, Any]) -> bool:
     """Return whether a draft describes a regression without differential privacy."""
+    if _find_section(content) is None:
+        return False  # not a regression
     privacy = content.get("privacy")
-    return _find_section(content) is not None and isinstance(privacy, dict) and privacy.get("mechanism") == "none"
+    return isinstance(privacy, dict) and privacy.get("mechanism") == "none"
 
 
 def _find_section(content: Mapping[str, Any]) -> dict[str, Any] | None:

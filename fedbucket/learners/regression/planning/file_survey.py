@@ -23,6 +23,9 @@ _MAX_SURVEYED_TEXTS = 10 * _MAX_CODES  # enough distinct texts per site to see w
 _MAX_LISTED_CODES = 8  # the maximum number of codes that an error lists
 _MIN_FILLED_SHARE = 0.25  # a target that spans a smaller share of its bounds gets a remark
 _INTERVALS = 5  # the intended number of intervals in a private study's grid. Each adds a parameter, and so more noise
+# The grid's step is a round number between these multiples of the step that would give exactly `_INTERVALS` intervals.
+_MIN_STEP_RATIO = 0.7
+_MAX_STEP_RATIO = 1.4
 
 
 def is_flag(sites: Sites, name: str) -> bool:
@@ -63,7 +66,8 @@ def _find_invalid(source: Source, name: str, column: Numeric, lowest: float) -> 
 
 def read_event_levels(sites: Sites, name: str) -> list[str]:
     """Return the two codes of an event column; raises RequestError if it has more or fewer."""
-    levels = sorted({cell_to_level(text) for cells in _count_cells(sites, name) for text in cells})
+    texts = chain.from_iterable(_count_cells(sites, name))
+    levels = sorted({cell_to_level(text) for text in texts})
     if len(levels) != 2:
         codes = ", ".join(map(repr, levels[:_MAX_LISTED_CODES])) or "none"
         expected = f"two codes in {name!r}, one for an event and one for censoring"
@@ -81,11 +85,11 @@ def propose_grid(sites: Sites, time: str) -> list[float]:
         end = 0.0
     if not end > 0:
         raise RequestError("time", f"expected times above 0 in {time!r}, got none")
-    # Choose a round number from 70 % to 140 % of the step that would give exactly `_INTERVALS` intervals.
-    shortest_step = 0.7 * end / _INTERVALS
-    longest_step = 1.4 * end / _INTERVALS
+    shortest_step = _MIN_STEP_RATIO * end / _INTERVALS
+    longest_step = _MAX_STEP_RATIO * end / _INTERVALS
     step = round_between(shortest_step, longest_step)
-    times_in_grid = [step * index for index in range(1, round(end / step) + 1)]
+    step_count = round(end / step)
+    times_in_grid = [step * index for index in range(1, step_count + 1)]
     return [float(f"{value:.12g}") for value in times_in_grid]  # turns 0.30000000000000004 into 0.3
 
 
@@ -100,7 +104,8 @@ def find_possible_codes(sites: Sites, table: Table) -> dict[str, list[float]]:
             numbers.update(map(cell_to_number, islice(cells, _MAX_SURVEYED_TEXTS)))
         values = sorted(filter(np.isfinite, numbers))
         # With only two values, a slope fits the same model as a category.
-        if 2 < len(values) <= _MAX_CODES and all(value.is_integer() for value in values):
+        has_few_values = 2 < len(values) <= _MAX_CODES
+        if has_few_values and all(value.is_integer() for value in values):
             codes[name] = values
     return codes
 

@@ -27,8 +27,10 @@ ASSUMED_RATE = 0.2
 _MIN_RESPONSE_VARIANCE = 1e-6
 # The standard error of a category level that occurs in one row in eight, relative to a standardised numeric input's.
 _LEVEL_ERROR_FACTOR = 3.0
-# Intervals need rows ≥ _ROWS_PER_NOISE × noise_sd × parameters^1.5, so that the information matrix exceeds its noise.
+# Intervals need enough rows for the information matrix to exceed its noise:
+# rows ≥ _ROWS_PER_NOISE × noise_sd × parameters^_PARAMETERS_EXPONENT.
 _ROWS_PER_NOISE = 8.0
+_PARAMETERS_EXPONENT = 1.5
 _MAX_SUGGESTED_ROWS = 1e15
 # The constants of `PlannedFit.width`. They were fitted to the median widths of `benchmarks.tables.regression_coverage`.
 _MIN_WIDTH = 1.4  # the relative width if the noise is negligible
@@ -56,7 +58,7 @@ class PlannedFit:
     def expects_intervals(self) -> bool:
         """Whether a typical term gets an interval."""
         parameters = self.sums.parameters
-        min_rows = _ROWS_PER_NOISE * self.noise_sd * parameters**1.5
+        min_rows = _ROWS_PER_NOISE * self.noise_sd * parameters**_PARAMETERS_EXPONENT
         if self.rows < min_rows:
             return False
         if self.sums.design.table.family == "gaussian":

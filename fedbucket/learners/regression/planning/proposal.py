@@ -360,7 +360,10 @@ def _set_grid(table: Table, grid: Sequence[float], request: RegressionSpecificat
         is_grid_given: whether the grid comes from the user or from a schema, and was not derived from the data.
     """
     # The setting `fine_grid` does not change the grid. It makes reviews warn that a step may hold very few events.
-    may_have_sparse_steps = request.steps is not None or (is_grid_given and time_grid.is_fine(grid))
+    if request.steps is None:
+        may_have_sparse_steps = is_grid_given and time_grid.is_fine(grid)
+    else:
+        may_have_sparse_steps = True  # a requested number of steps is not checked against the events
     needs_warning = not request.private and may_have_sparse_steps
     grid = time_grid.add_horizon(grid, request.horizon, request.steps)
     return change_section(table, grid=grid, horizon=request.horizon, fine_grid=needs_warning)

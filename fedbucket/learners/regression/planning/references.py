@@ -16,9 +16,11 @@ from fedbucket.tables.schema.levels import find_baseline
 # of every other level. A natural reference, such as "no" or the lowest stage, may be rarer than an arbitrary one.
 _MIN_NATURAL_RATIO = 0.1
 _MIN_ARBITRARY_RATIO = 0.5
-_GRADED = re.compile(r"(?i).*(\d|\b(i{1,3}|iv|v)[abc]?$).*")  # has a digit, or ends with a stage such as "IIIa"
+_ROMAN_STAGE = r"\b(i{1,3}|iv|v)[abc]?"  # I to V, with an optional substage: "IIIa"
+_GRADED = re.compile(rf".*(\d|{_ROMAN_STAGE}$).*", re.IGNORECASE)  # has a digit, or ends with a stage
 # A hyphen is a minus sign, unless it joins a range or a word, as in "40-59", "5%-9%" and "grade-2".
-_NUMBER = re.compile(r"(?:(?<![\w%])-)?\d+\.?\d*")
+_MINUS_SIGN = r"(?<![\w%])-"
+_NUMBER = re.compile(rf"(?:{_MINUS_SIGN})?\d+\.?\d*")  # such as "40" or "-1.5"
 
 
 def choose_references(table: Table, rows: Columns | None = None, ordered: Collection[str] = ()) -> Table:
@@ -60,7 +62,9 @@ def _choose_level(row_counts: Mapping[str, int], is_ordered: bool) -> str:
             return levels[0]
         return most_frequent
     # Of two levels, keep the natural one even if it is rare: reversing the comparison would gain no precision.
-    if len(levels) == 2 or row_counts[natural] >= _MIN_NATURAL_RATIO * row_counts[most_frequent]:
+    if len(levels) == 2:
+        return natural
+    if row_counts[natural] >= _MIN_NATURAL_RATIO * row_counts[most_frequent]:
         return natural
     return most_frequent
 

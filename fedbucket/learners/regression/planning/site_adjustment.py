@@ -58,7 +58,9 @@ def find_inseparable_inputs(table: Table, sites: Sequence[StoredRows]) -> list[s
 
     def scatter(group: Sequence[StoredRows]) -> Floats:
         """Return the scatter matrix, Σ (x − mean)·(x − mean)ᵀ, over the rows of a group of sites."""
-        means = sum(term_sums_by_site[site] for site in group) / sum(rows_by_site[site] for site in group)
+        term_sums = sum(term_sums_by_site[site] for site in group)
+        rows_in_group = sum(rows_by_site[site] for site in group)
+        means = term_sums / rows_in_group
         centred = (design.matrix(state, chunk.values) - means for chunk in _read_chunks(design, group))
         return np.asarray(sum(matrix.T @ matrix for matrix in centred))
 

@@ -207,7 +207,8 @@ def _select_inputs(
     sources = {source_column(name, {*columns, *ignored}) for name in inputs}  # the source of "log(age)" is "age"
     _require_inputs("inputs", sorted(sources), columns, ignored)
     inputs -= outcomes  # a request may list an outcome, which cannot be its own input
-    single_level_inputs = {name for name in inputs if len(columns.get(name, {}).get("levels", ())) == 1}
+    levels_by_input = {name: columns[name].get("levels", ()) for name in inputs if name in columns}
+    single_level_inputs = {name for name, levels in levels_by_input.items() if len(levels) == 1}
     inputs = inputs - single_level_inputs  # a constant has no coefficient to estimate
     sources = sources - single_level_inputs
 

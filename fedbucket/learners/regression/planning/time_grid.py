@@ -68,7 +68,8 @@ def choose_grid(table: Table, rows: Columns, unit: str | None, steps: int | None
         groups = np.zeros(len(rows))
     group_count = len(LifeTable(table).groups)
     event_times = [times[has_event & (groups == group)] for group in range(group_count)]
-    return next(grid for grid in grids if not is_fine(grid) or _has_enough_events(grid, event_times))
+    suitable_grids = (grid for grid in grids if not is_fine(grid) or _has_enough_events(grid, event_times))
+    return next(suitable_grids)  # the finest comes first
 
 
 def divide_grid(grid: Sequence[float], unit: str | None, steps: int) -> list[float]:
@@ -83,7 +84,8 @@ def add_horizon(grid: Sequence[float], horizon: float | None, steps: int | None 
         return list(grid)
     nearest = min(grid, key=lambda time: abs(time - horizon))
     is_near = abs(nearest - horizon) < grid[0] / 2  # within half the length of the first step
-    is_full = len(grid) >= (steps or MAX_STEPS)
+    max_steps = steps or MAX_STEPS
+    is_full = len(grid) >= max_steps
     if is_near or is_full:
         grid = [time for time in grid if time != nearest]
     return sorted([horizon, *grid])
@@ -132,8 +134,10 @@ def _has_enough_events(grid: Sequence[float], events: Sequence[Floats]) -> bool:
     for times in groups:
         events_so_far = np.searchsorted(np.sort(times), [0, *grid], "right")
         counts = np.diff(events_so_far)  # the events in each step
+        if counts.mean() < _EVENTS_PER_STEP:
+            return False
         # Check the median too, because the mean would hide a long tail of steps with a single event.
-        if counts.mean() < _EVENTS_PER_STEP or np.median(counts) < _EVENTS_PER_STEP / 2:
+        if np.median(counts) < _EVENTS_PER_STEP / 2:
             return False
     return True
 

@@ -174,7 +174,11 @@ def _read_histogram(histogram: Total) -> tuple[float, float]:
         top = counts.argmax()
 
     # Interpolate between the centres of the top bin and the next bin, to where the counts stop being clear.
-    next_count = max(counts[top + 1], 0) if top + 1 < len(counts) else 0
+    next_bin = top + 1
+    if next_bin < len(counts):
+        next_count = max(counts[next_bin], 0)
+    else:
+        next_count = 0
     fall = max(counts[top] - next_count, _SMALLEST_FALL)
     fraction = np.clip((counts[top] - _CLEAR_SDS * sd) / fall, 0, 1)
     # A bin spans half a doubling, so its centre lies a quarter of a doubling below its upper edge.

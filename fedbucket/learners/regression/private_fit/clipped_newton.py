@@ -254,7 +254,9 @@ class ClippedNewton(CapChooser):
         size = self.sums.parameters
         sd = np.sqrt(fit.tally.noise_variance) / rounds  # the noise in the mean of the late totals
 
-        information = (1 - prior) * fit.late_information / rounds + prior * fit.scale.rows * np.eye(size)
+        measured_part = (1 - prior) * fit.late_information / rounds
+        expected_part = prior * fit.scale.rows * np.eye(size)
+        information = measured_part + expected_part
         eigenvalues, eigenvectors = np.linalg.eigh(information)
         floor = fit.caps.information * sd * np.sqrt(size / 2)  # half of the noise matrix's largest eigenvalue
         floored_eigenvalues = np.maximum(eigenvalues, floor)

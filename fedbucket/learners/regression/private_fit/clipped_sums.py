@@ -148,7 +148,9 @@ class ClippedSums:
     @property
     def totals_size(self) -> int:
         """The length of `sum_totals`: the row count, a response and an exposure per piece, and the outlier bins."""
-        return 1 + 2 * self.pieces + len(TAIL_EDGES) * int(self.design.has_number.sum())
+        numeric_terms = int(self.design.has_number.sum())
+        outlier_bins = len(TAIL_EDGES) * numeric_terms
+        return 1 + 2 * self.pieces + outlier_bins
 
     def moments_size(self, with_meat: bool) -> int:
         """Return the length of `sum_moments`."""

@@ -218,7 +218,9 @@ def _estimate_outliers(sums: ClippedSums, state: State, noise_sd: float) -> Floa
     at_bound = np.maximum(_FittedResponse(sums, state).norm_at_bound - _UNSCALED_SHARE * threshold, 0)
     moderate = np.minimum(at_bound, _MODERATE_EXCESS * threshold)
     # For both kinds of outlier, multiply the number of hidden rows, which grows with the noise, by the squared loss.
-    squares = noise_sd * (_ROWS_AT_BOUND * np.square(at_bound) + _MODERATE_OUTLIERS * np.square(moderate))
+    squares_at_bound = _ROWS_AT_BOUND * np.square(at_bound)
+    moderate_squares = _MODERATE_OUTLIERS * np.square(moderate)
+    squares = noise_sd * (squares_at_bound + moderate_squares)
     return np.asarray(squares / sums.parameters * np.eye(sums.parameters))
 
 

@@ -35,7 +35,10 @@ def count_outliers(terms: Floats, weights: Floats) -> Floats:
     outliers_per_row = np.count_nonzero(bins, axis=0)  # bin 0 holds the ordinary values, and is not sent
     # A row that is an outlier in k terms adds 1/√k to each of k bins, which keeps its L2 norm at 1.
     shares = weights / np.sqrt(np.maximum(outliers_per_row, 1))
-    histograms = [np.bincount(term_bins, weights=shares, minlength=len(TAIL_EDGES) + 1)[1:] for term_bins in bins]
+    histograms = []
+    for term_bins in bins:
+        with_ordinary_bin = np.bincount(term_bins, weights=shares, minlength=len(TAIL_EDGES) + 1)
+        histograms.append(with_ordinary_bin[1:])
     return np.array(histograms, np.float64).ravel()
 
 
