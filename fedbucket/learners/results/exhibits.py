@@ -74,7 +74,10 @@ class Table:
     @property
     def is_forest(self) -> bool:
         """Whether the table has a forest plot to draw."""
-        return self.axis is not None and any(row.mark and not row.mark.is_reference for row in self.rows)
+        if self.axis is None:
+            return False
+        marks = (row.mark for row in self.rows if row.mark)
+        return any(not mark.is_reference for mark in marks)
 
 
 class Point(NamedTuple):

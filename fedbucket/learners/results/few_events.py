@@ -58,10 +58,12 @@ def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
 
     # The limits are the roots in p of
     # (hits − p·rows)² = Z² (p(1 − p)·rows + (1 − p)²·hits_variance + p²·(rows_variance − hits_variance)).
-    quadratic_coefficient = rows**2 + Z**2 * (rows - rows_variance)
-    centre = (hits * rows + Z**2 * (rows / 2 - hits_variance)) / quadratic_coefficient
-    constant_term = hits**2 - Z**2 * hits_variance
-    half_width = math.sqrt(max(centre**2 - constant_term / quadratic_coefficient, 0.0))
+    # Rearranged, that is a·p² − 2b·p + c = 0.
+    a = rows**2 + Z**2 * (rows - rows_variance)
+    b = hits * rows + Z**2 * (rows / 2 - hits_variance)
+    c = hits**2 - Z**2 * hits_variance
+    centre = b / a
+    half_width = math.sqrt(max(centre**2 - c / a, 0.0))
     low = centre - half_width
     high = centre + half_width
 
@@ -98,8 +100,9 @@ def _find_lower_ratio_limit(events: float, events_low: float, divisor: float, di
     """Return the lower limit of events / divisor, from the count's lower limit and the divisor's upper limit."""
     if events_low > 0:
         a, c = _find_ratio_coefficients(events, events_low, divisor, divisor_high)
+        discriminant = max(events**2 - a * c, 0.0)
         # This form of the quadratic formula avoids dividing by `a`, which can be 0.
-        lower_root = c / (events + math.sqrt(max(events**2 - a * c, 0.0)))
+        lower_root = c / (events + math.sqrt(discriminant))
         return lower_root / divisor
     return 0.0
 
@@ -107,7 +110,8 @@ def _find_lower_ratio_limit(events: float, events_low: float, divisor: float, di
 def _find_upper_ratio_limit(events: float, events_high: float, divisor: float, divisor_low: float) -> float:
     """Return the upper limit of events / divisor, from the count's upper limit and the divisor's lower limit."""
     a, c = _find_ratio_coefficients(events, events_high, divisor, divisor_low)
-    upper_root = (events + math.sqrt(max(events**2 - a * c, 0.0))) / a
+    discriminant = max(events**2 - a * c, 0.0)
+    upper_root = (events + math.sqrt(discriminant)) / a
     return upper_root / divisor
 
 
@@ -162,8 +166,12 @@ def widen_auc(auc: Estimate, events: float, others: float) -> Estimate:
     areas = np.linspace(0, 1, 2001)  # candidate values of the true AUC, in steps of 0.0005
     # The variance of Hanley and McNeil (1982) at each candidate. In the terms for pairs that share a row, Newcombe
     # replaces both group sizes by their mean.
-    covariance_terms = ((events + others) / 2 - 1) * ((1 - areas) / (2 - areas) + areas / (1 + areas))
-    variances = areas * (1 - areas) * (1 + covariance_terms) / (events * others)
+    mean_group_size = (events + others) / 2
+    pair_correlations = (1 - areas) / (2 - areas) + areas / (1 + areas)
+    covariance_terms = (mean_group_size - 1) * pair_correlations
+    variance_per_pair = areas * (1 - areas)
+    pairs = events * others
+    variances = variance_per_pair * (1 + covariance_terms) / pairs
     is_compatible = np.square(areas - auc.value) <= Z**2 * variances
     ends = [*areas[is_compatible].tolist(), *auc.ends]
     return estimate_from_bounds(auc.value, min(ends), max(ends))
@@ -176,7 +184,8 @@ def _find_count_limits(events: float, noise_sd: float, rows: float) -> tuple[flo
     dispersion = _find_dispersion(events, rows)
     # The limits are the roots in m of (events − m)² = Z² (dispersion·m + noise_sd²).
     centre = events + Z**2 * dispersion / 2
-    half_width = Z * math.sqrt(dispersion * events + (Z * dispersion / 2) ** 2 + noise_sd**2)
+    adjusted_variance = dispersion * events + (Z * dispersion / 2) ** 2 + noise_sd**2
+    half_width = Z * math.sqrt(adjusted_variance)
     return max(centre - half_width, 0.0), centre + half_width
 
 
@@ -195,8 +204,9 @@ def _find_gamma_quantile(shape: float, probability: float) -> float:
     for _ in range(_BISECTIONS):
         middle = (low + high) / 2
         # With a = shape, CDF(x) = xᵃ·e⁻ˣ / Γ(a + 1) · (1 + x/(a + 1) + x²/((a + 1)(a + 2)) + …).
-        first_term = math.exp(shape * math.log(middle) - middle - math.lgamma(shape + 1))
-        cdf = first_term * (1 + np.cumprod(middle / divisors).sum())
+        log_first_term = shape * math.log(middle) - middle - math.lgamma(shape + 1)
+        power_series = 1 + np.cumprod(middle / divisors).sum()
+        cdf = math.exp(log_first_term) * power_series
         if cdf < probability:
             low = middle
         else:

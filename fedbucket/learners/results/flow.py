@@ -172,7 +172,8 @@ def _undo_clipping(count: Estimate) -> float:
 
 def measure_left_out_share(settings: FederationSettings, counts: Mapping[str, Estimate]) -> Estimate | None:
     """Return the share of the included rows that was left out; None unless it clearly exceeds the noise."""
-    possible = [count for fate, count in counts.items() if fate in AFTER_INCLUSION and can_occur(settings, fate, count)]
+    left_out = {fate: count for fate, count in counts.items() if fate in AFTER_INCLUSION}
+    possible = [count for fate, count in left_out.items() if can_occur(settings, fate, count)]
     lost = [count for count in possible if count.value > _LEFT_OUT_SDS * count.error]
     if not lost:
         return None
@@ -190,7 +191,8 @@ def warn_of_left_out_rows(settings: FederationSettings, summary: Mapping[str, An
     share_low, _ = share.ends
     if share_low <= MANY:  # the share above which left-out rows need a warning
         return
-    main_fate = max(counts.keys() & AFTER_INCLUSION.keys(), key=lambda name: (counts[name].value, name))
+    left_out_fates = counts.keys() & AFTER_INCLUSION.keys()
+    main_fate = max(left_out_fates, key=lambda name: (counts[name].value, name))  # the name breaks a tie
     columns = summary["row_flow"].get("columns") or list_columns(settings)
     percentage = format_percent(share.value)
     if share.error:

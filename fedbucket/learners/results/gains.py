@@ -36,7 +36,8 @@ def gains_of(clients: Sequence[ClientResult], metric: str) -> dict[str, Gain]:
 
 
 def _count_significant_losses(losses: Sequence[Gain]) -> int:
-    return sum(1 for gain in losses if gain.high is not None and gain.high < 0)
+    upper_limits = [gain.high for gain in losses if gain.high is not None]
+    return sum(1 for high in upper_limits if high < 0)
 
 
 def _format_significant_count(significant_count: int) -> str:
@@ -91,9 +92,10 @@ def _describe_losers(gains: Mapping[str, Gain], metric: str) -> str:
     """Name the sites whose local-only model is better, and count the sites that gain significantly."""
     if not gains:
         return ""
-    has_intervals = any(gain.low is not None for gain in gains.values())
+    lower_limits = [gain.low for gain in gains.values() if gain.low is not None]
+    has_intervals = bool(lower_limits)
     if has_intervals:
-        winner_count = sum(1 for gain in gains.values() if gain.low is not None and gain.low > 0)
+        winner_count = sum(1 for low in lower_limits if low > 0)
         sites_gain = capitalize_first(count(winner_count, "site gains", "sites gain"))
         conclusion = f"{sites_gain} significantly from the federated model."
     else:

@@ -9,7 +9,9 @@ from typing import Any
 
 def as_number(value: object) -> float | None:
     """Return a finite number, or None. A diverged model's NaN counts as missing."""
-    if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        return None
+    if not math.isfinite(value):
         return None
     return float(value)
 

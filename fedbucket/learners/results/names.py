@@ -110,7 +110,9 @@ def name_level(level: str) -> str:
 
 
 def _is_capitalized(word: str) -> bool:
-    return word[:1].isupper() and word[1:].islower()
+    first_letter = word[:1]
+    rest = word[1:]
+    return first_letter.isupper() and rest.islower()
 
 
 def _pluralize(noun: str) -> str:

@@ -55,13 +55,15 @@ def pool(figures: Sequence[Estimate], scale: Scale) -> Pooled | None:
     fixed_effect = np.average(effects, weights=weights)
     cochran_q = float(weights @ np.square(effects - fixed_effect))
     # effective_weight = Σw − Σw²/Σw. Dividing first keeps the squares of huge weights from overflowing.
+    weight_shares = weights / weights.sum()
+    effective_weight = float(weights.sum() - weights @ weight_shares)
     # Solve E[Q] = degrees_of_freedom + τ²·effective_weight for τ², the variance between the sites.
-    effective_weight = float(weights.sum() - weights @ (weights / weights.sum()))
     tau_squared = max(0.0, (cochran_q - degrees_of_freedom) / max(effective_weight, _TINY))
 
     random_effect_weights = 1 / (variances + tau_squared)
     mean = float(np.average(effects, weights=random_effect_weights))
-    hartung_knapp = max(1.0, float(random_effect_weights @ np.square(effects - mean)) / degrees_of_freedom)
+    weighted_squares = float(random_effect_weights @ np.square(effects - mean))
+    hartung_knapp = max(1.0, weighted_squares / degrees_of_freedom)
     half_width = students_t(degrees_of_freedom) * math.sqrt(hartung_knapp / random_effect_weights.sum())
     estimate = estimate_from_bounds(
         _invert(mean, scale), _invert(mean - half_width, scale), _invert(mean + half_width, scale)

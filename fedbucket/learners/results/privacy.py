@@ -101,7 +101,8 @@ def _list_notices(privacy: Mapping[str, Any], epsilon: float) -> tuple[Notice, .
         notices.append(Notice("weak-epsilon", "A privacy budget above 10 is a weak guarantee in the worst case."))
     devices = as_mapping(privacy.get("unshown_devices"))  # the unverified devices, by site
     if devices and privacy["unit"] == "example":
-        kinds = series(sorted({str(device) for device in devices.values()}))
+        distinct_devices = {str(device) for device in devices.values()}
+        kinds = series(sorted(distinct_devices))
         notices.append(
             Notice(
                 "unverified-device",

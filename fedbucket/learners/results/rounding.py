@@ -172,10 +172,13 @@ def format_count(count: Estimate, with_margin: bool = False, group_size: float =
     margin = max(margin, 1.0)
     low, high = count.ends
     may_be_zero = low < 0.5  # the lower end rounds to 0 or less
-    # Also give the interval if the text would imply a negative count, as "15 ± 20" does.
-    shows_range = may_be_zero or (with_margin and round_count(count) < margin)
-    if shows_range:
-        return f"{max(math.floor(low), 0):,} to {math.ceil(min(high, group_size)):,}"
+    implies_negative = False
+    if with_margin and not may_be_zero:
+        implies_negative = round_count(count) < margin  # as "15 ± 20" does
+    if may_be_zero or implies_negative:
+        fewest = max(math.floor(low), 0)
+        most = math.ceil(min(high, group_size))
+        return f"{fewest:,} to {most:,}"
     text = format_number(min(round_count(count), group_size), 0)
     if with_margin:
         return f"{text}{SPACE}±{SPACE}{format_margin(margin)}"
@@ -206,7 +209,9 @@ def format_by_margin(estimate: Estimate) -> str:
     decimals_by_margin = min(decimals_for(round_margin(margin)), most_decimals)
     decimals = max(decimals_by_margin, decimals_for(value, digits=2))
     max_error = margin / 4
-    while abs(round(value, decimals) - value) > max_error and decimals < decimals_for(value, _MAX_DIGITS):
+    while abs(round(value, decimals) - value) > max_error:
+        if decimals >= decimals_for(value, _MAX_DIGITS):
+            break
         decimals += 1
     return format_number(value, decimals)
 

@@ -16,6 +16,9 @@ Answer = Literal["majority class", "mean"]
 _ERROR_METRIC_WORDS = {"mae", "mse", "msle", "mape", "smape", "nll", "bce", "ece", "wer", "cer", "brier"}
 # These also match within a word, as in "logloss" and "BCELoss".
 _ERROR_METRIC_PATTERN = re.compile("loss|error|entropy|deviance|perplexity|rmse|rmsle")
+_ACRONYM = r"[A-Z]+(?![a-z])"  # "MSE" in "MSELoss": a capital before a lowercase letter starts the next word
+_PLAIN_WORD = r"[A-Z]?[a-z]+"  # "Loss" or "loss"
+_WORD_IN_NAME = re.compile(f"{_ACRONYM}|{_PLAIN_WORD}")
 # `students_t` uses a power series in 1/(degrees of freedom), with these coefficients.
 _T_SERIES = (1.959964, 2.372271, 2.822499, 2.555850, 1.589534)
 # With few degrees of freedom the series is too low, so these exact values replace it.
@@ -89,7 +92,7 @@ class Gain(Document):
 def is_error(metric: str) -> bool:
     """Return whether lower is better, by a metric's name: "mae", "log_loss" or "MSELoss", but not "neg_log_loss"."""
     # Split at punctuation and at changes of case: "MSELoss" gives "mse" and "loss".
-    words = {word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", metric)}
+    words = {word.lower() for word in _WORD_IN_NAME.findall(metric)}
     if metric.lower().startswith("false"):  # as in "false_negative_rate", where "negative" is a class and not a sign
         return True
     # A negated loss, such as "neg_log_loss", is better if higher. A negative log-likelihood is itself a loss.
@@ -115,7 +118,8 @@ def _gain(model: Scores, reference: Scores, metric: str) -> Gain:
     sign = -1 if is_error(metric) else 1
     gain = sign * (model.metrics[metric] - reference.metrics[metric])
     groups = len(model.partial)
-    if groups < 2 or any(metric not in part for part in (*model.partial, *reference.partial)):
+    jackknife_samples = (*model.partial, *reference.partial)
+    if groups < 2 or any(metric not in sample for sample in jackknife_samples):
         return Gain(gain=gain)
 
     pseudo_values = []
@@ -126,7 +130,8 @@ def _gain(model: Scores, reference: Scores, metric: str) -> Gain:
     if metric == "accuracy":
         variance += 1 / (model.rows + 2) ** 2
     half_width = students_t(groups - 1) * sqrt(variance)
-    if half_width <= _ROUNDING_TOLERANCE * max(abs(model.metrics[metric]), abs(reference.metrics[metric])):
+    magnitude = max(abs(model.metrics[metric]), abs(reference.metrics[metric]))
+    if half_width <= _ROUNDING_TOLERANCE * magnitude:
         return Gain(gain=gain)
     return Gain(gain=gain, low=gain - half_width, high=gain + half_width)
 
@@ -172,5 +177,8 @@ def combine_scores(score_sets: Sequence[Scores]) -> Scores:
 
 def _mean(metrics: Sequence[Metrics], weights: Sequence[int] | None = None) -> Metrics:
     """Average each metric over the entries of `metrics`. A metric that some entry lacks is left out."""
-    common = [name for name in metrics[0] if all(name in values for values in metrics)]
-    return {name: fmean([values[name] for values in metrics], weights) for name in common}
+    means = {}
+    for name in metrics[0]:
+        if all(name in entry for entry in metrics):
+            means[name] = fmean([entry[name] for entry in metrics], weights)
+    return means

@@ -18,7 +18,8 @@ def store_notices(notices: Sequence[Notice]) -> dict[str, Any]:
 
 def read_notices(fields: Mapping[str, Any]) -> tuple[Notice, ...]:
     """Return the notices in a summary. Summaries before 0.4.0 stored only the texts of warnings."""
-    typed = [_read_notice(as_mapping(entry)) for entry in fields.get("notices") or ()]
+    entries = fields.get("notices") or ()
+    typed = [_read_notice(as_mapping(entry)) for entry in entries]
     texts = [Notice("recorded", text) for text in as_names(fields.get("model_warnings"))]
     return without_repeats(notice for notice in (*typed, *texts) if notice.sentence)
 

@@ -45,7 +45,9 @@ class DataTable(NamedTuple):
         """Return the table as a pandas data frame. A figure that is missing or withheld is NaN."""
         with wrap_user_errors("pandas"):
             from pandas import DataFrame
-        rows = [[math.nan if cell is None else cell for cell in row] for row in self.rows]
+        rows = []
+        for row in self.rows:
+            rows.append([math.nan if cell is None else cell for cell in row])
         return DataFrame(rows, columns=list(self.columns))
 
     def _repr_html_(self) -> str:
@@ -85,9 +87,14 @@ class ResultTable(Document):
 
     def present(self) -> list[Exhibit]:
         """Return the table with rounded numbers, preceded by its bar or line chart if it has one."""
-        rows = tuple(Row(_format_cell(label), tuple(map(_format_cell, cells))) for label, *cells in self.rows)
-        table = Table(self.name, self.title, self.columns, rows, self.notes)
-        has_numbers = any(isinstance(cell, float) for row in self.rows for cell in row[1:])
+        rows = []
+        has_numbers = False
+        for label, *cells in self.rows:
+            texts = tuple(map(_format_cell, cells))
+            rows.append(Row(_format_cell(label), texts))
+            if any(isinstance(cell, float) for cell in cells):
+                has_numbers = True
+        table = Table(self.name, self.title, self.columns, tuple(rows), self.notes)
         if self.chart not in ("bars", "lines") or not has_numbers:
             return [table]
         plot = self._plot_bars() if self.chart == "bars" else self._plot_lines()
@@ -101,10 +108,14 @@ class ResultTable(Document):
     def _plot_lines(self) -> LinePlot:
         series = []
         for column, name in enumerate(self.columns[1:], start=1):
-            pairs = [(row[0], row[column]) for row in self.rows]
-            points = tuple(Point(float(x or 0), y) for x, y in pairs if isinstance(y, float))
+            points = []
+            for row in self.rows:
+                x = row[0] or 0
+                y = row[column]
+                if isinstance(y, float):
+                    points.append(Point(float(x), y))
             if points:
-                series.append(Series(name, points))
+                series.append(Series(name, tuple(points)))
         return LinePlot(self.title, Axis(self.columns[0]), Axis(), tuple(series))
 
 
