@@ -122,7 +122,8 @@ def fit_pooled_boosting(table: Table, sites: Sequence[tuple[Columns, Indices]], 
     """
     rows = join_columns([site_rows for site_rows, _ in sites])
     rows = without_negative_amounts(table, rows)
-    site_of_row = np.repeat(np.arange(len(sites)), [len(site_rows) for site_rows, _ in sites])
+    site_sizes = [len(site_rows) for site_rows, _ in sites]
+    site_of_row = np.repeat(np.arange(len(sites)), site_sizes)
     persons = np.concatenate([site_persons for _, site_persons in sites])
     # Every site numbers its persons separately, so shift each site's indices into a range of its own.
     indices_per_site = persons.max(initial=0) + 1
