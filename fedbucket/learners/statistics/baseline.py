@@ -179,7 +179,9 @@ def _level_bins(study: Counting, name: str, overall: Histograms) -> dict[str, li
     column = table.columns[name]
     assert isinstance(column, Category), "only a category has levels"
     possible = _get_counted_table(study).possible_levels(name)
-    named_levels = [index for index in table.included_levels(name) if threshold is None or counts[index] > threshold]
+    named_levels = table.included_levels(name)
+    if threshold is not None:
+        named_levels = [index for index in named_levels if counts[index] > threshold]
     bins = {column.levels[index] or "(missing)": [index] for index in named_levels}
     other_label = "(other)" if "(missing)" in bins else "(other or missing)"
     while other_label in bins:  # a level may have this name, too

@@ -89,7 +89,8 @@ class Cell(Document):
     @property
     def is_clipped(self) -> bool:
         """Whether the cell is a mean of values that may have been clipped."""
-        return (self.outside_high or 0.0) > _NONE_CLIPPED
+        max_share_outside = self.outside_high or 0.0
+        return max_share_outside > _NONE_CLIPPED
 
 
 class BaselineLine(Document):

@@ -46,13 +46,16 @@ def estimate_count(histogram: Floats, bins: Sequence[int], noise_sd: float, size
     # The count is deviation + bin_share × size, a weighted sum of two independent terms.
     terms = np.array([deviation, size.value])
     # Subtracting the bins' share of the histogram's total removes that share of their noise variance.
-    variances = np.array([noise_sd**2 * len(bins) * (1 - bin_share), size.error**2])
+    deviation_variance = noise_sd**2 * len(bins) * (1 - bin_share)
+    variances = np.array([deviation_variance, size.error**2])
     weights = np.array([1.0, bin_share])
     share = None
     if exceeds_noise(size):
         size_weights = np.array([0.0, 1.0])
         share = estimate_ratio(above=weights, below=size_weights, counts=terms, variances=variances)
-    return Count(estimate_from_sd(float(weights @ terms), math.sqrt(weights**2 @ variances)), share)
+    rows = float(weights @ terms)
+    rows_sd = math.sqrt(weights**2 @ variances)
+    return Count(estimate_from_sd(rows, rows_sd), share)
 
 
 def find_threshold(cells: int) -> float:
@@ -90,7 +93,8 @@ def reconcile_counts(
     if not sizes[0].error:
         return [list(level) for level in counts]
     values = np.array([[count.rows.value for count in level] for level in counts])  # shape (levels, 1 + groups)
-    z_scores = values / np.array([[count.rows.error for count in level] for level in counts])
+    errors = np.array([[count.rows.error for count in level] for level in counts])
+    z_scores = values / errors
     is_present = z_scores.max(axis=1) > threshold
     may_have_rows = np.ones(len(counts), np.bool_)
     # Leave the residual level empty unless it is present, or its count in all rows is significant. A column's only

@@ -96,7 +96,8 @@ class HistogramLearner(SumLearner):
     def noise_sd(self, state: State, members: list[int]) -> float:
         """Return the standard deviation of the noise in a count over the groups whose indices are `members`."""
         # The stored noise is that of a count over all groups. Each group contributes an equal part of its variance.
-        return StatisticsState(state).noise_sd * math.sqrt(len(members) / len(self.groups))
+        variance_share = len(members) / len(self.groups)
+        return StatisticsState(state).noise_sd * math.sqrt(variance_share)
 
     def _split_by_group(self, rows: Columns) -> list[Columns]:
         if self._by is None:

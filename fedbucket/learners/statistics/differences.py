@@ -5,6 +5,8 @@ import math
 from fedbucket.learners.results.stored_tables import DataTable
 from fedbucket.learners.statistics.baseline_cells import UNNAMED, BaselineTable
 
+_ROUNDING_ERROR = 1e-12
+
 Differences = dict[tuple[str, str, str], float | None]
 """Standardised differences (second group minus first), keyed by a line's column, statistic and level.
 
@@ -45,13 +47,15 @@ def standardise_differences(baseline: BaselineTable) -> Differences:
         is_defined = len(variances) == 2 and sum(variances) > 0
         difference = None
         if is_defined:
-            difference = (means[1] - means[0]) / math.sqrt(sum(variances) / 2)
+            first_mean, second_mean = means
+            pooled_sd = math.sqrt(sum(variances) / 2)
+            difference = (second_mean - first_mean) / pooled_sd
         differences[line.column, line.statistic, line.level] = difference
     return differences
 
 
 def _bernoulli_variance(share: float) -> float:
-    if 1e-12 < share < 1 - 1e-12:
+    if _ROUNDING_ERROR < share < 1 - _ROUNDING_ERROR:
         return share * (1 - share)
     return 0.0  # the share is 0 or 1, up to rounding error
 

@@ -18,6 +18,8 @@ BINS = 10
 # the number of bins, each end may add another bin, and n bins have n + 1 edges.
 EQUAL_EDGES = 2 * BINS + 3
 NARROW = 0.02  # a bin narrower than this share of the widest one is taken to hold one repeated value
+_MIN_SPAN = 1e-12  # the shortest range that `round_edges` divides into bins
+_MIN_RELATIVE_SPAN = 1e-9  # the same, as a share of the larger end's magnitude
 
 
 def agreed_edges(column: Numeric | Date, bins: int = BINS) -> Floats:
@@ -32,7 +34,7 @@ def round_edges(column: Numeric | Date, low: float, high: float, bins: int = BIN
     """Return the edges of about `bins` equal bins, at round numbers, that cover `low` to `high`."""
     # Keep the edges distinct even if the two ends are equal, or both 0.
     magnitude = max(abs(low), abs(high))
-    span = max(high - low, 1e-9 * magnitude, 1e-12)
+    span = max(high - low, _MIN_RELATIVE_SPAN * magnitude, _MIN_SPAN)
     width = span / bins
     step = round_between(0.6 * width, 1.5 * width)  # a round number near the width
     if isinstance(column, Date):

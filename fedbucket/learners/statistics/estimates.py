@@ -89,7 +89,9 @@ class Counting:
         if self.guarantee is None:
             return -math.inf
         # A level with exactly `MIN_PERSONS` persons passes with probability δ / columns; see the module's docstring.
-        return MIN_PERSONS + self.error * NormalDist().inv_cdf(1 - self.guarantee.delta / len(self.table.columns))
+        delta_per_column = self.guarantee.delta / len(self.table.columns)
+        z_score = NormalDist().inv_cdf(1 - delta_per_column)
+        return MIN_PERSONS + self.error * z_score
 
     @cached_property
     def learner(self) -> HistogramLearner:
@@ -393,8 +395,10 @@ def _find_occupied_edges(counts: Floats, sd: float) -> tuple[int, int] | None:
     below_first_edge = counts[0]
     inner = counts[1:-2]
     from_last_edge = counts[-2]  # the count after it is for missing values
-    could_total_be_noise = inner.sum() < _SIGNIFICANT_SDS * sd * math.sqrt(len(inner))
-    could_each_bin_be_noise = inner.max() < _SIGNIFICANT_SDS * sd
+    bin_threshold = _SIGNIFICANT_SDS * sd
+    total_threshold = bin_threshold * math.sqrt(len(inner))
+    could_total_be_noise = inner.sum() < total_threshold
+    could_each_bin_be_noise = inner.max() < bin_threshold
     if could_total_be_noise and could_each_bin_be_noise:
         return None
     # From each end, drop the bins whose running total could be noise, but no more than 2 % of the rows.

@@ -63,7 +63,8 @@ class ExactStatisticsLearner(HistogramLearner):
         search_rounds = self.study.table.exact_extra_rounds
         share = 1 / (search_rounds + 1)  # equal shares for the search rounds and the histogram round
         rounds = [SumRound("quantiles", self._search_end, share)] * search_rounds
-        rounds.append(SumRound("histograms", self._search_end + len(self.groups) * sum(self._histogram_sizes), share))
+        histogram_bins = len(self.groups) * sum(self._histogram_sizes)
+        rounds.append(SumRound("histograms", self._search_end + histogram_bins, share))
         return tuple(rounds)
 
     def initial_state(self) -> State:
@@ -153,7 +154,10 @@ class ExactStatisticsLearner(HistogramLearner):
             members: the index of one group, or the indices of all groups.
         """
         # Row set 0 is all rows, and the groups follow it.
-        row_set = 0 if len(members) == len(self.groups) else 1 + members[0]
+        if len(members) == len(self.groups):
+            row_set = 0
+        else:
+            row_set = 1 + members[0]
         moments = StatisticsState(state).moments[row_set]
         brackets = StatisticsState(state).brackets[row_set]
         return {name: _summarise(moments[index], brackets[index]) for index, name in enumerate(self._numeric)}

@@ -45,7 +45,8 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
         fewest_rows = min(entry.examples for entry in settings.client)
         # One site's count has 1 / √sites of the noise in a count over all sites. If there are groups, this is the
         # margin of one group within the site.
-        site_margin = 100 * group_factor * count_margin / math.sqrt(len(settings.client)) / fewest_rows
+        overall_to_site_noise = math.sqrt(len(settings.client))
+        site_margin = 100 * group_factor * count_margin / overall_to_site_noise / fewest_rows
         margin_points["at the smallest site"] = site_margin
 
     is_wide = max(margin_points.values()) > _WIDE_POINTS
@@ -55,7 +56,11 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
         margin_points["in a group with a tenth of the rows"] = small_group_margin
         is_wide |= small_group_margin > _WIDE_POINTS_IN_SMALL_GROUP
 
-    margins = ", ".join(f"±{format_margin(min(value, 100))} {where}" for where, value in margin_points.items())
+    phrases = []
+    for where, points in margin_points.items():
+        capped_points = min(points, 100)
+        phrases.append(f"±{format_margin(capped_points)} {where}")
+    margins = ", ".join(phrases)
     caveat = ""
     if table.include:
         caveat = ", and more if the inclusion criteria leave fewer rows than declared"

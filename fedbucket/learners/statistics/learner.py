@@ -178,7 +178,8 @@ class StatisticsLearner(HistogramLearner):
         rows = float(self.study.rows)
         if learned:
             # A distribution's `mass` has the estimated rows in each of its intervals.
-            rows = float(np.median([distribution.mass.sum() for distribution in learned.values()]))
+            rows_by_column = [distribution.mass.sum() for distribution in learned.values()]
+            rows = float(np.median(rows_by_column))
         noise_sd = self.count_scale * self.study.noise_at(self.plan[-1].share)
         rows_per_noise = rows / max(noise_sd, 1e-9)  # finite even without noise
         # The upper limit is the number of bins that fit between `_MAX_EDGES` edges.

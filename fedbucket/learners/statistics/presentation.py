@@ -203,7 +203,8 @@ def _warn_of_clipped_groups(baseline: BaselineTable, names: Names, has_overall_c
             del cells_by_group[0]  # the overall mean has its own warning
         shares = []
         for group, cell in cells_by_group:
-            noise_allowance = _GROUP_CLIPPING_SDS * (cell.outside_noise or 0.0)
+            noise_sd = cell.outside_noise or 0.0
+            noise_allowance = _GROUP_CLIPPING_SDS * noise_sd
             if cell.outside is not None and cell.outside - noise_allowance > _NOTABLE_CLIPPING:
                 shares.append(f"{format_percent(cell.outside)} for {group}")
         if shares:
@@ -259,7 +260,11 @@ def _tabulate_eligible(eligible: Eligible, summary: Mapping[str, Any], names: Na
         cells = [NOT_GIVEN if size is None else format_count(size, with_margin=True)]
         if eligible.persons:
             persons = eligible.persons.get(site)
-            cells.append(NOT_GIVEN if persons is None else format_count(estimate_from_sd(persons, 0.0)))
+            if persons is None:
+                cells.append(NOT_GIVEN)
+            else:
+                exact_count = estimate_from_sd(persons, 0.0)
+                cells.append(format_count(exact_count))
         mark = None if size is None else Mark(size.value, *size.ends)
         rows.append(Row(site, tuple(cells), mark, is_strong=site == ALL_SITES))
 

@@ -88,7 +88,8 @@ def count_rows(histograms: Sequence[Floats], noise_sd: float) -> Estimate:
     # Each histogram's total estimates the same number. With k bins, it has the variance k × noise_sd², and so gets the
     # weight 1/k. That weight times the total is `counts.mean()`.
     total_weight = sum(1 / len(counts) for counts in histograms)
-    rows = sum(float(counts.mean()) for counts in histograms) / total_weight
+    weighted_totals = sum(float(counts.mean()) for counts in histograms)
+    rows = weighted_totals / total_weight
     return estimate_from_sd(rows, noise_sd / math.sqrt(total_weight))
 
 
@@ -122,7 +123,8 @@ class BinnedColumn:
         outer_indicator = np.zeros(len(self.counts))
         outer_indicator[[0, -1]] = 1.0
         outside = self._average(outer_indicator)  # the share of the rows beyond the outer edges
-        rows = estimate_from_sd(float(self.counts.sum()), self.noise_sd * len(self.counts) ** 0.5)
+        total_noise_sd = self.noise_sd * len(self.counts) ** 0.5
+        rows = estimate_from_sd(float(self.counts.sum()), total_noise_sd)
         if outside is None or not exceeds_noise(rows):
             reason = TOO_FEW if self.noise_sd else NO_ROWS
             return NumberSummary(reason, dict.fromkeys(QUANTILES, reason))
@@ -155,10 +157,13 @@ class BinnedColumn:
         # Start at bin 1, because bin 0 lies below the first edge.
         for index, (low, high) in enumerate(pairwise(self.edges.tolist()), start=1):
             near, far = sorted([abs(low), abs(high)])
-            beyond = self.counts[index + 1 :] if high > 0 else self.counts[:index]  # the bins farther from 0
+            if high > 0:
+                farther_from_zero = self.counts[index + 1 :]
+            else:
+                farther_from_zero = self.counts[:index]
             is_vast = far > max(_VAST_RATIO * near, _NEAR_ZERO)
             this_bin = self.counts[index : index + 1]
-            if is_vast and self._has_rows(this_bin) and not self._has_rows(beyond):
+            if is_vast and self._has_rows(this_bin) and not self._has_rows(farther_from_zero):
                 yield low, high
 
     def _has_rows(self, counts: Floats) -> bool:
@@ -206,9 +211,11 @@ class BinnedColumn:
         below = np.cumsum(self.counts[:-1])
         total = float(self.counts.sum())
         bins_below = np.arange(1, len(self.counts))
+        bins_above = len(self.counts) - bins_below
         # An edge's `excess` is how many more rows lie below it than below the quantile. It equals (1 − share) × rows
         # below − share × rows above. Every bin has independent noise, which gives the excess these standard deviations.
-        sds = self.noise_sd * np.sqrt((1 - share) ** 2 * bins_below + share**2 * (len(self.counts) - bins_below))
+        variance_factors = (1 - share) ** 2 * bins_below + share**2 * bins_above
+        sds = self.noise_sd * np.sqrt(variance_factors)
         excess = below - share * total
         margin = Z * sds + 1  # add one row, by which definitions of a quantile can differ
 
@@ -258,5 +265,7 @@ def _widen_range(measured: MeasuredSum, bin_range: ClippedRange) -> ClippedRange
 
 def _withhold_within(bins: list[tuple[float, float]], figure: Figure) -> Figure:
     """Withhold an estimate that lies inside one of these bins. Any other figure is returned unchanged."""
-    is_inside = isinstance(figure, Estimate) and any(low < figure.value < high for low, high in bins)
+    if not isinstance(figure, Estimate):
+        return figure
+    is_inside = any(low < figure.value < high for low, high in bins)
     return _UNRESOLVED if is_inside else figure
