@@ -65,7 +65,8 @@ class Distribution:
         shares = np.linspace(0, 1, bins + 1)
         lows = np.interp(shares - _CUT_TOLERANCE / bins, blended_cdf, self.edges)
         highs = np.interp(shares + _CUT_TOLERANCE / bins, blended_cdf, self.edges)
-        inner_cuts = [round_between(low, high) for low, high in zip(lows[1:-1], highs[1:-1], strict=True)]
+        inner_intervals = zip(lows[1:-1], highs[1:-1], strict=True)
+        inner_cuts = [round_between(low, high) for low, high in inner_intervals]
         return np.unique([self.edges[0], *inner_cuts, self.edges[-1]])
 
     def refine(self, cuts: Floats, counts: Floats, noise_sd: float) -> "Distribution":
@@ -148,8 +149,10 @@ def denoise_counts(counts: Floats, expected: Floats, noise_sd: float) -> Floats:
     # The likelihood N(count, noise_sd²) times the prior exp(−x / expected) is proportional to a normal with the mean
     # count − noise_sd² / expected. In units of the noise, the posterior is therefore N(centre, 1), truncated to x > 0.
     centres = counts / noise_sd - noise_sd / np.maximum(expected, _MIN_MASS)
-    posterior = noise_sd * np.array([_positive_normal_mean(centre) for centre in centres.tolist()])
-    return np.where(counts > _SIGNIFICANT_SDS * noise_sd, np.maximum(posterior, counts - noise_sd), posterior)
+    means_in_sds = np.array([_positive_normal_mean(centre) for centre in centres.tolist()])
+    posterior = noise_sd * means_in_sds
+    is_significant = counts > _SIGNIFICANT_SDS * noise_sd
+    return np.where(is_significant, np.maximum(posterior, counts - noise_sd), posterior)
 
 
 def occupied_span(counts: Floats, noise_sd: float) -> tuple[int, int]:
@@ -213,7 +216,9 @@ def _likelihood_ratios(counts: Floats, noise_sd: float, rows: int) -> Floats:
     clipped_counts = z_if_empty * noise_sd
     z_if_occupied = (clipped_counts - sizes) / sds  # shape (bins, sizes)
     # The ratio of two normal densities at the count: N(size, sd²) if occupied, over N(0, noise_sd²) if empty.
-    ratios_by_size = noise_sd / sds * np.exp((z_if_empty**2 - z_if_occupied**2) / 2)
+    peak_ratios = noise_sd / sds
+    exponents = (z_if_empty**2 - z_if_occupied**2) / 2
+    ratios_by_size = peak_ratios * np.exp(exponents)
     return np.asarray(ratios_by_size.mean(axis=1))
 
 
@@ -242,7 +247,9 @@ def _positive_normal_mean(centre: float) -> float:
     if centre < -20:  # the exact formula loses its digits to cancellation here, so use the asymptote
         return -1 / centre
     # centre + φ(centre) / Φ(centre), with the standard normal density φ and distribution function Φ.
-    return centre + math.sqrt(2 / math.pi) * math.exp(-centre * centre / 2) / math.erfc(-centre / math.sqrt(2))
+    twice_density = math.sqrt(2 / math.pi) * math.exp(-centre * centre / 2)
+    twice_cdf = math.erfc(-centre / math.sqrt(2))
+    return centre + twice_density / twice_cdf
 
 
 def _trim(edges: Floats, mass: Floats, noise_sd: float) -> Distribution:
@@ -255,8 +262,9 @@ def _trim(edges: Floats, mass: Floats, noise_sd: float) -> Distribution:
     if not len(inner_cells):
         inner_cells = np.arange(len(mass))
     first, last = inner_cells[[0, -1]]
-    # Keep both edges of the last cell.
-    return Distribution(edges[first : last + 2], np.maximum(mass[first : last + 1], _MIN_MASS))
+    kept_mass = mass[first : last + 1]
+    kept_edges = edges[first : last + 2]  # n cells have n + 1 edges
+    return Distribution(kept_edges, np.maximum(kept_mass, _MIN_MASS))
 
 
 def _cumulative(mass: Floats) -> Floats:

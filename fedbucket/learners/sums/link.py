@@ -61,4 +61,6 @@ def find_balancing_shift(predicted: Floats, amounts: Floats) -> float:
     One mean prediction is added to both totals, which keeps the logarithm finite if all amounts are 0.
     """
     pseudo_amount = max(float(predicted.mean()), np.exp(-LARGEST_LOG))
-    return float(np.log((amounts.sum() + pseudo_amount) / (predicted.sum() + pseudo_amount)))
+    observed_total = amounts.sum() + pseudo_amount
+    predicted_total = predicted.sum() + pseudo_amount
+    return float(np.log(observed_total / predicted_total))

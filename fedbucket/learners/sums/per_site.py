@@ -137,7 +137,11 @@ def list_sites(state: State) -> list[str]:
     """Return the sites that have a state of their own, sorted by id."""
     # The tensors of a site are named "sites.SITE.NAME".
     site_tensors = [name for name in state if name.startswith("sites.") and name != _ANSWERED]
-    return sorted({name.split(".")[1] for name in site_tensors})
+    sites = set()
+    for name in site_tensors:
+        _, site, *_ = name.split(".")
+        sites.add(site)
+    return sorted(sites)
 
 
 def _prefix_with_site(site: str, state: State) -> dict[str, Floats]:

@@ -133,7 +133,8 @@ class RangeFinder:
         for edges, mass in zip(stored.edges, stored.mass, strict=True):
             cells = np.count_nonzero(mass)  # every cell has a positive mass, and the padding is 0
             if cells:
-                estimates.append(Distribution(edges[: cells + 1], mass[:cells]))
+                edge_count = cells + 1
+                estimates.append(Distribution(edges[:edge_count], mass[:cells]))
             else:
                 estimates.append(None)
         return estimates
@@ -144,9 +145,13 @@ class RangeFinder:
             grid = np.linspace(low, high, self._bins + 1)
             return np.append(grid[:-1], np.nextafter(high, math.inf))  # so that the last bin includes `high`
         if isinstance(column, Date):
-            return np.array([float(date(year, 1, 1).toordinal()) for year in _YEARS])
+            year_starts = [date(year, 1, 1) for year in _YEARS]
+            return np.array([float(day.toordinal()) for day in year_starts])
         digits = (1, 2, 5) if self._has_fine_grid else (1,)
-        positive = np.array([float(f"{digit}e{power}") for power in _POWERS for digit in digits])
+        round_numbers = []
+        for power in _POWERS:
+            round_numbers += [float(f"{digit}e{power}") for digit in digits]
+        positive = np.array(round_numbers)
         return np.concatenate([-positive[::-1], [0.0], positive])
 
 

@@ -217,7 +217,8 @@ class SumSite(Site[Predictor]):
     def read_pooled_rows(self, others: Sequence[Self]) -> list[tuple[Columns, Indices]]:
         share = self.share_to_pool(others)
         sites = (self, *others)
-        if share == 1 and all(site.sampled_share == 1 for site in sites):
+        uses_all_rows = share == 1 and all(site.sampled_share == 1 for site in sites)
+        if uses_all_rows:
             return super().read_pooled_rows(others)
         return [list_training_rows(site._sample_persons(share)) for site in sites]
 

@@ -18,7 +18,9 @@ def class_probabilities(scores: Floats) -> Floats:
         return _two_class_probabilities(scores[:, 0])
     exponentials = exp_nonpositive(scores - scores.max(axis=1, keepdims=True))
     # Add the columns one by one, because the order in which `sum(axis=1)` adds them depends on the array's layout.
-    total = sum(exponentials[:, [column]] for column in range(exponentials.shape[1]))
+    _, class_count = exponentials.shape
+    columns = (exponentials[:, [index]] for index in range(class_count))  # each has the shape (n, 1)
+    total = sum(columns)
     return exponentials / total
 
 

@@ -76,7 +76,8 @@ class SiteFacts:
     @cached_property
     def summary(self) -> Floats:
         """Counts over the whole table that a block's exact sum may need: the total of the kind's `summarize_block`."""
-        return np.asarray(sum(self._kind.summarize_block(part.training) for part in self.rows.parts()))
+        block_summaries = (self._kind.summarize_block(part.training) for part in self.rows.parts())
+        return np.asarray(sum(block_summaries))
 
 
 @dataclass(frozen=True)
@@ -206,7 +207,9 @@ class TableSums:
         """Return a remark for the local log if no row is usable, or the table differs from its declared size."""
         entry = settings.declared(self._client.id)
         actual = rows.counts.training_units
-        if not any(sum_kind_of(settings).count_summed_rows(part.training) for part in rows.parts()):
+        kind = sum_kind_of(settings)
+        has_usable_rows = any(kind.count_summed_rows(part.training) for part in rows.parts())
+        if not has_usable_rows:
             return [str(NO_USABLE_ROWS)]
         trained, held_out = divide_as_declared(settings, trained=actual, held_out=rows.counts.held_out_units)
         if entry.fits(trained, held_out) or settings.is_within_offer(entry.id, actual):
