@@ -78,7 +78,8 @@ class FirstEvaluationSums:
         threshold = max(EvaluationState(state).threshold, 1e-6)
         deviations = np.clip(deviations / threshold, -1, 1)
         errors = np.clip(errors / threshold, -1, 1)
-        moments = np.array([np.ones(len(rows)), deviations, deviations**2, errors**2]) @ rows.weights
+        moments_by_row = np.array([np.ones(len(rows)), deviations, deviations**2, errors**2])
+        moments = moments_by_row @ rows.weights
         # A row adds at most 1 to each moment, so dividing by √MOMENTS bounds its norm by 1.
         return np.pad(moments / math.sqrt(MOMENTS), (0, self.size - MOMENTS))
 

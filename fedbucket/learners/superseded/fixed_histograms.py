@@ -29,10 +29,12 @@ from fedbucket.tables.rows.parsing import read_blocks
 COUNTS = "counts"  # the name of the vector in the counting task's model
 _BINS = 10
 _POWERS = range(-3, 10)
-_POSITIVE_EDGES = [digit * 10.0**power for power in _POWERS for digit in (1, 2, 5)]
+_LEADING_DIGITS = (1, 2, 5)
+_POSITIVE_EDGES = [digit * 10.0**power for power in _POWERS for digit in _LEADING_DIGITS]  # 0.001, 0.002, 0.005, …
 # The bin in the middle holds 0.
 _NUMBER_EDGES = np.array([-number for number in reversed(_POSITIVE_EDGES)] + _POSITIVE_EDGES)
-_DAY_EDGES = np.array([float(date(year, 1, 1).toordinal()) for year in range(1900, 2101, 5)])
+_EDGE_DATES = [date(year, 1, 1) for year in range(1900, 2101, 5)]
+_DAY_EDGES = np.array([float(day.toordinal()) for day in _EDGE_DATES])
 
 
 @dataclass(frozen=True)

@@ -55,6 +55,7 @@ _RIDGE = 3.0  # a fit without confidence intervals is shrunk by a ridge of this 
 _PIECE_RIDGE = 1.0  # a similar ridge shrinks the hazards of the time intervals towards their common value
 _MIN_STEP_FACTOR = 0.15  # shrinking an early step for noise keeps at least this share of its length
 _LONGEST_STEP = 1.5  # root mean square of an early step's change to the linear predictors
+_STEP_NOISE_SDS = 6  # the last step may exceed one standard error by this many standard deviations of its noise
 # The *blur* is the root mean square noise in the linear predictors. With a larger blur, the log link is too far from
 # linear, and the intervals are withheld.
 _LARGEST_BLUR = {"poisson": 0.15, None: 0.15}  # by family; a survival model has the family None
@@ -232,8 +233,9 @@ class PrivateLearner(SumLearner):
         mean = np.clip(np.array([response / rows]), margin, 1 - margin) * largest_response
         if self._table.family == "binomial":
             return float(families.link_of("binomial", mean)[0]), mean
-        # The rate is the total response, mean × rows, per exposure. Clients sent exposures in `exposure_unit`s.
-        return float(np.log(mean[0] * rows / exposure / self._sums.exposure_unit(state))), mean
+        total_response = mean[0] * rows
+        rate = total_response / exposure / self._sums.exposure_unit(state)  # clients sent exposures in that unit
+        return float(np.log(rate)), mean
 
     def _fit(self, round_: int, state: State, total: Total) -> State:
         """Return the state after one Newton step. The last round also estimates the covariance."""
@@ -276,7 +278,9 @@ class PrivateLearner(SumLearner):
 
     def _damp(self, step: Floats, score: Floats, score_sd: float) -> Floats:
         """Shrink an early step by the share of the score that is noise (James–Stein), and cap its length."""
-        noise_share = len(score) * score_sd**2 / max(float(score @ score), 1e-300)
+        squared_noise_norm = len(score) * score_sd**2  # in expectation
+        squared_score_norm = max(float(score @ score), 1e-300)  # never 0
+        noise_share = squared_noise_norm / squared_score_norm
         step = step * max(_MIN_STEP_FACTOR, 1 - noise_share)
         # A whitened term has the mean square 1 / terms, so this is the typical change in a row's linear predictor.
         length = float(np.linalg.norm(step) / np.sqrt(self._term_count))
@@ -312,8 +316,9 @@ class PrivateLearner(SumLearner):
             ridge += _RIDGE * self.study.noise_sd
         # The parameters are the terms' weights, and then one weight per time interval. Fill the diagonal for the
         # intervals, and overwrite the terms' block below. An interval's weight changes its log hazard by
-        # PIECE_SCALE × weight, and the ridge penalises the square of that change. The 1 keeps a ridge at low noise.
-        penalty = np.eye(self._sums.parameters) * _PIECE_RIDGE * PIECE_SCALE**2 * (1 + self.study.noise_sd)
+        # PIECE_SCALE × weight, and the ridge penalises the square of that change.
+        noise_factor = 1 + self.study.noise_sd  # the 1 keeps a ridge at low noise
+        penalty = np.eye(self._sums.parameters) * _PIECE_RIDGE * PIECE_SCALE**2 * noise_factor
         slopes = fit.whitening[1:]  # maps the whitened weights to all coefficients except the intercept
         penalty[: self._term_count, : self._term_count] = ridge * slopes.T @ slopes
         return penalty
@@ -339,8 +344,9 @@ class PrivateLearner(SumLearner):
         covariance = bread @ score_covariance @ bread.T
 
         last_step = np.abs(fit.whitening @ step[: self._term_count])
-        # Allow each coefficient one standard error, plus six standard deviations of this round's noise in its step.
-        allowed_step = np.sqrt(np.diag(covariance)) + 6 * score_sd * np.linalg.norm(bread, axis=1)
+        standard_errors = np.sqrt(np.diag(covariance))
+        noise_allowance = _STEP_NOISE_SDS * score_sd * np.linalg.norm(bread, axis=1)
+        allowed_step = standard_errors + noise_allowance
         status = fit.verdict
         if status == FitStatus.CONVERGED:
             if (last_step > allowed_step).any():
@@ -412,9 +418,12 @@ def _denoise(eigenvalues: Floats, noise_norm: float) -> Floats:
     """
     is_above_noise = eigenvalues > noise_norm
     # Noise moves a large eigenvalue λ to about λ + noise_norm² / (4λ). Solve that for λ.
-    debiased = (eigenvalues + np.sqrt(np.maximum(eigenvalues**2 - noise_norm**2, 0))) / 2
+    discriminants = np.maximum(eigenvalues**2 - noise_norm**2, 0)
+    debiased = (eigenvalues + np.sqrt(discriminants)) / 2
     large_eigenvalues = np.where(is_above_noise, debiased, 0.0)
-    mean_of_others = (eigenvalues.sum() - large_eigenvalues.sum()) / max(np.count_nonzero(~is_above_noise), 1)
+    remaining_trace = eigenvalues.sum() - large_eigenvalues.sum()
+    other_count = np.count_nonzero(~is_above_noise)
+    mean_of_others = remaining_trace / max(other_count, 1)
     # Heuristic limits keep that common value positive, and below every corrected eigenvalue.
     return np.where(is_above_noise, large_eigenvalues, np.clip(mean_of_others, noise_norm / 40, noise_norm / 2))
 

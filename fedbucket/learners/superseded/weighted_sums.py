@@ -94,7 +94,9 @@ class PrivateSums(BoundedResponses):
     @property
     def typical_norm(self) -> float:
         """A public guess at the norm of a row's standardised terms."""
-        return float(np.sqrt(1 + len(self.design.inputs) + len(self.design.table.regression.interactions)))
+        interactions = self.design.table.regression.interactions
+        squared_norm = 1 + len(self.design.inputs) + len(interactions)  # the 1 is for the intercept
+        return float(np.sqrt(squared_norm))
 
     @property
     def least_bound(self) -> float:
