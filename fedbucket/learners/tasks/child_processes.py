@@ -28,8 +28,12 @@ class ImportedTask(NamedTuple):
 
 def record_import(source: TaskSource, table: Table | None, main: ModuleType) -> ImportedTask:
     """Record the code and the modules of a task that has just been imported, for its child processes."""
-    package = main.__name__.partition(".")[0]
-    modules = {name: module for name, module in sys.modules.copy().items() if name.partition(".")[0] == package}
+    package, _, _ = main.__name__.partition(".")
+    modules = {}
+    for name, module in sys.modules.copy().items():
+        top_level, _, _ = name.partition(".")
+        if top_level == package:
+            modules[name] = module
     return ImportedTask(source, table, package, modules)
 
 

@@ -94,11 +94,14 @@ class _FolderGuard(MetaPathFinder, Loader):
 
 def _belongs_to_program(name: str, origin: str) -> bool:
     """Return whether a module is on the `sys.path` from before any task ran, such as a file beside the script."""
-    top_level_spec = PathFinder.find_spec(name.partition(".")[0], _PROGRAM_PATH)
+    top_level, _, _ = name.partition(".")
+    top_level_spec = PathFinder.find_spec(top_level, _PROGRAM_PATH)
     if top_level_spec is None:
         return False
+    if top_level_spec.origin == origin:
+        return True
     folders = top_level_spec.submodule_search_locations or ()
-    return top_level_spec.origin == origin or any(Path(origin).is_relative_to(folder) for folder in folders)
+    return any(Path(origin).is_relative_to(folder) for folder in folders)
 
 
 def _is_task_running() -> bool:

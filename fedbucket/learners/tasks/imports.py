@@ -118,8 +118,10 @@ class _TaskImporter(MetaPathFinder, Loader):
 
     def _find_spec_by_path(self, name: str, location: Any = None, **options: Any) -> ModuleSpec | None:
         """Replace `spec_from_file_location`. A file in a task's folder runs from its checked bytes, or is refused."""
-        if location is not None and (locate(location, self._folder) in self._sources or is_guarded(location)):
-            options["loader"] = self._open_loader(name, str(location))
+        if location is not None:
+            is_task_file = locate(location, self._folder) in self._sources
+            if is_task_file or is_guarded(location):
+                options["loader"] = self._open_loader(name, str(location))
         return importlib.util.spec_from_file_location(name, location, **options)
 
     def _find_file(self, name: str) -> str | None:
@@ -153,7 +155,9 @@ class _TaskImporter(MetaPathFinder, Loader):
         if self._is_task_module(name):
             return self.package
         top = _top_level(name)
-        is_in_subfolder = any(f"/{top}/" in file or file.endswith(f"/{top}.py") for file in self._sources)
+        is_nested_package = any(f"/{top}/" in file for file in self._sources)
+        is_nested_module = any(file.endswith(f"/{top}.py") for file in self._sources)
+        is_in_subfolder = is_nested_package or is_nested_module
         if top == "fedbucket" or not is_in_subfolder:
             return None
 
@@ -174,7 +178,8 @@ class _TaskImporter(MetaPathFinder, Loader):
 
     def _is_library(self, name: str, entries: Sequence[str]) -> bool:
         """Return whether a top-level module is built in, or is found outside the tasks' folders."""
-        outside = [entry for entry in entries if not is_guarded(entry) and locate(entry, self._folder) is None]
+        unguarded = (entry for entry in entries if not is_guarded(entry))
+        outside = [entry for entry in unguarded if locate(entry, self._folder) is None]
         spec = PathFinder.find_spec(name, outside)
         is_found = spec is not None and spec.origin is not None  # a plain folder has no origin
         return name in sys.builtin_module_names or is_found
@@ -240,4 +245,7 @@ def _is_installed(name: str, unless_in: Path) -> bool:
         spec = importlib.util.find_spec(name)
     except ValueError:  # the module is already imported, and has no spec
         return True
-    return spec is not None and spec.origin is not None and Path(spec.origin).resolve().parent != unless_in
+    if spec is None or spec.origin is None:
+        return False
+    folder = Path(spec.origin).resolve().parent
+    return folder != unless_in

@@ -18,19 +18,37 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.wording import join_first_few
 
 # The running statistics of PyTorch, Keras and Haiku, and Flax's collection of them.
-_STATISTIC = re.compile(r"(running_(mean|var)|moving_(mean|variance))(:0)?$|(^|[./])(batch_stats|(mean|var)_ema)[./]")
+_STATISTIC = re.compile(
+    r"""
+    (running_(mean|var) | moving_(mean|variance)) (:0)? $  # at the end: "norm.running_mean", "norm/moving_variance:0"
+    | (^|[./]) (batch_stats | (mean|var)_ema) [./]         # as a parent: "batch_stats/norm/mean", "var_ema/average"
+    """,
+    re.VERBOSE,
+)
 # Flax and Keras's Normalization call their statistics just "mean" and "var" or "variance". A trained weight may have
 # such a name too, so only a mean and a variance side by side count as statistics.
-_PLAIN_VARIANCE = re.compile(r"(^|[./])(?:var|variance)(:0|[./]value)?$")
+_PLAIN_VARIANCE = re.compile(  # such as "norm/var", "norm/variance:0" or "norm.var.value"
+    r"(?P<separator>^|[./])"
+    r"(?:var|variance)"
+    r"(?P<suffix>:0|[./]value)?$"
+)
 # Among the statistics, this matches the variances, such as "running_var", "moving_variance:0" or "var_ema/average".
-_VARIANCE = re.compile(r"(^|[./_])(var|variance)(:0|[./]value|_ema[./]average)?$")
+_VARIANCE = re.compile(
+    r"""
+    (^|[./_])                               # the start of a word
+    (var|variance)
+    (:0 | [./]value | _ema[./]average)? $   # a suffix that the framework may add
+    """,
+    re.VERBOSE,
+)
 
 
 def list_statistics(names: Collection[str]) -> set[str]:
     """Return the names of running statistics, such as those of batch normalisation."""
     statistics = {name for name in names if _STATISTIC.search(name)}
     for name in names:
-        mean_name = _PLAIN_VARIANCE.sub(r"\1mean\2", name)  # "norm/var" gives "norm/mean"; other names stay the same
+        # "norm/var" gives "norm/mean". Other names stay the same.
+        mean_name = _PLAIN_VARIANCE.sub(r"\g<separator>mean\g<suffix>", name)
         is_variance = mean_name != name
         if is_variance and mean_name in names:
             statistics |= {name, mean_name}
@@ -70,8 +88,10 @@ def map_tied_names(settings: FederationSettings, weights: Mapping[str, NDArray[A
     """
     first_names = {}
     for group in settings.train.tied:
-        arrays = [weights[name] for name in group if name in weights and weights[name].dtype.kind == "f"]
-        if len(arrays) < len(group) or len({array.shape for array in arrays}) > 1:
+        present = [weights[name] for name in group if name in weights]
+        floating = [array for array in present if array.dtype.kind == "f"]
+        shapes = {array.shape for array in floating}
+        if len(floating) < len(group) or len(shapes) > 1:
             problem = f"train.tied: expected floating-point tensors of the model with one shape, got {list(group)}"
             raise SettingsError(settings.name, [problem])
         first_name, *further_names = group
@@ -104,4 +124,6 @@ def find_shared_memory(weights: Mapping[str, NDArray[Any]]) -> dict[str, str]:
 def list_trained(settings: FederationSettings, weights: Mapping[str, NDArray[Any]]) -> list[str]:
     """Return the sorted names of the tensors that gradients train. A tied weight has only its first name."""
     floating = {name for name, array in weights.items() if array.dtype.kind == "f"}
-    return sorted(floating - list_untrained(settings, weights) - map_tied_names(settings, weights).keys())
+    untrained = list_untrained(settings, weights)
+    aliases = map_tied_names(settings, weights).keys()
+    return sorted(floating - untrained - aliases)

@@ -124,7 +124,10 @@ class LazyTensors(Mapping[str, NDArray[Any]]):
 def open_weight_file(path: Path) -> Iterator[LazyTensors]:
     """Yield the tensors in a file or a pipe; raises InvalidTensorFile."""
     with path.open("rb") as file:
-        yield LazyTensors(file if file.seekable() else BytesIO(file.read()))
+        if file.seekable():
+            yield LazyTensors(file)
+        else:  # a pipe has to be read into memory
+            yield LazyTensors(BytesIO(file.read()))
 
 
 def _outline(shape: tuple[int, ...], dtype: DTypeLike) -> NDArray[Any]:
