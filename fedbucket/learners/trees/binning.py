@@ -233,6 +233,7 @@ def choose_cuts(gaps: Floats, counts: Floats, max_cuts: int) -> Floats:
 def _measure_mean_and_sd(middles: Floats, widths: Floats, counts: Floats) -> Floats:
     """Return the mean and the standard deviation of a histogram; the latter is never 0."""
     mean = np.sum(counts * middles) / counts.sum()
-    # A uniform distribution within a bin has the variance width² / 12.
-    variance = np.sum(counts * ((middles - mean) ** 2 + widths**2 / 12)) / counts.sum()
+    within_bins = widths**2 / 12  # the variance of a uniform distribution
+    between_bins = (middles - mean) ** 2
+    variance = np.sum(counts * (between_bins + within_bins)) / counts.sum()
     return np.array([mean, max(float(np.sqrt(variance)), MIN_TARGET_SCALE)])

@@ -18,7 +18,8 @@ from fedbucket.protocol.settings import Category, Table
 
 DEPTH = 8
 SPLITS_PER_LEVEL = 8
-NODES = tuple(min(2**level, 2 * SPLITS_PER_LEVEL) for level in range(DEPTH))
+_MAX_NODES_PER_LEVEL = 2 * SPLITS_PER_LEVEL  # each split opens two nodes
+NODES = tuple(min(2**level, _MAX_NODES_PER_LEVEL) for level in range(DEPTH))
 """The maximum number of open nodes at each level of a tree. An *open* node is a leaf that the step may split."""
 SPLITS = sum(min(nodes, SPLITS_PER_LEVEL) for nodes in NODES)
 """The maximum number of splits per tree: 47. `Forest` needs one bit of a 64-bit integer for each of the 48 leaves."""
@@ -30,6 +31,8 @@ _COLUMN_SHARE = 0.4  # each level of a tree may split on this share of the input
 _MIN_COLUMNS = 3
 _MAX_BINS = 256  # per numeric column, including one for missing values
 _MIN_BINS = 24
+_MIN_ROUNDS_FOR_MEDIUM_PACE = 40
+_MIN_ROUNDS_FOR_SLOW_PACE = 80
 
 
 class Growth(NamedTuple):
@@ -61,9 +64,9 @@ def _choose_pace(rounds: int) -> tuple[int, float]:
 
     Both are larger if there are few rounds. The values are heuristics.
     """
-    if rounds < 40:
+    if rounds < _MIN_ROUNDS_FOR_MEDIUM_PACE:
         return 8, 0.08
-    if rounds < 80:
+    if rounds < _MIN_ROUNDS_FOR_SLOW_PACE:
         return 6, 0.07
     return 4, 0.05
 
@@ -94,7 +97,8 @@ class Schedule:
         self.trees = self.started * rounds
 
         inputs = table.features
-        self._columns_per_draw = min(len(inputs), max(_MIN_COLUMNS, round(_COLUMN_SHARE * len(inputs))))
+        wanted_columns = max(_MIN_COLUMNS, round(_COLUMN_SHARE * len(inputs)))
+        self._columns_per_draw = min(len(inputs), wanted_columns)
         # The number of bins, over all of a node's drawn columns, for which an upload has room. A step grows up to
         # `started` trees at each level, so it has up to started × sum(NODES) open nodes.
         self._bins_per_node: int = (LARGEST_UPLOAD - OTHER_NUMBERS) // (self.channels * self.started * sum(NODES))
@@ -125,7 +129,10 @@ class Schedule:
 
         After a void round, the steps lag behind the rounds. So each round has room for any earlier step too.
         """
-        needed = [sum(map(self.size_of, self.growths(step))) for step in range(self.rounds)]
+        needed = []
+        for step in range(self.rounds):
+            size_by_tree = [self.size_of(growth) for growth in self.growths(step)]
+            needed.append(sum(size_by_tree))
         return [int(size) for size in np.maximum.accumulate(needed)]
 
     def _choose_numeric_bins(self, table: Table) -> int:

@@ -27,8 +27,10 @@ def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
     """Return the trees in a file's tensors; raises InvalidTensorFile if they are damaged."""
     table = file.table
     state = file.state
-    if any(name not in state or state[name].ndim != 2 for name in ("columns", "cuts")):
-        raise InvalidTensorFile(f"{source} is damaged: expected trees, with the matrices 'columns' and 'cuts'")
+    for name in ("columns", "cuts"):
+        is_matrix = name in state and state[name].ndim == 2
+        if not is_matrix:
+            raise InvalidTensorFile(f"{source} is damaged: expected trees, with the matrices 'columns' and 'cuts'")
 
     bins = count_bins(table, state["cuts"])
     expected_trees = max(len(state["columns"]), 1)  # at least one, so that a file without trees fails the shape check
@@ -52,7 +54,8 @@ def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
         "sides": (0, 2**53),  # bit masks, up to the limit of exact integers in float64
     }
     for name, (low, high) in limits.items():
-        if (state[name] < low).any() or (state[name] > high).any():
+        is_out_of_range = (state[name] < low) | (state[name] > high)
+        if is_out_of_range.any():
             raise InvalidTensorFile(f"{source} is damaged: the trees' {name!r} are out of range")
 
     columns = state["columns"].astype(np.intp)

@@ -71,7 +71,8 @@ class TreesTableModel(TableModel):
         total_gain = max(by_input.sum(), 1e-300)  # above 0 even if no tree has a split
         shares = by_input / total_gain
         by_name = dict(zip(self.table.features, shares.tolist(), strict=True))
-        return {name: by_name[name] for name in sorted(by_name, key=lambda name: -by_name[name])}
+        largest_first = sorted(by_name, key=lambda name: -by_name[name])
+        return {name: by_name[name] for name in largest_first}
 
     @property
     def results(self) -> dict[str, Any]:

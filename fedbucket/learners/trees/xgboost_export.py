@@ -37,7 +37,8 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
         scale = model.scale
 
     # Each exported tree scores one output, so the trees cycle through the outputs. The first cycle holds the intercept.
-    trees = [_constant_tree(centre + scale * value) for value in model.forest.intercept.tolist()]
+    intercepts = model.forest.intercept.tolist()
+    trees = [_constant_tree(centre + scale * intercept) for intercept in intercepts]
     for tree in list_trees(model):
         for output in range(num_outputs):
             leaf_values = scale * tree.values[:, output]
