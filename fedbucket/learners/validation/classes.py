@@ -213,7 +213,8 @@ def _allow_for_few_events(figures: dict[str, Figure], events: float, others: flo
 
 
 def _sum_cells(counts: Floats, noise_sd: float) -> Estimate:
-    return estimate_from_sd(float(counts.sum()), noise_sd * math.sqrt(len(counts)))
+    total_noise_sd = noise_sd * math.sqrt(len(counts))
+    return estimate_from_sd(float(counts.sum()), total_noise_sd)
 
 
 def _estimate_share(is_counted: NDArray[np.bool_], counts: Floats, noise_sd: float) -> Figure:

@@ -229,7 +229,8 @@ class _ValidationView:
         for figure in figures:
             cells = tuple(_format_cell(figure, part) for part in parts.values())
             rows.append(Row(_heading(figure), cells))
-        rows.append(Row(capitalize_first(self.names.nouns), tuple(map(_format_size, parts.values()))))
+        sizes = tuple(_format_size(part) for part in parts.values())
+        rows.append(Row(capitalize_first(self.names.nouns), sizes))
         if overall.unfamiliar_inputs is not None:
             rows.append(Row("With unfamiliar inputs", tuple(map(_format_unfamiliar, parts.values()))))
         return Table(name, caption, ("Measure", *parts), tuple(rows), self.notes.get(name, ()))

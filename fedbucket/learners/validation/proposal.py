@@ -193,7 +193,9 @@ def propose_validation(
         target = match_name(target, names)
     proposal = propose(sites, target, DEFAULT_MODEL, person, categories)
     content = proposal.table.model_dump(mode="json", include=SHARED_SETTINGS)
-    criteria_columns = [name for name in names if any(condition.startswith(name) for condition in include)]
+    criteria_columns = []
+    for condition in include:
+        criteria_columns += [name for name in names if condition.startswith(name)]
     used_columns = {content["target"], request.by, *request.kinds, *criteria_columns}
     columns = {name: column for name, column in content["columns"].items() if name in used_columns}
 
@@ -239,7 +241,8 @@ def _check_files(sites: Sites, table: Table, model: TableModel | None) -> dict[s
 
     total_rows = sum(counts.rows for counts in counts_by_file)
     incomplete_rows = total_rows - sum(counts.complete for counts in counts_by_file)
-    has_usable_file = any(counts.rows > 0 and counts.complete >= counts.rows / 2 for counts in counts_by_file)
+    nonempty_files = [counts for counts in counts_by_file if counts.rows > 0]
+    has_usable_file = any(counts.complete >= counts.rows / 2 for counts in nonempty_files)
     if model is None and incomplete_rows > 0 and not has_usable_file:
         expected = "a risk from 0 to 1" if table.classes else "a predicted value"
         raise TaskError(

@@ -113,8 +113,10 @@ class ValidationResults:
         size = findings.rows.within(minimum=0)
         low, high = size.ends
         rows: list[tuple[str, Cell, Cell, Cell]] = [(self.unit, round(size.value), round(low), round(high))]
-        if is_part and all(isinstance(figure, str) for figure in findings.figures.values()):
-            return rows
+        if is_part:
+            are_all_withheld = all(isinstance(figure, str) for figure in findings.figures.values())
+            if are_all_withheld:
+                return rows
         rows += [(name_figure(name), *_cells(figure)) for name, figure in findings.figures.items()]
         if findings.unfamiliar is not None:
             rows.append(("share with unfamiliar inputs", *_cells(findings.unfamiliar)))
@@ -195,7 +197,8 @@ class ValidationResults:
         Returns None if fewer than two sites have the figure. Also returns None if a site lacks it for a reason in
         `RESULT_DEPENDENT_REASONS`, because the mean of the remaining sites would be biased.
         """
-        if any(reason in RESULT_DEPENDENT_REASONS for reason in self._list_missing(name).values()):
+        reasons = self._list_missing(name).values()
+        if any(reason in RESULT_DEPENDENT_REASONS for reason in reasons):
             return None
         # If a figure's interval is far from symmetric, `poolable` holds an approximation to pool instead.
         figures = (findings.poolable.get(name, findings.figures[name]) for findings in self.sites.values() if findings)
@@ -300,8 +303,11 @@ def _name_withheld(findings: Findings | None) -> dict[str, str]:
             withheld.setdefault(figure, []).append(name_figure(name))
     phrases = {}
     for reason, labels in withheld.items():
-        has_all = len(labels) > 1 and len(labels) == len(findings.figures)
-        phrases[reason] = "all figures" if has_all else ", ".join(labels)
+        applies_to_all = len(labels) == len(findings.figures)
+        if applies_to_all and len(labels) > 1:
+            phrases[reason] = "all figures"
+        else:
+            phrases[reason] = ", ".join(labels)
     return phrases
 
 

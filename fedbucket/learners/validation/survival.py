@@ -214,8 +214,9 @@ class SurvivalSums(OutcomeSums):
             selection_factor = find_selection_factor(float(survivors.min()) / noise_sd)
             noise_error = selection_factor * noise_sd * float(np.linalg.norm(slopes))
             # The order of events and censorings within an interval is unknown, so the discount of ½ could be 0 or 1.
-            # That moves log(survival) by ± Σ greenwood_terms × censored / 2, which is taken as two standard deviations.
-            ordering_error = survival * float(np.abs(greenwood_terms * censored).sum()) / 4
+            # The resulting range of log(survival) is taken as four standard deviations, two on each side.
+            log_survival_range = float(np.abs(greenwood_terms * censored).sum())
+            ordering_error = survival * log_survival_range / 4
             error = math.hypot(noise_error, ordering_error)
         effective_rows = _count_effective_rows(np.maximum(events, 0), at_risk)
         return _risk_with_interval(1 - survival, effective_rows, error)
