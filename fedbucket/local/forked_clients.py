@@ -38,7 +38,9 @@ def can_fork(federation: FederationFolder) -> bool:
     if any(client.dask for client in federation.clients.values()):
         return False
     is_safe = sys.platform == "linux" and threading.active_count() == 1
-    return is_safe and all(client.device == "cpu" for client in federation.clients.values())
+    if not is_safe:
+        return False
+    return all(client.device == "cpu" for client in federation.clients.values())
 
 
 @contextmanager

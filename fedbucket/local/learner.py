@@ -135,7 +135,8 @@ class LocalSites:
 
     def count_training_rows(self) -> int:
         """Return the total number of rows that enter the clients' sums in a table study."""
-        return sum(self._site(client).count_summed_rows() or 0 for client in self._roster)
+        rows_by_client = (self._site(client).count_summed_rows() for client in self._roster)
+        return sum(rows for rows in rows_by_client if rows is not None)
 
     def personalized(self, client: str, round_: int, seconds: float) -> ScoresBySet:
         """Return the scores of global model `round_` after `client` personalises it.

@@ -41,13 +41,15 @@ def check_clients(pool: Executor, roster: Sequence[str]) -> int:
         problems = _compare_models(results)
     if problems:
         raise RunStopped("\n".join([*problems, "The run did not start. Fix the errors above and rerun."]))
-    weight_count = sum(prod(shape) for shape in results[roster[0]].shapes.values())
+    shapes = results[roster[0]].shapes  # the same for every client
+    weight_count = sum(prod(shape) for shape in shapes.values())
     return _FLOAT32_BYTES * weight_count
 
 
 def require_identical_task_copies(tasks: Mapping[str, Path]) -> None:
     """Raise RunStopped if two clients have the same main module but different versions of a supporting file."""
-    copies = {path: read_task_files(path) for path in set(tasks.values()) if is_task(path)}
+    distinct_paths = set(tasks.values())
+    copies = {path: read_task_files(path) for path in distinct_paths if is_task(path)}
     first_client_by_code: dict[bytes, str] = {}
     for client, path in tasks.items():
         if path not in copies:
@@ -59,7 +61,8 @@ def require_identical_task_copies(tasks: Mapping[str, Path]) -> None:
         first = first_client_by_code[main_module]
         actual = copies[path].others  # the supporting files, by name
         expected = copies[tasks[first]].others
-        names = sorted(name for name in actual.keys() & expected.keys() if actual[name] != expected[name])
+        common_files = actual.keys() & expected.keys()
+        names = sorted(name for name in common_files if actual[name] != expected[name])
         if names:
             raise RunStopped(
                 f"{client}: its copy of the task differs from that of {first} in {series(names)}, which would spoil "

@@ -55,7 +55,8 @@ class Progress:
         self._drawn_at = now
         dots = ""
         if len(asked) <= _MAX_DOTS:
-            dots = "".join("●" if client in clients else "○" for client in asked) + " "
+            symbols = ["●" if client in clients else "○" for client in asked]
+            dots = "".join(symbols) + " "
         head = f"round {round_ + 1}/{self._rounds}  "
         answered = f"{len(clients)}/{len(asked)} answered"
         tail = self._describe_metrics_and_time(round_, now)

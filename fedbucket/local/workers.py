@@ -84,10 +84,13 @@ class Worker:
             rounds.handle(self._clients[client], event)
 
     def _build_client(self, settings: ClientSettings) -> Client:
+        def record_key(key: str) -> None:
+            # `attempt` replaces the list `_created_keys` for each job, so look it up on each call.
+            self._created_keys.append(key)
+
         return Client(
             settings=settings,
-            # `attempt` replaces the list `_created_keys` for each job, so the callback must look it up on each call.
-            open_parent=lambda _: NotifyingStore(self._run.parent, lambda key: self._created_keys.append(key)),
+            open_parent=lambda _: NotifyingStore(self._run.parent, record_key),
             inbox=self._run.inbox(settings.id),
             state=self._run.state(settings.id),
             learn=self.learner.training_of(settings.id),

@@ -173,7 +173,9 @@ class Router:
                     failing = self._queue.failure(delivery)
                     delivery.event.workers.submit(self._deliver, replace(delivery, failing=failing))
                 due = self._queue.next_due
-                timeout = None if due is None else max(0.0, due - time.monotonic())
+                timeout = None
+                if due is not None:
+                    timeout = max(0.0, due - time.monotonic())
                 self._changed.wait(timeout)
 
     def _deliver(self, delivery: Delivery[_Posted]) -> None:

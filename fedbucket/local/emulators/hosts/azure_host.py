@@ -141,7 +141,10 @@ def _require_loaded(response: Any) -> None:
 
 
 def _require_extension_bundle(app: App, settings: Mapping[str, Any]) -> None:
-    if "extensionBundle" not in settings and any(app.trigger(name)["type"] == "queueTrigger" for name in app.functions):
+    if "extensionBundle" in settings:
+        return
+    trigger_types = (app.trigger(name)["type"] for name in app.functions)
+    if "queueTrigger" in trigger_types:
         raise RuntimeError("host.json: expected an extensionBundle, which Azure's real host needs for queue triggers")
 
 

@@ -24,8 +24,11 @@ _DESTINATION = re.compile(
     r"([^/]+)/o/([^/]+)"
     r"(?:/compose)?"
 )
-_COPIED = re.compile(r"(?:/storage/v1)?/b/([^/]+)/o/([^/]+)/(?:rewriteTo|copyTo)/.+")
-_COMPOSED = re.compile(r"(?:/storage/v1)?/b/([^/]+)/o/[^/]+/compose")
+_BUCKET_PATH = r"(?:/storage/v1)?/b/(?P<bucket>[^/]+)"
+# Captures the SOURCE_BUCKET and SOURCE_NAME of a copy.
+_COPIED = re.compile(rf"{_BUCKET_PATH}/o/(?P<name>[^/]+)/(?:rewriteTo|copyTo)/.+")
+# Captures the BUCKET of a composition.
+_COMPOSED = re.compile(rf"{_BUCKET_PATH}/o/[^/]+/compose")
 Target = tuple[str, str, dict[str, str]]  # bucket, name, query
 _Tree = dict[str, "_Tree"]  # the requested subfields of each field; empty for all
 
