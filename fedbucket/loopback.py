@@ -26,7 +26,9 @@ class LoopbackServer(ThreadingHTTPServer):
 def is_loopback_host(host: str) -> bool:
     """Return whether a Host header names this machine. After DNS rebinding, a web page sends its own name instead."""
     name, _, port = host.lower().partition(":")  # any port is accepted, because a tunnel may forward from another one
-    return name in _LOOPBACK_NAMES and (port.isdecimal() or not port)
+    if port and not port.isdecimal():
+        return False
+    return name in _LOOPBACK_NAMES
 
 
 def is_local_request(host: str, origin: str | None) -> bool:
