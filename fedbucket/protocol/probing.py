@@ -151,7 +151,8 @@ class ProbeResponder:
         # The order of the other buckets varies with the probe's name, so that a rerun reaches the buckets that the time
         # limit cut off.
         other_urls = by_bucket.keys() - {self.home.url}
-        shuffled_urls = sorted(other_urls, key=lambda url: sha256(f"{name} {url}".encode()).digest())
+        sort_keys = {url: sha256(f"{name} {url}".encode()).digest() for url in other_urls}
+        shuffled_urls = sorted(other_urls, key=lambda url: sort_keys[url])
         urls = [self.home.url, *shuffled_urls]
         deadline = self.clock() + _TIME_LIMIT
         for num_checked, url in enumerate(urls):

@@ -50,7 +50,9 @@ class TaskFiles:
         """The digest that identifies the task. The manifest calls the main module "", so that it can be renamed."""
         if not self.others:
             return sha256(self.code)
-        digests = {"": sha256(self.code)} | {name: sha256(content) for name, content in self.others.items()}
+        digests = {"": sha256(self.code)}
+        for name, content in self.others.items():
+            digests[name] = sha256(content)
         manifest = json.dumps(digests, sort_keys=True, separators=(",", ":"))
         return sha256(_MANIFEST_PREFIX + manifest.encode())
 
@@ -84,7 +86,9 @@ def read_task_files(task: Path) -> TaskFiles:
     code = main.read_bytes()
     others = {}
     if task.is_dir():
-        others = {name: (folder / name).read_bytes() for name in _list_folder(folder) if name != MAIN_MODULE}
+        for name in _list_folder(folder):
+            if name != MAIN_MODULE:
+                others[name] = (folder / name).read_bytes()
 
     # Follow the imports from every module, and add the files that they reach.
     pending = [(main.name, code)]
@@ -124,7 +128,9 @@ def _may_hold_task_code(folder: Path) -> bool:
 def _find_module(folder: Path, module: str) -> Iterator[str]:
     """Yield the files in `folder` that importing `module` runs, including each parent package's `__init__.py`."""
     parts = module.split(".")
-    if parts[0] in _RESERVED_MODULES or not all(part.isidentifier() for part in parts):
+    is_reserved = parts[0] in _RESERVED_MODULES
+    is_valid_name = all(part.isidentifier() for part in parts)
+    if is_reserved or not is_valid_name:
         return
     for end in range(1, len(parts) + 1):
         stem = "/".join(parts[:end])
@@ -139,7 +145,9 @@ def _exists_as_spelled(file: Path) -> bool:
 
     On a case-insensitive file system, `from nets import Net` would otherwise add nets/net.py to the task.
     """
-    return file.is_file() and any(sibling.name == file.name for sibling in file.parent.iterdir())
+    if not file.is_file():
+        return False
+    return any(sibling.name == file.name for sibling in file.parent.iterdir())
 
 
 @lru_cache(maxsize=256)

@@ -16,8 +16,12 @@ _INVISIBLE = re.compile(
     "\u2060-\u206f\u2800\u3164\ufe00-\ufe0f\ufeff\uffa0\ufff0-\ufffb\U0001bca0-\U0001bca3\U0001d173-\U0001d17a"
     "\U000e0000-\U000e0fff]"
 )
-_FORMULA = re.compile(r"\s*[=+\-@＝＋－＠]\s*\S")  # some spreadsheets also evaluate the full-width forms
-_SIGNED_NUMBER = re.compile(r"\s*[-+][\d.,]*\d[.,]?([eE][-+]?\d+)?%?\s*")
+_FORMULA_START = r"[=+\-@＝＋－＠]"  # some spreadsheets also evaluate the full-width forms
+_FORMULA = re.compile(rf"\s*{_FORMULA_START}\s*\S")  # such as "=A1", but not a lone "-"
+_DIGITS_WITH_SEPARATORS = r"[\d.,]*\d[.,]?"
+_EXPONENT = r"[eE][-+]?\d+"
+_SIGNED_NUMBER = re.compile(rf"\s*[-+]{_DIGITS_WITH_SEPARATORS}({_EXPONENT})?%?\s*")  # "-1,234.5", "+2e-3" or "-5%"
+_MAX_FOUR_DIGIT_CODE_POINT = 0xFFFF
 
 
 def escape_formulas(cells: Iterable[Any]) -> list[Any]:
@@ -45,6 +49,6 @@ def escape_invisible(text: str) -> str:
 
 def _escape_character(match: re.Match[str]) -> str:
     code_point = ord(match[0])
-    if code_point > 0xFFFF:
+    if code_point > _MAX_FOUR_DIGIT_CODE_POINT:
         return f"\\U{code_point:08x}"
     return f"\\u{code_point:04x}"

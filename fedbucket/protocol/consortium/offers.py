@@ -16,6 +16,7 @@ from fedbucket.protocol.stores import Store
 
 _MAX_OFFER_SIZE = 4096  # bytes; an offer has about 400
 _SMALLEST_SIZE = 100  # the smallest row or person count that `round_up_size` returns
+_LEADING_DIGITS = (1, 2, 5)  # a rounded count is one of these times a power of ten
 
 
 class Offer(Message):
@@ -68,9 +69,10 @@ class Offer(Message):
 def round_up_size(count: int) -> int:
     """Round a row or person count up to 100, 200, 500, 1,000, 2,000 and so on. An offer declares this by default."""
     power = _SMALLEST_SIZE
-    while 5 * power < count:
+    while max(_LEADING_DIGITS) * power < count:
         power *= 10
-    return min(size for size in (power, 2 * power, 5 * power) if size >= count)
+    round_sizes = [digit * power for digit in _LEADING_DIGITS]
+    return min(size for size in round_sizes if size >= count)
 
 
 def list_newest_offers(store: Store, consortium: str, client: str) -> dict[str, keys.Offer]:

@@ -28,6 +28,7 @@ Signature = Annotated[str, Field(pattern="^[0-9a-f]{128}$")]
 
 DECISION_LIMIT = 4096  # the largest decision or departure that is read, in bytes; a decision has about 500
 _FINGERPRINT_DIGITS = 32  # 128 bits: a parent who forges two lists needs 2^64 attempts for a collision
+_DIGITS_PER_GROUP = 4
 
 
 class MemberEntry(Document):
@@ -61,7 +62,9 @@ class Members(Message):
     def _check_unique(self) -> Self:
         ids = {member.id for member in self.members}
         signing_keys = {member.signing_key for member in self.members}
-        if len(ids) < len(self.members) or len(signing_keys) < len(self.members):
+        repeats_id = len(ids) < len(self.members)
+        repeats_key = len(signing_keys) < len(self.members)
+        if repeats_id or repeats_key:
             raise ValueError("members: expected every id and every signing key once")
         return self
 
@@ -80,7 +83,9 @@ class Members(Message):
     @property
     def fingerprint(self) -> str:
         """The start of `sha256` in groups of four digits, which members compare among themselves."""
-        return "-".join(self.sha256[start : start + 4] for start in range(0, _FINGERPRINT_DIGITS, 4))
+        starts = range(0, _FINGERPRINT_DIGITS, _DIGITS_PER_GROUP)
+        groups = [self.sha256[start : start + _DIGITS_PER_GROUP] for start in starts]
+        return "-".join(groups)
 
 
 class Proposal(Message):

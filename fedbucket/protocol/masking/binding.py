@@ -94,4 +94,9 @@ def _commitment_prefix(binding: Binding, dealer: str) -> "hashlib._Hash":
 
 
 def _encode_fields(*fields: bytes) -> bytes:
-    return b"".join(len(field).to_bytes(2) + field for field in fields)
+    """Join the fields, each preceded by its length, so that different fields never give the same bytes."""
+    encoded = b""
+    for field in fields:
+        length_prefix = len(field).to_bytes(length=2)
+        encoded += length_prefix + field
+    return encoded

@@ -26,8 +26,11 @@ def split(secret: int, threshold: int, share_count: int, random_bytes: RandomByt
         secret: 0 ≤ secret < p.
         random_bytes: returns the given number of cryptographically random bytes.
     """
-    random_coefficients = [int.from_bytes(random_bytes(_COEFFICIENT_BYTES)) % PRIME for _ in range(threshold - 1)]
-    coefficients = [secret, *random_coefficients]
+    degree = threshold - 1
+    coefficients = [secret]
+    for _ in range(degree):
+        random_number = int.from_bytes(random_bytes(_COEFFICIENT_BYTES))
+        coefficients.append(random_number % PRIME)
     return [_evaluate_polynomial(coefficients, point) for point in range(1, share_count + 1)]
 
 
@@ -50,7 +53,8 @@ def weights_at_zero(points: tuple[int, ...]) -> tuple[int, ...]:
 def combine(shares: Mapping[int, int]) -> int:
     """Reconstruct the secret from `shares`, which maps each point to its share."""
     weights = weights_at_zero(tuple(shares))
-    return sum(weight * share for weight, share in zip(weights, shares.values(), strict=True)) % PRIME
+    weighted_shares = (weight * share for weight, share in zip(weights, shares.values(), strict=True))
+    return sum(weighted_shares) % PRIME
 
 
 def _evaluate_polynomial(coefficients: Sequence[int], point: int) -> int:

@@ -76,7 +76,8 @@ def gaussian_mu(epsilon: float, delta: float) -> float:
     log_target_delta = math.log(require_inside_unit_interval("delta", delta))
     # As shown in `gaussian_epsilon`, μ-GDP is (ε, δ)-DP if ε = μ²/2 + μ·tail. The search starts at that μ.
     tail = math.sqrt(-2 * log_target_delta)
-    lower = 2 * epsilon / (tail + math.sqrt(tail * tail + 2 * epsilon))  # solves ε = μ²/2 + μ·tail for μ
+    discriminant = tail * tail + 2 * epsilon
+    lower = 2 * epsilon / (tail + math.sqrt(discriminant))  # solves ε = μ²/2 + μ·tail for μ
     upper = 2 * lower
     while _log_delta(upper, epsilon) < log_target_delta:
         upper *= 2
@@ -109,7 +110,8 @@ def release_multiplier(mu: float, rounds: int, metric_multiplier: float | None =
 def _log_delta(mu: float, epsilon: float) -> float:
     """Return log δ(ε). The curve is a difference A − B, which is computed as A·(1 − B/A) to avoid cancellation."""
     log_first_term = _log_normal_cdf(mu / 2 - epsilon / mu)
-    log_ratio = epsilon + _log_normal_cdf(-mu / 2 - epsilon / mu) - log_first_term
+    log_second_term = epsilon + _log_normal_cdf(-mu / 2 - epsilon / mu)
+    log_ratio = log_second_term - log_first_term
     if log_ratio < 0:
         return log_first_term + math.log(-math.expm1(log_ratio))
     return _LOG_ZERO  # B ≥ A only through rounding, so treat δ as 0
@@ -125,7 +127,8 @@ def _log_normal_cdf(value: float) -> float:
     # Φ(x) ≈ φ(x)/|x| · (1 − 1/x² + 3/x⁴ − 15/x⁶ + 105/x⁸).
     square = value * value
     series = (((105 / square - 15) / square + 3) / square - 1) / square  # the terms after the 1, by Horner's rule
-    return -square / 2 - math.log(-value) - math.log(2 * math.pi) / 2 + math.log1p(series)
+    log_leading_term = -square / 2 - math.log(-value) - math.log(2 * math.pi) / 2  # log(φ(x)/|x|)
+    return log_leading_term + math.log1p(series)
 
 
 def _bisect(is_below: Callable[[float], bool], lower: float, upper: float) -> float:

@@ -61,7 +61,8 @@ class Statement:
 
 def list_subjects(outside: Iterable[str]) -> str:
     """Return the subjects that lie outside a guarantee as one phrase."""
-    return "; ".join(subject[0].lower() + subject[1:] for subject in outside)
+    uncapitalized = [subject[0].lower() + subject[1:] for subject in outside]
+    return "; ".join(uncapitalized)
 
 
 def privacy_statement(settings: FederationSettings) -> Statement:

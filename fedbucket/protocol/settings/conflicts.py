@@ -173,7 +173,9 @@ def _metrics_conflict(settings: FederationSettings) -> str | None:
     guarantee = settings.guarantee
     is_noised = settings.metrics.share == "noised"
     has_multiplier = settings.metrics.noise_multiplier is not None
-    if (is_noised and not has_multiplier) or (has_multiplier and not is_noised):
+    lacks_multiplier = is_noised and not has_multiplier
+    has_unused_multiplier = has_multiplier and not is_noised
+    if lacks_multiplier or has_unused_multiplier:
         return 'metrics.noise_multiplier: is required with share = "noised", and not allowed otherwise'
     if not is_noised:
         return None

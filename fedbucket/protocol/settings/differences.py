@@ -13,8 +13,13 @@ def differences(settings: FederationSettings, others: FederationSettings) -> lis
     """Return a line for each setting that differs: what it is in `settings`, and in `others`."""
     here = flatten_settings(json.loads(settings.to_bytes()))
     there = flatten_settings(json.loads(others.to_bytes()))
-    names = sorted(name for name in {*here, *there} if here.get(name) != there.get(name))
-    return [f"{name}: {json.dumps(here.get(name))} here, {json.dumps(there.get(name))} there" for name in names]
+    lines = []
+    for name in sorted({*here, *there}):
+        value_here = here.get(name)
+        value_there = there.get(name)
+        if value_here != value_there:
+            lines.append(f"{name}: {json.dumps(value_here)} here, {json.dumps(value_there)} there")
+    return lines
 
 
 def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -91,7 +91,9 @@ class ClientEntry(Document):
         The declaration may count either the `trained` examples alone, or the held-out examples (`held_back`) as well.
         """
         tolerance = _TOLERATED_SIZE_CHANGE * self.examples
-        return any(abs(count - self.examples) <= tolerance for count in (trained, trained + held_back))
+        fits_trained = abs(trained - self.examples) <= tolerance
+        fits_total = abs(trained + held_back - self.examples) <= tolerance
+        return fits_trained or fits_total
 
 
 class FederationSettings(Message):

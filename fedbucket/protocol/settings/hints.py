@@ -11,8 +11,10 @@ from pydantic import BaseModel
 Path = tuple[str | int, ...]  # the location of a setting: ("client", 1, "examples")
 
 _UNKNOWN_FIELD = "no such field"
-_SECTION = re.compile(r"\s*(\[\[?)\s*([\w.-]+)\s*\]")  # such as "[privacy]" or "[[client]]"
-_KEY = re.compile(r"\s*([\w.-]+)\s*=")  # such as "epsilon ="
+_DOTTED_NAME = r"[\w.-]+"  # such as "table.columns.age"
+_OPENING_BRACKETS = r"\[\[?"  # "[" or "[["
+_SECTION = re.compile(rf"\s*({_OPENING_BRACKETS})\s*({_DOTTED_NAME})\s*\]")  # such as "[privacy]" or "[[client]]"
+_KEY = re.compile(rf"\s*({_DOTTED_NAME})\s*=")  # such as "epsilon ="
 _NO_PRIVACY = """privacy: is missing: every study must choose a mechanism. To turn differential privacy off:
 
     [privacy]

@@ -37,7 +37,9 @@ def are_masks_optional(content: Mapping[str, Any], changed: Collection[str]) -> 
     It stays on if the user has chosen any of its settings, in the file or among the `changed` paths of `--set`.
     """
     section = content.get(SECTION)
-    if not isinstance(section, dict) or any(path.startswith(SECTION) for path in changed):
+    if not isinstance(section, dict):
+        return False
+    if any(path.startswith(SECTION) for path in changed):
         return False
     return section.get(_OPTIONAL) is True and section.keys() <= {_OPTIONAL, _FALLBACK}
 

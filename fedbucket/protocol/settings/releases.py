@@ -81,7 +81,10 @@ def parse_version(version: str) -> tuple[int, ...]:
 def read_schemas() -> dict[str, Schema]:
     """Return the schema of each release, oldest first."""
     folder = files("fedbucket.protocol.settings") / "schemas"
-    schemas = {file.name.removesuffix(".json"): json.loads(file.read_bytes()) for file in folder.iterdir()}
+    schemas = {}
+    for file in folder.iterdir():
+        version = file.name.removesuffix(".json")
+        schemas[version] = json.loads(file.read_bytes())
     return {release: schemas[release] for release in sorted(schemas, key=parse_version)}
 
 
@@ -118,8 +121,10 @@ def _satisfies(value: Any, schema: Schema | bool, definitions: Mapping[str, Sche
         return _satisfies(value, definitions[name], definitions)
 
     options = schema.get("anyOf", schema.get("oneOf"))
-    if options is not None and not any(_satisfies(value, option, definitions) for option in options):
-        return False
+    if options is not None:
+        fits_an_option = any(_satisfies(value, option, definitions) for option in options)
+        if not fits_an_option:
+            return False
     for keyword, holds in CONSTRAINTS.items():
         if keyword in schema and not holds(value, schema[keyword]):
             return False

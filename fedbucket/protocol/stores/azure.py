@@ -55,8 +55,14 @@ PUT_BLOB_LIMIT = 5000 * 2**20  # bytes: the most that Azure accepts in one Put B
 _CREATE_ONLY: dict[str, Any] = {"match_condition": MatchConditions.IfMissing}
 _CLOCK_TOLERANCE = 15 * 60  # seconds by which Azure lets a request's date differ from its own
 _SCOPE = "https://storage.azure.com/.default"
-# Captures the account and the queue. An emulator's URL has the account in the path, after its IP address and port.
-_QUEUE_URL = re.compile(r"https?://(?:[\d.:]+/)?(\w+)[^/]*/([\w-]+)")
+# Such as "https://account.queue.core.windows.net/queue", or an emulator's "http://127.0.0.1:10001/account/queue".
+_QUEUE_URL = re.compile(
+    r"https?://"
+    r"(?:[\d.:]+/)?"  # an emulator's IP address and port
+    r"(?P<account>\w+)"
+    r"[^/]*"  # the rest of the host name
+    r"/(?P<queue>[\w-]+)"
+)
 _TIMEOUTS: dict[str, Any] = {"connection_timeout": CONNECT, "read_timeout": READ}
 _CLIENT_OPTIONS: dict[str, Any] = {
     **_TIMEOUTS,
@@ -216,8 +222,10 @@ class AzureStore(CloudStore):
         payload = token.split(".")[1]  # a JWT is header.payload.signature
         padding = "=" * (-len(payload) % 4)  # base64 needs a multiple of four characters, and a JWT omits the padding
         claims = json.loads(base64.urlsafe_b64decode(payload + padding))
-        # In order of preference: the user principal name, the object id and the subject.
-        return str(claims.get("upn") or claims.get("oid") or claims.get("sub"))
+        principal_name = claims.get("upn")
+        object_id = claims.get("oid")
+        subject = claims.get("sub")
+        return str(principal_name or object_id or subject)
 
     def _protection(self, name: str) -> Protection:
         properties: Any = self._container.get_blob_client(name).get_blob_properties()

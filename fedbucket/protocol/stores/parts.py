@@ -104,7 +104,7 @@ def fill(buffer: memoryview, offset: int, response: Ranged, subject: str) -> int
 
 def _length_of_range(content_range: str, offset: int) -> int:
     """Return the number of bytes in a `Content-Range`; 0 if it is malformed or does not start at `offset`."""
-    match = re.fullmatch(r"bytes (?P<first>\d+)-(?P<last>\d+)/\d+", content_range)
+    match = re.fullmatch(r"bytes (?P<first>\d+)-(?P<last>\d+)/\d+", content_range)  # such as "bytes 0-99/1000"
     if match is None or int(match["first"]) != offset:
         return 0
     return int(match["last"]) + 1 - offset

@@ -15,6 +15,7 @@ import base64
 import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from http import HTTPStatus
 from threading import Lock
 from typing import Any, BinaryIO
 
@@ -121,8 +122,8 @@ class S3Store(CloudStore):
         try:
             response = self._client.head_object(Bucket=self._bucket, Key=name)
         except ClientError as error:
-            if _status(error) == 403 and not self._is_listed(name):
-                error.response["ResponseMetadata"]["HTTPStatusCode"] = 404
+            if _status(error) == HTTPStatus.FORBIDDEN and not self._is_listed(name):
+                error.response["ResponseMetadata"]["HTTPStatusCode"] = HTTPStatus.NOT_FOUND.value
             raise
         write_token = response["Metadata"].get("mark", "")
         version = _version(response)
@@ -150,7 +151,8 @@ class S3Store(CloudStore):
         response = self._client.get_object(Bucket=self._bucket, Key=name, Range=byte_range, **condition)
         with response["Body"] as body:
             # IfMatch compares only the ETag. A version id must match too.
-            if version is not None and _has_version_id(version) and version != _version(response):
+            expects_version_id = version is not None and _has_version_id(version)
+            if expects_version_id and version != _version(response):
                 raise VersionMismatch(f"{self._key(name)} in {self.url}: replaced by another object of the same ETag")
             yield Ranged(response.get("ContentRange", ""), body)
 

@@ -138,7 +138,11 @@ def read_layout(
 
 def layout_of(data: bytes) -> Layout:
     """Return the layout of a whole file in memory; raises InvalidTensorFile."""
-    return read_layout(lambda offset, count: data[offset : offset + count], len(data))
+
+    def read_bytes(offset: int, count: int) -> bytes:
+        return data[offset : offset + count]
+
+    return read_layout(read_bytes, len(data))
 
 
 def encode_header(
@@ -341,11 +345,13 @@ def _parse_tensor(name: str, entry: Any) -> Tensor:
     offsets = entry["data_offsets"]
     if not isinstance(dtype, str) or dtype not in NUMPY_DTYPES:
         raise InvalidTensorFile(f"tensor {name!r}: unknown dtype {dtype!r}")
-    if not _is_list_of_sizes(shape) or not _is_list_of_sizes(offsets) or len(offsets) != 2:
+    has_two_offsets = _is_list_of_sizes(offsets) and len(offsets) == 2
+    if not _is_list_of_sizes(shape) or not has_two_offsets:
         raise InvalidTensorFile(f"tensor {name!r}: shape and data_offsets must be lists of whole numbers ≥ 0")
     itemsize = NUMPY_DTYPES[dtype].itemsize
     nonzero_sizes = (size for size in shape if size > 0)  # a size of 0 would hide an overflow in the other dimensions
-    if len(shape) > _MAX_DIMENSIONS or prod(nonzero_sizes) * itemsize >= _SIZE_LIMIT:
+    is_possible_shape = len(shape) <= _MAX_DIMENSIONS and prod(nonzero_sizes) * itemsize < _SIZE_LIMIT
+    if not is_possible_shape:
         raise InvalidTensorFile(f"tensor {name!r}: a shape of {len(shape)} dimensions that no array can have")
     length = prod(shape) * itemsize
     begin, end = offsets
@@ -355,7 +361,10 @@ def _parse_tensor(name: str, entry: Any) -> Tensor:
 
 
 def _is_list_of_sizes(values: Any) -> bool:
-    return isinstance(values, list) and all(type(value) is int and 0 <= value < _SIZE_LIMIT for value in values)
+    if not isinstance(values, list):
+        return False
+    # `isinstance(value, int)` would also accept True and False.
+    return all(type(value) is int and 0 <= value < _SIZE_LIMIT for value in values)
 
 
 def _check_contiguous(tensors: Iterable[Tensor], size: int) -> None:

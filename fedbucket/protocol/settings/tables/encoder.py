@@ -23,7 +23,8 @@ PREPROCESSOR = "preprocessor_config.json"
 ENCODER_FILES = {"image": (CONFIG, WEIGHTS, PREPROCESSOR), "text": (CONFIG, WEIGHTS, TOKENIZER)}
 """The only files of an encoder that are ever read, by the encoder's kind of input."""
 
-_HUB_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
+_NAME_PART = r"\w[\w.-]*"
+_HUB_NAME = re.compile(f"({_NAME_PART}/)?{_NAME_PART}", re.ASCII)  # MODEL or OWNER/MODEL: "microsoft/resnet-18"
 
 
 class Encoder(Document):

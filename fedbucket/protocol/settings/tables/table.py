@@ -312,7 +312,9 @@ class Table(ModelSections):
         admitted = None  # all levels
         if name in self.include:
             admitted = self.include[name].one_of
-        return [index for index, level in enumerate(column.levels) if admitted is None or level in admitted]
+        if admitted is None:
+            return list(range(len(column.levels)))
+        return [index for index, level in enumerate(column.levels) if level in admitted]
 
     def possible_levels(self, name: str) -> list[int]:
         """Return the indices of the levels that an included row can have in the categorical column `name`.

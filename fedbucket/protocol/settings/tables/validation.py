@@ -150,7 +150,9 @@ class Validation(Document):
     def _outcome_conflicts(self, target: str, classes: tuple[str, ...]) -> Iterator[str]:
         has_time = self.time is not None
         has_horizon = self.horizon is not None
-        if (has_time and not has_horizon) or (has_horizon and not has_time):
+        lacks_horizon = has_time and not has_horizon
+        lacks_time = has_horizon and not has_time
+        if lacks_horizon or lacks_time:
             yield "horizon: expected both time and horizon, or neither"
 
         # A column or a score gives one number per row. Only a model file can predict more than two classes.
