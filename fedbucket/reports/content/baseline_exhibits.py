@@ -81,7 +81,10 @@ def list_test_tables(run: RunFacts) -> Iterator[Table]:
     for model in models:
         if model in LOCAL_MODELS:
             headings[model] += " (mean)"
-    rows = tuple(Row(label(name), _format_values(result, models)) for name, result in run.results.items())
+    rows = []
+    for name, result in run.results.items():
+        cells = _format_values(result, models)
+        rows.append(Row(label(name), cells))
 
     notes = []
     if "alone" in models:
@@ -91,7 +94,7 @@ def list_test_tables(run: RunFacts) -> Iterator[Table]:
     if run.private:
         notes.append(_NO_PRIVACY_NOTE)
     caption = f"Performance on {describe_test_set(run)}"
-    yield Table("test-set", caption, ("Measure", *headings.values()), rows, tuple(notes))
+    yield Table("test-set", caption, ("Measure", *headings.values()), tuple(rows), tuple(notes))
     yield from _tabulate_test_gains(run, headings)
 
 
@@ -199,7 +202,10 @@ def tabulate_baselines(run: RunFacts) -> Table:
 
 def plot_rounds(run: RunFacts) -> list[Figure]:
     """Return one figure with each metric by round; no figure if nothing was measured."""
-    names = metric_order({name for round_ in run.rounds for name in run.measured(round_)})
+    measured: set[str] = set()
+    for round_ in run.rounds:
+        measured.update(run.measured(round_))
+    names = metric_order(measured)
     if not names:
         return []
     plots = tuple(_plot_metric(run, name) for name in names)

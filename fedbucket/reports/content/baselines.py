@@ -125,7 +125,8 @@ def _leads_with_own_rows(run: RunFacts) -> bool:
     all_have_gains = len(gains_of(run.by_client, names[0])) == scored_sites
     all_have_own_rows = all(client.uses_own_rows for client in run.by_client)
     held_out_rows = sum(client.rows for client in run.by_client)
-    return all_have_gains and all_have_own_rows and held_out_rows >= (run.test_examples or 0)
+    test_rows = run.test_examples or 0
+    return all_have_gains and all_have_own_rows and held_out_rows >= test_rows
 
 
 def _answer_for_own_rows(run: RunFacts, name: str) -> Answer:
@@ -150,7 +151,8 @@ def _describe_ties(run: RunFacts, name: str) -> Iterator[str]:
 
     AUCs tie if both models rank the rows alike, which is common with a few categorical inputs.
     """
-    ties = sum(gain.gain == 0 for gain in gains_of(run.by_client, name).values())
+    gains = gains_of(run.by_client, name).values()
+    ties = sum(1 for gain in gains if gain.gain == 0)
     if ties:
         yield f"At {count(ties, 'site')}, both scored the same."
 

@@ -55,7 +55,10 @@ class Compared:
     @property
     def metrics(self) -> list[str]:
         """The names of all metrics, accuracy first."""
-        return metric_order({name for entry in self.runs.values() for name in entry.metrics})
+        names: set[str] = set()
+        for entry in self.runs.values():
+            names.update(entry.metrics)
+        return metric_order(names)
 
     @property
     def in_json(self) -> dict[str, Any]:
@@ -87,7 +90,10 @@ def compare(runs: Mapping[str, Recorded]) -> Compared:
 
 def _find_differing_settings(runs: Mapping[str, Recorded]) -> dict[str, dict[str, Any]]:
     parameters = {name: recorded.parameters for name, recorded in runs.items()}
-    paths = sorted({path for values in parameters.values() for path in values})
+    distinct_paths: set[str] = set()
+    for values in parameters.values():
+        distinct_paths.update(values)
+    paths = sorted(distinct_paths)
     settings = {}
     differing = set()
     for path in paths:

@@ -226,6 +226,8 @@ def read(summary: Mapping[str, Any], rounds: Iterable[Mapping[str, Any]]) -> Run
 def _parse_round(index: int, line: Mapping[str, Any]) -> ReportedRound:
     """Parse one line of rounds.jsonl. A line without a round number gets its `index` in the file."""
     stored_number = as_number(line.get("round"))
+    rejected = as_mapping(line.get("rejected"))
+    shared_metrics = as_mapping(line.get("shared_metrics"))
     return ReportedRound(
         number=index if stored_number is None else int(stored_number),
         void=bool(line.get("void")),
@@ -233,12 +235,10 @@ def _parse_round(index: int, line: Mapping[str, Any]) -> ReportedRound:
         absent=as_names(line.get("absent")),
         withdrawn=as_names(line.get("withdrawn")),
         left_out=as_names(line.get("left_out")),
-        rejected={str(client): str(reason) for client, reason in as_mapping(line.get("rejected")).items()},
+        rejected={str(client): str(reason) for client, reason in rejected.items()},
         metrics=as_numbers(line.get("metrics")),
         relative_change=as_number(line.get("relative_change")),
-        shared_metrics={
-            str(client): as_mapping(shared) for client, shared in as_mapping(line.get("shared_metrics")).items()
-        },
+        shared_metrics={str(client): as_mapping(shared) for client, shared in shared_metrics.items()},
         shared_mean=as_numbers(line.get("shared_mean")),
         norms=as_numbers(line.get("norms")),
         unmasking=_parse_unmasking(line.get("unmasking")),
@@ -252,12 +252,13 @@ def _parse_unmasking(value: object) -> UnmaskingFacts | None:
     fields = as_mapping(value)
     if not fields:
         return None
+    disputes = fields.get("disputes") or ()
     return UnmaskingFacts(
         counted=as_names(fields.get("counted")),
         seconds=as_numbers(fields.get("seconds")),
         void_because=as_text(fields.get("void_because")),
         refused=as_names(fields.get("refused")),
-        disputes=tuple(as_names(pair) for pair in fields.get("disputes") or ()),
+        disputes=tuple(as_names(pair) for pair in disputes),
         faulty=as_names(fields.get("faulty")),
     )
 

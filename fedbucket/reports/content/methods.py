@@ -50,7 +50,9 @@ def describe_population(
 
     names = Names(settings)
     table = settings.table
-    criteria = [criterion.describe(names.phrase(name)) for name, criterion in sorted(table.include.items())]
+    criteria = []
+    for name, criterion in sorted(table.include.items()):
+        criteria.append(criterion.describe(names.phrase(name)))
     condition = f" where {series(criteria)}" if criteria else ""
     yield f"We included the {names.nouns} of {sites}{condition}."
 

@@ -27,6 +27,7 @@ CHANGES = {
 # Special values of `SpentBudget.left`.
 _NOTHING_LEFT = "0.000"
 _NOT_LIMITED = "not limited"
+_ROUNDING_SLACK = 1e-6  # in thousandths; keeps a floating-point error from turning 1.000 into 1.001 or 0.999
 
 
 @dataclass(frozen=True)
@@ -150,19 +151,22 @@ def _list_ledgers(privacy: StatedPrivacy) -> list[SpentBudget]:
 
 
 def _format_ledger(client: str, spent: float, budget: float | None, delta: float) -> SpentBudget:
-    # Round up to three decimals. Subtracting 1e-6 keeps a floating-point error from turning 1.000 into 1.001.
-    rounded_up = math.ceil(1000 * spent - 1e-6) / 1000
+    # Round to three decimals: the spent ε up, and the budget down.
+    rounded_up = math.ceil(1000 * spent - _ROUNDING_SLACK) / 1000
     remainder = _NOT_LIMITED
     if budget is not None:
-        budget_rounded_down = math.floor(1000 * budget + 1e-6) / 1000
+        budget_rounded_down = math.floor(1000 * budget + _ROUNDING_SLACK) / 1000
         remainder = f"{max(0.0, budget_rounded_down - rounded_up):.3f}"
+    used_share = 0.0
+    if budget:
+        used_share = min(1.0, spent / budget)
     return SpentBudget(
         client=client,
         spent=f"{rounded_up:.3f}",
         left=remainder,
         budget="none" if budget is None else f"{budget:.3f}",
         delta=format_compact(delta),
-        used=round(100 * min(1.0, spent / budget)) if budget else 0,
+        used=round(100 * used_share),
     )
 
 
@@ -265,7 +269,10 @@ def _describe_shared_metrics(run: RunFacts) -> str:
                 rounds.add(round_.number)
     if not metrics:
         return "none in this run"
-    return f"{join_first_few(sorted(metrics))}, by {count(len(clients), 'site')} in {count(len(rounds), 'round')}"
+    metric_names = join_first_few(sorted(metrics))
+    site_count = count(len(clients), "site")
+    round_count = count(len(rounds), "round")
+    return f"{metric_names}, by {site_count} in {round_count}"
 
 
 def _merge_identical(ledgers: list[SpentBudget]) -> list[SpentBudget]:
