@@ -14,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -125,7 +125,7 @@ def _range_header(offset: int, buffer: memoryview) -> str:
     return f"bytes={offset}-{offset + len(buffer) - 1}"
 
 
-def time_in_turns(actions: dict[str, Callable[[], object]], repeats: int) -> dict[str, tuple[float, float]]:
+def time_in_turns(actions: Mapping[str, Callable[[], object]], repeats: int) -> dict[str, tuple[float, float]]:
     """Run the actions in turn, and return each one's median wall and CPU seconds. A first warm-up is not counted."""
     times: dict[str, list[tuple[float, float]]] = {name: [] for name in actions}
     for _ in range(repeats + 1):

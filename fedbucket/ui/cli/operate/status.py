@@ -64,7 +64,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
             lines += describe_own_part(run, store, name)
             if table_change:
                 lines.append(escape_invisible(Notice("table-changed", table_change).line))
-            if assessment:
+            if outcome and assessment:
                 lines += describe_result(read_findings(settings, assessment, outcome.fitted))
             if settings.uses_dp or settings.in_consortium or assessment:
                 lines.append(f"privacy: {privacy_statement(settings)}")
