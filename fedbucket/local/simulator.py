@@ -17,7 +17,7 @@ from fedbucket.local.simulation import MemoryRun
 from fedbucket.local.workers import Worker
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 
-_EVALUATIONS = ("evaluate", "last_model")
+_EVALUATIONS = ("evaluate", "last_model")  # the methods of `LocalSites` that score a global model
 _MAX_THREADS = 4  # the limit for an evaluation, because a container may see far more cores than it may use
 # A batch is the clients' jobs that one call of `work` runs. If it takes less time than this, forking costs more in page
 # faults and lost caches than it saves.
@@ -33,7 +33,7 @@ class Simulator(Executor):
         tasks: the task's functions, used instead of a task file. They always run in this process.
     """
 
-    size = 1
+    size = 1  # how many submitted jobs run at the same time, not counting the forks within `work`
 
     @renamed_arguments(most="max_workers")
     def __init__(
@@ -59,8 +59,9 @@ class Simulator(Executor):
         batches_per_round = 1 if federation.settings.secure_aggregation is None else 2
         self._seconds_per_job = deque([assumed_seconds] * batches_per_round, maxlen=batches_per_round)
         self._forked_batches = 0
+        # `kind` is the kind of learner, such as PyTorch.
         self._original_threads = self._sites.kind.get_threads()
-        self._sites.kind.set_threads(1)  # as in a worker process: more threads would change the order of additions
+        self._sites.kind.set_threads(1)  # as in a worker process, because more threads would round sums differently
         gc.freeze()  # otherwise each collection would scan all imports and all clients' settings
 
     @renamed_arguments(model="model_bytes", base="base_bytes")
@@ -70,6 +71,7 @@ class Simulator(Executor):
             self._max_processes = count_workers_within_memory(self._max_processes, model_bytes, base_bytes)
 
     def submit(self, method: str, *arguments: Any) -> Future[JobResult]:
+        """Run a job now. If forking is possible, queue a client's job (the method "answer") for `work` instead."""
         future: Future[JobResult] = Future()
         if self._forkable_run is not None and method == "answer":
             self._jobs.append((future, arguments))

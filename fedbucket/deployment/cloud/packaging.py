@@ -43,6 +43,7 @@ _PACKAGES = {
     "parent": ("protocol", "tables", "learners", "aggregator", "deployment.runtime"),
     "client": ("protocol", "tables", "learners", "client", "deployment.runtime"),
 }
+# Rounds never use the SQL code, which is for `fedbucket extract`. Only clients train neural networks.
 _EXCLUDED_FOLDERS = {
     "parent": ("fedbucket/tables/sql/", "fedbucket/learners/neural/"),
     "client": ("fedbucket/tables/sql/",),
@@ -90,9 +91,10 @@ def package(
     read_tasks(tasks)  # raises for a path that is not a task
     variant = choose_variant(tasks, tables=tables, encoders=encoders)
     given_files = [task_requirements] if task_requirements else []
-    requirement_files = given_files + list_requirements(tasks)
+    requirement_files = given_files + list_requirements(tasks)  # adds the tasks' own requirements files
     require_no_conflicts(cloud, pin_file(cloud, variant), requirement_files)
-    # Google Cloud installs the tasks' requirements from the zip's requirements.txt. For Azure, they are bundled.
+    # Google Cloud installs the tasks' requirements from the zip's requirements.txt. For Azure, they are bundled
+    # from `libraries_folder` instead, so only a file that the caller has passed explicitly is appended.
     appended_files = requirement_files if cloud == "gcp" else given_files
     extra_requirements = "".join(f"\n{read_requirements(file)}" for file in appended_files).encode()
     if encoders and libraries_folder and not _has_encoder_libraries(libraries_folder):
@@ -129,7 +131,7 @@ def choose_variant(tasks: Sequence[Path], *, tables: bool = False, encoders: boo
         return "encoders"
     if not tables and needs_torch(tasks):
         return "torch"
-    return "tables"
+    return "tables"  # the variant without PyTorch, which NumPy tasks get too
 
 
 def measure_unpacked(path: Path) -> tuple[int, bool]:
@@ -170,7 +172,7 @@ def read_tasks(tasks: Sequence[Path]) -> list[TaskFiles]:
 
 def _task_entries(tasks: Sequence[Path]) -> list[tuple[str, bytes]]:
     """Return (name in the zip, content) for all files of the tasks. A module that tasks share is listed once."""
-    main_modules = []
+    main_modules = []  # keeps duplicates, so that `_require_unique_names` refuses two tasks of the same name
     other_modules = set()
     for task, files in zip(tasks, read_tasks(tasks), strict=True):
         folder = f"{task.resolve().name}/" if task.is_dir() else ""

@@ -22,8 +22,8 @@ class ModuleTrainer:
     """Trains a script's module in each round of one connection.
 
     Training uses a copy of the module. It first runs the copy on synthetic rows, to choose how to compute per-example
-    gradients. The parent must not influence that choice, so the copy must not start with the parent's global weights.
-    If the module may already hold them, its copy gets new random weights.
+    gradients. This trial must not use global weights: the parent could choose weights that hide that the model mixes
+    examples. If the module may already hold global weights, its copy therefore gets new random ones.
 
     Attributes:
         has_exposed_weights: whether the script has received global weights, which it may have loaded into its module.
@@ -46,7 +46,8 @@ class ModuleTrainer:
         learned = self._get_script_model(model).train(assignment, dataset, loss, collate)
         weights = layout.load(assignment.model)
         trained = list_trained(assignment.settings, weights)
-        # Tied weights are one tensor with several names. Map each alias to the tensor's name in the difference.
+        # Tied weights are one tensor with several names. Map each alias to the tensor's name in
+        # `learned.difference`, which holds the local minus the global weights.
         model_ties = {alias: name for alias, name in learned.tied.items() if name in learned.difference}
         if assignment.settings.shares_noise:  # each site adds part of the noise, so all must train the same tensors
             declared_ties = map_tied_names(assignment.settings, weights)
@@ -83,7 +84,7 @@ def load_module(module: Any, content: bytes) -> Any:
 
 
 def describe_module(model: Any, settings: FederationSettings) -> "InitialModel":
-    """Return global model 0 of a module, or of a function that builds one."""
+    """Return a study's initial global model, from a module or from a function that builds one."""
     from fedbucket.learners.neural.script_model import build_initial_model
 
     return build_initial_model(model, settings)

@@ -2,6 +2,9 @@
 
 A *term* is one column of the design matrix, and has one coefficient. A *number* is a numeric or date column. An
 *agreed* value is written in the study's schema. The *state* is the global model's tensors, by name.
+
+A category's *included* levels are those that the study's inclusion criteria admit. The *exposure* of a Poisson model is
+the column, such as years of follow-up, whose logarithm is the offset.
 """
 
 import math
@@ -93,7 +96,7 @@ class Design:
     def sites(self) -> tuple[str, ...]:
         """The clients that have an intercept of their own. The first is the reference."""
         sites = self.table.regression.site_effects
-        return () if isinstance(sites, str) else sites  # a draft has no roster yet, so it holds a placeholder string
+        return () if isinstance(sites, str) else sites  # a draft has "auto" until its clients are known
 
     @property
     def main_input(self) -> str | None:
@@ -112,7 +115,7 @@ class Design:
             terms += [(factor,) for factor in self.factors_of(name)]
             missing_term = (Factor(self.source(name), _IS_MISSING),)
             has_missing_indicator = not isinstance(column, Category) and column.missing == "column"
-            if has_missing_indicator and missing_term not in terms:
+            if has_missing_indicator and missing_term not in terms:  # age and log(age) share one indicator
                 terms.append(missing_term)
         for first, second in self.table.regression.interactions:
             terms += product(self.factors_of(first), self.factors_of(second))
@@ -201,7 +204,7 @@ class Design:
         # An input is required unless its setting `missing` says how to handle a missing value.
         inputs = [name for name, column in self.inputs.items() if getattr(column, "missing", None) is None]
         columns = {self.source(name) for name in [*inputs, *self._list_log_inputs()]}
-        columns.update(table.non_negative)
+        columns.update(table.non_negative)  # the survival time, the exposure and a Poisson count
         if table.survival and table.survival.group:
             columns.add(table.survival.group)
         return sorted(columns)
@@ -219,7 +222,8 @@ class Design:
         if self.table.survival is not None:
             keep &= rows.values[self.table.survival.time] >= 0
             group = self.table.survival.group
-            # A study with only survival curves leaves out the rows whose group is not a listed level.
+            # A row whose group is not a listed level is in no survival curve, but can still inform the coefficients.
+            # A study without inputs has only curves, so it leaves the row out.
             if group and not self.inputs:
                 keep &= rows.values[group] < len(getattr(self.table.columns[group], "levels", ()))
         if self.table.family == "poisson":
@@ -236,7 +240,10 @@ class Design:
         return np.ascontiguousarray(terms.T)
 
     def balanced_matrix(self, state: State, parsed: Parsed) -> Floats:
-        """Return the terms, shape (terms, n), with indicators standardised as if all levels were equally frequent."""
+        """Return the terms, shape (terms, n), with indicators standardised as if all levels were equally frequent.
+
+        With two levels, an indicator is then −1 or 1 instead of 0 or 1. Fits with differential privacy use this matrix.
+        """
         return self._multiply_factors(state, parsed, self._balanced_centre_and_scale)
 
     def from_balanced(self) -> Floats:

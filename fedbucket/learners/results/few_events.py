@@ -47,14 +47,14 @@ def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
     rows = counted.value + others.value
     noise_sd = math.hypot(counted.error, others.error)
     rounds_to_zero = rows < 0.5
-    is_lost_in_noise = rows <= MIN_CLARITY * noise_sd
+    is_lost_in_noise = rows <= MIN_CLARITY * noise_sd  # `MIN_CLARITY` is a z-score
     if rounds_to_zero or is_lost_in_noise:
         return None
     # The check above favours cases in which noise has raised `rows`. Widen the interval to allow for that selection.
     selection_factor = find_selection_factor(rows / noise_sd) if noise_sd else 1.0
     hits_variance = (selection_factor * counted.error) ** 2
     rows_variance = (selection_factor * noise_sd) ** 2
-    hits = min(max(counted.value, 0.0), rows)
+    hits = min(max(counted.value, 0.0), rows)  # noise can make either count negative
 
     # The limits are the roots in p of
     # (hits − p·rows)² = Z² (p(1 − p)·rows + (1 − p)²·hits_variance + p²·(rows_variance − hits_variance)).
@@ -83,6 +83,7 @@ def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) ->
 
     Args:
         observed: the count of events. Its `error` covers only the privacy noise, not sampling.
+        rows: the number of rows, with or without an event.
     """
     divisor = expected.value
     divisor_low, divisor_high = expected.ends
@@ -143,7 +144,8 @@ def approximate_event_ratio(observed: Estimate, expected: Estimate, rows: float)
     """
     events = max(observed.value, observed.error / 2, 0.5)  # at least half of the noise's sd, and half an event
     log_error = math.sqrt(_find_dispersion(events, rows) / events)
-    if observed.error:
+    has_noise = observed.error != 0  # this error covers only the privacy noise, not sampling
+    if has_noise:
         _, events_high = _find_count_limits(events, observed.error, rows)
         # Convert the distance to the upper limit, on the log scale, to a standard error.
         log_error = max(log_error, math.log(events_high / events) / Z)
@@ -157,7 +159,7 @@ def widen_auc(auc: Estimate, events: float, others: float) -> Estimate:
     """If either outcome is rare, widen an AUC's or a concordance's interval to include that of Newcombe (2006).
 
     Args:
-        events, others: the numbers of rows with and without the event.
+        events, others: the numbers of rows with and without the event. With noise, they can be negative.
     """
     events = max(events, 1.0)
     others = max(others, 1.0)
@@ -193,7 +195,8 @@ def _find_dispersion(events: float, rows: float) -> float:
     """Return a count's variance-to-mean ratio. A small count is treated as Poisson, and a large count as binomial."""
     if events < FEW_EVENTS:
         return 1.0
-    return max(1 - events / max(rows, events), _MIN_DISPERSION)
+    event_share = events / max(rows, events)  # a noisy count can exceed `rows`
+    return max(1 - event_share, _MIN_DISPERSION)
 
 
 def _find_gamma_quantile(shape: float, probability: float) -> float:

@@ -42,7 +42,8 @@ def list_compared_models(plan: Sequence[SumRound], round_: int) -> list[int]:
     """
     # In a study that fits nothing, the last round counts as "fitting", because it determines the result.
     fitting_rounds = [number for number in range(round_) if purpose_of(plan, number) == "fitting"]
-    models = [number + 1 for number in fitting_rounds[:-1]]  # round n produces model n + 1
+    earlier_rounds = fitting_rounds[:-1]  # model `round_` itself has the counts after the last fitting round
+    models = [number + 1 for number in earlier_rounds]  # round n produces model n + 1
     if not models:
         return []
     return sorted({models[0], models[len(models) // 2], models[-1]})
@@ -52,6 +53,7 @@ def counts_differ(earlier: State, later: State) -> bool:
     """Return whether any row count differs between two models by more than its noise explains."""
     before = FlowState(earlier)
     after = FlowState(later)
+    # `coverage` is the counted sites' share of all declared rows.
     if before.coverage != 1 or after.coverage != 1:
         return False  # counts are comparable only if both include all sites
     # A model's counts are the inverse-variance mean of all rounds so far, so the two models share noise. Their

@@ -33,7 +33,8 @@ class LazyTensors(Mapping[str, NDArray[Any]]):
     Attributes:
         outline: for each tensor, zeros of its shape and type, which take no memory.
         metadata: the metadata of a safetensors file.
-        tied: for each name of a tied weight that the file leaves out, the name under which it stores that weight.
+        tied: a tied weight is one tensor with several names, of which a file may store only one. This maps each omitted
+            name to the stored name.
 
     Raises:
         InvalidTensorFile: the file is neither safetensors nor .npz, is damaged, or has a tensor too large for memory.
@@ -80,9 +81,10 @@ class LazyTensors(Mapping[str, NDArray[Any]]):
         self.metadata = dict(header.metadata)
         tensors = dict(header.tensors)
         # safetensors.torch.save_model stores a tied weight once. Its metadata map the other names to the stored name.
-        # Skip fedbucket's own files. They store every name, and the entry {"federation": "weight"} of a study called
-        # "weight" would look like a tie.
-        if "federation" not in self.metadata:
+        # fedbucket's own files store every name, so they are skipped. Their metadata have {"federation": STUDY}, which
+        # would look like a tie if the study had the same name as a tensor.
+        is_fedbucket_file = "federation" in self.metadata
+        if not is_fedbucket_file:
             for name, stored_name in self.metadata.items():
                 if stored_name in header.tensors and name not in tensors:
                     tensors[name] = header.tensors[stored_name]

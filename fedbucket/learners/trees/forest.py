@@ -4,7 +4,8 @@ A tree is a list of splits. Split s divides the leaf numbered `leaves[s]`: its l
 rows get the number s + 1. Each side adds an *increment* to its rows' scores. A *step* is a completed fitting round, and
 adds splits to many trees. It changes no earlier increment, so the splits of the first k steps form a valid forest too.
 
-Which side each bin takes is stored as one bit per bin. These bits are packed into *words* of 48 bits.
+Each input's values are grouped into *bins*, and a split sends each bin of one input left or right. It stores one bit
+per bin, and these bits are packed into *words* of 48 bits.
 """
 
 import math
@@ -20,11 +21,12 @@ from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.encoding import Floats
 
 Indices = NDArray[np.intp]
-LEAVES = SPLITS + 1
+LEAVES = SPLITS + 1  # at most 48 per tree, so a set of leaves fits into the bits of one int64
 UNUSED = -1  # the column of a split that was not made
-INCREMENT_STEP = 2.0**-24  # the unit to which increments are rounded, so that their sums are exact in any order
+# The unit to which increments are rounded, so that their sums are exact in any order. It is unrelated to fitting steps.
+INCREMENT_STEP = 2.0**-24
 
-_WORD_BITS = 48  # one float64 stores the sides of this many bins, one bit each
+_WORD_BITS = 48  # a word is stored as a float64, which holds integers of up to 53 bits exactly
 _LARGEST_INCREMENT = 2.0**14
 _BLOCK_ROWS = 256  # rows are processed in blocks of this size, which fit into the processor's cache
 
@@ -115,7 +117,7 @@ class Forest:
             increments = increments * is_made[:, :, None, None]  # later splits add 0
         trees = np.arange(len(self.columns))
         values = np.zeros((len(self.columns), LEAVES, len(self.intercept)))
-        for split in range(SPLITS):
+        for split in range(SPLITS):  # an unused split adds 0, and no row reaches its right leaf
             parent_values = values[trees, self.leaves[:, split]]
             values[:, split + 1] = parent_values + increments[:, split, 1]  # the right side is a new leaf
             values[trees, self.leaves[:, split]] = parent_values + increments[:, split, 0]  # the left side
@@ -187,9 +189,10 @@ class Forest:
         return all_leaves, by_column
 
 
-def _find_set_bit(words: NDArray[np.int64]) -> NDArray[np.int32]:
-    """Return the position of the single set bit in each word, which is the word's exponent as a float32."""
-    biased_exponents = words.astype(np.float32).view(np.int32) >> 23  # float32 has 23 mantissa bits, and the bias 127
+def _find_set_bit(bit_sets: NDArray[np.int64]) -> NDArray[np.int32]:
+    """Return the position of the only set bit in each integer. That integer is 2ᵏ, so k is its float32 exponent."""
+    # A float32 stores k + 127 above its 23 mantissa bits.
+    biased_exponents = bit_sets.astype(np.float32).view(np.int32) >> 23
     return np.asarray(biased_exponents - 127)
 
 

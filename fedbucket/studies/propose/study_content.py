@@ -64,14 +64,15 @@ def build_content(
     if problems:
         raise SettingsError("--set", problems)
 
-    content = deepcopy(dict(base)) | {"client": deepcopy(roster)}
+    content = deepcopy(dict(base)) | {"client": deepcopy(roster)}  # by id for now, so that client.ID.… paths apply
     drop_calibration(content)  # the noise of sampled rounds was calibrated for the earlier roster and quorum
     changes = {**_propose_analysis(content, source, request), **request.changes}
     if request.analysis is not None or changes.get("table.model") in REPORTS:
-        content = _without_training(content, changes["table.model"])
+        content = _without_training(content, changes["table.model"])  # an analysis always proposes a model
     for path, value in (changes | _identify_study(base, members, request)).items():
         apply_change(content, path, deepcopy(value), source)
 
+    # `study.table` names which of their tables the members use. Without it, each uses its default table.
     content["study"].pop("table", None)
     table_name = request.choose_table(base)
     if table_name:
@@ -85,7 +86,7 @@ def build_content(
         raise SettingsError(source, ["round: expected a section with quorum and deadline"])
     if not content["study"].get("purpose"):
         raise SettingsError("--purpose", ["is missing: say why the study is run, for the people who approve it"])
-    sample = content["round"].get("sample")
+    sample = content["round"].get("sample")  # the clients per round; an inherited number may exceed the new roster
     if "round.sample" not in request.changes and isinstance(sample, int):
         content["round"]["sample"] = min(sample, len(roster))
     return content | {"client": list(content["client"].values())}
@@ -126,7 +127,7 @@ def _declare_offered_sizes(
 
     for client in clients_without_size:
         offer = offered[client]
-        if counts_persons and offer.persons:
+        if counts_persons and offer.persons:  # `persons` is None unless the member has declared a person column
             content["client"][client]["examples"] = offer.persons
         else:
             content["client"][client]["examples"] = offer.examples
@@ -211,8 +212,9 @@ def _drop_unused(content: dict[str, Any], request: StudyRequest) -> None:
     table = content.get("table")
     if not isinstance(table, dict):
         return
-    asks_for_masks = request.masked or request.sets_secure_aggregation
-    if table.get("per_site") is True and not asks_for_masks:
+    # `per_site` publishes each site's own figures, which secure aggregation would hide.
+    asks_for_secure_aggregation = request.masked or request.sets_secure_aggregation
+    if table.get("per_site") is True and not asks_for_secure_aggregation:
         content.pop("secure_aggregation", None)
 
     unused = _list_unused_settings(find_sum_model(content), table.get("holdout"))
@@ -234,10 +236,10 @@ def _list_unused_settings(model: str | None, holdout: object) -> set[str]:
     if model in REPORTS or model in REGRESSIONS:
         unused.add("never_negative")
 
-    # Only descriptive studies read `outcome_required`. Other studies keep it where they can, so that a descriptive
-    # study that is derived from them inherits it. Members with fedbucket 0.2.0 refuse the setting, however, so it is
+    # `outcome_required` decides whether a descriptive study leaves out the rows without a target. Other studies only
+    # pass it on to the studies that are derived from them. Members with fedbucket 0.2.0 refuse the setting, so it is
     # passed on only by studies that need a newer version anyway.
-    needs_newer_version = holdout == "secret"
+    needs_newer_version = holdout == "secret"  # 0.2.0 lacks this rule for holding out rows
     keeps_outcome_required = False
     if model is not None:
         keeps_outcome_required = MODELS[model].is_descriptive or needs_newer_version
@@ -251,7 +253,10 @@ def _is_private(privacy: Any) -> bool:
 
 
 def _choose_epsilon(content: dict[str, Any], base: Mapping[str, Any], request: StudyRequest) -> None:
-    """If the request changes the kind of study, let `choose_epsilon` revise ε, unless the request sets ε."""
+    """Revise the inherited ε if the request changes the kind of study and does not set ε.
+
+    For example, a regression that is derived from a report gets the default ε of regressions, not the report's ε.
+    """
     model = find_sum_model(content)
     privacy = content.get("privacy")
     changes_kind = request.analysis is not None or request.changes.get("table.model") in REPORTS

@@ -20,7 +20,8 @@ from fedbucket.tables.rows.parsing import read_blocks
 
 
 def needs_streaming(source: str | Path, table: Table) -> bool:
-    """Return whether a table is too large for memory. Tables of version 1 or with an encoder are never streamed."""
+    """Return whether a table is too large for memory, and can be read in parts."""
+    # Large tables support neither the older reading rules (version 1) nor an encoder's texts and images.
     can_stream = table.version > 1 and table.encoder is None
     return can_stream and is_large(source, len(table.read_columns))
 
@@ -51,7 +52,7 @@ class StoredRows:
 
 
 class PooledRows(StoredRows):
-    """The rows of several sites. The first `limits.SAMPLE_VALUES` values stay in memory, and the rest go to disk.
+    """The rows of several sites. The first `limits.SAMPLE_VALUES` cells stay in memory, and the rest go to disk.
 
     Attributes:
         by_site: the rows of each site.
@@ -70,7 +71,10 @@ class PooledRows(StoredRows):
         super().__init__(all_parts)
 
     def sample(self) -> Columns:
-        """Return all rows or, for a large table, a uniform sample that is the same at every call."""
+        """Return all rows if they fit into memory, which means at most `limits.LARGE_VALUES` cells.
+
+        Otherwise, return a uniform sample of about `limits.SAMPLE_VALUES` cells, which is the same at every call.
+        """
         if self._row_count <= rows_within(limits.LARGE_VALUES, self._column_count):
             return join_columns(list(self))
         random = np.random.default_rng(0)  # noqa: TID251 - the same files must give the same proposal

@@ -39,7 +39,7 @@ def check_site(
         # initialise such state permanently with a real row, and this check would then see no change.
         check_order(task, examples, settings, client.device)
 
-    module = task.model(0)  # with seed 0
+    module = task.model(seed=0)
     shapes = {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}
     base_digest = _digest_base(module)  # computed now, because a forward pass could change the model's tensors
     notes = []
@@ -53,7 +53,7 @@ def check_site(
     else:
         notes += _try_training(task, examples, settings, client)
     if is_adapted:
-        batch_norm = settings.train.batch_norm if settings.uses_dp else None
+        batch_norm = settings.train.batch_norm if settings.uses_dp else None  # batch norms are converted only for DP
         notes += warn_of_failing_export(task, batch_norm)
     return PreflightResult(notes, shapes, base_digest)
 
@@ -81,7 +81,7 @@ def _check_examples(
     notes = list_data_warnings(task, source, examples, settings, settings.declared(client.id))
 
     mechanism = mechanism_of(settings, client.id)
-    if mechanism is not None:
+    if mechanism is not None:  # the study uses differential privacy (DP)
         convert_batch_norms(module, settings.train.batch_norm)
         check_model_for_privacy(task, module, mechanism)
     return notes
@@ -90,8 +90,10 @@ def _check_examples(
 def _try_training(
     task: Task, examples: Dataset[Any], settings: FederationSettings, client: ClientSettings
 ) -> list[str]:
+    """Return the notes from a trial on a synthetic row and, with DP, from one on a sample of the real rows."""
     notes = check_task(task, examples, settings, client.device)
     if isinstance(examples, NoExamples):
         return notes
+    # Training uses at most as many examples as the study's settings declare for this site.
     declared_examples = take_first(examples, settings.declared(client.id).examples)
     return notes + check_rows(task, declared_examples, settings, client)
