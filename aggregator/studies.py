@@ -68,6 +68,8 @@ def propose(store: Store, settings: FederationSettings, model: bytes, version: s
     """
     version = version or required_version(settings)
     requirement = Requirement(federation=settings.name, version=version, roster=tuple(settings.roster))
+    # A model's metadata lists its buffers, and earlier versions of fedbucket listed fewer. Keep a list that is already
+    # stored, so that proposing the same study again writes the same bytes.
     model = keep_stored_buffers(store, str(keys.InitialModel(settings.name)), model)
     objects = {
         str(keys.Settings(settings.name)): settings.to_bytes(),
@@ -85,7 +87,8 @@ def read_decisions(store: Store, settings: FederationSettings) -> Decisions:
     from fedbucket.protocol.consortium.signatures import is_valid_decision  # needs the extra "secure"
 
     assert settings.study is not None, "only a study has decisions"
-    members = read_members(store, keys.consortium_of(settings.name) or "", settings.study.members_sha256)
+    consortium = keys.consortium_of(settings.name) or ""  # never empty: a study is named CONSORTIUM.STUDY
+    members = read_members(store, consortium, settings.study.members_sha256)
     if members is None:
         raise NotFound(f"{store.url} lacks the member list that {settings.name} names: restore it")
 
@@ -126,6 +129,7 @@ def decide_opening(
     """
     needed = settings.needed_to_start
     declined = decisions.declined
+    # `decision.rounds` is the number of rounds that a client has approved, or None if it has approved all.
     round_limits = [decision.rounds for decision in decisions.ready.values()]
     if not is_late:
         round_limits += [None] * len(decisions.silent)  # these clients may still approve all rounds
@@ -137,14 +141,14 @@ def decide_opening(
     elif _has_too_few_rounds(settings, round_limits):
         outcome = "declined"
         # A client that approved only some rounds is recorded as having declined, with the reason "budget".
-        clients_with_limit = [client for client, decision in decisions.ready.items() if decision.rounds]
+        clients_with_limit = [client for client, decision in decisions.ready.items() if decision.rounds is not None]
         declined = declined | dict.fromkeys(clients_with_limit, "budget")
     elif decisions.silent and not is_late:
         return None
     elif len(decisions.ready) >= needed:
         outcome = "started"
     else:
-        outcome = "unapproved"
+        outcome = "unapproved"  # the wait has ended, and clients that are needed have not answered
     return Opening.model_validate(
         {
             "federation": settings.name,
@@ -160,7 +164,7 @@ def _has_too_few_rounds(settings: FederationSettings, round_limits: list[int | N
     """Return whether the clients have approved too few rounds for a model. A limit of None approves all rounds."""
     # If every client has approved all rounds, a model can be impossible only because there are too few clients. The
     # callers check that separately, so it must not be reported as too few rounds.
-    has_partial_approval = any(round_limits)
+    has_partial_approval = any(limit is not None for limit in round_limits)
     return has_partial_approval and not can_give_model(settings, round_limits)
 
 
@@ -267,7 +271,7 @@ def departure_reason(store: Store, federation: str, client: str) -> str | None:
     except NotFound:
         return None
     except _UNUSABLE_DOCUMENT_ERRORS:
-        return "withdrawn"
+        return "withdrawn"  # the record exists, so the client has left, but its reason is unreadable
 
 
 def _write_first_model(store: Store, federation: str, metadata: dict[str, str]) -> None:

@@ -85,7 +85,8 @@ class Participation:
         self._table_errors: dict[str, str] = {}  # the last message by federation, so that it is logged once
         self._problems: dict[str, Problem] = {}
         self._idle_reported: set[tuple[str, str]] = set()  # pairs of federation and reason
-        self._answered_rounds: dict[str, int] = {}  # by federation, the last round whose answer's origin was checked
+        # By federation, the last round that `_detect_answer_from_elsewhere` has checked.
+        self._checked_rounds: dict[str, int] = {}
         self._was_interrupted = False
         self._has_ledger = False
         self._ended: list[str] = []
@@ -237,6 +238,7 @@ class Participation:
         newest = self._newest_rounds.get(name)
         limit = self._client.time_limit
         with suppress(FedbucketError):
+            # An attempt counts as running until the time limit has passed, even if it has failed.
             if newest is not None and is_attempt_running(self._client.state, name, newest, limit):
                 return limit
         return 0.0
@@ -289,7 +291,7 @@ class Participation:
 
     def _finish(self, parent: Store, name: str, finished: Finished) -> None:
         erase_working_files(self._client, name)
-        ClientBlocks(self.settings).delete(name)
+        ClientBlocks(self.settings).delete(name)  # a large table's parsed rows, which are cached on disk
         self._report_ending(parent, name, finished)
         if self._save_model is not None:
             self._save_model(parent, finished, name)
@@ -377,16 +379,18 @@ class Participation:
     def _detect_answer_from_elsewhere(self, parent: Store, name: str, round_: int) -> bool:
         """Return whether the parent has this client's answer, although private state has no release for the round.
 
+        A *release* is the copy of an answer that a client stores in its private state before uploading it.
+
         An answer never changes, so it is checked once. Later calls for that round return False without a request.
         """
-        if self._answered_rounds.get(name) == round_:
+        if self._checked_rounds.get(name) == round_:
             return False
         answers = [keys.Answer(name, self.settings.id, round_, withdrawn) for withdrawn in (False, True)]
         if not any(exists(parent, str(key)) for key in answers):
             return False
         releases = [keys.Release(name, round_, withdrawn) for withdrawn in (False, True)]
         was_released_here = any(exists(self._client.state, str(key)) for key in releases)
-        self._answered_rounds[name] = round_
+        self._checked_rounds[name] = round_
         return not was_released_here
 
     def _was_not_averaged(self, name: str) -> bool:
@@ -405,6 +409,8 @@ class Participation:
         ticket = self._read_newest_ticket(name)
         if ticket is None:
             return False
+        # A ticket announces a round, and states how the previous round ended for this client. That outcome is None in
+        # the first round, and if the previous round did not ask the client.
         previous_outcome = ticket.last
         return previous_outcome not in {None, "averaged"}
 

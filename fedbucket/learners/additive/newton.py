@@ -51,7 +51,8 @@ class Newton(ABC):
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
         """Return the tensors that a fitting round changes.
 
-        They include the next weights, their average, and the predicted decrease in loss per row (`model.remaining`).
+        They include the next weights (`fit.weights`), the weights to publish (`fit.average`), and the predicted
+        decrease in loss per row (`model.remaining`).
         """
 
     @abstractmethod
@@ -71,6 +72,8 @@ class Newton(ABC):
     def start(self, state: State, noise_sds: Floats) -> State:
         """Return the fit's tensors before its first round: the features, and the weights of the best constant.
 
+        `AdditiveState` describes each tensor.
+
         Args:
             noise_sds: the standard deviation of the noise in each term's marginal counts, the target last.
         """
@@ -83,7 +86,7 @@ class Newton(ABC):
         target_noise_sd = noise_sds[-1]
         weights = np.zeros((self.features, self.outputs))
         centre_and_scale = np.array([0.0, 1.0])  # a classifier's target is not standardised
-        output_shares = np.ones(1)
+        output_shares = np.ones(1)  # each output's share of the target's total variance
         if self.study.table.classes:
             shares = (counts + _PSEUDO_COUNT) / (counts + _PSEUDO_COUNT).sum()
             # Row 0 holds the constant's weights: the classes' logits or, for two classes, the log-odds of the second.
@@ -149,6 +152,6 @@ def _centre_and_scale(knots: Floats, counts: Floats, noise_sd: float) -> Floats:
 
     centre = float(shares @ values)
     scale = math.sqrt(shares @ (values - centre) ** 2)
-    if scale == 0:
+    if scale == 0:  # the target is constant, but standardising it needs a positive scale
         scale = max(abs(centre), 1.0)
     return np.array([centre, scale])

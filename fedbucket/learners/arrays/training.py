@@ -65,6 +65,7 @@ class ArrayTraining:
             )
 
         source = client_source(self._folder, self._client, self._cache)
+        # The shared metrics describe the global model, so they use the weights from before local training.
         try:
             metrics = self._compute_shared_metrics(task, before, source, settings)
         except FedbucketError as error:
@@ -79,7 +80,8 @@ class ArrayTraining:
             log.warning("%s: train() returned weights that are not finite: look for NaN in the data", self._client.id)
 
         # Differential privacy and secure aggregation need the change in the weights. Other studies send the weights.
-        if assignment.mechanism is None and settings.secure_aggregation is None:
+        uses_dp = assignment.mechanism is not None
+        if not uses_dp and settings.secure_aggregation is None:
             return Learned(difference={}, metrics=metrics, weights=select_floating(after))
         with np.errstate(all="ignore"):  # the mechanism replaces a difference that is not finite by 0
             difference = {
@@ -120,7 +122,7 @@ class ArrayTraining:
         if not shared_metrics and settings.stop.patience is not None:
             notes.append("evaluate() gives no validation metrics, so this site does not count in early stopping")
         shapes = {name: array.shape for name, array in before.items()}
-        return PreflightResult(notes, shapes, frozen=None)
+        return PreflightResult(notes, shapes, frozen=None)  # a NumPy task has no frozen weights
 
     look = run_preflight  # this method's name in earlier releases
 
@@ -132,7 +134,7 @@ class ArrayTraining:
         evaluation = task.evaluate(weights, source, "validation")
         if evaluation is None:
             return {}
-        metrics, _ = evaluation
+        metrics, _num_rows = evaluation
         require_usable_metrics(task, metrics, settings.stop, "evaluate()")
         return drop_undefined_metrics(metrics, self._client.id)
 

@@ -27,7 +27,9 @@ from fedbucket.protocol.sums import State, Total
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-TARGET = "validation.target"  # the state's key for the centre and scale that standardise the outcome
+# The state's key for the centre and scale that standardise the outcome. Before the locating round, the learner sets
+# the centre to the median, and derives the scale from the distance between the first and the last decile.
+TARGET = "validation.target"
 MIN_SCALE = 1e-12  # the scale of an outcome whose first and last deciles are both 0
 _NO_SCALE = "nearly all outcomes are 0, so their scale could not be learned: give the outcome a `range` in the settings"
 
@@ -79,10 +81,11 @@ class ValueSums(OutcomeSums):
 
     def measure(self, state: State, predictions: Floats, rows: Columns) -> Floats:
         predicted, observed = self._standardize(state, predictions, rows)
-        limit = max(EvaluationState(state).threshold, MIN_LIMIT)
+        limit = max(EvaluationState(state).threshold, MIN_LIMIT)  # the parent could send a limit of 0
         errors = np.clip((predicted - observed) / limit, -1, 1)
         signed_sum = _SIGNED_WEIGHT * (errors @ rows.weights)
         absolute_sum = _ABSOLUTE_WEIGHT * (np.abs(errors) @ rows.weights)
+        # The fourth powers need no weight, because they are sent only without differential privacy.
         fourth_powers = 0.0 if self.is_noised else errors**4 @ rows.weights
         evaluation = self._evaluation.sum_rows(_MEASURING_ROUND, state, predicted, observed, rows.weights)
         return np.append(_EVALUATION_WEIGHT * evaluation, [signed_sum, absolute_sum, fourth_powers])
@@ -99,6 +102,7 @@ class ValueSums(OutcomeSums):
         signed_sum, absolute_sum, fourth_powers = total.values[-_EXTRA_SUMS:].tolist()
         if not self.is_noised:
             moments = replace(moments, fourth_powers=fourth_powers)
+        # `largest_error` is the standard error above which r² would be withheld.
         evaluation = evaluate_errors(moments, scale, largest_error=math.inf)
         limit = moments.limit * scale  # the clipping limit, in the outcome's unit
         reason_if_withheld = evaluation.withheld_metrics.get("r2") or evaluation.withheld or TOO_FEW
@@ -157,6 +161,7 @@ def _estimate_mean(
     """Return a mean in units of the clipping limit, or why it is withheld.
 
     Args:
+        total: a sum over the rows. Its standard error, `total.error`, covers only the privacy noise.
         squares: the sum of the squares of the terms in `total`, or a bound on it.
         lost_per_clipped_row: how much clipping may have removed from a clipped row's term.
         max_width: the largest interval width, in units of the limit, at which the mean is reported. The mean signed

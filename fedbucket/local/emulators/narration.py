@@ -109,7 +109,7 @@ def _describe_summary(summary: Summary, asked: int) -> str:
     if summary.finished == "stopped":
         reason = "stopped"
     else:
-        reason = summary.void_because or "quorum"
+        reason = summary.void_because or "quorum"  # only secure aggregation records a reason
     return f"void, so the weights stay unchanged: {VOID_REASONS[reason]}"
 
 
@@ -133,7 +133,7 @@ class LogFollower:
 
     def _select(self, party: str, text: str) -> Iterator[tuple[bool, str]]:
         """Yield (is_error, line) for each fedbucket warning or error in a log line that has not been reported yet."""
-        for record in parse_log_line(text):
+        for record in parse_log_line(text):  # processes that share a log can write into the same line
             severity = record.get("severity")
             message = str(record.get("message"))
             is_ours = str(record.get("logger")).startswith("fedbucket")

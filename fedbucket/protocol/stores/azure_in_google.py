@@ -22,10 +22,15 @@ _JWT = "urn:ietf:params:oauth:token-type:jwt"
 
 
 class AzureInGoogleCredential(Credentials):
-    """Caches Azure's and Google's tokens until shortly before they expire. Concurrent threads request them once."""
+    """Caches Azure's and Google's tokens until shortly before they expire. Concurrent threads request them once.
+
+    Args:
+        provider: the full name of the pool's provider, `//iam.googleapis.com/projects/…`.
+        resource: the Azure application, `api://…`, that the provider accepts as a token's audience.
+    """
 
     def __init__(self, provider: str, resource: str) -> None:
-        supplier = _ManagedIdentity(f"{resource}/.default")
+        supplier = _ManagedIdentity(scope=f"{resource}/.default")  # Azure's syntax for a token for that application
         # Set the scopes now. Otherwise each `storage.Client` copies the credential, and requests its own token.
         super().__init__(  # type: ignore[no-untyped-call]
             provider, _JWT, subject_token_supplier=supplier, scopes=storage.Client.SCOPE

@@ -42,13 +42,13 @@ def format_round(round_: ReportedRound, run: RunFacts, metrics: Sequence[str]) -
     missing = {
         "absent": round_.absent,
         "skipped": round_.withdrawn,
-        "left out": round_.left_out,
+        "left out": round_.left_out,  # their updates were valid, but were not averaged
         "rejected": rejections,
     }
     transferred = wording.DASH
     if round_.bytes:
         transferred = wording.size(sum(round_.bytes.values()))
-    measured = run.measured(round_)
+    measured = run.measured(round_)  # the metrics on the test set or, without one, the clients' mean metrics
     return RoundLine(
         round=round_,
         averaged=f"{len(round_.cohort)}/{len(run.clients)}",

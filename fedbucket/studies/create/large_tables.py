@@ -16,7 +16,11 @@ from fedbucket.wording import join_first_few, series
 def note_sampling(proposal: SchemaProposal, sites: Sites, checked: Mapping[str, Checked]) -> SchemaProposal:
     """Return the proposal with a notice that lists the choices which were made from a sample of the rows.
 
-    If the number of rows without a target came from the sample, it is replaced by the exact count.
+    A column is sampled if it has many distinct values. That also happens in tables that fit into memory, but those get
+    no notice.
+
+    If the number of rows without a target (`proposal.unknown`) came from a sample, it is replaced by the exact count
+    from `checked`, the check of each site's whole table.
     """
     table = proposal.table
     sampled_columns = [name for name in sites.names if sites.is_sampled(name)]
@@ -26,7 +30,7 @@ def note_sampling(proposal: SchemaProposal, sites: Sites, checked: Mapping[str, 
         proposal = replace(proposal, unknown=missing_targets)
 
     choices = ["the time grid"] if table.survival else []
-    if table.is_regression:
+    if table.is_regression:  # a GLM or a survival model, in which each categorical input has a reference level
         choices.append("the reference levels")
     if sampled_columns:
         columns = join_first_few([repr(name) for name in sampled_columns])
@@ -52,6 +56,7 @@ def judge_sizes(
     """
     notices = []
     for client, source in sources.items():
+        # `judge_size` needs only part of a client's settings. `model_construct` allows leaving out the rest.
         client_settings = ClientSettings.model_construct(id=client, data=source, person=proposal.table.person)
         notice = judge_size(source, settings, client_settings)
         if notice:

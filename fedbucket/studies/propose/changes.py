@@ -32,6 +32,7 @@ _SETTING_NAMES = {
     "table.noun": "The word for one row",
     "table.survival.grid": "The time grid",
 }
+# A study's review shows its name, member list and purpose separately, so `find_changes` leaves them out.
 _SHOWN_ELSEWHERE = {"name", "study.members_sha256", "study.purpose"}
 _MODEL_PARTS = {"pairs": "pairwise interactions", "site_effects": "an effect per site"}
 
@@ -90,6 +91,7 @@ def describe_changes(
         longest: the number of characters after which a value is cut in a sentence.
     """
     # A part that was added, removed or replaced as a whole gets one sentence, and its settings get none.
+    # `parts` maps the path of each such part to its sentence, such as "client.birch" to "birch is added".
     parts = dict(_describe_parties_and_protection(earlier, later))
     parts.update(_describe_analysis(earlier.table, later.table))
     parts.update(_describe_columns(earlier.table, later.table))
@@ -105,7 +107,7 @@ def describe_changes(
 
 def _belongs_to_part(path: str, parts: Collection[str]) -> bool:
     if path.startswith("table.columns."):  # a column's name may contain dots, so a prefix could match another column
-        column_path, _, _ = path.rpartition(".")
+        column_path, _, _setting = path.rpartition(".")
         return column_path in parts
     if path in parts:
         return True
@@ -139,10 +141,10 @@ def _describe_analysis(earlier: Table | None, later: Table | None) -> Iterator[t
     was_fitted = earlier is not None and earlier.model not in REPORTS
     is_report = later is not None and later.model in REPORTS  # a study that fits no model
     if was_fitted and is_report:
-        yield "rounds", "Nothing is fitted"
+        yield "rounds", "Nothing is fitted"  # replaces the sentence on the number of fitting rounds
     was_per_site = earlier is not None and earlier.per_site
     is_per_site = later is not None and later.per_site
-    if is_per_site and not was_per_site:
+    if is_per_site and not was_per_site:  # turning it off is described like any other changed setting
         yield "table.per_site", "Each site's own figures are now published"
     for setting, part in _MODEL_PARTS.items():
         adverb = _choose_switch_adverb(earlier, later, setting)

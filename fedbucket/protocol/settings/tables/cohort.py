@@ -96,7 +96,10 @@ def describe_criteria(criteria: Mapping[str, Criterion]) -> str:
 
 
 def _drop_empty(criteria: dict[str, Criterion]) -> dict[str, Criterion]:
-    """Leave out criteria without a condition, so that `--set table.include.age={}` removes the criterion on age."""
+    """Leave out criteria without a condition, so that `--set table.include.age={}` removes the criterion on age.
+
+    An empty list, `one_of = []`, is kept, so that `Criterion.contradictions` reports it.
+    """
     return {name: criterion for name, criterion in criteria.items() if criterion.bounds or criterion.one_of is not None}
 
 

@@ -1,6 +1,9 @@
 """`fedbucket privacy audit`: attack a study's privacy mechanism, and compare the measured ε with the claimed ε.
 
 A *canary* is a synthetic contribution whose presence the attack tries to detect in a round's output.
+
+A table model that is fitted from sums over rows (`uses_sums`) has several kinds of round. Each kind is audited, and
+`Audited.round` identifies it. Any other study gets a single audit, whose `round` is None.
 """
 
 import json
@@ -109,7 +112,8 @@ def _describe_audit(audit: "Audited", trials: int) -> str:
     else:
         title = "one round"
     lines = [f"{title} ({guarantee_terms})", f"  claimed  ε = {audit.claimed:.4f}"]
-    if audit.if_masks_fail is not None:
+    sites_share_noise = audit.if_masks_fail is not None
+    if sites_share_noise:
         lines.append(f"           ε = {audit.if_masks_fail:.4f} if secure aggregation fails")
     attacks = [
         (audit.canary_bound, "canaries", trials),
@@ -122,7 +126,8 @@ def _describe_audit(audit: "Audited", trials: int) -> str:
             lines.append(f"  {heading:<7}  ε ≥ {bound.epsilon:.4f} by {method}, {runs} runs on each data set")
             heading = ""
     lines.append(f"           with {100 * audit.confidence:g}% confidence")
-    if audit.canary_bound is None and audit.if_masks_fail is not None:
+    # Only the canaries go through secure aggregation. They are skipped if training samples its rows, as DP-SGD does.
+    if sites_share_noise and audit.canary_bound is None:
         lines.append("           one site was tested with all of the noise; sharing it among the sites was not tested")
     if audit.largest_move is not None:
         lines.append(f"           one {audit.unit} moved the sum by at most {audit.largest_move:.4f} of its bound")
