@@ -53,7 +53,7 @@ def close(
     return Cohort(
         federation=settings.name,
         round=round_,
-        members=tuple(update for update in updates if update is not None),
+        members=tuple(update for update in updates if update is not None),  # only narrows the type
         void=not has_quorum,
         rejected=rejected,
         withdrawn=tuple(withdrawn),

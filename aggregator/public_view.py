@@ -32,7 +32,7 @@ _DENIED = (AccessDenied, PermissionError)  # listing a file:// bucket raises the
 def can_read_rounds(store: Store, federation: str) -> bool:
     """Return whether the caller may read the parent's records; a client may not."""
     try:
-        _try_listing(store, keys.receipts(federation, 0))
+        _try_listing(store, keys.receipts(federation, round_=0))
     except _DENIED:
         return False
     return True
@@ -45,7 +45,7 @@ def public_status(store: Store, federation: str) -> Status:
     if newest_round is None:
         raise NotFound(f"{federation} in {store.url} has settings but no model yet: it was not started")
     age = store.stat(str(keys.Model(federation, newest_round))).age
-    end_reason = final_reason(open_model(store, federation, newest_round))
+    end_reason = final_reason(open_model(store, federation, newest_round))  # None while the run continues
     readable = readable_clients(store, settings)
 
     answers = []

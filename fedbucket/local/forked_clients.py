@@ -106,6 +106,7 @@ def _receive_objects(connection: Connection, sizes: Sequence[int]) -> list[bytes
 
 
 def _answer_all(worker: Worker, job_arguments: Sequence[tuple[Any, ...]]) -> list[JobResult]:
+    """Call `worker.answer` for each job, and return each call's result or error."""
     worker.learner.kind.set_threads(1)
     return [worker.attempt("answer", *arguments) for arguments in job_arguments]
 
@@ -115,7 +116,7 @@ def _run_jobs(worker: Worker, run: MemoryRun, job_arguments: Sequence[tuple[Any,
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the main process decides when this one ends
     die_with_parent()
     np.random.seed()  # otherwise the tasks of all forks would draw the same numbers
-    run.created.clear()
+    run.created.clear()  # forget the objects from before the fork, so that only new ones are sent back
     # GNU OpenMP keeps a thread pool per calling thread. A fork inherits the pool but not its threads, so a parallel
     # torch operation would wait for them forever. Run the jobs in a new thread, which gets a new pool.
     with ThreadPoolExecutor(max_workers=1) as thread:

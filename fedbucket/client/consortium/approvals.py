@@ -73,6 +73,8 @@ def departure_reason(member: Member, federation: str, approval: Approval | None)
         return "withdrawn"
     if approval is not None and member.clock() >= approval.expires_at:
         return "expired"
+    # The client also copies its departure from the parent's bucket. This keeps the departure in force if the approval
+    # store is restored from an older backup.
     return find_departure(member.state, federation, member.id)
 
 
@@ -144,6 +146,7 @@ def check_mechanism(member: Member, settings: FederationSettings) -> None:
             "[[consortium]] of client.toml). Nothing was sent: decline the study with the code `privacy`, or change "
             "that setting"
         )
+    # A study that samples rows in each round states both its noise and its ε. Recompute ε from the noise.
     false_claims = "; ".join(list_false_claims(settings))
     if false_claims:
         raise ConsentRefused(
@@ -154,7 +157,11 @@ def check_mechanism(member: Member, settings: FederationSettings) -> None:
 
 
 def _check_epsilon_if_masks_fail(member: Member, settings: FederationSettings) -> None:
-    """Raise ConsentRefused if the ε that remains when secure aggregation fails exceeds the member's limit."""
+    """Raise ConsentRefused if the ε that remains when secure aggregation fails exceeds the member's limit.
+
+    With secure aggregation, each site may add only a share of the noise. If the masks that hide its update fail, that
+    share is its only protection, so ε is larger.
+    """
     limit = member.membership(settings.name).max_epsilon_if_masks_fail
     guarantee = settings.guarantee
     if limit is None or guarantee is None:

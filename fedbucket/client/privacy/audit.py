@@ -101,7 +101,7 @@ def audited_epsilon(
 
     mu = max(0.0, float(norm.ppf(true_positive) - norm.ppf(false_positive)))
     if gaussian:
-        epsilon = gaussian_epsilon(mu, delta) if mu else 0.0
+        epsilon = gaussian_epsilon(mu, delta) if mu > 0 else 0.0
     else:
         # (ε, δ)-DP limits both guesses: TPR ≤ e^ε·FPR + δ for "present", and 1 − FPR ≤ e^ε·(1 − TPR) + δ for "absent".
         epsilon = max(

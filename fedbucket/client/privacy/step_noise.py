@@ -65,7 +65,10 @@ class StepNoise:
         )
 
     def list_notices(self, dimension: int | None) -> list[Notice]:
-        """Return a warning for each reason why the noise will probably spoil a model with `dimension` weights."""
+        """Return a warning for each reason why the noise will probably spoil a model with `dimension` weights.
+
+        If `dimension` is unknown (None), only the drift is checked.
+        """
         notices = []
         sentence = "The noise will probably swamp the signal."
         ratio = self.signal_to_noise(dimension) if dimension else math.inf
@@ -92,7 +95,7 @@ class StepNoise:
 
 def find_step_noise(settings: FederationSettings) -> StepNoise | None:
     """Return the noise of a federation that trains with DP-SGD; None for any other."""
-    if settings.uses_sums:
+    if settings.uses_sums:  # such as a regression, which is fitted from sums over all rows
         return None
     mechanism = mechanism_of(settings, settings.roster[0])
     if not isinstance(mechanism, DpSgdMechanism):

@@ -28,7 +28,8 @@ _IGNORED_SETTINGS = ("implementation", "quantization", "transformers_", "kernel_
 class Network:
     """An encoder that is built only from the bytes in `files`, whose digests the caller has checked.
 
-    The constructor tests the encoder on a made-up input.
+    The constructor tests the encoder on a made-up input. `encoder.size` is the most tokens of a text, or the side of
+    an image in pixels. `encoder.width` is the length of an embedding.
 
     Raises:
         TaskError: the files are not a working encoder of the agreed width. This error does not depend on the data.

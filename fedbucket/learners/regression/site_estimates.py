@@ -23,10 +23,11 @@ _MIN_VARIANCE = 1e-20  # a smaller variance of a coefficient counts as 0
 def estimate_by_site(model: RegressionModel) -> Iterator[SiteEstimate]:
     """Yield a `SiteEstimate` for each site and each term of the main input. A missing estimate has a `problem`."""
     design = model.design
-    states = read_sites(model.state, list_sites(model.state))
+    states = read_sites(model.state, list_sites(model.state))  # a site that missed the last round maps to None
     if design.main_input is None or not any(states.values()):
         return
     for factor in design.factors_of(design.main_input):
+        # A term is a tuple of factors that are multiplied. `(factor,)` is the main effect, without any interaction.
         index = design.terms.index((factor,))
         term = design.name_term((factor,))
         for site, state in states.items():

@@ -18,7 +18,7 @@ class FitStatus(IntEnum):
     SEPARATED = 3
     TOO_FEW_ROWS = 4
     TOO_NOISY = 5
-    INCOMPLETE = 6  # a private fit missed a round that measures the standard errors
+    INCOMPLETE = 6  # a private fit has estimates, but too few rounds have measured their standard errors so far
     UNSETTLED = 7  # a private fit had not converged in its last round
 
 
@@ -46,7 +46,7 @@ def model_tensors(design: Design, is_noised: bool) -> dict[str, Floats]:
     tensors = design.initial_state() | {
         "model.coefficients": np.zeros(terms),
         "model.covariance": np.zeros((terms, terms)),
-        "model.flagged": np.zeros(terms),
+        "model.flagged": np.zeros(terms),  # 1 marks a term that causes a status such as COLLINEAR
         "model.status": np.array([float(FitStatus.NOT_CONVERGED)]),
         "model.counts": np.zeros(4),  # the fields of `FitCounts`
         "model.fitted_rounds": np.zeros(1),

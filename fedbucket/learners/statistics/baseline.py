@@ -5,6 +5,9 @@ all rows, and each level of the category `baseline.by`. An *unlisted* value is o
 
 Every figure has a 95 % interval for the exact value that the same rows would give. The interval covers privacy noise
 and binning, but not sampling error.
+
+Noised counts are made *consistent*: none is negative, a category's levels add up to their group's size, and the groups
+add up to the total.
 """
 
 import math
@@ -79,7 +82,7 @@ def baseline_table(study: Counting, state: State, sites: Mapping[str, State] | N
         "measured_means": counted_table.baseline is not None or study.is_exact,
         "exact": study.is_exact,
         "all_rows": not counted_table.holds_out_rows,
-        "consistent": True,
+        "consistent": True,  # distinguishes this table from those stored before fedbucket 0.4.0
         "groups": names,
         "lines": lines,
     }
@@ -132,7 +135,7 @@ def _list_lines(
     for name, column in study.table.columns.items():
         if not isinstance(column, Category):
             lines += _describe_numbers(name, isinstance(column, Date), all_groups)
-        if name == by:
+        if name == by:  # its counts are the group sizes, which the first line shows
             continue
         counts = []  # by part, level and group
         for groups, group_sizes in zip(parts, sizes, strict=True):
@@ -149,6 +152,8 @@ def _read_groups(study: Counting, state: State, overall: Histograms) -> dict[str
     """Return the sums of all rows and of each level of `baseline.by`, keyed by the group's heading."""
     learner = study.learner
     baseline = _get_counted_table(study).baseline
+    # The learner keeps separate sums for each bin of `baseline.by`, and `learner.groups` lists those bins. A heading
+    # such as "all" or "(other)" pools several of these sums.
     indices_by_heading = {"all": list(range(len(learner.groups)))}
     if baseline is not None and baseline.by is not None:
         for level, bins in _level_bins(study, baseline.by, overall).items():
@@ -175,7 +180,7 @@ def _level_bins(study: Counting, name: str, overall: Histograms) -> dict[str, li
     """
     table = study.table
     counts = overall[name].counts
-    threshold = study.threshold_of(name)
+    threshold = study.threshold_of(name)  # None if every level may be named
     column = table.columns[name]
     assert isinstance(column, Category), "only a category has levels"
     possible = _get_counted_table(study).possible_levels(name)
@@ -237,9 +242,11 @@ def _describe_count(name: str, level: str, counts: Sequence[Count]) -> dict[str,
     statistic = "count" if level else "missing"
     line = _make_line(name, statistic, [count.rows for count in counts], level=level)
     for cell, count in zip(line["cells"], counts, strict=True):
-        if count.share is not None:
-            # `reconcile_counts` has already clipped a noised share to [0, 1], but leaves an exact share unchanged.
-            share = count.share if count.share.error else count.share.within(0, 1)
+        if count.share is not None:  # None if the group is empty, or if noise hides its size
+            share = count.share
+            is_exact = not share.error  # the standard error comes only from privacy noise
+            if is_exact:  # `reconcile_counts` has already clipped the noised shares
+                share = share.within(0, 1)
             cell |= _share_fields("share", share)
     return line
 

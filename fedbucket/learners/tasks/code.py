@@ -1,4 +1,4 @@
-"""Run a user's module, seed it, and check the metrics that it returns. All kinds of task use this."""
+"""Helpers for all kinds of task: read and run a user's module, derive seeds, and check the task's metrics."""
 
 import hashlib
 import importlib.util
@@ -50,6 +50,7 @@ class TaskSource(TaskFiles):
             guard_folder(self.path.resolve().parent)  # the task may be a symbolic link
         if self.others or self.is_approved:  # `others` holds the task's files other than its main module
             return create_main_module(self, {"TABLE": table})
+        # Any other task is a single file, and becomes an ordinary module. `PREFIX` marks the modules of all tasks.
         name = f"{PREFIX}{self.path.stem}"
         spec = importlib.util.spec_from_file_location(name, self.path)
         assert spec is not None, "it is a .py file"
@@ -172,7 +173,7 @@ def _advise_on_missing_module(error: BaseException, path: Path) -> str:
     if not isinstance(error, ModuleNotFoundError):
         return ""
     full_name = error.name or ""
-    if full_name.startswith(PREFIX):
+    if full_name.startswith(PREFIX):  # drop the task's own package: "fedbucket_task_….helper" becomes "helper"
         _, _, full_name = full_name.partition(".")
     name, _, _ = full_name.partition(".")
     if not name:

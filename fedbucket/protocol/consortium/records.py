@@ -133,6 +133,7 @@ class Opening(Message):
     """`public/opening.json`: the parent's decision to start a study, or to end it before its first round.
 
     Attributes:
+        outcome: "declined" if the clients' answers rule out a start, and "unapproved" if too few approved in time.
         ready: the decisions of the clients that take part; empty unless the study started.
         declined: the code of each client that refused. "invalid" stands for a damaged or wrongly signed decision.
             "budget" is also used for a client that approved only some rounds, if these were too few for a model.
@@ -167,7 +168,7 @@ def list_studies(store: Store, consortium: str) -> list[str]:
 
 
 def proposal_key(federation: str) -> str:
-    """Return the key of a study's proposal."""
+    """Return the key of a study's proposal. A study's federation name is CONSORTIUM.STUDY."""
     consortium, study = federation.split(".")
     return str(keys.Proposal(consortium, study))
 

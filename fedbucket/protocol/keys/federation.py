@@ -2,6 +2,13 @@
 
 A round's cohort is the set of updates that it aggregates. It is *frozen* (stored permanently) when the round
 closes. With secure aggregation, the clients then reveal secret shares, with which the parent unmasks the cohort's sum.
+
+The patterns below are those of a stand-alone federation. A consortium's study is a federation named CONSORTIUM.STUDY.
+In its keys, `patterns.study_pattern` moves the study behind the folder on which permissions are granted:
+
+    federation "demo"       study "heart.pilot"
+    demo/public/…           heart/public/pilot/…
+    demo/updates/north/…    heart/updates/north/pilot/…
 """
 
 from dataclasses import dataclass
@@ -192,7 +199,10 @@ FederationKey = (
 
 
 def everything(federation: str) -> str:
-    """The prefix of all objects of a federation; for a consortium's study, the prefix of the whole consortium."""
+    """The prefix of all objects of a federation.
+
+    A study's objects are spread over its consortium's folders, so its prefix is that of the whole consortium.
+    """
     return f"{consortium_of(federation) or federation}/"
 
 
@@ -212,7 +222,10 @@ def updates(federation: str, client: str) -> str:
 
 
 def all_updates(federation: str) -> str:
-    """The prefix of all clients' answers. For a study, it also covers the other studies of its consortium."""
+    """The prefix of all clients' answers.
+
+    A study's keys name the client before the study. Its prefix is thus CONSORTIUM/updates/, which covers all studies.
+    """
     return Answer.prefix(federation=federation)
 
 

@@ -107,7 +107,7 @@ def _suggest_name(schema: Mapping[str, Any], path: Path) -> str | None:
 
 def _list_valid_names(schema: Mapping[str, Any], path: Sequence[str | int]) -> list[str]:
     """Return the setting names that any variant of the section at `path` allows. The empty path is the top level."""
-    variants = list(_list_variants(schema, schema))
+    variants = list(_list_variants(schema, node=schema))
     for part in path:
         children = [_child_schema(variant, part) for variant in variants]
         variants = []
@@ -125,6 +125,7 @@ def _child_schema(node: Mapping[str, Any], part: str | int) -> Any:
     """Return the JSON Schema of a list's item (`part` is an index) or of a section's setting; None if there is none."""
     if isinstance(part, int):
         return node.get("items")
+    # "additionalProperties" describes entries whose names the user chooses, such as those of [table.columns].
     return node.get("properties", {}).get(part) or node.get("additionalProperties")
 
 

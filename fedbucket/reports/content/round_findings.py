@@ -36,7 +36,7 @@ def _list_gaps(run: RunFacts) -> list[str]:
     if run.void_rounds:
         gaps.append(f"{count(len(run.void_rounds), 'void round')} ({ranges(run.void_rounds)})")
     gaps += [count(occurrences, incident) for occurrences, incident in count_incidents(run.rounds) if occurrences]
-    left_out = sum(len(round_.left_out) for round_ in run.rounds)
+    left_out = sum(len(round_.left_out) for round_ in run.rounds)  # valid updates that were not averaged
     if left_out:
         gaps.append(count(left_out, "update left out", "updates left out"))
     return gaps
@@ -68,7 +68,7 @@ def list_run_costs(run: RunFacts) -> list[tuple[str, str]]:
     for round_ in run.rounds:
         if not round_.bytes:
             continue
-        transferred = sum(round_.bytes.values())
+        transferred = sum(round_.bytes.values())  # the downloads and the uploads of all clients
         round_bytes.append(transferred)
         uploads = len(round_.cohort) + len(round_.left_out) + len(round_.rejected)
         if uploads:

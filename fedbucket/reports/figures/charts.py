@@ -52,7 +52,7 @@ def choose_axis(needed: Sequence[float], optional: Sequence[float]) -> Scale:
     A value in `optional` is covered only if it lies near the needed values, since an outlying first round would
     flatten the rest of the curve.
     """
-    finite = [clamp(value) for value in needed if isfinite(value)]
+    finite = [clamp(value) for value in needed if isfinite(value)]  # `clamp` changes only huge values
     low = min(finite, default=0.0)
     high = max(finite, default=0.0)
     room = high - low  # how far outside the needed values an `optional` value may lie
@@ -119,7 +119,7 @@ def curve_chart(result: MetricComparison, scored: Scores, void: Sequence[int], c
         result: the final value of the metric for each model.
         scored: the federated model's metric after each round.
         void: the numbers of the void rounds, which left the model unchanged. They are shaded.
-        constant: the name of the constant baseline.
+        constant: the label of the baseline that predicts the same value for every row.
     """
     scored = _blank_nonfinite(scored)
     early, late = _split_in_half(scored)
@@ -133,6 +133,7 @@ def curve_chart(result: MetricComparison, scored: Scores, void: Sequence[int], c
     parts += level_axis(y_scale, height, _choose_tick_format(result.metric, y_scale))
     parts += round_axis(x_scale, height, first_round, last_round)
     for model, value in result.values.items():
+        # The axis need not cover the constant baseline, whose line is then left out.
         if model in (*baselines, "constant") and y_scale.low <= value <= y_scale.high:
             y = y_scale.down(value, height)
             parts.append(tag("line", x1="0%", x2="100%", y1=y, y2=y, class_=f"reference {_css_class(model)}"))
@@ -149,7 +150,10 @@ def curve_chart(result: MetricComparison, scored: Scores, void: Sequence[int], c
 
 
 def _choose_baselines(result: MetricComparison) -> tuple[str, str]:
-    """Return the baselines to draw: the pooled model, and the local-only model (the better one, if sites have two)."""
+    """Return the baselines to draw: the model of all sites' pooled rows, and the model that a site trains alone.
+
+    If each site has trained both an additive model and boosted trees, `BEST_ALONE` is the better of the two.
+    """
     local = BEST_ALONE if BEST_ALONE in result.values else "alone"
     return "pooled", local
 

@@ -30,12 +30,13 @@ def list_script_fields(
         quorum_option: the text that precedes the number in a suggested quorum, such as "--quorum ".
     """
     have_equal_sizes = len({entry.examples for entry in settings.client}) == 1
+    # If the noise must hide a whole site, a new study gives every site the same influence, whatever its size.
     protects_sites = settings.guarantee is not None and not settings.protects_examples
     weighting = "equally" if have_equal_sizes or protects_sites else "by their examples"
     fields = {"Sites": f"{join_first_few(settings.roster, most=6)}, weighted {weighting}"}
     if settings.secure_aggregation is not None:
         fields["Quorum"] = _describe_quorum(settings, quorum_option)
-    aliases = map_tied_names(settings, weights)
+    aliases = map_tied_names(settings, weights)  # the further names of arrays that layers share
     distinct = {name: array for name, array in weights.items() if name not in aliases}
     size = count(layout.count_floating(distinct), "weight")
     fields["Model"] = f"{size}; every party will see {folder / INITIAL_WEIGHTS}"
@@ -58,6 +59,7 @@ def list_script_notices(settings: FederationSettings, weights: Weights) -> list[
     notices = list(list_study_notices(settings, weights=dimension))
     if settings.protects_examples:
         return [*notices, *_list_normalisation_notices(weights)]
+    # The study protects whole sites. Always state its noise, which `notices` includes only if it is large.
     site_noise = describe_site_noise(settings, dimension)
     is_noise_reported = any(notice.detail == site_noise for notice in notices)
     if not is_noise_reported:

@@ -35,6 +35,7 @@ def describe_privacy(settings: FederationSettings) -> str:
         unit += " (replace-one)"
     text = f"ε = {guarantee.epsilon:g} per {unit}, δ = {format_compact(guarantee.delta)}"
     text += f"; secure aggregation is {on_or_off}"
+    # A failure of secure aggregation raises ε only if each site adds just a share of the noise.
     if settings.secure_aggregation and not settings.shares_noise:
         return f"{text} (ε is the same if it fails)"
     unmasked_epsilon = epsilon_if_masks_fail(settings)
@@ -45,7 +46,7 @@ def describe_privacy(settings: FederationSettings) -> str:
 
 def describe_quorum(settings: FederationSettings) -> str:
     """Return the remark on the quorum that is appended to the list of sites."""
-    if settings.secure_aggregation:
+    if settings.secure_aggregation:  # a new study's quorum is then the number of its sites
         return "; all must answer each round"
     return ""
 

@@ -47,7 +47,7 @@ def meets_criteria(table: Table, parsed: Mapping[str, NDArray[Any]], rows: int) 
         column = table.columns[name]
         cells = parsed[name]
         if isinstance(column, Category):
-            meets &= np.isin(cells, table.included_levels(name))
+            meets &= np.isin(cells, table.included_levels(name))  # both hold indices into the column's levels
             continue
         if isinstance(column, Date):
             cells = np.floor(cells)  # dates are in days, so this drops the time of day

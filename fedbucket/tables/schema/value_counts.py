@@ -2,6 +2,9 @@
 
 `proposal.py` chooses each column's type from these counts. Persons are counted because a category's values, its
 *levels*, are published in the study's settings, and a rare level could identify the persons who have it.
+
+A *text* is a cell as it is written. `cell_to_level` turns it into a *value*: the texts "1" and " 1.0" both have the
+value "1", and "NA" has the value "", which stands for a missing cell.
 """
 
 import math
@@ -42,9 +45,10 @@ class ValueCounts:
     """The distinct values of a column with their numbers of rows, and the number of its missing cells.
 
     Attributes:
-        words: the number of rows with each value.
+        words: the number of rows with each value, whether that is a word, a number or a date.
         present, absent: the numbers of cells with and without a value.
-        markers: texts such as "none", which are missing values among numbers, but levels in a category.
+        markers: the number of rows with each value such as "none", which means "missing" among numbers, but is a level
+            in a category. These rows count as `absent` until `as_category` moves them to `words`.
         persons: for each value, some of the persons who have it. Recording stops once a value has `MIN_PERSONS`. The
             dictionary is empty if there is no person column, and then each row counts as a person.
     """
@@ -68,13 +72,13 @@ class ValueCounts:
                 self.markers[marker] += rows
 
     def add_persons(self, text: str, persons: Iterable[object]) -> None:
-        """Add persons who have a text."""
+        """Record persons under the value of `text`."""
         recorded = self.persons.setdefault(cell_to_level(text), set())
         if len(recorded) < MIN_PERSONS:
             recorded.update(persons)
 
     def holders(self, text: str) -> int:
-        """Return how many persons have a text. "" stands for missing cells.
+        """Return how many persons have the value `text`. "" stands for missing cells.
 
         The count is exact below `MIN_PERSONS`. A larger count may be too low.
         """
@@ -83,8 +87,8 @@ class ValueCounts:
         return self.words[text] if text else self.absent
 
     def common(self) -> list[str]:
-        """Return the texts that enough persons share to be published, sorted. "" stands for missing cells."""
-        return sorted(text for text in ("", *self.words) if self.holders(text) >= MIN_PERSONS)
+        """Return the values that enough persons share to be published, sorted. "" stands for missing cells."""
+        return sorted(value for value in ("", *self.words) if self.holders(value) >= MIN_PERSONS)
 
     def as_category(self) -> "ValueCounts":
         """Return the counts with the markers as levels, for a column that holds neither numbers nor dates."""
@@ -146,8 +150,10 @@ def _record_persons(
                 standard = spellings[name][file_index]
                 for text, keys in _group_persons(block.columns[name], identifiers):
                     # The counts may come from a sample, so this pass over all rows can meet values that they lack.
-                    was_counted = text in standard or cell_to_level(text) in value_counts.words or is_absent(text)
-                    if was_counted:
+                    # Skip those values, but always record the persons with a missing cell.
+                    is_known_text = text in standard
+                    is_known_value = is_known_text or cell_to_level(text) in value_counts.words
+                    if is_known_value or is_absent(text):
                         persons = ((file_index, key) for key in keys)  # identifiers are not matched across files
                         value_counts.add_persons(standard.get(text, text), persons)
 
@@ -158,16 +164,16 @@ def count_numbers(sites: Sites, name: str) -> list[Counter[float]]:
     for texts, spellings in zip(sites.values(name), sites.standardise(name, is_target=False), strict=True):
         numbers: Counter[float] = Counter()
         for text, rows in texts.items():
-            value = cell_to_number(spellings[text])
-            if math.isfinite(value):
-                numbers[value] += rows
+            number = cell_to_number(spellings[text])
+            if math.isfinite(number):
+                numbers[number] += rows
         by_file.append(numbers)
     return by_file
 
 
 def _may_be_category(counts: ValueCounts, is_requested: bool) -> bool:
     """Return whether a column may become a category. `is_requested` lifts the limit on its number of values."""
-    if is_requested and counts.common():
+    if is_requested and counts.common():  # no persons are recorded yet, so this counts rows
         return True
     return len(counts.words) <= MAX_LEVELS or has_common_codes(counts)
 
@@ -197,32 +203,32 @@ def _group_persons(cells: RawColumn, identifiers: ParsedCells) -> Iterator[tuple
 
 def find_number_range(counts: ValueCounts) -> list[float] | None:
     """Return the range of a numeric column; None for any other column."""
-    return _find_range({text: cell_to_number(text) for text in counts.words}, counts)
+    return _find_range({value: cell_to_number(value) for value in counts.words}, counts)
 
 
 def propose_date(counts: ValueCounts) -> dict[str, Any] | None:
     """Return the settings of a column of ISO dates; None for any other column."""
-    days = _find_range({text: cell_to_day(text, form=None) for text in counts.words}, counts)  # None: the ISO format
+    days = _find_range({value: cell_to_day(value, form=None) for value in counts.words}, counts)  # None: the ISO format
     if days:
         return {"kind": "date", "range": [date.fromordinal(int(end)).isoformat() for end in days]}
     return None
 
 
-def _find_range(values: Mapping[str, float], counts: ValueCounts) -> list[float] | None:
+def _find_range(numbers: Mapping[str, float], counts: ValueCounts) -> list[float] | None:
     """Return a column's range without its tails; None if too few cells parse, or if all values are equal.
 
     If only one value would remain without the tails, the full range is returned.
 
     Args:
-        values: the parsed number of each distinct text, or NaN if the text does not parse.
+        numbers: each distinct value as a number, or NaN if it does not parse.
     """
-    parsed = sorted((value, counts.words[text]) for text, value in values.items() if not math.isnan(value))
+    parsed = sorted((number, counts.words[value]) for value, number in numbers.items() if not math.isnan(number))
     rows = sum(count for _, count in parsed)
     if not rows or rows < _MIN_PARSED_SHARE * counts.words.total():
         return None
     cumulative_rows = accumulate(count for _, count in parsed)
     cumulative_shares = [total / rows for total in cumulative_rows]
-    ascending = [value for value, _ in parsed]
+    ascending = [number for number, _ in parsed]
     low = ascending[bisect_right(cumulative_shares, _TAIL_SHARE)]
     high = ascending[bisect_left(cumulative_shares, 1 - _TAIL_SHARE)]
     if low >= high:  # nearly all rows have one value

@@ -84,7 +84,7 @@ def list_data_warnings(
     tensors = tensors_of_task(task, dataset)
     guarantee = settings.guarantee
     warnings = [_describe_wrong_count(task, source, len(cast(Sized, dataset)), entry)]
-    if tensors:
+    if tensors:  # None if the examples are loaded on demand, or if the task collates them itself
         warnings.append(describe_non_finite(tensors))
     if guarantee is not None and guarantee.unit == "example":
         dependence_warning = check_row_independence(task, source)  # raises, or returns a warning or None

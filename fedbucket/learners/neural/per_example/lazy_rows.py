@@ -1,8 +1,11 @@
 """Sum the clipped gradients of rows that are loaded on demand, and that may differ in shape.
 
-A *slot* is a row's secret, random position in the sum (see `client.privacy.secret_slots`). A *pass* is one batched
-forward and backward pass. The *general path* computes one row at a time instead. A row's *layout* is its nesting,
-shapes and dtypes. A *span* is the range of slots that one torchrun process (rank) computes at a time.
+A *slot* is a row's secret, random position in the sum (see `client.privacy.secret_slots`). The array `slots` holds the
+number of the row in each slot: [1, PADDING_SLOT, 0] puts row 1 into slot 0 and row 0 into slot 2, and slot 1 is empty.
+
+A *pass* is one batched forward and backward pass. The *general path* computes one row at a time instead. A row's
+*layout* is its nesting, shapes and dtypes. A *span* is the range of slots that one torchrun process (rank) computes at
+a time.
 
 Slots are processed in blocks of a public size. A pass computes up to one block of rows of one shape, and its other
 positions are padding. A row's position in its pass affects its rounding, and is fixed as its slot modulo the block
@@ -113,30 +116,30 @@ class LazyRows:
     def plan_work(self, slots: Slots, is_vectorised: Callable[[Row], bool], slots_done: int = 0) -> Iterator[Work]:
         """Load the rows of the slots after `slots_done`, group them into passes, and yield them in portions."""
         waiting: _OpenPasses = defaultdict(list)
-        singles: dict[int, Row] = {}
+        general_rows: dict[int, Row] = {}
         waiting_bytes = 0
         work_start = slots_done
         for block in micro_batches(len(slots), self.block, slots_done):
-            block_slots = slots[block]
-            for position in np.flatnonzero(block_slots != PADDING_SLOT).tolist():
-                row = self.load(int(block_slots[position]))
+            row_numbers = slots[block]
+            for position in np.flatnonzero(row_numbers != PADDING_SLOT).tolist():
+                row = self.load(int(row_numbers[position]))
                 if _has_no_inputs(row):
                     continue  # treated as an empty slot
                 if is_vectorised(row):
-                    matching_passes = waiting[describe_layout(row), len(block_slots)]
+                    matching_passes = waiting[describe_layout(row), len(row_numbers)]
                     _assign_to_pass(matching_passes, position, row)
                 else:
-                    singles[block.start + position] = row
+                    general_rows[block.start + position] = row
                 waiting_bytes += sum(tensor.numel() * tensor.itemsize for tensor in list_tensors(row))
 
             # Rows on the general path share no pass, so they need not wait for later blocks.
-            has_only_singles = not waiting and len(singles) >= _GENERAL_BLOCK
+            has_only_general_rows = not waiting and len(general_rows) >= _GENERAL_BLOCK
             is_full = block.stop - work_start >= _MAX_SHARED_SLOTS or waiting_bytes >= _MAX_WAITING_BYTES
             is_last = block.stop == len(slots)
-            if has_only_singles or is_full or is_last or not self.shares_passes:
-                yield Work(block.stop, _join_passes(waiting), singles)
+            if has_only_general_rows or is_full or is_last or not self.shares_passes:
+                yield Work(block.stop, _join_passes(waiting), singles=general_rows)
                 waiting = defaultdict(list)
-                singles = {}
+                general_rows = {}
                 waiting_bytes = 0
                 work_start = block.stop
 
@@ -184,7 +187,7 @@ class LazyClippedGradients:
             are vectorised. None uses the model's current weights.
 
     Attributes:
-        singles: how many rows of the last sum took the general path.
+        singles: how many rows of the last sum took the general path. `Work.singles` holds the rows themselves.
         error: the last error that one of these rows raised. Neither attribute may leave the site.
     """
 
@@ -230,16 +233,19 @@ class LazyClippedGradients:
         checkpointed = {**sums, SLOTS: torch.from_numpy(slots.copy())}
         # "slots" counts the finished slots. "key" seeds the random numbers of the rows on the general path.
         progress: dict[str, Any] = {"slots": 0, "non_finite": 0, "key": draw_key().hex()}
+        # If there is a checkpoint, `resume` overwrites the sums and the slots in `checkpointed` in place. An
+        # interrupted sum must continue with its saved slots, or it would repeat some rows and skip others.
         progress |= resume(checkpointer, checkpointed, optimizer=None)
+        slots = checkpointed[SLOTS].numpy()
         secret_key = bytes.fromhex(progress["key"])
 
         general = GeneralPath(self._model, self._loss, self._own_model.load_base)
         is_vectorised = choose_paths(general, self._own_model, rows)
         self.singles = 0
         self.error = None
-        for work in rows.plan_work(checkpointed[SLOTS].numpy(), is_vectorised, progress["slots"]):
+        for work in rows.plan_work(slots, is_vectorised, progress["slots"]):
             for layout, inputs, targets, pass_slots in work.passes:
-                if (layout, all_slots) not in self._by_shape:
+                if (layout, all_slots) not in self._by_shape:  # `clip_norm` depends on `all_slots`
                     self._by_shape[layout, all_slots] = ClippedGradients(
                         self._model, self._loss, clip_norm, rows.block, in_float64=rows.shares_passes
                     )

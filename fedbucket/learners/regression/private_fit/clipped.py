@@ -41,10 +41,10 @@ from fedbucket.tables.rows.encoding import Floats
 
 Stage = Literal["ranges", "totals", "histogram", "step", "last histogram", "measurement", "curves"]
 
-# Shares of the privacy budget (μ²). The first two are shares of the whole. The others, and `MEASUREMENTS_SHARE`, are
-# shares of the remainder.
+# Shares of the study's privacy budget. The budget is measured in μ² of Gaussian DP, which adds up over rounds.
 _RANGES_SHARE = 0.1
 _CURVES_SHARE = 0.1
+# Shares of the fit's budget, which is what the two above leave. With `MEASUREMENTS_SHARE`, they add up to 1.
 _TOTALS_SHARE = 0.02
 _HISTOGRAMS_SHARE = 0.09
 _STEPS_SHARE = 0.235
@@ -54,6 +54,7 @@ _STEP_FRACTION = 0.3  # the share of the fitting rounds that are steps. Each ste
 _QUANTILES = np.array([0.025, 0.16, 0.5, 0.84, 0.975])  # the median, and about ±1 and ±2 SD of a normal
 _MIN_SPREAD = 1e-3  # the smallest scale of a column, relative to its median
 _NO_SPREAD = 1e-11  # a smaller spread means that the range rounds saw only zeros
+_DEFAULT_SCALE = 1.0  # leaves a column in its own unit
 _MAX_QUANTILE_RATIO = 100  # for a logarithmic input, the largest ratio of the 84th percentile to a lower quantile
 _TINY = 1e-100  # a positive number, to replace one that has no logarithm
 _TOTALS_PARTS = 3  # rows, responses and exposures share the budget of the totals round
@@ -156,7 +157,7 @@ class ClippedLearner(SumLearner):
         return self._sums.sum_moments(state, rows, with_meat=stage == "measurement")
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
-        if total is None:
+        if total is None:  # a void round changes no tensor
             return {}
         stage, _ = self._stages[round_]
         if stage == "ranges":
@@ -172,15 +173,16 @@ class ClippedLearner(SumLearner):
     def _list_stages(self) -> Iterator[tuple[Stage, SumRound]]:
         """Yield each round's stage, with the length of its sum and its share of the privacy budget."""
         sums = self._sums
-        # If the totals round also counts outliers, the totals get only `sums.totals_share` of that round's budget.
-        # Enlarge the round, so that the totals still get `_TOTALS_SHARE` of the fit's budget.
-        totals_share = self._fit_share * _TOTALS_SHARE / sums.totals_share
-        remaining_share = self._fit_share - totals_share
+        needed_for_totals = self._fit_share * _TOTALS_SHARE
+        # The totals round may spend a part of its budget on counting outliers. Enlarge the round to make up for that.
+        fraction_after_outliers = sums.totals_share
+        round_share = needed_for_totals / fraction_after_outliers
+        remaining_share = self._fit_share - round_share
         # The shares of the fitting rounds add up to 1 − _TOTALS_SHARE. Scale them to add up to `remaining_share`.
         scale = remaining_share / (1 - _TOTALS_SHARE)
         for share in self._ranges.shares[: self._table.range_rounds]:
             yield "ranges", SumRound("ranges", self._ranges.size, share)
-        yield "totals", SumRound("totals", sums.totals_size, totals_share)
+        yield "totals", SumRound("totals", sums.totals_size, round_share)
         # The steps divide their budget in the ratio 2 : 3 : 4 : …, because later steps need more precision.
         weights = range(2, self._steps + 2)
         for weight in weights:
@@ -201,11 +203,13 @@ class ClippedLearner(SumLearner):
         scales = fit.scales.copy()
         distributions = self._ranges.distributions(state)
         for index, name in enumerate(self._design.numbers):
-            distribution = distributions.get(self._design.source(name))
+            column = self._design.source(name)  # an input is either a column or its logarithm
+            distribution = distributions.get(column)
             if distribution is None:
                 continue
             quantiles = distribution.quantiles(_QUANTILES)
-            if name not in distributions:  # the input is the logarithm of a column
+            is_logarithm = name != column
+            if is_logarithm:
                 # Noise may have put the lower quantiles below 0, where they have no logarithm, so raise them.
                 _, _, _, percentile_84, _ = quantiles
                 floor = max(percentile_84, _TINY) / _MAX_QUANTILE_RATIO
@@ -218,6 +222,8 @@ class ClippedLearner(SumLearner):
         stage, planned = self._stages[round_]
         fit = ClippedState(state)
         extrapolated = total.extrapolated
+        # Each site adds the same noise, whatever its size. So if a small site is absent, even the extrapolated total
+        # can have less noise than planned. The fit then still assumes the planned noise.
         noise_sd = max(extrapolated.noise_sd, self.study.noise_at(planned.share))
         full_total = Total(extrapolated.values, noise_sd)
         if stage == "totals":
@@ -270,8 +276,9 @@ def _choose_centre_and_scale(quantiles: Floats) -> tuple[float, float]:
     central_spread = max((high - low) / 2, _MIN_SPREAD * abs(median))
     if central_spread > _NO_SPREAD:
         return median, central_spread
-    # These quantiles of a normal are 4 SD apart, so dividing by 6 gives a deliberately small scale.
-    outer_spread = min((high_tail - low_tail) / 6, 1.0)
+    # Most values are 0, so use the tails. Those of a normal are 4 SD apart, so dividing by 6 gives a deliberately small
+    # scale. The tails may only lower the default scale, never raise it.
+    outer_spread = min((high_tail - low_tail) / 6, _DEFAULT_SCALE)
     if outer_spread > _NO_SPREAD:
         return median, outer_spread
-    return median, 1.0
+    return median, _DEFAULT_SCALE

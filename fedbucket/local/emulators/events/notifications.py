@@ -53,6 +53,7 @@ def object_finalized(resource: Mapping[str, Any]) -> Notification:
     message = {
         "attributes": attributes,
         "data": base64.b64encode(json.dumps(resource).encode()).decode(),
+        # Pub/Sub sends the id and the time under both spellings.
         "messageId": message_id,
         "message_id": message_id,
         "publishTime": published,
