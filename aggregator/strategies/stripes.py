@@ -85,7 +85,7 @@ class Change:
 
     Attributes:
         moved: ‖new − old‖₂.
-        old: ‖old‖₂.
+        old: ‖old‖₂, or 0 if the model was copied unchanged, which computes no norm.
     """
 
     moved: float

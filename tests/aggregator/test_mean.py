@@ -175,7 +175,7 @@ def test_empty_cohort_keeps_the_model():
     data, change = average(file_of(MODEL, {}, backwards), [])
     assert data == file_of(MODEL, {"round": "1"})
     assert change.moved == 0
-    assert change.old == 0
+    assert change.old == 0  # the bytes are copied, so the norm is not computed
     assert change.relative == 0
 
 

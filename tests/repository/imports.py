@@ -94,8 +94,9 @@ def _imports_of(path: Path) -> Iterator[Import]:
         for module in _imported_modules(node):
             yield Import(name, node.lineno, module, lazy, typing)
         lazy = lazy or isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)
-        typing = typing or _is_typing_block(node)
-        pending.extend((child, lazy, typing) for child in ast.iter_child_nodes(node))
+        typing_statements = node.body if _is_typing_block(node) else []  # an `else` branch does run
+        for child in ast.iter_child_nodes(node):
+            pending.append((child, lazy, typing or child in typing_statements))
 
 
 def _imported_modules(node: ast.AST) -> list[str]:

@@ -39,14 +39,14 @@ class Accidents:
         """Draw and schedule the accidents that follow a client's upload."""
         world = self._world
         name = f"the private state of {client} after round {round_}"
-        accident = world.choices.departure(
+        accident = world.choices.maybe_choose(
             name, world.scenario.accidents, (RELEASE_LOST, RELEASE_AND_UPLOAD_LOST, ROLLED_BACK)
         )
         if accident is not None:
             world.act(f"{name} {accident}", _HAPPENS_AFTER, partial(self._apply_accident, client, round_, accident))
 
         # This is a yes-or-no draw, so its only option needs no name.
-        pruning = world.choices.departure(f"{client} prunes after round {round_}", world.scenario.accidents, ("",))
+        pruning = world.choices.maybe_choose(f"{client} prunes after round {round_}", world.scenario.accidents, ("",))
         if pruning is not None:
             world.act(f"{client} prunes its releases", _HAPPENS_AFTER, partial(self._prune, client))
 

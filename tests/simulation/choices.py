@@ -27,7 +27,7 @@ class Choices(Protocol):
     def setting(self, name: str, options: Sequence[T]) -> T:
         """Return one of `options`, uniformly at random. The first option is the default."""
 
-    def departure(self, name: str, rate: float, options: Sequence[str]) -> str | None:
+    def maybe_choose(self, name: str, rate: float, options: Sequence[str]) -> str | None:
         """Return one of `options` with probability `rate`, and otherwise None for the default behaviour."""
 
 
@@ -47,7 +47,7 @@ class RandomChoices:
             self.departures[name] = str(option)
         return option
 
-    def departure(self, name: str, rate: float, options: Sequence[str]) -> str | None:
+    def maybe_choose(self, name: str, rate: float, options: Sequence[str]) -> str | None:
         if self._random.random() >= rate:
             return None
         self.departures[name] = self._random.choice(options)
@@ -62,7 +62,7 @@ class ReplayedChoices:
         self._recorded = recorded
 
     def rate(self, options: Sequence[float]) -> float:
-        return 0.0  # unused, because `departure` ignores the rate in a replay
+        return 0.0  # unused, because `maybe_choose` ignores the rate in a replay
 
     def setting(self, name: str, options: Sequence[T]) -> T:
         default = options[0]
@@ -72,7 +72,7 @@ class ReplayedChoices:
                 return option
         return default
 
-    def departure(self, name: str, rate: float, options: Sequence[str]) -> str | None:
+    def maybe_choose(self, name: str, rate: float, options: Sequence[str]) -> str | None:
         option = self._recorded.get(name)
         if option not in options:
             return None

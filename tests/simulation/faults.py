@@ -73,7 +73,7 @@ class Faults:
             options = _READ_FAULTS
         scheduler.interrupt(name, factor)
 
-        fault = self._choices.departure(name, self.rate * factor, options)
+        fault = self._choices.maybe_choose(name, self.rate * factor, options)
         if fault in BEFORE:
             self._inject(fault, name)
         elif fault is not None:

@@ -93,7 +93,7 @@ class ByzantineParties:
         """Decide at random whether a client answers the request for its shares with one of `_ANSWER_FAULTS`."""
         world = self._world
         name = f"{client}, asked for its shares in round {round_},"
-        kind = world.choices.departure(name, world.scenario.behaviour, _ANSWER_FAULTS)
+        kind = world.choices.maybe_choose(name, world.scenario.behaviour, _ANSWER_FAULTS)
         if kind is not None:
             world.external.by_hand.add((client, round_))  # this answer does not come from the client's own functions
             delay = _LATE if kind == _LATE_ANSWER else 0.0
@@ -106,7 +106,7 @@ class ByzantineParties:
         """
         world = self._world
         name = f"the parent shows {client} in round {round_}"
-        kind = world.choices.departure(name, world.scenario.asking, _FORGERIES)
+        kind = world.choices.maybe_choose(name, world.scenario.asking, _FORGERIES)
         if kind is not None:
             self._planned_forgeries[client, round_] = kind
             if kind == SMALLER_FIRST:

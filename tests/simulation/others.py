@@ -71,7 +71,7 @@ class ExternalActors:
         world = self._world
         for client, inbox in world.inboxes.items():
             name = f"a forged ticket in the inbox of {client}"
-            planted = world.choices.departure(name, world.scenario.tampering, ("for round 0", "for round 1"))
+            planted = world.choices.maybe_choose(name, world.scenario.tampering, ("for round 0", "for round 1"))
             if planted is not None:
                 round_ = int(planted.removeprefix("for round "))
                 self.forged_tickets.add((client, round_))
@@ -107,7 +107,7 @@ class ExternalActors:
             kinds = answers.KINDS
             if is_masked:
                 kinds += UPLOAD_FAULTS
-            kind = world.choices.departure(f"{client} in round {round_}", world.scenario.behaviour, kinds)
+            kind = world.choices.maybe_choose(f"{client} in round {round_}", world.scenario.behaviour, kinds)
             if kind is not None:
                 self.by_hand.add((client, round_))
                 masked_update = self._make_masked_update(client, round_, model, kind) if is_masked else None
@@ -135,7 +135,7 @@ class ExternalActors:
         """Let another federation charge the same data set's ledger while the client trains."""
         world = self._world
         name = f"another federation charges {client} during attempt {attempt} at round {round_}"
-        if world.choices.departure(name, world.scenario.spending, ("a small charge",)) is None:
+        if world.choices.maybe_choose(name, world.scenario.spending, ("a small charge",)) is None:
             return
         ledger = Ledger(world.faults.watch(world.states[client]), "data")
         # "meadow" is the other federation, with a made-up settings digest. A noise multiplier of 50 costs little.
@@ -152,7 +152,7 @@ class ExternalActors:
     def _draw_tampering(self, key: str, name: str) -> None:
         """Draw whether an object is replaced or lost, although no party has permission to do either."""
         world = self._world
-        accident = world.choices.departure(name, world.scenario.tampering, ("replaced at once", "replaced", "lost"))
+        accident = world.choices.maybe_choose(name, world.scenario.tampering, ("replaced at once", "replaced", "lost"))
         if accident is not None:
             delay = 0 if accident == "replaced at once" else _TAMPERED_AFTER
             world.act(f"the {name} is {accident}", delay, partial(self._tamper, key, lost=accident == "lost"))

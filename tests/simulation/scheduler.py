@@ -108,7 +108,7 @@ class Scheduler:
         """
         if self._ready:
             others = {task.name: task for task in self._ready}
-            chosen = self._choices.departure(f"{name}: overtaken by", self.switching * factor, list(others))
+            chosen = self._choices.maybe_choose(f"{name}: overtaken by", self.switching * factor, list(others))
             if chosen is not None:
                 self._next_task = others[chosen]
                 self.pause(0)
@@ -150,7 +150,7 @@ class Scheduler:
                 chosen.turns += 1
                 others = {task.name: task for task in self._ready[1:]}
                 name = f"turn {chosen.turns} of {chosen.name}: overtaken by"
-                overtaker = self._choices.departure(name, self.switching, list(others))
+                overtaker = self._choices.maybe_choose(name, self.switching, list(others))
                 if overtaker is not None:
                     chosen = others[overtaker]
         self._ready.remove(chosen)

@@ -227,7 +227,7 @@ class World:
 
         fault = None
         if not self.faults.quiet:
-            fault = self.choices.departure(name, self.scenario.delivery, list(_DELIVERY_DELAYS))
+            fault = self.choices.maybe_choose(name, self.scenario.delivery, list(_DELIVERY_DELAYS))
         delays = (0,) if fault is None else _DELIVERY_DELAYS[fault]
         if len(delays) > 1:
             self.duplicates += 1
@@ -272,7 +272,7 @@ class World:
         firing = self._count_occurrence(f"firing of {actor}")
         fault = None
         if not self.faults.quiet:
-            fault = self.choices.departure(f"timer {firing} of {actor}", self.scenario.delivery, _TIMER_FAULTS)
+            fault = self.choices.maybe_choose(f"timer {firing} of {actor}", self.scenario.delivery, _TIMER_FAULTS)
         self._set_timer(actor, 0.3 * period if fault == "next firing early" else period)
         if fault == "skipped":
             return

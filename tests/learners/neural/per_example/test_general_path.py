@@ -219,10 +219,11 @@ def test_model_state_does_not_leak_between_the_paths(width):
 @pytest.mark.parametrize("value", [0.0, np.nan])
 @pytest.mark.parametrize("widths", [(1, 2, 37, 64), (64, 37, 2, 1)])
 def test_path_depends_only_on_the_shape(widths, value, weight):
+    """The chooser tries vmap with the initial weight, so a negative weight from the parent cannot change the path."""
     model = Widths()
-    own_model = copy_trained(model)
+    initial_model = copy_trained(model)
     model.weight.data.fill_(weight)
-    chooser = PathChooser(GeneralPath(model, output_as_loss), own_model, is_typical_length)
+    chooser = PathChooser(GeneralPath(model, output_as_loss), initial_model, is_typical_length)
     paths = {width: chooser.is_vectorised((torch.full((1, width), value), torch.zeros(1))) for width in widths}
     assert paths == {1: True, 2: False, 37: False, 64: True}  # vmap fails at width 2, and 37 is not a typical length
     assert model.weight.item() == weight
@@ -256,6 +257,7 @@ class DrawsFromNumpy(nn.Linear):
     ],
 )
 def test_fixed_length_is_vectorised_only_if_correct(model, expected):
+    """37 is not a typical length, but these models accept no other. All examples share it, so it is not rare."""
     chooser = PathChooser(GeneralPath(model, functional.cross_entropy), OwnModel(), is_typical_length)
     assert chooser.is_vectorised((torch.zeros(1, 37), torch.zeros(1).long())) == expected
 
