@@ -97,6 +97,12 @@ def test_single_rejection_does_not_fail_the_client(caplog):
     assert "round 0 ended for alder: rejected" in caplog.text
 
 
+def test_once_reports_a_rejected_final_update():
+    federation = upload_invalid_updates(new_federation(), "alder", [1]).run()
+    federation.states["alder"].create(str(keys.Release("orchard", 1)), b"the site's copy of its rejected upload")
+    assert poll_once(federation, "alder") == NOT_AVERAGED
+
+
 def test_a_crash_cannot_lose_a_rejection_notice():
     federation = upload_invalid_updates(new_federation(), "alder", [0])
     key = str(keys.Rejection("orchard", "alder", 0))

@@ -400,11 +400,12 @@ class Participation:
         last = max(releases, key=lambda release: release.round, default=None)
         if last is not None and last.withdrawn:
             return True
-        if last is not None and name not in self._ended:
+        if last is not None:
             rejected_rounds = self._rejected.get(name, set())
+            if last.round in rejected_rounds:
+                return True
             # The parent may not have judged the newest answer yet, so a rejection in the round before counts too.
-            recent_rounds = {last.round - 1, last.round}
-            if recent_rounds & rejected_rounds:
+            if name not in self._ended and last.round - 1 in rejected_rounds:
                 return True
         ticket = self._read_newest_ticket(name)
         if ticket is None:
