@@ -93,8 +93,8 @@ def package(
     given_files = [task_requirements] if task_requirements else []
     requirement_files = given_files + list_requirements(tasks)  # adds the tasks' own requirements files
     require_no_conflicts(cloud, pin_file(cloud, variant), requirement_files)
-    # Google Cloud installs the tasks' requirements from the zip's requirements.txt. For Azure, they are bundled
-    # from `libraries_folder` instead, so only a file that the caller has passed explicitly is appended.
+    # Google Cloud installs the tasks' requirements from the zip's requirements.txt. Azure gets those libraries from
+    # `libraries_folder` instead. The caller's `task_requirements` go into requirements.txt in both clouds.
     appended_files = requirement_files if cloud == "gcp" else given_files
     extra_requirements = "".join(f"\n{read_requirements(file)}" for file in appended_files).encode()
     if encoders and libraries_folder and not _has_encoder_libraries(libraries_folder):

@@ -249,8 +249,8 @@ class Participation:
         if problem is None:
             return
         will_be_retried = name in self._active and name in self._failed
-        retry_at = problem.retry_at or 0.0  # without a time for the retry, there is no wait
-        is_waiting_for_retry = will_be_retried and time.time() < retry_at
+        is_retry_in_future = problem.retry_at is not None and time.time() < problem.retry_at
+        is_waiting_for_retry = will_be_retried and is_retry_in_future
         if not is_waiting_for_retry:
             del self._problems[name]
 

@@ -142,7 +142,7 @@ class ArrayTraining:
         """Log a failure of the task under differential privacy, and raise it otherwise.
 
         A parent can choose weights at which one row makes the task fail. A missing update would reveal that row.
-        An unreadable data file is always raised, because that failure depends on no row.
+        If the data file itself is missing or forbidden, the error is raised even so, because it depends on no row.
         """
         if assignment.mechanism is None or _cannot_open(error.__cause__, source):
             raise error

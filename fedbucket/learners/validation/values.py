@@ -115,8 +115,8 @@ class ValueSums(OutcomeSums):
         squares_bound = max(squared.value, 0.0) + squared.error
         if self.is_noised:
             # The variance of a mean square needs the errors' fourth powers, which a private study does not release.
-            # The scaled errors lie in −1…1, so the sum of their squares is an upper bound.
-            mean_square = _estimate_mean(squared, squares_bound, moments, _LOST_SQUARE)
+            fourth_powers_bound = squares_bound  # the scaled errors e lie in −1…1, so Σe⁴ ≤ Σe²
+            mean_square = _estimate_mean(squared, fourth_powers_bound, moments, _LOST_SQUARE)
             mean_square = _widen_mean_square(mean_square, moments)
         else:
             mean_square = _estimate_mean(squared, fourth_powers, moments, _LOST_SQUARE)
@@ -177,11 +177,12 @@ def _estimate_mean(
         sampling_variance = max(squares - total.value**2 / max(rows, 1.0), 0.0)
     # Besides its noise, the total is uncertain through sampling, clipping, and the noise in the count of clipped rows.
     sampling_sd = math.sqrt(sampling_variance)
-    clipping_sd = lost_per_clipped_row * max(clipped.value, 0.0)
+    clipping_sd = lost_per_clipped_row * max(clipped.value, 0.0)  # the possible bias counts as one standard deviation
     # As a heuristic, allow for half a standard error of further clipped rows that the noise may hide.
     hidden_clipping_sd = lost_per_clipped_row * clipped.error / 2
     extra_sd = math.hypot(sampling_sd, clipping_sd, hidden_clipping_sd)
-    mean = divide_sums(total, moments.rows, offset=estimate_from_sd(0.0, extra_sd))
+    extra_uncertainty = estimate_from_sd(0.0, extra_sd)  # widens the interval without moving the mean
+    mean = divide_sums(total, moments.rows, offset=extra_uncertainty)
     if mean is None or rows < 2:
         return TOO_FEW
     if clipped.value > _MAX_CLIPPED_SHARE * rows + 2 * clipped.error:  # too many, by more than two standard errors

@@ -14,7 +14,6 @@ from typing import Any
 from fedbucket.learners.kinds import request_named
 from fedbucket.learners.proposals.defaults import (
     ADDITIONS,
-    TARGET_SETTINGS,
     choose_epsilon,
     choose_methods,
 )
@@ -219,26 +218,25 @@ def _drop_unused(content: dict[str, Any], request: StudyRequest) -> None:
 
     unused = _list_unused_settings(find_sum_model(content), table.get("holdout"))
     if "table.target" in request.changes:  # also drop the settings that were chosen for the earlier target
-        unused |= set(TARGET_SETTINGS) - {"solver"}  # `solver` is a version of the algorithm, and suits any target
-        unused |= {"event_first", "outcome_required"}
+        unused |= {"link", "exposure_column", "never_negative", "event_first", "outcome_required"}
     for name in unused:
         if f"table.{name}" not in request.changes:
             table.pop(name, None)
 
 
 def _list_unused_settings(model: str | None, holdout: object) -> set[str]:
-    """Return the settings of `[table]` that a model does not read. `model` is None unless it is fitted from sums."""
+    """Return the settings of `[table]` to drop for a model. `model` is None unless it is fitted from sums."""
     unused: set[str] = set()
     if model != DEFAULT_MODEL:  # drop the settings that are specific to the default (additive) model
         unused.update(ADDITIONS)
-        unused.update(set(TARGET_SETTINGS) - {"never_negative"})
-    # `never_negative` puts a floor of 0 on predictions. Other predictive models, such as trees, keep it too.
+        unused.update(["link", "exposure_column", "solver"])
+    # Reports and regressions do not use `never_negative`, the floor of 0 on predictions.
     if model in REPORTS or model in REGRESSIONS:
         unused.add("never_negative")
 
-    # `outcome_required` decides whether a descriptive study leaves out the rows without a target. Other studies only
-    # pass it on to the studies that are derived from them. Members with fedbucket 0.2.0 refuse the setting, so it is
-    # passed on only by studies that need a newer version anyway.
+    # `outcome_required` decides whether a descriptive study leaves out the rows without a target. Other studies do
+    # not read it, but keep it so that a derived study can inherit it. Members with fedbucket 0.2.0 refuse the setting,
+    # so those studies keep it only if they need a newer version anyway.
     needs_newer_version = holdout == "secret"  # 0.2.0 lacks this rule for holding out rows
     keeps_outcome_required = False
     if model is not None:

@@ -18,7 +18,7 @@ Interactions = tuple[tuple[Text, Text], ...]
 
 MIN_PRIVATE_ROUNDS = 6  # the first half of the rounds approach the solution; the later rounds' estimates are averaged
 PRIVATE_ROUNDS = 25  # the coverage of the confidence intervals was measured with this many rounds (versions 2 and 3)
-NEWEST_VERSION = 3  # the newest `Regression.version` that changes a private fit; version 4 is for exact fits
+NEWEST_PRIVATE_VERSION = 3  # the newest `Regression.version` that changes a private fit
 WITHHOLDING_VERSION = 4  # from this version on, an exact fit gives no estimate for collinear terms, instead of failing
 MAX_STEPS = 50  # the largest number of time points in a survival model's grid
 AUTO: Final = "auto"
@@ -30,7 +30,7 @@ def choose_version(family: object, is_private: bool) -> int:
     Version 3 is chosen only where it changes the fit, because members with fedbucket 0.2.0 cannot run it.
     """
     if is_private and family in ("gaussian", "poisson"):
-        return NEWEST_VERSION
+        return NEWEST_PRIVATE_VERSION
     return 2
 
 
