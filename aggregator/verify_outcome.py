@@ -33,13 +33,15 @@ def find_outcome_discrepancy(store: Store, settings: FederationSettings, cohort:
     """
     outcome = read_outcome(store, settings.name, cohort.round)
     key = keys.Outcome(settings.name, cohort.round)
+    # The previous outcome can exclude clients, whose answers then do not count in this round.
     previous_outcome = read_last_outcome(store, settings, cohort.round)
-    if not cohort.members:
+    if not cohort.members:  # a round without a quorum has an empty cohort
         # `frozen_by` is the id of the event that decided the outcome. It cannot be recomputed, so it is copied.
         if outcome == outcome_without_quorum(settings, cohort, previous_outcome, outcome.frozen_by):
             return None
         return f"{key} is not the expected outcome of a round without a quorum"
 
+    # `by_digest` hashes each update, instead of trusting the store's version to identify its content.
     unmasking = open_unmasking(store, settings, cohort, ReadCache(), by_digest=True)
     if not outcome.void and not unmasking.are_secrets(outcome.secrets):
         return f"{key} holds mask secrets that do not match the commitments of the averaged sites"

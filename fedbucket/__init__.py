@@ -78,13 +78,13 @@ _LAZY = {
     "TableModel": "fedbucket.learners.prediction.table_model:TableModel",
 }
 
-install_aliases()
+install_aliases()  # keeps the import paths of earlier releases working
 
 
 def __getattr__(name: str) -> Any:
     """Import a public name on first use, so that `import fedbucket` stays fast."""
     if name not in _LAZY:
-        return get_released_attribute(__name__, name)
+        return get_released_attribute(__name__, name)  # a name from an earlier release, or AttributeError
     from fedbucket.extras import wrap_user_errors
 
     extra = "sklearn" if name in _NEED_SKLEARN else None

@@ -35,6 +35,7 @@ def unmasked_mean(inputs: Inputs) -> Rule:
     examples = [member.record.num_examples for member in inputs.members]
     total_weight = sum(weight_of(inputs.settings, num_examples) for num_examples in examples)
     compute_stripe = partial(_unmask_stripe, inputs, fixed_point_of(inputs.settings), total_weight, offsets)
+    # Valid updates cannot move the model further than this L2 distance. The *norm check* enforces that limit.
     max_distance = max_update_sum_norm(inputs.settings, examples, num_elements) / total_weight
     return Rule(compute_stripe, _STRIPE_ELEMENTS, reach=max_distance)
 
@@ -55,6 +56,7 @@ def _unmask_stripe(
     offset = offsets[pieces[0].name] + pieces[0].start
     count = sum(piece.count for piece in pieces)
     total = np.zeros(count, fixed_point.unsigned)
+    # Each update holds all its integers in one flat tensor, named "masked".
     for file in inputs.files:
         for masked_integers in file.read([Piece("masked", offset, count)], work.incoming):
             total += masked_integers

@@ -25,7 +25,7 @@ from fedbucket.protocol.errors import TaskError
 MAIN_MODULE = "task.py"
 REQUIREMENTS = "requirements.txt"
 
-_RESERVED_MODULES = {"fedbucket", *sys.builtin_module_names}
+_RESERVED_MODULES = {"fedbucket", *sys.builtin_module_names}  # never looked for in a task's folder
 _DYNAMIC_IMPORTS = {"import_module", "__import__"}
 # Python source cannot contain a NUL byte, so no single-file task can have the same digest as a manifest.
 _MANIFEST_PREFIX = b"\0fedbucket task 1\n"
@@ -175,7 +175,7 @@ def _resolve_import_from(node: ast.ImportFrom, package: list[str]) -> list[str]:
     base = []
     if node.level:  # a relative import: each dot after the first goes up one package
         levels_up = node.level - 1
-        depth = max(0, len(package) - levels_up)
+        depth = max(0, len(package) - levels_up)  # too many dots stop at the task's folder
         base = package[:depth]
     if node.module:
         base.append(node.module)

@@ -202,7 +202,9 @@ def dump_initial_model(task: ArrayTask, settings: FederationSettings, given: Wei
         weights = conform_weights(given, weights, problem, "expected a file with the same names and shapes")
         non_finite = list_non_finite(weights)
         if non_finite:
+            # The given weights were finite when their file was read, so the conversion above has overflowed.
             raise TaskError(f"{problem}: {non_finite} are too large for their dtype")
+    # Record the untrained arrays, such as running statistics, so that they are averaged without the server optimizer.
     buffer_metadata = make_buffer_metadata(settings, list_untrained(settings, weights))
     return layout.dump(weights, {"federation": settings.name, "round": "0"} | buffer_metadata)
 

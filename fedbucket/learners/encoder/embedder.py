@@ -136,11 +136,11 @@ class Embedder:
 
         # The same content may already be cached under another stamp, so look it up by its digest.
         digest = _digest_content(content)
-        if stamp is None:  # as for a text
+        if stamp is None:  # a text has no stamp, so its digest serves as one
             stamp = digest
         cached = self._cache.get(digest)
         if cached is not None:
-            self._cache.remember(stamp, cached)
+            self._cache.remember(stamp, cached)  # unlike `add`, this keeps the new key only in memory
             return cached, False
         embedding = self._compute(content)
         self._cache.add(digest, stamp, embedding)

@@ -19,6 +19,8 @@ from fedbucket.tables.schema.persons import find_persons
 from fedbucket.tables.schema.proposal import SchemaProposal, propose
 from fedbucket.tables.schema.sites import Sites
 
+_REQUEST_FIELD_BY_SETTING = {"by": "by"}  # reports an invalid `baseline.by` as a mistake in the request's `by`
+
 
 @dataclass(frozen=True)
 class StatisticsRequest(ModelRequest):
@@ -72,8 +74,9 @@ class StatisticsRequest(ModelRequest):
         proposal = _propose_columns(sites, scope, groups)
         table = self.propose_from_schema(proposal.table, scope)
         has_exact_statistics = not scope.is_private and not self.only_counts
+        # Only a study without noise gives missing values their own level. With DP, that extra count would add noise.
         if has_exact_statistics:
-            table = build_table(add_missing_levels(table.model_dump(mode="json")), fields={"by": "by"})
+            table = build_table(add_missing_levels(table.model_dump(mode="json")), fields=_REQUEST_FIELD_BY_SETTING)
         if scope.target is None:  # the target is only a placeholder, and excludes no rows
             proposal = replace(proposal, rare=(), unknown=0)  # report no rare classes and no rows without a target
         return replace(proposal, table=table)
@@ -84,7 +87,7 @@ class StatisticsRequest(ModelRequest):
         content |= {"method": NEWEST_METHOD, "per_site": self.per_site}
         if self.by is not None:
             content["baseline"] = {"by": match_name(self.by, schema.columns)}
-        return build_table(content, fields={"by": "by"})
+        return build_table(content, fields=_REQUEST_FIELD_BY_SETTING)
 
     @classmethod
     def complete_draft(cls, content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
@@ -113,6 +116,7 @@ def _propose_columns(sites: Sites, scope: Scope, groups: Sequence[str]) -> Schem
     # The column with the fewest values is the least likely to be an identifier.
     for target in sorted(candidates, key=count_distinct_values):
         with suppress(RequestError):  # if this column cannot be a target, try the next one
+            # A grouping column must stay a category, even if it holds numbers. None infers the task from the values.
             task = "classification" if target in groups else None
             return propose(sites, target, DEFAULT_MODEL, scope.person, groups, task)
     raise RequestError("columns", "expected at least one category or number to describe")

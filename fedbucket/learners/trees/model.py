@@ -24,7 +24,7 @@ def read_schedule(table: Table, state: State) -> Schedule:
     losses = state.get("model.losses")
     if losses is None or losses.ndim != 2 or not len(losses):
         raise InvalidTensorFile("expected boosted trees, with the tensor 'model.losses'")
-    return Schedule(table, rounds=len(losses))
+    return Schedule(table, rounds=len(losses))  # `losses` has one row per planned fitting round
 
 
 def count_bins(table: Table, cuts: Floats) -> tuple[int, ...]:
@@ -53,7 +53,8 @@ class BoostedTrees:
         """Return the model in the tensors of a global model."""
         forest = Forest.from_state(schedule, state, count_steps(schedule, state, "kept_steps"))
         stored = TreesState(state)
-        cuts = np.sort(stored.cuts, axis=1)  # shape (numeric inputs, cuts)
+        # Sort the cuts and limit the scale exactly as the clients do during the fit (`histograms.py`).
+        cuts = np.sort(stored.cuts, axis=1)
         scale = max(stored.target_scale, MIN_TARGET_SCALE)
         return cls(table, forest, cuts, stored.target_centre, scale)
 

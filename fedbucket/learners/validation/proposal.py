@@ -58,7 +58,11 @@ _FIGURE_OPTIONS = (
 
 @dataclass(frozen=True)
 class ValidationRequest(ValidationSpecification, ModelRequest):
-    """A request to measure how well given predictions fit. `ValidationSpecification` describes the fields."""
+    """A request to measure how well given predictions fit. `ValidationSpecification` describes the fields.
+
+    `options` are for `fedbucket new`, and `study_options` for `fedbucket start`. The inherited `kinds` maps each column
+    that `score`, `column` or `time` names to its required kind, "numeric" or "category".
+    """
 
     title: ClassVar[str] = "External validation (AUC, calibration) of a model or a risk score"
     options: ClassVar[Sequence[Option]] = (
@@ -145,9 +149,10 @@ class ValidationRequest(ValidationSpecification, ModelRequest):
             criteria = table.include | schema.include  # the schema overrides the model only on the same column
             return table.model_copy(update={"include": criteria, "person": table.person or schema.person})
 
-        field = "event" if request.event else "target"
-        target = find_column(schema, field, request.choose_target(scope.target) or schema.target)
+        field_for_errors = "event" if request.event else "target"
+        target = find_column(schema, field_for_errors, request.choose_target(scope.target) or schema.target)
         retargeted = retarget(schema, "validation", target, protected_columns=used_columns)
+        # Keep only the settings that do not depend on the kind of model, such as the target and the criteria.
         content = {name: value for name, value in retargeted.items() if name in SHARED_SETTINGS}
         content["columns"] = {
             name: column for name, column in retargeted["columns"].items() if name in {target, *used_columns}
@@ -191,6 +196,7 @@ def propose_validation(
         categories.append(request.by)
     if target:
         target = match_name(target, names)
+    # Propose an ordinary prediction study to detect the columns' settings. Its model is then discarded.
     proposal = propose(sites, target, DEFAULT_MODEL, person, categories)
     content = proposal.table.model_dump(mode="json", include=SHARED_SETTINGS)
     criteria_columns = []
@@ -201,7 +207,7 @@ def propose_validation(
 
     if request.model is not None:
         table = table_for_model(request, is_private, columns)
-        rare_levels = {}
+        rare_levels = {}  # the model file fixes the levels of its columns
         # Adopt the files' person column if the model names none. A schema of version 1 cannot have such a column.
         if table.version > 1 and table.person is None:
             table = table.model_copy(update={"person": proposal.table.person})

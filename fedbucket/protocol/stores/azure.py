@@ -76,6 +76,7 @@ def open_url(url: str, bucket: str, prefix: str, identity: _Identity | None) -> 
     """Return the container at `url`."""
     account, _, container = bucket.partition("/")
     connection = os.environ.get("AZURE_STORAGE_CONNECTION_STRING", "")  # noqa: TID251 - read as the SDKs do
+    # This container name stands for a local emulator, which can be reached only through the connection string.
     if container == EMULATED_BUCKET and f"AccountName={account};" not in connection:
         raise StoreError(describe_missing_emulator(url))
     return AzureStore(account, container, prefix, identity)
@@ -107,7 +108,9 @@ class AzureStore(CloudStore):
 
     def __init__(self, account: str, container: str, prefix: str = "", identity: _Identity | None = None) -> None:
         super().__init__(f"az://{account}/{container}", prefix)
-        client = self._call("", lambda: _connect(account, _credential(identity)), StoreError)  # "": no object key
+        client = self._call(
+            key="", call=lambda: _connect(account, _credential(identity)), precondition_error=StoreError
+        )
         self._container = client.get_container_client(container)
         self._pipeline = _make_pipeline(self._container.credential)
 
@@ -218,7 +221,7 @@ class AzureStore(CloudStore):
         credential = self._container.credential
         if not hasattr(credential, "get_token"):
             return "whoever has the account's key"
-        token = self._call("", lambda: credential.get_token(_SCOPE).token, StoreError)  # "": no object key
+        token = self._call(key="", call=lambda: credential.get_token(_SCOPE).token, precondition_error=StoreError)
         payload = token.split(".")[1]  # a JWT is header.payload.signature
         padding = "=" * (-len(payload) % 4)  # base64 needs a multiple of four characters, and a JWT omits the padding
         claims = json.loads(base64.urlsafe_b64decode(payload + padding))
@@ -296,6 +299,7 @@ class _Blocks:
 
     def send(self, part: bytes) -> None:
         block = _new_block_id()
+        # `retries.py` turns this error code into advice on how to permit block uploads.
         with _report_denial_as_existing(self._blob, code_if_absent="StagedBlocksDenied"):
             self._blob.stage_block(block, part)
         self._block_ids.append(block)

@@ -58,7 +58,8 @@ def read_result(
         findings = _read_model_findings(settings, summary, is_fitted=not run.is_unfitted)
     comparison = present_comparison(run, summary)
     has_two_answers = findings.answer and comparison.answer
-    is_finished_local_run = run.finished and run.by_client
+    is_finished_local_run = run.finished and run.by_client  # only a local run's comparison fills `by_client`
+    # `evaluation` holds the scores that a table study's own rounds measured on held-out rows.
     if is_finished_local_run and has_two_answers and parse_run_summary(summary).evaluation:
         findings, comparison = _reconcile_answers(run, findings, comparison)
     privacy = _qualify_guarantee(state_privacy(run.privacy, settings), findings.notices)
@@ -193,13 +194,14 @@ def _reconcile_answers(
 
 def _choose_answer(run: RunFacts, findings: StudyResult, comparison: StudyResult) -> Answer | None:
     """Return the sentence that leads the report. An unfinished run or an untrained model has none."""
-    are_all_rounds_void = bool(run.rounds) and not run.trained
+    are_all_rounds_void = bool(run.rounds) and not run.trained  # `trained`: some round averaged an update
     if not run.finished or run.is_unfitted or are_all_rounds_void:
         return None
     answer = findings.answer or comparison.answer
     if answer:
         return answer
     rounds = run.closed_rounds
+    # The fallback sentence below suits only a run that trained without problems and has no figures to show.
     if findings.exhibits or rounds == 0 or run.warning:
         return None
     return Answer(f"A model was trained for {count(rounds, 'round')}, but ", "its quality was not measured", ".")
@@ -243,6 +245,7 @@ def state_privacy(stated: Mapping[str, Any], settings: FederationSettings | None
     if can_cost_both_totals(settings):  # with an outdated hold-out rule, a row can be in training and in evaluation
         true_bound = epsilon_of_both_totals(settings.guarantee)
     privacy = read_privacy(stated, noun_by_unit, true_bound)
+    # `learned` names the columns whose ranges or levels were taken from the data, without noise.
     if settings.table is None or not settings.table.learned or not kind_of(settings).has_model:
         return privacy
     columns = join_first_few(settings.table.learned)

@@ -33,7 +33,7 @@ class Recorded:
 
     @property
     def fields(self) -> RunSummary:
-        """The summary with typed fields."""
+        """The fields of summary.json as they are stored, with types."""
         return parse_run_summary(self.summary)
 
     @property
@@ -47,7 +47,7 @@ class Recorded:
 
     @cached_property
     def run(self) -> RunFacts:
-        """The summary and the rounds, parsed into typed fields."""
+        """The facts about the run that are derived from the summary and the rounds."""
         return read(self.summary, self.rounds)
 
     @cached_property

@@ -80,7 +80,7 @@ def _list_protection_notices(settings: FederationSettings, total: TotalEpsilon |
         else:
             leak = "Updates and models can leak training data."
         notices.insert(0, Notice("no-privacy", _NO_DP, leak))
-    if settings.secure_aggregation is not None and not settings.secure_aggregation.colluding:
+    if settings.secure_aggregation is not None and settings.secure_aggregation.colluding == 0:
         notices.append(NO_COLLUSION)
     return notices
 
@@ -98,7 +98,7 @@ def _list_weaknesses(settings: FederationSettings, total: TotalEpsilon) -> Itera
         yield Notice("weak-epsilon", f"ε = {epsilon:g} is a weak guarantee.")
     elif total.if_masks_fail is not None and round_epsilon(total.if_masks_fail) > WEAK_EPSILON:
         yield _warn_of_fallback(settings, total.if_masks_fail)
-    if can_cost_both_totals(settings):
+    if can_cost_both_totals(settings):  # one row can be used both in training and in evaluation
         yield Notice(
             "outdated-holdout",
             f"An outdated hold-out rule raises the cost: the true bound is ε = {epsilon:g}.",

@@ -35,7 +35,7 @@ class TableFindings:
         usable_rows: how many rows enter a sum; None if they were not counted.
         cells: the groups of rows that an exact study sums over. All rows come first, then the groups by rising size.
         declared: the number of rows or persons that the client has declared.
-        as_declared: whether the table's size is consistent with `declared`.
+        as_declared: whether `declared` suits at least one count of the table, such as all rows or the training rows.
         unreadable_files: maps the path of each unreadable input file to the reason.
         row_dependence: a notice if the task lets one row affect other rows.
     """
@@ -110,6 +110,7 @@ class TableFindings:
             is_unfit = bool(fitness.problems)
         if is_unfit or counts_as_read.missing_columns or self.row_dependence or self.small_cells:
             return False
+        # Some private studies refuse a table that has more training rows than were declared.
         if self.declared is not None and not settings.may_train_on(self.client, counts_as_read.trained):
             return False
         if counts_as_read.trained > 0 or is_private_check:
@@ -249,7 +250,8 @@ def _warn_of_crossed_cells(findings: TableFindings) -> Iterator[Notice]:
     """
     min_rows = findings.min_rows or 0
     small = [str(cell) for cell in findings.cells if not cell.is_binding and cell.size < min_rows]
-    if small and not findings.small_cells:
+    is_study_refused = bool(findings.small_cells)  # then no count is sent
+    if small and not is_study_refused:
         yield Notice(
             "small-crossed-cell",
             "Some counts within groups are below min_rows, and would be sent.",

@@ -41,7 +41,9 @@ class Mechanism(ABC):
 
     @abstractmethod
     def check(self, dimension: int, largest: float = math.inf) -> None:
-        """Raise ValueError unless a release is possible for every training result. Called before the charge.
+        """Raise ValueError unless a release is possible for every training result.
+
+        This is called before the round's privacy cost is charged to the ledger.
 
         Args:
             dimension: d, the number of weights.

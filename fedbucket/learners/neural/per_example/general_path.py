@@ -64,7 +64,7 @@ class GeneralPath:
     @cached_property
     def state(self) -> ModelState:
         """The state of the model and the loss from which every example starts."""
-        pin_threads()
+        pin_threads()  # otherwise torch's libraries may use fewer threads for some calls
         self.model.zero_grad()
         return ModelState(self.model, self._load_base, self.loss)
 
@@ -98,6 +98,7 @@ class GeneralPath:
         """
         with self.isolate(key):
             try:
+                # An example that consists of several rows, such as the slices of a scan, becomes a batch of those rows.
                 inputs, targets = map(ungroup_rows, row)
                 inputs, targets = replace_tensors(_copy_tensor, (inputs, targets))
                 return function(inputs, targets)
@@ -127,7 +128,10 @@ class GeneralPath:
         return num_failed
 
     def differentiate(self, inputs: Any, targets: Any) -> Tensor:
-        """Return the flat float64 gradient of all trained weights, in a buffer that the next call overwrites."""
+        """Return the flat float64 gradient of all trained weights, in a buffer that the next call overwrites.
+
+        Call this within `run` or `isolate`, which clear the weights' gradients afterwards.
+        """
         with torch.enable_grad():
             loss = self.loss(call_model(self.model, inputs), targets)
             if not loss.requires_grad:

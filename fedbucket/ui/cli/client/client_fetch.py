@@ -44,7 +44,7 @@ def command(client: Path, federation: str | None, out: Path, timeout: int | None
             round_ = fetch_to_file(connection, out, timeout)
         except TimeoutError as error:
             click.echo(error, err=True)
-            raise SystemExit(PAUSED) from None
+            raise SystemExit(PAUSED) from None  # exit status 75
         is_finished = round_ is None
         if as_json:
             content = {

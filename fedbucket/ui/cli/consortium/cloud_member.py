@@ -45,6 +45,7 @@ def plan_root(
     settings = draft.settings
     parent_card = check_parent_card(invitation, settings.id, root.read_card(record.consortium))
     existing = root.read_variables()
+    # The random bytes make the names of Azure resources globally unique.
     variables = merge_variables(record, existing, options.placement, settings.id, os.urandom, root.may_hold_storage)
     variables |= job_variables(record, existing, options.job, options.registry)
     variables |= scratch_variables(record, variables, options.job_scratch)
@@ -114,7 +115,8 @@ def list_next_steps(root: Root, record: Record, card: Card, out: Path, client: s
     # "access" comes only with the coordinator's reply. If it is there, the member has already sent its card.
     if parent_card.get("access") is None:
         yield f"\nSend {out} to the coordinator. All members see your id and {card.member.examples} declared examples."
-        if parent_card.get(record.cloud) is None:
+        is_parent_in_other_cloud = parent_card.get(record.cloud) is None
+        if is_parent_in_other_cloud:
             yield "The coordinator is in the other cloud, and will reply. Then run `fedbucket join REPLY --apply`."
     if card.member.inbox is None:
         yield "You have no inbox, so each step of a round waits for your timer."

@@ -65,6 +65,7 @@ def _can_verify(run: str, store: Store, federation: str) -> bool:
     """Return whether `store` is the parent bucket itself, and the caller may read its rounds."""
     if not can_read_rounds(store, federation):
         return False
+    # A client.toml may lead to the member's own copies of a study's records, which lack the other sites' updates.
     is_members_copy = is_client_file(run) and is_copy(store, federation)
     return not is_members_copy
 

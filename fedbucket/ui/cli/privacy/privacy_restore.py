@@ -22,7 +22,7 @@ def command(client: Path, yes: bool, approver: str | None) -> None:
     Each study with missing charges is charged its whole approved cost, even beyond the budget, and the member withdraws
     from it. With relayed = true, the site's cloud function makes the comparison.
     """
-    with plain_errors("secure", after="rerun the command to complete the restoration"):
+    with plain_errors(extra="secure", after="rerun the command to complete the restoration"):
         member = open_member(client)
         studies = find_uncharged(member)
         if studies:
