@@ -48,6 +48,7 @@ def study_status(store: Store, settings: FederationSettings) -> Status:
         raise NotFound(f"{name} in {store.url} was only partly published: rerun `fedbucket start`")
     copied = is_copy(store, name)
     limited = copied or not can_read_rounds(store, name)
+    # `readable` lists the clients whose uploads the caller may read.
     if copied:
         readable = []
     elif limited:
@@ -122,6 +123,7 @@ def _read_standings(
         reason = decisions.declined.get(client)
         has_started = opening is not None and client in opening.ready
         if reason is None and has_started and client in readable:
+            # The client may have left since the opening.
             reason = departure_reason(store, settings.name, client)
 
         if reason in {"withdrawn", "expired", "invalid"}:
@@ -131,6 +133,7 @@ def _read_standings(
         elif client in decisions.silent:
             standings.append(Standing(client, "undecided"))
         else:
+            # If the study ended without starting, `ready` is empty, although this client had approved.
             decision = decisions.ready.get(client)
             approved_rounds = decision.rounds if decision else None
             standings.append(Standing(client, "approved", rounds=approved_rounds))

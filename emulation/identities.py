@@ -116,8 +116,8 @@ class EntraId:
         token = self.azure.sign("https://storage.azure.com", self.client)
         return _json(200, {"token_type": "Bearer", "expires_in": LIFETIME, "access_token": token})
 
-    def _refusal(self, request: HttpRequest) -> str:
-        """Return the error description for an invalid request, or "" for a valid one."""
+    def _refusal(self, request: HttpRequest) -> str | None:
+        """Return the error description for an invalid request, or None for a valid one."""
         form = request.form
         if request.path != f"/{self.tenant}/oauth2/v2.0/token":
             return "AADSTS90002: Tenant not found."
@@ -138,7 +138,7 @@ class EntraId:
                 return f"{code}: No matching federated identity record found for '{claims[claim]}'."
         if claims["exp"] <= time.time():
             return "AADSTS700024: The assertion is not within its valid time range."
-        return ""
+        return None
 
 
 @dataclass
@@ -147,7 +147,8 @@ class AppService:
 
     Attributes:
         header: the secret that a caller must send as X-IDENTITY-HEADER.
-        principals: for each identity, the `client_id` that selects it and the subject of its tokens.
+        principals: for each identity, the `client_id` that selects it and the subject of its tokens. None stands for a
+            request without a `client_id`.
         up: if False, the service answers as if the function had no managed identity.
     """
 

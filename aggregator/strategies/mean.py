@@ -32,7 +32,7 @@ def mean_of(members: Sequence[Weighted]) -> Rule:
 
 def weighted_mean(inputs: Inputs, weights: str) -> Rule:
     """Return the rule for the mean of a round's updates. `weights` is "examples", "uniform" or "precision"."""
-    if inputs.masks is not None:
+    if inputs.masks is not None:  # with secure aggregation, the clients have already weighted their updates
         from fedbucket.aggregator.strategies.masked import unmasked_mean  # lazily: needs the extra "secure"
 
         return unmasked_mean(inputs)

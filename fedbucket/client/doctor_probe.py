@@ -47,7 +47,7 @@ def make_responder(
         if client.settings.masking_keys is not None:
             yield from check_final_deletion(open_store(client.settings.masking_keys, client.settings.identity))
 
-    source_folder = Path(__file__).parent
+    source_folder = Path(__file__).parent  # the responder hashes this code to identify the deployed version
     return ProbeResponder(
         home=client.state,
         permissions=lambda: _list_permissions(client),
@@ -106,7 +106,7 @@ def _check_membership(client: Client, membership: Membership) -> Finding:
     except FedbucketError as error:
         return describe_failure(check, error, todo)
     not_admitted = Finding(check=check, sound=False, came="the member list lacks this site's signing key", todo=todo)
-    if members is None or members.id != membership.id:
+    if members is None or members.id != membership.id:  # another id means another consortium of the same name
         return not_admitted
     if members.signing_keys.get(client.settings.id) != own_key:
         return not_admitted
@@ -148,6 +148,7 @@ def check_final_deletion(masking_keys: Store) -> Iterator[Finding]:
     if not isinstance(masking_keys, CloudStore):
         return
     check = f"final deletion in {masking_keys.url}"
+    # `protection` takes the key of an existing object, so create an empty one.
     probe = keys.probe("", "final-deletion")  # "": at the bucket's top level
     try:
         with suppress(AlreadyExists):
@@ -216,5 +217,5 @@ def _describe_missing_charges(client: Client) -> str | None:
     """
     for membership in client.settings.consortium:
         with suppress(StoreError, SettingsError, OSError):
-            compare_ledger(client, membership)
+            compare_ledger(client, membership)  # stores the records that `list_uncharged` reads
     return describe_uncharged(list_uncharged(client))

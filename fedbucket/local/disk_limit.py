@@ -30,8 +30,12 @@ class DiskLimit:
         self._pruned_below = 0  # earlier rounds have nothing left to prune
 
     def estimate_peak_bytes(self, settings: FederationSettings, model_bytes: int) -> int:
-        """Return the largest number of bytes that models and updates will occupy in the buckets."""
-        models = settings.total_rounds + 1
+        """Return the largest number of bytes that models and updates will occupy in a simulation's memory.
+
+        Each update counts once, because both of its copies are the same object in memory. A run on disk ignores the
+        estimate.
+        """
+        models = settings.total_rounds + 1  # with the initial model
         # One round more than allowed, because old rounds are pruned only after a new round has closed.
         stored_rounds = min(settings.total_rounds, self._count_allowed_rounds(model_bytes) + 1)
         updates = settings.clients_per_round * stored_rounds

@@ -35,7 +35,7 @@ class MemoryRun(RunFolder):
 
     @cached_property
     def created(self) -> list[tuple[str, str]]:
-        """The bucket's name and the key of each new object. A reader may clear the list."""
+        """The bucket's name and the key of each new object, which a forked worker must send to the main process."""
         return []
 
     @cached_property

@@ -64,7 +64,8 @@ def pool(figures: Sequence[Estimate], scale: Scale) -> Pooled | None:
     mean = float(np.average(effects, weights=random_effect_weights))
     weighted_squares = float(random_effect_weights @ np.square(effects - mean))
     hartung_knapp = max(1.0, weighted_squares / degrees_of_freedom)
-    half_width = students_t(degrees_of_freedom) * math.sqrt(hartung_knapp / random_effect_weights.sum())
+    t_quantile = students_t(degrees_of_freedom)  # for a two-sided 95 % interval
+    half_width = t_quantile * math.sqrt(hartung_knapp / random_effect_weights.sum())
     estimate = estimate_from_bounds(
         _invert(mean, scale), _invert(mean - half_width, scale), _invert(mean + half_width, scale)
     )

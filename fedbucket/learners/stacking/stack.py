@@ -35,6 +35,7 @@ class Stack:
     """A site's personalised model.
 
     Attributes:
+        additive, boosting: the two local-only models, which were fitted to the site's own rows.
         weights: the weights of the scores of `federated`, `additive` and `boosting`, shape (3,).
         intercept: shape (outputs,).
     """
@@ -110,6 +111,7 @@ class StackedTableModel(TableModel):
 
     @property
     def averages(self) -> tuple[float, ...] | None:
+        """The average outputs at the site, such as the classes' shares, from its local-only additive model."""
         return self._as_model(self.predictor.additive).averages
 
     def add_onnx_scores(self, graph: "Graph", parsed: dict[str, str]) -> str:
@@ -121,7 +123,8 @@ class StackedTableModel(TableModel):
         parts.append(tree_scores(graph, stack.boosting, parsed))
         intercept = stack.intercept
         if len(self.classes) == 2:
-            intercept = np.append(0.0, intercept)  # the first class has the logit 0
+            # The stack stores only the second class's logit. The graph has a logit per class, and the first is 0.
+            intercept = np.append(0.0, intercept)
         scores = graph.constant(intercept)
         for weight, part in zip(stack.weights.tolist(), parts, strict=True):
             scores = graph.op("Add", scores, graph.op("Mul", part, weight))
@@ -132,7 +135,8 @@ class StackedTableModel(TableModel):
         local_model = self.predictor.additive
         seen_inputs = set()
         for term in local_model.terms:
-            row_counts = local_model.mass[term.nodes]  # the last entry counts the missing values
+            # These are the estimated rows at each of the input's knots or levels. The last entry is for missing values.
+            row_counts = local_model.mass[term.nodes]
             if row_counts[:-1].sum() >= 1:
                 seen_inputs.add(term.name)
         return seen_inputs

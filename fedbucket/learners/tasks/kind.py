@@ -75,9 +75,9 @@ class TaskKind(ModelKind):
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         results: dict[str, Any] = {}
-        if round_ == 0:
+        if round_ == 0:  # the initial model has no results
             return results
-        treatments = read_treatments(store, self.settings, round_)
+        treatments = read_treatments(store, self.settings, round_)  # how batch normalisation layers were handled
         if treatments:
             results["batch_norm"] = treatments
         if self.settings.uses_dp:

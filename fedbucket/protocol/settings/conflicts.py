@@ -2,6 +2,9 @@
 
 Each message starts with the name of a setting. A *sum model* is a table model that is fitted from sums over the
 clients' rows. For all other models, the clients upload trained weights.
+
+`table.entry` holds the rules of the table's model, from `MODELS`. A client's `key` is its public key for secure
+aggregation.
 """
 
 from __future__ import annotations
@@ -151,7 +154,7 @@ def _sum_conflicts(settings: FederationSettings) -> Iterator[str]:
     elif guarantee is not None and not guarantee.noises_sums:
         needed = 'mechanism = "ornstein-uhlenbeck" and unit = "example" or "person"'
         yield f"privacy: {model} needs {needed}: set these, {alternative}"
-    if not settings.strategy.takes_sums:
+    if not settings.strategy.takes_sums:  # the strategy needs individual updates, as the median does
         yield f"strategy: {model} adds up sums and cannot use {settings.strategy.name}: remove it, {alternative}"
     yield from _model_conflicts(settings, settings.table)
     if settings.table.per_site and settings.secure_aggregation is not None:
@@ -220,7 +223,7 @@ def _masking_conflicts(settings: FederationSettings) -> Iterator[str]:
     if settings.guarantee and not settings.shares_noise and secure.lattice is not None:
         yield f"secure_aggregation.lattice: applies to shared noise, not to {settings.guarantee.mechanism}: remove it"
     if settings.uses_sums:
-        return
+        return  # `_sum_conflicts` checks a sum model's strategy and privacy mechanism
 
     weights = getattr(settings.strategy, "weights", None)
     if not settings.strategy.takes_sums or weights == "precision":

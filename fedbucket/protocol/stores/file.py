@@ -34,7 +34,10 @@ _POLL_INTERVAL = 0.001  # seconds between polls
 
 
 def open_url(url: str, bucket: str, prefix: str, identity: None) -> "FileStore":
-    """Return the local folder at `url`; raises ValueError if `url` is not an absolute local path."""
+    """Return the local folder at `url`; raises ValueError if `url` is not an absolute local path.
+
+    The other arguments are unused. They belong to the signature that every store's `open_url` has.
+    """
     parts = urlsplit(url)
     is_path = parts.path.startswith("/") and not parts.query and not parts.fragment  # '#' and '?' are written %23, %3F
     if parts.netloc not in ("", "localhost") or not is_path:
@@ -120,7 +123,7 @@ class FileStore:
 
     def folders(self) -> Iterator[str]:
         for folder in sorted(self.root.glob("*/")):
-            if any(self._keys(str(folder))):
+            if any(self._keys(str(folder))):  # as in a cloud bucket, a folder exists only if it holds an object
                 yield folder.name
 
     def remove(self, key: str) -> None:

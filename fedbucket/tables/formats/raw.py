@@ -133,9 +133,9 @@ def require_library(path: Path, library: str, extra: str) -> None:
 def thousands_mark(declared: FileFormat, name: str, separator: str = "") -> str:
     """Return the mark that groups digits in a column. Files with semicolons have none unless it is declared."""
     thousands_by_decimal = {".": ",", ",": "."}
-    decimal = declared.column(name).decimal
-    if decimal:
-        return thousands_by_decimal[decimal]
+    column_decimal = declared.column(name).decimal
+    if column_decimal:  # overrides the marks that are declared for the whole file
+        return thousands_by_decimal[column_decimal]
     if declared.thousands is not None:
         return declared.thousands
     if declared.decimal:

@@ -138,7 +138,7 @@ class StudyForm:
             return None
         model = self.model
         if self.kind == "prediction":
-            model = self._read("method") or model
+            model = self._read("method") or model  # the form's field "method" holds a `table.model`
         readers: dict[str, Callable[[], dict[str, Any]]] = {
             "count": lambda: {"only_counts": True, "per_site": self.is_per_site},
             "baseline": lambda: {"by": self._read_column("by"), "per_site": self.is_per_site},
@@ -165,6 +165,7 @@ class StudyForm:
         if schema.is_regression:  # the form's fields determine a regression's other settings
             names = [name for name in names if name in _REGRESSION_SETTINGS_WITHOUT_FIELD]
         settings = {f"table.{schema.model}.{name}": section[name] for name in names}
+        # `fine_grid` makes reviews warn that the grid's steps may hold few events. Keep it if the grid is unchanged.
         if schema.survival is not None and tuple(self._read_grid()) == schema.survival.grid:
             settings["table.survival.fine_grid"] = schema.survival.fine_grid
 
@@ -215,6 +216,7 @@ class StudyForm:
         if schema.sections:  # the model's own section, such as [table.glm], was removed above; the default needs none
             table["model"] = DEFAULT_MODEL
         if self.validated is not None:
+            # The study keeps the validated model's inclusion criteria, so it needs their columns too.
             model_columns = self.validated.model_dump(mode="json")["columns"]
             criteria_columns = {name: model_columns[name] for name in self.validated.include}
             table["columns"] = criteria_columns | table["columns"]
@@ -256,7 +258,7 @@ class StudyForm:
             group = self._read_column("by")
             if group:
                 columns.append(group)
-            if len(set(columns)) < 2:
+            if len(set(columns)) < 2:  # every schema needs a target and one other column
                 raise RequestError("described", "tick at least two columns")
             return columns
         if self.kind != "prediction":

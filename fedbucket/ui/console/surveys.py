@@ -1,4 +1,8 @@
-"""Read a *survey* from the buckets: the content of the console's overview page, for a member or the coordinator."""
+"""Read a *survey* from the buckets: the content of the console's overview page, for a member or the coordinator.
+
+A `Reading` provides cached views of the buckets while one page is built. `party.memory` carries the cache from one page
+to the next.
+"""
 
 from dataclasses import dataclass, field
 

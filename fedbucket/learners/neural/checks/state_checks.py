@@ -95,6 +95,7 @@ def note_changed_buffers(names: set[str]) -> Iterator[str]:
 
 def note_unscaled_inputs(general: GeneralPath, row: Row) -> Iterator[str]:
     """Yield a warning if the model leaves the scaling of its input columns to batch normalisation."""
+    # These are the batch normalisation layers that have untrained statistics, or were converted to GroupNorm.
     layers = {name: layer for name, layer in general.model.named_modules() if lacks_statistics(layer)}
     if not layers or not all(weight.requires_grad for weight in general.model.parameters()):
         # The hook below recognises raw inputs by their lack of a gradient. It would mistake the outputs of frozen
@@ -106,7 +107,8 @@ def note_unscaled_inputs(general: GeneralPath, row: Row) -> Iterator[str]:
         if not args or not torch.is_grad_enabled():
             return
         layer_input = args[0]
-        if layer_input.ndim == 2 and not layer_input.requires_grad:  # no trained layer comes before this one
+        is_tabular = layer_input.ndim == 2  # shape (rows, columns)
+        if is_tabular and not layer_input.requires_grad:  # no trained layer comes before this one
             names.add(name)
 
     def trace(inputs: Any, _: Any) -> None:

@@ -20,7 +20,8 @@ _DECISIVE_SETTINGS = ("id2label", "pad_token_id")
 # The values of `init_lora_weights` that leave the base unchanged. Others, such as PiSSA, move a part of the base's
 # weights into the adapter.
 _BASE_PRESERVING_INITS = (True, False, "gaussian", "eva", "orthogonal")
-_OTHER_SEED = 1  # differs from seed 0, with which the trained model is built
+# The trained model is built with seed 0. A base from another seed reveals whether the adapter relies on random weights.
+_OTHER_SEED = 1
 
 
 def is_classifier(adapted: Adapted) -> bool:
@@ -64,7 +65,8 @@ def build_plain_base(task: Task) -> Any:
             base.set_submodule(name, layer.get_base_layer())
         elif isinstance(layer, AuxiliaryTrainingWrapper):
             base.set_submodule(name, layer.original_module)
-    # An adapter that was added in place is still registered with the base. Transformers would save only that adapter.
+    # If the adapter was added in place, without PEFT's wrapper around the model, it is still registered with the base.
+    # Transformers would then save only that adapter.
     if not adapted.is_wrapped and hasattr(base, "delete_adapter"):
         for name in list(base.peft_config):
             base.delete_adapter(name)
@@ -80,6 +82,7 @@ def build_trained_base(task: Task, adapted: Adapted) -> Any:
         for name, tensor in adapted.base.state_dict().items():
             # PEFT keeps each layer that it wraps in the attribute `base_layer` or `original_module`.
             plain_name = name.replace(".base_layer.", ".").replace(".original_module.", ".")
+            # After an initialisation such as PiSSA, keep the whole weight that `build_plain_base` has restored.
             was_changed_by_peft = ".base_layer.weight" in name and _changes_base(adapted)
             if plain_name in state and not was_changed_by_peft:
                 state[plain_name].copy_(tensor)

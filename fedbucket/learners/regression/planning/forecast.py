@@ -81,6 +81,11 @@ class PlannedFit:
 
     @property
     def _response_variance(self) -> float:
+        """The assumed variance of one row's outcome.
+
+        It is 1 for a number or a count. At the event rate p, it is p(1 − p) for a binary outcome. For survival it is p,
+        as for a Poisson count of events.
+        """
         if self.sums.may_have_tail:
             return 1.0
         variance = self.event_rate
@@ -103,7 +108,8 @@ def forecast_regression(settings: FederationSettings, event_rate: float | None =
     """Forecast a private regression's interval width. `event_rate` defaults to `ASSUMED_RATE`."""
     study = study_of(settings)
     table = study.table
-    if not study.noise_sd or table.has_only_curves:
+    is_exact = not study.noise_sd
+    if is_exact or table.has_only_curves:
         return Forecast()
     if table.regression.version == 1:
         return Forecast(notices=(WEIGHTED_ROWS,))  # the first version of the method has no forecast of its width

@@ -4,6 +4,9 @@ The cap on a unit's *score*, the gradient of its log-likelihood, is the clipping
 fit, and a high one needs more noise. The coordinator chooses it from a noised histogram of the scores' norms, so the
 choice costs no further privacy budget. `clipped_newton` defines the whitening, the meat, and the early and late rounds.
 
+Throughout, `rows` is the estimated number of units, and `variance` is the mean variance of their responses under the
+model. `EDGES` has the upper edge of each bin of a histogram. Standard deviations of noise are for a cap of 1.
+
 The constants are heuristics. They affect the fit's accuracy, but not its privacy.
 """
 
@@ -68,11 +71,12 @@ class CapChooser:
         # so read it separately from the bins of norms.
         with_empty_last_bin = np.append(histogram.values[:-1], 0)
         unclipped = Total(with_empty_last_bin, histogram.noise_sd)
-        _, squared_norms = _read_histogram(unclipped)
+        _, sum_of_squares = _read_histogram(unclipped)
         rows = ClippedState(state).scale.rows
         clipped_count = histogram.values[-1]
-        tail = LongTail(self.sums, state, rows, squared_norms, clipped=clipped_count, noise_sd=histogram.noise_sd)
+        tail = LongTail(self.sums, state, rows, sum_of_squares, clipped=clipped_count, noise_sd=histogram.noise_sd)
         threshold = max(self._choose_threshold(state, unclipped, next_sd, is_late), tail.least_threshold)
+        # "fit.excess" records, for each slope, how much score the clipping may still remove from the tail.
         return {"fit.caps": self._complete_caps(state, threshold, next_sd), "fit.excess": tail.find_excess(threshold)}
 
     def is_too_noisy(self, state: State) -> bool:
@@ -94,11 +98,11 @@ class CapChooser:
             # A rare event has a residual near 1, and so a whitened score norm of about √(parameters / variance).
             return float(_SHRUNK_THRESHOLD * np.sqrt(parameters / variance))
 
-        largest_norm, squared_norms = _read_histogram(histogram)
+        largest_norm, sum_of_squares = _read_histogram(histogram)
         # Estimate the dispersion from the scores. Only a Gaussian model may have a dispersion below 1.
         min_dispersion = 0.0 if family == "gaussian" else 1.0
         # At a dispersion of 1, a unit's whitened score has a mean square of about 1 per parameter.
-        dispersion = max(squared_norms / rows / parameters, min_dispersion)
+        dispersion = max(sum_of_squares / rows / parameters, min_dispersion)
         # Rare events may not show in the histogram, so assume at least the norm that their scores should reach.
         if family in ("binomial", None):  # None is a survival model
             largest_norm = max(largest_norm, _expected_tail(parameters, rows, variance))
@@ -171,7 +175,7 @@ def _read_histogram(histogram: Total) -> tuple[float, float]:
     if is_clear.any():
         top = np.flatnonzero(is_clear)[-1]
     else:
-        top = counts.argmax()
+        top = counts.argmax()  # no bin stands out from the noise, so take the fullest
 
     # Interpolate between the centres of the top bin and the next bin, to where the counts stop being clear.
     next_bin = top + 1

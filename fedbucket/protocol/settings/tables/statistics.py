@@ -27,6 +27,7 @@ class StatisticsEntry(ModelEntry):
         return 0
 
     def count_extra_rounds(self, table: Table, is_private: bool) -> int:
+        """Return the number of rounds that the study has on top of the setting `rounds`."""
         if is_private or table.method == 1:
             return self.count_range_rounds(table)
         has_numbers = any(not isinstance(column, Category) for column in table.columns.values())

@@ -37,6 +37,7 @@ def command(client: Path, yes: bool = False, table: str | None = None) -> None:
             _confirm(other_spending, yes)
         probe_name = os.urandom(6).hex()  # for the test object that checks conditional writes
         require_create_only(state, prefix="", name=probe_name)
+        # Uploads include hashes of ledger entries. The nonce keeps these hashes from revealing the ledger's content.
         Ledger(state, settings.dataset).open(settings.budget.unit, settings.budget.adjacency, nonce=os.urandom(32))
         click.echo(
             f"the privacy ledger of data set {settings.dataset!r} is open in {state.url}: its unit is permanently one "
@@ -49,7 +50,7 @@ def command(client: Path, yes: bool = False, table: str | None = None) -> None:
 
 
 def _confirm(other_spending: list[str], yes: bool) -> None:
-    """Ask before opening a ledger beside ledgers that protect another unit, such as a whole site instead of a row."""
+    """Ask before opening a ledger beside ledgers that protect another unit, such as a person instead of a row."""
     click.echo("\n  ".join(["This private state has ledgers of another unit:", *other_spending]))
     click.echo("The new ledger will not count that spending, although it may concern the same people.")
     if yes:
