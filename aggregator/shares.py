@@ -118,6 +118,7 @@ class Unmasking:
 
     @cached_property
     def _absent(self) -> list[str]:
+        """The non-members, sorted. The members' pair masks with these clients remain in the sum."""
         return list_absent(self.settings.roster, self.members)
 
     @cached_property
@@ -133,6 +134,7 @@ class Unmasking:
 
     @cached_property
     def _binding(self) -> Binding:
+        """The federation, round and model that every commitment includes, so that it is valid only for them."""
         return Binding(self.context or self.settings.sha256, self.cohort.round, self.model_sha256)
 
     def _number_of(self, client: str) -> int:
@@ -156,7 +158,7 @@ class Unmasking:
 
     def _make_dealt(self, member_index: int, row: bytes, commitments: bytes) -> Dealt:
         """Return one member's part of a request: the recipient's sealed shares (`row`), and their commitments."""
-        body_sha256 = self.files[member_index].layout.metadata[BODY]
+        body_sha256 = self.files[member_index].layout.metadata[BODY]  # covers the masked update and the commitments
         return Dealt(
             client=self.members[member_index],
             body_sha256=body_sha256,

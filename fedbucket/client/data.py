@@ -176,7 +176,8 @@ def mirror(
 
     Args:
         objects: the objects, from `list_objects(store, name)`.
-        only: the paths to download; every other file is then empty. None downloads all.
+        only: the paths to download; every other file is then empty. None downloads all. For a folder of images, such
+            an *outline* provides the images' names without their content.
     """
     versions = "\n".join(f"{path} {info.version}" for path, info in objects.items())
     is_partial = only is not None

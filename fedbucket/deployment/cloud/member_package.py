@@ -115,8 +115,9 @@ def build_package(
     if (folder / "requirements.txt").exists():
         requirements_file = folder / "requirements.txt"
         all_requirements.insert(0, requirements_file)
+    # The variant selects the libraries: "tables" has no PyTorch, whereas "torch" and "encoders" have it.
     variant = choose_variant(tasks, encoders=has_encoders(folder))
-    # A job's image is built with the checkout's constraints.txt, so check for conflicts against that file.
+    # A job's image is built with the constraints.txt beside the root, so check for conflicts against that file.
     image_constraints = folder.with_name("constraints.txt")
     if has_job and image_constraints.is_file():
         constraints = image_constraints
@@ -148,7 +149,7 @@ def build_package(
             encoders=variant == "encoders",
             is_idle=has_job,  # the job does the training, so the functions need no training libraries
         )
-        excess = describe_excess(client_zip) if cloud == "azure" else None
-        if excess is not None:
-            raise SettingsError(str(folder), [f"{excess}. Nothing was applied"])
+        size_problem = describe_excess(client_zip) if cloud == "azure" else None
+        if size_problem is not None:
+            raise SettingsError(str(folder), [f"{size_problem}. Nothing was applied"])
         client_zip.replace(folder / "dist" / client_zip.name)

@@ -31,11 +31,12 @@ def fit_sites_without_noise(table: Table, sites: Mapping[str, Columns]) -> Addit
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
         fit = AdditiveState(state)
+        # `remaining_loss` is the decrease in loss per row that the last step predicted.
         has_converged = fit.fitted_rounds > 1 and fit.remaining_loss < _TOLERANCE
         if planned.held_out:
             continue
         if planned.kind == FIT and has_converged:
-            continue
+            continue  # later rounds of other kinds, such as the calibration of the mean, must still run
         total = np.zeros(planned.size)
         for site, split in splits.items():
             total += learner.for_site(site).row_sum(round_, state, split)

@@ -32,6 +32,7 @@ class AdditiveKind(SumKind):
     """One curve per column, with optional interactions and site effects, for classification and regression."""
 
     can_personalize = True
+    # The purpose of each kind of round, as it is shown to users.
     purposes: ClassVar[Mapping[str, str]] = {
         **SumKind.purposes,
         "magnitudes": "to estimate the target's scale",
@@ -75,6 +76,7 @@ class AdditiveKind(SumKind):
 
     @property
     def calibration_remedy(self) -> str:
+        """The advice for a site at which the model is poorly calibrated."""
         if self.table.site_effects:
             return "Run `fedbucket client personalize` there."
         return "Run `fedbucket client personalize` there, or fit again with table.site_effects = true."
@@ -122,6 +124,7 @@ class AdditiveKind(SumKind):
         return text
 
     def fit_without_noise(self, rows: Columns) -> AdditiveModel:
+        """Fit a comparison model. Every row counts fully, even if the study gives a person's k rows the weight 1/k."""
         return fit_without_noise(self.table, Columns(rows.values, weights=np.ones(len(rows))))
 
     def site_class(self) -> type["SumSite"]:

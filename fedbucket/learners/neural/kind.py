@@ -77,7 +77,7 @@ class NeuralKind(TaskKind):
         """Return the task's module with the weights of a file, in evaluation mode."""
         from fedbucket.learners.neural.weights import load_into
 
-        module = _open_task(task, table, version="").model(seed=0)
+        module = _open_task(task, table, version="").model(seed=0)  # only training checkpoints need a version
         load_into(module, weights)
         return module.eval()
 

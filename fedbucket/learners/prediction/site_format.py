@@ -42,7 +42,7 @@ def list_unapplied(
         declared = read_settings(path).file
     except (SettingsError, ConsentRefused):  # not a client.toml, or the study's table is no longer offered
         return []
-    if declared is None or not format_declaration(declared):
+    if declared is None or not format_declaration(declared):  # the section is missing, or declares nothing
         return []
     if table.version == 1:
         return [f"[file] of {path} is not applied: it needs `version = 2` in [table]"]
@@ -61,7 +61,7 @@ def complete_declaration(source: Source, table: Table) -> tuple[Source, str | No
         return source, None
     detection = detect(source, table)
     for name, (reason, setting, guess) in detection.ambiguous.items():
-        if name != table.target:
+        if name != table.target:  # a prediction does not depend on the target
             raise FedbucketError(
                 f"{source}: {name!r} {reason}: pass --client with a client.toml that declares "
                 f"`{setting} = {toml_value(guess)}` (or the alternative, if that is wrong) in {column_heading(name)}"

@@ -72,8 +72,8 @@ class LifeTable:
             groups = rows.values[survival.group]
         else:
             groups = np.zeros(len(rows), np.int64)
-        has_known_group = groups < len(self.groups)
-        valid = (rows.values[survival.time] >= 0) & has_known_group
+        has_known_group = groups < len(self.groups)  # an unlisted value has an index beyond the last level
+        valid = (rows.values[survival.time] >= 0) & has_known_group  # a missing time is NaN, so it is invalid
         times = rows.values[survival.time][valid]
         weights = rows.weights[valid]
         has_event = rows.values[self.table.target][valid] == self.table.classes.index(survival.event)
@@ -154,5 +154,6 @@ class LifeTable:
             survival, low, high = np.minimum(1, np.exp(log_survival)).tolist()
             if points:  # noise must not let the curve rise
                 survival = min(survival, points[-1].survival)
+            # If `survival` was just lowered, the interval must still contain it.
             points.append(SurvivalPoint(time, survival, min(low, survival), high, float(at_risk)))
         return points

@@ -61,8 +61,9 @@ def describe_population(
     if exclusions:
         yield f"We excluded rows {', and rows '.join(exclusions)}."
     left_out_share = measure_left_out_share(settings, counts or {})
-    if left_out_share is not None:
-        qualifier = "about " if left_out_share.error else ""
+    if left_out_share is not None:  # some rows were left out, and clearly more than noise could explain
+        is_noised = bool(left_out_share.error)
+        qualifier = "about " if is_noised else ""
         yield f"That left out {qualifier}{format_percent(left_out_share.value)} of the included {names.nouns}."
         lowest_share, _ = left_out_share.ends  # of its confidence interval
         has_lost_many_rows = lowest_share > MANY  # `MANY` is a share of the rows
@@ -79,6 +80,7 @@ def _list_exclusions(
     """Return a phrase for each reason that may have excluded at least one row.
 
     Args:
+        counts: the number of rows for each reason; None if the study does not count its rows.
         columns_by_reason: the columns whose cells can exclude a row; empty if the summary does not record them.
     """
     if counts is None:
@@ -155,6 +157,7 @@ def describe_protocol(
     aggregation_clause = ""
     if run.stated_privacy.secure_aggregation:
         aggregation_clause = ", by secure aggregation"
+    # A deployed study is read from its bucket alone, but so is a local run that has no summary.json yet.
     is_deployed = run.bucket_only and not is_local_bucket
     if is_deployed:
         yield f"Each site kept its records and shared {uploads}{aggregation_clause}."

@@ -161,9 +161,9 @@ class Balance:
 
     def describe_remainder(self) -> str:
         """Describe what is left. The next study's ε can exceed budget minus spent, because ε composes sublinearly."""
-        if self.largest_next is None or self.committed_share is None:
+        if self.largest_next is None or self.committed_share is None:  # the ledger has DP-SGD steps
             return f"ε can still grow by {max(0.0, self.budget.epsilon - self.committed):.3g}"
-        if not self.largest_next:
+        if self.largest_next == 0:
             return "nothing"
         return f"{format_left(self.committed_share)}, enough for one more study of up to ε = {self.largest_next:g}"
 
@@ -183,6 +183,7 @@ def read_balance(state: Store, dataset: str, budget: Budget, without_dp: Sequenc
     spent = epsilon(events, budget.delta)
     committed = epsilon(all_events, budget.delta) if reserved else spent
     committed_share = share_of_events(all_events, budget)
+    has_shares = committed_share is not None  # false if any charged or reserved round has DP-SGD steps
     if without_dp is None:
         without_dp = list_without_dp(state, dataset)
     return Balance(
@@ -196,10 +197,10 @@ def read_balance(state: Store, dataset: str, budget: Budget, without_dp: Sequenc
         largest_next=_largest_next_epsilon(all_events, budget),
         without_dp=tuple(without_dp),
         true_bound=find_true_bound(state, chain, budget.delta),
-        spent_share=None if committed_share is None else share_of_events(events, budget),
+        spent_share=share_of_events(events, budget) if has_shares else None,
         committed_share=committed_share,
         open_metrics=tuple(list_open_metrics(state, chain)),
-        costs=tuple(_list_costs([*charges, *reserved], budget, has_shares=committed_share is not None)),
+        costs=tuple(_list_costs([*charges, *reserved], budget, has_shares)),
     )
 
 
@@ -254,6 +255,7 @@ def list_studies_without_dp(member: Member, tables: Sequence[str] = ()) -> list[
         if not _has_started_without_dp(member, approval):
             continue
         approved_table = find_bound_table(member, approval.federation)
+        # An approval from an earlier version records no table, and counts for the default table.
         ledger = approved_table.ledger if approved_table else client.dataset
         if not tables or ledger in ledgers:
             names.add(approval.federation)
@@ -286,6 +288,7 @@ def count_further_studies(member: Member, balance: Balance) -> FurtherStudies | 
         return None
     chain = Ledger(member.state, balance.dataset).chain()
     committed_events = events_of([*chain.charges.values(), *chain.reserved_charges()])
+    # These charges are built only to compute their cost, and are never written to the ledger.
     study_events = events_of(charge_for(spending, chain.last) for spending in plan_spending(client.id, settings))
 
     def epsilon_after(studies: int) -> float:
@@ -310,7 +313,7 @@ def _find_newest_study(member: Member, dataset: str) -> FederationSettings | Non
         with suppress(FedbucketError, OSError):  # an unreachable bucket is reported where the studies are listed
             store = study_store(member, membership.name)
             for name in list_studies(store, membership.name):
-                with suppress(UpgradeNeeded):
+                with suppress(UpgradeNeeded):  # skip a study that needs a newer fedbucket
                     created = store.stat(proposal_key(name)).created
                     proposals.append((created, name, read_settings(store, name)))
 
@@ -340,6 +343,7 @@ def list_grants(member: Member) -> dict[str, Budget]:
         if approval.other_budget is None:
             continue
         approved_table = find_bound_table(member, approval.federation)
+        # An approval from an earlier version records no table, and counts for the default table.
         ledger = approved_table.ledger if approved_table else dataset_for(client, approval.other_budget)
         if ledger not in configured_ledgers:
             budgets[ledger] = approval.other_budget

@@ -53,7 +53,8 @@ def limit_unmasked_epsilon(settings: FederationSettings) -> float:
     """Return a `max_epsilon_if_masks_fail` for a client.toml that is large enough to accept these settings."""
     assert settings.guarantee is not None, "only a private federation has an ε"
     usual_limit = IF_MASKS_FAIL * settings.guarantee.epsilon
-    needed_limit = math.ceil(epsilon_if_masks_fail(settings) or 0)
+    unmasked_epsilon = epsilon_if_masks_fail(settings)  # None unless each site adds only a share of the noise
+    needed_limit = math.ceil(unmasked_epsilon or 0)
     return float(max(usual_limit, needed_limit))
 
 

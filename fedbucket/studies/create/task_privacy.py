@@ -55,6 +55,7 @@ def protect_task(
         public_keys: each client's public masking key; empty for no secure aggregation.
         share: the share of the examples in each step; None for the default.
     """
+    # DP-SGD takes the share from `private`. The full-batch mechanism gets it from `add_sampling` instead.
     if share is not None:
         private = private._replace(sampling_probability=share)
     federation_text = _protect_federation(texts["federation.toml"], epsilon, private, public_keys)
@@ -92,7 +93,7 @@ def _protect_federation(text: str, epsilon: float, private: PrivateSettings, pub
     head = text[: text.index("[train]")]
     roster = text[text.index("[[client]]") :]
     head = re.sub(r"(?m)^rounds = \d+", f"rounds = {rounds}", head)
-    if public_keys:
+    if public_keys:  # with secure aggregation, the proposed quorum is all sites
         head = re.sub(r"(?m)^quorum = \d+", f"quorum = {len(public_keys)}", head)
         sections += format_masks(is_optional=False, fallback_quorum=None)
     for client, key in public_keys.items():

@@ -60,7 +60,7 @@ class TableRows(ABC):
         """Yield the table in parts.
 
         All rows of a person are in one part, and person indices are local to that part. The first part carries the
-        whole table's `left_out`.
+        whole table's `left_out`, the counts of the rows that the study does not use.
 
         Args:
             with_persons: return each row's person index if the blocks store it, even if the model does not need it.
@@ -132,7 +132,13 @@ class MemoryRows(TableRows):
 
 
 class BlockRows(TableRows):
-    """Rows stored as blocks in a leased folder. Missing blocks are built first, which may raise TaskError."""
+    """Rows stored as blocks in a leased folder. Missing blocks are built first, which may raise TaskError.
+
+    The folder's *manifest* lists the blocks, and names their subfolder in `build`. Even an empty table has one block.
+
+    Args:
+        engine: maps a function over the blocks, in this process or in the site's workers.
+    """
 
     def __init__(self, source: str | Path, plan: RowPlan, lease: Lease, engine: Engine = map_in_process) -> None:
         self._source = source
@@ -244,6 +250,7 @@ def _apply_to_block(function: Callable[[Split], Result], file: BlockFile) -> Res
 
 
 def _join_with_persons(parts: list[Columns]) -> Columns:
+    """Concatenate parts, and keep the person indices that `join_columns` drops. `_draw_persons` made them unique."""
     persons = [part.persons for part in parts if part.persons is not None]
     rows = join_columns(parts)
     if persons:

@@ -81,7 +81,7 @@ class ArrowText(ArrowColumn):
     def _without_oversized(self) -> Any:
         """Return the cells, with null in place of each that has more than `MAX_CELL` characters."""
         longest_bytes = compute.max(compute.binary_length(self._cells)).as_py() or 0
-        if longest_bytes <= MAX_CELL:
+        if longest_bytes <= MAX_CELL:  # a shortcut: no cell has more characters than bytes
             return self._cells
         is_oversized = compute.greater(compute.utf8_length(self._cells), MAX_CELL)
         return compute.if_else(is_oversized, None, self._cells)
@@ -158,7 +158,8 @@ def split_lines(
     used = [names[position] for position in dict.fromkeys(positions)]
     # Arrow refuses a row that is longer than `block_size`. The caller then splits the lines itself.
     first_line_bytes = data.find(b"\n")
-    bytes_for_min_lines = min(_MIN_PARSED_LINES * first_line_bytes, len(data) + 1)
+    bytes_for_all_lines = len(data) + 1
+    bytes_for_min_lines = min(_MIN_PARSED_LINES * first_line_bytes, bytes_for_all_lines)
     block_size = max(_CSV_BLOCK_BYTES, bytes_for_min_lines)
     quote = '"' if quoting else False
     try:

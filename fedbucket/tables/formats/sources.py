@@ -52,7 +52,7 @@ class Source(str):
 
     @classmethod
     def of(cls, path: str | Path, declared: FileFormat | None) -> Self:
-        """Return `path` with a declaration."""
+        """Return `path` with a declaration. If `path` is already a `Source`, its `images` and `scratch` are kept."""
         source = cls(path)
         source.declared = declared or FileFormat()
         source.images = remote_images_of(path)
@@ -123,7 +123,7 @@ def fingerprint(path: Path) -> tuple[object, ...]:
 
 def detect_kind(path: Path) -> str:
     """Return "parquet", "workbook", "statistical", "images" or "text"; raises TaskError if it cannot be read."""
-    if path.is_dir():
+    if path.is_dir():  # a shard is a folder only if it holds images: see `list_shards`
         return "images"
     try:
         with path.open("rb") as file:
@@ -292,7 +292,7 @@ def _read_shard(
             columns |= {name: RawColumn([value] * rows) for name, value in constants.items()}
             yield RawBlock(columns, table.separator)
     if skipped is not None:
-        skipped += table.skipped
+        skipped.extend(table.skipped)
 
 
 def _require_columns(path: Path, names: list[str], wanted: Sequence[str], declared: FileFormat) -> dict[str, int]:

@@ -25,7 +25,7 @@ def show() -> str | tuple[str, int]:
         "comparison.html",
         studies=studies,
         settings=compared.settings_table(compared.compare(studies)),
-        Forest=ForestPlot,
+        Forest=ForestPlot,  # the report's template exhibits.html calls this to draw a forest plot
     )
 
 

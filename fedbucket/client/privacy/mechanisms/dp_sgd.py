@@ -41,7 +41,8 @@ class DpSgdMechanism(Mechanism):
     def check(self, dimension: int, largest: float = math.inf) -> None:
         """Raise ValueError if a step's sum of gradients may be too large for the noise's lattice.
 
-        `largest` is ignored, because the final weights have no known bound.
+        The *lattice* is the grid to which noised values are rounded. `largest`, the largest weight that can be
+        uploaded, is ignored, because the final weights have no known bound.
         """
         multiplier = self.event.noise_multiplier
         max_examples = max(entry.examples for entry in self.settings.client)
@@ -60,6 +61,7 @@ class DpSgdMechanism(Mechanism):
         """
         examples = self.entry.examples
         dimension = sum(tensor.size for tensor in difference.values())
+        # Both the L2 norm and each single element are limited. Training exceeds these bounds only if it diverges.
         norm_bound = masked_bound(self.settings, examples, dimension)
         element_bound = masked_bound(self.settings, examples, elements=1)
         clipped, norm, is_finite = clip_l2(difference, norm_bound)
