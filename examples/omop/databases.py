@@ -69,11 +69,13 @@ class _Hospital:
         has_heart_failure = self._happens(age / 300)  # the risk rises with age, to 30 % at 90
         if has_heart_failure:
             self._add_events(_CONDITION, person, HEART_FAILURE, 2022)
+        # The query must use only the HbA1c of 2022. For the 7 % without one, it must not fall back on that of 2021.
         hba1c = round(self._random.normal(7.5, 1.1), 1)
         self._add_events(_MEASUREMENT, person, HBA1C, 2021, round(self._random.normal(hba1c, 0.5), 1))
         if self._happens(0.93):
             self._add_events(_MEASUREMENT, person, HBA1C, 2022, hba1c)
         self._add_events(_MEASUREMENT, person, CREATININE, 2022, round(self._random.lognormal(0, 0.2), 2))
+        # Heart failure is a confounder: it makes metformin less likely, and admission more likely.
         takes_metformin = self._happens(0.35 if has_heart_failure else 0.6)
         if takes_metformin:
             self._add_events(_DRUG, person, METFORMIN, 2022)
@@ -87,7 +89,7 @@ class _Hospital:
             logit += math.log(METFORMIN_ODDS_RATIO)
         is_admitted = self._random.logistic() < logit  # true with probability sigmoid(logit)
         self._add_events(_VISIT, person, INPATIENT if is_admitted else OUTPATIENT, 2023)
-        self._add_events(_VISIT, person, INPATIENT if self._happens(0.2) else OUTPATIENT, 2022)
+        self._add_events(_VISIT, person, INPATIENT if self._happens(0.2) else OUTPATIENT, 2022)  # too early to count
 
     def _happens(self, probability: float) -> bool:
         return self._random.random() < probability

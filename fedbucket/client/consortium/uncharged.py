@@ -3,6 +3,9 @@
 Private state that was restored from a backup is internally consistent, but lacks the charges of all studies since the
 backup. Each such study gets an `Uncharged` record in private state, so that it is also visible to an approver who
 cannot read the parent bucket.
+
+`client.entries` is an in-memory cache of the ledgers. Its `free_studies` remembers the studies that cost no budget,
+each with the rounds that had been uploaded when it was examined.
 """
 
 from collections import defaultdict
@@ -57,7 +60,8 @@ class _LedgerSummary:
 
     Attributes:
         studies: the studies that the ledgers know. Approving a study reserves its cost, so these are the studies that
-            ever had a reservation. A charge of round 0 counts too, because `privacy restore` adds only charges.
+            ever had a reservation. A study that `privacy restore` has charged may have no reservation, and is
+            recognised by its charge for round 0.
         rounds: each charged (study, round).
     """
 
@@ -96,6 +100,7 @@ def compare_ledger(client: Client, membership: Membership, *, in_round: bool = F
             charged or cost nothing. A stale cache does no harm: the round lists the ledgers again before its charge,
             and repeats this comparison if they have lost an entry.
     """
+    # `open_parent` takes an agreement, but does not use its task.
     parent = client.open_parent(Agreement(federation=membership.name, task="", parent=membership.parent))
     uploads = _list_uploads(parent, membership.name, client.settings.id)
     if in_round:
@@ -124,7 +129,8 @@ def _record_if_uncharged(
     settings_key = str(keys.Settings(study))
     has_copy = exists(client.state, settings_key)
     settings = read_settings(client.state if has_copy else parent, study)
-    if uploaded and not settings.uses_dp and settings.name == study:
+    names_this_study = settings.name == study  # the parent wrote the settings, and could have put any name in them
+    if uploaded and not settings.uses_dp and names_this_study:
         # The study has no DP, so it has a `WithoutDp` record instead of charges. A restored backup may lack that too.
         record_without_dp(client.state, _find_ledger(client, settings), settings)
 
@@ -238,6 +244,7 @@ def _make_uncharged_record(
     if not settings.uses_dp and digest == settings.sha256:
         return None
 
+    # Keep the uploads that once had a charge: those that are for one of the study's rounds, and name a ledger entry.
     answers = (keys.Answer(study, client.settings.id, round_) for round_ in uploaded if round_ < settings.total_rounds)
     charged_uploads = tuple(answer.round for answer in answers if _refers_to_ledger_entry(parent, answer))
     # Without uploads, the study still counts if it started with this client, because its updates may have been pruned.
@@ -250,10 +257,11 @@ def _make_uncharged_record(
 
     if decision and decision.rounds:
         approved_rounds = decision.rounds
-    else:
+    else:  # the client approved without a limit on the rounds, or its decision is unknown
         approved_rounds = settings.total_rounds
     last_uploaded = max(charged_uploads, default=0)
-    approved_rounds = max(approved_rounds, last_uploaded + 1)  # rounds are numbered from 0
+    # An uploaded round was released, whatever the decision says. Rounds are numbered from 0.
+    approved_rounds = max(approved_rounds, last_uploaded + 1)
     return Uncharged(
         federation=study, settings_sha256=digest, approved_rounds=approved_rounds, uploaded_rounds=charged_uploads
     )

@@ -110,7 +110,8 @@ def join_ranks(launch: Launch, client: ClientSettings, environment: MutableMappi
     restarts = int(environment.get("TORCHELASTIC_RESTART_COUNT", "0"))
     group = RankGroup(launch.rank, launch.size, rendezvous, settings.timeout, restarts)
     if launch.rank == 0:
-        if environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True" and not settings.trusted_network:
+        torchrun_hosts_tcp_store = environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+        if torchrun_hosts_tcp_store and not settings.trusted_network:
             log.warning(_OPEN_STORE)
         environment.update(WORLD_SIZE="1", LOCAL_WORLD_SIZE="1")  # a task's own train() must not wait for other ranks
     return group
@@ -144,7 +145,8 @@ def find_approved_task(folder: Path, client: ClientSettings, settings: Federatio
         raise ConsentRefused(
             f"{client.id} has no approval of {settings.name} with these settings, so its task was not run"
         )
-    return find_task(Installed(tasks=list_approvable_files(folder), has_torch=True), settings)
+    installed = Installed(tasks=list_approvable_files(folder), has_torch=True)  # torchrun is part of torch
+    return find_task(installed, settings)
 
 
 def _is_approved(client: ClientSettings, settings: FederationSettings, task_sha256: str | None) -> bool:

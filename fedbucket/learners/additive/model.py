@@ -1,7 +1,8 @@
 """A fitted additive model: the sum of an intercept, one curve per column, some interactions and the site's effect.
 
-A *term* is one column of the model. Its curve is stored as values at its *nodes*: the knots of a numeric column or the
-levels of a category, plus a last node for missing or unlisted values.
+A *term* stands for one column. Its curve is stored as values at its *nodes*: the knots of a numeric column or the
+levels of a category, plus a last node for missing or unlisted values. The nodes of all terms lie end to end in one
+array, and `term.nodes` is a term's slice of it.
 """
 
 from collections.abc import Mapping
@@ -156,6 +157,8 @@ class AdditiveModel:
         if not self.pair_tensors:
             return []
         stored = AdditiveState(self.pair_tensors)
+        # `basis` has a row of features for each node. A pair's `weights` have one entry for each product of a feature
+        # of its first column and a feature of its second.
         basis = np.clip(stored.pair_basis, -_LARGEST_BASIS_VALUE, _LARGEST_BASIS_VALUE)
         pairs = []
         columns = read_pairs(self.pair_tensors, len(self.terms))

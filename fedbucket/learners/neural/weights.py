@@ -66,7 +66,7 @@ def load_given_weights(
     numbered = {f"arr_{number}": name for number, name in enumerate(module.state_dict())}
     if given.keys() == numbered.keys():
         given = {name: given[numbered_name] for numbered_name, name in numbered.items()}
-    apply_recorded_conversion(module, given)
+    apply_recorded_conversion(module, given)  # converts batch norm layers to GroupNorm, if `given` records that
     given = _with_spectral_vectors(module, given)
 
     given_frozen_names = base.keys() & given.keys()
@@ -141,7 +141,7 @@ def load_into(module: Module, data: bytes, checks_base: bool = True) -> None:
     apply_recorded_conversion(module, arrays)
     arrays = _with_spectral_vectors(module, arrays)
     state = module.state_dict()
-    if base_digest is not None:
+    if base_digest is not None:  # the file omits some or all frozen weights
         local_base = {name: tensor for name, tensor in list_frozen(module).items() if name not in arrays}
         if checks_base:
             check_base_digest(local_base, base_digest, "the task's model()")
@@ -174,7 +174,10 @@ def views_of(state: Mapping[str, torch.Tensor]) -> dict[str, NDArray[Any]]:
 
 
 def _with_spectral_vectors(module: Module, arrays: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
-    """Add fixed starting vectors for the power iterations of spectral normalisation, where the file has none."""
+    """Add fixed starting vectors for the power iterations of spectral normalisation, where the file has none.
+
+    A file may omit these vectors, because `refresh_buffers` recomputes them from the weights.
+    """
     starts = {}
     for name in list_spectral_vectors(module) - arrays.keys():
         generator = torch.Generator().manual_seed(0)

@@ -37,6 +37,7 @@ class Predictor(Protocol):
         """Return class probabilities, shape (n, classes), or predicted values, shape (n, 1)."""
 
 
+_OTHER_SITE_CODE = "mean-intercept"  # marks a notice that the predictions are not for the user's own site
 # The codes of the notices that `predict` issues as Python warnings. Other notices concern the study's intervals or
 # evaluation, and `list_site_warnings` covers the choice of a site.
 _UNRELIABLE_PREDICTIONS = (
@@ -102,7 +103,7 @@ class TableModel:
         """The class of a binary target whose probability is reported as the risk; None for any other target."""
         if len(self.table.classes) != 2:
             return None
-        if self.table.is_regression:  # a GLM or survival model, such as a logistic regression
+        if self.table.is_regression:  # a GLM or survival model, whose settings can make either class the outcome
             return self.table.positive_class
         return self.table.classes[1]
 
@@ -177,7 +178,7 @@ class TableModel:
 
     def with_baseline(self, horizon: float, rows: Columns | None) -> "TableModel":
         """Like `at_horizon`, but the baseline hazard comes from a site's rows that are already parsed."""
-        return self.at_horizon(horizon)
+        return self.at_horizon(horizon)  # raises, because only the subclass for survival models has a baseline
 
     @property
     def sites(self) -> tuple[str, ...]:
@@ -280,7 +281,10 @@ class TableModel:
         return self.order_outputs(self.predictor.outputs(parsed))
 
     def order_outputs(self, outputs: Floats) -> Floats:
-        """Return the predictor's outputs with the last axis in the order of `classes`."""
+        """Return the predictor's outputs with the last axis in the order of `classes`.
+
+        The predictor follows the order of the target's levels. With `table.event_first`, `classes` is the reverse.
+        """
         if self.table.reverses_outputs:
             return outputs[..., ::-1]
         return outputs
@@ -324,15 +328,16 @@ def reword_commands(text: str) -> str:
 
 @renamed_arguments(how="site_option")
 def list_site_warnings(model: TableModel, site_option: str) -> list[str]:
-    """Return the model's warnings that no site was chosen, so that its predictions are for the average site.
+    """Return the model's warnings that it does not predict for the user's site, such as when none was chosen.
 
     Args:
         site_option: the flag or method with which the user can choose a site, such as "at_site".
     """
     texts = []
     for notice in model.notices:
-        if notice.code != "mean-intercept":
+        if notice.code != _OTHER_SITE_CODE:
             continue
+        # If a site was chosen but is unknown to the model, the notice has another remedy, which is kept.
         explains_site_choice = "--client" in notice.remedy
         if explains_site_choice:
             notice = replace(notice, remedy=f"Choose a site with {site_option}.")

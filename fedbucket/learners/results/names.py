@@ -44,16 +44,17 @@ class Names:
         """The singular and plural of `table.noun`, or of a neutral noun if that setting would mislead.
 
         A study that protects persons counts persons, so "visit" becomes "person". Any other study counts rows, so
-        "patient" becomes "row" if a person can have several rows.
+        "patient" becomes "row" if the table has a person column: a person can then have several rows.
         """
         table = self.settings.table
         if table is None:
             return "example", "examples"
         singular, _, plural = (table.noun or "row").partition("/")  # the plural is optional, as in "mouse/mice"
-        is_person = singular.lower() in _PERSON_NOUNS
-        if self.settings.protects_persons and not is_person:
+        is_person_noun = singular.lower() in _PERSON_NOUNS
+        if self.settings.protects_persons and not is_person_noun:
             return "person", "persons"
-        if is_person and table.person is not None and not self.settings.protects_persons:
+        has_person_column = table.person is not None
+        if is_person_noun and has_person_column and not self.settings.protects_persons:
             return "row", "rows"
         return singular, plural or _pluralize(singular)
 
@@ -70,8 +71,8 @@ class Names:
         label = self.label(name)
         first_word, *other_words = label.split() or [""]
         is_possessive = first_word.endswith(("'s", "’s"))
-        has_second_capital = bool(other_words) and _is_capitalized(other_words[0])
-        is_proper_name = is_possessive or has_second_capital
+        is_second_word_capitalized = bool(other_words) and _is_capitalized(other_words[0])
+        is_proper_name = is_possessive or is_second_word_capitalized
         if label == name or is_proper_name or not _is_capitalized(first_word):
             return label
         return label[0].lower() + label[1:]

@@ -63,10 +63,10 @@ class TreesTableModel(TableModel):
     @property
     def importances(self) -> dict[str, float]:
         """Each input's share of the gain of all splits, the largest first."""
-        columns = self.predictor.forest.columns
+        columns = self.predictor.forest.columns  # shape (trees, splits): the input that each split tests
         is_used = columns != UNUSED
-        gains = TreesState(self.state).gains[: len(columns)]
-        split_gains = np.maximum(gains[is_used], 0)
+        gains = TreesState(self.state).gains[: len(columns)]  # only of the trees that early stopping kept
+        split_gains = np.maximum(gains[is_used], 0)  # only a damaged file has a negative gain
         by_input = np.bincount(columns[is_used], weights=split_gains, minlength=len(self.table.features))
         total_gain = max(by_input.sum(), 1e-300)  # above 0 even if no tree has a split
         shares = by_input / total_gain
@@ -110,8 +110,9 @@ class TreesTableModel(TableModel):
             losses = fit.losses
         else:
             loss_name = "Mean squared error"
-            losses = fit.losses * self.predictor.scale**2
+            losses = fit.losses * self.predictor.scale**2  # the fit measures errors of the standardised target
 
+        # A step is a completed fitting round. Row k of `losses` has the two losses after k steps.
         training_steps, held_out_steps = fit.measured_steps.tolist()
         steps = int(max(training_steps, held_out_steps))
         rows = []

@@ -90,7 +90,9 @@ class HeartbeatSender:
 def read_presence(store: Store, consortium: str, client: str | None, now: float) -> Presence:
     """Return when a party was last seen, and with which version. `client` is a member's id, or None for the parent."""
     prefix = keys.heartbeats(consortium, client)
-    heartbeats = _list_recent(store, prefix, now) or list(store.list(prefix))
+    heartbeats = _list_recent(store, prefix, now)
+    if not heartbeats:  # none today or yesterday, so search all days
+        heartbeats = list(store.list(prefix))
     newest = _find_newest(heartbeats)
     if newest is None:
         return Presence()

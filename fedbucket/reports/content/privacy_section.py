@@ -100,7 +100,8 @@ def _describe_unit(privacy: StatedPrivacy) -> str:
 def _format_spent_epsilon(ledger: SpentBudget, privacy: StatedPrivacy) -> str:
     """Return a ledger's ε with its unit, adjacency and δ, and the ε if secure aggregation fails."""
     terms = f"unit: {_describe_unit(privacy)}; δ = {ledger.delta}"
-    return f"ε = {format_compact(float(ledger.spent))} ({terms}){if_masks_fail(ledger.if_masks_fail, terms)}"
+    fallback_clause = if_masks_fail(ledger.if_masks_fail, terms)  # empty if the ledger has no such ε
+    return f"ε = {format_compact(float(ledger.spent))} ({terms}){fallback_clause}"
 
 
 def _explain_guarantee(privacy: StatedPrivacy) -> str:
@@ -108,7 +109,7 @@ def _explain_guarantee(privacy: StatedPrivacy) -> str:
     if privacy.epsilon is None or privacy.delta is None or not privacy.unit:
         return ""
     change = CHANGES.get((privacy.unit, str(privacy.adjacency)))
-    if change is None:
+    if change is None:  # the unit is a whole site, or the summary lacks the adjacency
         subject = "the whole data set" if privacy.unit == "client" else "one example"
         change = f"Changing {subject} of one site"
 
@@ -192,7 +193,8 @@ def _describe_spending(run: RunFacts, ledgers: list[SpentBudget]) -> str:
     remainders = {ledger.left for ledger in ledgers}
     remark = ""
     if len(remainders) == 1 and _NOT_LIMITED not in remainders:
-        # Another study's ε can exceed this difference, because ε composes sublinearly.
+        # The remainder limits the growth of the total, and not the next study's own ε. That may be larger, because two
+        # studies together can cost less than the sum of their ε.
         remark = f"; its spent ε can still grow by {remainders.pop()}"
     return f"{who} has spent {lowest_text}{remark}."
 
@@ -225,13 +227,17 @@ def _list_uncovered_subjects(run: RunFacts) -> list[tuple[str, str]]:
         else:
             effect = "can reveal single updates, at the same ε"
         uncovered.append((f"More than {count(tolerated, 'site')} colluding, lying or wrong", effect))
-    if run.by_client or run.tested:
+    has_results_by_client = bool(run.by_client)
+    if has_results_by_client or run.tested:  # `tested`: a model was evaluated on a common test set
         uncovered.append(("Exact figures on test and held-out rows", "computed from the data itself, without noise"))
     return uncovered
 
 
 def _describe_observed_disclosures(run: RunFacts) -> dict[str, str]:
-    """Return how each disclosure that ε does not cover occurred in this run, keyed by the disclosure's subject."""
+    """Return how each disclosure that ε does not cover occurred in this run, keyed by the disclosure's subject.
+
+    Each text replaces the general explanation that `StatedPrivacy.outside` has under the same key.
+    """
     if run.hidden_rounds:
         subjects = ("Metrics shared openly", "Drop-outs and withdrawals", "Rejections and their reasons")
         return dict.fromkeys(subjects, "not known, because only the coordinator can read the rounds' records")

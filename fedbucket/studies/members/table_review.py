@@ -24,7 +24,7 @@ class TableReview:
         label: the name by which the study asks for a table; None if it names none.
         current: the table that the study would use now; None if the member offers no table under that label.
         person: the person column that the member has declared for that table.
-        approved: the table for which the approval holds; None without an approval.
+        approved: the table for which the approval holds; None without an approval, or if it recorded no table.
         changes: how `current` differs from `approved`, while the approval is in force. The client then sends nothing.
         can_confirm: whether a person may still confirm a change: the approval is in force, and nothing was released.
         renamed: maps a column's name in the study to its name in the member's file, where the two differ.
@@ -68,7 +68,7 @@ def review_table(member: Member, settings: FederationSettings, *, with_query: bo
         return replace(review, approved=approved_table, changes=("it is no longer offered",))
     if approved_table:
         changes = bindings.list_changes(approved_table, current, member.folder)
-    else:
+    else:  # the approval comes from an older version, which recorded no table to compare with
         changes = []
     can_confirm = not bindings.has_released(member, settings.name)
     replaced_person_column = _find_replaced_person_column(member.client.settings.with_table(current.name), settings)
@@ -100,7 +100,10 @@ def _list_renamed(client: ClientSettings, settings: FederationSettings) -> dict[
 
 
 def describe_table(review: TableReview) -> Iterator[str]:
-    """Yield the lines of a review that identify the table. They contain no counts from the data."""
+    """Yield the lines of a review that identify the table. They contain no counts from the data.
+
+    They describe the approved table. If there is none, or it has changed, they describe the current table instead.
+    """
     if review.changes or review.approved is None:
         table = review.current
     else:

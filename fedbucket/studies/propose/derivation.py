@@ -82,10 +82,11 @@ def derive_study(store: Store, members: Members, study: str, request: StudyReque
     """Plan a new study from the earlier study named `study` and the requested changes; raises SettingsError."""
     earlier = read_study(store, members, study)
     members_sha256 = earlier.study.members_sha256 if earlier.study else None
+    # Find the member list with which the earlier study was proposed. If it is gone, the current list stands in.
     earlier_members = read_members(store, members.consortium, members_sha256) or members
-    earlier_table = earlier.study.table if earlier.study else None
+    earlier_table_label = earlier.study.table if earlier.study else None
     offers = []
-    if request.table or earlier_table:
+    if request.table or earlier_table_label:  # offers say which members have a table under that label
         offers = read_offers(store, members)
     return Derivation(earlier, plan_next_study(earlier, earlier_members, members, request, offers))
 
@@ -113,7 +114,7 @@ def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettin
             "only the fallback is weaker. That is normal when a consortium grows."
         )
     yield explanation
-    if derived.samples_rounds:
+    if derived.samples_rounds:  # each round uses a secret sample of the examples, which the formula below ignores
         yield "To keep the earlier fallback, lower privacy.epsilon or raise privacy.sampling_probability with --set."
     else:
         # With noise shared by h clients, an unmasked update has √h times the μ of the sum, where μ is the parameter of

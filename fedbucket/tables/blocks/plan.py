@@ -15,7 +15,8 @@ from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.rows.columns import Split, read_split
 
 # A record stores a row as 64-bit words: the four fields at these indices, then the bits of the parsed cells from
-# `FIRST_CELL` on. If `RowPlan.holds_out_by_content` is true, a hash of each categorical cell's text follows.
+# `FIRST_CELL` on. If `RowPlan.holds_out_by_content` is true, a hash of each categorical cell's text follows, because
+# the choice of held-out rows depends on that text, and a parsed cell has only the level's index.
 STATUS = 0  # whether the row is used, or why it is left out; see `left_out.find_statuses`
 IS_HELD_OUT = 1
 PERSON = 2  # from the study's column `table.person`
@@ -98,7 +99,10 @@ class RowPlan:
 
     @property
     def holds_out_by_content(self) -> bool:
-        """Whether rows are held out by their cells, which requires identical rows to be in the same partition."""
+        """Whether a hash of a row's cells, instead of its person, decides if the row is held out.
+
+        Identical rows are numbered to tell them apart, so they must be in the same partition.
+        """
         return self.table.holds_out_rows and self.table.person is None
 
     @property

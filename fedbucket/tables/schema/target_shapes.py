@@ -3,7 +3,8 @@
 Small integers may be a count instead of classes. The rarer of two classes is probably the *event*, whose risk the model
 predicts. An *amount* is a non-negative target such as a cost, and may suit the log link, with which effects multiply.
 
-The argument `by_site` has each site's number of rows with each value of the target.
+The argument `by_site` has each site's number of rows with each value of the target. `counts.words` has the number of
+rows with each value too, but is keyed by the value's text, such as "3".
 """
 
 import math

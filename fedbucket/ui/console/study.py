@@ -93,7 +93,7 @@ def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
         if not is_member_study:
             raise
         return render_newer_study(name, error)
-    except NotFound:
+    except NotFound:  # this is a StoreError too, but does not mean that the bucket is unreachable
         raise
     except (StoreError, OSError) as error:  # a member can still withdraw
         return render("unreachable.html", name=name, decision=decision, error=str(error)), 503
@@ -103,6 +103,7 @@ def render_newer_study(name: str, error: UpgradeNeeded) -> str:
     """Return the page of a study that needs a later version. The member can still decline it or withdraw from it."""
     member = open_member(current_party().client_file)
     decision = read_own_decision(member, name)
+    # `concerns` is false only if the study's roster is known and lacks this member.
     owes_decision = decision == "undecided" and error.concerns(member.id)
     can_decide = owes_decision and is_waiting(study_store(member, name), name)
     return render(
@@ -143,7 +144,7 @@ def _read_progress(name: str) -> dict[str, Any]:
         "answers": {answer.client: answer for answer in status.answers},
         "name_state": name_state,
         "sections": sections,
-        "has_results": bool(status.finished) and status.round > 0,
+        "has_results": bool(status.finished) and status.round > 0,  # a study can end before any round has closed
         "kind": name_kind(settings),
         "has_model": kind_of(settings).has_model,
         "no_scoring": explain_no_scoring(settings),

@@ -9,7 +9,8 @@ the row *counts as 0*. Without these checks, a broken task could thus spend its 
 
 Rows' gradients are either computed in vectorised batches, or one at a time by plain autograd: the *general path*.
 A *synthetic row* has the shapes of a real row, but made-up values. A *note* is a warning for the site's operator.
-`own_model.load_base` reloads the task's frozen weights, in case a row changes them.
+`own_model.load_base` reloads the task's frozen weights, in case a row changes them. `task.blamed` turns an error in the
+task's code into a TaskError that names the failing line.
 """
 
 import re
@@ -225,6 +226,8 @@ def _check_on_synthetic_row(trial: _Trial) -> tuple[str, ...]:
         with task.blamed("training"):
             error_of_every_row = PathChooser(general, own_model).find_constant_error(trial.synthetic_row)
             _raise_if_programming_error(error_of_every_row)
+    # The trial batch needs tensors with a first axis for the rows. It reveals a loss that fails on single examples,
+    # and a forward pass that changes frozen weights.
     can_stack = False
     if has_only_tensors((inputs, targets)):
         can_stack = all(tensor.ndim > 0 for tensor in list_tensors(row))
@@ -298,6 +301,8 @@ def _note_shapes(task: Task, sums: RowSums, chooser: PathChooser) -> list[str]:
     shapes = {describe_layout(rows.load(index)) for index in range(len(rows))}
     shape_count = len(shapes)
     computes_one_shape_singly = shape_count == 1 and general_path_count > 1
+    # Training does not vectorise rows of an unusual length, but `chooser` lacks that rule. If it would vectorise the
+    # row, the length was the only obstacle.
     if computes_one_shape_singly and chooser.is_vectorised(rows.load(0)):
         return [
             "rows of this length are computed one at a time, because such lengths usually vary. If all rows have one "

@@ -128,6 +128,7 @@ def _write_and_compare(task: Task, adapted: Adapted, folder: Path) -> bool:
     can_save_base = hasattr(adapted.base, "save_pretrained")
     is_loaded_by_name = False
     if can_save_base:
+        # A Hugging Face classifier without a published name fails the comparison by name, so its base is exported.
         is_loaded_by_name = adapted.base_name is not None or is_classifier(adapted)
     if is_loaded_by_name:
         difference = compare(partial(load_published_base, adapted))
@@ -146,7 +147,7 @@ def _write_and_compare(task: Task, adapted: Adapted, folder: Path) -> bool:
 
 
 def _suggest_remedy(adapted: Adapted) -> str:
-    method = getattr(adapted.config, "init_lora_weights", True)
+    method = getattr(adapted.config, "init_lora_weights", True)  # True selects PEFT's default initialisation
     # Unlike "gaussian", most named methods derive the adapter from the base's weights or from data.
     if isinstance(method, str) and method != "gaussian":
         return f'PEFT must repeat init_lora_weights="{method}" exactly when it loads an adapter: use True or "pissa"'

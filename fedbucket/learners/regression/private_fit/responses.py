@@ -12,7 +12,9 @@ from fedbucket.protocol.settings import Numeric
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-EXPOSURE_SPAN = 4.0  # the first round caps each exposure at this multiple of the exposure column's centre
+# An *exposure* is what a count is relative to, such as the time under observation. Its unit is this multiple of the
+# exposure column's centre.
+EXPOSURE_SPAN = 4.0
 # Limits on the upper end of a Poisson response's range, which comes from the study's settings and may be extreme.
 _MAX_COUNT_BOUND = 1e12
 _MIN_COUNT_BOUND = 1 / _MAX_COUNT_BOUND
@@ -31,21 +33,21 @@ class BoundedResponses:
         if self.design.table.family == "poisson" and isinstance(target, Numeric) and target.range:
             return 0.0, float(np.clip(target.range[1], _MIN_COUNT_BOUND, _MAX_COUNT_BOUND))
         if self.design.table.family == "gaussian":
-            return (-1.0, 1.0)
-        return (0.0, 1.0)
+            return (-1.0, 1.0)  # after the scaling of `target_state`
+        return (0.0, 1.0)  # a binary outcome, or the event of a survival model
 
     def target_state(self) -> dict[str, Floats]:
         """Return the centre and scale that map a Gaussian response's agreed range to [−1, 1]."""
         target = self.design.table.columns[self.design.table.target]
         if self.design.table.family != "gaussian" or not isinstance(target, Numeric) or not target.range:
-            return {"design.target": np.array([0.0, 1.0])}
+            return {"design.target": np.array([0.0, 1.0])}  # any other response is left unscaled
         low, high = target.range
         centre = low / 2 + high / 2  # halving first avoids an overflow
         scale = high / 2 - low / 2
         return {"design.target": np.array([centre, scale])}
 
     def exposure_unit(self, state: State) -> float:
-        """Return the exposure that counts as 1 in the first round's totals; 1 for a model without exposure."""
+        """Return the unit by which clients divide their exposures; 1 for a model without exposure."""
         name = self.design.table.exposure
         if name is None:
             return 1.0
