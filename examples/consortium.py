@@ -198,7 +198,7 @@ def run_first_study(parties: Parties, bucket: str, grant: Grant | None) -> None:
         parties.environments["parent"] = grant("parent", parties.root / "parent/policies/parent.json")
     parties.serve("parent", f"parent run --parent {bucket} --every 1")
     count_two_tables(parties, bucket, fingerprint)
-    parties.phase = "first study"
+    parties.phase = "first study"  # `count_two_tables` has changed the phase
     purpose = "--purpose 'Predict readmission'"
     parties.run("parent", f"start readmission/federation.toml --parent {bucket} {purpose} --set rounds=2")
     approve_and_finish(parties, FIRST, HOSPITALS, fingerprint)
@@ -239,6 +239,7 @@ def run_studies(root: Path, bucket: str, administrator: Mapping[str, str], grant
         administrator: the environment variables with which the parent reaches that bucket until it has its own key.
         grant: creates each party's access key. None if the bucket needs no keys.
     """
+    # The parent uses its own two tables only to draft the studies' schemas.
     write_admissions(root / "parent/pilot.csv", seed=0)
     for seed, hospital in enumerate((*HOSPITALS, NEWCOMER), start=1):
         write_admissions(root / hospital / "admissions.csv", seed)

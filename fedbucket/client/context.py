@@ -1,4 +1,7 @@
-"""The settings, stores and injected functions with which a client answers rounds."""
+"""The settings, stores and injected functions with which a client answers rounds.
+
+An `Agreement` is the client's consent to one federation. It names the task and the parent bucket.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -69,7 +72,7 @@ class Client:
         open_key: returns the private key that an agreement names. Only secure aggregation calls it.
         random_bytes: the randomness for the secrets of masks; `client.privacy.noise.system_bytes` in production.
         study: the verified terms of a consortium's study, if the client acts for one (`client.consortium`).
-        known_entries: a cache of ledger entries to reuse.
+        known_entries: the cache that `entries` returns; None starts a new one.
         erasable_state: `state`, if the client may delete its working files there; None in cloud functions and jobs.
         has_external_weights: whether `learn` returns weights from the user's own training loop. If True, the client
             trains only for federations with `trainer = "external"`. If False, it trains only for the others.
@@ -101,6 +104,7 @@ class Client:
 
     def begin_step(self, agreement: Agreement) -> "tuple[Client, Store]":
         """Return the client and the agreement's parent bucket, with their reads cached for one event or sweep."""
+        # `replace` does not copy a cached property, so the cache of ledger entries is handed over explicitly.
         client = replace(self, state=StepView(self.state, self.contents), known_entries=self.entries)
         return client, StepView(self.open_parent(agreement), self.contents)
 

@@ -35,7 +35,7 @@ class Learned:
         weights: the local weights, instead of `difference`, if neither DP nor secure aggregation needs a difference.
         unverified_device: the type of the training device, if the example-level privacy guarantee has not been verified
             on that type (`client.device.find_unverified_device`); otherwise None.
-        is_sum: whether `difference` is a bounded sum (`protocol.sums`), which is uploaded as it is.
+        is_sum: whether `difference` is a bounded sum (`protocol.sums`), and so is not added to the global model.
     """
 
     difference: Mapping[str, NDArray[np.float64]]
@@ -72,6 +72,8 @@ def update_file(
     difference = learned.difference
     if account is not None:
         metadata[ENTRY] = account.charge(sha256(model))
+        # Both methods return the noised difference and its privacy statement. Under secure aggregation, the parent
+        # sees only the clients' total, so `release_share` may add just this client's share of the noise.
         if masks is not None:
             difference, statement = account.mechanism.release_share(difference, normals)
         else:

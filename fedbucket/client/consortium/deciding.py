@@ -35,7 +35,7 @@ def record_approval(
     if find_approval(member, settings.name) is not None:
         raise _already_decided(member, settings.name)
 
-    free_reservations(member)
+    free_reservations(member)  # only those of studies that have ended, expired or been withdrawn from
     if approval.answer == "ready":
         reserve_cost(member, settings, approval)
         reviewed = table or observe_table(member, settings, with_query=False)
@@ -61,8 +61,9 @@ def record_table_change(member: Member, settings: FederationSettings, table: Bou
         remedy = describe_remedy(settings.name, is_released=True)
         raise ConsentRefused(f"{settings.name} has had a release, so its table can no longer be changed. {remedy}")
 
-    reserve_cost(member, settings, approval)
+    reserve_cost(member, settings, approval)  # in the ledger that the client's settings name now
     record_table(member, settings.name, table, approver)
+    # End the study's old reservation, in whichever other ledger it is.
     for chain in read_chains(member.state, member.client.entries):
         if chain.genesis.dataset != table.ledger:
             Ledger(member.state, chain.genesis.dataset, member.client.entries).end_reservation(settings.sha256)

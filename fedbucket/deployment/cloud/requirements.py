@@ -171,7 +171,7 @@ def _list_candidates(specifiers: SpecifierSet) -> Iterator[Version]:
     for specifier in specifiers:
         try:
             bound = Version(specifier.version.removesuffix(".*"))
-        except InvalidVersion:
+        except InvalidVersion:  # the operator === accepts any text
             continue
         yield bound
         yield Version(f"{bound.base_version}.0.0.0.1")  # for ">1.2", 1.2.0.0.0.1: below any realistic next release

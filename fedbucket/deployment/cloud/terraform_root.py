@@ -7,6 +7,8 @@
     cloud/fedbucket.json                the `Record`
 
 Other files, such as a backend.tf or an override.tf, are the user's and are never touched.
+
+A *Terraform card* lists one party's cloud identities and buckets, which another party needs in order to grant access.
 """
 
 import json
@@ -152,12 +154,13 @@ class Root:
         Operators are the people with access to the party's storage in Azure. By default, whoever applies is one.
         """
         variables = self.read_variables()
-        if "operators" not in variables:
+        if "operators" not in variables:  # only a root for Azure has this variable
             return
         output = self._read_all_outputs().get("operators", {})
         applied = set(output.get("value", ()))
         configured = set(variables["operators"] or ())
         if not applied.issubset(configured):
+            # Once operators are listed, whoever applies is added only if `applier_is_operator` is set.
             variables |= {"operators": sorted(configured | applied), "applier_is_operator": True}
             _write_json(self.folder / _VARIABLES, variables)
 
@@ -174,6 +177,7 @@ class Root:
         except SettingsError:  # Terraform is not installed, or the backend is not initialised
             if has_backend:
                 return True  # the remote state is unknown, so assume that it has storage
+        # Terraform owns a "managed" resource. The other mode, "data", only looks up an existing one.
         resources = state.get("resources", ())
         return any(
             resource["mode"] == "managed" and resource["type"] in _STORAGE_RESOURCE_TYPES for resource in resources

@@ -43,6 +43,8 @@ class EmbeddingCache:
     def add(self, content: bytes, stamp: bytes, embedding: NDArray[np.float32]) -> None:
         """Cache an embedding under two keys.
 
+        The stamp finds an unchanged file without reading it. The digest still finds a file that was copied or moved.
+
         Args:
             content: the digest of the image or text.
             stamp: a key that is known without reading the content, such as a digest of a file's path, size and times.

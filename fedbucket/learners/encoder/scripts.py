@@ -38,6 +38,7 @@ def warn_of_script(encoder: str, tokenizer: Mapping[str, Any], sites: Iterable[S
         sites: the texts of each site.
     """
     known_scripts = list_known_scripts(tokenizer)
+    # Judge by the site with the largest share of such texts.
     share, script = max((_measure_unknown(texts, known_scripts) for texts in sites), default=(0.0, ""))
     if share < _WARNING_SHARE:
         return None
@@ -95,7 +96,8 @@ def _find_script(character: str) -> str | None:
     """Return the script of a letter or a vowel sign, by the first word of its Unicode name; None for anything else."""
     first_word = unicodedata.name(character, "").replace("-", " ").partition(" ")[0]
     is_letter_or_mark = unicodedata.category(character) in ("Lu", "Ll", "Lo", "Mn", "Mc")
-    if not is_letter_or_mark or first_word in ("", "COMBINING", "VARIATION"):
+    names_no_script = first_word in ("", "COMBINING", "VARIATION")  # such as COMBINING ACUTE ACCENT
+    if not is_letter_or_mark or names_no_script:
         return None
     return _SCRIPTS.get(first_word, first_word.capitalize())
 
@@ -109,7 +111,7 @@ def _list_tokens(tokenizer: Mapping[str, Any]) -> Iterator[str]:
         if is_byte_level:
             byte_of_character = _map_bytes()
             token_bytes = bytes(byte_of_character.get(character, 0) for character in token)
-            token = token_bytes.decode(errors="ignore")
+            token = token_bytes.decode(errors="ignore")  # a token may hold only some bytes of a character
         yield token.lstrip("#▁ ")
 
 

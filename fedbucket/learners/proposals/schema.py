@@ -82,7 +82,7 @@ def change_model(table: Mapping[str, Any], model: str) -> dict[str, Any]:
     dropped = {
         "per_site",
         *ADDITIONS,  # the additive model's settings
-        *TARGET_SETTINGS,
+        *TARGET_SETTINGS,  # how the target is modelled, such as its link
         *(name for name in SECTIONS if not allows_section(model, name)),
     }
     return {name: value for name, value in table.items() if name not in dropped} | {"model": model}
@@ -109,7 +109,8 @@ def retarget(schema: Table, model: str, target: str, protected_columns: set[str]
     outcomes = {schema.target, *schema.non_negative}  # `non_negative` lists survival times, exposures and counts
     if schema.validation is not None:
         outcomes |= {name for name in (schema.validation.time, schema.validation.column) if name}
-    dropped = sorted(outcomes - {target, *protected_columns, *schema.include})
+    still_needed = {target, *protected_columns, *schema.include}  # `include` has the inclusion criteria, by column
+    dropped = sorted(outcomes - still_needed)
     for name in dropped:
         del content["columns"][name]
     if schema.model == "statistics":
@@ -149,7 +150,8 @@ def with_event(table: Table, level: str | None) -> Table:
     if not matches:
         first, second = table.classes
         raise RequestError("target", f"expected {first!r} or {second!r} as the event, got {level!r}")
-    # With `event_first` off, the last level is the event.
+    # The last level is the event, unless `reference` makes it the reference level. With `event_first` off, predictions
+    # list it last too.
     changes = {"levels": tuple(put_last(table.classes, matches[0])), "reference": None}
     target = table.columns[table.target].model_copy(update=changes)
     return table.model_copy(update={"columns": table.columns | {table.target: target}, "event_first": False})

@@ -127,6 +127,7 @@ def plan_statistics_study(
 
     Args:
         baseline: replaces the federation's `table.baseline`.
+        method: the version of the statistical method, which becomes `table.method`.
         per_site: publish each site's own figures too. Such a study has no secure aggregation.
         only_counts: count the eligible rows, and describe no column.
         separates_missing: whether an exact table counts missing values apart from unlisted levels.
@@ -146,6 +147,8 @@ def plan_statistics_study(
     content = json.loads(settings.to_bytes())
     _remove_training_settings(content)
     if guarantee is not None:
+        # Override the values that were set for training. A row adds a norm of at most 1 to a sum of counts, and
+        # debias = "exact" keeps the noised counts unbiased.
         content["privacy"] |= {"epsilon": epsilon, "clip_norm": 1.0, "debias": "exact"}
 
     model = "counts" if only_counts else "statistics"
@@ -226,10 +229,11 @@ def _remove_labels(table: dict[str, Any]) -> None:
 def count_error(settings: FederationSettings) -> float:
     """Return the sd of the noise in each count of a statistics study, if all clients answer."""
     study = study_of(settings)
-    if study.table.model == "counts":
+    if study.table.model == "counts":  # such a study spends its whole budget on counting the rows
         return study.noise_sd
     learner = choose_learner(study)
-    counting_round = learner.plan[-1]
+    counting_round = learner.plan[-1]  # any earlier rounds place the bins
+    # `count_scale` converts the noise in that round's total to the noise in one count.
     return learner.count_scale * learner.study.noise_at(counting_round.share)
 
 
@@ -251,7 +255,7 @@ def read_histograms(study: Counting, counts: State | Floats) -> dict[str, Histog
                 without_missing = column_counts[:-1]
                 summaries[name] = BinnedColumn(edges, without_missing, study.error).summarise()
     else:
-        shown_edges = study.learner.shown_edges(counts)
+        shown_edges = study.learner.shown_edges(counts)  # the displayed bins may be coarser than the counted ones
         all_groups = list(range(len(study.learner.groups)))
         summaries = study.learner.summarise(counts, all_groups)
 
@@ -345,7 +349,7 @@ def apply_private_ranges(study: Counting, counts: State | Floats) -> Table:
     still_learned = []
     for name in study.table.learned:
         criterion = study.table.include.get(name)
-        if criterion is not None and criterion.one_of:  # these levels are agreed, and must stay
+        if criterion is not None and criterion.one_of:  # an inclusion criterion already makes these levels public
             update = {"levels": tuple(dict.fromkeys(criterion.one_of))}
         else:
             edges, column_counts = by_column[name]
@@ -382,7 +386,7 @@ def _derive_column_settings(
         return {"range": ends}
     # With missing = "column", the model gets an extra input that marks the missing values.
     missing_count = counts[-1]
-    has_missing_values = missing_count > threshold
+    has_missing_values = missing_count > threshold  # the same test as for the name of a level
     return {"range": ends, "missing": "column" if has_missing_values else None}
 
 
@@ -411,7 +415,7 @@ def _find_occupied_edges(counts: Floats, sd: float) -> tuple[int, int] | None:
     last = len(inner) - dropped_at_end
     if first < last:
         return first, last
-    return 0, len(inner)
+    return 0, len(inner)  # no bin would be left, so keep them all
 
 
 def _digits_to_distinguish(edges: Floats) -> int:
@@ -429,4 +433,4 @@ def _format_value(column: Numeric | Date, digits: int, value: float) -> str:
     rounded = float(f"{value:.{digits}g}")
     if digits > _RELIABLE_FLOAT_DIGITS:
         return repr(rounded).removesuffix(".0")  # the shortest text that identifies the float
-    return f"{rounded:.{_RELIABLE_FLOAT_DIGITS}g}"
+    return f"{rounded:.{_RELIABLE_FLOAT_DIGITS}g}"  # gives "12350", where four digits alone would give "1.235e+04"

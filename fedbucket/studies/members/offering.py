@@ -1,6 +1,7 @@
 """The steps of `fedbucket offer`: find the table's layout and size, and set its budget and ledger.
 
-The steps edit a `Draft`, the unsaved text of the client.toml.
+The steps edit a `Draft`, the unsaved text of the client.toml. A *dataset* is the name of a privacy ledger. The
+`LedgerIndex` records which data already have a ledger on this machine, so that they do not get a second budget.
 """
 
 from collections.abc import Callable, Iterator
@@ -74,7 +75,7 @@ def draft_offer(member: Member, draft: Draft, offer: TableOffer, index: LedgerIn
     """Return the draft in which the table is offered under its label; raises LedgerError or SettingsError."""
     dataset = offer.dataset or None
     if dataset is None and offer.is_disjoint:
-        dataset = offer.label
+        dataset = offer.label  # such a table gets a ledger of its own, named after it by default
     draft = table_drafts.choose_table(draft, offer.consortium, offer.label, offer.data, dataset)
     check_ledger_change(member, draft, index)  # raises only if a used table would get another ledger
     draft = draft.with_table_values({"person": offer.person})
@@ -143,7 +144,7 @@ def add_table_budget(draft: Draft, epsilon: float | None) -> Draft:
     """Give a table's separate ledger the budget `epsilon`. Its unit and δ are copied from the member's main budget."""
     table = draft.table_settings
     member_budget = draft.settings.budget
-    if table.budget is not None:
+    if table.budget is not None:  # the table's ledger already has a budget, which `offer` never changes
         if epsilon is None or epsilon == table.budget.epsilon:
             return draft
         problem = f"the ledger {table.dataset!r} has the budget ε = {table.budget.epsilon:g}"
@@ -177,6 +178,7 @@ def measure_table(draft: Draft) -> tuple[Draft, Size]:
             persons = _count_persons(source, settings.person)
 
     size = Size(survey.rows, persons)
+    # A source carries its layout in `declared`. Both `detect_header` and `survey_rows` may have corrected it.
     if source.declared.model_dump() == declared_source.declared.model_dump():
         return draft, size
     return replace(draft, text=update_declaration(draft.text, source.declared, draft.table)), size
@@ -195,6 +197,7 @@ def describe_undeclared_person(member: Member, settings: ClientSettings) -> str 
     if not charges:
         return None
     column = charges[0].person  # the first charge fixes a ledger's person column
+    # The ledger treats the person columns of all tables that share it as equivalent. `list_same_persons` names them.
     if column is None or name_key(column) in list_same_persons(settings):
         return None
     return (

@@ -27,7 +27,7 @@ def describe_blockers(status: inspection.Status) -> Iterator[str]:
     """Yield whom the federation waits for, and since when."""
     blocking = status.blocking
     if blocking is not None:
-        # A round can wait for updates beyond its deadline only while it has no quorum.
+        # `limit` is the longest wait. For updates, it is the deadline once there is a quorum, and longer until then.
         may_outlast_deadline = blocking.limit > status.deadline
         lacks_quorum = blocking.awaited == "update" and may_outlast_deadline
         clients = join_first_few(blocking.clients, most=_MAX_LISTED_CLIENTS)
@@ -72,7 +72,8 @@ def status_table(status: inspection.Status, by_state: bool = False) -> str:
 
     Args:
         status: the federation's status, as the coordinator or a site sees it.
-        by_state: whether to give one line per state of the answers, instead of one per client.
+        by_state: whether to use the short form for a small terminal. It has one line per state of the answers, instead
+            of one per client, and omits when the parties were last seen and whom the federation waits for.
     """
     lines: list[str] = []
     if status.waiting:
@@ -154,7 +155,7 @@ def name_state(state: str) -> str:
 
 def _describe_answer(answer: inspection.AnswerStatus) -> str:
     state = name_state(answer.state)
-    if answer.since is None:
+    if answer.since is None:  # the client is still awaited, or its upload cannot be read
         if answer.detail:
             return f"{state:<9}  {answer.detail}"
         return state

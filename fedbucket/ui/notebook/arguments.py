@@ -1,4 +1,8 @@
-"""Turn the arguments of `fedbucket.new` into a request, and rewrite messages to name arguments instead of flags."""
+"""Turn the arguments of `fedbucket.new` into a request, and rewrite messages to name arguments instead of flags.
+
+Each kind of study has a request class, which lists its options. An option *selects* a model if giving it implies that
+model: for example, validate= implies model="validation".
+"""
 
 import math
 import re
@@ -52,7 +56,7 @@ _FLAG_WITH_VALUE = re.compile(
     r"--(?P<choice_flag>task|link|model) (?P<choice>classification|regression|identity|log|additive|glm)\b"
     r"|(?<=pass )--(?P<column_flag>category|target) (?P<column>'.*'|\S+)(?=\.$)"
 )
-_ARGUMENT_BY_FIELD = {
+_ARGUMENT_BY_FIELD = {  # for a request's field, the argument that sets it, where their names differ
     "is_private": "privacy",
     "columns": "inputs",
     "only_counts": "model",
@@ -108,6 +112,7 @@ def choose_request_class(model: str | None, given: Mapping[str, Any]) -> type[Mo
     def count_inapplicable(candidate: type[ModelRequest]) -> int:
         return len(given.keys() - list_options(candidate).keys())
 
+    # If the arguments select several kinds, take the one that accepts the most of them.
     return min(candidates, key=count_inapplicable)
 
 
@@ -137,7 +142,7 @@ def convert_value(name: str, option: Option, value: Any) -> Any:
     """Return a value as the command line would have parsed it; raises RequestError."""
     if isinstance(value, Mapping):  # {"sex": "f"} stands for the command line's sex=f
         pairs = [f"{column}={level}" for column, level in value.items()]
-        value = pairs[0] if len(pairs) == 1 else pairs
+        value = pairs[0] if len(pairs) == 1 else pairs  # an option that takes one value would refuse a list
     if not option.is_repeatable and option.length == 1:
         return _convert_one(name, option, value)
     if isinstance(value, Iterable) and not isinstance(value, str):

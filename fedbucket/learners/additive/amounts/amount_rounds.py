@@ -5,6 +5,9 @@ One round before the fit measures the typical amount. Two rounds after it correc
 The fit clips residuals, which gives the curves a good shape but makes all predictions too low. A *level round* corrects
 that bias. It releases only two sums, so the noise stays small even if each row's values are capped at many times the
 mean amount. The parent then multiplies all predictions by one factor.
+
+A table may have an *exposure*, such as the time under observation. The curves then describe the amount per unit of
+exposure. `Amounts` summarises the target's distribution, and its `top` is an amount that few rows exceed.
 """
 
 import math
@@ -81,12 +84,12 @@ class AmountRounds:
         amounts = describe_amounts(counts, fit.rows, noise_sd)
         exposure = self._estimate_exposure(state)
         target_centre = math.log(amounts.mean / exposure)
-        target_scale = 1.0
+        target_scale = 1.0  # the log predictions are centred, but not scaled
         updates = {
             "amounts.description": np.array(amounts),
             "amounts.log_exposure": np.log([exposure]),
             "fit.target": np.array([target_centre, target_scale]),
-            CEILING: np.log([_HEADROOM * amounts.top / exposure]),  # few rows have an amount above `top`
+            CEILING: np.log([_HEADROOM * amounts.top / exposure]),  # the cap on a log prediction
             "level.mean": np.array([amounts.mean]),
         }
         if self._study.is_private:

@@ -24,7 +24,7 @@ _SQUARED_NORM = 1.4
 
 
 class Waves(NamedTuple):
-    """The cosine features of a numeric column's rank.
+    """The cosine features of a numeric column: cos(π·j·rank), where a value's rank is roughly its quantile.
 
     Attributes:
         number: how many cosines the column gets.
@@ -89,4 +89,4 @@ def decompose(term: Term, basis: Floats, mass: Floats) -> tuple[Floats, Floats]:
     matrix = basis[term.nodes]  # shape (the column's nodes, features)
     covariance = matrix.T @ (term.shares(mass)[:, None] * matrix)
     variances, directions = np.linalg.eigh(covariance)
-    return np.maximum(variances, 0.0), np.asarray(directions, np.float64)
+    return np.maximum(variances, 0.0), np.asarray(directions, np.float64)  # rounding can give a variance below 0

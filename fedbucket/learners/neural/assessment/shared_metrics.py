@@ -32,8 +32,8 @@ def evaluate_global_model(
     if share == "none":
         return {}, None
 
-    declared = settings.declared(client.id).validation_examples
-    held_out = task.data(source, "validation", declared)
+    declared_rows = settings.declared(client.id).validation_examples
+    held_out = task.data(source, "validation", declared_rows)
     if share == "noised" and not held_out:
         return {}, 0  # report a count of 0, to be noised, because having no held-out rows is private too
     if not held_out:
@@ -43,8 +43,8 @@ def evaluate_global_model(
     # training. The digest of the frozen weights (the base) is checked later, when training builds its module.
     # `own_model` is the task's model before the global weights are loaded.
     module, own_model = models.build(task, settings, assignment.model, checks_base=False)
-    if share == "noised" and declared is not None:
-        slots = random_slots(len(cast(Sized, held_out)), count_slots(declared), uniforms)
+    if share == "noised" and declared_rows is not None:  # valid settings with "noised" always declare a number
+        slots = random_slots(len(cast(Sized, held_out)), count_slots(declared_rows), uniforms)
         return {}, count_correct(task, module, held_out, client.device, slots, own_model)
 
     metrics = evaluate(task, module, held_out, client.device)

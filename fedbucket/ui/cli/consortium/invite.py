@@ -69,21 +69,22 @@ def command(
         if parent is None:
             finish_command = _format_finish_command(federation, name, coordinator, out)
             terraform_card = _deploy(Root(Path(FOLDER)), name, deployment, finish_command)
-            if terraform_card is None:
+            if terraform_card is None:  # the user must first apply Terraform, and has been told how
                 return
             parent = str(terraform_card["bucket"])
         elif deployment.has_any_option:
             raise click.UsageError("Terraform creates the shared bucket: give either --parent or the cloud options")
 
         store = open_store(parent)
-        current_members = draft_consortium(store, name, os.urandom)
-        members = name_coordinator(current_members, coordinator)
+        current_members = draft_consortium(store, name, os.urandom)  # the published member list, or a new empty one
+        members = name_coordinator(current_members, coordinator)  # the same list, with the coordinator's name
         content = {"consortium": name, "id": members.id, "parent": parent, **draft, **_s3_location(parent, endpoint)}
         invitation = validate(Invitation, content | {"cloud": terraform_card}, "invitation")
         out = out or Path(f"{name}.invitation.json")
+        # The invitation appears at `out` only if the whole block succeeds, including the writes to the bucket.
         with replacing(out) as file:
             file.write_bytes(invitation.with_checksum().to_bytes())
-            create_consortium(store, members)
+            create_consortium(store, members)  # does nothing if it exists
             # An existing consortium needs a new member list to record a change of the coordinator's name.
             if find_consortium(store, name).coordinator != members.coordinator:
                 publish_members(store, current_members, members)
@@ -120,7 +121,7 @@ def _deploy(root: Root, name: str, deployment: CloudOptions, finish_command: str
     record = deployment.choose_record(root, "parent", name)
     if record is None:
         raise click.UsageError("give the shared bucket with --parent, or create one with --cloud")
-    if not deployment.finish:
+    if not deployment.finish:  # with --finish, the user has already applied the root that an earlier call wrote
         _write_root(root, record, deployment)
     if not deployment.apply_root(root, finish_command):
         return None
@@ -142,7 +143,7 @@ def _write_root(root: Root, record: Record, deployment: CloudOptions) -> None:
         variables["remote_build"] = False
         if libraries is None:
             libraries = install_libraries(root.folder / "libraries", parent_pin_file("azure"), click.echo)
-    package(record.cloud, root.folder / "dist", [], parent_libraries=libraries)
+    package(record.cloud, root.folder / "dist", tasks=[], parent_libraries=libraries)
     root.write(record, variables)
 
 

@@ -80,6 +80,7 @@ def command(
     parent_zip = out / f"{cloud}-parent.zip"
     client_zip = out / f"{cloud}-client.zip"
     with plain_errors():
+        # Look into the zips of any earlier build now, before `package` overwrites them.
         client_loses_libraries = builds_client and not libraries and _has_libraries(client_zip)
         parent_loses_libraries = _has_libraries(parent_zip) and not parent_libraries
         zips = package(cloud, out, tasks, libraries, requirements, tables, encoders, parent_libraries=parent_libraries)

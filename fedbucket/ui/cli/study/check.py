@@ -132,6 +132,7 @@ def _check_client(
     with private_scratch(choose_download_scratch(client)) as cache:
         if settings.table is not None:
             report, lines = _check_table(path, client, settings, cache, fix)
+            # Advice on a named table must say [tables.NAME.file] instead of [file].
             return report, [place_headings(line, client.table_name) for line in lines]
         if fix:
             raise SettingsError(settings.name, ["table: is missing: --fix only detects the format of a table"])
@@ -154,7 +155,7 @@ def _check_table(
     is_private = settings.uses_dp
     fitness = assess(source, settings.table, is_private, holdout_key=holdout_key)
     for _ in range(_FIX_PASSES):
-        if not fix or fitness.proposed is None:
+        if not fix or fitness.proposed is None:  # `proposed` is the corrected file format, if one is needed
             break
         _write_declaration(path, fitness.proposed, client.table_name)
         source = Source.of(source, fitness.proposed)
@@ -177,10 +178,11 @@ def _check_table(
     if findings.fits:
         preflight = run_preflight(client, folder, settings, task, cache)
 
+    # A preflight that could not run here, with the outcome "not run", does not make the table fail.
     is_refused = preflight is not None and preflight.outcome == "refused"
     fits = findings.fits and not is_refused
     report = findings.to_json() | {"fits": fits, "preflight": None}
-    location = client.data if in_bucket(client.data) else source
+    location = client.data if in_bucket(client.data) else source  # name a bucket's URL, and not its download
     *lines, _verdict_without_preflight = describe_findings(findings, location)
     if preflight is not None:
         report["preflight"] = preflight.to_json()
@@ -195,7 +197,7 @@ def _check_task(
     """Return the findings on a task without a schema. The preflight is the only check, so it must run and pass."""
     folder = path.resolve().parent
     preflight = run_preflight(client, folder, settings, find_task_file(folder, client, settings), cache)
-    if preflight is None:
+    if preflight is None:  # the study trains no task either, so nothing can be checked
         raise SettingsError(settings.name, ["table: is missing: there is no agreed schema to check against"])
     fits = preflight.outcome == "passed"
     report = {"client": client.id, "federation": settings.name, "fits": fits, "preflight": preflight.to_json()}
