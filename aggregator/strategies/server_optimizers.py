@@ -65,7 +65,7 @@ class Optimizer:
             old: the global model's weights in the stripe, flattened.
             mean: the mean of the updates in the stripe, flattened.
         """
-        with np.errstate(over="ignore"):
+        with np.errstate(over="ignore"):  # `_clip_to_dtype` removes infinite values below
             moments, direction = self.advance(self._read_moments(pieces), mean - old)
             new = old + self.learning_rate * direction
         # Buffers are only averaged, because momentum could make a batch norm's running variance negative.

@@ -214,6 +214,7 @@ def _compute_stripe(
     work = workspaces.pop()  # never empty: the list has one workspace per worker
     try:
         new_values = rule.combine(pieces, work)
+        # Measuring the change needs the old values only chunk by chunk. An optimizer's step needs them in one array.
         old_chunks: Iterable[NDArray[Any]]
         if rule.step is None:
             old_chunks = model.read(pieces, work.incoming)

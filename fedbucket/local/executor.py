@@ -81,7 +81,7 @@ class Executor(AbstractContextManager["Executor"], ABC):
         """Schedule `workers.Worker.attempt(method, *arguments)`. The future raises BrokenProcessPool if it crashes."""
 
     def work(self) -> None:
-        """Run the jobs that `submit` has deferred. Call it before waiting for a client's answer."""
+        """Run any jobs that `submit` has only queued, as the simulator does. Call it before waiting for an answer."""
 
     def call(self, method: str, *arguments: Any) -> Any:
         """Return the result of a method of `learner.LocalSites`.

@@ -62,8 +62,8 @@ class SampledCharge(Document):
     """The stored form of `accounting.SampledSteps`: steps of DP-SGD, or a round on a random sample of the data.
 
     Attributes:
-        shared_by: the number of clients that share the noise. It is stored beside the chain (`shared_noise`), because
-            earlier versions refuse an entry with a further field.
+        shared_by: the number of clients that share the noise. The module `shared_noise` stores it outside the chain,
+            because earlier versions refuse an entry with a further field.
     """
 
     kind: Literal["sampled-steps"] = "sampled-steps"
@@ -241,7 +241,7 @@ class Chain:
     def reserves_both_totals(self, settings_sha256: str) -> bool:
         """Return whether a study reserved the sum of its training and evaluation costs.
 
-        Normally, only the larger of the two costs counts (see `totals`).
+        Normally, only the larger of the two costs counts, because no row is used for both (see `totals`).
         """
         reservation = self.reservations.get(settings_sha256)
         # Rounds marked `held_out` are totalled apart from the others. To make all rounds add up, such a reservation
@@ -256,6 +256,7 @@ class Chain:
         return charges
 
     def _expected_charges(self, reservation: Reservation) -> Iterator[Charge]:
+        """Yield a charge for each unpaid round. They are never stored: `previous` and `mechanism` are placeholders."""
         for rounds in reservation.rounds:
             for round_ in self._list_unpaid(reservation.settings_sha256, rounds):
                 yield Charge(

@@ -11,7 +11,7 @@ from fedbucket.protocol.errors import NotFound
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.stores.versions import Listing, list_versions
 
-_MIN_PARALLEL_ENTRIES = 32  # fewer entries are read one by one, which for 500 would take half a minute
+_MIN_PARALLEL_ENTRIES = 32  # this many or more are read in parallel: 500 would take half a minute one by one
 _PARALLEL_READS = 8
 
 Folder = dict[str, bytes]
@@ -54,11 +54,11 @@ class Entries:
     Attributes:
         chains: for each ledger's prefix, the entries that were last read, and the `Chain` that was parsed from them.
         last_seen: the folders of all ledgers, by prefix, as this process last saw them; None before the first listing.
-        rewrites: how often an object in `last_seen` was later found changed or missing.
+        rewrites: how often an object in `last_seen` was later found changed or missing, as after restoring a backup.
         headers: the header of each release that was read, by its key and version.
         newest_releases: the header of the newest release that this process has seen, by its study's folder.
-        copied_settings: the facts from each charged study's copied settings, by settings digest. The value is None for
-            a stand-alone federation, which has no copy.
+        copied_settings: the facts from the copy of each charged study's settings in private state, by settings digest.
+            The value is None for a stand-alone federation, which has no copy.
         free_studies: the studies that cannot have cost any budget, with the rounds that were uploaded to them.
     """
 

@@ -57,7 +57,8 @@ def answer(
     check_cohort(party, request, _read_own_body_digest(client.state, settings.name, request.round))
     unmask_answer = answer_for(party, request)
 
-    # Record the cohort twice before any share leaves: in the ledger's chain, and in an object of its own.
+    # Record the cohort twice before any share leaves: in the ledger's chain, and in an object of its own. If one
+    # record is lost, the other still prevents an answer for a second cohort.
     decision = Unmasked(federation=settings.name, round=request.round, cohort_sha256=unmask_answer.cohort_sha256)
     ledger = _read_fresh_ledger(client, settings)
     ledger.note_unmasked(settings.sha256, request.round, decision.cohort_sha256)
@@ -84,7 +85,7 @@ def _open_ledger(client: Client, settings: FederationSettings) -> str:
     if settings.uses_dp:
         return client.settings.dataset
     name = keys.masking_ledger_name(settings.name)
-    if exists(client.state, str(keys.LedgerEntry(name, 0))):
+    if exists(client.state, str(keys.LedgerEntry(name, 0))):  # opening a ledger writes its entry 0
         return name
     for prefix in (keys.releases(settings.name), keys.unmasked(settings.name)):
         if any(client.state.list(prefix)):
@@ -103,7 +104,7 @@ def _read_fresh_ledger(client: Client, settings: FederationSettings) -> Ledger:
         LedgerError: the ledger was truncated, so a new entry would take the position of a lost entry.
     """
     name = _open_ledger(client, settings)
-    if settings.uses_dp:  # with DP, this is the data set's privacy ledger
+    if settings.uses_dp:  # also check that no stored release has lost its charge. Without DP, there are no charges
         snapshot = snapshot_checked_ledgers(client.state, client.entries)
     else:
         snapshot = LedgerSnapshot(client.entries)
@@ -134,12 +135,15 @@ def _make_party(
     else:
         context = settings.sha256
         study_keys = None
-    binding = Binding(context, round_, model_sha256)
+    binding = Binding(context, round_, model_sha256)  # ties the masks to these settings, this round and this model
     return Party(settings, client.settings.id, client.open_key(agreement), binding, study_keys)
 
 
 def _read_own_body_digest(state: Store, federation: str, round_: int) -> str | None:
-    """Return the SHA-256 of the stored upload's masked values and commitments; None if there is no upload."""
+    """Return the SHA-256 of the stored upload's masked values and commitments; None if there is no upload.
+
+    With this digest, `check_cohort` refuses a cohort that lists a forged update under the client's name.
+    """
     key = str(keys.Release(federation, round_))
     if exists(state, key):
         return open_weights(state, key).layout.metadata.get(BODY)

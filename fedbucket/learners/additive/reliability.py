@@ -51,14 +51,15 @@ def warn_of_distortion(table: Table, state: State) -> list[Notice]:
     void or is still to come. The warning then says so.
     """
     fit = AdditiveState(state)
-    noise_sd = estimate_study_noise(table, state)
-    clips_residuals = not table.classes and not table.has_log_link
+    noise_sd = estimate_study_noise(table, state)  # 0 without DP, and also without a completed evaluation
+    # Only a numeric target has a tail. Under the log link, extra rounds after the fit correct the bias from clipping.
+    may_have_clipped_tail = not table.classes and not table.has_log_link
     if is_private(state) and not noise_sd:
-        needs_check = clips_residuals or _learns_ranges(table)
+        needs_check = may_have_clipped_tail or _learns_ranges(table)
         return [_UNCHECKED] if needs_check else []
 
     notices = warn_of_noise(table, fit.rows, noise_sd)
-    if not clips_residuals:
+    if not may_have_clipped_tail:
         return notices
     if not noise_sd or fit.rows < _ROWS_FOR_SHAPE * noise_sd:
         return notices
@@ -104,7 +105,7 @@ def _find_clipped_tail(model: AdditiveModel, threshold: float) -> int:
     # The fit adapts the threshold to the size of the residuals, so a small threshold usually means that the inputs
     # explain the tail. But it is also small if most rows have the same target. The tail is then still clipped, which
     # shows in an intercept that is nearer to the median than to the mean.
-    intercept = model.intercept[0]
+    intercept = model.intercept[0]  # about the mean prediction
     stays_near_median = abs(intercept - median) < abs(intercept - mean)
     if stays_near_median or threshold > _UNEXPLAINED_RATIO * mean_distance:
         return int(np.sign(mean - median))

@@ -1,6 +1,7 @@
 """Report whether a site has gained by adapting the federated model to its own rows, for the terminal and the console.
 
-The argument `scores` holds each model's metrics on the site's held-out rows, by the model's name.
+The argument `scores` holds each model's metrics on the site's held-out rows, by the model's name. `BEST_ALONE` names
+the better of the models that the site has fitted to its own rows only.
 """
 
 from collections.abc import Iterator, Mapping
@@ -48,7 +49,7 @@ def _phrase_comparison(gain: Gain) -> str:
     if gain.gain == 0:
         return "as good as"
     direction = "better than" if gain.gain > 0 else "worse than"
-    if gain.low is None or gain.high is None:
+    if gain.low is None or gain.high is None:  # there is no confidence interval
         return f"possibly {direction}"
     if gain.low <= 0 <= gain.high:
         return f"not significantly {direction}"

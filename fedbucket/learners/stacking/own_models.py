@@ -60,7 +60,9 @@ class OwnModels:
         if not table.has_log_link:
             loss, _ = measure_loss(self.scores[name], targets)
             return loss
-        losses, _, _ = measure_tweedie_loss(self.scores[name] + read_offsets(table, self.validated), targets[:, None])
+        # Under the log link, a score is the log amount per unit of exposure. A row's offset is its log exposure.
+        log_predictions = self.scores[name] + read_offsets(table, self.validated)
+        losses, _, _ = measure_tweedie_loss(log_predictions, targets[:, None])
         return float(losses.sum())
 
     @property
@@ -82,6 +84,7 @@ class PooledAtSite:
     def outputs(self, rows: Parsed) -> Floats:
         """Return class probabilities or values, as any `Predictor` does."""
         any_column = next(iter(rows.values()))
+        # Trees that were fitted without the site as an input ignore the extra column.
         return self.trees.outputs({**rows, _SITE: np.full(len(any_column), self.site)})
 
 
@@ -93,7 +96,7 @@ def fit_own_models(table: Table, rows: Columns, persons: Indices, is_final: bool
         is_final: whether the models will be saved for use. The trees are then fitted more thoroughly, which takes about
             three times as long for a small gain.
     """
-    rows = without_negative_amounts(table, rows)
+    rows = without_negative_amounts(table, rows)  # under the log link, negative targets become 0
     folds = _choose_folds(persons)
     validation_folds = [validation for _, validation in folds]
     effort = THOROUGH if is_final else QUICK
@@ -121,7 +124,7 @@ def fit_pooled_boosting(table: Table, sites: Sequence[tuple[Columns, Indices]], 
         knows_site: whether the site is an input, as it would be for an analyst with the pooled rows.
     """
     rows = join_columns([site_rows for site_rows, _ in sites])
-    rows = without_negative_amounts(table, rows)
+    rows = without_negative_amounts(table, rows)  # drops no row
     site_sizes = [len(site_rows) for site_rows, _ in sites]
     site_of_row = np.repeat(np.arange(len(sites)), site_sizes)
     persons = np.concatenate([site_persons for _, site_persons in sites])

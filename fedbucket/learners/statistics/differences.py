@@ -19,7 +19,7 @@ def find_compared_groups(baseline: BaselineTable) -> list[int]:
     # Group 0 is normally "all", the total of the others. A table by site has a site's name there, and is not compared.
     if not baseline.exact or baseline.by is None or baseline.groups[0] != "all":
         return []
-    catch_all_suffixes = (*UNNAMED, "(missing)")
+    catch_all_suffixes = (*UNNAMED, "(missing)")  # `UNNAMED` has suffixes such as "(other)"
     indices = [
         index for index, name in enumerate(baseline.groups) if index > 0 and not name.endswith(catch_all_suffixes)
     ]
@@ -44,7 +44,8 @@ def standardise_differences(baseline: BaselineTable) -> Differences:
             variances = [_bernoulli_variance(share) for share in means]
         else:
             continue
-        is_defined = len(variances) == 2 and sum(variances) > 0
+        both_have_estimates = len(variances) == 2
+        is_defined = both_have_estimates and sum(variances) > 0
         difference = None
         if is_defined:
             first_mean, second_mean = means

@@ -95,11 +95,16 @@ class PerSiteLearner(SumLearner):
         return self.row_sum(round_, state, Split(training=rows, held_out=no_rows))
 
     def advance(self, round_: int, state: State, total: Total | None) -> State:
+        # The base class would clip and rescale `total`, and drop its `parts`. Here `step` needs those parts, and the
+        # wrapped learner's `advance` clips and rescales each sum.
         state = self.sanitize(state)
         return {**state, **self.step(round_, state, total)}
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
-        """Advance the common state by the total, and each site's state by that site's own sum."""
+        """Advance the common state by the total, and each site's state by that site's own sum.
+
+        `total.parts` has each site's upload. `total` is None if the round was void, which means that it gave no sum.
+        """
         size = self.learner.plan[round_].size
         common = _read_common(state)
         is_last = round_ == len(self.plan) - 1

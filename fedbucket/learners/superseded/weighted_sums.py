@@ -6,6 +6,9 @@ largest norm that its score can have with any response. The weighted score still
 whereas clipping would bias the coefficients. A survival model is a Poisson model with one count per *piece*, which is
 an interval of the time grid.
 
+Two other things are also called weights. `rows.weights` is 1/k for each of a person's k rows if persons are protected,
+and otherwise 1. `WeightedState.weights` holds the coefficients. A *term* is one column of the design matrix.
+
 Products with the parent's tensors are summed in a fixed order, so a row's result does not depend on its position.
 """
 
@@ -80,7 +83,7 @@ class PrivateSums(BoundedResponses):
 
     @property
     def pieces(self) -> int:
-        """The number of intervals with a hazard of their own."""
+        """The number of intervals with a hazard of their own; 0 for a GLM."""
         survival = self.design.table.survival
         if survival:
             return len(survival.grid)
@@ -121,7 +124,7 @@ class PrivateSums(BoundedResponses):
         if table.survival is not None:
             times = rows.values[table.survival.time]
             end = table.survival.grid[-1]
-            response = np.where(times <= end, response, 0.0)
+            response = np.where(times <= end, response, 0.0)  # an event after the end of the grid is censored
             exposure = np.minimum(times, end) / end
         elif table.exposure is not None:
             with np.errstate(over="ignore"):
@@ -144,9 +147,9 @@ class PrivateSums(BoundedResponses):
         linear_predictors = _multiply(inputs, coefficients[:terms, None])[:, 0]
         norms = _norms(inputs)
         squared_norms = np.square(norms)
-        floored_norms = np.maximum(norms, 1)
+        floored_norms = np.maximum(norms, 1)  # keeps every bound at or above `least_bound`
         if self.pieces:
-            squared_norms += PIECE_SCALE**2
+            squared_norms += PIECE_SCALE**2  # in each interval, a row also has that interval's indicator
             evaluated = self._evaluate_hazards(rows, linear_predictors, coefficients[terms:], floored_norms)
         else:
             evaluated = self._evaluate_glm(rows, linear_predictors, floored_norms)
@@ -209,7 +212,7 @@ class PrivateSums(BoundedResponses):
         time_at_risk = np.clip(times - ends[:-1], 0, widths)  # within each interval
         expected = rates * (time_at_risk / ends[-1])
         # An event counts in the interval in which the row's follow-up ends.
-        last_piece = np.maximum(np.searchsorted(ends, times) - 1, 0)
+        last_piece = np.maximum(np.searchsorted(ends, times) - 1, 0)  # a time of 0 belongs to the first interval
         events = np.where(last_piece == np.arange(self.pieces), self.response(rows)[:, None], 0.0)
         full_hazards = rates * (widths / ends[-1])  # of a row that survives the whole grid
         max_variances = full_hazards.sum(axis=1)

@@ -62,7 +62,8 @@ def open_url(url: str, bucket: str, prefix: str, identity: None) -> "S3Store":
 class S3Store(CloudStore):
     """A bucket of S3."""
 
-    taken = frozenset({412})  # Precondition Failed: the key exists already, or the object has another version
+    # The statuses that mean that the key exists already, or that the object has another version.
+    taken = frozenset({412})  # Precondition Failed
     faults = (BotoCoreError, ClientError, HTTPError, OSError)
 
     def __init__(self, bucket: str, prefix: str = "") -> None:
@@ -100,7 +101,7 @@ class S3Store(CloudStore):
             return Fault(401, type(error).__name__, login="aws configure")
         if isinstance(error, _CONNECTION_ERRORS):
             return Fault(NO_RESPONSE, type(error).__name__)
-        return Fault(400, type(error).__name__)
+        return Fault(400, type(error).__name__)  # any other error counts as a bad request, which is not retried
 
     def _put(self, name: str, data: bytes, write_token: str) -> str:
         client = self._uploader if len(data) > SMALL_BODY else self._client
@@ -160,6 +161,7 @@ class S3Store(CloudStore):
         continuation = {"ContinuationToken": token} if token else {}
         response = self._client.list_objects_v2(Bucket=self._bucket, Prefix=prefix, Delimiter=delimiter, **continuation)
         now = _now(response)
+        # A listing has no version ids, so its versions are bare ETags, which are forgeable.
         entries = [
             CloudObject(item["Key"], item["Size"], _version(item), _creation_time(item), now, forgeable=True)
             for item in response.get("Contents", [])

@@ -56,7 +56,7 @@ def format_table_section(table: Table, ignored: Mapping[str, str] | None = None)
 def _format_settings(table: Table) -> Iterator[str]:
     """Yield a line for each scalar setting of the table."""
     comments = dict(_SETTING_COMMENTS)
-    if not table.uses_sums:
+    if not table.uses_sums:  # the model is trained with PyTorch, as "logistic" and "linear" are
         comments["model"] = '          # or "mlp", with a hidden layer'
     for name, value in table.model_dump(mode="json").items():
         if not isinstance(value, dict | list):
@@ -80,7 +80,8 @@ def _format_section(path: str, content: Mapping[str, Any]) -> list[str]:
 def replace_learned_columns(text: str, table: Table) -> str:
     """Return the federation.toml in `text`, with each column that it lists in `learned` redefined as in `table`.
 
-    The setting `learned` lists the columns whose ranges or levels were read from real data.
+    The setting `learned` lists the columns whose ranges or levels were read from real data. `table.learned` has those
+    for which no private estimate was found, and replaces that list.
     """
     if not table.learned:
         text = text.replace(_LEARNED_COMMENT, "").replace(_EARLIER_LEARNED_COMMENT, "")

@@ -37,6 +37,7 @@ def default_model(
         return starting.first_model_with_inherited_file(store, base, settings, pinned)
     if pinned is not None:
         return starting.first_model_with(settings, pinned)
+    # A model that is fitted from sums is always built again. Its tensors can also depend on the rounds and the sites.
     if base is not None and _has_same_model(base, settings) and not settings.uses_sums:
         return starting.initial_model_from(store, base.name, settings)
     if settings.study.task_sha256:

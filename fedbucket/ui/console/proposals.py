@@ -111,8 +111,10 @@ def render_preview(
     if problem:
         raise SettingsError(settings.name, [problem])
     outdated_members_question = None
-    if prepared.outdated_members:
+    if prepared.outdated_members:  # their version of fedbucket is probably too old for this study
         outdated_members_question = ask_to_propose(list(prepared.outdated_members))
+    # The page adds its own CSRF token. Browsers send line breaks as CR LF, and `render` would escape the CR.
+    hidden_fields = [(key, value.replace("\r\n", "\n")) for key, value in fields if key != "csrf"]
     return render(
         "proposal.html",
         settings=settings,
@@ -126,7 +128,7 @@ def render_preview(
         unable=outdated_members_question,
         facts=proposing.list_facts_to_confirm(settings),
         addresses=addresses,
-        fields=[(key, value.replace("\r\n", "\n")) for key, value in fields if key != "csrf"],
+        fields=hidden_fields,
     )
 
 

@@ -74,7 +74,7 @@ def check_synthetic_rows(task: Task, module: Module, like: Batch, per_example: b
     has_custom_loss = task.has_own_loss or isinstance(output, dict)  # a dict may hold the model's own loss
     if output is None or not per_example or not has_custom_loss:
         return
-    for binary in (True, False):
+    for binary in (True, False):  # a float target may be a label of 0 or 1, or a continuous value
         targets = map_tensors(partial(_draw, generator=generator, binary=binary), like.targets)
         if _loses_gradient(task, module, inputs, output, targets):
             raise UnsupportedModel(f"{task.path}: {COMPARES_ROWS}; nothing was charged")
@@ -193,6 +193,7 @@ def _output_gradients(task: Task, output: Any, targets: Any) -> tuple[list[Tenso
     # A single row's loss has a zero gradient in all other rows, so adding the gradients assembles them into one tensor.
     row_gradients = []
     for gradients in zip(*gradients_by_row, strict=True):
+        # Private training counts a gradient that is not finite as 0, so do the same here.
         finite_gradients = torch.stack(gradients).nan_to_num(nan=0, posinf=0, neginf=0)
         row_gradients.append(finite_gradients.sum(dim=0))
     return batch_gradients, row_gradients

@@ -121,7 +121,7 @@ class Router:
         with self._changed:
             self._stopping.set()
             self._changed.notify_all()
-        self._caller.break_off()
+        self._caller.break_off()  # aborts the open HTTP calls, so that their threads can end
         for thread in self._threads:
             thread.join()
         for _subscription, workers in self._subscribed:
@@ -170,7 +170,7 @@ class Router:
             while not self._stopping.is_set():
                 for delivery in self._queue.due(time.monotonic()):
                     self._in_flight += 1
-                    failing = self._queue.failure(delivery)
+                    failing = self._queue.failure(delivery)  # draws whether `Chaos` makes this attempt fail
                     delivery.event.workers.submit(self._deliver, replace(delivery, failing=failing))
                 due = self._queue.next_due
                 timeout = None
@@ -184,7 +184,7 @@ class Router:
             started = time.time()
             monotonic_start = time.monotonic()
             status, failure = self._call_function(delivery)
-            if not self._stopping.is_set():
+            if not self._stopping.is_set():  # otherwise, the router itself may have aborted the call
                 seconds = time.monotonic() - monotonic_start
                 self._settle(delivery, started, seconds, status, failure)
         except Exception:
@@ -235,7 +235,7 @@ class Router:
                 if outcome == "dead":
                     self._dead_letter(delivery)
                 elif is_put_back:
-                    self._queue.post(posted, now)
+                    self._queue.post(posted, now)  # as a new message, whose attempts count from 1 again
                 elif wait is not None and failure == "nobody" and posted.subscription.pulled:
                     # "nobody" means a refused connection. A stopped host fetches no message, so no attempt is counted.
                     self._queue.postpone(delivery, now + wait)

@@ -115,6 +115,7 @@ def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Mode
     settings = summary.parse_settings(str(folder.summary))
     if federation not in (None, settings.name):
         raise SettingsError(run, [f"expected a run of {federation}, got one of {settings.name}"])
+    # `never_averaged` lists the sites without any update in the model. If that is all of them, the model is untrained.
     has_averaged_updates = set(summary.never_averaged) != set(settings.roster)
     require_usable(client, settings, has_averaged_updates)
     return _ModelToAdapt(client, settings, folder.model.read_bytes(), folder.trial_holdout_key(client.id, settings))
@@ -145,17 +146,18 @@ def _to_json(federation: str, personalized: Personalization, out: Path) -> dict[
     """Return the output of --json."""
     scores = personalized.scores
     gains_over_global = {}
-    if scores:
+    if scores:  # empty if the site has no held-out rows
         gains_over_global = gains(scores["personalized"], scores["federated"])
     gains_over_local = {}
-    if BEST_ALONE in scores:
+    if BEST_ALONE in scores:  # the site's better local-only model, which only a table study has
         gains_over_local = gains(scores["personalized"], scores[BEST_ALONE])
     return {
         "federation": federation,
         "file": str(out),
         "privacy": NOT_COVERED,
-        "strength": personalized.model.strength,
+        "strength": personalized.model.strength,  # in words, how strongly the model was adapted
         "training_rows": personalized.model.rows,
+        # After its evaluation, the model may be fitted again, with the held-out rows included.
         "refitted_rows": personalized.refitted.rows if personalized.refitted else None,
         "sampled_share": personalized.sampled_share,
         "notices": [notice.to_json() for notice in personalized.notices],

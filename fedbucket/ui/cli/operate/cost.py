@@ -81,7 +81,7 @@ def command(
     with plain_errors():
         records = read_recorded_run(run, federation)
         price_list = read_settings_file(Prices, prices)
-        parent_cloud = cloud_of(run, parent)
+        parent_cloud = cloud_of(run, default=parent)  # `run` may be a bucket's URL, which shows its cloud
         costs = list(estimate_round(records, price_list, parent_cloud, clients, run, container_job))
         site_clouds = set(find_client_clouds(records, default=clients).values())
         idle_costs, payers = _estimate_idle_costs(price_list, parent_cloud, site_clouds, clients, container_job)
@@ -111,6 +111,7 @@ def _estimate_idle_costs(
     if len(site_clouds) > 1:
         (other_cloud,) = site_clouds - {first_cloud}
         other_costs = estimate_idle_month(prices, parent_cloud, other_cloud, job)
+        # `costs` already has the coordinator's items, so add only the site's.
         costs += [replace(cost, payer="other client") for cost in other_costs if cost.payer == "client"]
         payers["client"] = f"each site in {first_cloud}"
         payers["other client"] = f"each site in {other_cloud}"
