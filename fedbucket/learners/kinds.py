@@ -85,7 +85,7 @@ def kind_of(settings: FederationSettings, task: TaskCode | None = None) -> Model
         task: the task in a client's agreement. Without it, a study with a custom task gets the generic `TaskKind`,
             which treats the model only as weights to average.
     """
-    if settings.is_external:
+    if settings.is_external:  # the sites train with their own code, outside fedbucket
         return kind_named("external")(settings)
     # A table model that is not fitted from sums is trained by a task. If that task is known, it decides the kind.
     if settings.table is not None:

@@ -103,6 +103,7 @@ class EncoderSite(SumSite):
         try:
             read_pinned(self._encoder, self._folder)  # raises if a file is missing or has another digest
         except (TaskError, StoreError) as error:
+            # Without a copy at the site, the encoder's name says where it is: in a local folder or on the Hub.
             folder = self._folder or Path(self._encoder.name)
             if isinstance(folder, Path) and folder.is_dir():
                 raise  # the folder exists, so its files are wrong rather than just absent from this machine
@@ -114,11 +115,12 @@ class EncoderSite(SumSite):
             yield embedded_rows(self.table, self.split.held_out)
             return
         if test not in self._test_sets:
-            (rows,) = super().list_scored_rows(test)
+            (rows,) = super().list_scored_rows(test)  # a table in memory has only one part
             self._test_sets[test] = embedded_rows(self.table, self._embed(rows, test))
         yield self._test_sets[test]
 
     def _list_summed_rows(self) -> Iterator[Columns]:
+        """Yield the training rows that a round would sum. Callers only count them, so they are not embedded."""
         rows = self._read_split().training
         is_readable = [cell not in self._unreadable for cell in rows.values[self._encoder.column]]
         yield rows.take(np.array(is_readable, bool))
@@ -153,7 +155,7 @@ class EncoderSite(SumSite):
         differential privacy, such a held-out row therefore moves to the training set. With differential privacy the
         row stays held out. Otherwise a file that is repaired during the study would contribute to both sets.
         """
-        self._embedder.prepare()
+        self._embedder.prepare()  # loads the encoder and the cached embeddings
         # Each use of `self.source` can list a bucket again. Use it once, so that the same version of an image
         # determines both its split and its embedding.
         source = self.source
@@ -168,7 +170,7 @@ class EncoderSite(SumSite):
             training = rows.take(slice(training_count))
             held_out = rows.take(slice(training_count, None))
             return replace(split, training=training, held_out=held_out)
-        is_embedded = np.isfinite(rows.values[self._encoder.column]).all(axis=1)
+        is_embedded = np.isfinite(rows.values[self._encoder.column]).all(axis=1)  # an unreadable row has NaNs
         is_held_out = (np.arange(len(rows)) >= training_count) & is_embedded
         return replace(split, training=rows.take(~is_held_out), held_out=rows.take(is_held_out))
 

@@ -29,7 +29,8 @@ _FORMULA = re.compile(f"{_FORMULA_OPERATOR}|{_FORMULA_CALL}")
 
 def require_no_formula(field: str, text: str, names: Collection[str]) -> None:
     """Raise RequestError for `field` if `text` looks like a formula or a spline, and is not a column's name."""
-    if match_name(text, names) in names:
+    is_column = match_name(text, names) in names  # ignores case and punctuation
+    if is_column:
         return
     if _SPLINE.search(text) and "~" not in text:  # with "~", the text is a whole formula
         raise RequestError(field, f"{text!r} is no column, and {NO_SPLINES}")

@@ -28,6 +28,7 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
     table = study.table
     learner = choose_learner(study)
     # The margin of a count over all groups. Rows are counted in the last round, with that round's share of the budget.
+    # `count_scale` converts the noise in that round's total to a number of rows.
     count_margin = Z * learner.count_scale * study.noise_at(learner.plan[-1].share)
 
     margin_points = {"overall": 100 * count_margin / study.rows}
@@ -75,11 +76,12 @@ def _list_remedies(settings: FederationSettings, table: Table) -> Iterator[str]:
     yield "twice the ε, which nearly halves them"
     if len(table.columns) > _FEW_COLUMNS:
         yield f"fewer than {len(table.columns)} columns"
-    if table.range_rounds:
+    if table.range_rounds:  # the rounds that learn missing ranges use part of the budget
         yield "an agreed range for every numeric column"
     if table.per_site:
         yield "no results per site"
     elif len(settings.client) > 2 and settings.secure_aggregation is None:
+        # Secure aggregation lets three or more sites share the noise, instead of each adding all of it.
         yield "secure aggregation"
     if table.baseline is not None and table.baseline.by:
         yield "no groups"

@@ -10,8 +10,11 @@ from fedbucket.tables.rows.encoding import Floats
 
 
 def choose_learner(study: StudyParameters) -> HistogramLearner:
-    """Return the exact learner if the study has no noise and `table.method` > 1, and otherwise `StatisticsLearner`."""
-    is_exact = not study.noise_sd and study.table.method > 1
+    """Return the exact learner for a study without differential privacy, and otherwise `StatisticsLearner`.
+
+    `table.method` is a version number. Studies of version 1 use `StatisticsLearner` even without privacy.
+    """
+    is_exact = not study.is_private and study.table.method > 1
     if is_exact:
         return ExactStatisticsLearner(study)
     return StatisticsLearner(study)

@@ -2,8 +2,8 @@
 
 Each row falls into one bin of every column, so the vector's L2 sensitivity to adding or removing a row is √columns. A
 column with an agreed range gets ten equal bins inside it, and one on either side. A range that was learned from a
-client's data is ignored, and its column gets fixed edges: 1, 2, 5, 10, 20, … for numbers, and five-year steps for
-dates.
+client's data is ignored, so that the edges do not depend on those data. Its column gets fixed edges: 1, 2, 5, 10, 20, …
+for numbers, and five-year steps for dates.
 """
 
 import math
@@ -77,7 +77,7 @@ def total(table: Table) -> int:
 def row_bins(path: str | Path, table: Table) -> NDArray[np.int64]:
     """Return the bins of each training row, shape (n, columns); raises TaskError."""
     layouts = bins(table)
-    parts = [np.empty((0, len(table.columns)), np.int64)]
+    parts = [np.empty((0, len(table.columns)), np.int64)]  # gives the right shape to a table without rows
     for block in read_blocks(path, table, table.read_columns):
         is_training = select_rows(table, block) & ~select_held_out(table, block)
         columns = [_find_bins(table.columns[name], block[name], layout) for name, layout in layouts.items()]

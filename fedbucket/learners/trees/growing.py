@@ -40,9 +40,9 @@ def initial_progress(schedule: Schedule) -> dict[str, Floats]:
         "model.fitted_rounds": np.zeros(1),
         "model.kept_steps": np.zeros(1),
         "model.losses": np.zeros((schedule.rounds, 2)),
-        "model.measured": np.zeros(2),
+        "model.measured": np.zeros(2),  # the number of points in the training and in the held-out loss curve
         "fit.rate": np.array([schedule.rate]),
-        "fit.promised": np.zeros(1),
+        "fit.promised": np.zeros(1),  # the decrease in loss per row that the gradient predicted for the last step
     }
 
 
@@ -71,8 +71,10 @@ def grow(table: Table, schedule: Schedule, state: State, total: Floats) -> State
         leaves = open_leaves(forest, growth, step)
         if not len(leaves):
             continue
-        open_nodes = [sums[:, : len(leaves)] for sums in by_column]  # each of shape (channels, open leaves, bins)
-        is_root = growth.nodes == 1
+        # A histogram has the shape (channels, `growth.nodes`, bins), where a channel is one kind of sum, such as the
+        # residuals. The tree may have fewer leaves to split than there is room for, so drop the unused nodes.
+        open_nodes = [sums[:, : len(leaves)] for sums in by_column]
+        is_root = growth.nodes == 1  # every deeper level has room for several nodes
         is_drawn_column_category = [is_category[column] for column in growth.columns]
         for split in choose_splits(open_nodes, is_drawn_column_category, schedule.outputs):
             # `split.values` has each side's Newton update, and `split.own_value` that of the undivided node. A node
@@ -91,6 +93,7 @@ def grow(table: Table, schedule: Schedule, state: State, total: Floats) -> State
 def _append_split(
     tensors: dict[str, Floats], tree: int, split: NodeSplit, column: int, leaf: int, step: int, increments: Floats
 ) -> None:
+    """Write a split into the first unused entry of its tree, in each of `tensors`."""
     index = np.count_nonzero(tensors["columns"][tree] != UNUSED)
     tensors["columns"][tree, index] = column
     tensors["leaves"][tree, index] = leaf

@@ -123,7 +123,7 @@ def _list_sources(table: Table) -> list[str]:
     """Return the columns from which the predictions come: a score's inputs, or the validated column."""
     section = section_of(table)
     if section.score:
-        return sorted(section.score.kinds)
+        return sorted(section.score.kinds.keys())  # `kinds` maps each input's name to its type
     return [str(section.column)]
 
 
@@ -136,7 +136,10 @@ def _describe_invalid_risks(table: Table, left_out: str) -> Remark:
 
 
 def _compare_events(table: Table, observed: int, expected: float) -> Iterator[Remark]:
-    """Yield a remark if the two numbers of events differ implausibly, and the larger is at least `FREQUENT`."""
+    """Yield a remark if the two numbers of events differ implausibly.
+
+    If both are below `FREQUENT`, there are too few events to judge. Both are 0 unless `_can_compare_events` holds.
+    """
     smaller, larger = sorted([observed, expected])
     if larger >= max(FREQUENT, _IMPLAUSIBLE_RATIO * smaller):
         sources = join_first_few([repr(name) for name in _list_sources(table)])

@@ -68,7 +68,7 @@ class GcsStore(CloudStore):
         """Translate an error of the SDK into the HTTP status and error code by which `CloudStore` handles it."""
         response = getattr(error, "response", None)
         status = getattr(error, "code", None) or getattr(response, "status_code", None)
-        # Keep only the code of a token service's error, and not its text.
+        # Keep only the code of a token service's error, such as "invalid_grant", so that no message can quote a token.
         token_error = re.match(r"Error code (\w+)", _first_argument(error))
         if not status:
             status = _infer_status(error, has_error_code=token_error is not None)
@@ -145,6 +145,10 @@ class GcsStore(CloudStore):
         return type(credentials).__name__
 
     def find_missing_trigger(self, key: str) -> str | None:
+        """Return why a new object at `key` would trigger no cloud function, or "" if it would trigger one.
+
+        A trigger has two parts: the bucket notifies a Pub/Sub topic, and that topic has a subscription.
+        """
         notifications = self._retry("", lambda: list(self._bucket.list_notifications(**_NO_RETRY)))  # "": no object key
         topics = set()
         for notification in notifications:
@@ -156,7 +160,7 @@ class GcsStore(CloudStore):
             return "the bucket has no notification for new objects under that prefix"
         subscribed = [self._retry("", partial(self._has_subscription, topic)) for topic in topics]
         if any(subscribed):
-            return ""  # no trigger is missing
+            return ""
         return f"no subscription to {' or '.join(sorted(topics))}, which the bucket notifies"
 
     def _has_subscription(self, topic: str) -> bool:
@@ -201,7 +205,7 @@ def _error_code(error: Exception, response: Any) -> str:
     if isinstance(error, RefreshError) and _first_argument(error).startswith(("invalid_grant", "Reauthentication")):
         return "ExpiredLogin"  # a person's gcloud login has expired
     if response is not None and response.status_code == HTTPStatus.FORBIDDEN:
-        for code in REMEDIES:
+        for code in REMEDIES:  # the codes for which fedbucket has advice, such as "accountDisabled"
             if f'"{code}"'.encode() in response.content:
                 return code
     return type(error).__name__
@@ -303,6 +307,6 @@ def _default_credential() -> Any:
 
 
 def _generation(blob: Any) -> str:
-    if blob.generation is None:  # a precondition of None would make a write unconditional
+    if blob.generation is None:  # without it, a later read could not ask for this version
         raise StoreError(f"{blob.name}: the store returned no generation number")
     return str(blob.generation)

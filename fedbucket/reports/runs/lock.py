@@ -19,7 +19,8 @@ _LOCK_TIMEOUT = 1  # seconds; longer than `is_interrupted` ever holds the lock
 def lock_run(run: RunFolder) -> Iterator[None]:
     """Lock the run's folder, and remove the files that an earlier process left half written.
 
-    The operating system releases the lock if the process dies. Leaving the context deletes the run's downloads.
+    The operating system releases the lock if the process dies. Leaving the context deletes the tables that the run has
+    downloaded.
 
     Raises:
         RunStopped: another process holds the lock.

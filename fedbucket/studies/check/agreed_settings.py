@@ -19,7 +19,8 @@ def find_agreed_settings(path: Path, client: ClientSettings, federation: str | N
 
     Args:
         path: the client.toml.
-        federation: a federation's name, or the path of a federation.toml; None for the client's only agreement.
+        federation: a federation's name, or the path of a federation.toml; None for the newest study of the client's
+            consortiums or, if it has joined none, for its only agreement.
 
     Raises:
         SettingsError: no settings were found, or a local file does not match the agreement's `settings_sha256`.
@@ -28,8 +29,9 @@ def find_agreed_settings(path: Path, client: ClientSettings, federation: str | N
     names = [agreement.federation for agreement in client.agreement]
     if federation is not None and federation not in names and _is_path(federation):
         return _read_named_file(federation, client)
+    # A consortium's studies have no [[agreement]] in client.toml.
     if client.consortium and federation not in names:
-        return _find_study(path, client, federation)
+        return _find_consortium_study(path, client, federation)
     if federation is None and len(names) != 1:
         problem = f"agreement: expected exactly one agreement, or --study with one of {', '.join(names)}"
         raise SettingsError(str(path), [problem])
@@ -65,11 +67,13 @@ def find_task_file(folder: Path, client: ClientSettings, settings: FederationSet
     agreement = client.agreement_on(settings.name)
     if agreement is not None:
         return task_file(folder, agreement.task)
+    # Without an agreement, look the task up by the study's digest. Only its path is needed, so `has_torch=True` skips
+    # the check that PyTorch is installed.
     installed = Installed(tasks=list_task_files(folder), has_torch=True)
     return task_file(folder, find_task(installed, settings))
 
 
-def _find_study(path: Path, client: ClientSettings, wanted: str | None) -> FederationSettings:
+def _find_consortium_study(path: Path, client: ClientSettings, wanted: str | None) -> FederationSettings:
     """Return the settings of the named study, else of the newest one, else the draft beside the client.toml."""
     # A study that the user names must be found even if its settings need a newer version of fedbucket.
     studies = list_own_studies(client, with_newer=wanted is not None)

@@ -64,10 +64,11 @@ def new_federation(
         private_settings = _find_private_settings(template)
         if mechanism:
             private_settings = private_settings._replace(mechanism=mechanism)
+        # A model can need more examples to learn under noise, so a private template may scale up their number.
         sizes = _divide_examples(sites, private_settings.scale)
         texts = _format_settings(path.name, sizes, template)
         private_keys: dict[str, str] = {}
-        public_keys: dict[str, str] = {}
+        public_keys: dict[str, str] = {}  # without keys, the study gets no secure aggregation
         if sites >= MIN_MASKED_CLIENTS:
             private_keys, public_keys = generate_keys(list(sizes))
         texts |= protect_task(texts, epsilon, private_settings, public_keys, sampling_probability)
@@ -104,6 +105,7 @@ def _format_settings(name: str, sizes: Mapping[str, int], template: TaskTemplate
     if template is None:
         return texts | {"task.py": fill("task.py")}
     texts["federation.toml"] = _replace_values(settings, {"rounds": str(template.rounds), **template.train})
+    # The settings name CSV data files, but a template's data may have another format.
     texts = {file: text.replace(".csv", f".{template.suffix}") for file, text in texts.items()}
     return texts | {"task.py": fill(template.task)}
 

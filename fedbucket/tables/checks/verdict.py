@@ -10,7 +10,8 @@ schema under which one person's row changes the decision. So a refusal depends o
   that its ends cannot be aimed at one person's value. A predicted risk's range is always 0 to 1.
 - how many lines are malformed, and how many cells contradict the declaration.
 
-Any other problem that `fitness.assess` finds becomes a warning for the person who approves the study.
+The *strict* check, `fitness.assess`, is not limited to these counts. Any other problem that it finds becomes a warning
+for the person who approves the study.
 """
 
 from collections.abc import Iterator
@@ -40,8 +41,8 @@ def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -
     """Return how a table fits the schema of a private study; raises TaskError if it cannot be read at all."""
     if table.version == 1:  # the older reading rules, which ignore a site's declared format
         checked = check(source, table)
-        losses = _list_refused_losses(checked, table, FileFormat())
-        return Fitness(checked, problems=list(losses.values()), warnings=[])
+        refusals = _describe_refused_columns(checked, table, FileFormat())
+        return Fitness(checked, problems=list(refusals.values()), warnings=[])
 
     declared = declaration_of(source)
     if table.uses_sums:  # read the file as the study's rounds will
@@ -49,9 +50,10 @@ def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -
     else:
         study_source = Source.of(source, declared)
     detection, checked = detect_and_check(study_source, table, least_cells=FREQUENT, holdout_key=holdout_key)
-    losses = _list_refused_losses(checked, table, declared)
+    refusals = _describe_refused_columns(checked, table, declared)
     problems = list_format_problems(detection, checked)
-    problems += [loss for name, loss in losses.items() if name not in detection.ambiguous]
+    # A column that can be read in two ways is already among the format problems.
+    problems += [message for name, message in refusals.items() if name not in detection.ambiguous]
 
     strict_fitness = _assess_strictly(source, table, checked)
     # If the table is accepted, the problems that the strict check finds become warnings.
@@ -107,26 +109,26 @@ def _assess_strictly(source: str | Path, table: Table, checked: Checked) -> Fitn
         return Fitness(checked, problems=[str(error)])
 
 
-def _list_refused_losses(checked: Checked, table: Table, declared: FileFormat) -> dict[str, str]:
+def _describe_refused_columns(checked: Checked, table: Table, declared: FileFormat) -> dict[str, str]:
     """Return a message for each unusable column, unless the site declares `accept = true` for it."""
-    described = dict(list_value_losses(checked, table))
+    causes = dict(list_value_losses(checked, table))
     generic = "many values are not as agreed: correct or declare them"
     remedy = ""
     if table.version > 1:
         remedy = ", or `accept = true` to use it as it is"
-    losses = {}
+    refusals = {}
     for name in _list_unusable_columns(checked, table):
         if not declared.column(name).accept:
-            losses[name] = f"{name!r}: {described.get(name, generic)} in {column_heading(name)}{remedy}"
-    return losses
+            refusals[name] = f"{name!r}: {causes.get(name, generic)} in {column_heading(name)}{remedy}"
+    return refusals
 
 
 def _list_unusable_columns(checked: Checked, table: Table) -> Iterator[str]:
     """Yield the columns for which the table is refused, using only the counts that the module's docstring allows."""
     for name, counts in checked.columns.items():
-        if name in table.non_negative:
+        if name in table.non_negative:  # a survival time, an exposure or a count
             is_unusable = counts.outside + counts.unreadable >= FREQUENT  # `outside` counts the cells out of range
-        elif name == table.risk_column and counts.outside >= FREQUENT:
+        elif name == table.risk_column and counts.outside >= FREQUENT:  # predicted risks outside 0 to 1
             is_unusable = True
         elif isinstance(table.columns[name], Category):
             is_unusable = table.version > 1 and _is_spelled_otherwise(checked, table, name)

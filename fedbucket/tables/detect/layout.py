@@ -63,6 +63,7 @@ def _find_sheet(path: Path, declared: FileFormat, agreed: Sequence[str]) -> dict
     sheet = max(sheets, key=lambda name: scores[name])
 
     top = top_rows[sheet]
+    # A header is recognised by filling most columns, so empty columns must not count.
     filled_columns = [index for index, cells in enumerate(zip(*top, strict=True)) if any(cells)]
     settings = _find_header([[row[index] for index in filled_columns] for row in top])
     if sheet != sheets[0]:  # the first sheet is the default
@@ -80,7 +81,7 @@ def _split_first_lines(path: Path, declared: FileFormat) -> list[list[str]]:
                 break
             lines.append(line.rstrip("\n"))
     if lines and lines[0].lstrip('"').startswith("sep="):  # Excel's line that names the separator
-        lines[0] = ""
+        lines[0] = ""  # emptied and not removed, so that the other lines keep their numbers
     splits = []
     for separator in declared.separator or SEPARATORS:
         rows = []
@@ -172,7 +173,7 @@ def survey_rows(source: Source, select: Callable[[Source], Sequence[str]], files
     try:
         return source, take_survey(source, select(source), files)
     except LimitExceeded:
-        raise
+        raise  # the file is too large under any declaration
     except TaskError:
         for other in _list_alternatives(source):
             with suppress(TaskError):
@@ -211,9 +212,9 @@ def _is_plausible(declared: FileFormat, other: FileFormat, survey: Survey) -> bo
         after_opening_quote = [text.removeprefix('"') for text in texts if text.startswith('"')]
         quoted = [text for text in after_opening_quote if text.endswith('"')]
         return len(quoted) < 2
-    if declared.skip_malformed:
+    if declared.skip_malformed:  # skipping any line was already allowed
         return True
-    # Lines may be skipped only if they are a footer: a few single cells after the last row.
+    # Otherwise, lines may be skipped only if they are a footer: a few single cells after the last row.
     last_row_line = survey.rows + 1 + other.title_lines  # the 1 is the header
     are_single_cells = all(skipped.cells == 1 for skipped in survey.skipped)
     follow_last_row = all(skipped.line > last_row_line for skipped in survey.skipped)

@@ -150,9 +150,10 @@ def describe_missing(missing: Sequence[str], names: Sequence[str]) -> str:
 
 
 def _open_table(path: Path, wanted: Sequence[str] | None = None, every_row: bool = False) -> _OpenTable:
-    """Open a table. Cells outside the `wanted` columns may be left empty.
+    """Open a CSV or Parquet table.
 
     Args:
+        wanted: the only columns to read from a Parquet file; its other cells are returned empty. None reads all.
         every_row: keep empty rows, and accept a table of one column, as scoring requires.
     """
     try:
@@ -262,7 +263,8 @@ def _read_records(
             try:
                 cells = next(rows, None)
             except (csv.Error, UnicodeError) as error:
-                if rows.line_num > line or "end of data" in str(error):
+                file_ends_inside_quotes = "end of data" in str(error)
+                if rows.line_num > line or file_ends_inside_quotes:
                     raise _unclosed_quote_error(path, line) from error
                 raise TaskError(f"{path}, line {line}: expected a row of a CSV file: {error}") from error
             if cells is None:

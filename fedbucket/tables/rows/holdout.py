@@ -95,9 +95,10 @@ def held_out_rows(
     """Return which rows the rule "divided" holds out.
 
     Args:
-        columns: the cells of the agreed columns as numbers, in the order of their names, each of shape (n,).
-        levels: each category's level indices, which must also be equal for rows to count as identical. They are not
-            hashed, so that a study that lists other levels has the same split.
+        columns: the cells of the agreed columns as numbers, in the order of their names, each of shape (n,). A
+            categorical cell is given as its `text_code`.
+        levels: the categorical columns again, as indices into the study's lists of levels. These must also be equal for
+            rows to count as identical. They are not hashed, so that a study that lists other levels has the same split.
         indices: each row's index among identical rows. With None, it is computed from these rows.
     """
     hashes = _hash_rows(columns)

@@ -50,6 +50,7 @@ def create_app(source: str, guard: Guard) -> Flask:
         name_controls=name_controls, day=format_day, sentence=capitalize_first, full_stop=full_stop
     )
     app.jinja_env.globals.update({function.__name__: function for function in _TEMPLATE_FUNCTIONS})
+    # `name_controls` rewords a command's message to name the console's buttons and boxes instead of flags.
     app.jinja_env.globals.update(name_controls=name_controls)
 
     guard.protect(app)
@@ -60,7 +61,7 @@ def create_app(source: str, guard: Guard) -> Flask:
     else:
         blueprints += [coordinator.pages, new_study.pages]
     for pages in blueprints:
-        app.register_blueprint(pages, url_prefix=guard.prefix)
+        app.register_blueprint(pages, url_prefix=guard.prefix)  # every URL starts with a random token
     app.register_error_handler(HTTPException, _explain_refusal)
     for error in (FedbucketError, OSError, ValueError):
         app.register_error_handler(error, _explain_error)

@@ -42,7 +42,14 @@ def open_health(party: ConsoleUser) -> HealthFolder:
 
 
 def describe_client(party: ConsoleUser, member: Member | None, studies: Sequence[StudyDetails]) -> ClientState:
-    """Return the state of the member's client. If it runs elsewhere, its failures are inferred from private state."""
+    """Return the state of the member's client.
+
+    A client on this machine reports its health in a folder. For a client elsewhere, failures are inferred from the
+    attempts that it has recorded in the member's private state.
+
+    Args:
+        member: None for studies outside a consortium.
+    """
     folder = open_health(party)
     health = folder.read()
     is_running = folder.is_running()
@@ -110,6 +117,7 @@ def _describe_remote_client(
     """Return the state of a client that may run elsewhere. Private state shows which rounds failed, but not why."""
     if member is None:
         return ClientState(headline)
+    # A new attempt waits until the previous attempt has been silent for `time_limit` seconds.
     attempt = f"It tries again {duration(member.client.time_limit)} after each failure."
     problems = tuple(
         SummaryLine(f"{name}: ", f"it has failed in round {round_ + 1}. Its log has the reason.", (attempt,))

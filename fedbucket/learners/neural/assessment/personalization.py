@@ -67,6 +67,7 @@ def personalize_module(
         TaskError: the task failed, or there are too few rows.
     """
     rows = len(cast(Sized, dataset))
+    # `dataset` may hold only the first rows of the table: as many as the client has declared.
     groups = np.arange(rows) if persons is None else persons[:rows]
     folds = split_folds(groups, _FOLDS)
     load_into(module, global_model)
@@ -85,7 +86,7 @@ def personalize_module(
 
     load_into(module, global_model)  # restores the buffers
     tuner.assign(weights)
-    refresh_buffers(module)
+    refresh_buffers(module)  # recomputes buffers that derive from the weights, as in spectral normalisation
     state = module.eval().state_dict()
     exchanged = {name: state[name] for name in layout.layout_of(global_model).tensors}
     return Personalized(arrays_of(exchanged), description, rows)
@@ -136,6 +137,7 @@ def _search_candidates(
 
     global_loss = sum_validation_loss([tuner.global_weights] * len(folds))
     # `choose_candidate` stops reading losses once they no longer improve, so later candidates are never trained.
+    # As the losses are read, `try_candidates` updates `best`.
     beats_global_model = choose_candidate(global_loss, try_candidates()) is not None
     return best if beats_global_model else None
 

@@ -105,7 +105,7 @@ def _describe(task: Task, source: str, effect: Moved) -> Notice | None:
 def _find_removal_effect(task: Task, source: str) -> Moved:
     """Remove single rows from an extract, and then many rows. Return the most serious effect on the other rows.
 
-    If the task holds out no rows of a small extract, but does hold out rows of the source, a larger extract is tried.
+    "values" is the most serious effect, followed by "split" and then "several".
     """
     effect: Moved = None
     with private_scratch(scratch_of(source)) as folder, _skipping_on_error():
@@ -121,6 +121,8 @@ def _find_removal_effect(task: Task, source: str) -> Moved:
             is_conclusive = has_moved is not None
             if is_conclusive:
                 return effect
+        # The check failed, or the task held out no row of this extract. A larger extract is worth trying only if the
+        # task does hold out rows of the whole source.
         if not _has_validation(task, source):
             break
     return effect

@@ -119,13 +119,13 @@ class _TensorState:
 
     def __init__(self, tensor: Tensor, is_copied: bool) -> None:
         self._tensor = tensor
-        self._original_data = tensor.data
+        self._original_data = tensor.data  # not a copy: it restores the storage if `.data` is reassigned
         self._is_leaf = tensor.is_leaf
         self._requires_grad = tensor.requires_grad
         self._hook_ids = set(chain.from_iterable(find_tensor_hooks(tensor)))
         self._writable = _collapse_expanded_axes(self._original_data)
         self._values: Tensor | None = None
-        if is_copied and not tensor.is_inference():
+        if is_copied and not tensor.is_inference():  # a tensor made in inference mode is read-only outside that mode
             self._values = self._writable.clone()
 
     def restore(self) -> None:
@@ -173,6 +173,7 @@ class _WatchedWeights:
             self._originals |= {name: base[name] for name in changed}
         for name in changed:
             self._weights[name].data.copy_(self._originals[name])
+            # The write count stays raised. Record it, so that the same write is not detected again.
             self._fingerprints[name] = self._read_fingerprint(name)
 
     def _read_fingerprint(self, name: str) -> object:
@@ -257,7 +258,7 @@ def _find_base_class(container: Any) -> Any:
 
 def _list_views(container: Any) -> list[Any]:
     """Return live views of a container's contents: a dict's keys and values, or otherwise the container itself."""
-    if isinstance(container, OrderedDict):
+    if isinstance(container, OrderedDict):  # the views of `dict` would not show a `move_to_end`
         return [OrderedDict.keys(container), OrderedDict.values(container)]
     if isinstance(container, dict):
         return [dict.keys(container), dict.values(container)]

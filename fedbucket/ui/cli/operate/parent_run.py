@@ -42,7 +42,8 @@ def command(parent: str, once: bool, every: int | None, until: str | None = None
     """
     log_to_terminal()
     with plain_errors():
-        aggregator = deployed(_read_parent_settings(parent))
+        aggregator = deployed(_read_parent_settings(parent))  # opens the bucket, and deploys nothing
+        # Note which studies have already finished, so that an old failure does not set a later study's exit status.
         finished_before = []
         with suppress(StoreUnavailable):  # `run_parent` reports an unavailable store, and retries
             finished_before = list_finished(aggregator.store)
@@ -56,8 +57,10 @@ def command(parent: str, once: bool, every: int | None, until: str | None = None
         if study is not None:
             if study not in list_finished(aggregator.store):  # with --once, it may not even have started
                 return
-            raise SystemExit(report_federations(aggregator.store, [study]))
-        raise SystemExit(report_outcomes(aggregator.store, finished_before))
+            exit_status = report_federations(aggregator.store, [study])
+        else:
+            exit_status = report_outcomes(aggregator.store, finished_before)
+        raise SystemExit(exit_status)
 
 
 def _read_parent_settings(parent: str) -> ParentSettings:
