@@ -113,7 +113,11 @@ def _compute_gram_matrix(model: WeightFile, members: Sequence[WeightFile], scale
 def _compute_stripe_gram_matrix(
     model: WeightFile, members: Sequence[WeightFile], scale: float, pieces: Sequence[Piece]
 ) -> NDArray[np.int64]:
-    rows = gather(members, pieces)
+    """Return the Gram matrix of one *stripe*: a slice of the weights that fits in memory for all members at once.
+
+    A stripe has at most 2²¹ elements, and each product is at most 2³⁶, so their sum fits int64.
+    """
+    rows = gather(members, pieces)  # shape (members, elements)
     model_values = read_all(model, pieces)
     total = np.zeros((len(members), len(members)), np.int64)
     width = max(1, min(_MAX_DOT_LENGTH, _BLOCK // len(members)))

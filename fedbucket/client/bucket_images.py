@@ -156,7 +156,7 @@ def locate_images(
         return client_source(folder, settings, cache)
 
     bucket, name = location
-    store = with_any_names(open_store(bucket, settings.identity))
+    store = with_any_names(open_store(bucket, settings.identity))  # file names need not be valid protocol keys
     objects = list_objects(store, name)
     is_single_object = any(info.key == name for info in objects.values())
     is_collection = any(is_image_name(path) or path in MANIFESTS for path in objects)

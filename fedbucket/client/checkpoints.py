@@ -61,6 +61,7 @@ def pace_of_function(clock: Callable[[], float], time_limit: float, killed_after
     pauses after 3/4 of the platform's timeout.
 
     Args:
+        time_limit: the seconds without a sign of life after which another process may take over the round.
         killed_after: the platform's timeout in seconds; None if it equals `time_limit`.
     """
     lifetime = killed_after or time_limit
@@ -79,7 +80,7 @@ def is_shutdown_checkpoint(state: Store, mark: str) -> bool:
     """Return whether an object is the last checkpoint of a process that shut down on request.
 
     Args:
-        mark: the key of a checkpoint or of an attempt's marker.
+        mark: the key of a checkpoint, or of a marker that only shows that training is running (`attempts.py`).
     """
     if not isinstance(keys.parse(mark), keys.Checkpoint):
         return False

@@ -147,10 +147,10 @@ def _privacy_objections(client: ClientSettings, agreement: Agreement, settings: 
             f"privacy.mechanism is {settings.privacy.mechanism!r}, but the agreement allows "
             f"{list(agreement.mechanisms)} (mechanisms)"
         )
-    if guarantee is None:
+    if guarantee is None:  # no differential privacy
         return objections
 
-    objections += list_false_claims(settings)
+    objections += list_false_claims(settings)  # the settings may state a smaller ε than their noise gives
     delta = budget.delta if budget else guarantee.delta
     objections += _epsilon_objections(agreement, settings, guarantee, delta)
     objections += _unmasked_objections(agreement, settings, guarantee, delta)
@@ -202,7 +202,7 @@ def _unmasked_objections(
     if limit is None:
         return
     unmasked_epsilon = epsilon_if_masks_fail(settings)
-    if unmasked_epsilon is None:
+    if unmasked_epsilon is None:  # each client adds the full noise, so ε does not rely on secure aggregation
         return
 
     epsilon: float | None
@@ -210,7 +210,7 @@ def _unmasked_objections(
         epsilon = compute_sampled_epsilon(settings, delta, masks_fail=True)
     else:
         unmasked_guarantee = guarantee.model_copy(update={"epsilon": unmasked_epsilon})
-        epsilon = unmasked_guarantee.epsilon_at(delta)
+        epsilon = unmasked_guarantee.epsilon_at(delta)  # None if the mechanism cannot convert ε to this δ
     if epsilon is not None and epsilon <= limit:
         return
     yield (

@@ -2,6 +2,8 @@
 
 The records are *notes*: files outside the ledger's hash chain. They cannot be entries of the chain, because earlier
 versions refuse an unknown kind of entry, and because a client without a budget has no chain.
+
+A *release* is the client's stored answer to a round: an update, or a notice that it has withdrawn.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -32,7 +34,7 @@ def predates_without_dp_records(state: Store, dataset: str, federation: str) -> 
     """Return whether the client first answered a federation with a version that did not store `WithoutDp` records."""
     record = find(state, str(keys.WithoutDp(dataset, federation)), WithoutDp)
     if record is None:
-        return _has_released(state, federation)
+        return _has_released_update(state, federation)
     return record.began_earlier
 
 
@@ -41,7 +43,7 @@ def record_without_dp(state: Store, dataset: str, settings: FederationSettings) 
     key = str(keys.WithoutDp(dataset, settings.name))
     if exists(state, key):
         return
-    began_earlier = _has_released(state, settings.name)
+    began_earlier = _has_released_update(state, settings.name)
     record = WithoutDp(federation=settings.name, settings_sha256=settings.sha256, began_earlier=began_earlier)
     with suppress(AlreadyExists):
         state.create(key, record.to_bytes())
@@ -56,10 +58,13 @@ def list_without_dp(state: Store, dataset: str) -> list[str]:
 def select_without_dp(dataset: str, note_keys: Iterable[str], newest_releases: Iterable[ReleaseHeader]) -> list[str]:
     """Compute `list_without_dp` from the keys of all ledgers' notes and each federation's newest release."""
     records = [key for key in map(keys.parse, note_keys) if isinstance(key, keys.WithoutDp)]
-    # Earlier versions stored no record, so the data set of such a federation is unknown. Report it for every data set.
-    unrecorded = set(_list_released_without_noise(newest_releases)) - {key.name for key in records}
-    recorded = {key.name for key in records if key.dataset == dataset}
-    return sorted(unrecorded | recorded)
+    recorded_for_any_dataset = {key.name for key in records}
+    federations = {key.name for key in records if key.dataset == dataset}
+    for federation in _list_released_without_noise(newest_releases):
+        # Earlier versions stored no record. Such a federation's data set is unknown, so report it for every data set.
+        if federation not in recorded_for_any_dataset:
+            federations.add(federation)
+    return sorted(federations)
 
 
 def describe_without_dp(names: Sequence[str]) -> str | None:
@@ -69,7 +74,7 @@ def describe_without_dp(names: Sequence[str]) -> str | None:
     return f"no ε covers {', '.join(names)}, which used these data without differential privacy"
 
 
-def _has_released(state: Store, federation: str) -> bool:
+def _has_released_update(state: Store, federation: str) -> bool:
     release_keys = (keys.parse(info.key) for info in state.list(keys.releases(federation)))
     return any(isinstance(key, keys.Release) and not key.withdrawn for key in release_keys)
 

@@ -26,7 +26,9 @@ _FOLDER_DIGITS = 12
 def save_final_model(client: ClientSettings, folder: Path, parent: Store, finished: Finished, federation: str) -> None:
     """Save the model and its settings in `folder`/FEDERATION, and log the model's path, evaluation and warnings.
 
-    A failure is logged and not raised: the client's part has succeeded, and the model stays in the parent's bucket.
+    If the parent has recorded which round's model had the best metric, that model is saved too.
+
+    A permanent failure is only logged: the client's part has succeeded, and the model stays in the parent's bucket.
 
     Raises:
         StoreUnavailable: a later attempt may succeed.
@@ -36,8 +38,8 @@ def save_final_model(client: ClientSettings, folder: Path, parent: Store, finish
     key = str(keys.Model(federation, finished.round))
     try:
         settings = read_settings(parent, federation)
-        consent.check(client, federation, settings)
-        if not kind_of(settings).has_model:
+        consent.check(client, federation, settings)  # raises unless these are the settings that the client agreed to
+        if not kind_of(settings).has_model:  # such as a study that only computes statistics
             return
         study_folder = _choose_folder(folder / federation, finished)
         _save_final(settings, study_folder, parent, finished)

@@ -32,7 +32,7 @@ class BucketPath:
         except NotFound:
             return False
         except StoreUnavailable:
-            raise
+            raise  # an outage, which a retry can overcome
         except StoreError as error:
             raise TaskError(
                 f"{self}: {error}. A cloud function can read only the bucket that holds its data"
@@ -44,6 +44,7 @@ class BucketPath:
         return self._open().read(self.name, limit=ANY_SIZE)
 
     def _open(self) -> Store:
+        # A store normally accepts only names that are valid keys of fedbucket's protocol.
         return with_any_names(open_store(self.bucket, self.identities))
 
 

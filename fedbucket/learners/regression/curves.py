@@ -35,7 +35,7 @@ class CurveLearner(SumLearner):
         life_table = LifeTable(self.study.table)
         rows, events = life_table.count(total.values)
         if self.study.is_private or rows > 0:  # a noised count can be negative although there are rows
-            status = FitStatus.CONVERGED
+            status = FitStatus.CONVERGED  # the curves need no iteration, so they are final
         else:
             status = FitStatus.TOO_FEW_ROWS
         return life_table.step(total) | {

@@ -72,7 +72,7 @@ class StudyParameters:
 def study_of(settings: FederationSettings) -> StudyParameters:
     """Return the public quantities of a study whose model is fitted from sums."""
     assert settings.table is not None, "only a table model is fitted from sums"
-    whole_budget = SumRound(kind="", size=1, share=1.0)
+    whole_budget = SumRound(kind="", size=1, share=1.0)  # an imaginary round; only its share affects the noise
     # A round may ask only a sample of the clients. Only they add noise, and their total is then scaled up to represent
     # all clients.
     coverage = settings.clients_per_round / len(settings.client)
@@ -128,7 +128,7 @@ class SumLearner(ABC):
 
     @abstractmethod
     def step(self, round_: int, state: State, total: Total | None) -> State:
-        """Return the tensors that a round changes. `total` is None for a void round."""
+        """Return the tensors that a round changes. `total` is None for a void round, which closed without a sum."""
 
     def for_site(self, client: str) -> "SumLearner":
         """Return the learner that `client` uses. Override this if a sum depends on which site computes it.
@@ -233,7 +233,7 @@ class SumLearner(ABC):
 
 
 def _make_finite(values: Floats) -> Floats:
-    return np.fmin(np.fmax(values, -_MAX_MAGNITUDE), _MAX_MAGNITUDE)  # unlike np.clip, this also replaces NaN
+    return np.fmin(np.fmax(values, -_MAX_MAGNITUDE), _MAX_MAGNITUDE)  # NaN becomes the lower limit
 
 
 def run_in_memory(learner: SumLearner, split: Split, normals: Callable[[int], Floats] | None = None) -> State:

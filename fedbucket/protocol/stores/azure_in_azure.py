@@ -25,6 +25,7 @@ def credential(tenant: str, client: str) -> FederatedCredential:
         """Return the managed identity's token. If Azure refuses, raise an error that omits Azure's own message."""
         with suppress(AzureError, ValueError):
             return str(identity.get_token(f"{AUDIENCE}/.default").token)
+        # Azure's error is not chained to this one, so that no traceback can quote a token from it.
         raise ClientAuthenticationError(NO_AZURE_TOKEN)
 
     return FederatedCredential(tenant, client, fetch_assertion)

@@ -20,7 +20,7 @@ def average_sites(run: RunFacts, name: str) -> dict[str, float]:
     """Return each model's mean of the metric `name` over the sites, weighted by their rows."""
     clients = [client for client in run.by_client if name in client.results]
     values_by_site = [client.results[name].values for client in clients]
-    weights = [max(client.rows, 1) for client in clients]
+    weights = [max(client.rows, 1) for client in clients]  # `rows` is 0 if the run's summary lacks the count
     means = {}
     for model in MODEL_ORDER:
         if all(model in values for values in values_by_site):

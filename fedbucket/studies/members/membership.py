@@ -1,4 +1,7 @@
-"""The parent's side of membership: creating a consortium, and publishing its member lists."""
+"""The parent's side of membership: creating a consortium, and publishing its member lists.
+
+A *card* is the signed file with which a site asks to join. It holds the site's entry for the member list.
+"""
 
 from collections.abc import Callable, Collection, Sequence
 
@@ -26,6 +29,7 @@ def draft_consortium(store: Store, name: str, random_bytes: Callable[[int], byte
 def create_consortium(store: Store, members: Members) -> None:
     """Publish member list 0, which reserves the name, unless the consortium exists."""
     if not list_member_lists(store, members.consortium):
+        # Write a test object, to check that the bucket refuses to overwrite it.
         probe_name = members.id[:12]  # any random name will do, and the consortium's id is random
         require_create_only(store, prefix=keys.public(members.consortium), name=probe_name)
         _publish(store, members, number=0)
@@ -117,7 +121,7 @@ def describe_changes(current: Members, changed: Members) -> list[str]:
     before = {member.id: member for member in current.members}
     after = {member.id: member for member in changed.members}
     lines = []
-    for client in sorted(before | after):
+    for client in sorted(before.keys() | after.keys()):
         change = _describe_change(before.get(client), after.get(client))
         lines.append(f"{client}: {change}")
     return lines
@@ -145,7 +149,7 @@ def _find_card_problem(current: Members, card: Card, replaced: Collection[str]) 
     remedy = "send it this consortium's invitation"
     if card.consortium != current.consortium:
         return f"{client}: its card is for another consortium, {card.consortium!r}: {remedy}"
-    if card.id != current.id:
+    if card.id != current.id:  # the consortium's random id, not the member's
         return f"{client}: its card is for another consortium, of the same name: {remedy}"
     has_new_key = client in current.signing_keys and current.signing_keys[client] != key
     if has_new_key and client not in replaced:

@@ -4,6 +4,9 @@ A partition stores each row as a *record* of 64-bit words, whose layout is defin
 of a person to the same partition. In a table without persons, it keeps identical rows together instead.
 The type `Block` is a batch of input rows in memory, and not one of the block files that are written here.
 
+A row's *status* is `USED`, or else the reason why the study leaves it out. There are two kinds of person column:
+`table.person` is named by the study, and `own_person` only by the site's own settings.
+
 The hash is keyed, so that the coordinator cannot choose columns that send many distinct rows to one file. A file may
 still get any number of identical rows, so it is read in pieces, and only its distinct rows are kept in memory. A file
 that is grouped by person is read whole. No person's identifier is written to disk.
@@ -143,13 +146,14 @@ def encode_partition(partition: Partition) -> tuple[list[BlockInfo], LeftOut]:
     blocks = []
     left_out = LeftOut()
     if plan.groups_persons:
-        pieces = partition.read(size=partition.rows)  # one piece, so that no person is divided between blocks
+        # Read one piece, so that no person is divided between blocks. `Partitioner` has already set `IS_HELD_OUT`.
+        pieces = partition.read(size=partition.rows)
     else:
         pieces = partition.read_pieces()
     for index, records in enumerate(pieces):
         path = partition.path.with_name(f"{partition.path.name}-{index}.block")
         blocks.append(write_records(path, plan, records))
-        if plan.per_person:
+        if plan.per_person:  # the study counts persons instead of rows
             # A person gets the highest status of their rows. `USED` is the highest of all, so one used row suffices.
             distinct, persons = np.unique(records[:, PERSON], return_inverse=True)
             best_statuses = np.zeros(len(distinct), np.int64)
@@ -173,7 +177,7 @@ def write_records(path: Path, plan: RowPlan, records: UInt64s) -> BlockInfo:
     if plan.table.person:
         _, persons = np.unique(records[:, PERSON], return_inverse=True)
     if plan.per_person and persons is not None:
-        weights = person_weights(persons)
+        weights = person_weights(persons)  # 1/k for each of a person's k rows
     else:
         weights = np.ones(len(records))
     own_persons = None
@@ -185,13 +189,13 @@ def write_records(path: Path, plan: RowPlan, records: UInt64s) -> BlockInfo:
 def _make_records(plan: RowPlan, block: Block, is_used: np.ndarray) -> UInt64s:
     """Return a block's used rows as records, shape (rows, `plan.record_width`)."""
     splitter = Splitter(plan.table, holdout_key=plan.holdout_key)
-    splitter.add(block)
+    splitter.add(block)  # keeps only the used rows
     cells = list(splitter.parsed().values())
     row_count = len(cells[0])
     words = np.zeros((plan.record_width, row_count), np.uint64)  # filled field by field, and transposed at the end
     words[STATUS] = USED
     if plan.holds_out_by_content:
-        cells += splitter.text_codes().values()
+        cells += splitter.text_codes().values()  # `Partition.read_pieces` needs these hashes to set `IS_HELD_OUT`
     else:
         words[IS_HELD_OUT] = splitter.held_out()
     if plan.own_person is not None:

@@ -100,28 +100,31 @@ def _read_request(members: Members) -> StudyRequest:
     """Return the request for a derived study, from the posted form derive.html."""
     if not read_field("new_name"):
         raise RequestError("name", "is missing")
+    # The form has its own fields for ε and the rounds, and a box "other settings" for lines of SETTING=VALUE.
     field_settings = [f"{path}={read_field(path)}" for path in ("privacy.epsilon", "rounds") if read_field(path)]
     changes = proposals.read_other_settings([*field_settings, *read_field("settings").splitlines()])
     _require_consistent_fields(changes)
     included = proposals.read_included()
-    without = [client for client in members.signing_keys if client not in included]
+    member_ids = members.signing_keys.keys()
+    without = [client for client in member_ids if client not in included]
     return StudyRequest(
         name=read_field("new_name"),
         purpose=read_field("purpose") or None,
         changes=changes,
         without=without,
-        including=included,
+        including=included,  # brings back any that the earlier study left out
     )
 
 
 def _require_consistent_fields(changes: dict[str, Any]) -> None:
     """Raise RequestError if a line under "other settings" contradicts one of the form's own fields."""
-    # The roster is not validated yet, and flattening a malformed one could fail.
+    # The roster, "client", is not validated yet, and flattening a malformed one could fail.
     without_roster = {path: value for path, value in changes.items() if path != "client"}
     values = flatten_settings(without_roster)
     for field, path in _SETTING_BY_FIELD.items():
         text = read_field(field)
         if not text or path not in values:
             continue
+        # A field may hold a string or a number, so the text "2" agrees with both "2" and 2.
         if values[path] not in (text, parse_value(text)):
             raise RequestError("other_settings", f"{path} is given twice, as {text} and as {values[path]}")

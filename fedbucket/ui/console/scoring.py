@@ -123,7 +123,7 @@ def _open_model(name: str) -> TableModel:
     else:
         model = find_table_model(party.source, name)
     model.require_fitted(name)
-    model = model.at_site(read_client(party.client_file).id)
+    model = model.at_site(read_client(party.client_file).id)  # applies this site's effect, if the model has one
     warning = _describe_early_end(store, settings)
     if warning:
         return replace(model, notices=(Notice("unfinished", warning), *model.notices))
@@ -187,9 +187,10 @@ def _open_upload(path: Path, model: TableModel) -> tuple[Source, list[str]]:
     read_for_study = partial(read_client_for, federation=model.federation)
     client_file = None
     file_format = None
-    if read_field("own_format"):
+    if read_field("own_format"):  # the user says that the upload is written like the site's own data
         client_file = party.client_file
         file_format = read_for_study(client_file).file
+    # Warn if client.toml declares a file format that is not applied to this upload.
     notes = list_unapplied(party.source, client_file, model.table, read_for_study)
     rows, detection_note = complete_declaration(Source.of(path, file_format), model.table)
     if detection_note:
@@ -242,10 +243,10 @@ def _render_case(name: str, model: TableModel, case: dict[str, str], source: Sou
     (only_block,) = read_blocks_to_score(source, model.table, verbatim=[])  # the case is its only row
     input_cells, _kept_cells = only_block
     row = parse_block(model.table.features, input_cells)
-    outputs_by_row = model.order_outputs(model.predictor.outputs(row))
+    outputs_by_row = model.order_outputs(model.predictor.outputs(row))  # in the order of `model.classes`
     outputs = outputs_by_row[0].tolist()
     case_result = present_case(model, _read_names(name), case, outputs, model.explain_row(row))
-    encoded = b64encode(predictions.encode()).decode()
+    encoded = b64encode(predictions.encode()).decode()  # for the page's download link
     return _render_forms(name, model, case_result=case_result, warnings=check.list_notes(), encoded=encoded)
 
 

@@ -51,7 +51,10 @@ class DraftSource:
 
     @property
     def table_label(self) -> str:
-        """The name of the offered table; empty for the tables that members joined with."""
+        """Which of each member's tables the study uses.
+
+        A member joins with one table, whose label is empty, and can offer further tables under a name.
+        """
         return str(self.draft.get("study", {}).get("table") or "")
 
     @property
@@ -69,7 +72,10 @@ def list_schemas(studies: Sequence[StudyDetails]) -> list[FederationSettings]:
 
 
 def choose_widest(studies: Sequence[FederationSettings]) -> FederationSettings:
-    """Return the study with the most columns, since a regression or a validation drops those that it does not use."""
+    """Return the study with the most columns, as the most complete schema.
+
+    The settings of a regression or a validation list only the columns that it uses.
+    """
 
     def count_columns(settings: FederationSettings) -> int:
         return len(settings.table.columns) if settings.table else 0
@@ -83,7 +89,7 @@ def from_study(earlier: FederationSettings) -> DraftSource:
         raise RequestError("source", _NO_COLUMNS)
     draft = json.loads(earlier.to_bytes())
     del draft["client"]
-    draft["round"].pop("sample", None)
+    draft["round"].pop("sample", None)  # how many of the old roster's clients each round asked
     draft["table"].pop("holdout", None)  # the earlier study's rule for choosing held-out rows may be outdated
     draft["study"] = earlier.study.model_dump(include={"table", "wait"})
     # By default, secure aggregation is used wherever possible, and tolerates one colluding site. So the section
@@ -100,7 +106,10 @@ def from_upload(upload: FileStorage, members: Members) -> DraftSource:
         upload.save(path)
         is_json = path.read_bytes().lstrip(BOM_UTF8 + b" \t\r\n").startswith(b"{")
         try:
-            draft = _draft_from_invitation(path, members) if is_json else _read_draft(path)
+            if is_json:  # an invitation is JSON, whereas a draft is TOML
+                draft = _draft_from_invitation(path, members)
+            else:
+                draft = _read_draft(path)
         except FedbucketError as error:
             message = str(error).replace(str(path), upload.filename or "the file")
             raise RequestError("upload", message) from error

@@ -20,7 +20,9 @@ def make_sum_mechanism(
 ) -> "SumMechanism":
     """Return the mechanism of `client` for one planned round."""
     assert isinstance(privacy, OrnsteinUhlenbeckPrivacy), "the settings allow no other mechanism with sums"
+    # With secure aggregation, only the total needs the full noise, so the honest clients divide it among them.
     shared_by = count_honest_clients(settings) if settings.secure_aggregation else 1
+    # `SAFETY_FACTOR` is just above 1, so that rounding never takes ε above its target.
     event = GaussianRelease(SAFETY_FACTOR * sum_multiplier(privacy, planned.share), shared_by)
     return SumMechanism(settings, privacy, client, sum_sensitivity(privacy), event, planned)
 
@@ -29,8 +31,13 @@ def make_sum_mechanism(
 class SumMechanism(Mechanism):
     """A round whose release is a sum plus unbiased Gaussian noise.
 
-    The Ornstein-Uhlenbeck process starts at the sum and shrinks it by a known factor, the contraction. The release
-    undoes this shrinkage (`client.privacy.ou`).
+    The Ornstein-Uhlenbeck process starts at the sum and shrinks it by a known factor, the contraction. Dividing by
+    that factor gives the sum plus noise of the standard deviation `debiased_sd` (`client.privacy.ou`). The release adds
+    this noise directly, and is rounded to a fine grid, the *lattice*.
+
+    Attributes:
+        event: the release as the privacy accountant sees it. Its `own_multiplier` is the standard deviation of this
+            client's part of the noise, divided by the sensitivity.
     """
 
     privacy: OrnsteinUhlenbeckPrivacy

@@ -28,7 +28,7 @@ from fedbucket.tables.rows.holdout import HELD_OUT
 PART_WEIGHT = math.sqrt(0.5)
 _OBSERVED_TOTAL_WEIGHT = WEIGHTS[2]  # `sum_totals` starts with the rows, the predicted total and the observed total
 _SMALLEST_SCALE = 1e-100  # prevents a division by 0
-_NOISE_LIMITS = (0.025, 0.06)  # the acceptable relative noise in the observed total
+_NOISE_LIMITS = (0.025, 0.06)  # the range of relative noise in the observed total within which a cap is chosen
 _TOTAL_TOLERANCE = 0.1  # the relative error of a predicted total that needs no warning
 # Warn if a log-normal tail would have more than this share of the total above the cap. The limit is low because real
 # tails can hold several times as much.
@@ -38,7 +38,11 @@ _REMEDY = "Before adding them up, correct the model with `fedbucket client perso
 
 
 class AmountEvaluationSums:
-    """The two evaluation rounds. Both send the sums of `ErrorSums`, and the second appends the sums of `sum_totals`."""
+    """The two evaluation rounds.
+
+    The first sends a histogram, from which the parent chooses where to clip the errors. The second sends the sums of
+    the clipped errors, followed by the predicted and observed totals.
+    """
 
     size = ErrorSums.size + len(WEIGHTS)
 
@@ -85,7 +89,7 @@ class AmountEvaluationSums:
         fit = AmountState(state)
         mean = fit.mean_amount
         if not self._study.is_private:
-            return LARGEST_CAP * mean
+            return LARGEST_CAP * mean  # without noise, a high cap costs no precision
         second_round_share = SHARES[-1]
         # The observed total is multiplied by two weights before noise is added. Undoing them also scales the noise.
         noise_sd = self._study.noise_at(second_round_share) / (PART_WEIGHT * _OBSERVED_TOTAL_WEIGHT)
@@ -115,7 +119,10 @@ def warn_of_total(table: Table, state: State, evaluation: Evaluation) -> Iterato
     subject = f"The predictions of {table.target!r}"
     fit = AmountState(state)
     total_ratio = evaluation.metrics.get(RATIO)  # the predicted total divided by the observed total
-    low, high = (0.0, math.inf) if total_ratio is None else total_ratio.ends
+    if total_ratio is None:
+        low, high = 0.0, math.inf  # not measured, so any ratio is possible
+    else:
+        low, high = total_ratio.ends  # of its confidence interval
     min_factor, max_factor = _SETTLED_FACTORS
     is_settled = min_factor < fit.last_level_factor < max_factor
 
@@ -129,6 +136,7 @@ def warn_of_total(table: Table, state: State, evaluation: Evaluation) -> Iterato
         detail = "The rounds that calibrate their mean are missing, or ended with a large correction."
         yield Notice("clipped-values", f"{subject} can be far off on average.", detail, _REMEDY)
     elif Amounts.from_state(state).estimate_lost_share(fit.residual_cap) > _NOTABLE_LOSS:
+        # `residual_cap` is the cap of the level rounds.
         detail = "The largest amounts were clipped, which lowers the predicted total. Noise can move it either way."
         yield Notice("clipped-values", f"{subject} may be too low on average.", detail, _REMEDY)
     elif low <= 0:

@@ -39,7 +39,7 @@ def multi_head_attention(taps: "Taps", *args: Any, **kwargs: Any) -> tuple[Tenso
     parts_by_head = [parts[head::heads] for head in range(heads)]
     attended = torch.cat([_attend(head_parts, mask, dropout) for head_parts in parts_by_head], dim=2)
     output = taps.linear(attended, call.out_proj_weight, call.out_proj_bias)
-    return output.transpose(0, 1).contiguous(), None
+    return output.transpose(0, 1).contiguous(), None  # the caller has not asked for the attention weights
 
 
 def _attend(head_inputs: tuple[Tensor, ...], mask: Tensor | None, dropout: float) -> Tensor:
@@ -47,7 +47,8 @@ def _attend(head_inputs: tuple[Tensor, ...], mask: Tensor | None, dropout: float
     query, key, value = head_inputs
     if mask is not None:  # use torch's function, which also handles rows that are entirely masked
         return functional.scaled_dot_product_attention(query, key, value, mask, dropout)
-    # Drop a batch dimension of size 1. With 2-D matrices, autograd need not copy K's gradient into K's memory order.
+    # If the batch has one example, drop its dimension. With 2-D matrices, autograd need not copy K's gradient into
+    # K's memory order. `squeeze` leaves a larger batch unchanged.
     query = query.squeeze(0)
     key = key.squeeze(0)
     scale = query.shape[-1] ** -0.5
@@ -82,7 +83,7 @@ def _combine_masks(call: SimpleNamespace) -> Tensor | None:
     mask: Tensor | None = call.attn_mask
     if call.key_padding_mask is None:
         if call.is_causal:  # torch trusts this hint, and ignores the mask's values
-            return torch.full_like(call.attn_mask, -torch.inf).triu(1)
+            return torch.full_like(call.attn_mask, -torch.inf).triu(1)  # hides all later positions
         return mask
     padding: Tensor = call.key_padding_mask[:, None, :]
     return padding if mask is None else padding + mask

@@ -11,7 +11,8 @@ joint norm of at most √((trace/T)² + (‖s‖²/M)²). They are scaled down, 
 
 The parameters are the slopes, followed by one intercept per *piece*. A GLM has a single piece. A survival model has one
 piece per interval of the time grid, and is fitted as a Poisson model with one count per interval. Arrays are
-transposed: each row of the table is a column.
+transposed: each row of the table is a column. The terms come from `Design.balanced_matrix`, which standardises a
+category's indicators as if all its levels were equally frequent.
 
 Products with the tensors of the coordinator (the *parent*) are summed in a fixed order. If their rounding depended on a
 unit's position in the table, adding one unit could change what the others contribute, and so exceed the norm bound.
@@ -38,7 +39,7 @@ OUTLIER_SHARE = 2 / 3  # the share of the totals round's budget that counts outl
 _MAX_MAGNITUDE = 1e12  # limits exposures and the parent's whitening, coefficients and caps, to keep products finite
 _LARGEST_LOG = 30.0  # limits a linear predictor on the log or logit scale
 _FIRST_TAIL_VERSION = 3  # the first `regression.version` that allows for a long tail of the response
-_TILE_ROWS = 1024  # `_multiply` handles this many rows (one tile) at a time, so that they stay in the CPU cache
+_TILE_COLUMNS = 1024  # `_multiply` handles this many columns (one tile) at a time, so that they stay in the CPU cache
 
 
 class Moments(NamedTuple):
@@ -214,7 +215,11 @@ class ClippedSums:
         return np.concatenate([score_sum, *map(pack_symmetric, matrices)])
 
     def _outcomes(self, state: State, rows: Columns) -> tuple[Floats, Floats]:
-        """Return responses and exposures, shape (pieces, n). Time at risk is a fraction of the time grid's length."""
+        """Return responses and exposures, shape (pieces, n).
+
+        In a survival model, the exposure is the time at risk, as a fraction of the time grid's length. An exposure
+        column is divided by `exposure_unit`, and may still exceed 1. In any other model, all exposures are 1.
+        """
         table = self.design.table
         bounded = BoundedResponses(self.design)
         responses = bounded.response(rows)[np.newaxis]  # shape (1, n)
@@ -222,7 +227,7 @@ class ClippedSums:
             ends = np.array([0.0, *table.survival.grid])
             times = rows.values[table.survival.time]
             # An event counts in the piece in which the row's follow-up ends. An event after the grid matches no piece.
-            last_piece = np.maximum(np.searchsorted(ends, times) - 1, 0)
+            last_piece = np.maximum(np.searchsorted(ends, times) - 1, 0)  # a time of 0 is in the first piece
             is_last = last_piece == np.arange(self.pieces)[:, None]
             piece_starts = ends[:-1, None]
             piece_lengths = np.diff(ends)[:, None]
@@ -267,7 +272,7 @@ class ClippedSums:
             variances=families.variance_of(family, means),
             units=units,
             weights=weights,
-            squeeze=np.clip(fit.squeeze, -1, 1),
+            squeeze=np.clip(fit.squeeze, -1, 1),  # an honest parent's squeeze only shortens, so it is within ±1
         )
 
 
@@ -281,9 +286,9 @@ def _multiply(matrix: Floats, columns: Floats) -> Floats:
     factors = csr_array(matrix)
     column_count = columns.shape[1]
     product = np.empty((len(matrix), column_count))
-    tile = np.zeros((len(columns), _TILE_ROWS))
-    for start in range(0, column_count, _TILE_ROWS):
-        width = min(_TILE_ROWS, column_count - start)
+    tile = np.zeros((len(columns), _TILE_COLUMNS))
+    for start in range(0, column_count, _TILE_COLUMNS):
+        width = min(_TILE_COLUMNS, column_count - start)
         tile[:, :width] = columns[:, start : start + width]
         product[:, start : start + width] = (factors @ tile)[:, :width]
     return product

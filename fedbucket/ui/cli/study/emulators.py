@@ -21,7 +21,7 @@ def run_on_emulators(
         parent: the coordinator's cloud, "gcp" or "azure".
         chaos: the seed for injecting duplicate, late and reordered events; None injects none.
     """
-    with plain_errors("emulators", after="an emulated run cannot resume"):
+    with plain_errors(extra="emulators", after="an emulated run cannot resume"):
         from fedbucket.local.emulators.run import run_emulated  # imports the clouds' SDKs
         from fedbucket.local.progress import log_above_progress_line
 

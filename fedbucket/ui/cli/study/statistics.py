@@ -63,10 +63,11 @@ def command(
     if means or by:
         baseline = Baseline(by=by or None)
 
-    with plain_errors("tables"):
+    with plain_errors(extra="tables"):
         from fedbucket.local.statistics import describe, describe_published, forecast
         from fedbucket.reports.runs.lookup import parent_bucket
 
+        # Show the expected margins before any budget is spent.
         if federation is not None and not only_counts:
             margin_forecast = forecast(federation, epsilon, baseline, per_site)
             lines = [] if as_json else wrap(margin_forecast.precision or "")
@@ -79,6 +80,7 @@ def command(
 
         if federation is not None:
             progress_stream = None if as_json else sys.stderr
+            # `describe` runs the study, charges the sites' ledgers, and may update federation.toml.
             description = describe(
                 federation, epsilon, out, progress_stream, baseline, per_site=per_site, only_counts=only_counts
             )
