@@ -52,7 +52,7 @@ def require_identical_task_copies(tasks: Mapping[str, Path]) -> None:
     copies = {path: read_task_files(path) for path in distinct_paths if is_task(path)}
     first_client_by_code: dict[bytes, str] = {}
     for client, path in tasks.items():
-        if path not in copies:
+        if path not in copies:  # neither a Python file nor a folder with task.py
             continue
         main_module = copies[path].code
         if main_module not in first_client_by_code:
@@ -84,7 +84,7 @@ def _compare_models(results: Mapping[str, PreflightResult]) -> list[str]:
                 f"{name}: {shapes.get(name, 'absent')}, not {expected_shapes.get(name, 'absent')}" for name in differing
             )
             problems.append(f"{client}: its task's model() is not that of {first}: {details}")
-        elif results[client].frozen != results[first].frozen:
+        elif results[client].frozen != results[first].frozen:  # the digests of the frozen weights
             problems.append(
                 f"{client}: the frozen weights of its task's model() differ from those at {first}: "
                 "use the same base model"

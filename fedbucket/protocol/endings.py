@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 Ending = Literal["rounds", "tolerance", "patience", "void", "stopped", "abandoned", "declined", "unapproved"]
+"""Why a federation ended. "rounds" means that it completed all its rounds, and `REASONS` explains the others."""
 DISCARDING = ("stopped", "abandoned")
 """The endings that discard the last round."""
 
@@ -60,7 +61,8 @@ class RunOutcome:
         void_at_last: the number of consecutive void rounds at the end.
         moved: whether any round changed the model.
         measurable: whether any metric of the last model is finite; True if it was not evaluated.
-        fitted: whether the last model has learned anything, by the criterion of its kind of model.
+        fitted: whether the last model has learned anything, by the criterion of its kind of model. A model can move
+            without being fitted, for example if only the rounds that learn the columns' ranges were completed.
         problem: why a regression has no estimates although it was fitted, such as separation.
     """
 
@@ -154,7 +156,7 @@ class RunOutcome:
 def describe_run_end(rounds: int, reason: str) -> str:
     """Describe the end of a run: after how many rounds and, if it ended early, why."""
     if not rounds:
-        if reason == "stopped":
+        if reason == "stopped":  # the text in `REASONS` mentions a discarded round, but there was none
             return "ended before its first round: the coordinator stopped it"
         return f"ended before its first round: {REASONS[reason]}"
     duration = "1 round" if rounds == 1 else f"{rounds} rounds"

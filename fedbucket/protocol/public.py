@@ -1,6 +1,7 @@
 """Read a federation's public objects: its settings, its models and whether it has ended.
 
-*Masks* are the random values with which secure aggregation hides each client's update.
+*Masks* are the random values with which secure aggregation hides each client's update. A *dispute* arises when one
+client accuses another of sending invalid secret shares of its masks.
 """
 
 import json
@@ -62,7 +63,7 @@ def starting_clients(store: Store, settings: FederationSettings) -> list[str]:
     if settings.secure_aggregation is not None:
         # A study with secure aggregation starts only if its whole roster has approved it.
         return settings.roster
-    opening = read_opening(store, settings.name)
+    opening = read_opening(store, settings.name)  # the parent's record of the start, and of who had approved
     return [client for client in settings.roster if client in opening.ready]
 
 
@@ -123,7 +124,8 @@ def make_buffer_metadata(settings: FederationSettings, names: Iterable[str]) -> 
     is empty if there are no buffers or no server optimizer.
     """
     buffers = sorted(names)
-    if buffers and settings.strategy.keeps_state:
+    has_server_optimizer = settings.strategy.keeps_state
+    if buffers and has_server_optimizer:
         return {BUFFERS: json.dumps(buffers, ensure_ascii=False)}
     return {}
 

@@ -99,9 +99,9 @@ def check_fits_lattice(bound: float, noise_sd: float) -> None:
 
 
 def rounding_slack(dimension: int, noise_sd: float) -> float:
-    """Return 2g√d, the most that rounding adds to the L2 distance between the differences of neighbouring data sets.
+    """Return 2g√d, the most that rounding adds to the L2 distance between the values u of neighbouring data sets.
 
-    Rounding moves each coordinate by less than g, and so each of the two differences by less than g√d.
+    Rounding moves each coordinate by less than g, and so each of the two values by less than g√d.
     """
     return 2 * lattice_step(noise_sd) * math.sqrt(require_positive_integer("dimension", dimension))
 

@@ -23,7 +23,8 @@ from fedbucket.protocol.stores import exists
 SHORT_WAIT = 180
 """Seconds to wait for work in a running study, before the execution's first answer.
 
-A job that is triggered by tickets also waits only this long after an answer: the next ticket starts a new execution.
+A *ticket* is the file in a client's inbox that announces a round. A job that is triggered by tickets also waits only
+this long after an answer, because the next ticket starts a new execution.
 """
 LONG_WAIT = 1800
 """Seconds to wait for the next step after an answer: the interval of the default schedule."""
@@ -68,7 +69,7 @@ class JobPolling:
         if exists(parent, str(keys.Finished(name))):
             return
         round_ = newest_model(parent, name)
-        if round_ is None:
+        if round_ is None:  # the study has not started
             return
         self._has_running_study = True
         if has_failed(client.state, name, round_) and not round_status.has_answered(client, parent, name, round_):

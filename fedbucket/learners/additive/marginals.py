@@ -1,7 +1,8 @@
 """Estimate each column's histogram, in one round after the columns' ranges are estimated and before the fit.
 
 Rows are counted at *nodes*: a numeric column's knots or a category's levels, plus one for missing or unlisted values.
-The estimated counts are called `mass`.
+*Knots* are the `KNOTS` points between which a column's curve is linear. The nodes of all columns form one vector, in
+which `term.nodes` is one column's slice. The estimated counts are called `mass`.
 """
 
 import numpy as np
@@ -34,7 +35,7 @@ class Marginals:
         # A row is counted once per column, with that column's weight. Normalising the weights keeps the row's whole
         # contribution within L2 norm 1, which the privacy noise assumes.
         weights = np.ones(len(terms))
-        weights[-1] = TARGET_WEIGHT
+        weights[-1] = TARGET_WEIGHT  # above 1, because the target's counts set the model's intercept and scale
         self.weights: Floats = weights / np.linalg.norm(weights)
         self.size = int(terms[-1].nodes.stop)
 
@@ -80,10 +81,11 @@ class Marginals:
         for index, (term, weight) in enumerate(zip(self._terms, self.weights, strict=True)):
             counts = total.values[term.nodes] / weight
             noise_sd = total.noise_sd / weight
-            expected = mass[term.nodes].copy()
+            expected = mass[term.nodes].copy()  # the prior means, from `prepare`
             # The last node holds missing or unlisted values.
-            if getattr(term.column, "missing", None) == "column":
-                expected[-1] = self._rows / 20  # the schema expects missing values: assume 5 % of the rows
+            schema_expects_missing = getattr(term.column, "missing", None) == "column"
+            if schema_expects_missing:
+                expected[-1] = self._rows / 20  # assume 5 % of the rows
             else:
                 expected[-1] = noise_sd / 20  # assume far fewer rows than the noise could reveal
             mass[term.nodes] = denoise_counts(counts, expected, noise_sd)

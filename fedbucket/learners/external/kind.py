@@ -39,6 +39,7 @@ class ExternalKind(TaskKind):
                 "--init FILE"
             )
         weights = given_weights(init)
+        # Tied tensors are one weight under several names.
         for name, first_name in map_tied_names(self.settings, weights).items():
             if not np.array_equal(weights[name], weights[first_name]):
                 raise TaskError(f"{init}: train.tied joins {first_name!r} and {name!r}, but their values differ")
@@ -61,6 +62,7 @@ class ExternalKind(TaskKind):
         return layout.dump(weights, metadata)
 
     def extract_init(self, model: bytes) -> bytes:
+        """Return the model unchanged, because it is itself a valid file of initial weights."""
         return model
 
     def describe(self) -> Description:

@@ -5,7 +5,7 @@ many local fits. This module instead adds one tree at a time. Both produce `Boos
 
 A *fit* is one of the models that are trained side by side: one on all rows, and one per fold. A *cut* is a boundary
 between two bins of a numeric column. A row's *curvature* is the second derivative of its loss. Under the log link, the
-target's values are called *amounts*.
+target's values are called *amounts*. `round_increments` rounds scores to the fixed precision of a stored forest.
 """
 
 from collections.abc import Sequence
@@ -35,8 +35,9 @@ _ROW_SHARE = 0.8  # this share of the rows chooses the splits of one tree; all r
 _MAX_SAMPLED_ROWS = 20_000  # the largest expected size of that sample
 _MIN_CUTS = 32
 _MAX_CUTS = 254
-_MIN_LEAF_ROWS = 5.0  # the fewest rows in a leaf, for a numeric target
-_MIN_LEAF_CURVATURE = 0.3  # the smallest summed curvature in a leaf, for classes
+# The smallest summed curvature that a leaf may have.
+_MIN_NUMERIC_CURVATURE = 5.0  # for a numeric target; under the squared loss, this is five rows
+_MIN_CLASS_CURVATURE = 0.3  # for classes
 _SMALLEST_MEAN = 1e-12  # the floor of the mean amount, because all amounts may be 0 at a site
 # With more classes than this, splits are chosen on this many random projections of the residuals (Iosipoi and
 # Vakhrushev, 2022).
@@ -92,7 +93,7 @@ def fit_boosting(
     centre -= log_mean_exposure  # the returned model takes unscaled exposures
     scores = intercepts[:, None, :] + offsets  # shape (fits, n, outputs)
     if table.classes:
-        targets = rows.values[table.target][validation_rows]
+        targets = rows.values[table.target][validation_rows]  # the loss takes class indices, not indicators
     else:
         targets = observed[validation_rows, 0]
 
@@ -102,7 +103,8 @@ def fit_boosting(
     while len(trees) < effort.most_trees and not _has_stalled(losses, effort.patience):
         residuals, curvatures = _differentiate(table, scores, observed)
         sample = _draw_sample(table, is_fitted, residuals, curvatures, random)
-        leaves, splits = grow_trees(binned, sample, fit_count, random)  # `leaves` has the shape (fits, n)
+        # `leaves` has each row's leaf in every fit, shape (fits, n). `splits` are those of fit 0 only.
+        leaves, splits = grow_trees(binned, sample, fit_count, random)
         leaves += LEAVES * np.arange(fit_count)[:, None]  # number the leaves of all fits consecutively
         newton_steps = _compute_newton_steps(leaves, is_fitted, residuals, curvatures)
         values = round_increments(effort.rate * newton_steps)  # shape (fits × LEAVES, outputs)
@@ -112,7 +114,8 @@ def fit_boosting(
         if losses[-1] < min(losses[:-1]):
             best_scores = scores[out_of_fold]
 
-    tree_count = round(_FINAL_TREES_FACTOR * int(np.argmin(losses)))
+    best_tree_count = int(np.argmin(losses))  # entry k is the validation loss with k trees
+    tree_count = round(_FINAL_TREES_FACTOR * best_tree_count)
     forest = _build_forest(count_bins(table, cuts), trees[:tree_count], intercepts[0])
     model = BoostedTrees(table, forest, cuts, centre, scale)
     if table.has_log_link:
@@ -186,7 +189,11 @@ def _bin_inputs(table: Table, cuts: Floats, rows: Columns) -> BinnedRows:
 
 
 def _encode_targets(table: Table, rows: Columns) -> tuple[Floats, float, float]:
-    """Return the encoded targets, shape (n, outputs), and the centre and scale of a numeric target."""
+    """Return the encoded targets, shape (n, outputs), and the centre and scale of a numeric target.
+
+    Classes become indicators, and of two classes only the second gets one. Amounts are divided by their mean, so on the
+    log scale their centre is the logarithm of that mean. Any other target is standardised.
+    """
     targets = rows.values[table.target]
     classes = len(table.classes)
     if classes:
@@ -245,7 +252,7 @@ def _draw_sample(
         sampled_residuals = sampled_residuals[:, random.permutation(outputs)]
     # Shape (channels, samples): the curvature summed over the outputs, and then the residuals.
     channels = np.ascontiguousarray(np.vstack([curvatures[fits, rows].sum(axis=1), sampled_residuals.T]))
-    return Sample(fits, rows, channels, _MIN_LEAF_CURVATURE if table.classes else _MIN_LEAF_ROWS)
+    return Sample(fits, rows, channels, _MIN_CLASS_CURVATURE if table.classes else _MIN_NUMERIC_CURVATURE)
 
 
 def _compute_newton_steps(
@@ -271,7 +278,7 @@ def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[LeafSplit], 
 
     A forest stores increments, so a leaf's whole value becomes the increment of the last split on the path to it.
     """
-    shape = (max(len(trees), 1), SPLITS)
+    shape = (max(len(trees), 1), SPLITS)  # if no tree helped, the forest has one tree without splits
     words = count_words(bins)  # how many packed numbers a split needs to store the side of each bin, one bit per bin
     columns = np.full(shape, UNUSED, np.intp)
     leaves = np.zeros(shape, np.intp)

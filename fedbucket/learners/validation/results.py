@@ -110,7 +110,7 @@ class ValidationResults:
         """Return a row per figure. A site or group whose figures are all withheld gets only its size."""
         if findings is None:
             return [(self.unit, *_EMPTY_CELLS)]
-        size = findings.rows.within(minimum=0)
+        size = findings.rows.within(minimum=0)  # a noised count can be negative
         low, high = size.ends
         rows: list[tuple[str, Cell, Cell, Cell]] = [(self.unit, round(size.value), round(low), round(high))]
         if is_part:
@@ -134,7 +134,7 @@ class ValidationResults:
             columns=columns,
             rows=tuple(rows),
             notes=notes,
-            is_detail=noun == "site",
+            is_detail=noun == "site",  # a detail is omitted in the terminal
         )
 
     def _tabulate_forest(self, name: str, summary: Pooled | None) -> ResultTable:
@@ -143,6 +143,7 @@ class ValidationResults:
         summary_cells = _cells(summary.mean) if summary else _EMPTY_CELLS
         rows.append((_SUMMARY_LABEL, *summary_cells))
 
+        # The plot's notes should not explain why other figures are withheld.
         only_this_figure = dict(self.sites)
         for site, findings in self.sites.items():
             if findings:
@@ -194,8 +195,8 @@ class ValidationResults:
     def summarise(self, name: str) -> Pooled | None:
         """Return a figure's random-effects summary over the sites.
 
-        Returns None if fewer than two sites have the figure. Also returns None if a site lacks it for a reason in
-        `RESULT_DEPENDENT_REASONS`, because the mean of the remaining sites would be biased.
+        Returns None if fewer than two sites have the figure. Also returns None if a site lacks it because of its own
+        result, such as too few survivors. The mean of the remaining sites would then be biased.
         """
         reasons = self._list_missing(name).values()
         if any(reason in RESULT_DEPENDENT_REASONS for reason in reasons):

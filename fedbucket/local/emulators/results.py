@@ -39,9 +39,11 @@ def write_rounds(federation: FederationFolder, run: RunFolder, pool: Executor, s
     settings = federation.settings
     journal = Journal(run.rounds, run.parent, settings, started_at)
     for record in read_log(run.path / "logs"):
+        # Record when each completed step of a round ran.
         if record.get("outcome") == "done" and "round" in record:
             ended = datetime.fromisoformat(record["time"]).timestamp()
-            journal.span(record["round"], record["step"], record.get("client"), ended - record["seconds"], ended)
+            started = ended - record["seconds"]
+            journal.span(record["round"], record["step"], record.get("client"), started, ended)
 
     closed_rounds = range(newest_model(run.parent, settings.name) or 0)
     evaluations = []
@@ -75,7 +77,7 @@ def seconds_to_model(created: Mapping[str, float], federation: str) -> list[floa
 
 def final_model(run: RunFolder) -> str:
     """Return the SHA-256 of a finished run's last model."""
-    (name,) = run.parent.folders()
+    (name,) = run.parent.folders()  # a run's bucket holds only its own federation
     key = str(keys.Finished(name))
     return Finished.from_bytes(run.parent.read(key), key).sha256
 

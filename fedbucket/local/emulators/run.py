@@ -67,6 +67,7 @@ def run_emulated(
     placement = _choose_placement(folder, parent, progress)
     run = EmulatedRun((out or Path("runs") / folder.settings.name).resolve())
     with claim_folder(run, keep_earlier=False):
+        # `published` is `folder` with the settings adapted to the emulated clouds, and `model` is global model 0.
         published, model = prepare_run(placement, run, init, progress.note)
         started = time.time()
 
@@ -100,7 +101,10 @@ def _choose_placement(folder: FederationFolder, parent: Cloud, progress: Progres
 def _run_to_end(
     placement: Placement, run: EmulatedRun, model: bytes, recorder: BucketRecorder, chaos: int | None
 ) -> None:
-    """Run the storage, the functions and the router until the federation ends, and copy the buckets."""
+    """Run the storage, the functions and the router until the federation ends, and copy the buckets.
+
+    The router delivers the buckets' events to the functions, as Pub/Sub and Event Grid do in the real clouds.
+    """
     settings = placement.settings()
     faults = None if chaos is None else Chaos(chaos)
     with (

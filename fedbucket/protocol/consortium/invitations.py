@@ -110,6 +110,7 @@ def _read(path: Path, kind: type[_Document], expected: str, remedy: str) -> tupl
     """Return the document in a file, and its bytes. `expected` and `remedy` go into the InvalidDocument error."""
     with path.open("rb") as file:
         data = file.read(_LARGEST_FILE).removeprefix(codecs.BOM_UTF8)
+    # Look for the format's name before parsing, so that a wrong kind of file gets one clear error.
     format_name = kind.model_fields["format"].default
     if f'"{format_name}"'.encode() not in data:
         raise InvalidDocument(f"{path}: expected {expected}, got another kind of file. {remedy}")

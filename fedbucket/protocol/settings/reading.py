@@ -66,6 +66,8 @@ def read_changed_federation(path: Path, changes: Mapping[str, Any]) -> tuple[Fed
     try:
         return _validate_changed(content, changes, source), ()
     except SettingsError as conflict:
+        # `fedbucket new` marks the secure aggregation (masks) that it proposes as optional. The changes may conflict
+        # only with that, so try again without it.
         if not are_masks_optional(content, changes):
             raise
         settings = _validate_changed(without_masks(content), changes, source)
@@ -140,7 +142,7 @@ def validate(kind: type[_Settings], content: Mapping[str, Any], source: str, tex
 
     content = without_markers(content, source)  # drops the keys that mark secure aggregation as optional
     content = with_default_learning_rate(content)
-    content = resolve_site_effects(content)
+    content = resolve_site_effects(content)  # replaces "auto" by a list of sites
     content = _with_calibration(content, source, text)
     settings = _validate_document(FederationSettings, content, source, text)
     _check_calibration(settings, source)
@@ -161,7 +163,7 @@ def _with_calibration(content: Mapping[str, Any], source: str, text: str | None)
     if sampling_probability == 1:  # no sampling, which the settings express as None
         return {**content, "privacy": privacy | {"sampling_probability": None}}
 
-    # The calibration needs valid settings, so validate them with placeholders first.
+    # The calibration needs valid settings, so first validate them with placeholders for those that it computes.
     placeholders = dict.fromkeys(CALIBRATED, 1.0)
     draft = _validate_document(FederationSettings, {**content, "privacy": privacy | placeholders}, source, text)
     if find_spec("dp_accounting") is None:

@@ -12,7 +12,10 @@ from fedbucket.protocol.stores.memory import MemoryStore
 
 
 def client_settings(mechanism: Mechanism, client: str) -> ClientSettings:
-    """Return a client's settings with an agreement and a budget that admit the federation."""
+    """Return a client's settings with an agreement and a budget that admit the federation.
+
+    `task`, `data` and `key` are placeholders: an audit gives the client its training function and masking key directly.
+    """
     privacy = mechanism.privacy
     agreement = Agreement(
         federation=mechanism.settings.name,
@@ -45,5 +48,5 @@ def make_audited_client(mechanism: Mechanism, client: str, parent: Store, learn:
         has_external_weights=mechanism.settings.is_external,
         normals=normals,
         time_limit=0,  # no other process trains the same round, so there is none to wait for
-        pace=Pace(lambda: 0.0),
+        pace=Pace(clock=lambda: 0.0),
     )

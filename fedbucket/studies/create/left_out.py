@@ -35,7 +35,8 @@ def note_left_out_rows(
     # Only a model that needs complete rows fills these counters. Otherwise they stay empty, and give no warning.
     pooled_losses = OutcomeLosses(table)
     losses = {client: OutcomeLosses(table) for client in sources}
-    empty_sites = [client for client, site in checked.items() if not site.trained]
+    empty_sites = [client for client, site in checked.items() if site.trained == 0]  # no training rows
+    # An encoder study is skipped, because its usable rows are known only once they are embedded.
     if issubclass(kind, SumKind) and kind.needs_complete_rows and table.encoder is None:
         for client, source in sources.items():
             for rows in stream_rows(source, table):
@@ -79,7 +80,7 @@ def _warn_of_targets(proposal: SchemaProposal, checked: Mapping[str, Checked], h
     """
     table = proposal.table
     unusable_rows = sum(site.without_target for site in checked.values())
-    if unusable_rows and proposal.rare:
+    if unusable_rows and proposal.rare:  # classes so rare that their names could identify persons
         classes = join_first_few([repr(level) for level in proposal.rare])
         sentence = (
             f"The study leaves out {count(unusable_rows, 'row')} whose {table.target!r} is missing or rare ({classes})."
@@ -95,6 +96,7 @@ def _warn_of_targets(proposal: SchemaProposal, checked: Mapping[str, Checked], h
         rows = count(excluded_rows, "row")
         sentence = f"The study leaves out {rows} without a usable {table.exposure_column!r}{others}."
         yield Notice("rows-left-out", sentence, "An exposure must be positive.")
+    # `site.columns` is empty if the site's file lacks an agreed column.
     negative_targets = sum(site.columns[table.target].negative for site in checked.values() if site.columns)
     for note in describe_negative_amounts(table, negative_targets):
         yield Notice("data-doubt", note)

@@ -65,6 +65,8 @@ def describe_noise_level(settings: FederationSettings, model: bytes) -> str | No
         SettingsError: stop.tolerance is below the change that noise alone causes in the model.
     """
     if settings.uses_sums:
+        # A mechanism refuses noise that is tiny beside the largest possible sum. All clients add equally strong noise,
+        # so it is enough to check the client with the most rows.
         largest_client = max(settings.client, key=lambda entry: entry.examples)
         for round_ in range(settings.total_rounds):
             mechanism_of(settings, largest_client.id, round_)  # raises if the round's noise cannot be calibrated
@@ -198,7 +200,7 @@ def find_required_version(settings: FederationSettings, model: bytes) -> str:
     embedded_model = kind_of(settings).extract_init(model)
     if embedded_model:
         file = read_model_file(embedded_model, "the model to validate")
-        if file:
+        if file:  # None for plain weights, which have no schema
             tables.append(file.table)
     return required_version(settings, tables)
 

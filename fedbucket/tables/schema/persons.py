@@ -83,7 +83,7 @@ def holds_identifiers(column: str, values: Sequence[str]) -> bool:
 def are_measurements(values: Iterable[str]) -> bool:
     """Return whether distinct values look like measurements, because several are fractional or negative."""
     numbers = (parse_number(text) for text in islice(values, _SAMPLED_VALUES))
-    small_numbers = [value for value in numbers if abs(value) < _MAX_MEASUREMENT]
+    small_numbers = [value for value in numbers if abs(value) < _MAX_MEASUREMENT]  # also drops texts, which are NaN
     measurements = [value for value in small_numbers if value < 0 or not value.is_integer()]
     return len(measurements) >= _MIN_MEASUREMENTS
 
@@ -151,7 +151,7 @@ def count_persons(files: Sequence[str | Path], column: str) -> Persons:
 
 
 def count_sites_per_person(files: Sequence[str | Path], column: str) -> int:
-    """Return the largest number of files that have the same identifier."""
+    """Return the largest number of files that have the same identifier; 1 if they have no identifiers."""
     files_per_person = Tally()
     for file in files:
         # A tally yields its distinct hashes in batches. Ignoring their row counts adds each person once per file.
@@ -171,7 +171,7 @@ def hash_identifiers(cells: Sequence[str]) -> NDArray[np.int64]:
 
 def _tally_persons(file: str | Path, column: str) -> Tally:
     """Return the number of rows of each person in a file, by the hash of the identifier."""
-    tally = Tally(file)
+    tally = Tally(source=file)  # starts empty; the source only selects its scratch folder
     for block in read_raw(file, [column]):
         tally.add(hash_identifiers(parse_identifiers(block.columns[column])))
     return tally

@@ -101,7 +101,7 @@ def fill_defaults(source: DraftSource) -> MultiDict[str, str]:
     if schema.survival is not None:
         form["time"] = positions[schema.survival.time]
         form["grid"] = ", ".join(_format_exactly(time) for time in schema.survival.grid)
-    form.setlist("described", list(positions.values()))
+    form.setlist("described", list(positions.values()))  # the columns of a baseline table
     form.setlist("inputs", [positions[name] for name in schema.features])
     for name, criterion in schema.include.items():
         for sign, value in split_criterion(criterion):
@@ -112,7 +112,7 @@ def fill_defaults(source: DraftSource) -> MultiDict[str, str]:
     if schema.model == DEFAULT_MODEL and is_from_study:
         # Each optional term (pairs, site effects) has a box that turns it off. Tick it if the source lacks the term.
         form.update({f"no_{name}": "yes" for name in ADDITIONS if not getattr(schema, name)})
-    if source.earlier is None and schema.is_regression:
+    if source.earlier is None and schema.is_regression:  # only an upload's terms are kept, not an earlier study's
         _fill_terms(form, schema, positions)
     if source.is_whole_study:
         _fill_drafted_analysis(form, source, positions)
@@ -125,7 +125,7 @@ def _format_exactly(value: object) -> str:
 
 
 def _fill_labels(form: MultiDict[str, str], schema: Table) -> None:
-    form["noun"] = schema.noun or ""
+    form["noun"] = schema.noun or ""  # what reports call the rows
     for position, column in enumerate(schema.columns.values()):
         for setting, text in column.model_dump(include={"label", "unit"}).items():
             form[f"{setting}-{position}"] = text
@@ -146,6 +146,7 @@ def _fill_terms(form: MultiDict[str, str], schema: Table, positions: Mapping[str
         form.update({"first": locate(first), "second": locate(second)})
     if section.main_input:
         form["main"] = locate(section.main_input)
+    # The box "Adjust for site" starts ticked, with the value AUTO. Removing its field unticks it.
     if not section.site_effects:
         del form["site_effects"]
     elif section.site_effects != AUTO:

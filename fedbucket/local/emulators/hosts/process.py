@@ -118,7 +118,7 @@ class Process:
         return "\n".join([f"{message}; the end of {self._log}:", *lines[-_QUOTED_LOG_LINES:]])
 
     def _popen(self) -> "subprocess.Popen[bytes]":
-        """Launch the command. Its standard input is a pipe from this process, so it ends when this process does."""
+        """Launch the command. Its standard input is a pipe from this process, so the child exits when we do."""
         output = self._log.open("ab") if self._log is not None else None
         try:
             return subprocess.Popen(

@@ -1,6 +1,10 @@
 """Find the settings within `[table]` that contradict each other, for `Table.contradictions`.
 
 A *level* is one of the values of a categorical column. `table.entry` is the chosen model's entry in `MODELS`.
+`table.sections` has the model sections that are present, such as `[table.glm]`, by their models' names.
+
+There are two version numbers: `table.version` selects the rules for reading a file, and `table.method` what a study
+measures about its rows.
 """
 
 from __future__ import annotations
@@ -37,7 +41,7 @@ def find_conflicts(table: Table) -> Iterator[str]:
     yield from _section_conflicts(table)
     if table.target not in table.columns:
         yield f"table.target: expected one of [table.columns], got {table.target!r}"
-    elif len(table.columns) + len(table.embedded) < 2:
+    elif len(table.columns) + len(table.embedded) < 2:  # `embedded` is an encoder's column of texts or images
         yield "table.columns: expected at least one column besides the target"
     else:
         yield from _task_conflicts(table)
@@ -92,7 +96,7 @@ def _name_conflicts(table: Table) -> Iterator[str]:
 
 
 def _version_conflicts(table: Table) -> Iterator[str]:
-    if table.holdout != "divided" and table.version == 1:
+    if table.holdout != "divided" and table.version == 1:  # "divided" is the default
         yield "table.holdout: needs table.version = 2"
     if table.person is not None and table.version == 1:
         yield "table.person: needs table.version = 2"
@@ -128,7 +132,7 @@ def _criteria_conflicts(table: Table) -> Iterator[str]:
         elif isinstance(column, Category) and criterion.one_of and not table.entry.is_descriptive:
             if name == table.target and len(set(criterion.one_of)) < 2:
                 yield f"table.include.{name}: leaves one class of the target: expected two or more"
-            elif column.reference not in (None, *criterion.one_of):
+            elif column.reference is not None and column.reference not in criterion.one_of:
                 yield f"table.include.{name}: leaves out the reference level {column.reference!r}: choose another"
 
 

@@ -86,8 +86,9 @@ def _list_federations(settings: ClientSettings, source: str) -> Iterator[tuple[s
     """
     for agreement in settings.agreement:
         yield agreement.federation, open_store(parent_url(agreement, source), settings.identity), settings.dataset
-    for name in list_own_studies(settings):
+    for name in list_own_studies(settings):  # those of the client's consortiums
         store = open_federation(settings, name, source)
+        # An approval records the study's table and its ledger. Approvals by older versions of fedbucket do not.
         bound_table = find_bound_table(open_member(Path(source)), name)
         if bound_table:
             yield name, store, bound_table.ledger
