@@ -16,7 +16,9 @@ DEADLINE = "2h"  # for each round
 MIN_MASKED_CLIENTS = 3  # with only two clients, each could subtract its own update from the sum
 ADDITIONS: Mapping[str, Any] = {"pairs": "auto", "site_effects": True}
 """The settings of `[table]` that only the default (additive) model reads, with their values in a new study."""
-TARGET_SETTINGS = ("link", "exposure_column", "never_negative", "solver")
+LINK_SETTINGS = ("link", "exposure_column")
+"""The settings of `[table]` with which the additive model predicts an amount or a rate."""
+TARGET_SETTINGS = (*LINK_SETTINGS, "never_negative", "solver")
 """The settings of `[table]` that are chosen for one target. Most are dropped when the target or the model changes."""
 
 

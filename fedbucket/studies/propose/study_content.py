@@ -14,6 +14,7 @@ from typing import Any
 from fedbucket.learners.kinds import request_named
 from fedbucket.learners.proposals.defaults import (
     ADDITIONS,
+    LINK_SETTINGS,
     choose_epsilon,
     choose_methods,
 )
@@ -218,7 +219,7 @@ def _drop_unused(content: dict[str, Any], request: StudyRequest) -> None:
 
     unused = _list_unused_settings(find_sum_model(content), table.get("holdout"))
     if "table.target" in request.changes:  # also drop the settings that were chosen for the earlier target
-        unused |= {"link", "exposure_column", "never_negative", "event_first", "outcome_required"}
+        unused |= {*LINK_SETTINGS, "never_negative", "event_first", "outcome_required"}
     for name in unused:
         if f"table.{name}" not in request.changes:
             table.pop(name, None)
@@ -229,7 +230,7 @@ def _list_unused_settings(model: str | None, holdout: object) -> set[str]:
     unused: set[str] = set()
     if model != DEFAULT_MODEL:  # drop the settings that are specific to the default (additive) model
         unused.update(ADDITIONS)
-        unused.update(["link", "exposure_column", "solver"])
+        unused.update([*LINK_SETTINGS, "solver"])
     # Reports and regressions do not use `never_negative`, the floor of 0 on predictions.
     if model in REPORTS or model in REGRESSIONS:
         unused.add("never_negative")
