@@ -55,7 +55,7 @@ class Member:
 
     def membership(self, federation: str) -> Membership:
         """Return the membership for a study or a consortium's name; raises ConsentRefused if there is none."""
-        consortium = keys.consortium_of(federation) or federation
+        consortium = keys.consortium_of(federation) or federation  # a study is named "CONSORTIUM.STUDY"
         membership = self.client.settings.membership_of(consortium)
         if membership is None:
             raise ConsentRefused(f"{self.id} has not joined the consortium {consortium!r}; nothing was sent")

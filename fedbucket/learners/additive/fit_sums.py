@@ -46,6 +46,7 @@ class FitLayout:
     Attributes:
         features, outputs: the gradient has shape (features, outputs).
         matrices: how many curvature matrices follow, each as its upper triangle; 0 for none.
+        statistic_weight: 0 if the solver needs no statistic.
     """
 
     features: int
@@ -234,12 +235,15 @@ def fit_sum(
     bounds = derivatives.bound[:, None]
     gradient = design.gradient(row_weights * derivatives.residuals / (lengths * bounds))
 
-    # To match its scaled gradient, a row's curvature matrix is c·x·xᵀ / length, where c is its second derivative (in a
-    # classifier, divided by its bound). That is the number c·length times the matrix x·xᵀ / length², whose norm is 1.
-    # Dividing the number by the cap and limiting it to 1 therefore keeps the row's matrix within norm 1.
-    cap = max(fit.curvature_cap, SMALLEST_BOUND)
+    # A row's curvature must be scaled like its gradient. A classifier's bounds differ between rows, so its second
+    # derivatives are divided by them too. A regression's bound is the same threshold for all rows, and the parent
+    # multiplies the gradient by it again.
     if has_classes:
         curvatures = curvatures / bounds
+    # With c from `curvatures`, a row's matrix is c·x·xᵀ / length. That is the number c·length times the matrix
+    # x·xᵀ / length², whose norm is 1. Dividing the number by the cap and limiting it to 1 therefore keeps the row's
+    # matrix within norm 1.
+    cap = max(fit.curvature_cap, SMALLEST_BOUND)
     capped_curvatures = np.minimum(curvatures * lengths / cap, 1.0)
     curvature = design.curvature(row_weights * capped_curvatures / lengths**2)
 
@@ -286,7 +290,7 @@ def standardize(values: Floats, state: State) -> Floats:
 
 
 def _read_threshold(state: State) -> float:
-    """Return the parent's clipping threshold, limited to the range that a client accepts."""
+    """Return the parent's clipping threshold for residuals, limited to the range that a client accepts."""
     return float(np.clip(AdditiveState(state).threshold, SMALLEST_BOUND, LARGEST_RESIDUAL))
 
 
@@ -295,7 +299,7 @@ def _softmax_derivatives(scores: Floats, classes: np.ndarray) -> _Derivatives:
     one_hot = classes[:, None] == np.arange(probabilities.shape[1])
     loss = -np.log(probabilities[one_hot])
     if scores.shape[1] == 1:  # two classes have a single score: the log-odds of class 1
-        bound = probabilities.max(axis=1)
+        bound = probabilities.max(axis=1)  # the residual is p or p − 1, depending on the true class
         probabilities = probabilities[:, 1:]
         one_hot = one_hot[:, 1:]
     else:
@@ -319,6 +323,7 @@ def _huber_derivatives(scores: Floats, targets: Floats, state: State) -> _Deriva
 
 
 def _tweedie_derivatives(scores: Floats, targets: Floats, state: State, private: bool) -> _Derivatives:
+    """Differentiate the loss of the log link, half the Tweedie deviance at power 1.5, and clip its residuals."""
     threshold = _read_threshold(state)
     scores, amounts = scale_amounts(scores, targets[:, None], state)  # both of shape (n, 1)
     # With r = √prediction, the residual is r − amount / r. It equals −threshold at `clipping_root`, the positive root

@@ -102,6 +102,7 @@ class SiteEffects:
         fit = AdditiveState(state)
         first_site = self.block.features.start
         is_private = self._study.noise_sd > 0
+        # A row's curvature matrix is this factor times x·xᵀ, where x holds the row's features.
         curvature_per_row = 1.0
         if is_private:
             # The features are the constant (index 0), the input columns' features, and then the sites. Scale the input
@@ -168,9 +169,10 @@ class SiteEffects:
             # Assume half the clipping threshold, but at most 1, the standard deviation of a standardised target.
             typical_residual = min(fit.threshold / 2, 1.0)
             variance = typical_residual**2
-        # The noise in a site's sum of residuals, after undoing the scaling of the residuals and the features.
+        # The noise in a site's sum of residuals. The clients sent each residual divided by `threshold` and by about
+        # `feature_norm`, and multiplied by the site's indicator. That scaling is undone here.
         noise_sd = self._study.noise_sd * fit.threshold * fit.feature_norm / _INDICATOR_SCALE
-        rows = np.maximum(rows, 1.0)
+        rows = np.maximum(rows, 1.0)  # a site that has not answered has 0 rows
         # The fit moves a site's effect until that sum is about 0. The effect's error is therefore the sum's error, from
         # sampling and noise, divided by the sum's derivative with respect to the effect, which is rows × slope.
         gradient_sds = np.sqrt(rows * variance + noise_sd**2)

@@ -64,8 +64,10 @@ def add_totals(errors: Evaluation, total: Floats, noise_sd: float, cap: float, l
         return errors
 
     is_upper_bound = _is_significant(amounts_above_cap) or bool(lost_share > _MAX_CAPPED_SHARE)
-    ratio: Estimate | str = _LARGE_PREDICTIONS
-    if not _is_significant(predictions_above_cap):
+    ratio: Estimate | str  # a string in place of a metric is the reason why it is withheld
+    if _is_significant(predictions_above_cap):
+        ratio = _LARGE_PREDICTIONS
+    else:
         ratio = _estimate_ratio(predicted, observed, squares, is_upper_bound)
     metrics = {
         "r2": errors.metrics.get("r2") or _NO_R2,
@@ -86,7 +88,7 @@ def _estimate_ratio(predicted: Estimate, observed: Estimate, squares: Estimate, 
     ratio = divide_sums(predicted, estimate_from_sd(observed.value, observed_sd))
     if ratio is None:
         return TOO_FEW
-    ratio = ratio.within(0)
+    ratio = ratio.within(minimum=0)
     if is_upper_bound:
         _, upper_bound = ratio.ends
         return estimate_from_bounds(ratio.value, 0.0, upper_bound)

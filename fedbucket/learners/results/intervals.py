@@ -117,6 +117,7 @@ def estimate_ratio(
     # That sum equals −s·divisor, and its variance is V(s) = variance − 2·s·covariance + s²·divisor_variance.
     # The interval's ends solve (s·divisor / Z)² = V(s), with Z widened by the selection factor. Rearranged, this is
     # quadratic_coefficient·s² + 2·covariance·s − variance = 0.
+    # Above `MIN_CLARITY`, the clarity exceeds the widened Z. The coefficient is then positive, so both ends exist.
     quadratic_coefficient = (divisor / (Z * find_selection_factor(clarity))) ** 2 - divisor_variance
     discriminant_root = math.sqrt(covariance**2 + quadratic_coefficient * variance)
     low = value - (covariance + discriminant_root) / quadratic_coefficient

@@ -122,6 +122,7 @@ def _gain(model: Scores, reference: Scores, metric: str) -> Gain:
     if groups < 2 or any(metric not in sample for sample in jackknife_samples):
         return Gain(gain=gain)
 
+    # The jackknife treats these pseudo-values as independent estimates of the gain, one from each group.
     pseudo_values = []
     for model_metrics, reference_metrics in zip(model.partial, reference.partial, strict=True):
         partial_gain = sign * (model_metrics[metric] - reference_metrics[metric])

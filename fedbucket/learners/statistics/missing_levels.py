@@ -21,8 +21,9 @@ def add_missing_levels(table: Mapping[str, Any]) -> dict[str, Any]:
     if not isinstance(columns, dict):
         return dict(table)
     fixed_columns = set(table.get("include") or ())
-    has_model_section = bool(table.keys() & SECTIONS.keys())
-    if table.get("outcome_required", True) or has_model_section:
+    has_model_section = bool(table.keys() & SECTIONS.keys())  # such as [table.glm]
+    leaves_out_missing_targets = table.get("outcome_required", True) or has_model_section
+    if leaves_out_missing_targets:
         fixed_columns.add(table.get("target"))
 
     grouping_column = (table.get("baseline") or {}).get("by")

@@ -27,7 +27,7 @@ GRID_SHARE = 0.45
 TARGET_WEIGHT = 2.0  # the target sets the model's intercept and scale, so its counts get less noise than an input's
 
 _POWERS = range(-12, 19)  # the powers of ten in the first grid
-_MAX_CUTS = 2 * 3 * len(_POWERS) + 2  # enough for the finest grid: both signs, and three cuts per decade
+_MAX_CUTS = 2 * 3 * len(_POWERS) + 2  # enough for the finest grid: both signs, three cuts per decade, and 0
 _MIN_BINS = 4  # in each histogram after the first
 _MAX_BINS = 32
 # The first grid, plus the most cells that each round can add: one per cut, and those outside the cuts.
@@ -50,6 +50,10 @@ class RangeFinder:
 
     Args:
         share: the share of the study's budget for all range rounds together.
+
+    Attributes:
+        size: the length of a round's sum.
+        shares: each range round's share of the study's budget.
     """
 
     def __init__(self, study: StudyParameters, columns: Mapping[str, Numeric | Date], share: float) -> None:
@@ -65,7 +69,7 @@ class RangeFinder:
         refinement_share = share * (1 - GRID_SHARE) / refinements
         self.shares = (grid_share, *[refinement_share] * refinements)
 
-        largest_scale = self._scales.max(initial=1.0)
+        largest_scale = self._scales.max(initial=1.0)  # `initial` applies only if there are no columns
         # `step` multiplies a column's counts, and with them their noise, by its scale. All columns share one
         # resolution, which is chosen for the noisiest column: the one with the largest scale.
         self._has_fine_grid = study.rows > _FINE_GRID_ROWS_PER_NOISE * largest_scale * study.noise_at(grid_share)
@@ -150,7 +154,7 @@ class RangeFinder:
         digits = (1, 2, 5) if self._has_fine_grid else (1,)
         round_numbers = []
         for power in _POWERS:
-            round_numbers += [float(f"{digit}e{power}") for digit in digits]
+            round_numbers += [float(f"{digit}e{power}") for digit in digits]  # a product could add rounding error
         positive = np.array(round_numbers)
         return np.concatenate([-positive[::-1], [0.0], positive])
 

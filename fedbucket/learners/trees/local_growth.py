@@ -81,7 +81,10 @@ class _Candidates(NamedTuple):
 
 
 def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator) -> tuple[Indices, list[LeafSplit]]:
-    """Return every row's leaf in each fit's tree, shape (fits, n), and the splits of the first fit's tree."""
+    """Return every row's leaf in each fit's tree, shape (fits, n), and the splits of the first fit's tree.
+
+    The first fit trains on all rows, and becomes the model. The others only serve cross-validation.
+    """
     input_count, row_count = binned.bins.shape
     leaves = np.zeros((fits, row_count), np.intp)
     leaf_counts = np.ones(fits, np.intp)
@@ -90,7 +93,7 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
     sample_indices = sample.fits * row_count + sample.rows  # flat indices into an array of shape (fits, n)
     sampled_bins = binned.bins.take(sample.rows, axis=1)
     for max_splits in _SPLITS_BY_PASS:
-        nodes_per_fit = int(leaf_counts.max())
+        nodes_per_fit = int(leaf_counts.max())  # a fit with fewer leaves has empty nodes, which are never split
         columns = random.permutation(input_count)[:column_count]
         first_node_by_fit = nodes_per_fit * np.arange(fits)
         nodes = leaves + first_node_by_fit[:, None]
@@ -109,7 +112,7 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
         is_split = (gains > 0) & (gain_ranks < max_splits)
         split_indices = is_split.cumsum(axis=1) - 1  # numbers each fit's splits in this pass: 0, 1, 2, …
         right_children = leaf_counts[:, None] + split_indices
-        new_leaves = np.where(is_split, right_children, np.arange(nodes_per_fit))  # an unsplit leaf keeps its number
+        leaf_if_right = np.where(is_split, right_children, np.arange(nodes_per_fit))  # an unsplit leaf keeps its rows
 
         # Record the splits of the first fit, whose node numbers equal its leaf numbers.
         for leaf in np.flatnonzero(is_split[0]).tolist():
@@ -118,7 +121,7 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
             goes_right = best.goes_right[leaf, start : start + binned.widths[column]]
             splits.append(LeafSplit(leaf, column, goes_right.copy()))
         row_goes_right = _route(binned, best, nodes)
-        leaves = np.where(row_goes_right, new_leaves.take(nodes), leaves)
+        leaves = np.where(row_goes_right, leaf_if_right.take(nodes), leaves)
         leaf_counts += is_split.sum(axis=1)
     assert leaf_counts.max() <= LEAVES, "a tree has no more leaves than a `Forest` can store"
     return leaves, splits
@@ -147,7 +150,7 @@ def _find_splits(
     binned: BinnedRows, columns: Indices, histograms: list[Floats], least_curvature: float, is_missing_lowest: bool
 ) -> _Candidates:
     """Return the splits with the largest second-order gain (Chen and Guestrin, "XGBoost", 2016, equation 7)."""
-    totals = histograms[0].sum(axis=2, keepdims=True)  # from shape (channels, nodes, bins) to (channels, nodes, 1)
+    totals = histograms[0].sum(axis=2, keepdims=True)  # shape (channels, nodes, 1); any column gives the same totals
     nodes = np.arange(totals.shape[1])
     widths = binned.widths[columns]
     starts = np.cumsum(widths) - widths

@@ -67,7 +67,7 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
         "learner_model_param": {
             "base_score": "0.5" if table.classes else "0",  # for classes, a probability whose logit is 0
             "boost_from_average": "0",
-            "num_class": str(num_outputs if num_outputs > 1 else 0),
+            "num_class": str(num_outputs if num_outputs > 1 else 0),  # 0 for a regression or two classes
             "num_feature": str(len(inputs)),
             "num_target": "1",
         },
@@ -79,7 +79,7 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
 def _describe_objective(classes: int) -> dict[str, Any]:
     if classes > 2:
         return {"name": "multi:softprob", "softmax_multiclass_param": {"num_class": str(classes)}}
-    name = "binary:logistic" if classes else "reg:squarederror"
+    name = "binary:logistic" if classes else "reg:squarederror"  # a numeric target has 0 classes
     return {"name": name, "reg_loss_param": {"scale_pos_weight": "1"}}
 
 
@@ -140,7 +140,7 @@ def _convert_tree(tree: Tree, leaf_values: list[float], state: State) -> dict[st
         fields["parents"][left] = index
         fields["parents"][right] = index
         fields["split_indices"][index] = node.column
-        fields["split_conditions"][index] = node.threshold or 0.0
+        fields["split_conditions"][index] = node.threshold or 0.0  # a categorical split has no threshold
         fields["default_left"][index] = int(node.missing_goes_left)
         fields["loss_changes"][index] = float(TreesState(state).gains[tree.number, link.number])
         if node.threshold is None:  # a category

@@ -94,7 +94,7 @@ class ValidationLearner(SumLearner):
         self._sums = _choose_sums(table, is_noised=self._is_private)
         self.adds_up = self._is_private or not isinstance(self._sums, SurvivalSums)
         self.groups = [0] if self._section.by is None else table.possible_levels(self._section.by)
-        self._client = ""
+        self._client = ""  # set by `for_site`, so that a pinned model can apply that site's effect
         self._group_sum_size = self._sums.size
         if self._section.model is not None:
             self._group_sum_size += 1  # the count of rows with an unfamiliar input
@@ -114,12 +114,13 @@ class ValidationLearner(SumLearner):
             rounds = [SumRound("ranges", self._ranges.size, share) for share in self._ranges.shares]
         else:
             rounds = []
-        if self._sums.locating_size:
+        if self._sums.locating_size:  # 0 for survival, which has no locating round
             remaining_share = 1 - math.fsum(planned.share for planned in rounds)
             locating_share, _ = SHARES
             rounds.append(SumRound("locate", self._sums.locating_size, locating_share * remaining_share))
         remaining_share = 1 - math.fsum(planned.share for planned in rounds)
-        return (*rounds, SumRound(FIT, len(self.groups) * self._group_sum_size, remaining_share))
+        measuring_round = SumRound(FIT, len(self.groups) * self._group_sum_size, remaining_share)
+        return (*rounds, measuring_round)
 
     def initial_state(self) -> State:
         state = dict(self._sums.initial_state())
@@ -208,7 +209,7 @@ class ValidationLearner(SumLearner):
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         kind = self.plan[round_].kind
-        if total is None:
+        if total is None:  # the round closed without a sum
             return {}
         if self._ranges is not None and kind == "ranges":
             updates = self._ranges.step(state, total)

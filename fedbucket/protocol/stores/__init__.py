@@ -79,7 +79,8 @@ def _find_identity(url: str, scheme: urls.Scheme, identities: "Sequence[Identity
     candidates = []
     for identity in identities:
         prefix = identity.bucket.rstrip("/") + "/"
-        if identity.trust in scheme.trusts and path.startswith(prefix):
+        suits_this_cloud = identity.trust in scheme.trusts
+        if suits_this_cloud and path.startswith(prefix):
             candidates.append(identity)
     return max(candidates, key=lambda identity: len(identity.bucket), default=None)
 
@@ -100,7 +101,7 @@ def put(store: Store, key: str, data: bytes) -> None:
 def exists(store: Store, key: str) -> bool:
     """Return whether an object has that key."""
     try:
-        locate(store, key)
+        locate(store, key)  # like `store.stat`, but it can answer from a cache
     except NotFound:
         return False
     return True

@@ -37,7 +37,8 @@ class ParsedCells(Sequence[str]):
 
     Attributes:
         values: numbers, or dates as ordinal days, with NaN for a missing or unreadable cell. For a category, the index
-            of each cell's level, or `len(levels)` if the cell matches no level.
+            of each cell's level, or `len(levels)` if the cell matches no level. For an identifier, the same as
+            `key_indices`.
         missing: which cells are empty or a missing-value code.
         keys: the normalised form of each distinct text of a category or an identifier. A key repeats if several
             texts, such as "A1" and "a1", have the same normalised form.
@@ -97,7 +98,7 @@ def read_blocks(
         check_after_rows = max_rows // 8
     for raw in read_raw(source, wanted, skipped):
         rows_before = rows
-        rows += max(map(len, raw.columns.values()), default=0)
+        rows += max(map(len, raw.columns.values()), default=0)  # all columns of a block have the same length
         crosses_threshold = rows_before <= check_after_rows < rows
         if crosses_threshold:
             check_row_limit(source, wanted[0], max_rows)
@@ -119,7 +120,7 @@ def check_row_limit(source: str | Path, column: str, max_rows: int, remedy: str 
         rows += len(raw.columns[column])
         if rows <= max_rows:
             continue
-        if max_rows >= limits.MAX_ROWS:
+        if max_rows >= limits.MAX_ROWS:  # a lower `max_rows` comes from the limit on values
             raise LimitExceeded(
                 f"{source}: expected at most {max_rows:,} rows, before inclusion criteria: export fewer"
             )
@@ -240,6 +241,7 @@ def _parse_levels(raw: RawColumn, column: Category, renamed: Mapping[str, str], 
     keys = []
     is_empty = []
     for text in texts:
+        # Both look-ups try the exact text before its normalised key, because "a" and "A" may be different levels.
         if text in renamed:
             text = renamed[text]
         else:

@@ -57,9 +57,10 @@ def extract_table(
     """
     with _publishing(out) as draft, database.connect() as connection:
         require_one_query(query.text, connection.dialect.name, read_quoting(connection))
-        keep_unreadable_times(connection)
+        keep_unreadable_times(connection)  # a date such as "infinity" then reaches the converter as text
         if connection.dialect.name == "sqlite":
             _check_quoted_names(connection, query)
+        # With "no_parameters", the driver does not take a % in the query for a placeholder.
         options = {"stream_results": True, "no_parameters": True}
         with connection.exec_driver_sql(query.text, execution_options=options) as result:
             if not result.returns_rows:
@@ -78,7 +79,7 @@ def _warn_of_conversions(converter: RowConverter, row_count: int) -> Iterator[st
         if count:
             problem = f"{count:,} of {row_count:,} values are infinite or invalid dates"
             yield f"column {name!r}: {problem}, and were written as missing"
-    for name in sorted(converter.long_intervals):
+    for name in sorted(converter.long_intervals):  # the columns with an interval of 30 days or more
         yield (
             f"column {name!r}: intervals were written as days. If they have months or years, as from age(), a year "
             "may have counted as 360 days: subtract the dates instead"
@@ -143,4 +144,4 @@ def _publishing(out: str) -> Iterator[Path]:
     with private_scratch() as folder:
         draft = folder / "extract.parquet"
         yield draft
-        store.with_any_names().upload_data(key, draft)
+        store.with_any_names().upload_data(key, draft)  # the user's file name need not be a valid protocol key

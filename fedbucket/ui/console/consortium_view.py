@@ -109,15 +109,17 @@ def _choose_next_step(url: str, members: Members, parent: Presence, studies: Seq
     # For each study, how many seconds it has been waiting for the aggregator.
     parent_delays = [status.parent_due or 0 for status in statuses]
     is_overdue = any(delay >= OVERDUE for delay in parent_delays)
+    # Version 0.2.0 sends no heartbeats, so their absence alone does not show that the aggregator has never run.
     has_never_run = parent.last_seen is None and not studies
     if is_overdue or parent.is_silent or has_never_run:
         reason = "No study advances without it. If it is deployed as cloud functions, check those."
         return NextStep("run the aggregator", reason, f"fedbucket parent run --parent {url}")
 
+    # A study is `waiting` until enough members have approved it.
     running = [status for status in statuses if not status.waiting]
     proposed = [status for status in statuses if status.waiting]
     for status in [*running, *proposed]:
-        blocking = status.blocking
+        blocking = status.blocking  # the members that the study is waiting for, and what they have yet to send
         is_proposed = status.waiting
         needs_reminder = is_proposed or is_held_up(status)
         if blocking is None or not needs_reminder:

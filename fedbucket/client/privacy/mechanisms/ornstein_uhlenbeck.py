@@ -1,4 +1,12 @@
-"""Ornstein-Uhlenbeck noise on a round's whole update (`client.privacy.ou`)."""
+"""Ornstein-Uhlenbeck noise on a round's whole update (`client.privacy.ou`).
+
+The process contracts an update and adds Gaussian noise. This module gets the same result in the opposite order. It adds
+noise with the standard deviation `debiased_sd`, and then multiplies by the *debias factor*. Depending on the setting
+`privacy.debias`, that factor is the contraction, an optimal shrinkage, or 1 for an unbiased release.
+
+With secure aggregation, each client adds only a *share* of the noise. The shares of `shared_by` honest clients add up
+to the full variance.
+"""
 
 import logging
 import math
@@ -99,7 +107,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
 
     def release_share(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         weight = weight_of(self.settings, self.entry.examples)
-        multiplier = self.event.own_multiplier
+        multiplier = self.event.own_multiplier  # for this client's share of the noise
         scaled = {name: weight * tensor for name, tensor in self._enforce_sensitivity(difference).items()}
         dimension = sum(tensor.size for tensor in scaled.values())
         sensitivity = padded_sensitivity(weight * self.sensitivity, multiplier, dimension)
@@ -144,7 +152,9 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
     @property
     def canary_norm(self) -> float | None:
         if self.privacy.sampling_probability is not None:
-            return None  # the audit adds its canary after sampling, so the canary would be present in every round
+            # An audit tries to detect a planted contribution, the *canary*. It adds the canary after sampling, so the
+            # canary would be present in every round, unlike a real example.
+            return None
         if self.privacy.unit == "client":
             return self.privacy.clip_norm
         if self.privacy.adjacency == "replace-one":

@@ -2,6 +2,9 @@
 
 *Scores* are metrics together with their jackknife replicates, from which confidence intervals are computed. The
 *constant answer* is the baseline that any model must beat: the same prediction for every row.
+
+A task without its own metrics() is scored as a classifier, from a *tally*: each row's numbers of correct predictions
+and of labels. `task.blamed(…)` turns an error in its block into a TaskError.
 """
 
 import math
@@ -88,7 +91,7 @@ def _join_targets(task: Task, dataset: Dataset[Any]) -> Any:
         targets = []
         for parts in load_batches(task, dataset, batch_size=_TARGET_BATCH_SIZE):
             targets += [part.targets for part in parts]
-        return join_rows(targets, IGNORED)
+        return join_rows(targets, fill=IGNORED)  # shorter rows of labels are padded with the ignored label
 
 
 def _repeat_mean(tensor: torch.Tensor) -> torch.Tensor:
@@ -181,7 +184,8 @@ def _score_tally(task: Task, dataset: Dataset[Any], tally: MetricCounts) -> Scor
 def _find_examples(task: Task, dataset: Dataset[Any], rows: int) -> torch.Tensor:
     """Return, for each output row, the index of the example that it comes from.
 
-    A task's collate() may make several rows of one example. These rows are assumed to be consecutive.
+    A task's collate() may make several rows of one example. These rows are assumed to be consecutive. If the
+    examples, collated one at a time, do not give `rows` rows in total, each row counts as an example of its own.
     """
     if task.has_own_collate and rows != len(cast(Sized, dataset)):
         with task.blamed("data()"):

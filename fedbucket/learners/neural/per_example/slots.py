@@ -49,6 +49,9 @@ def fill_slots(examples: Any, slots: Slots) -> Any:
     """Return a batch of shape (slots, …), with each row in its slot and zeros in empty slots. Examples may be nested.
 
     The batch is in new, aligned memory, even if the examples come from a NumPy array at an arbitrary address.
+
+    Args:
+        slots: for each slot, the index of its row in `examples`, or `PADDING_SLOT` if the slot is empty.
     """
     return map_tensors(lambda tensor: _fill_tensor_slots(tensor, slots), examples)
 

@@ -179,7 +179,7 @@ class Curves:
         """Every k-th time of the grid, with k chosen from `_STRIDES` so that there are at most `_MAX_TIMES` times."""
         grid = self.survival.grid
         sufficient_strides = [stride for stride in _STRIDES if len(grid) <= stride * _MAX_TIMES]
-        stride = min(sufficient_strides)
+        stride = min(sufficient_strides)  # a grid has at most 50 points, so the largest stride suffices
         return grid[stride - 1 :: stride]  # with a stride of 6, months 1, 2, 3, … give 6, 12, 18, …
 
     def _list_times(self) -> list[float]:
@@ -192,7 +192,7 @@ class Curves:
         In the second case, one of `_regular_times` is preferred.
         """
         curves = self.groups.values()
-        shortest_curve = min(curves, key=len)
+        shortest_curve = min(curves, key=len)  # all curves follow the same grid, but may end at different times
         common_times = [point.time for point in shortest_curve]
         if self.survival.horizon is not None and self.survival.horizon in common_times:
             return self.survival.horizon
@@ -216,7 +216,7 @@ class Curves:
 
     def _format_count(self, count: float) -> str:
         if not self.names.settings.uses_dp:  # without differential privacy, counts have no noise
-            return format_count(estimate_from_sd(max(count, 0.0), 0.0))
+            return format_count(estimate_from_sd(max(count, 0.0), error=0.0))
         nearest_ten = max(round(count, -1), 0)
         return f"{nearest_ten:,.0f}"
 

@@ -45,14 +45,15 @@ def complete_study(content: dict[str, Any], examples: Mapping[str, Any], changed
         counts = {}
         for client, count in examples.items():
             counts[client] = count if isinstance(count, int) else 0  # the draft is not validated yet
-        section["site_effects"] = list(order_sites(counts))
+        section["site_effects"] = list(order_sites(counts))  # the largest site comes first, as the reference
 
 
 def _update_version(content: dict[str, Any], section: dict[str, Any], changed: Collection[str]) -> None:
     """Set the model section's version, and the rounds that it needs, unless the user has set them."""
     is_private = not is_exact(content)
     version = choose_version(section.get("family"), is_private)
-    # An inherited `_USUAL_VERSION` is upgraded if this study needs a newer one. Any other stated version is kept.
+    # An inherited `_USUAL_VERSION` is upgraded if `choose_version` gives a newer one, which it does only for a GLM. Any
+    # other stated version is kept.
     if section.get("version") == _USUAL_VERSION and "table.glm.version" not in changed:
         section["version"] = version
     if "version" not in section:

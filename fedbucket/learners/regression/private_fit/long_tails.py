@@ -76,6 +76,7 @@ class _FittedResponse:
     @property
     def _norm_per_residual(self) -> float:
         """The whitened score norm of a typical row whose residual is 1."""
+        # After whitening, a residual of √variance gives a squared norm of about 1 per parameter.
         return float(np.sqrt(self.sums.parameters / self._variance))
 
     @cached_property
@@ -93,6 +94,7 @@ class _FittedResponse:
 
     @property
     def _variance(self) -> np.float64:
+        """The response's mean variance at a dispersion of 1. For a Gaussian response, it is therefore about 1."""
         return np.float64(self._intercept_information[-1])
 
     @property
@@ -106,7 +108,7 @@ class _FittedResponse:
     def _distance_to_bound(self) -> float:
         if self.sums.design.table.family == "gaussian":
             return 1 + self._distance_from_middle
-        return self.sums.largest_response
+        return self.sums.largest_response  # a count's agreed upper bound
 
 
 @dataclass(frozen=True)
@@ -197,6 +199,7 @@ class LongTail(_FittedResponse):
         if self.sums.design.table.family != "gaussian":
             by_scale = _TAIL_SCALES * max(dispersion - 1, 0)
             return min(self._distance_to_bound, by_scale, by_variance)
+        # A Gaussian response's variance is its dispersion. The divisor is the mean's distance from the nearer bound.
         by_scale = _TAIL_SCALES * dispersion / (1 - self._distance_from_middle)
         predicted = min(self._distance_to_bound, by_scale, by_variance)
         return max(predicted, _MIN_RANGE_SHARE * self._distance_to_bound)
@@ -230,11 +233,12 @@ def _estimate_level_tails(state: State, meat: Floats, noise_sd: float) -> Floats
     A level whose measured scores vary more than the average has a longer tail of its own, and loses more.
     """
     fit = ClippedState(state)
-    excess = fit.excess
+    excess = fit.excess  # the stored result of `LongTail.find_excess`
     directions = fit.whitening[:, : len(excess)]  # shape (parameters, slopes)
     directions = directions / np.linalg.norm(directions, axis=0)
     # Noise may hide `_UNSEEN_ROWS` × noise_sd rows of a level, each of which loses `excess` times the threshold.
-    below_noise = np.square(_UNSEEN_ROWS * fit.caps.score * noise_sd * excess)
+    threshold = fit.caps.score
+    below_noise = np.square(_UNSEEN_ROWS * threshold * noise_sd * excess)
     level_meats = np.diag(directions.T @ meat @ directions)
     mean_meat = np.trace(meat) / len(meat)
     surplus = np.maximum(level_meats - mean_meat, 0)
