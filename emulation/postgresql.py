@@ -74,7 +74,7 @@ def running_postgres(programs: Path) -> Iterator[Postgres]:
         folder = Path(name)
         (folder / "password").write_text(server.password)
         account = _unprivileged_options()
-        if account:
+        if account:  # the server will run as "nobody", who needs access to these files
             for path in (folder, folder / "password"):
                 os.chown(path, account["user"], account["group"])
         run_options = {"cwd": folder, "env": {"LC_ALL": "C"}, **account}

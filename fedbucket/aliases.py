@@ -144,7 +144,7 @@ class AliasImporter:
         return spec
 
     def _find_moved_module(self, released: str, current: str) -> ModuleSpec | None:
-        current_spec = find_spec(current)
+        current_spec = find_spec(current)  # importlib's function, not the method above
         if current_spec is None:
             return None
         was_package = released.removeprefix(_PREFIX) in _FORMER_PARENTS
@@ -159,6 +159,8 @@ class AliasImporter:
         current_path = find_current_path(module.__name__)
         assert current_path is not None
         current = import_module(current_path)
+        # Python sets each imported submodule as an attribute of its package. Keeping the placeholder prevents a
+        # released submodule's name from being set on the current module.
         is_package = hasattr(module, "__path__")
         if is_package:
             vars(module)["__getattr__"] = partial(_forward_attribute, module.__name__, current)

@@ -19,7 +19,8 @@ def open_test_source(federation: FederationFolder, run: RunFolder) -> str | None
     local = federation.local
     if local.test is None:
         return None
-    source = data_source(federation.path, local.test, lease_downloads(run))
+    download_folder = lease_downloads(run)
+    source = data_source(federation.path, local.test, download_folder)
     if local.file:
         return Source.of(source, local.file)
     return source

@@ -7,7 +7,8 @@
 5. The parent publishes the *opening*, which lists the members that take part. `client.rounds` then answers the rounds.
 6. The member *closes* the finished study: it deletes the masking key, frees the reservation and copies the result.
 
-A member that withdraws, or whose approval expires, uploads a *departure*.
+A member that withdraws, or whose approval expires, uploads a *departure*. `has_ended` is about this member's part in a
+study: it is true once the member has declined, departed from or closed the study, even if the others continue.
 
 Every step can be repeated, and can be interrupted anywhere.
 """
@@ -105,7 +106,7 @@ def sweep(
     study_clients: list[Client] = []
     for membership in member.client.settings.consortium:
         with collect_failures(failures):
-            record_installed(member, membership.name)
+            record_installed(member, membership.name)  # notes the installed tasks and libraries in private state
             for federation in _list_studies_if_admitted(member, membership.name):
                 with collect_failures(failures):
                     client = _advance_study(member, federation, on_ready)
@@ -115,7 +116,7 @@ def sweep(
         with collect_failures(failures), suppress(AccessDenied):
             send_offers(member, membership.name)
 
-    for client in (member.client, *study_clients):
+    for client in (member.client, *study_clients):  # `member.client` has the stand-alone federations
         for agreement in client.settings.agreement:
             with collect_failures(failures):
                 answer = rounds.sweep_federation(client, agreement, started_at)
@@ -180,7 +181,7 @@ def prepare_study(
     try:
         settings = _read_or_copy_proposal(member, federation)
     except UpgradeNeeded as error:
-        if error.concerns(member.id):
+        if error.concerns(member.id):  # the member is on the roster, or the roster is unknown
             is_out_of_study = _relay_refusal(member, federation)
             if not is_out_of_study:
                 raise
@@ -189,7 +190,7 @@ def prepare_study(
     if not is_on_roster or exists(member.state, str(keys.Closed(federation))):
         return None
 
-    copy_status(member, federation)
+    copy_status(member, federation)  # brings the opening, if any, from the parent bucket into private state
     opening = find(member.state, str(keys.Opening(federation)), Opening)
     approval = find_approval(member, federation)
     is_in_opening = opening is not None and member.id in opening.ready
@@ -278,7 +279,7 @@ def close_if_finished(member: Member, federation: str) -> bool:
         return False
     member.masking_keys.remove(str(keys.MaskingKey(federation)))  # first, so that no error below can preserve the key
     if _is_on_roster(member, federation):
-        compare_ledger(member.client, member.membership(federation))
+        compare_ledger(member.client, member.membership(federation))  # records any charges that the ledger has lost
         copy_status(member, federation)
         copy_ending(member, finished, federation)
         fields = {"event_type": "study_closed", "federation": federation, "reason": finished.reason}

@@ -1,6 +1,8 @@
 """The additive learner's defaults. They depend on public quantities only: schema, declared rows, clients and budget.
 
 The constants were chosen on the public tables of the quality benchmark, on subsamples of them and on generated data.
+
+`study.noise_sd` is the noise in a total that spends the whole budget. Divided by the rows, it is the *noise per row*.
 """
 
 import math
@@ -63,7 +65,7 @@ def divide_budget(study: StudyParameters) -> BudgetShares:
         budget = replace(budget, magnitudes=magnitudes, level=_LEVEL_SHARE * fitting, fit=(1 - _LEVEL_SHARE) * fitting)
     if not study.pair_rounds:
         return budget
-    if study.table.classes and study.rows < MANY_ROWS:
+    if study.table.classes and study.rows < MANY_ROWS:  # a classifier with interactions has exactly two classes
         share = _REDUCED_PAIRS_SHARE
     else:
         share = _PAIRS_SHARE

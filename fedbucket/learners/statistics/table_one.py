@@ -1,8 +1,8 @@
 """Format the table of baseline characteristics as a journal prints it ("Table 1"), and plot it.
 
 A *line* of the stored `BaselineTable` is one statistic of one data column, with a cell for each group of rows. The
-first line has the groups' sizes, and the first group holds all rows. A cell's value is a string if it is a date. A
-*margin* is the distance from a value to the farther end of its 95 % interval.
+first line has the groups' sizes. The first group holds all rows, except in a table by site. A cell's value is a string
+if it is a date. A *margin* is the distance from a value to the farther end of its 95 % interval.
 """
 
 import math
@@ -29,6 +29,7 @@ from fedbucket.learners.statistics.differences import Differences, find_compared
 from fedbucket.wording import SPACE
 
 _QUARTILES = ("median", "lower quartile", "upper quartile")
+_CATCH_ALL_LEVELS = (*UNNAMED, "(missing)")  # `UNNAMED` has "(other)" and "(other or missing)"
 _MAX_PLOTTED_LEVELS = 24
 _MAX_SERIES = 6
 _ROUNDS_TO_ONE_ROW = 0.5  # an estimated count below this rounds to 0
@@ -64,7 +65,7 @@ class TableOne:
         """The lines of each column. A line for missing or other values is omitted unless a group has such rows."""
         columns: dict[str, list[BaselineLine]] = {}
         for line in self.baseline.lines[1:]:
-            is_missing_or_other = line.statistic == "missing" or line.level in (*UNNAMED, "(missing)")
+            is_missing_or_other = line.statistic == "missing" or line.level in _CATCH_ALL_LEVELS
             if not is_missing_or_other or any(self.baseline.has_rows(cell.estimate) for cell in line.cells):
                 columns.setdefault(line.column, []).append(line)
         return columns
@@ -163,7 +164,7 @@ class TableOne:
             yield from (self._make_count_row(line.level, f"{label}: {line.level}, n (%)", line) for line in lines)
             return
         yield Row(self.names.with_unit(column))
-        sds = by_statistic.get("standard deviation")
+        sds = by_statistic.get("standard deviation")  # only an exact table has them
         yield self._make_mean_row(column, by_statistic["mean"], sds)
         yield self._make_median_row(column, [by_statistic[name] for name in _QUARTILES], sds)
         if "missing" in by_statistic:
@@ -206,6 +207,7 @@ class TableOne:
     def _make_number_row(self, column: str, label: str, cells: list[str], lines: Sequence[BaselineLine]) -> Row:
         if self.is_noised:
             cells = [*cells, self._format_widest_margin(column, _list_cells(lines))]
+        # Only an exact table has an SMD column, so a row never gets both extra cells.
         cells = [*cells, *self._format_difference(lines[0])]
         uncapitalised = label[0].lower() + label[1:]
         full_label = f"{self.names.with_unit(column)}: {uncapitalised}"
@@ -310,7 +312,8 @@ def _format_level(cell: Cell, size: Estimate | None) -> str:
     if share is None:
         return text
     count_low, _ = count.ends
-    if count.error and count_low < _ROUNDS_TO_ONE_ROW:  # the true count may be 0
+    is_noised = count.error > 0
+    if is_noised and count_low < _ROUNDS_TO_ONE_ROW:  # the true count may be 0
         _, share_high = share.ends
         return f"{text} (0 to {math.ceil(100 * share_high)})"
     return f"{text} ({format_percent(share.value, sign=False)})"

@@ -118,12 +118,14 @@ def from_grid(grid: Floats, counts: Floats, noise_sd: float, rows: int) -> Distr
         rows: the approximate total number of rows.
     """
     noise_sd = max(noise_sd, _MIN_NOISE_SD)
+    # Without an agreed range, the grid has a tiny bin that starts at 0. In practice, it holds only exact zeros.
     is_zero = grid[:-1] == 0
     occupancy = _estimate_occupancy(counts, noise_sd, rows, is_zero)
     # Keep the bins that are more likely occupied than empty, and in any case the most probable bin.
     is_occupied = (occupancy > 0.5) | (occupancy == occupancy.max())
     if counts[is_occupied].sum() < rows - _SIGNIFICANT_SDS * noise_sd:
-        # Some rows are unaccounted for, so add the most probable bin, ignoring the bin that starts at 0.
+        # Some rows are unaccounted for. The bin of zeros may be the only one kept so far, so also keep the most
+        # probable of the other bins.
         candidates = np.where(is_zero, 0.0, occupancy)
         is_occupied |= (candidates == candidates.max()) & (candidates > _MIN_FALLBACK_OCCUPANCY)
     # The bin on each side of an occupied bin gets mass too. Exact zeros imply no nearby values, so skip their bin.
@@ -259,7 +261,7 @@ def _trim(edges: Floats, mass: Floats, noise_sd: float) -> Distribution:
     mass_up_to = np.cumsum(mass)
     mass_from = np.cumsum(mass[::-1])[::-1]
     inner_cells = np.flatnonzero((mass_up_to > negligible) & (mass_from > negligible))
-    if not len(inner_cells):
+    if not len(inner_cells):  # the total mass is 0
         inner_cells = np.arange(len(mass))
     first, last = inner_cells[[0, -1]]
     kept_mass = mass[first : last + 1]

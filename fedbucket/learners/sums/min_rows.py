@@ -110,7 +110,7 @@ def list_cells(table: Table, rows: Columns | Iterable[Columns], splits: Iterable
     cells: list[CountedRows] = []
     for tally in tallies:
         cells.extend(tally.list_cells(table, unit))
-    if not cells:
+    if not cells:  # there are no rows
         return [CountedRows(name="", size=0, unit=unit)]
     overall, *subgroups = cells
     return [overall, *sorted(subgroups, key=lambda cell: cell.size)]
@@ -126,6 +126,7 @@ class _Tally:
 
     def add(self, rows: Columns) -> None:
         split = self._split
+        # Keep only the grouping columns, so that `take` does not copy the others.
         counted = replace(rows, values={name: rows.values[name] for name in split.columns})
         if split.number is not None:
             is_missing = np.isnan(rows.values[split.number])

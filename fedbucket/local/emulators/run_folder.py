@@ -63,6 +63,7 @@ def claim_folder(run: EmulatedRun, keep_earlier: bool) -> Iterator[Path | None]:
     run.path.mkdir(parents=True, exist_ok=True)
     with lock_run(run):
         earlier = _move_aside(run, existing)
+        # A run copies its buckets into the folder when it ends. An earlier run without that copy is not kept.
         is_kept = keep_earlier and (earlier / "buckets").exists()
         if not is_kept:
             shutil.rmtree(earlier)

@@ -38,7 +38,8 @@ class ForestPlot:
         """Return the axis's labels, for the head of the plot's column."""
         is_narrow = len(self.table.head) > _MAX_COLUMNS_BESIDE_WIDE_PLOT
         ticks = self.axis.list_ticks(max_ticks=3 if is_narrow else 5)
-        # On a phone, every other label is hidden. Count from the reference line, so that its label stays.
+        # On a phone, every other label is hidden. Count from the reference line (for example, at an odds ratio of 1),
+        # so that its label stays.
         values = [value for value, _ in ticks]
         reference = self.axis.axis.reference
         reference_index = values.index(reference) if reference in values else 0
@@ -66,6 +67,7 @@ class ForestPlot:
         headings = tuple(heading.replace("\n", " ") for heading in table.head[1:])
         rows = [Row(table.head[0], headings, is_strong=True), *table.rows]
         labels = [shorten_name(row.label, _LONGEST_LABEL) for row in rows]
+        # `plotted` is the index of the cell that the plot shows. A row without cells is the heading of a group.
         numbers = [row.cells[table.plotted] if row.cells else "" for row in rows]
         left_margin = gutter_width(labels) + _INDENT
         numbers_width = round(max(map(len, numbers)) * LETTER)  # LETTER is the width of one character

@@ -54,7 +54,7 @@ class Chart:
 
 @dataclass(frozen=True)
 class Scale:
-    """A linear axis over the plot's width (as a percentage) or height (as pixels, growing upwards)."""
+    """A linear axis over the plot's width or height, with `low` at the left or at the bottom."""
 
     low: float
     high: float
@@ -169,7 +169,7 @@ def round_axis(scale: Scale, height: float, first: int, last: int) -> list[Marku
     y = height + _ROUND_BASELINE
     parts = [text("round", x=-_ROUND_TITLE_GAP, y=y, class_="tick end")]
     for value in ticks(first, last, max_ticks=11):
-        if value == int(value):
+        if value == int(value):  # with few rounds, some ticks fall between two rounds
             parts.append(text(f"{value:.0f}", x=scale.across(value), y=y, class_="tick middle"))
     return parts
 

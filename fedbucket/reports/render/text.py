@@ -109,11 +109,13 @@ def _group_columns_by_width(rows: Sequence[Sequence[str]]) -> Iterator[slice]:
 @renamed_arguments(most="max_lines")
 def abridge_table(table: Table, max_lines: int) -> list[str]:
     """Return the first rows and columns of a table, in at most `max_lines` lines that are no wider than `COLUMNS`."""
+    # Rows without cells are group headings. Neither they nor reference levels have a result to show.
     rows = [row for row in table.rows if row.cells and not _is_reference_level(row)]
     if max_lines < _SHORTEST_TABLE or not rows:
         return []
     visible_rows = rows
-    if len(rows) >= max_lines:
+    needed_lines = 1 + len(rows)  # with the heading
+    if needed_lines > max_lines:
         visible_rows = rows[: max_lines - 2]  # the heading and "and N more" take a line each
     headings = [heading.partition("\n")[0] for heading in table.head]
     cells = _clean_cells([headings, *map(_list_label_and_cells, visible_rows)])

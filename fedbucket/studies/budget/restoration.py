@@ -61,6 +61,7 @@ def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
     settings = read_settings(member.state, study.federation)
     guarantee = settings.guarantee
     has_signed_settings = settings.sha256 == study.settings_sha256
+    # The cost can be computed only from the signed settings, which must use DP and list this member.
     if not has_signed_settings or guarantee is None or settings.entry(member.id) is None:
         raise LedgerError(
             f"the coordinator published other settings for {study.federation} than those that {member.id} signed "
@@ -78,7 +79,8 @@ def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
     if not is_default_ledger and not any(member.state.list(keys.ledger(dataset))):
         # This ledger was first opened after the backup was taken, so it is missing entirely.
         ledger.open(guarantee.unit, guarantee.adjacency, nonce=os.urandom(32))
-    spendings = plan_spending(member.id, settings, ledger.chain())[: study.approved_rounds]
+    spending_by_round = plan_spending(member.id, settings, ledger.chain())
+    spendings = spending_by_round[: study.approved_rounds]
     # A study stops being reported as uncharged once every round with an upload has a charge (without uploads, once
     # round 0 has one). Charge those rounds last, so that the study is still reported if this loop is interrupted.
     evidence_rounds = study.uploaded_rounds or (0,)
@@ -86,7 +88,7 @@ def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
     last = [spending for spending in spendings if spending.round in evidence_rounds]
     for spending in first + last:
         ledger.restore(spending)
-    free_reservations(member)
+    free_reservations(member)  # the withdrawn study no longer needs budget set aside
 
 
 def _find_paying_ledger(member: Member, settings: FederationSettings) -> str:

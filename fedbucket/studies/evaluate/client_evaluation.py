@@ -60,7 +60,7 @@ def evaluate_global_model(
             federation=federation, round=newest_round, federated=in_sample, alone=None, constant=None, held_out=False
         )
 
-    federated_scores = site.score(model)
+    federated_scores = site.score(model)  # None without held-out rows
     calibration_by_site = {client.id: site.check_calibration(model)}
     notices = warn_of_miscalibration(calibration_by_site, kind.calibration_remedy, with_figures=True)
     local_scores = None
@@ -73,14 +73,14 @@ def evaluate_global_model(
             f"{client.data}: expected training rows and held-out rows, which the evaluation needs. A task returns them "
             "for the split 'validation'; for a table, run `fedbucket check` on your client.toml"
         )
-    local_models = site.find_own_models()
+    table_models = site.find_own_models()  # local-only trees and additive model; None without a large enough table
     return ClientEvaluation(
         federation=federation,
         round=newest_round,
         federated=federated_scores,
         alone=local_scores,
-        alone_boosting=site.score_predictor(local_models.boosting) if local_models else None,
-        best_alone=site.score_predictor(local_models.better) if local_models else None,
+        alone_boosting=site.score_predictor(table_models.boosting) if table_models else None,
+        best_alone=site.score_predictor(table_models.better) if table_models else None,
         constant=site.score_constant(),
         notices=(*notices, *warn_of_samples({client.id: site.sampled_share})),
     )

@@ -81,6 +81,7 @@ def open_image_folder(folder: Path) -> RawTable:
     """Return the table of a folder's images, sorted by path. An image outside the class folders has no class."""
 
     def read(positions: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
+        """Yield blocks of the columns at `positions`. The progress callback `advance` is not used."""
         paths = sorted(find_images(folder))
         classes = []
         for path in paths:

@@ -56,6 +56,7 @@ def baseline_training_settings(settings: FederationSettings, clients: list[str])
     """
     train = settings.train
     strategy = settings.strategy
+    # DP-SGD has no batch size either, but it samples its batches and can take many steps per epoch.
     is_one_step = (
         train.local_epochs == 1 and train.batch_size is None and not isinstance(settings.privacy, DpSgdPrivacy)
     )
@@ -64,7 +65,7 @@ def baseline_training_settings(settings: FederationSettings, clients: list[str])
     examples = mean(settings.declared(client).examples for client in clients)
     expected_batch_size = None
     if settings.guarantee:
-        expected_batch_size = settings.guarantee.expected_batch(examples)
+        expected_batch_size = settings.guarantee.expected_batch(examples)  # None unless DP-SGD samples the examples
     return train.model_copy(update={"batch_size": expected_batch_size or train.batch_size})
 
 
@@ -100,7 +101,7 @@ def train_to_convergence(
         try:
             epoch_losses = fit(task, module, dataset, train, epoch_seed, _EPOCHS_AT_A_TIME, device, checkpointer=stops)
         except TrainingPaused:
-            refresh_buffers(module)
+            refresh_buffers(module)  # recompute the buffers that derive from the weights, as in spectral norm
             return module
         loss = epoch_losses[-1]
         if task.has_own_loss and best_loss > 0:  # a relative threshold is meaningless for a negative loss
@@ -112,7 +113,7 @@ def train_to_convergence(
             break
         best_loss = loss
         best_weights = _copy_trained(module)
-    module.load_state_dict(best_weights, strict=False)
+    module.load_state_dict(best_weights, strict=False)  # the copy lacks the frozen weights
     refresh_buffers(module)
     return module
 

@@ -55,7 +55,7 @@ def list_warnings(model: RegressionModel) -> Iterator[Notice]:
         yield IGNORED_TAIL
     if model.is_noised and counts_disagree(model.table, model.state):
         yield from _warn_of_disagreeing_counts(model)
-    has_robust_errors = model.is_noised or section.robust or model.table.person
+    has_robust_errors = model.is_noised or section.robust or model.table.person  # clustered errors are robust too
     if model.table.family == "poisson" and not has_robust_errors:
         yield from _warn_of_overdispersion(model)
 
@@ -84,7 +84,8 @@ def _warn_of_overdispersion(model: RegressionModel) -> Iterator[Notice]:
             remedy,
         )
     if Withheld.NOT_ESTIMABLE in model.withheld:
-        # The rows of a site without events add nothing to Pearson's χ², but they count as degrees of freedom.
+        # A site's intercept has no estimate, as happens if the site has no events. Its rows then add nothing to
+        # Pearson's χ², but they count as degrees of freedom.
         yield Notice(
             "narrow-intervals",
             "The dispersion may be understated, because a site has no events.",
@@ -97,7 +98,7 @@ def _warn_of_disagreeing_counts(model: RegressionModel) -> Iterator[Notice]:
     """Warn that the outcome was counted on a different number of rows or persons than the model was fitted on."""
     if not model.table.person:
         yield CHANGED_ROWS
-    elif model.table.family != "gaussian":
+    elif model.table.family != "gaussian":  # a linear regression has no events to count
         persons = max(0, round(float(model.tensors.counts.rows), ndigits=-1))  # to the nearest ten
         yield Notice(
             "outcome-count",
@@ -147,7 +148,7 @@ def _describe_missing(model: RegressionModel) -> Iterator[str]:
     if model.is_noised:
         yield f"{note}."
     else:
-        flow = read_flow(model.state)  # the counts of used and left-out rows
+        flow = read_flow(model.state)  # the counts of used and left-out rows; None if the study has not counted them
         if flow:
             rows = flow["without_outcome"].value + flow["incomplete"].value
             yield f"{note} ({rows:.0f} rows)."

@@ -80,7 +80,7 @@ class Score(Document):
         if self.risks and not _has_increasing_bounds(self.risks):
             yield "risks: expected increasing bounds"
         for name in self.points:
-            if self.kinds[name] == "category":
+            if self.kinds[name] == "category":  # `coefficients` has a value per level for the same column
                 yield f"points.{name}: expected a numeric column: give a category's points as coefficients"
 
 
@@ -119,7 +119,7 @@ class Validation(Document):
 
     def contradictions(self, columns: Mapping[str, Any], target: str) -> Iterator[str]:
         """Yield the conflicts with the table's columns, each with the name of its setting first."""
-        classes = getattr(columns[target], "levels", ())
+        classes = getattr(columns[target], "levels", ())  # empty for a numeric target
         sources = [source for source in (self.model, self.column, self.score) if source is not None]
         if len(sources) != 1:
             yield "model: expected exactly one of model, column and score"
@@ -141,7 +141,7 @@ class Validation(Document):
             if unknown:
                 yield f"model.required: expected names of [table.columns], got {unknown[0]!r}"
         if self.by:
-            if self.kinds[self.by] != "category":
+            if self.kinds[self.by] != "category":  # in `kinds`, the score's use of a column overrides `by`
                 yield f'by: expected a column of kind "category", but the score uses {self.by!r} as a number'
             groups = getattr(columns.get(self.by), "levels", ())
             if len(groups) > MAX_GROUPS:

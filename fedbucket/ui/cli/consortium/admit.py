@@ -50,9 +50,10 @@ def command(
     After `invite --cloud`, also updates the permissions in the Terraform root, and once that is applied, writes a reply
     for each member in the other cloud.
     """
-    with plain_errors("secure"):
+    with plain_errors(extra="secure"):
         verified_cards = [read_card(path) for path in cards]
         terraform_cards = {card.member.id: check_client_card(card) for card in verified_cards if card.cloud is not None}
+        # The *root* is the Terraform folder that `invite --cloud` wrote. It is None if there is none for this bucket.
         parent, consortium, terraform_root = cloud_parent.find_root(parent, consortium, deployment)
         store = open_store(parent)
         # Default to the first card's consortium, if that exists in this bucket.
@@ -70,11 +71,13 @@ def command(
             # A member without cloud functions has no Terraform card, and maps to None.
             updates = {card.member.id: terraform_cards.get(card.member.id) for card in verified_cards}
             cloud_parent.update_root(terraform_root, updates, removed)
-            if deployment.apply_root(terraform_root, "fedbucket admit"):
+            is_applied = deployment.apply_root(terraform_root, finishing="fedbucket admit")
+            if is_applied:
                 cloud_parent.write_replies(terraform_root, members, parent)
 
 
 def _write_policies(parent: str, members: Members, out: Path) -> list[Path]:
+    """Write each party's access policy, and return the files. There are none unless `parent` is an S3 bucket."""
     policies = {out / name: text for name, text in s3_policies(parent, members).items()}
     for path, text in policies.items():
         out.mkdir(parents=True, exist_ok=True)
