@@ -7,6 +7,9 @@ The parent relays these shares in its requests. The clients answer with their sh
 The round's *outcome* holds the reconstructed secrets, or the reason why the round is void. Like the cohort, it is
 frozen: it is stored once and never changes. The model depends only on the cohort and the outcome, so it can be
 recomputed even if the answers are later changed or deleted.
+
+A round is void because of "quorum" (too few updates), "answers" (too few answers), "shares" (invalid shares) or
+"stopped". A *dispute* is a client's report of an invalid share. Nobody can tell whether it or the dealer is at fault.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -138,7 +141,7 @@ def _decide(
 ) -> Outcome | None:
     """Compute the round's outcome; None while answers may still come."""
     cohort = frozen.record
-    if not cohort.members:
+    if not cohort.members:  # the round had no quorum, or was stopped
         previous_outcome = read_last_outcome(store, settings, cohort.round)
         return outcome_without_quorum(settings, cohort, previous_outcome, event_id)
 
@@ -163,7 +166,7 @@ def _decide(
         return outcome
     missing_shares = unmasking.count_missing_shares([answer for answer, _ in accepted.values()])  # by dealer
     answers_still_needed = max(missing_shares.values())
-    if answers_still_needed <= 0:
+    if answers_still_needed <= 0:  # negative if there are more shares than needed
         return outcome
     if outcome.void_because == "shares" and answers_still_needed > num_pending:
         return outcome  # the pending answers cannot make up for the invalid shares
@@ -211,7 +214,7 @@ def compute_outcome(unmasking: Unmasking, before: Outcome | None, answers: Answe
         faulty = []
         for dealer in unmasking.members:
             dealer_secrets = unmasking.secrets_of(dealer, valid_answers)
-            if dealer_secrets is None:
+            if dealer_secrets is None:  # its shares do not give the secrets to which it has committed
                 faulty.append(dealer)
             else:
                 secrets[dealer] = dealer_secrets
@@ -222,7 +225,7 @@ def compute_outcome(unmasking: Unmasking, before: Outcome | None, answers: Answe
     complainants = {}  # by dealer, the clients that report an invalid share from it
     for dealer in missing_shares:
         complainants[dealer] = [answer.client for answer in valid_answers if answer.shares[dealer] is None]
-    disputes = disputes_of(missing_shares, complainants)
+    disputes = disputes_of(missing_shares, complainants)  # only the reports that explain why shares are missing
     if disputes:  # a dispute can end the round before all answers arrive, so nobody is blamed for silence
         return add_faults(make_outcome(void_because="shares"), colluding, disputes)
 
@@ -369,6 +372,6 @@ def _make_outcome(
         disputes=before.disputes if before else (),
         suspects=before.suspects if before else (),  # the clients to exclude first in a dispute
         faulty=before.faulty if before else (),
-        forgiven=False,  # `add_faults` sets this if the round reveals a new fault
+        forgiven=False,  # `add_faults` sets this for a new fault: the round then does not count towards ending the run
         frozen_by=event_id,
     )

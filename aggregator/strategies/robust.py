@@ -65,8 +65,8 @@ def _sort_and_reduce(
 ) -> Values:
     """Sort each coordinate of a stripe across the updates, and `reduce` its sorted values to one value."""
     rows = gather(members, pieces)
-    aggregate = work.values[: rows.shape[1]]
-    width = _BLOCK // len(members)
+    aggregate = work.values[: rows.shape[1]]  # a float64 buffer that is reused for the next stripe
+    width = _BLOCK // len(members)  # the number of coordinates in a block
     if width % 2 == 0:
         width += 1  # an odd width, because a power-of-two stride would cause cache conflicts
     for begin in range(0, rows.shape[1], width):

@@ -63,6 +63,7 @@ def require_version(store: Store, federation: str) -> None:
 def raise_if_written_by_newer_version(store: Store, federation: str, data: bytes, error: InvalidDocument) -> None:
     """Raise UpgradeNeeded if a later version probably wrote the settings `data`, whose parsing raised `error`."""
     require_version(store, federation)
+    # The study does not state that it needs a later version, so judge by the kind of error.
     cause = error.__cause__
     if not isinstance(cause, ValidationError):
         return

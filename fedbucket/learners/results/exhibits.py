@@ -73,7 +73,7 @@ class Table:
 
     @property
     def is_forest(self) -> bool:
-        """Whether the table has a forest plot to draw."""
+        """Whether the table has a forest plot to draw: an axis, and a mark that is not just a reference level."""
         if self.axis is None:
             return False
         marks = (row.mark for row in self.rows if row.mark)
@@ -109,6 +109,7 @@ class LinePlot:
     """Series on two axes.
 
     Attributes:
+        has_diagonal: whether a line joins the lower left and upper right corners, as in a ROC plot.
         footer_title, footer: rows of numbers below the plot, such as the numbers at risk. Each row is a name and a
             tuple of (x position, text) pairs.
     """
@@ -130,7 +131,7 @@ class DotPlot:
     axis: Axis
     series: tuple[str, ...]
     rows: tuple[tuple[str, tuple[Mark | None, ...]], ...]
-    has_bars: bool = False
+    has_bars: bool = False  # draws each mark as a bar instead of a dot
 
 
 @dataclass(frozen=True)
@@ -139,7 +140,7 @@ class RoundsPlot:
 
     Attributes:
         scored: pairs of a round's number and the metric's value in that round.
-        void: the numbers of the void rounds.
+        void: the numbers of the rounds that closed without updating the model.
         constant: the display name of the constant baseline.
     """
 

@@ -41,7 +41,13 @@ _PRECISE_MARGIN = 0.25  # the headline gives a group's share only if the total's
 
 
 class Eligible(Document):
-    """The field `eligible` of a summary. A site that did not answer has None."""
+    """The field `eligible` of a summary.
+
+    Attributes:
+        unit: what `overall` and `sites` count: "rows" or "persons".
+        sites: each site's count; None for a site that did not answer.
+        persons: the number of persons at each site and at `ALL_SITES`. Only a count of rows without noise can have it.
+    """
 
     unit: str
     overall: Estimate
@@ -60,7 +66,7 @@ def present_counts(settings: FederationSettings, summary: Mapping[str, Any]) -> 
     margin = margin_of(eligible.overall)
     margin_text = f" (±{SPACE}{format_margin(margin)})" if margin else ""
     if eligible.persons:
-        persons = format_count(estimate_from_sd(eligible.persons[ALL_SITES], 0.0))
+        persons = format_count(estimate_from_sd(eligible.persons[ALL_SITES], error=0.0))
         sentence_end = f" of {persons} persons{margin_text} are eligible."
     else:
         sentence_end = f"{margin_text} are eligible."
@@ -150,7 +156,8 @@ def _state_answer(table: TableOne) -> Answer:
     if baseline.by and len(groups) == 2 and is_precise and not has_fractional_rows:
         smaller = min(groups, key=lambda level: sizes[level].value)
         share = format_percent(min(sizes[smaller].value / total.value, 1.0))
-        if total.error:
+        is_noised = total.error > 0
+        if is_noised:
             share = f"about {share}"
         return Answer(f"Of {total_text}, ", f"{share} had {names.condition(baseline.by, smaller)}", ".")
 
@@ -176,6 +183,7 @@ def _list_warnings(
             yield Notice("withheld", f"Figures of {labels}{where} are withheld ({NOT_GIVEN}): {reason}.")
     yield from _warn_of_clipped_means(baselines["baseline"], names)
     for name, baseline in baselines.items():
+        # The table by site starts with the first site, and has no column for all rows.
         yield from _warn_of_clipped_groups(baseline, names, has_overall_column=name == "baseline")
 
 
@@ -263,7 +271,7 @@ def _tabulate_eligible(eligible: Eligible, summary: Mapping[str, Any], names: Na
             if persons is None:
                 cells.append(NOT_GIVEN)
             else:
-                exact_count = estimate_from_sd(persons, 0.0)
+                exact_count = estimate_from_sd(persons, error=0.0)
                 cells.append(format_count(exact_count))
         mark = None if size is None else Mark(size.value, *size.ends)
         rows.append(Row(site, tuple(cells), mark, is_strong=site == ALL_SITES))
@@ -302,11 +310,12 @@ def _list_bins(name: str, column: Mapping[str, Any], baseline: BaselineTable, no
 
     values = np.array(list(column["counts"].values()))
     if noise_sd:
-        values = project_counts(values, total.value)
+        values = project_counts(values, total.value)  # the nearest non-negative counts with that total
     stored_intervals = column.get("count_intervals", {})
     bins = {}
     for label, value in zip(column["counts"], values.tolist(), strict=True):
         low, high = stored_intervals.get(label) or estimate_from_sd(value, noise_sd).within(minimum=0).ends
+        # The projection may have moved the count out of its stored interval. If so, widen the interval.
         bins[label] = estimate_from_bounds(value, min(low, value), max(high, value))
     return bins
 
@@ -315,7 +324,7 @@ def _list_histograms(
     statistics: Mapping[str, Any], baseline: BaselineTable, names: Names, counting_notes: tuple[str, ...]
 ) -> Iterator[Table]:
     """Yield a table of counts by bin for each column. `counting_notes` explain what is counted."""
-    noise_sd = statistics["error"]
+    noise_sd = statistics["error"]  # 0 in a study without noise
     head: tuple[str, ...] = ("Value", capitalize_first(names.nouns))
     if noise_sd:
         head += (f"95{SPACE}% interval",)
@@ -341,7 +350,7 @@ def _list_histograms(
 def _make_bin_row(label: str, size: Estimate, is_exact: bool) -> Row:
     low, high = size.ends
     if is_exact:
-        cells = [format_count(estimate_from_sd(size.value, 0.0))]
+        cells = [format_count(estimate_from_sd(size.value, error=0.0))]
     else:
         cells = [f"{max(round(size.value), 0):,}", f"{low:,.0f} to {high:,.0f}"]
     return Row(name_level(label), tuple(cells), Mark(max(size.value, 0.0), low, high))

@@ -75,6 +75,7 @@ class _FolderGuard(MetaPathFinder, Loader):
         if fullname.partition(".")[0] == "fedbucket":  # a cloud function's package has fedbucket in the task's folder
             return None
         spec = PathFinder.find_spec(fullname, path)
+        # A spec without an origin is a namespace package. It runs no code, and its modules are checked one by one.
         if spec is None or spec.origin is None or not is_guarded(spec.origin):
             return None
         # The user's own script may share the task's folder. It may import the modules beside it, but the task may not.

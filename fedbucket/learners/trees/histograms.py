@@ -4,6 +4,9 @@ Each completed fitting round is one *step*. An *open* node is a leaf that the st
 bin, a histogram has several *channels*: the summed residuals, the summed *curvatures* (second derivatives of the loss;
 only for classification) and the number of rows.
 
+A `Growth` plans the histograms of one unfinished tree in one step. Its field `nodes` is the number of open nodes for
+which they have room. The tree may have fewer.
+
 Every row's values are rounded to multiples of `STEP`, which secure aggregation's fixed-point format represents exactly.
 Sums are therefore exact, and do not depend on the order of the rows, on how they are divided over sites, or on secure
 aggregation.
@@ -46,7 +49,7 @@ def open_leaves(forest: Forest, growth: Growth, step: int) -> Indices:
     """Return the leaves that may be split: the leaves that the previous step created, or a new tree's root."""
     if _is_new_tree(growth):
         return np.zeros(1, np.intp)
-    has_split = forest.columns[growth.tree] != UNUSED
+    has_split = forest.columns[growth.tree] != UNUSED  # one entry for each split that a tree can store
     is_from_previous_step = forest.steps[growth.tree] == step - 1
     splits = np.flatnonzero(has_split & is_from_previous_step)
     # The left side of split s keeps the number of the divided leaf, and the right side becomes leaf s + 1.
@@ -67,7 +70,7 @@ class StepSums:
         self._scale = max(stored.target_scale, MIN_TARGET_SCALE)
         self._forest = Forest.from_state(schedule, state, step)
         self._values_now = self._forest.leaf_values()
-        self._values_before = self._forest.leaf_values(step - 1)
+        self._values_before = self._forest.leaf_values(steps=step - 1)  # without the previous step's splits
 
     def sum_losses(self, rows: Columns) -> Floats:
         """Return the rows' loss summary, shape (LOSSES,)."""

@@ -60,7 +60,7 @@ def read_liveness(store: Store, settings: FederationSettings, required_version: 
     now = _read_clock(store, consortium)
     members = {}
     for client in settings.roster:
-        with suppress(AccessDenied, PermissionError):  # a member may not read other members' heartbeats
+        with suppress(AccessDenied, PermissionError):  # a member may lack access to other members' heartbeats
             members[client] = read_presence(store, consortium, client, now)
     parent = read_presence(store, consortium, client=None, now=now)
     return Liveness(required_version, parent, members)

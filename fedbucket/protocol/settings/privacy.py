@@ -204,6 +204,7 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
         return self.debias == "exact"
 
     def epsilon_at(self, delta: float) -> float | None:
+        # This method and the next two use the formulas of GDP, which do not apply to sampled rounds.
         if self.sampling_probability is not None:
             return super().epsilon_at(delta)
         if delta == self.delta:
@@ -243,6 +244,8 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
         return None
 
     def masking_conflict(self, train: TrainSettings, weights: str | None) -> str | None:
+        # Clients share the noise, so their weighted updates need the same sensitivity. With unit "client", it is
+        # already equal. Otherwise it is proportional to 1 / examples, which weighting by examples cancels.
         expected = "uniform" if self.unit == "client" else "examples"
         if weights != expected:
             return f'unit "{self.unit}" needs strategy.weights = "{expected}", got {weights!r}'

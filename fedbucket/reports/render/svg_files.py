@@ -143,7 +143,7 @@ def _add_chart(root: Element, chart: Chart, left: int, top: int, plot_width: int
     drawing = fromstring(plain_text(str(chart.svg)))
     group = SubElement(root, "g", transform=f"translate({left} {top})")
     for child in drawing:
-        if child.tag != "title":
+        if child.tag != "title":  # the file has the caption as its title
             _convert_to_pixels(child, plot_width)
             _inline_styles(child, series=0)
             group.append(child)
@@ -162,7 +162,7 @@ def _convert_to_pixels(element: Element, width: int) -> None:
                 x_pixels = float(x_percent) * width / 100
                 corners.append(f"{x_pixels:.1f},{y}")
             shape.set("points", " ".join(corners))
-    elif element.tag == "svg":
+    elif element.tag == "svg":  # a nested SVG that clips a curve to the plot
         element.set("width", str(width))
     for name in ("x", "x1", "x2", "cx", "width"):
         if element.get(name, "").endswith("%"):

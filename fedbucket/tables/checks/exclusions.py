@@ -33,6 +33,8 @@ def warn_of_many_exclusions(
 ) -> Iterator[Notice]:
     """Yield a notice if the files together lose more than the share `MANY` of their included rows, but not all.
 
+    The callers report the loss of all rows themselves.
+
     Args:
         incomplete: how many rows have an outcome, and lack something else that the model needs.
         where: words that name the site, such as " at lyon".
@@ -44,6 +46,7 @@ def warn_of_many_exclusions(
     if not loses_many or loses_all:
         return
     gaps = Counter[str]()
+    # If no row is incomplete, gaps in the inputs cannot be the cause.
     suspect_columns = list(table.columns) if incomplete else [table.target]
     for name in suspect_columns:
         has_substitute = getattr(table.features.get(name), "missing", None) is not None
@@ -55,7 +58,7 @@ def warn_of_many_exclusions(
             if table.columns[name].kind == "category":  # a number outside its range is clipped, and so still usable
                 gaps[name] += cells.outside
     if table.person is not None:
-        gaps[table.person] = sum(file.unidentified or 0 for file in checked)
+        gaps[table.person] = sum(file.unidentified or 0 for file in checked)  # the rows without a person's id
     detail = f"That is {lost:,} of {included:,} ({_percent(lost / included)}){_name_causes(gaps, lost)}."
     yield Notice("biased-exclusion", f"Many rows are left out{where}, which can bias the result.", detail, _REMEDY)
 
@@ -130,7 +133,7 @@ class OutcomeLosses:
         for outcome, low, high in self._list_outcomes():
             rows = self._all.count_between(low, high)
             usable = self._usable.count_between(low, high)
-            if not 0 < rows < total:
+            if not 0 < rows < total:  # one of the two groups to compare is empty
                 continue
             other_rows = total - rows
             lost_share = 1 - usable / rows

@@ -95,13 +95,14 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
     """
     header = read_names(source)
     declared = declaration_of(source)
+    # A site can declare that a study's column has another name in its file. Drop those declarations from the source,
+    # so that every column is read by its name in the file, and translate the study's names instead.
     source = Source.of(source, declared.model_copy(update={"columns": {}, "skip_malformed": True}))
-
-    # From here on, columns go by their names in the file, which may differ from those in the study.
     study_columns = [*agreed, person] if person else list(agreed)
     positions = locate_columns(header, study_columns, declared)
     name_in_file = {name: header[indices[0]] for name, indices in positions.items() if indices}
     unit_column = name_in_file.get(person) if person else None
+    # Look up the header in itself, to leave out the names that occur more than once.
     header_positions = locate_columns(header, header, source.declared)
     unique_names = [name for name, indices in header_positions.items() if len(indices) == 1]
     study_variables = {name for name in name_in_file.values() if not _has_identifier_name(name)}
@@ -117,12 +118,15 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
     fits_in_memory = not is_large(source, len(header))
     columns = _read_candidates(source, first_block, candidates, unit_column, reads_all_rows=fits_in_memory)
     units = columns.pop(unit_column, None) if unit_column else None
+    # Attributes are matched with a column's cells row by row. With a person column that is impossible, because
+    # `_find_identifiers` then keeps each value only once per person.
     attributes = []
     if columns and unit_column is None:
         for name in leading:
             _, codes = first_block.columns[name].distinct()
             attributes.append(codes)
 
+    # In a large table, an identifier that is unique in the first rows may still repeat later.
     repeats = _find_identifiers(columns, units, attributes, only_repeated=fits_in_memory)
     if fits_in_memory:
         return repeats

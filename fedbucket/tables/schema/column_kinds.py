@@ -1,7 +1,8 @@
 """Decide whether a column is a number, a date or a category, or should be ignored, for example as an identifier.
 
 `proposal.py` calls this module for each column of the sample files. The evidence is the column's name and its
-`ValueCounts`, in which `words` maps each distinct value to its number of rows.
+`ValueCounts`, in which `words` maps each distinct value to its number of rows. Its fields `present` and `absent` count
+the cells with and without a value.
 
 A category's values, its *levels*, are published in the study's settings. A rare level could identify a person, so a
 level normally has to be *common*: at least `MIN_PERSONS` persons have it.
@@ -154,6 +155,7 @@ def _propose_category(counts: ValueCounts, *, is_requested: bool) -> dict[str, A
     distinct = len(counts.words)
     if distinct == counts.present and distinct > MIN_EVIDENCE:
         return "is an identifier, or free text: it has a different value in each row"
+    # A column with too many values is still a category if its most frequent ones cover half of the present cells.
     if distinct > MAX_LEVELS and not has_common_codes(counts):
         if len(set(counts.common()) - {""}) < 2:
             return f"is an identifier, or free text: it has {distinct:,} different values"
@@ -211,7 +213,7 @@ def propose_duration(sites: Sites, name: str, counts: ValueCounts) -> dict[str, 
 def find_shared_format(sites: Sites, name: str) -> dict[str, str]:
     """Return the `format` setting of a date column if all files write their dates in one format other than ISO."""
     examples = []
-    for iso_by_text in sites.standardise(name, is_target=False):
+    for iso_by_text in sites.standardise(name, is_target=False):  # one mapping per file
         examples += [(text, iso) for text, iso in islice(iso_by_text.items(), _DATE_EXAMPLES) if iso]
     for date_format in FORMATS:
         # The format None reads ISO dates.
@@ -271,8 +273,9 @@ def _is_row_number(counts: ValueCounts, files: int, sampled_from: int) -> bool:
     expected_repeats = len(values) ** 2 / (2 * span)  # among random integers, as in the birthday problem
     is_improbably_unique = max_occurrences == 1 and expected_repeats >= _UNLIKELY_REPEATS
     is_consecutive = span == len(set(values))
-    # A sample of row numbers has gaps, but its span is at most `sampled_from` (see `propose_input`).
-    return is_consecutive or span <= sampled_from or is_improbably_unique
+    # A sample of row numbers has gaps, but spans at most `sampled_from`. A limit of 0 turns this test off.
+    may_be_sampled_row_numbers = span <= sampled_from
+    return is_consecutive or may_be_sampled_row_numbers or is_improbably_unique
 
 
 def is_measurement(name: str, counts: ValueCounts, files: int) -> bool:

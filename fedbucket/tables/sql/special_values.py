@@ -68,6 +68,7 @@ def _shorten_float32(value: float | None) -> float | None:
 
 
 def _drop_infinite(value: Any) -> Any:
+    """Drop ±infinity, which arrives as text because of `keep_unreadable_times`."""
     if isinstance(value, str) and value in _INFINITE:
         return None
     return value

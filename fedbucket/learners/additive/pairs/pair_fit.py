@@ -5,7 +5,8 @@ send gradients, but no curvature (Hessian). Steps are instead preconditioned by 
 would have. The step size is halved whenever a step overshoots.
 
 A row's *slope* is the derivative of its bounded residual with respect to its score. The curvature is proportional to
-the *total slope*, the sum over all rows. A *level* is a correction of a site's intercept.
+the *total slope*, the sum over all rows. A *level* is a correction of a site's intercept. Besides the pairs and the
+levels, the fit has weights for *curves*, which correct each input's own curve in the additive model.
 """
 
 import numpy as np
@@ -56,7 +57,7 @@ class PairFit:
         self.plan = (screening,) * SCREENING_ROUNDS + (fitting,) * self._steps
 
     def start(self, state: State) -> State:
-        """Return the tensors before screening, from the marginal counts. `PairState` describes them."""
+        """Return the tensors before screening, from the marginal counts. The comments name `PairState`'s fields."""
         inputs = len(self._terms)
         zeros = np.zeros(self.sums.fitting_size)
         return {
@@ -66,13 +67,13 @@ class PairFit:
             "pairs.candidates": np.triu(np.ones((inputs, inputs)), 1),  # at first, every pair i < j
             "pairs.scales": np.zeros(self.sums.pairs),
             "pairs.curve_scales": np.zeros(inputs),
-            "pairs.statistics": np.zeros(2),
-            "pairs.rate": np.ones(1),
+            "pairs.statistics": np.zeros(2),  # `residual_squares` and `total_slope`
+            "pairs.rate": np.ones(1),  # `step_size`
             "pairs.steps": np.zeros(1),
-            "pairs.weights": zeros,
-            "pairs.ahead": zeros,
-            "pairs.average": zeros,
-            "pairs.gradient": zeros,
+            "pairs.weights": zeros,  # `iterate`
+            "pairs.ahead": zeros,  # `lookahead`
+            "pairs.average": zeros,  # `average_iterate`
+            "pairs.gradient": zeros,  # `last_pair_gradient`
         }
 
     def screen(self, state: State, total: Total) -> State:

@@ -29,11 +29,11 @@ _MAX_NORM_REASON = "scales the weights that an example looks up, and so affects 
 
 def start_training(model: nn.Module, private: bool) -> None:
     """Put a model in training mode. If `private`, a batch norm with frozen weights stays in evaluation mode."""
-    enable_random_layers(model.train())
+    enable_random_layers(model.train())  # Keras's dropout would otherwise ignore the training mode
     if not private:
         return
     for layer in model.modules():
-        if is_batch_norm(layer) and layer.affine:
+        if is_batch_norm(layer) and layer.affine:  # without `affine`, it has no weights that could be frozen
             is_trained = any(weight.requires_grad for weight in layer.parameters())
             if not is_trained:
                 layer.eval()
