@@ -59,9 +59,11 @@ def main(out: Path, data: Path, count: int) -> None:
     owners = np.array([generator.choice(len(SITES), p=shares[label]) for label in labels])
     for number, site in enumerate(SITES):
         write_images(out / site, images[owners == number], labels[owners == number])
-    write_images(out / "test", *read_fashion("t10k", count // 5, data))
+    test_count = count // 5  # further images, separate from the fifth that the sites hold out
+    write_images(out / "test", *read_fashion("t10k", test_count, data))
     run_command(out, "new", "clothes", "--images", "--from", *SITES)
     run_command(out, "run", "clothes/federation.toml", "--out", "run")
+    # A folder of images is read as a table, whose column "class" has the name of each image's subfolder.
     run_command(out, "predict", "run", "test", "--keep", "class", "--out", "predictions.csv")
     with (out / "predictions.csv").open(encoding="utf-8-sig", newline="") as file:
         is_right = [row["prediction"] == row["class"] for row in csv.DictReader(file)]

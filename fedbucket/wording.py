@@ -98,7 +98,11 @@ def better_or_worse(metric_name: str, gain: Difference) -> str:
 
 
 def model_label(model: str, constant: str = "constant") -> str:
-    """Return the display name of a model in `summary.json`. The constant-prediction baseline is shown as `constant`."""
+    """Return the display name of a model in `summary.json`.
+
+    Args:
+        constant: the name to show for the baseline that makes the same prediction for every row.
+    """
     labels = {
         "alone": "local-only",
         "alone_boosting": "local-only boosting",

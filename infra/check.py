@@ -138,6 +138,7 @@ def main() -> int:
             "TF_PLUGIN_CACHE_DIR": str(cache),
             "TF_PLUGIN_CACHE_MAY_BREAK_DEPENDENCY_LOCK_FILE": "1",
         }
+        # Like the user's files, the user's Terraform variables and data folder must stay out of the checks.
         inherited = {key: value for key, value in os.environ.items() if not key.startswith(("TF_VAR_", "TF_DATA_DIR"))}
         return report_results(check_tree(root, chosen_names or names, defaults | inherited))
 

@@ -81,7 +81,7 @@ def _derive_key(settings: FederationSettings, client: ClientSettings, state: Sto
             return public_key
         state = open_state(client.state, client.identity)
 
-    dataset = dataset_for(client, guarantee)
+    dataset = dataset_for(client, guarantee)  # the name of the ledger that the study is charged to
     # A study with another privacy unit or adjacency than the client's budget uses another ledger, which may not exist.
     is_for_other_unit = dataset != client.dataset
     if is_for_other_unit and not any(state.list(keys.ledger(dataset))):

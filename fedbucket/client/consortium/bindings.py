@@ -162,6 +162,7 @@ def has_released(member: Member, federation: str) -> bool:
     if exists(member.state, str(keys.ReleasedTable(federation))):
         return True
     releases = (keys.parse(info.key) for info in member.state.list(keys.releases(federation)))
+    # A "withdrawn" release only says that the client skips a round, so it does not count.
     if any(isinstance(key, keys.Release) and not key.withdrawn for key in releases):
         return True
     chains = read_chains(member.state, member.client.entries)  # each chain holds one ledger's entries
@@ -227,6 +228,7 @@ def _add_query(member: Member, table: BoundTable) -> BoundTable:
 
 
 def _newest_record_number(member: Member, federation: str) -> int:
+    """Return N of the newest reviewed record. Without one, return 0, so the seen table is stored as `table.0`."""
     records = list_keys(member.approvals, keys.TableApproval.prefix(federation=federation), keys.TableApproval)
     return max((key.number for key in records), default=0)
 

@@ -36,6 +36,7 @@ def describe_caveats(state: Store, snapshot: LedgerSnapshot, chain: Chain, delta
     note_keys = _list_note_keys(snapshot)
 
     def has_disjoint_sets(name: str) -> bool:
+        """Return whether a study's copied settings, or a note, show that it never evaluates on a training row."""
         if name in copies and copies[name].has_disjoint_sets:
             return True
         return str(keys.DisjointSets(dataset, name)) in note_keys
@@ -61,6 +62,7 @@ def _read_copied_settings(state: Store, entries: Entries, chain: Chain) -> dict[
             entries.copied_settings[digest] = None  # only a consortium's studies have copies
         elif digest not in entries.copied_settings and exists(state, str(keys.Settings(name))):
             settings = read_settings(state, name)
+            # A row can cost "both totals", those of training and of evaluation, only if it can be in both sets.
             entries.copied_settings[digest] = CopiedSettings(
                 has_disjoint_sets=not can_cost_both_totals(settings), shares_open_metrics=shares_open_metrics(settings)
             )

@@ -45,7 +45,11 @@ def apply_log_link(graph: Graph, table: Table, scores: str, parsed: dict[str, st
 
 
 def _score_pair(graph: Graph, model: AdditiveModel, pair: Pair, parsed: dict[str, str]) -> str:
-    """Return an interaction's values, shape (n, 1)."""
+    """Return an interaction's values, shape (n, 1).
+
+    Its table of effects is stored as the product `pair.left @ pair.right.T`. Each factor has one row per node of its
+    column, so a value is the dot product of one looked-up row from each.
+    """
     first = _look_up(graph, model, pair.first, parsed, pair.left)
     second = _look_up(graph, model, pair.second, parsed, pair.right)
     return graph.op("ReduceSum", graph.op("Mul", first, second), [1], keepdims=1)

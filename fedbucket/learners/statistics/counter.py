@@ -63,12 +63,12 @@ class HistogramLearner(SumLearner):
 
     @abstractmethod
     def summarise(self, state: State, members: list[int]) -> dict[str, NumberSummary]:
-        """Return the mean and quantiles of each numeric column. `members` has the indices of the groups to pool."""
+        """Return the mean and quantiles of each numeric column. `members` selects `groups` to pool, by position."""
 
     def histograms(self, state: State, members: list[int] | None = None) -> Histograms:
-        """Return each column's edges and counts. `members` has the indices of the groups to pool; None pools all."""
+        """Return each column's edges and counts. `members` selects `groups` to pool, by position; None pools all."""
         stored = StatisticsState(state)
-        all_counts = stored.counts
+        all_counts = stored.counts  # all columns' histograms, concatenated and summed over all groups
         if members is not None and len(members) < len(self.groups):
             selected_sums = stored.group_sums[members].sum(axis=0)  # `group_sums` has one row per group
             all_counts = selected_sums[: len(stored.counts)]  # a group's sums start with its histogram counts
@@ -90,6 +90,7 @@ class HistogramLearner(SumLearner):
 
     def shown_edges(self, state: State) -> dict[str, Floats]:
         """Return the edges of the equal-width bins for display. They are a subset of the counted edges."""
+        # If no separate edges were stored, as in a study without noise, the counted bins are shown.
         edges = state.get("statistics.shown_edges", StatisticsState(state).edges)
         return {name: np.unique(padded) for name, padded in zip(self._numeric, edges, strict=True)}
 

@@ -28,7 +28,7 @@ def find_block_obstacle(settings: FederationSettings, client: ClientSettings, is
     if table.version == 1:
         return "blocks need `version = 2` in [table]"
     learner = learner_of(settings)
-    if not learner.adds_up:
+    if not learner.adds_up:  # the sums over separate blocks would not add up to the whole table's sum
         return learner.needs_all_rows  # the reason, as text
     # A person's rows must fit into one block. If the parent chose the column, it could name one with few values, whose
     # "persons" would exhaust the memory. A local trial (a client without state) has no parent to distrust.
@@ -60,6 +60,7 @@ def judge_size(
 
     obstacle = find_block_obstacle(settings, client, is_function)
     # If this bound exceeds a limit, `check_row_limit` counts exactly, and raises only if there are too many rows.
+    # It needs to read only one column for that, and any will do.
     rows_upper_bound = count_rows(source)
     columns = table.read_columns
     if obstacle is None:

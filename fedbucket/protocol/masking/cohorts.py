@@ -10,7 +10,11 @@ from fedbucket.protocol.records import Dealt
 
 
 def cohort_sha256(model_sha256: str, members: Iterable[Dealt]) -> str:
-    """Return the digest that identifies a cohort. It covers the round's model, the members and their uploads."""
+    """Return the digest that identifies a cohort. It covers the round's model, the members and their uploads.
+
+    Args:
+        members: for each member, a record of the secret shares that it has sent, with the digest of its upload.
+    """
     lines = [model_sha256, *(f"{member.client} {member.body_sha256}" for member in members)]
     return hashlib.sha256("\n".join(lines).encode()).hexdigest()
 

@@ -125,7 +125,7 @@ def _tabulate_forest_plot(table: Table) -> DataTable:
     rows = []
     heading = ""
     for row in table.rows:
-        if not row.cells:
+        if not row.cells:  # a row without cells is the heading of the indented rows below it
             heading = row.label
             continue
         term = row.label
@@ -134,14 +134,17 @@ def _tabulate_forest_plot(table: Table) -> DataTable:
         elif row.is_indented:
             term = f"{heading}, {row.label}"
         figures: tuple[float | None, ...] = (None, None, None)
-        if row.mark:
+        if row.mark:  # the row's point and interval in the plot
             figures = (row.mark.value, row.mark.low, row.mark.high)
         rows.append((term, *figures, table.caption, measure))
     return DataTable(table.name, ("term", "estimate", "low", "high", "caption", "measure"), rows)
 
 
 def _tabulate_comparison(recorded: Recorded) -> Iterator[DataTable]:
-    """Yield each model's metrics on a common test set and at each site, and then their means over the sites."""
+    """Yield each model's metrics on a common test set and at each site, and then their means over the sites.
+
+    In a baseline's row, "gain" is the federated model's improvement over that baseline.
+    """
     run = recorded.run
     sites = [(client.client, client.rows, client.results) for client in run.by_client]
     rows = []

@@ -21,7 +21,7 @@ _SQLGLOT_NAMES = {"postgresql": "postgres", "mariadb": "mysql", "mssql": "tsql",
 _QUERIES = {"SELECT", "WITH", "VALUES", "TABLE"}  # the keywords that can start a query
 _DUCKDB_QUERIES = {"FROM", "PIVOT", "UNPIVOT"}
 _WRITES = {"INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE"}
-_SET_OPERATORS = {"UNION", "ALL", "EXCEPT", "INTERSECT"}
+_SET_OPERATORS = {"UNION", "ALL", "EXCEPT", "INTERSECT"}  # ALL is the last word of UNION ALL
 _DESCRIBE_KEYWORDS = {"DESCRIBE", "DESC", "SHOW", "SUMMARIZE"}  # DuckDB takes them as subqueries
 _SUBQUERIES = _QUERIES | _DUCKDB_QUERIES | _DESCRIBE_KEYWORDS | {"PIVOT_WIDER", "PIVOT_LONGER"}
 _BEFORE_STATEMENT = {"", ";", "("}  # a statement can start after these tokens; "" is the start of the text
@@ -105,6 +105,7 @@ def _require_reading_statement(words: Sequence[_Word], backend: str) -> None:
     writes = [*_find_writes(words, query_keywords, backend), *_find_output_files(words), *_find_refused_calls(words)]
     if writes:
         _refuse(writes[0].line, writes[0].text)
+    # `_find_writes` knows only some writing keywords. So also require that every part of a WITH clause is a query.
     for word in _list_statements_in_withs(words):
         if word.text not in _SUBQUERIES:
             _refuse(word.line, word.text[:_MAX_SHOWN_CHARACTERS])
@@ -208,7 +209,7 @@ def _find_refused_calls(words: Sequence[_Word]) -> Iterator[_Word]:
         follows_ampersand = (word.previous + word.text).startswith('&"')  # the tokens U, & and "…"
         is_escaped = follows_ampersand or word.text.startswith('U&"')
         is_refused = is_escaped or word.text.strip('"`') in _REFUSED_FUNCTIONS
-        if is_refused and following.text in ("(", "UESCAPE"):
+        if is_refused and following.text in ("(", "UESCAPE"):  # UESCAPE can stand between U&"…" and "("
             yield word
 
 
@@ -232,7 +233,7 @@ def _locate_statements(words: Sequence[_Word], start: int) -> Iterator[int]:
             continue
         if follows_subquery:  # a comma, or a recursive query's SEARCH or CYCLE option, continues the WITH clause
             is_main = word.text not in (",", "SEARCH", "CYCLE")
-        else:
+        else:  # after an option, as in `CYCLE x SET c USING p SELECT …`, only a keyword marks the main statement
             is_main = word.text in _QUERIES and word.previous not in _BEFORE_NAME
         if is_main:
             yield index

@@ -21,6 +21,7 @@ MAGNITUDES = "magnitudes"  # the kind of this round in the plan
 CENTRES = 2.0 ** np.arange(-40, 61)  # the geometric centre of each bin
 _EDGES = math.sqrt(2) * CENTRES[:-1]  # the geometric mean of each two neighbouring centres
 _WINDOW_BINS = 5  # bins that are added up to find the bulk of the amounts
+_MAX_EXTENSION_BINS = 5  # how far a run of occupied bins may be extended on each side
 
 # A count is significant if it exceeds this many standard deviations of noise.
 _SIGNIFICANT_WINDOW_SDS = 4.0  # for a window of bins
@@ -35,11 +36,11 @@ _TINY = 1e-100  # keeps a divisor, or the argument of a logarithm, above 0
 _ROWS_ABOVE_TOP_SDS = 3  # the number of rows above the top, in standard deviations of a count's noise
 _SHARE_ABOVE_TOP_LIMITS = (0.001, 0.2)
 _MAX_SHARE_ABOVE_SHOULDER = 0.6
-_OUTLIER_CAP = 4  # the moments cap each amount at this multiple of the top
+_OUTLIER_CAP = 4  # for the mean and the variance, each amount is capped at this multiple of the top
 _HIDDEN_TAIL_FACTOR = 1.5  # a tail is assumed to have this many times its counted rows, as noise hides its last bins
 _MIN_LOG_SD = 0.2  # the standard deviation of the logarithms within one bin
 
-_MIN_POSITIVE_SHARE = 0.02
+_MIN_POSITIVE_SHARE = 0.02  # the fit divides by this share to get its first clipping threshold
 _MAX_DISPERSION = 5.0
 _CAP_STEPS = 20  # the number of candidates that `choose_cap` compares
 _SMALLEST_CAP = 3.0  # as a multiple of the mean amount
@@ -130,7 +131,7 @@ def denoise_magnitudes(total: Total) -> Floats:
         in_fullest_window = distances <= _WINDOW_BINS // 2
         is_occupied |= is_plausible & in_fullest_window
     # Extend the occupied bins to their plausible neighbours, by one bin per iteration.
-    for _ in range(_WINDOW_BINS):
+    for _ in range(_MAX_EXTENSION_BINS):
         has_occupied_neighbour = np.convolve(is_occupied, np.ones(3), "same") > 0
         is_occupied |= is_plausible & has_occupied_neighbour
     return np.where(is_occupied, counts, 0.0)

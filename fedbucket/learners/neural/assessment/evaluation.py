@@ -2,6 +2,8 @@
 
 A task's own metrics() needs all outputs at once. The default metrics need only a *tally* of a few counts per row, so
 only one batch of outputs is in memory at a time.
+
+`task.blamed` turns an error in the task's code into a TaskError with the task's line number.
 """
 
 from collections.abc import Iterator, Mapping, Sized
@@ -28,7 +30,7 @@ from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.records import Metrics
 
-_MIN_BATCH = 16
+_MIN_BATCH = 16  # however large the inputs are; only large outputs can force a smaller batch
 _MAX_BATCH = 1024
 # The batch size is chosen so that a batch has about this many input or output elements.
 _INPUT_ELEMENTS = 2**16  # small, because a hidden layer may have a hundred times as many elements as the input
@@ -95,7 +97,8 @@ def predictions(task: Task, module: Module, dataset: Dataset[Any], device: str) 
         # the first batch, so that `join_rows` concatenates them.
         outputs[0] = mark_row_lists(sizes, *outputs)
         targets[0] = mark_row_lists(sizes, *targets)
-        if not count_rows(targets[0]) and batch_count > 1:
+        can_join_targets = count_rows(targets[0]) > 0  # 0 if they contain neither a tensor nor a marked list
+        if not can_join_targets and batch_count > 1:
             raise TaskError(
                 f"{task.path}: collate() gives a {type(targets[0]).__name__} as the targets, which cannot be joined "
                 "across batches: expected tensors, such as a graph's y, or a list with one entry per example"
@@ -119,7 +122,7 @@ def tally_split(
     """Return the counts behind the default metrics; raises TaskError.
 
     Args:
-        constant: scores of shape (classes,) that replace every output.
+        constant: scores of shape (classes,) that replace every output, to evaluate the constant-prediction baseline.
     """
     rows = []
     has_finite_output = False
@@ -132,6 +135,7 @@ def tally_split(
             scores = constant.to(scores).reshape(1, -1, *trailing_axes).expand_as(scores)
         columns = [tally_rows(scores, labels)]
         if isinstance(output, Mapping) and output.get("loss") is not None:
+            # The model's own loss is one number for the whole batch, but the tally needs one per row.
             losses = functional.cross_entropy(scores.float(), labels, reduction="none")
             row_losses = losses.reshape(len(labels), -1).sum(dim=1, keepdim=True)
             columns.append(row_losses.double())

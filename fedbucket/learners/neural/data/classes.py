@@ -37,9 +37,10 @@ def align_classes(output: Any, target: Any, predicts_next: bool = False) -> tupl
     is_pytorch_layout = not has_logits and _has_classes_second(scores, target)
     if has_classes_last and not is_pytorch_layout:
         scores = scores.movedim(-1, 1)
-    if scores.shape[1] < 2 or not _has_classes_second(scores, target):
+    class_count = scores.shape[1]
+    if class_count < 2 or not _has_classes_second(scores, target):
         return None
-    if predicts_next and target.ndim == 2:
+    if predicts_next and target.ndim == 2:  # the labels have the shape (n, positions)
         return scores[..., :-1], target[:, 1:]
     return scores, target
 

@@ -176,6 +176,8 @@ def convolution_gradient(
 ) -> Outer | Product:
     """Return a convolution's gradient from `layer_inputs` and δ, both of shape (examples, images, channels, …).
 
+    The axis "images" is the batch that the layer sees for one example. It usually has the length 1.
+
     Args:
         unfold: cuts each image into T patches, and returns the shape (images, elements per patch, T).
     """
@@ -219,7 +221,7 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
 
     Args:
         gradients: the gradients of all parameters, for the same examples.
-        present: which slots hold an example, shape (examples,).
+        present: which slots (positions in the batch) hold an example instead of padding, shape (examples,).
 
     Returns:
         The number of examples that were added as 0 because their gradient is not finite.

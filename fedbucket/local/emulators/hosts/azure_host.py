@@ -37,7 +37,10 @@ class Message:
         self.__dict__.update(fields)
 
     def WhichOneof(self, _group: str) -> str | None:
-        """Imitate protobuf: return which alternative of a `oneof` is set. That is the first field other than `name`."""
+        """Imitate protobuf: return which alternative of a `oneof` is set.
+
+        It is the first field other than `name`: "string" for `Message(string=…)`, "data" for `Message(name=…, data=…)`.
+        """
         return next((field for field in vars(self) if field != "name"), None)
 
 
@@ -178,6 +181,7 @@ def queue_data(message: Mapping[str, Any], encoding: str) -> tuple[str, dict[str
     return text, metadata
 
 
+# The argument with which a timer's function is called.
 TIMER = {"Schedule": {"AdjustForDST": True}, "ScheduleStatus": None, "IsPastDue": False}
 
 

@@ -113,7 +113,7 @@ class Table(ModelSections):
     @property
     def outcome(self) -> str | None:
         """The target's name if rows without a target are left out; None if it is treated like any other column."""
-        if self.outcome_required or not self.entry.is_descriptive:
+        if self.outcome_required or not self.entry.is_descriptive:  # only statistics and counts are descriptive
             return self.target
         return None
 
@@ -127,6 +127,7 @@ class Table(ModelSections):
             names.discard(self.survival.time)
         section = self.glm or self.survival
         if self.is_regression and section is not None and section.inputs is not None:
+            # An input may be computed from a column: the source of "log(age)" is "age".
             source_columns = [source_column(name, self.columns) for name in section.inputs]
             names &= {self.exposure, *source_columns}
         return {name: self.columns[name] for name in sorted(names)}
@@ -169,8 +170,11 @@ class Table(ModelSections):
         """Whether a fifth of the rows is held out from training. A GLM or survival study uses all rows."""
         if self.holdout == "inputs" and self.person is None and self.has_few_patterns:
             return False
-        if self.entry.is_report and self.method > 1:  # from method 2 on, published figures cover all rows
+        # A report, such as statistics, publishes figures instead of a model. From method 2 on, they cover all rows.
+        if self.entry.is_report and self.method > 1:
             return False
+        # The sections decide, and not `model`: a statistics study may keep `[table.glm]`, to describe the rows that the
+        # regression would use.
         return not any(MODELS[name].uses_all_rows for name in self.sections)
 
     @property
@@ -207,7 +211,7 @@ class Table(ModelSections):
 
     @property
     def exposure(self) -> str | None:
-        """The column with a Poisson model's exposure."""
+        """The column with a Poisson GLM's exposure. The additive model uses `exposure_column` instead."""
         return self.glm.exposure if self.glm else None
 
     @property

@@ -42,6 +42,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
         status = status_of(store, name, run_folder(run))
         outcome = status.outcome  # None until the study has ended
         settings = read_settings(store, name)
+        # The assessment holds the final model's results, as fields of summary.json. It is empty if there are none.
         assessment = read_assessment(store, settings, outcome.rounds) if outcome else {}
         # A status leaves out the additive model's effect curves, which `fedbucket report` draws.
         assessment.pop("effects", None)
@@ -65,7 +66,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
             if table_change:
                 lines.append(escape_invisible(Notice("table-changed", table_change).line))
             if outcome and assessment:
-                lines += describe_result(read_findings(settings, assessment, outcome.fitted))
+                lines += describe_result(read_findings(settings, assessment, is_fitted=outcome.fitted))
             if settings.uses_dp or settings.in_consortium or assessment:
                 lines.append(f"privacy: {privacy_statement(settings)}")
             click.echo("\n".join(lines))

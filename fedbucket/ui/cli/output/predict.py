@@ -97,6 +97,7 @@ def command(
                 echo_notice(Notice("unapplied-format", warning))
 
             rows = _open_source(table, client, study, scratch)
+            # Detect the parts of the format that no [file] section declares.
             rows, format_note = complete_declaration(rows, table_model.table)
             if format_note:
                 click.echo(escape_invisible(format_note), err=True)
@@ -106,6 +107,7 @@ def command(
             with replacing(out or scratch / "predictions", is_private=is_personalized) as temporary_file:
                 with temporary_file.open("w", encoding="utf-8", newline="") as file:
                     check = write_predictions(table_model, rows, keep, file)
+                # The inputs are checked while they are scored. If this raises, `replacing` discards the predictions.
                 if not allow_out_of_range:
                     check.require_matching_values(str(table), _ALLOW_OUT_OF_RANGE, _suggest_remedy(table_model))
         except FedbucketError as error:
