@@ -11,6 +11,8 @@ update, or a withdrawal, which says that the client skips the round.
 For each round, a client only ever uploads one release, however often these functions run and wherever they crash. The
 charge is durable before the noised result is stored. The result is stored and read back, and its digest is durable in
 the ledger, before it is uploaded.
+
+`parent` is the parent's bucket. `Client.begin_step` returns it with a copy of the client, both with cached reads.
 """
 
 import logging
@@ -106,10 +108,10 @@ def train(
                 client, agreement, settings, round_, parent, model_sha256, started_at, table_sha256
             )
     if stored_release is None:
-        return None
+        return None  # the round is already answered, closed during training, or is for another process to train
 
     release, data = stored_release
-    require_own_release(client, release, data)
+    require_own_release(client, release, data)  # detects two clients that share one state bucket by mistake
     update = keys.Answer(federation, client.settings.id, round_, release.withdrawn)
     put(parent, str(update), data)
     return update
@@ -133,6 +135,7 @@ def unmask(client: Client, federation: str, round_: int) -> keys.UnmaskAnswer | 
     client, parent = client.begin_step(consent.require_agreement(client.settings, federation))
     request_key = keys.UnmaskRequest(federation, client.settings.id, round_)
     answer_key = keys.UnmaskAnswer(federation, client.settings.id, round_)
+    # A round is open only while its model is the newest one.
     if find_newest_model_from(parent, federation, round_) != round_ or exists(parent, str(answer_key)):
         return None
     try:

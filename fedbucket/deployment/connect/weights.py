@@ -126,10 +126,10 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
     check_trained_weights_allowed(settings)  # raises only if the study protects single examples
     global_weights = {name: array for name, array in layout.load(assignment.model).items() if array.dtype.kind == "f"}
     tied = map_tied_names(settings, global_weights)
-    if isinstance(tensors, LazyTensors):
+    if isinstance(tensors, LazyTensors):  # a weight file whose tensors have not been read yet
         tensors = _read_expected(tensors, global_weights, tied)
     local_weights = _fill_tied_names(_select_floating(tensors, global_weights), tied)
-    if settings.guarantee is not None:  # with differential privacy
+    if settings.guarantee is not None:  # with differential privacy, undeclared copies would get different noise
         _warn_of_undeclared_ties(local_weights, tied)
     _require_same_tensors(local_weights, global_weights)
 
@@ -137,8 +137,9 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
         local_weights = {
             name: local_weights[name].astype(array.dtype, copy=False) for name, array in global_weights.items()
         }
-        _check_values(local_weights, global_weights, is_private=assignment.mechanism is not None)
-        if assignment.mechanism is None and settings.secure_aggregation is None:
+        is_private = assignment.mechanism is not None
+        _check_values(local_weights, global_weights, is_private)
+        if not is_private and settings.secure_aggregation is None:
             return Learned(difference={}, weights=local_weights)  # an unprotected study sends whole weights
         names_without_aliases = [name for name in global_weights if name not in tied]
         difference = {
@@ -184,7 +185,8 @@ def _select_floating(tensors: Mapping[str, Any], expected: Arrays) -> Arrays:
         )
     if expected.keys() <= tensors.keys():  # all weights are at the top level, so any nested dict holds something else
         tensors = {name: value for name, value in tensors.items() if not isinstance(value, Mapping)}
-    return {name: array for name, array in flatten_tree(tensors, expected).items() if array.dtype.kind == "f"}
+    arrays = flatten_tree(tensors, tensor_names=expected)
+    return {name: array for name, array in arrays.items() if array.dtype.kind == "f"}
 
 
 def _warn_of_undeclared_ties(local_weights: Arrays, declared: Mapping[str, str]) -> None:

@@ -85,7 +85,7 @@ def deployed(
         time_limit=settings.time_limit,
         pace=make_pace(time.monotonic, settings.time_limit),
         open_key=partial(open_key, folder, environment),
-        erasable_state=None if is_function else state,
+        erasable_state=None if is_function else state,  # a cloud function may not delete from the private state
     )
 
 
@@ -101,6 +101,8 @@ def member_of(client: Client, folder: Path, source: str, data: Path | None = Non
     if settings.approvals is None or settings.masking_keys is None:
         missing = "approvals" if settings.approvals is None else "masking_keys"
         raise SettingsError(source, [f"{missing}: is missing: a member of a consortium needs a bucket for it"])
+    # The three buckets need different rules. For example, functions write the state but may only read approvals, and
+    # the keys must have no backups.
     urls = (settings.state or "", settings.approvals, settings.masking_keys)
     distinct_urls = {url.rstrip("/") for url in urls}
     if len(distinct_urls) < len(urls):
@@ -176,7 +178,7 @@ def job(
     client = replace(client, pace=pace, erasable_state=None)  # a cloud job may not delete from the private state
     responder = replace(
         make_responder(client, time.time, environment, folder),
-        polled_by="event" if queue else "timer",
+        polled_by="event" if queue else "timer",  # the trigger to report to `fedbucket doctor`
         by_schedule="CLOUD_RUN_JOB" in environment,  # on Google Cloud, only a schedule starts a job
     )
     return _build_handlers(client, client, responder, folder, data, observe, on_ready)

@@ -4,7 +4,7 @@ Example-level privacy needs a choice for each shape of example: whether its grad
 computed one by one. This choice is called a *verdict*. It is tested at the task's initial weights, which the
 coordinator cannot influence. An `OwnModel` holds those weights and the cached verdicts.
 
-A model's *base* is its frozen weights.
+A model's *base* is its frozen weights, except randomly drawn ones, which come with the global model.
 """
 
 from collections import defaultdict
@@ -37,7 +37,7 @@ def build_trial_model(task: Task, settings: FederationSettings, device: str) -> 
     if is_private:
         with task.blamed("model()"):
             convert_batch_norms(module, settings.train.batch_norm)
-    refresh_buffers(module)
+    refresh_buffers(module)  # recomputes the buffers that derive from the weights, as in spectral normalisation
     start_training(module.to(device), is_private)
     return module, OwnModel(load_base=bind_base(task, seed))
 
@@ -54,8 +54,10 @@ def build_global_model(
     """
     module = task.model(seed=0)
     own_model = None
-    require_model_without_base(task, module, model)
+    require_model_without_base(task, module, model)  # the coordinator must not replace the task's base
     if verdicts is not None:
+        # Keep the initial values of all that `load_into` will overwrite: the file's tensors, and the buffers that it
+        # recomputes from them.
         overwritten_names = {*layout.layout_of(model).tensors, *list_derived_buffers(module)}
         tensors = {name: tensor.clone() for name, tensor in module.state_dict().items() if name in overwritten_names}
         own_model = OwnModel(tensors, bind_base(task, seed=0, model=model), verdicts)
@@ -88,13 +90,13 @@ class GlobalModels:
 
 
 def bind_base(task: Task, seed: int, model: bytes | None = None) -> LoadBase:
-    """Return a function that rebuilds a module's frozen weights.
+    """Return a function that rebuilds a module's frozen weights, in case a forward pass overwrites them.
 
     If the weight file `model` contains frozen weights, they replace the values that the task builds.
     """
 
     def load_base() -> dict[str, Tensor]:
-        with keep_generators():
+        with keep_generators():  # `task.model` seeds the random generators, so restore their states afterwards
             module = task.model(seed)
         if model is not None:
             load_into(module, model)

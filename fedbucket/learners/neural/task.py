@@ -173,6 +173,8 @@ class Task:
         """Let the task train `model` in place."""
         with share_with_children(self.task_import), self.blamed("train()"):
             returned = self.module.train(model, source, round_)
+        # Returning a wrapper of `model`, such as its compiled version, is harmless, because they share their
+        # parameters.
         if isinstance(returned, Module) and not _have_common_parameter(returned, model):
             raise TaskError(
                 f"{self.path}: train() returned another model, which would be ignored: train the given model in "

@@ -91,6 +91,6 @@ def sum_goodness(family: Family, response: Floats, linear: Floats) -> Floats:
     counts, repeats = np.unique(response[response > 0], return_counts=True)
     capped_counts = (min(count, _LARGEST_COUNT) for count in counts.tolist())
     log_factorials = np.array([math.lgamma(count + 1) for count in capped_counts])
-    omitted_constant = repeats @ log_factorials
+    log_factorial_sum = repeats @ log_factorials
     saturated_likelihood = repeats @ (counts * np.log(counts) - counts)
-    return np.array([likelihood - omitted_constant, 2 * (saturated_likelihood - likelihood), pearson])
+    return np.array([likelihood - log_factorial_sum, 2 * (saturated_likelihood - likelihood), pearson])

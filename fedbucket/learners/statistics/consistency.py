@@ -86,11 +86,13 @@ def reconcile_counts(
     Args:
         counts: for each level, its count in all rows and then in each group.
         sizes: the result of `reconcile_sizes`.
-        residual: the index of a level that is usually empty. It gets no rows unless its count is significant.
+        residual: the index of a level that is usually empty, such as the one for unlisted values. It gets no rows
+            unless its count is significant.
         threshold: the z-score from `find_threshold`. If none of a level's counts reaches it, the level may be empty,
             and its intervals start at 0.
     """
-    if not sizes[0].error:
+    has_noise = bool(sizes[0].error)  # `error` is the standard deviation of the noise
+    if not has_noise:
         return [list(level) for level in counts]
     values = np.array([[count.rows.value for count in level] for level in counts])  # shape (levels, 1 + groups)
     errors = np.array([[count.rows.error for count in level] for level in counts])
@@ -143,6 +145,7 @@ def _project_cells(cells: Floats, level_totals: Floats, group_totals: Floats) ->
         shifted = cells + level_shifts[:, None]  # shape (levels, groups)
         group_shifts = _find_shifts(shifted.T, group_totals)
         projected: Floats = np.maximum(shifted + group_shifts, 0)
+        # The groups' totals were fitted last, so only the levels' totals can still be off.
         if np.abs(projected.sum(axis=1) - level_totals).max() < _TOTALS_TOLERANCE:
             break
     return projected

@@ -46,7 +46,7 @@ def tree_scores(graph: Graph, model: BoostedTrees, parsed: dict[str, str]) -> st
     tensor_attributes = {
         name: numpy_helper.from_array(np.array(attributes[name], dtype))
         for name, dtype in _TENSOR_ATTRIBUTE_TYPES.items()
-        if name in attributes
+        if name in attributes  # there are no "membership_values" unless a tree splits on a category
     }
 
     inputs = [graph.as_column(_as_input(graph, column, parsed[name])) for name, column in model.table.features.items()]
@@ -90,7 +90,8 @@ def _add_tree(attributes: defaultdict[str, list[Any]], tree: Tree, output: int) 
 def _as_input(graph: Graph, column: Numeric | Category | Date, values: str) -> str:
     """Convert the graph's tensor named `values` to float64, and return the name of the result.
 
-    A category keeps its level indices. Numbers are first clipped, and rounded to float32 precision.
+    A category keeps its level indices. Numbers are first clipped and rounded to float32, as in training, so that they
+    fall on the same side of each threshold.
     """
     if not isinstance(column, Category):
         values, missing = within_agreed_range(graph, column, values, fill=0.0)

@@ -63,6 +63,7 @@ def unpack_pinned(table: Table, state: State) -> bytes:
     """Return the pinned model's file; raises InvalidTensorFile if the state holds a file with a different digest."""
     pinned = section_of(table).model
     assert pinned is not None, "the study validates a model"
+    # Clipping only keeps the cast in range. The digest below detects a file that was changed.
     integers = np.clip(state[PINNED_MODEL_KEY], 0, _LARGEST_NUMBER).astype("<u8")
     low_bytes = integers.view(np.uint8).reshape(-1, integers.itemsize)[:, :_BYTES_PER_NUMBER]
     data = low_bytes.tobytes()[: pinned.size]
@@ -169,7 +170,7 @@ def list_required(section: Validation) -> list[str]:
 def _list_inputs(section: Validation) -> list[str]:
     """Return the columns that a score or a pinned model requires."""
     if section.score:
-        return list(section.score.kinds)
+        return list(section.score.kinds)  # `kinds` is keyed by the score's columns
     if section.model:
         return list(section.model.required)
     return []
@@ -255,12 +256,13 @@ def _apply_score(table: Table, score: Score, rows: Columns) -> Floats:
             level_points = [by_level.get(level, 0.0) for level in column.levels]
             level_points.append(np.nan)  # the index after the last level stands for an unlisted level
             total = total + np.array(level_points)[values]
-        elif isinstance(coefficient, float):
+        elif isinstance(coefficient, float):  # always true for a numeric column
             values = within_agreed_range(column, values)
             points = np.zeros(len(rows))
             if name in score.points:
                 points = _evaluate_steps(score.points[name], values, below=0.0)
             total = total + coefficient * values + points
+    # An invalid input makes the total NaN. Keep it NaN, because a table of risks would give it the last step.
     return np.where(np.isnan(total), np.nan, _apply_link(score, total))
 
 

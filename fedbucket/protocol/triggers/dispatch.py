@@ -67,7 +67,7 @@ def on_object(
     Args:
         scheme: the URL scheme of the cloud's buckets, such as "gs".
         read: parses the payload.
-        steps: returns the party's steps. It is called only if the object's name is a valid fedbucket key.
+        steps: returns the party's steps, by type of key. It is called only if the object's name is a valid key.
         side: opens the party's stores. It is called only for an object that triggers a step, a probe or a warning.
 
     Raises:
@@ -133,7 +133,7 @@ def _handle(bucket: str, event: ObjectCreated, side: Side) -> None:
 
 def _answer_probe(bucket: str, probe: str, side: Side) -> None:
     if _serves_bucket(bucket, side) and side.responder is not None:
-        side.responder.answer(probe, "event")
+        side.responder.answer(probe, "event")  # records that an event, and not the timer, triggered the answer
 
 
 def _serves_bucket(bucket: str, side: Side) -> bool:

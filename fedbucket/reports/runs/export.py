@@ -113,7 +113,7 @@ def to_tensorboard(recorded: Recorded, folder: Path) -> None:
 
     end_seconds = 0.0
     for point in measurements(recorded.run):
-        add_scalar(point.path, point.value, point.round, point.ended)
+        add_scalar(tag=point.path, value=point.value, step=point.round, seconds=point.ended)
         end_seconds = point.ended
     for cost in list_privacy_costs(recorded):
         add_scalar(cost.path, cost.epsilon_spent, step=len(recorded.rounds), seconds=end_seconds)
@@ -163,7 +163,7 @@ def to_mlflow(recorded: Recorded, folder: Path, server: str | None) -> str:
     try:
         client = MlflowClient(tracking_uri)
         run = _open_run(client, recorded)
-        if run.info.status == "RUNNING":
+        if run.info.status == "RUNNING":  # a new MLflow run, or one that an earlier export left unfinished
             end_ms = _log_rounds(client, run, recorded)
             client.log_artifacts(run.info.run_id, str(folder))
             if recorded.finished:
@@ -211,7 +211,7 @@ def _log_rounds(client: Any, run: Any, recorded: Recorded) -> int:
     end_ms = round(1000 * start_time)
     metrics = []
     for point in measurements(recorded.run):
-        end_ms = round(1000 * (start_time + point.ended))
+        end_ms = round(1000 * (start_time + point.ended))  # `ended` is the round's end, in seconds into the run
         if point.round >= first_new_round:
             metrics.append(Metric(point.path, point.value, end_ms, point.round))
     for cost in list_privacy_costs(recorded):

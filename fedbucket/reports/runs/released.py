@@ -22,6 +22,7 @@ _OUTCOME_FIELDS = {
     "never_averaged",
     "model_sha256",
 }
+# The counts of used and left-out rows, and the result tables. Both are computed from the study's noised sums.
 _NOISED_COUNTS = {"row_flow", "tables"}
 _ROUND_FIELDS = {"round", "void", "cohort", "left_out", "absent", "withdrawn", "rejected"}
 

@@ -186,6 +186,7 @@ def read_details(store: Store, name: str, client: str | None) -> StudyDetails:
     settings = None
     proposed_at = None
     try:
+        # A consortium's study has a status even before its first model, while it waits for approvals.
         if consortium_of(name) is None and newest_model(store, name) is None:
             return StudyDetails(StudyOverview(name, "not started"))
         proposed_at = store.stat(str(keys.Settings(name))).created
@@ -231,6 +232,7 @@ def _read_agreed_federation(
         # Only a running federation with DP will spend more of the budget.
         if study.state == "running" and settings is not None and settings.guarantee is not None:
             require_same_unit(genesis, f"the study {name}", settings.guarantee)
+            # Forecast from the first round that is neither paid nor closed.
             first_unpaid = max(paid_rounds, default=-1) + 1
             next_round = max(study.round or 0, first_unpaid)
             warning = describe_shortfall(client, settings, genesis, charges, next_round)
@@ -310,6 +312,7 @@ def _add_own_part(member: Member, store: Store, details: StudyDetails, balances:
         decision_record = find_approval(member, name)  # an approval or a refusal; None if nobody has decided
         is_active = study.state in {"waiting", "running"}
         budget_warning = None
+        # `rounds` is set only if the approval is limited to that many first rounds.
         if is_active and decision_record is not None and decision_record.rounds:
             budget_warning = f"only {decision_record.rounds} rounds are reserved"
         reports_table_changes = is_active and decision_record is not None
@@ -342,7 +345,7 @@ def _read_state_without_settings(store: Store, name: str) -> State:
         return "running"
     if finished.reason == "stopped":
         return "stopped"
-    if finished.reason in {"void", "abandoned"}:
+    if finished.reason in {"void", "abandoned"}:  # three rounds in a row averaged nothing, or too few sites remained
         return "failed"
     return "finished"
 
@@ -379,7 +382,7 @@ def _describe_result(status: Status, findings: StudyResult | None) -> str | None
         sentences.append(describe_run_end(outcome.rounds, outcome.reason))
     if findings is not None:
         sentences.append(_describe_answer(findings))
-    sentences.append("; ".join(list_exceptions(status.decisions, status.missing)))
+    sentences.append("; ".join(list_exceptions(status.decisions, status.missing)))  # such as "approval expired: lyon"
     if outcome and outcome.warning:
         sentences.append(outcome.warning)
     return ". ".join(text for text in sentences if text) or None

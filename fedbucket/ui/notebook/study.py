@@ -85,7 +85,7 @@ class Study:
         assert prepared.trial is not None, "a study that is prepared from tables has a folder to write"
         self._trial = prepared.trial  # the content of the study's folder, still in memory
         self._request = request
-        self._precision = prepared.precision
+        self._precision = prepared.precision  # a sentence on the expected width of the confidence intervals
         self.settings = prepared.settings
         self.notices = tuple(self._adapt(notice) for notice in prepared.notices)
         self.sites = dict(prepared.trial.sites.ids)
@@ -142,6 +142,7 @@ class Study:
         if out is not None and Path(out).exists():  # the run there would resume, and it may have used other data
             raise RequestError("out", f"expected a new folder, but {out} exists")
         progress_stream = None if quiet else DelayedStream(sys.stderr, time.monotonic)
+        # `naming_arguments` makes errors name Python arguments instead of command-line flags.
         with wrap_user_errors(), naming_arguments(options={}), ExitStack() as cleanup, private_scratch() as scratch:
             if out is None:
                 run_folder = cleanup.enter_context(private_scratch()) / "run"
@@ -154,7 +155,7 @@ class Study:
             require_extra(federation.kind.run_extra)
             if changes:
                 # Issue the warnings that the changes cause. The run prints them too, but in its first seconds, when
-                # `DelayedStream` still discards all text.
+                # `DelayedStream` still discards all text. Warnings on the privacy terms come later, with the result.
                 old_notices = list_launch_notices(self.settings, with_terms=False)
                 new_notices = list_launch_notices(federation.settings, with_terms=False)
                 warn_of(self._adapt(notice) for notice in new_notices if notice not in old_notices)
@@ -171,7 +172,7 @@ class Study:
                 report=is_kept,
             )
             run = Run(str(run_folder.resolve()), reword=reword_flags)
-            require_learning(run)
+            require_learning(run)  # raises if the run failed before any round averaged an update
             weakref.finalize(run, cleanup.pop_all().close)  # a temporary folder now lives as long as `run`
         warn_of(notice for notice in run.result.notices if notice not in self.notices)
         return run

@@ -64,6 +64,9 @@ class Layer:
 class Taps(TorchFunctionMode):
     """While this mode is active, supported layers use detached parameters, and get a tap on their output.
 
+    This applies only to *watched* parameters, which are those given to the constructor. The taps come from `adding`.
+    Without them, as in `find_layers`, the layers' calls are only recorded.
+
     Attributes:
         layer_inputs: each layer's input, by the name of its weight.
         layers: the tapped layers, by the name of their weight.
@@ -282,7 +285,7 @@ def per_example_mode(taps: Taps) -> Iterator[None]:
         with (
             pretend_to_compile(),
             taps,
-            nan_instead_of_errors(),
+            nan_instead_of_errors(),  # an error that only one example causes would reveal that example
             sdpa_kernel(SDPBackend.MATH),  # the only attention kernel that vmap can batch
         ):
             yield

@@ -2,6 +2,9 @@
 
 An `Answer` has three parts: the text before the key phrase, the key phrase, and the text after it. The *main input* is
 the input of primary interest, such as a treatment.
+
+`terms.measure` names the kind of effect, such as "odds ratio". An effect is *withheld* if the fit gives no interval for
+it. `terms.effect` then returns None.
 """
 
 from fedbucket.learners.regression.design import Term
@@ -36,7 +39,7 @@ def _describe_adjustment(terms: TermTable, inputs: int = 0) -> str:
     adjusted = f", adjusted for {others}" if inputs else ""
     if len(terms.names.settings.roster) < 2:
         return f"{adjusted}."
-    if terms.design.sites:
+    if terms.design.sites:  # each site has its own intercept
         if inputs:
             return f", adjusted for site and {others}."
         return ", adjusted for site."
@@ -75,7 +78,7 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
     """Return the answer for the main input: its effect, the range of its levels' effects, or why there is neither."""
     design = terms.design
     names = terms.names
-    subject = names.phrase(design.source(main))
+    subject = names.phrase(design.source(main))  # the source of the input "log(age)" is the column "age"
     outcome = describe_outcome(design.table, names)
     pairs = [pair for pair in design.table.regression.interactions if main in pair]
     if pairs:
@@ -123,6 +126,6 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
 def _describe_contrast(terms: TermTable, term: Term, subject: str) -> str:
     """Return the phrase that says what is compared, such as "Per 10 years of age"."""
     (factor,) = term
-    if factor.is_value:
+    if factor.is_value:  # a numeric input, and not a level of a category
         return f"{capitalize_first(terms.step(factor.column).words)} of {subject}"  # `words` is like "per 10 years"
     return f"With {subject} = {terms.level(factor)} rather than {terms.reference(factor.column)}"

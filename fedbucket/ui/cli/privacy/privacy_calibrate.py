@@ -1,7 +1,8 @@
 """`fedbucket privacy calibrate`: compute the noise of the Ornstein-Uhlenbeck mechanism or of DP-SGD.
 
-`client.privacy.ou` defines the symbols. Each Ornstein-Uhlenbeck round is a Gaussian mechanism with noise multiplier
-z, so r rounds together satisfy Gaussian differential privacy with μ = √r / z. `gaussian_epsilon` converts μ to ε.
+Each Ornstein-Uhlenbeck round is a Gaussian mechanism with noise multiplier z: the ratio of the noise's standard
+deviation to the sensitivity of the value that it is added to. So r rounds together satisfy Gaussian differential
+privacy with μ = √r / z, which `gaussian_epsilon` converts to ε. `client.privacy.ou` defines the other symbols.
 """
 
 import json
@@ -91,7 +92,7 @@ def command(
                 clip_norm=require_positive("--clip-norm", clip_norm),
                 steps=steps,
                 clients=num_clients,
-                batch=sampling_probability * examples * num_clients,
+                batch=sampling_probability * examples * num_clients,  # expected examples per step, over all sites
                 step_size=None if learning_rate is None else require_positive("--learning-rate", learning_rate),
             )
             click.echo(_describe_dp_sgd(noise, target, delta, examples, weights, as_json))
@@ -206,7 +207,7 @@ def _list_noise_shares(
     if conflicts:
         raise ValueError("\n".join(conflicts))
     for candidate_quorum in range(quorum, clients + 1):
-        threshold = secure.best_threshold(clients, candidate_quorum)
+        threshold = secure.best_threshold(clients, candidate_quorum)  # how many clients must answer to unmask a sum
         honest_clients = min_honest_clients(clients, candidate_quorum, colluding, threshold)
         # Every sum holds the noise of at least `honest_clients` clients. Variances add, so each client needs only
         # 1/√honest_clients of the required standard deviation. If secure aggregation fails, a client is protected by
