@@ -13,6 +13,11 @@ A consortium's study is abandoned, that is, stopped early, once too few of its c
 
 Every step may run twice, concurrently or late, or crash halfway. Each object is created once, and a step that finds its
 object already there continues with the existing one.
+
+To avoid duplicate work, only the event that froze a record is *responsible* for acting on it. After `time_limit`, that
+event's call has finished or crashed, so any call may take over.
+
+The last model of a run records why the run ended. `final_reason` returns that reason, and None for any other model.
 """
 
 import logging
@@ -115,6 +120,7 @@ def start(store: Store, settings: FederationSettings, model: bytes) -> None:
     """
     put(store, str(keys.Settings(settings.name)), settings.to_bytes())
     key = str(keys.Model(settings.name, 0))
+    # Earlier versions listed fewer buffers in model 0. Keep a stored list, so that a repeated start gives equal bytes.
     put(store, key, keep_stored_buffers(store, key, model))
 
 
@@ -149,6 +155,7 @@ def publish(parent: Parent, federation: str, round_: int, *, is_new: bool = Fals
     asked = set(participants(parent.store, settings, round_))
     inboxes = {entry.id: entry.inbox for entry in settings.client if entry.inbox is not None and entry.id in asked}
     model_sha256 = parent.cache.digest(model) if inboxes else ""
+    # A ticket also tells its client how the previous round ended for it, if the client was asked in that round.
     previous_summary = read_summary(parent.store, federation, round_ - 1)
     previously_asked = set()
     if previous_summary:
@@ -394,6 +401,7 @@ def _choose_cohort(
     """Return the cohort with which the round can close now; None while it stays open."""
     # If the store's clock was set back, the model's creation time lies in the future, which postpones the deadline.
     # If it lies more than one deadline ahead, treat the round as overdue instead of waiting for the clock.
+    # At the age `longest_wait`, a round closes even without a quorum, as a void round.
     was_clock_set_back = model_info.created - model_info.now > settings.round.deadline
     age = settings.longest_wait if was_clock_set_back else model_info.age
     asked = participants(parent.store, settings, round_)

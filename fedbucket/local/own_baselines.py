@@ -2,6 +2,9 @@
 
 A site's "own models" are boosted trees and an additive model, each fitted on that site's rows alone. The "better" model
 has the lower cross-validated loss. Boosted trees are also fitted on all sites' pooled rows.
+
+`test` is the source of a common test set, if the run has one. `Site.score_predictor` scores a model on that set if it
+is given, and otherwise on the site's held-out rows.
 """
 
 from collections.abc import Sequence

@@ -4,6 +4,9 @@ Entry n + 1 is a create-only object that holds the SHA-256 of entry n. Two charg
 position, and changing an entry breaks the chain. The spent ε is computed from the entries and never stored.
 A ledger starts with an explicit genesis entry, so an empty state bucket is an error and not a fresh budget.
 
+A *charge* is the entry with one round's privacy cost, and a *release* is the noised update that it pays for. A
+*reservation* sets budget aside for a study's future rounds.
+
 Each method that appends passes a function `decide` to `Ledger._append`. That function returns the entry to write, or a
 digest if nothing needs to be written. `chain.last` is the digest of the newest entry.
 
@@ -263,6 +266,7 @@ class Ledger:
             require_same_unit(chain.genesis, "the budget", budget)
             require_same_person_column(chain, spendings[0])
             planned = [charge_for(spending, chain.last) for spending in spendings]
+            # A round that is already charged is in `chain.charges`, and must not count twice against the budget.
             unpaid = [charge for charge in planned if chain.charge_of(charge.settings_sha256, charge.round) is None]
             check_budget(budget, [*chain.charges.values(), *chain.reserved_charges(), *unpaid])
             note_shared_noise(self.state, self._dataset, spendings[0])

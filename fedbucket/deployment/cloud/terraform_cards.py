@@ -102,7 +102,7 @@ def check_parent_card(invitation: Invitation, client: str, known: dict[str, Any]
     card = validate(ParentCard, invitation.cloud, source)
     if card.bucket != invitation.parent:
         raise SettingsError(source, [f"cloud.bucket: expected {invitation.parent}, got {card.bucket}"])
-    if card.client not in (None, client):
+    if card.client not in (None, client):  # the original invitation has no recipient
         raise SettingsError(source, [f"is the reply to {card.client}: ask the coordinator for the reply to {client}"])
     content = card.model_dump(mode="json")
     if known:

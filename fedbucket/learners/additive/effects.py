@@ -32,6 +32,7 @@ def list_effects(model: AdditiveModel, closed: Collection[str] = ()) -> list[Eff
     Args:
         closed: the categorical columns that hold only the schema's levels. They get no effect for unlisted values.
     """
+    # An offset is the exposure column, whose effect is fixed and not learned.
     effects = [_compute_effect(model, term, term.name in closed) for term in model.terms if not term.is_offset]
     return sorted(effects, key=lambda effect: -effect.importance)
 
@@ -127,7 +128,7 @@ def _central_knots(model: AdditiveModel, term: Term) -> Floats:
     Noise spreads some mass far beyond the data. So a tail of few rows is drawn only up to Tukey's fence.
     """
     knots = term.knots(model.knots)
-    mass = np.maximum(model.mass[term.nodes][:KNOTS], _MIN_MASS)
+    mass = np.maximum(model.mass[term.nodes][:KNOTS], _MIN_MASS)  # without the node for missing values
     ranks = (np.cumsum(mass) - mass / 2) / mass.sum()  # half of a knot's own rows count as below it
     doubtful_share = np.clip(_DOUBTFUL_ROWS / mass.sum(), _TAIL_SHARE, _MAX_DOUBTFUL_SHARE)
     outer_low, outer_high = np.interp([_TAIL_SHARE, 1 - _TAIL_SHARE], ranks, knots)
@@ -143,6 +144,7 @@ def _central_knots(model: AdditiveModel, term: Term) -> Floats:
         low = outer_low
         high = outer_high
 
+    # Also stay within the column's range, as the study's first rounds have estimated it.
     learned_low, learned_high = model.ranges[model.terms.index(term)]
     points: Floats = np.unique(knots.clip(low, high).clip(learned_low, learned_high))
     # If clipping has left a single point, plot all knots instead.

@@ -274,7 +274,7 @@ def fits(dtype: str, value: float) -> bool:
 @lru_cache(maxsize=64)  # a model's header is read several times for each client
 def _parse_short_header(header: bytes) -> tuple[Mapping[str, str], Mapping[str, Tensor]]:
     metadata, tensors = _parse_header(header, cache={})
-    return MappingProxyType(metadata), MappingProxyType(tensors)
+    return MappingProxyType(metadata), MappingProxyType(tensors)  # read-only, because all callers share the result
 
 
 def _parse_header(header: bytes, cache: TensorCache) -> tuple[Mapping[str, str], Mapping[str, Tensor]]:

@@ -44,6 +44,8 @@ class Measurement(NamedTuple):
 class Account(NamedTuple):
     """What one client has spent of its budget, as ε for a unit, an adjacency and a δ.
 
+    `epsilon_spent_if_masks_fail` applies if secure aggregation fails, so that only the client's own noise protects it.
+
     Example:
         for account in fedbucket.open("runs/demo").ledger:
             print(account.client, account.epsilon_spent, account.unit, account.delta)
@@ -67,7 +69,7 @@ def measurements(run: RunFacts) -> Iterator[Measurement]:
     """Yield the metrics of every round in order, then the last model's metrics at each client."""
     ended = 0.0
     for round_ in run.rounds:
-        for span in round_.spans:
+        for span in round_.spans:  # the start and end of each of the round's steps
             ended = max(ended, span.end)
         for name, client, value in _list_round_values(round_):
             yield Measurement(round_.number, name, client, value, ended)

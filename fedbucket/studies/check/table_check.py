@@ -2,6 +2,8 @@
 
 An *exact* study sends sums without noise. A site's `min_rows` is the smallest group of rows that such a sum may cover.
 In `TableFindings.cells`, a *cell* is such a group, as in a contingency table. Elsewhere it is one value in the file.
+
+A `Checked` holds the counts from reading the table. Its `trained` and `held_out` are numbers of rows.
 """
 
 from collections.abc import Iterator
@@ -85,9 +87,11 @@ def _is_as_declared(entry: ClientEntry, checked: Checked, settings: FederationSe
     The size may be an upper bound from `fedbucket offer`, a count before the inclusion criteria from `fedbucket join`,
     a count of persons, or about the number of rows (or protected persons) that the study uses.
     """
+    # Under some privacy guarantees, a table with more training rows than declared cannot be used at all.
     if not settings.may_train_on(entry.id, checked.trained):
         return False
     trained, held_out = count_units(checked, settings)
+    # A study on all rows may inherit its size from one that holds out a fifth. `divide_as_declared` allows for that.
     return (
         settings.is_within_offer(entry.id, trained)
         or _declares_whole_table(entry.examples, checked, settings)
@@ -207,6 +211,7 @@ def _describe_minimum(findings: TableFindings) -> Iterator[str]:
         coverage_text += f" of {count(findings.summed_persons, 'person')}"
     if findings.smallest_cell is not None:
         coverage_text += f" (the smallest cell: {findings.smallest_cell})"
+    # `small_cells` has the cells for which the study is refused. The notice is about those that only get a warning.
     if findings.small_cells or any(notice.code == "small-crossed-cell" for notice in findings.notices):
         yield coverage_text  # a cell is too small, so do not claim that `min_rows` is met
     elif min_rows is None:

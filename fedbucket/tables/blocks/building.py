@@ -78,7 +78,7 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
         TaskError: the table is malformed, has too many rows or changed meanwhile, or the disk has too little space.
     """
     first_fingerprint = fingerprint(Path(source))
-    row_bound = count_rows(source)
+    row_bound = count_rows(source)  # an upper bound on the number of rows
     if row_bound > limits.MAX_ROWS:
         # The upper bound may be too high, so count the rows of one column exactly.
         check_row_limit(source, column=plan.wanted[0], max_rows=limits.MAX_ROWS)
@@ -86,7 +86,7 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
     log.info("dividing about %s rows into blocks in %s", f"{row_bound:,}", folder.parent)
 
     build_folder = folder / uuid4().hex
-    block_rows = rows_within(limits.BLOCK_VALUES, len(plan.wanted))
+    block_rows = rows_within(limits.BLOCK_VALUES, len(plan.wanted))  # `wanted` lists the columns to read
     build_folder.mkdir(0o700)
     partition_count = int(row_bound / (_FILL_SHARE * block_rows)) + 1
     partitioner = Partitioner(build_folder / "part", plan, partition_count, block_rows)
@@ -99,7 +99,8 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
     blocks, left_out_persons = _encode_partitions(source, partitioner.finish(), engine)
     for leftover in build_folder.glob("unfinished-*"):  # left by a worker that died
         leftover.unlink(missing_ok=True)
-    # The partitioner never sees malformed lines, so their count comes from `skipped` instead.
+    # `statuses` counts the rows by what became of them. The partitioner never sees malformed lines, so their count
+    # comes from `skipped` instead.
     _malformed, excluded, without_person, without_outcome, _used = partitioner.statuses.tolist()
     left_out_rows = LeftOut(len(skipped), excluded, without_person, without_outcome)
     manifest = Manifest(

@@ -33,7 +33,7 @@ _MAX_CONTINUED_HEADER = 2**16  # characters; beyond them, an open quotation mark
 _COMPRESSED: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh91AY": bz2.open, b"\xfd7zXZ": lzma.open}
 _BYTE_ORDER_MARKS = {
     codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF32_LE: "utf-32",
+    codecs.BOM_UTF32_LE: "utf-32",  # must come before UTF-16, because it starts with UTF-16's mark
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
@@ -82,7 +82,7 @@ def open_text(path: Path, encoding: str | None, stored: IO[bytes] | None = None)
         looks_like_utf16 = len(head) == 4 and head.count(0) == 2
         if codec is None and looks_like_utf16:
             codec = "utf-16-be" if head[0] == 0 else "utf-16-le"
-        error_handler = WESTERN if codec in (None, "utf-8-sig") else "replace"
+        error_handler = WESTERN if codec in (None, "utf-8-sig") else "replace"  # WESTERN falls back to Windows-1252
         with io.TextIOWrapper(file, codec or "utf-8", error_handler) as text:
             yield text
 
@@ -141,7 +141,7 @@ def _read_header(path: Path, file: IO[str], declared: FileFormat) -> tuple[list[
     other_format = _name_other_format(line)
     if other_format:
         raise TaskError(f"{path}: expected a table with a header, got {other_format}: export it as CSV or Parquet")
-    if len(line) == MAX_ROW:
+    if len(line) == MAX_ROW:  # `readline` has stopped at its limit
         raise LimitExceeded(f"{path}: expected lines of at most {MAX_ROW:,} characters, got a longer header")
 
     candidates = separator or SEPARATORS
@@ -248,7 +248,7 @@ class _RowSplitter:
             from fedbucket.tables.formats.arrow import split_lines
 
             columns = split_lines(text, self._separator, self._declared.quoting, self._width, positions)
-            if columns:
+            if columns:  # None if Arrow cannot split the chunk, for example because a line is malformed
                 self._line_number += text.count("\n")
                 return columns
         cells_by_column: list[list[str]] = [[] for _ in positions]
@@ -294,7 +294,7 @@ class _RowSplitter:
             yield cells
         elif self._declared.skip_malformed and first_line == self._line_number:
             # Only a row of one line can be skipped. A malformed row of several lines is an error.
-            cell_count = len(cells) if isinstance(cells, list) else 0
+            cell_count = len(cells) if isinstance(cells, list) else 0  # 0 stands for a quoting error
             self._skipped.append(Skipped(first_line, cell_count))
         else:
             raise self._line_error(first_line, self._describe_problem(cells))

@@ -121,6 +121,7 @@ def find_adapted(task: Task, module: Module) -> Adapted:
     parts: dict[str, Any] = {}
     for name, part in module.named_modules():
         prefix = f"{name}." if name else ""
+        # Unlike `hasattr`, `vars` does not match a wrapper that only forwards the attribute to the model inside it.
         is_adapted = isinstance(part, peft.PeftModel) or "peft_config" in vars(part)
         is_nested = any(prefix.startswith(outer_prefix) for outer_prefix in parts)
         if is_adapted and not is_nested:

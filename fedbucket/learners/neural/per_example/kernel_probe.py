@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 _ROWS = 512
 _WIDTH = 3  # narrow rows, so that every SIMD register holds elements of several rows
 _MAGNITUDES = np.array([0.1, 1.0, 1.0, 4.0, 100.0])
-_EXTREME_VALUES = (0.0, 1e-42, -1.0, 200.0, -1e5, 1e15, 1e30, inf, nan)
+_EXTREME_VALUES = (0.0, 1e-42, -1.0, 200.0, -1e5, 1e15, 1e30, inf, nan)  # 1e-42 is subnormal in float32
 _ELEMENTWISE = (
     *("sin", "cos", "tan", "sinc", "asin", "acos", "atan", "sinh", "cosh", "tanh", "asinh", "acosh", "atanh"),
     *("exp", "exp2", "expm1", "log", "log2", "log10", "log1p", "logit", "sigmoid", "sqrt", "rsqrt", "reciprocal"),

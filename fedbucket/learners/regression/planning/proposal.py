@@ -2,6 +2,10 @@
 
 An *exact* study has no differential privacy. *Site effects* give each site its own intercept. The *grid* lists the
 times at which survival is estimated. A table's *content* is its settings as a dict, before validation.
+
+A request's `site_effects` is True, False, or None for the default. The default becomes `AUTO` in the table, which means
+site effects if the data and the privacy budget allow them. An exact survival model is Cox's model, *stratified* by
+site: each site has its own baseline hazard, so it is always adjusted for site, and needs no site effects.
 """
 
 import math
@@ -123,6 +127,7 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
             request = replace(request, grid=_find_agreed_grid(schema, request.time))
         ignored = dict.fromkeys(content["ignore"], "is not among the agreed columns")
         table, _ = specify_table(content, ignored, request, include=None)
+        # A schema that is already a regression's keeps its agreed reference levels.
         if request.chooses_references and not schema.is_regression:
             table = choose_references(table)
 
@@ -170,6 +175,7 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
     def drop_unaffordable(
         cls, settings: FederationSettings, drafted: Mapping[str, Any], event_rate: float | None
     ) -> tuple[Table, Notice] | None:
+        """Drop the default site effects if the noise is too large for them. Return None if nothing is dropped."""
         table = settings.table
         if table is None or not table.is_regression or drafted[table.model].get("site_effects") != AUTO:
             return None
@@ -204,24 +210,24 @@ def propose_regression(
         event_level: the level of the target that counts as the event.
         time_unit: the unit of the time column, if the user names it.
     """
-    event = None
-    if request.event:
-        event, _ = split_level(request.event, sites.names)
-    for field, name in {"time": request.time, "event": event, "exposure": request.exposure}.items():
+    event_column = None
+    if request.event:  # such as "died=yes"
+        event_column, _ = split_level(request.event, sites.names)
+    for field, name in {"time": request.time, "event": event_column, "exposure": request.exposure}.items():
         if name and name not in sites.names:
             columns = ", ".join(sites.names[:_MAX_LISTED_COLUMNS])
             raise RequestError(field, f"expected a column of every table, got {name!r}: {columns}")
 
     levels = None
     is_grid_given = bool(request.grid)
-    if request.time and event:
+    if request.time and event_column:
         file_survey.require_numbers(sites, request.time, "times that are numbers from 0 on")
-        levels = file_survey.read_event_levels(sites, event)
+        levels = file_survey.read_event_levels(sites, event_column)
         request = replace(request, grid=request.grid or file_survey.propose_grid(sites, request.time))
 
     categories = _list_required_categories(sites, request)
     # Start from the columns that a prediction model would get, and adapt them to a regression.
-    proposal = propose(sites, event or target, DEFAULT_MODEL, person, categories)
+    proposal = propose(sites, event_column or target, DEFAULT_MODEL, person, categories)
     content = _adapt_files(sites, proposal.table, request, levels)
     ignored = {name: reason for name, reason in proposal.ignored.items() if name not in content["columns"]}
     table, unused = specify_table(content, ignored, request, include)
@@ -240,6 +246,7 @@ def propose_regression(
         table=table,
         notices=notices,
         ignored=ignored | unused,
+        # `rare` lists the target's classes that were left out. Only a binomial model keeps the proposed classes.
         rare=proposal.rare if table.family == "binomial" else (),
         rare_levels={name: rare for name, rare in proposal.rare_levels.items() if name in table.columns},
         doubtful=merge_doubts(schema_doubts, regression_doubts),
@@ -294,7 +301,7 @@ def describe_regression(settings: FederationSettings) -> Iterator[str]:
         yield f"Survival curves of {outcome}, without inputs"
         return
     method, effect_measure = METHOD_NAMES[table.family]
-    is_slope = ~Design(table).is_intercept
+    is_slope = ~Design(table).is_intercept  # site effects count as intercepts
     terms = int(is_slope.sum())
     yield f"{method} of {outcome} with {count(terms, 'term')}, for {effect_measure}"
     if table.survival and not settings.uses_dp:  # a Cox model without differential privacy
@@ -319,19 +326,19 @@ def _adjust_for_site(
     The default is not applied if an input is *inseparable* from site, for example because it is constant within sites.
     """
     is_stratified = table.survival is not None and not request.private  # Cox's model
-    is_required = bool(request.site_effects) or is_stratified
-    if request.site_effects is False and not is_required:
+    must_adjust = bool(request.site_effects) or is_stratified
+    if request.site_effects is False and not must_adjust:
         return table, []
     inseparable = site_adjustment.find_inseparable_inputs(table, rows_by_site)
     # A single file cannot show what is constant within sites.
     cannot_check = request.site_effects and len(rows_by_site) == 1
     may_be_inseparable = inseparable or cannot_check
     # `WITHHOLDING_VERSION` gives no estimate for an inseparable input, instead of failing.
-    if may_be_inseparable and is_required and not request.private:
+    if may_be_inseparable and must_adjust and not request.private:
         table = change_section(table, version=WITHHOLDING_VERSION)
     if not inseparable:
         return _propose_site_effects(table, request), []
-    return table, [site_adjustment.warn_of_inseparable(inseparable, is_required)]
+    return table, [site_adjustment.warn_of_inseparable(inseparable, must_adjust)]
 
 
 def _adapt_grid(
