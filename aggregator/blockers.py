@@ -3,6 +3,9 @@
 The result is shown in status reports. A round first waits for updates. The parent then freezes the round's cohort, that
 is, it stores the list of updates to average. With secure aggregation, the round then also waits for the clients' secret
 shares, from which the parent removes the masks. All ages and delays are in seconds.
+
+A round with a quorum of updates waits for the others until its deadline. A round without a quorum waits longer, until
+`settings.longest_wait`, and is then void.
 """
 
 from collections.abc import Iterable
@@ -68,7 +71,7 @@ def _find_holdup(store: Store, settings: FederationSettings, status: Status) -> 
 def _holdup_before_start(store: Store, settings: FederationSettings, status: Status) -> _Holdup:
     """Find who holds up a study that has not started: clients that owe a decision or a heartbeat, or the parent."""
     decisions = read_decisions(store, settings)
-    if status.stopping:
+    if status.stopping:  # a stop has been requested, and the parent has yet to carry it out
         return _Holdup(parent_due=_read_age(store, keys.Stop(settings.name)))
 
     seconds_past_deadline = status.age - status.deadline
@@ -100,7 +103,8 @@ def _holdup_in_open_round(store: Store, settings: FederationSettings, status: St
     awaited = [client for client in unanswered if client not in departed]
 
     answers = [answer for answer in status.answers if answer.state not in _UNANSWERED_STATES]
-    answer_ages = [answer.since or 0.0 for answer in answers]  # seconds since each receipt or upload
+    # `since` is the age of the receipt or upload. It is None for an unreadable upload, which counts as new.
+    answer_ages = [answer.since or 0.0 for answer in answers]
     num_usable = sum(answer.state in {"uploaded", "accepted"} for answer in answers)
     # Collect how long each pending step of the parent has been due, starting with the receipts for new uploads.
     delays = [answer.since or 0.0 for answer in answers if answer.state == "uploaded"]
@@ -129,7 +133,7 @@ def _holdup_after_cohort(store: Store, settings: FederationSettings, round_: int
     if settings.secure_aggregation is None:
         return _Holdup(parent_due=cohort_age)
     outcome_age = _read_age(store, keys.Outcome(name, round_))
-    if outcome_age is not None:
+    if outcome_age is not None:  # the result of unmasking is stored, so no more shares are needed
         return _Holdup(parent_due=outcome_age)
 
     from fedbucket.aggregator.next_model import read_last_outcome

@@ -30,6 +30,7 @@ def list_excluded_clients(outcome: Outcome | None, colluding: int) -> frozenset[
     """
     if outcome is None:
         return frozenset()
+    # These clients dealt provably inconsistent shares. Any dispute that involves one of them is blamed on that client.
     faulty = set(outcome.faulty)
     unexplained_disputes = [dispute for dispute in outcome.disputes if faulty.isdisjoint(dispute)]
     max_further_faulty = colluding - len(faulty)

@@ -32,7 +32,7 @@ def measure_gradients(pool: Executor, settings: FederationSettings, last_round: 
     # With several local steps, the Ornstein-Uhlenbeck mechanism clips the inputs instead of the gradients.
     if guarantee.mechanism != "dp-sgd" and settings.train.local_epochs > 1:
         return {}
-    clip_norm: float = getattr(guarantee, "clip_norm", math.inf)
+    clip_norm = guarantee.clip_norm
     stride = math.ceil(len(settings.roster) / _MAX_CLIENTS)
     clients = settings.roster[::stride]
     examples_per_client = _MEASURED_EXAMPLES // len(clients)
@@ -89,5 +89,8 @@ def _beats_constant(metric: str, model: float, constant: float) -> bool:
     lower_is_better = is_error(metric)
     if lower_is_better:
         return constant - model > _MIN_GAIN * abs(constant)
-    headroom = 1 - constant if 0 <= constant <= 1 else abs(constant)  # the best value of most scores is 1
+    if 0 <= constant <= 1:
+        headroom = 1 - constant  # the best value of most scores is 1
+    else:
+        headroom = abs(constant)  # the best value is unknown, so judge the gain relative to the constant's score
     return model - constant > _MIN_GAIN * headroom

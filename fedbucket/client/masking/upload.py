@@ -55,7 +55,7 @@ def masked_file(
     roster = party.settings.roster
 
     own_secret = int.from_bytes(random_bytes(SECRET_BYTES))
-    add_mask(words, OWN, own_secret, first=0, sign=1)
+    add_mask(words, OWN, own_secret, first=0, sign=1)  # in place; `first` is the offset of `words` in the update
     secrets = [own_secret]
     own_index = roster.index(party.client)
     for index, client in enumerate(roster):
@@ -68,6 +68,7 @@ def masked_file(
         secrets.append(pair_secret)
 
     rows, commitments = deal_shares(party, secrets, random_bytes)
+    # Each row is sealed with this digest, which ties its shares to this one upload.
     body_hash = hashlib.sha256(words.data)
     body_hash.update(commitments.data)
     body_sha256 = body_hash.hexdigest()

@@ -46,7 +46,11 @@ class NoiseLevel:
 
 
 def estimate_noise_level(settings: FederationSettings, dimension: int) -> NoiseLevel | None:
-    """Return the noise level on `dimension` weights; None without DP, or if it is not known in advance."""
+    """Return the noise level on `dimension` weights.
+
+    None is returned without DP, and for a table model that is fitted from sums instead of averaged weights. It is also
+    returned for DP-SGD, where the noise of a whole round is not known in advance.
+    """
     if settings.guarantee is None or not settings.guarantee.knows_noise or settings.uses_sums:
         return None
 
@@ -82,9 +86,9 @@ def describe_noise(settings: FederationSettings, dimension: int) -> str | None:
 
 def describe_noise_size(settings: FederationSettings, dimension: int) -> str | None:
     """Return a sentence that compares a round's noise with a client's update; None if the noise is unknown."""
-    step_noise = find_step_noise(settings)
-    if step_noise is not None:
-        return step_noise.describe(dimension)
+    dp_sgd_noise = find_step_noise(settings)
+    if dp_sgd_noise is not None:
+        return dp_sgd_noise.describe(dimension)
     level = estimate_noise_level(settings, dimension)
     if level is None:
         return None
@@ -112,9 +116,9 @@ def list_noise_warnings(settings: FederationSettings, dimension: int) -> list[No
     if settings.privacy.mechanism == "dp-sgd" and find_spec("dp_accounting") is None:
         # Showing a study's status must work without this library. Proposing and training require it, and do warn.
         return []
-    step_noise = find_step_noise(settings)
-    if step_noise is not None:
-        return step_noise.list_notices(dimension)
+    dp_sgd_noise = find_step_noise(settings)
+    if dp_sgd_noise is not None:
+        return dp_sgd_noise.list_notices(dimension)
     level = estimate_noise_level(settings, dimension)
     if level is None:
         return []
@@ -160,6 +164,7 @@ def _describe_excess_noise(settings: FederationSettings, dimension: int) -> Noti
         weaker_settings = settings.model_copy(update={"privacy": weaker_guarantee})
         level = estimate_noise_level(weaker_settings, dimension)
         if level is not None and _can_learn(weaker_settings, level):
+            # If the sites share the noise, also state the larger ε that holds when secure aggregation fails.
             masks_caveat = if_masks_fail(epsilon_if_masks_fail(weaker_settings), guarantee.in_words)
             remedy = f"Learning may be possible from about ε = {epsilon:g} ({guarantee.in_words}){masks_caveat}."
             return Notice("excess-noise", "Nothing will be learned.", remedy=remedy)

@@ -50,6 +50,7 @@ def fit_baseline(table: Table, rows: Columns) -> Head | None:
         best_weights = weights
 
     final_weights = _minimize(features, targets, best_ridge, start=best_weights)
+    # `scale` is the factor on the scores that a study calibrates. These weights were fitted to unscaled scores.
     return replace(head, weights=final_weights, scale=1.0)
 
 

@@ -1,7 +1,7 @@
 """Compare the metrics of the federated model and its baselines, on the test set and at each site.
 
 The values are parsed from a study's JSON summary. A *gain* is a difference in one metric, signed so that a positive
-gain is an improvement.
+gain is an improvement. The baseline "alone" is trained on one site's rows (local-only), and "pooled" on all sites'.
 """
 
 from __future__ import annotations
@@ -85,6 +85,7 @@ def client_result(client: str, entry: Mapping[str, Any]) -> ClientResult:
     """Parse a client's entry in the per-client evaluation of a summary."""
     gains = {"alone": entry.get("gains"), BEST_ALONE: entry.get("gains_over_best_alone")}
     results = results_of(as_mapping(entry.get("metrics")), gains)
+    # "personalized_gains" are those over "alone", which is the best local-only model if the client has no other.
     personalized = as_mapping(entry.get("personalized_gains_over_best_alone", entry.get("personalized_gains")))
     return ClientResult(
         client=client,

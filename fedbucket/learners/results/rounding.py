@@ -84,7 +84,7 @@ def format_estimate(estimate: Estimate, interval_name: str = "") -> str:
         format_estimate(estimate_from_bounds(6.7953, 5.1, 8.49), "95 % CI") == "6.8 (95 % CI 5.1 to 8.5)"
     """
     low, high = estimate.ends
-    if not high > low:
+    if not high > low:  # the interval has no width, or an end is NaN
         return format_significant(estimate.value)
     return _format_with_decimals(estimate, decimals_for(high - low, 2), interval_name)
 
@@ -101,7 +101,8 @@ def decimals_for_ratio(estimate: Estimate) -> int:
     elif low > 0 and high < 0.1:  # two decimals would show at most one significant digit
         decimals = decimals_for(high, 2)
     if high > low:
-        decimals = max(decimals, decimals_for((high - low) / 2))
+        half_width = (high - low) / 2
+        decimals = max(decimals, decimals_for(half_width, digits=1))
     return decimals
 
 
@@ -109,7 +110,7 @@ def format_ratio(estimate: Estimate, interval_name: str = "") -> str:
     """Format a ratio, an AUC or a similar score with its interval."""
     low, high = estimate.ends
     decimals = decimals_for_ratio(estimate)
-    is_wide_interval = high > 2 * low
+    is_wide_interval = high > 2 * low  # such an interval does not support the last digits of a large number
 
     def format_one(number: float) -> str:
         if low > 0 and number < 10.0**-decimals:  # a positive ratio must not print as 0
@@ -164,7 +165,8 @@ def format_count(count: Estimate, with_margin: bool = False, group_size: float =
         group_size: the printed size of the count's group. Rounding never makes the count exceed it.
     """
     margin = round_margin(margin_of(count))
-    if not margin:
+    is_exact = margin == 0
+    if is_exact:
         whole = round(count.value)
         if 1 <= whole <= LARGEST_UNSAFE:
             return f"{whole:,}{UNSAFE}"
@@ -189,7 +191,7 @@ def round_count(count: Estimate) -> float:
     """Return a count rounded to the position of its margin's leading digit, keeping at least two significant digits."""
     margin = max(round_margin(margin_of(count)), 1.0)
     decimals = max(decimals_for(margin), decimals_for(count.value, 2))
-    return round(count.value, min(decimals, 0))
+    return round(count.value, min(decimals, 0))  # a count is rounded at least to a whole number
 
 
 def format_by_margin(estimate: Estimate) -> str:

@@ -41,6 +41,7 @@ def draft_member(path: Path, invitation: Invitation, request: JoinRequest, index
     first_data = None if path.exists() else request.data
     draft = joining.draft_client(path, request.id, first_data)
     before = draft.settings
+    # `label=None` selects the default table, which is used by the studies that ask for no table by name.
     draft = table_drafts.choose_table(
         draft, invitation.consortium, label=None, data=request.data, dataset=request.dataset
     )
@@ -55,6 +56,7 @@ def draft_member(path: Path, invitation: Invitation, request: JoinRequest, index
 
 def require_matching_table(draft: Draft, fitness: Fitness) -> None:
     """Raise SettingsError if the table does not fit. A new table's settings are written first, for the user to edit."""
+    # For a table of version 1, `fitness.problems` does not list the missing columns.
     problems = fitness.problems or [f"{name!r} is missing" for name in fitness.checked.missing_columns]
     if not problems:
         return

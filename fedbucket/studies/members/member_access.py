@@ -68,7 +68,7 @@ def is_waiting(store: Store, study: str) -> bool:
 
 def has_finished(member: Member, study: str) -> bool:
     """Return whether a study has ended for all clients."""
-    if exists(member.state, str(keys.Closed(study))):
+    if exists(member.state, str(keys.Closed(study))):  # the member's own record of the end
         return True
     return exists(study_store(member, study), str(keys.Finished(study)))
 
@@ -88,7 +88,7 @@ def refresh_study(member: Member, study: str) -> FederationSettings:
     try:
         settings = copies.copy_proposal(member, study)
     except UpgradeNeeded:
-        copies.copy_status(member, study)
+        copies.copy_status(member, study)  # the records of the study's start and stop do not need its settings
         raise
     finally:
         logging.disable(logging.NOTSET)
@@ -117,6 +117,7 @@ def read_own_decision(member: Member, study: str) -> str:
 def is_deployed(member: Member, study: str) -> bool:
     """Return whether cloud functions or a job act for the member in a study, and not `fedbucket client run`."""
     membership = member.membership(study)
+    # A deployment records its installed tasks and libraries in private state.
     return membership.relayed or read_installed(member.state, membership.name) is not None
 
 
@@ -144,7 +145,7 @@ def relay_decision(path: Path, member: Member, study: str) -> str | None:
         erase_ended_studies(member_with_keys)
         if _awaits_encoder(member, study):
             return "`fedbucket client run` does that at its next poll, once it has loaded the encoder"
-        relay.prepare_study(member_with_keys, study)
+        relay.prepare_study(member_with_keys, study)  # this sends the decision
     except (FedbucketError, OSError) as error:
         return f"`fedbucket client run` retries at its next poll ({error})"
     return None
@@ -174,4 +175,4 @@ def _open_client(path: Path) -> Client:
     # These commands neither train nor read tickets, so they need no GPU and no access to the inbox.
     settings = read_client(path).model_copy(update={"device": "cpu", "inbox": None})
     folder = path.resolve().parent
-    return deployed(settings, folder, folder, str(path), is_function=False)
+    return deployed(settings, folder, data=folder, source=str(path), is_function=False)

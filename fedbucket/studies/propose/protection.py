@@ -27,6 +27,7 @@ def list_weakenings(earlier: FederationSettings, derived: FederationSettings) ->
     lines = [*_describe_weaker_masks(earlier, derived), *_describe_weaker_fallback(earlier, comparable, derived)]
     if earlier.guarantee is not None and comparable.guarantee is not None:
         lines += _describe_weaker_guarantee(earlier.guarantee, derived.guarantee, comparable.guarantee.epsilon)
+    # A row normally bears the privacy cost of either training or evaluation, since it is used for only one of them.
     if can_cost_both_totals(derived) and earlier.guarantee is not None and not can_cost_both_totals(earlier):
         lines.append("an outdated hold-out rule can make one row pay for both training and evaluation")
     if derived.metrics.share == "open" and earlier.metrics.share != "open":

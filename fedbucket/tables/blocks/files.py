@@ -55,7 +55,8 @@ class BlockFile(NamedTuple):
         """Return the block's rows; raises BlockLost if the file is missing or damaged.
 
         Args:
-            with_persons: return each row's person index even if `plan.keeps_persons` is false.
+            with_persons: return each row's person index even if the plan does not ask for it (`keeps_persons`). The
+                block stores that index whenever the study has a person column.
         """
         plan = self.plan
         info = self.info

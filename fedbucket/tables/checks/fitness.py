@@ -64,6 +64,7 @@ def assess(source: str | Path, table: Table, is_private: bool = False, *, holdou
     Args:
         is_private: whether the study has differential privacy. A loss is then a problem only if it affects many
             rows, counted without the inclusion criteria. Smaller losses become notes.
+        holdout_key: the secret that decides which rows are counted as held out.
     """
     declared = declaration_of(source)
     if table.version == 1:  # the older reading rules, which ignore the declaration
@@ -206,7 +207,7 @@ def _describe_loss(checked: Checked, table: Table, name: str) -> str | None:
     strays = checked.strays.get(name, {})  # counts of the most frequent texts that are no agreed level, number or date
     present = checked.rows - counts.missing
     invalid = counts.outside + counts.unreadable  # `outside` counts the cells outside the range or levels
-    if name in table.non_negative and invalid:
+    if name in table.non_negative and invalid:  # a survival time, an exposure or a count
         return f"{invalid} values are negative or not numbers: correct them, or declare `missing` codes"
     has_many_outside = counts.outside >= FREQUENT or counts.outside > present / 2
     if name == table.risk_column and has_many_outside:
@@ -230,7 +231,7 @@ def _describe_lost_levels(checked: Checked, table: Table, name: str, column: Cat
     counts = checked.columns[name]
     present = checked.rows - counts.missing
     examples = _quote_strays(strays)
-    most_frequent = next(iter(strays))
+    most_frequent = max(strays, key=lambda text: strays[text])
     advice = f'declare `levels = {{ {toml_value(most_frequent)} = "…" }}`'
 
     if name == table.outcome:
@@ -248,7 +249,8 @@ def _describe_lost_levels(checked: Checked, table: Table, name: str, column: Cat
 
     # With an inclusion criterion on the column, rows with other values are left out on purpose.
     loses_most = lost_rows > present / 2 and name not in table.include
-    if loses_most or counts.outside == present:
+    loses_all = counts.outside == present
+    if loses_most or loses_all:
         return f"most values, such as {examples}, are not among {list(column.levels[:8])}: {advice}"
     return None
 
@@ -296,7 +298,8 @@ def _loses_many_rows(checked: Checked, table: Table, name: str) -> bool:
         return _count_frequent(strays) > present / 2 and name not in table.include
 
     class_sizes = [checked.classes[column.levels[index]] for index in table.included_levels(name)]
-    has_misspelled_class = max(strays.values(), default=0) > _MISSPELLING_RATIO * min(class_sizes)
+    most_stray_rows = max(strays.values(), default=0)
+    has_misspelled_class = most_stray_rows > _MISSPELLING_RATIO * min(class_sizes)
     loses_most = counts.is_mostly_unfit(checked.rows) and name not in table.include
     holds_event_codes = table.survival is not None  # an unknown event code is never harmless
     is_serious = has_misspelled_class or loses_most or holds_event_codes

@@ -72,7 +72,7 @@ class SchemaProposal:
         without_rows: the sites that have no usable row.
         notices: further warnings and remarks for the user.
         codes: by input, its levels with the most frequent first. This covers only the categories that the user named
-            and that have more than `MAX_LEVELS` values.
+            and that have more than `MAX_LEVELS` values. If the model would be too large, the rarest are dropped later.
         surplus_levels: for each input, the number of frequent levels left out because it has more than `MAX_LEVELS`.
         is_count: whether the target's few small integers are treated as a numeric count instead of as classes.
         has_rare_event: whether the event was chosen for being the rarer class.
@@ -99,7 +99,7 @@ def merge_doubts(first: Mapping[str, str], second: Mapping[str, str]) -> dict[st
     for name, doubt in second.items():
         if name not in merged:
             merged[name] = doubt
-        elif doubt not in merged[name]:
+        elif doubt not in merged[name]:  # a substring test, because that text may already join several doubts
             merged[name] += f". It also {doubt}"
     return merged
 
@@ -165,7 +165,7 @@ def propose(
         columns[target]["levels"] = put_last(classes, event)
 
     doubtful = _list_doubts(sites, input_counts, columns)
-    if person is None and person_column is None:
+    if person is None and person_column is None:  # the search for a person column has chosen none
         doubtful |= describe_repeated_identifiers(sites, list(ignored))
     rare_levels, surplus_levels = _count_unused_levels(features, input_counts)
     return SchemaProposal(
@@ -207,7 +207,7 @@ def _propose_target_column(
 ) -> tuple[dict[str, Any], bool]:
     """Return the target's settings, and whether its few small integers were taken for a count instead of classes."""
     first_file = Path(sites.files[0])
-    duration = propose_duration(sites, target, counts)
+    duration = propose_duration(sites, target, counts)  # None unless the files store it with a duration type
     if duration is not None:
         duration.pop("missing", None)  # rows without a target are left out
         return duration, False
@@ -353,14 +353,14 @@ def _propose_input(
         is_coded: treat the values as a category's levels, even if they look like numbers or dates.
         is_requested: whether the user has named this input.
     """
-    if sites.is_category(name):
-        has_few_values = len(counts.words) <= MAX_LEVELS
-        if is_requested or has_few_values:
-            is_coded = True
+    is_declared_category = sites.is_category(name)
+    has_few_values = len(counts.words) <= MAX_LEVELS
+    if is_declared_category and (is_requested or has_few_values):
+        is_coded = True
     duration = propose_duration(sites, name, counts)
     if duration is not None:
         return duration
-    if sites.is_sampled(name):
+    if sites.is_sampled(name):  # `counts` covers only some of the rows
         return propose_sampled_input(sites, name, counts, is_coded, is_requested)
     return propose_input(name, counts, len(sites.files), is_coded=is_coded, is_requested=is_requested)
 
@@ -411,5 +411,6 @@ def _guess_target(names: Sequence[str]) -> str:
         for name in names:
             if name.lower() == usual_name:
                 return name
+    # A column without a name in the header has been given a default name, such as "column 3".
     with_name = [name for place, name in enumerate(names, start=1) if name != default_column_name(place)]
     return with_name[-1] if with_name else names[-1]

@@ -65,6 +65,7 @@ def read_only_session(connection: Connection) -> Iterator[None]:
 def confine_duckdb(connection: Connection, scratch: Path) -> None:
     """Let DuckDB spill rows only into `scratch`, instead of beside its file, and download no extension."""
     quoted = str(scratch).replace("'", "''")
+    # With `no_parameters`, the driver does not take any part of the path for a parameter's placeholder.
     for setting in (f"temp_directory = '{quoted}'", "autoinstall_known_extensions = false"):
         connection.exec_driver_sql(f"SET {setting}", execution_options={"no_parameters": True})
 

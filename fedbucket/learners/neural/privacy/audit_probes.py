@@ -49,7 +49,7 @@ def make_neighbouring_tasks(probe: Probe, adjacency: Adjacency) -> dict[bool, Ta
 
 def _build_task(probe: Probe, selection: slice | list[int]) -> Task:
     rows = TensorDataset(probe.inputs[selection], probe.targets[selection])
-    module = ModuleType("probe")
+    module = ModuleType("probe")  # stands in for a task file, which defines model() and data(source, split)
     module.__dict__["model"] = lambda: copy.deepcopy(probe.model)
     module.__dict__["data"] = lambda _, split: rows if split == "train" else None
     return Task(Path(__file__), module)
@@ -91,7 +91,8 @@ def make_probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
             elif number == len(_WEIGHT_SCALES):
                 norm.bias.fill_(-1e9)  # GELU then lets nothing through
             elif number % _FIRST_LAYER_PERIOD == 0 and width > tokens:
-                first_layer.weight.copy_(make_null_space_weights(distinct_rows[0], hidden, generator))
+                tokens_of_one_row = distinct_rows[0]
+                first_layer.weight.copy_(make_null_space_weights(tokens_of_one_row, hidden, generator))
             else:
                 _make_orthogonal(head, body(distinct_rows), generator)
 

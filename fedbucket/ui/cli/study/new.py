@@ -187,7 +187,7 @@ def command(
     that is divided among sites is copied. For a baseline table (Table 1) or a cohort count, follow with `fedbucket
     statistics`.
     """
-    choice = _MODEL_OPTIONS.choose(options, model)
+    study_kind = _MODEL_OPTIONS.choose(options, model)
     _check_privacy_options(epsilon, no_privacy)
     check_weight_options(click.get_current_context())
     if options.get("weights") is not None:
@@ -195,13 +195,14 @@ def command(
         return
 
     has_table_options = any([others, site_column, target, task, person, include, labels, units, noun])
-    needs_tables = has_table_options or not choice.is_default
+    needs_tables = has_table_options or not study_kind.is_default
     if first is None:
         has_privacy_option = epsilon is not None or no_privacy
         _check_options_without_tables(cards, needs_tables, has_privacy_option)
     _check_source_options(click.get_current_context().params)
 
-    with plain_errors(), choice.naming_flags(), show_reading(sys.stderr):
+    # `naming_flags` rewords an error about a request's field, such as `columns`, to name its flag, --input.
+    with plain_errors(), study_kind.naming_flags(), show_reading(sys.stderr):
         if first is not None:
             scope = Scope(
                 target=target,
@@ -214,7 +215,7 @@ def command(
                 task=task,
             )
             tables = _choose_tables([first, *others], site_column, sites)
-            request = choice.build_request(scope, find_fitted_model)
+            request = study_kind.build_request(scope, find_fitted_model)
             study_request = StudyRequest(analysis=request, scope=scope, masked=masked)
             prepared = prepare_study(FromFiles(path, tables, epsilon), study_request)
             assert prepared.trial is not None, "a study that is prepared from files has a folder to write"
