@@ -21,6 +21,8 @@ class HashedObject:
     The first pass also keeps one digest per block. A later read fetches the whole blocks that overlap the requested
     range, and compares their digests with those of the first pass.
 
+    It stands in for a `Readable` store with only this object, so its methods ignore their `key` and `version`.
+
     Attributes:
         info: the object's metadata and version.
         sha256: the digest of the whole object.

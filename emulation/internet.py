@@ -114,6 +114,7 @@ class _Proxy(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
         url = urlsplit(self.path)
+        # Inside a tunnel, a request has only a path. A plain HTTP request to a proxy has the whole URL.
         site = self.sites.get(self.host or url.hostname or "", _unknown_host)
         target = url._replace(scheme="", netloc="").geturl()
         answer = site(HttpRequest(self.command, target, dict(self.headers), body))
@@ -131,7 +132,7 @@ class _Proxy(BaseHTTPRequestHandler):
     def finish(self) -> None:
         with suppress(OSError):
             super().finish()
-        self.connection.close()
+        self.connection.close()  # the server closes only the original socket, and not the TLS socket of a tunnel
 
     def log_message(self, *_: object) -> None:
         pass

@@ -73,7 +73,7 @@ def _restrict_to_owner(folder: Path) -> None:
     if is_private or is_world_writable or status.st_uid != os.geteuid():
         return
     names = {entry.name for entry in folder.iterdir()}
-    holds_state = TEMPORARY in names or "ledger" in names
+    holds_state = TEMPORARY in names or "ledger" in names  # the store creates `TEMPORARY` at its first write
     if not names or holds_state:
         folder.chmod(_FOLDER_MODE)
         log.warning("%s: other users could read this private state; changed its mode from %o to 700", folder, mode)
@@ -110,7 +110,7 @@ class PrivateFolder(FileStore):
         self._require_no_link(folder)
         for entry in super()._entries(folder):
             if entry.is_symlink():
-                self._require_no_link(entry.path)
+                self._require_no_link(entry.path)  # always raises here
             yield entry
 
     def _name(self, temporary: Path, path: Path) -> None:

@@ -138,8 +138,9 @@ class LocalFederation:
             self._progress.note(notice.line)
 
         self._run.check_capacity(self._disk_limit.estimate_peak_bytes(settings, len(model)))
+        # `weight_bytes` covers all of the task's weights, whereas the global model leaves out the frozen ones.
         frozen_bytes = max(0, weight_bytes - len(model))
-        self._pool.fit(len(model), frozen_bytes)
+        self._pool.fit(len(model), frozen_bytes)  # use only as many workers as fit into memory
         self._open_ledgers()
         parent_rounds.start(self._store, settings, model)
 
@@ -228,14 +229,14 @@ class LocalFederation:
                 self._progress.answered(round_, self._answered_clients[round_], asked)
                 if self._queue.is_ordered and len(self._answered_clients[round_]) < len(asked):
                     # Post no event, to save time: its handler would read all receipts, only to find that the round
-                    # still waits for other clients.
+                    # still waits for other clients. An unordered queue simulates faults, and gets every event.
                     return
         # The id depends only on the object, so that a redelivery after a crash is recognised.
         self._queue.post(ObjectCreated(bucket, key, f"{bucket}:{key}"), time.monotonic())
 
     def _on_round_completed(self, round_: int) -> None:
         if self._has_test:
-            job = self._pool.submit("evaluate", round_ + 1)
+            job = self._pool.submit("evaluate", round_ + 1)  # round r produces global model r + 1
             self._evaluation_jobs[job] = round_
         else:
             self._close_round(round_, metrics={})
@@ -246,7 +247,7 @@ class LocalFederation:
         if note:
             self._progress.note(note)
         summary = read_summary(self._store, self._settings.name, round_)
-        if summary is not None and summary.void_rounds:
+        if summary is not None and summary.void_rounds > 0:  # it counts the void rounds in a row, up to this one
             self._progress.voided(round_)  # the model is unchanged, so its score is not shown as progress
         else:
             self._progress.evaluated(round_, metrics)
@@ -325,6 +326,7 @@ class LocalFederation:
         if not futures:
             time.sleep(timeout)
             return
+        # While jobs run, only a queued event limits the wait, and the timer does not.
         job_timeout = timeout if self._queue.next_due else None  # None waits until a job ends
         done, _ = wait(futures, job_timeout, FIRST_COMPLETED)
         for future in done:
@@ -366,7 +368,7 @@ class LocalFederation:
                     self._journal.span(round_, "train", client, outcome.started, outcome.ended)
                 case keys.UnmaskAnswer(_, client, round_):
                     self._journal.span(round_, "unmask", client, outcome.started, outcome.ended)
-        if outcome.permanent:
+        if outcome.permanent:  # an error that no retry can fix
             raise RunStopped(outcome.error)
 
     def _record_timer_result(self, party: str, error: str | None) -> None:

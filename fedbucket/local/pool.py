@@ -151,6 +151,7 @@ def _choose_context(federation: FederationFolder) -> BaseContext:
     modules = [workers.__name__, "numpy.random", *federation.kind.preloads]
     if federation.settings.uses_dp:
         modules.append("scipy.special")  # otherwise each worker would import it when it first draws noise
+    # `preload` must come last: it exempts the earlier imports from garbage collection, so that forks can share them.
     context.set_forkserver_preload([*modules, "fedbucket.local.preload"])  # no effect once the server runs
     return context
 

@@ -32,6 +32,8 @@ from fedbucket.protocol.stores import Store
 class RoundAccount:
     """The ledger operations of one client in one round.
 
+    A *release* is the client's protected update, which it stores in private state before uploading it.
+
     A *witness* is an earlier release or upload that names its ledger entry. If the entry is missing, the ledger was
     truncated or rolled back, and the round is refused.
 
@@ -73,7 +75,7 @@ class RoundAccount:
         self._upload_witnesses[:] = list_upload_witnesses(parent, self.settings.name, self.client.id, last_closed)
 
         if charge_follows and has_cached_ledger:
-            with suppress(BudgetExceeded, LedgerError):
+            with suppress(BudgetExceeded, LedgerError):  # the cache may be stale, so a failure is checked again below
                 self._check_history()
                 self._ledger.check(self._budget, self._spending)
                 return

@@ -168,10 +168,11 @@ class HeadLearner(SumLearner):
         Without noise, each class's misfit (its sum of squared clipped residuals) and row count are appended.
         """
         lookahead_weights = state.weights + _MOMENTUM * state.velocity  # shape (features, classes)
-        # A row's residuals are its class probabilities, minus 1 for its true class.
+        # A row's residuals are its class probabilities, minus 1 for its true class. `multiply` is an exact matrix
+        # product. With `@`, a row's rounding could depend on the other rows, which privacy does not allow.
         residuals = class_probabilities(multiply(features, lookahead_weights))  # shape (n, classes)
         residuals[np.arange(len(targets)), targets] -= 1
-        residuals = limit_norms(residuals, _RESIDUAL_CLIP)
+        residuals = limit_norms(residuals, _RESIDUAL_CLIP)  # clips, and rescales to norms of at most 1
         gradient = (features.T @ (residuals * row_weights[:, None])).ravel()
         if not self._is_exact:
             return gradient
@@ -261,9 +262,9 @@ def _choose_boost(misfits: Floats, counts: Floats) -> float:
     Curvature and sampling noise come from the rows that do not fit yet, so well separated classes allow longer steps.
     """
     is_present = counts > _NEGLIGIBLE_COUNT
-    misfit = 1.0
-    if is_present.any():
-        misfit = float(np.mean(misfits[is_present] / counts[is_present]))
+    if not is_present.any():
+        return 1.0
+    misfit = float(np.mean(misfits[is_present] / counts[is_present]))
     return float(np.clip(_USUAL_MISFIT / max(misfit, _SMALLEST_MISFIT), 1, _LARGEST_BOOST))
 
 

@@ -65,6 +65,7 @@ class SiteEstimate(Document):
 
 
 def _as_rows(records: tuple[Any, ...]) -> Rows[Any]:
+    """Return the records as a tuple that also has the method `frame`, which gives a pandas data frame."""
     return Rows(records)
 
 
@@ -76,6 +77,7 @@ class Estimates(Document):
         withheld: why no coefficient has a standard error and an interval.
         rows: the number of rows used. With differential privacy, this count and `cases` include noise.
         cases: the number of events or positive cases in those rows, or the sum of a count outcome.
+        grouped_by: the category whose levels have separate survival curves, if there is one.
         log_likelihood, deviance, aic, dispersion: goodness-of-fit statistics, for a fit without noise (see `Goodness`).
         spreads: for each numeric input, the typical distance of its values from their centre.
         curve_rows: the number of rows in each survival curve's group.

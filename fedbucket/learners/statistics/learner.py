@@ -52,12 +52,13 @@ class StatisticsLearner(HistogramLearner):
 
     @property
     def count_scale(self) -> float:
+        """The factor from the noise in the last round's total to the noise in a count over all groups."""
         # The sites divide their sums by `_row_norm`, and a count over all groups adds up one noised count per group.
         return self._row_norm * math.sqrt(len(self.groups))
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        shares = self._ranges.shares[: self.study.table.range_rounds]
+        shares = self._ranges.shares[: self.study.table.range_rounds]  # none if every range is agreed
         range_rounds = [SumRound("ranges", self._ranges.size, share) for share in shares]
         histogram_round = SumRound("histograms", len(self.groups) * self._group_size, 1 - math.fsum(shares))
         return (*range_rounds, histogram_round)
@@ -113,6 +114,7 @@ class StatisticsLearner(HistogramLearner):
         return limits
 
     def summarise(self, state: State, members: list[int]) -> dict[str, NumberSummary]:
+        """Return each numeric column's mean and quantiles, over the groups whose indices are in `members`."""
         histograms = self.histograms(state, members)
         noise_sd = self.noise_sd(state, members)
         if self._averaged_columns:

@@ -140,6 +140,7 @@ class TableSums:
         self._cache = cache
         self._is_function = is_function
         self._shares_memory = shares_memory
+        # None keeps a deployed client's blocks until the study ends. The blocks of a local run are temporary.
         local_folder = None if is_deployed else (cache or folder)
         self._blocks = ClientBlocks(settings, local_folder)
         self._client = settings
@@ -185,7 +186,7 @@ class TableSums:
             # first block, so a placeholder is enough.
             assignment.checkpointer.step_done(lambda: Checkpoint({"cached": np.zeros(1)}, {}))
         if has_blocks:
-            total = learner.finish_sum(round_, total)
+            total = learner.finish_sum(round_, total)  # for example, carry digits that grew too large in the addition
         return Learned({SUM: total}, is_sum=True)
 
     def read(self, settings: FederationSettings) -> SiteFacts:
@@ -200,7 +201,7 @@ class TableSums:
         """Return the key of the hash that decides which rows a study holds out."""
         if settings.sha256 not in self._derived_keys:
             key = self._given_key or derive_holdout_key(settings, self._client, self._state)
-            self._derived_keys = {settings.sha256: key}
+            self._derived_keys = {settings.sha256: key}  # only the latest study's key is kept
         return self._derived_keys[settings.sha256]
 
     def _list_notes(self, rows: TableRows, settings: FederationSettings) -> list[str]:
@@ -212,6 +213,7 @@ class TableSums:
         if not has_usable_rows:
             return [str(NO_USABLE_ROWS)]
         trained, held_out = divide_as_declared(settings, trained=actual, held_out=rows.counts.held_out_units)
+        # A size that was declared with `fedbucket offer` is rounded up coarsely, so any smaller table is accepted.
         if entry.fits(trained, held_out) or settings.is_within_offer(entry.id, actual):
             return []
         if abs(actual - entry.examples) < _NOTABLE_ROW_GAP:
@@ -257,11 +259,12 @@ class TableSums:
         With differential privacy, a few malformed lines are skipped. Otherwise one record could stop the client, and
         the parent would learn from the silence that the record exists.
         """
-        is_tolerant = settings.uses_dp and not declaration_of(path).skip_malformed
-        source = skipping_malformed(path) if is_tolerant else path
+        # If the site itself declares `skip_malformed`, reading `path` skips these lines, and no limit is applied here.
+        skips_for_privacy = settings.uses_dp and not declaration_of(path).skip_malformed
+        source = skipping_malformed(path) if skips_for_privacy else path
         rows = self._open(source, settings)
         skipped = rows.counts.skipped_lines
-        if is_tolerant and skipped:
+        if skips_for_privacy and skipped:
             problem = f"{count(skipped, 'malformed line')} in {path}: `fedbucket check` shows the first"
             if has_too_many_malformed(skipped, rows.counts.parsed_rows):
                 raise TaskError(f"nothing is sent, because there are {problem}")
@@ -293,6 +296,7 @@ class TableSums:
         if find_block_obstacle(settings, client, self._is_function):
             judge_size(source, settings, client, self._is_function)  # raises if the table does not fit into memory
         elif is_large(source, columns, max_values):
+            # The partition key decides which block each row goes to.
             plan = replace(plan, partition_key=derive_partition_key(settings, client, self._state, self._given_key))
             return self._blocks.open(settings.name, source, plan, self._identify_data(Path(source)), self._folder)
         self._blocks.delete(settings.name)  # a table that has shrunk may have left blocks behind

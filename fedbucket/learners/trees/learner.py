@@ -55,7 +55,7 @@ class TreesLearner(SumLearner):
             raise SettingsError("client.examples", [f"boosted trees take at most {_MAX_ROWS:,} rows in all"])
         self.schedule = Schedule(table, study.rounds)
         numeric_bins = [bins for bins, is_numeric in zip(self.schedule.bins, numeric, strict=True) if is_numeric]
-        self._bin_finder = BinFinder(table, max(numeric_bins, default=2))
+        self._bin_finder = BinFinder(table, bins=max(numeric_bins, default=2))  # 2 bins (present, missing) need no cut
         self._evaluation = RiskSums(len(table.classes), is_noised=False) if table.classes else ErrorSums()
         self._first_evaluation_round = BINNING_ROUNDS + study.rounds
 
@@ -103,6 +103,7 @@ class TreesLearner(SumLearner):
         return self.finish_sum(round_, total)
 
     def finish_sum(self, round_: int, total: Floats) -> Floats:
+        """Return a client's sum unchanged; raises TaskError if that of a fitting round is too large."""
         if self.plan[round_].kind != FIT:
             return total
         largest_magnitude = max(total.max(), -total.min())
@@ -132,8 +133,8 @@ class TreesLearner(SumLearner):
     def advance(self, round_: int, state: State, total: Total | None) -> State:
         """Return the next global model's tensors.
 
-        The base class divides the total by `ROW_NORM`. This class's `row_sum` does not apply that factor, so there is
-        nothing to undo.
+        In the base class, `row_sum` multiplies by `ROW_NORM`, a safety margin for privacy, and `advance` divides by it.
+        Trees have no differential privacy, and do neither.
         """
         state = self.sanitize(state)
         if total is not None:

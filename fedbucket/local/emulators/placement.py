@@ -100,7 +100,7 @@ class Placement:
         if agreement.task in BUILT_IN:
             task = agreement.task
         else:
-            task = self.task(client).resolve().name
+            task = self.task(client).resolve().name  # the function's package holds a copy of the task
         pinned = {"parent": self.parent_bucket, "settings_sha256": published.sha256, "task": task}
         if agreement.key is not None:
             pinned["key"] = f"env:{KEY}"

@@ -23,7 +23,8 @@ def find_numeric_codes(sites: Sites, table: Table) -> dict[str, int]:
     """Return the numeric inputs whose name or values suggest codes, each with its most frequent value."""
     codes = {}
     for name, column in table.features.items():
-        if not isinstance(column, Numeric) or column.duration or name in (table.exposure, table.exposure_column):
+        is_exposure = name in (table.exposure, table.exposure_column)  # of a regression, or of a prediction model
+        if not isinstance(column, Numeric) or column.duration or is_exposure:
             continue
         has_code_name = _CODE_NAME.search(name) is not None
         texts_by_site = sites.values(name)

@@ -78,6 +78,7 @@ class Database:
         engine = self._create_engine()
         error_prefix = "cannot connect to the database"
         try:
+            # `cleanup` comes first, so that DuckDB's scratch folder is deleted only after the connection has closed.
             with ExitStack() as cleanup, engine.connect() as connection, read_only_session(connection):
                 if connection.dialect.name == "duckdb":
                     confine_duckdb(connection, cleanup.enter_context(private_scratch()))
@@ -96,7 +97,7 @@ class Database:
         name = self.url.database or ""
         # With the option `uri`, the name can be a URI instead of a path.
         is_sqlite_path = self.url.get_backend_name() == "sqlite" and "uri" not in self.url.query
-        if is_sqlite_path and not Path(name).is_file():
+        if is_sqlite_path and not Path(name).is_file():  # SQLite would silently create an empty database
             raise FedbucketError(f"{name!r}: no such SQLite file. An absolute path follows four slashes: sqlite:////…")
         is_duckdb_file = self.url.get_backend_name() == "duckdb" and name and not name.startswith(":memory:")
         options = {"read_only": True} if is_duckdb_file else {}

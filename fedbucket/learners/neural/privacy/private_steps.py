@@ -150,11 +150,13 @@ def dp_sgd(
     dimension = sum(parameter.numel() for parameter in parameters.values())
     noise_sd = _noise_sd(dimension, settings)
 
+    # A checkpoint overwrites `parameters` and `optimizer` in place. `initial` still holds the global model.
     progress = resume(checkpointer, parameters, optimizer)
     for step in range(progress.get("steps", 0), settings.steps):
-        refresh_buffers(model)
+        refresh_buffers(model)  # those that follow from the weights, such as spectral normalisation's vectors
         sample = _draw_poisson_sample(len(inputs), settings, uniforms)
         slots = random_slots(len(sample), slot_count, uniforms)
+        # Checkpoints hold only whole steps, so the sum saves none of its own. A rank is one of torchrun's processes.
         with save_if_rank_is_lost(checkpointer, partial(snapshot, parameters, optimizer, {"steps": step})):
             clipped_sums = sum_clipped(sample, slots, NO_CHECKPOINTS).tensors
 
@@ -204,7 +206,7 @@ def one_step(
     _require_at_most_declared(inputs, declared_examples)
     local_sums = bind_rows(model, loss, clip_norm, micro_batch, inputs, targets, own_model)
     sum_clipped = distribute_sums(local_sums) if distribute_sums else local_sums
-    # No sample is given, so `slots` index the rows directly.
+    # `slots` holds the index of each slot's example. With None for the sample, these indices refer to all rows.
     clipped_sums = sum_clipped(None, slots, checkpointer).tensors
     return {name: -rate_per_example * total.cpu().numpy() for name, total in clipped_sums.items()}
 

@@ -54,6 +54,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
     """Handles one connection. It checks each request as Cloud Storage does, before gcp-storage-emulator serves it.
 
     In the methods below, "the emulator" is that library, and `delegate` is its handler for the request's HTTP method.
+    A *target* is the object that a request addresses, as (bucket, name, query). The query holds any preconditions.
     """
 
     protocol_version = "HTTP/1.1"
@@ -177,6 +178,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         earlier_sessions = set(self.storage.resumable)
         announced_length = self.headers.get("X-Upload-Content-Length")
         delegate()
+        # `delegate` does not return the upload's id, so find the session that it has added. A refusal adds none.
         for session in set(self.storage.resumable) - earlier_sessions:
             self.sessions[session] = (target, announced_length)
 
@@ -200,7 +202,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         """
         content_range = self.headers.get("Content-Range", "")
         match = re.match(r"bytes (\d+)-", content_range)
-        start = int(match[1]) if match else received
+        start = int(match[1]) if match else received  # a query of the status, "bytes */…", has no start
         end = start + len(body)
 
         has_gap = start > received
@@ -325,7 +327,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
 
     def _respond(self, status: int, content: dict[str, Any], headers: Mapping[str, str] | None = None) -> None:
         body = json.dumps(content).encode()
-        super().send_response(status)
+        super().send_response(status)  # not the override below, which would turn a 400 into a 412
         for name, value in (headers or {}).items():
             self.send_header(name, value)
         self.send_header("Content-Type", "application/json")

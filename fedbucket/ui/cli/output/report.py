@@ -23,7 +23,7 @@ def command(run: str, federation: str | None, out: Path | None, as_json: bool) -
     RUN is a run folder, its name under runs/, or a client.toml. The answer and its warnings are also printed. A
     bucket's report has no baselines and no site's ledger.
     """
-    with plain_errors(None if as_json else "report"):
+    with plain_errors(extra=None if as_json else "report"):
         if not is_bucket(run):
             out = out or RunFolder(run_path(run)).report
         elif out is None and not as_json:
@@ -31,7 +31,7 @@ def command(run: str, federation: str | None, out: Path | None, as_json: bool) -
         records = read_recorded_run(run, federation)
         if not records.finished:
             click.echo("the run has not finished: the page shows what its shared bucket holds so far", err=True)
-        if as_json or out is None:
+        if as_json or out is None:  # `out` can still be None only with --json
             click.echo(json.dumps({"summary": records.summary, "rounds": records.rounds}, indent=2))
         else:
             from fedbucket.reports.render.serving import render_recorded  # imports Jinja, which --help does not need
