@@ -70,6 +70,8 @@ class Document(BaseModel):
             InvalidDocument: it is not JSON, has a duplicate key, or does not match the class. The message lists all
                 problems, or only counts them if there are very many.
         """
+        # The data are parsed twice. `strict_json` refuses what pydantic would accept, such as duplicate keys. Pydantic
+        # needs the JSON itself, because in strict mode it accepts a JSON array as a tuple, but not a Python list.
         try:
             content = strict_json.loads(data)
         except ValueError as error:
@@ -136,7 +138,8 @@ def _describe_problem(problem: Mapping[str, Any], content: Any) -> str:
         return f"{field}: is missing"
 
     field = _format_path(_list_path_parts(location, content))
-    tag = problem.get("ctx", {}).get("discriminator", "").strip("'")  # the field that selects a tagged union's variant
+    # The tag is the field that selects a tagged union's variant. Pydantic reports its name in quotes.
+    tag = problem.get("ctx", {}).get("discriminator", "").strip("'")
     if kind == "union_tag_not_found":
         return f"{field}.{tag}: is missing"
     if kind == "union_tag_invalid":

@@ -113,8 +113,8 @@ class Receipt(Document):
     round: RoundNumber
     client: Identifier
     outcome: Literal["accepted", "rejected", "withdrawn"]
-    update: StoredUpdate | None = None
-    code: RejectionCode | None = None
+    update: StoredUpdate | None = None  # if accepted
+    code: RejectionCode | None = None  # if rejected
     detail: str | None = None
 
 
@@ -178,7 +178,7 @@ class UnmaskTicket(Message):
 
     federation: FederationName
     round: RoundNumber
-    request: str
+    request: str  # the key of this client's `UnmaskRequest` in the parent bucket
 
 
 class Dealt(Document):
@@ -322,7 +322,7 @@ class Summary(Document):
             return "left out"
         if client in self.averaged:
             return "averaged"
-        return "void"
+        return "void"  # a void round lists no accepted update
 
 
 class RemovedUpdate(Document):

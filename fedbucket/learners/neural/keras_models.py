@@ -39,7 +39,7 @@ def new_keras_session(seed: int) -> Iterator[None]:
     keras = sys.modules["keras"]
     policy = keras.config.dtype_policy()
     keras.backend.clear_session(free_memory=False)
-    keras.config.set_dtype_policy(policy)
+    keras.config.set_dtype_policy(policy)  # clearing the session has reset the task's choice of precision
     with keep_generators():
         keras.utils.set_random_seed(seed % 2**32)  # this also seeds NumPy, which takes only 32 bits
         yield
@@ -52,7 +52,8 @@ def enable_random_layers(model: Module) -> None:
     _hooked_models.add(model)
     for layer in _list_layers(model, "Layer"):
         variable_names = {variable.name for variable in layer.variables}
-        # Skip batch normalisation: in training mode it would change its statistics, which are frozen weights.
+        # `variables` includes those of nested layers. Skip a layer that contains batch normalisation, because in
+        # training mode that would change its statistics, which are frozen weights.
         has_batch_norm = "moving_mean" in variable_names
         is_random = SEED_NAME in variable_names
         if is_random and not has_batch_norm:

@@ -27,7 +27,7 @@ class _CountsState(StateView):
 class CountsLearner(SumLearner):
     """Adds up the rows' weights. Without differential privacy, it also counts the persons, if a column names them."""
 
-    adds_up = True  # a large table can be summed block by block
+    adds_up = True  # a large table can be summed block by block, because all rows of a person are in one block
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
@@ -59,7 +59,8 @@ class CountsLearner(SumLearner):
 def read_count(state: State) -> Estimate:
     """Return the number of eligible rows or protected persons."""
     stored = _CountsState(state)
-    units = stored.units if stored.noise_sd else round(stored.units)
+    is_noised = stored.noise_sd != 0
+    units = stored.units if is_noised else round(stored.units)
     return estimate_from_sd(units, stored.noise_sd).within(minimum=0)
 
 

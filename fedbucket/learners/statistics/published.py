@@ -56,8 +56,9 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
     site_sizes: dict[str, Estimate | None] = {}
     if kind.table.per_site:
         baseline_by_site, site_sizes = _read_sites(statistics_study, state)
-    total = _read_size(baseline, "all")
-    row_flow = kind.describe_rows(store, round_, state, {"used": total}, site_sizes)
+    total = _read_size(baseline, group="all")
+    # The row flow reports how many rows were used, and how many were left out for each reason.
+    row_flow = kind.describe_rows(store, round_, state, known_counts={"used": total}, used=site_sizes)
     results = {
         "federation": settings.name,
         "clients": clients,

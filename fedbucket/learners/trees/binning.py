@@ -62,7 +62,8 @@ def _count_cuts(cuts: Floats, values: Floats) -> NDArray[np.intp]:
     of all values at once, without branches. With 6 cuts, for example, each value tries to pass 4 cuts, then 2 more, and
     then 1 more. It passes them unless it is below the last of them.
     """
-    bits = (len(cuts) + 1).bit_length()
+    missing_bin = len(cuts) + 1
+    bits = missing_bin.bit_length()  # enough for the largest result
     padded = np.append(cuts, np.full(2**bits - len(cuts), np.inf))  # no finite value passes the padding
     counts = np.zeros(len(values), np.min_scalar_type(2**bits - 1))
     for bit in reversed(range(bits)):
@@ -70,12 +71,14 @@ def _count_cuts(cuts: Floats, values: Floats) -> NDArray[np.intp]:
         last_cut_to_pass = padded[stride - 1 :].take(counts)  # padded[counts + stride − 1]
         passes = ~(values < last_cut_to_pass)  # unlike `>=`, this is true for NaN, so NaN passes the padding too
         counts += passes.view(np.uint8) * counts.dtype.type(stride)  # counts[passes] += stride
-    missing_bin = len(cuts) + 1
     return np.asarray(np.minimum(counts, missing_bin), np.intp)
 
 
 class BinFinder:
     """The two binning rounds. They count each numeric or date input, and then the target if it is numeric.
+
+    Args:
+        bins: the largest number of bins per numeric input, including the bin for missing values.
 
     Attributes:
         grid_size, zoom_size: the length of each round's sum.
@@ -136,7 +139,7 @@ class BinFinder:
         for histogram, (name, column), edges in zip(counts, self._columns.items(), lower_edges, strict=True):
             values = np.sort(as_float32(column, rows[name]))
             upper_edges = np.append(edges[1:], np.inf)
-            rows_below_edge = np.searchsorted(values, upper_edges)
+            rows_below_edge = np.searchsorted(values, upper_edges)  # NaN sorts after infinity, so it is below no edge
             rows_per_cell = np.diff(rows_below_edge, prepend=0)
             histogram[: len(rows_per_cell)] = rows_per_cell
         return counts.ravel()

@@ -82,7 +82,7 @@ class LocalCloud:
         with ExitStack() as stack:
             router = stack.enter_context(Router(dead_letters=run.dead_letters))
             (emulator,) = stack.enter_context(running_storage(placement, run, router, self._events.put))
-            stack.callback(self._copy_buckets, emulator)
+            stack.callback(self._copy_buckets, emulator)  # runs after the functions stop, and before the emulator does
             self.variables = list_variables([emulator])
             functions = Functions(placement, self.variables, run.path / "functions", run.logs, router)
             stack.enter_context(functions.running(settings))
@@ -104,10 +104,11 @@ class LocalCloud:
         """
         finished_key = str(keys.Finished(self.federation.settings.name))
         failed_at = None  # the time of the first error since the latest global model
-        event = None
-        while event is None or event.key != finished_key:
+        is_finished = False
+        while not is_finished:
             with suppress(Empty):
                 event = self._events.get(timeout=_POLL_SECONDS)
+                is_finished = event.key == finished_key
                 line = self._narrator.describe(event)
                 if line is not None:
                     self._print_line(line)
@@ -132,7 +133,7 @@ class LocalCloud:
         federation = self.federation
         results.copy_buckets(self._placement, run)
         emulated = {"emulated": {"parent": self._placement.parent, "clients": self._placement.places}}
-        if federation.settings.is_external:
+        if federation.settings.is_external:  # the sites train with their own scripts
             return self._save_results_from_bucket(emulated)
         with Pool(federation, run) as pool:
             results.write_rounds(federation, run, pool, self._started_at)

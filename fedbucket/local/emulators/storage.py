@@ -56,7 +56,7 @@ def list_variables(emulators: list[Emulator]) -> dict[str, str]:
         variables.update(emulator.environment)
 
     proxies = getproxies()
-    exempt = [host for host in proxies.get("no", "").split(",") if host]
+    exempt = [host for host in proxies.get("no", "").split(",") if host]  # "no" holds the variable no_proxy
     has_proxy = "http" in proxies or "all" in proxies
     is_loopback_exempt = "127.0.0.1" in exempt or "*" in exempt
     if has_proxy and not is_loopback_exempt:

@@ -70,7 +70,7 @@ def compute_sampled_epsilon(settings: "FederationSettings", delta: float, *, mas
     sampling_probability = privacy.round_sampling_rate
     if masks_fail:
         return _compute_unmasked_epsilon(settings, sampling_probability, privacy.noise_multiplier, delta)
-    steps = ((sampling_probability, privacy.noise_multiplier, settings.rounds),)
+    steps = ((sampling_probability, privacy.noise_multiplier, settings.rounds),)  # one kind of step, once per round
     return pld_epsilon(_UNSAMPLED_MU, steps, delta)
 
 
@@ -149,7 +149,9 @@ def _compute_unmasked_epsilon(
     # The noise of `num_honest` clients adds up to the full variance, so one client has 1/√num_honest of the full sd.
     client_multiplier = multiplier / math.sqrt(num_honest)
     steps = ((sampling_probability, client_multiplier, settings.rounds),)
-    return pld_epsilon(_UNSAMPLED_MU, steps, delta, choose_coarse_interval(_UNSAMPLED_MU, steps))
+    # With so little noise, the accountant's usual grid can be too costly. A coarser one only rounds ε up.
+    grid_spacing = choose_coarse_interval(_UNSAMPLED_MU, steps)
+    return pld_epsilon(_UNSAMPLED_MU, steps, delta, grid_spacing)
 
 
 def _round_up(value: float) -> float:

@@ -60,7 +60,7 @@ def cell_to_number(cell: str) -> float:
 
 
 def cell_to_day(cell: str, form: str | None) -> float:
-    """Return the date in a cell as a number of days; NaN if there is none.
+    """Return the date in a cell as a day number, where 0001-01-01 is day 1; NaN if there is none.
 
     Args:
         form: a `strptime` format; None for ISO dates such as 2026-12-31, with or without a time.
@@ -82,6 +82,7 @@ def cell_to_level(cell: str) -> str:
 
 
 def _parse_formatted_number(text: str) -> float:
+    """Parse a number such as "1 234,5"; NaN if it is none. A percent sign is only dropped, so "12 %" gives 12."""
     text = re.sub(r"[\s'_]", "", text).removesuffix("%")
     if _THOUSANDS.fullmatch(text):
         if "," in text and "." in text:  # the later one is the decimal mark

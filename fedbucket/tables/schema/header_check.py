@@ -41,8 +41,8 @@ def require_header_of_names(file: Path, counts: Mapping[str, ValueCounts]) -> No
 def _are_named_after_levels(suspicious_names: Sequence[str], counts: Mapping[str, ValueCounts]) -> bool:
     """Return whether the suspicious names are real headings that happen to equal a value of their column.
 
-    An example is a column `dead` with the levels alive and dead. At least half of the other names must clearly be
-    headings.
+    An example is a column `dead` with the levels alive and dead. A name such as "1" or "18-24", which starts with a
+    digit, never counts as such a heading. At least half of the other names must clearly be headings.
     """
     for name in suspicious_names:
         starts_with_digit = name[:1].isdigit()

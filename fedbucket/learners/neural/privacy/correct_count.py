@@ -77,8 +77,10 @@ def count_correct(
     chooser = PathChooser(general, own_model)
 
     def is_vectorised(row: Row) -> bool:
+        # The trial runs on a synthetic row of the same shape, so no real value decides the path.
         return chooser.passes("accuracy", trial=partial(_try_vectorised, general), like=row)
 
+    # A data set of tensors in memory has rows of one shape, so its first row decides the path for all.
     if stacks_private_rows(task, dataset):
         inputs, targets = to_device(stack_examples(task, dataset), device)
         if is_vectorised((inputs[:1], targets[:1])):
@@ -87,7 +89,7 @@ def count_correct(
     correct = 0
     rows = lazy_rows(task, dataset, device, micro_batch=None)
     for work in rows.plan_work(slots, is_vectorised):
-        for batch in work.passes:
+        for batch in work.passes:  # the vectorised batches
             correct += _count_in_slots(task, general, batch.inputs, batch.targets, batch.slots)
         if work.singles:  # the rows that must be computed one at a time
             correct += _count_singly(task, general, work.singles, seed)
@@ -159,10 +161,10 @@ def _count_in_slots(task: Task, general: GeneralPath, inputs: Any, targets: Any,
 
 def _are_correct(task: Task, outputs: torch.Tensor, targets: Any) -> torch.Tensor:
     """Return, per example, whether most of its rows are correct. `outputs` has the shape (examples, rows, classes)."""
-    if isinstance(targets, RowGroup):
+    if isinstance(targets, RowGroup):  # examples of several rows each, such as the slices of one scan
         labels = targets.rows
     else:
-        labels = map_tensors(lambda tensor: tensor.unsqueeze(1), targets)
+        labels = map_tensors(lambda tensor: tensor.unsqueeze(1), targets)  # one row per example
     has_one_label_per_row = isinstance(labels, torch.Tensor) and labels.shape == outputs.shape[:2]
     if outputs.ndim != 3 or not has_one_label_per_row:
         raise UnsupportedModel(

@@ -193,10 +193,11 @@ def _select_inputs(
     """Move the columns that neither an input nor a criterion needs to `ignore`, and return them with the reason.
 
     By default, every column except the outcomes is an input. The section's setting `inputs` is written only if the
-    chosen inputs differ from that default, or if there are none.
+    chosen inputs differ from that default, or if there are none. `content` is changed in place.
     """
     columns = content["columns"]
     section = content[content["model"]]
+    # The follow-up time and the exposure are part of the outcome: they get no coefficient.
     outcomes = {content["target"]} | {name for name in (request.time, request.exposure) if name}
     if request.inputs:
         inputs = set(request.inputs) - {""}  # [""] selects no inputs
@@ -207,7 +208,8 @@ def _select_inputs(
     sources = {source_column(name, {*columns, *ignored}) for name in inputs}  # the source of "log(age)" is "age"
     _require_inputs("inputs", sorted(sources), columns, ignored)
     inputs -= outcomes  # a request may list an outcome, which cannot be its own input
-    levels_by_input = {name: columns[name].get("levels", ()) for name in inputs if name in columns}
+    plain_inputs = [name for name in inputs if name in columns]  # without terms such as "log(age)"
+    levels_by_input = {name: columns[name].get("levels", ()) for name in plain_inputs}
     single_level_inputs = {name for name, levels in levels_by_input.items() if len(levels) == 1}
     inputs = inputs - single_level_inputs  # a constant has no coefficient to estimate
     sources = sources - single_level_inputs
@@ -221,6 +223,7 @@ def _select_inputs(
     for name in unused:
         del columns[name]
     content["ignore"] = [*content["ignore"], *unused]
+    # "learned" lists the columns whose range or levels were taken from the data.
     content["learned"] = [name for name in content["learned"] if name not in unused]
     if not inputs or inputs != columns.keys() - outcomes:
         section["inputs"] = sorted(inputs)

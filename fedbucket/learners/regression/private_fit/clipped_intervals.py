@@ -3,6 +3,10 @@
 `ClippedLearner`, the private method from `regression.version` 2 on, calls this module at the coordinator. Its input is
 the `Solution` of `clipped_newton`, whose docstring defines the whitening and the late rounds. A *term* is a column of
 the design matrix, and a *point* is a vector of parameters. A *withheld* term is reported without an interval.
+The array `withheld` holds each term's reason, or `Withheld.GIVEN` if the term does get an interval.
+
+A point has `sums.slopes` slopes, followed by the intercept or by a survival model's log hazards. The fit uses
+*balanced* terms, whose indicators are standardised: with two levels, they are −1 and 1 instead of 0 and 1.
 
 The covariance has three parts: the empirical sandwich estimate, the privacy noise, and half the square of the last
 Newton step, which allows for incomplete convergence. Version 3 adds an allowance for the part of the response's long
@@ -59,7 +63,7 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     fit = ClippedState(state)
     is_gaussian = design.table.family == "gaussian"
     to_terms = _to_terms(sums)
-    from_balanced = design.from_balanced()  # the fit standardises the indicators, and this converts back to 0 and 1
+    from_balanced = design.from_balanced()
 
     bread = to_terms @ solution.bread  # shape (terms, parameters): maps a whitened score to a step in the terms
     sampling = _sandwich_covariance(bread, solution.meat)
@@ -142,7 +146,8 @@ def _has_clipped_events(design: Design, fit: ClippedState, model_covariance: Flo
     is_level = ~design.has_number
     is_level[0] = False  # the intercept
     squared_scores = fit.scale.rows * variances
-    return np.asarray(is_level & (squared_scores > (_NEAR_THRESHOLD * fit.caps.score) ** 2))
+    clipping_threshold = fit.caps.score
+    return np.asarray(is_level & (squared_scores > (_NEAR_THRESHOLD * clipping_threshold) ** 2))
 
 
 def _widen(covariance: Floats, noise: Floats) -> Floats:

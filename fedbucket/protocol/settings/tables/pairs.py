@@ -43,7 +43,7 @@ def count_pair_rounds(settings: FederationSettings) -> int:
     num_pairs = math.comb(len(table.features), 2)
     noise_sd = _estimate_noise_sd(settings) * math.sqrt(num_pairs)  # if the budget is divided equally among the pairs
     rows_needed = max(_MIN_ROWS, _MIN_ROWS_PER_NOISE[table.task] * noise_sd)
-    if table.pairs == "auto" and declared_rows < rows_needed:
+    if table.pairs == "auto" and declared_rows < rows_needed:  # `pairs = true` applies however few the rows are
         return 0
     if declared_rows >= MANY_ROWS:
         return SCREENING_ROUNDS + 2 * settings.rounds  # a large study gets twice as many fitting rounds
@@ -66,6 +66,7 @@ def _estimate_noise_sd(settings: FederationSettings) -> float:
     quorum = settings.round.quorum
     if secure:
         num_honest = min_honest_clients(clients, quorum, secure.colluding, secure.best_threshold(clients, quorum))
+        num_honest = max(num_honest, 1)  # it is 0 or less if these settings guarantee no honest client in a sum
     else:
         num_honest = 1  # without secure aggregation, a client can rely only on its own noise
     sensitivity = 2 if guarantee.adjacency == "replace-one" else 1
@@ -74,4 +75,4 @@ def _estimate_noise_sd(settings: FederationSettings) -> float:
     # round's n clients has √n times that. If these are only a sample, their total is scaled up by clients/n.
     # The product of the three is sensitivity/μ · clients/√(n·num_honest).
     full_sd = sensitivity / mu
-    return full_sd * clients / math.sqrt(settings.clients_per_round * max(num_honest, 1))
+    return full_sd * clients / math.sqrt(settings.clients_per_round * num_honest)

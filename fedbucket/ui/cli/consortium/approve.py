@@ -1,7 +1,7 @@
 """`fedbucket approve`: show a member a study's review, and record its decision.
 
 The *sheet* is the review as a printable HTML page. A decision is first stored at the member, and then *relayed*, which
-means sent on to the coordinator.
+means sent on to the coordinator. `Review.approval` is the stored decision, even if that is to decline.
 """
 
 import json
@@ -140,8 +140,8 @@ def command(
             settings = refresh_study(member, name)
         except UpgradeNeeded as error:
             _decline_unreadable_study(member, name, error, decline, answers, approver, expires)
-            relay_error = relay_decision(client, member, name)
-            _print_decision_without_review(member, name, relay_error, as_json)
+            why_not_sent = relay_decision(client, member, name)
+            _print_decision_without_review(member, name, why_not_sent, as_json)
             return
         if not show and not confirm_table:
             decisions.require_undecided(member, settings.name)
@@ -154,22 +154,22 @@ def command(
         if not as_json:
             _print_review(review, sheet_path, is_full=False)
 
-        relay_error = None
+        why_not_sent = None
         try:
             if confirm_table:
                 review = _confirm_table(member, review, answers, approver)
             else:
                 review = _decide(member, review, decline, answers, approver, expires)
-            relay_error = relay_decision(client, member, settings.name)
+            why_not_sent = relay_decision(client, member, settings.name)
             if sheet_path is not None:
                 sheet_path = _save_sheet(sheet_path, member, review, is_required=False)  # now with the decision
         finally:
             if as_json:  # also after a refusal, so that a script can read the reasons
                 has_decision = review.approval is not None  # without one, there is nothing to send
-                is_sent = (relay_error is None) if has_decision else None
+                is_sent = (why_not_sent is None) if has_decision else None
                 _print_json(review, sheet_path, is_sent=is_sent)
         if not as_json:
-            outcome = describe_confirmation(relay_error) if confirm_table else describe_relay(relay_error)
+            outcome = describe_confirmation(why_not_sent) if confirm_table else describe_relay(why_not_sent)
             _print_sections({"Decision": [describe_decision(review), outcome]})
 
 
@@ -224,6 +224,7 @@ def _decide(
     if decline_code is not None:
         confirm(last_question, "--yes", answers.yes, answers.can_ask)
         return decisions.decline(member, review, decline_code, approver, lifetime)
+    # The study may protect a unit, such as persons, for which the member has granted no budget yet.
     if review.needs_budget and not review.refusals and answers.can_ask:
         epsilon = click.prompt(questions.ASK_FOR_BUDGET, value_proc=_parse_epsilon)
         review = review_study(member, review.settings, review.checks, epsilon)
@@ -266,7 +267,7 @@ def _decline_unreadable_study(
     decisions.decline_newer(member, study, error.settings_sha256, code, approver, lifetime)
 
 
-def _print_decision_without_review(member: Member, study: str, relay_error: str | None, as_json: bool) -> None:
+def _print_decision_without_review(member: Member, study: str, why_not_sent: str | None, as_json: bool) -> None:
     decision = read_own_decision(member, study)
     if as_json:
         fields = {
@@ -274,11 +275,11 @@ def _print_decision_without_review(member: Member, study: str, relay_error: str 
             "client": member.id,
             "decision": decision,
             "sheet": None,
-            "sent": relay_error is None,
+            "sent": why_not_sent is None,
         }
         click.echo(json.dumps(fields, indent=2))
     else:
-        _print_sections({"Decision": [f"{study}: {decision}.", describe_relay(relay_error)]})
+        _print_sections({"Decision": [f"{study}: {decision}.", describe_relay(why_not_sent)]})
 
 
 def _ask_questions(review: Review, answers: _Answers) -> list[questions.Topic]:

@@ -48,7 +48,8 @@ def command(source: str, port: int, no_browser: bool, origin: str | None, until_
             if origin:
                 proxy_hint = f" (through the proxy: {console.guard.origin}/?secret={console.guard.secret} )"
             click.echo(f"The console is at {console.link}{proxy_hint}")
-            if until_eof:  # started by `serve_in_child_process`, whose process holds standard input open until it ends
+            if until_eof:
+                # Standard input is a pipe from `serve_in_child_process`. It closes when that block or its process ends.
                 sys.stdin.read()
                 return
             click.echo("Keep this link to yourself. Ctrl-C stops the console. Studies keep running.")

@@ -49,6 +49,7 @@ def command(client: Path, run: str | None, federation: str | None, as_json: bool
     with plain_errors():
         settings = read_client(client)
         if run:
+            # Only a run with the subfolder `private`, which holds the sites' private state, can have ledgers.
             state = RunFolder(run_path(run, markers=["private"])).state(settings.id)
         else:
             state = require_state(client, settings)
@@ -166,6 +167,7 @@ def _summarize_ledger(
         # Approving a study reserves the cost of its rounds. The forecast adds this study's rounds itself, so its
         # reservation is left out, or they would count twice.
         reserved = [charge for charge in chain.reserved_charges() if charge.settings_sha256 != federation.sha256]
+        # `genesis` is the ledger's first entry, which states the unit that the ledger protects.
         summary |= forecast(settings.id, federation, chain.genesis, [*charges, *reserved], budget.delta)
     return summary
 
@@ -185,7 +187,7 @@ def _describe_ledger(ledger: dict[str, Any]) -> str:
     if reserved:
         lines.append(f"  reserved ε = {ledger['epsilon_with_reservations']:.4f}, including what is spent")
         lines += _describe_rounds(reserved)
-    committed_share = ledger["share_with_reservations"]
+    committed_share = ledger["share_with_reservations"]  # spent or reserved; `format_left` prints the remainder
     if committed_share:
         lines.append(f"  left     {format_left(committed_share)} of the budget (shares add up, and ε values do not)")
 
