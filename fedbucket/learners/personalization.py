@@ -81,7 +81,8 @@ def choose_candidate(global_loss: float, losses: Iterable[float]) -> int | None:
 
     Args:
         losses: the validation losses of candidates that move further and further from the global model. The search
-            stops once two consecutive candidates fail to improve on the best earlier candidate by 1 %.
+            stops once two consecutive candidates fail to improve on the best earlier candidate by 1 %. If `losses` is
+            a generator, the remaining candidates are then never trained.
 
     Raises:
         TaskError: the global model's loss is not finite.
@@ -114,6 +115,7 @@ def dump_personalized(model: Personalized, global_model: bytes, client: str, tab
     If `table` is given, the file includes that schema, so `fedbucket predict` needs no other file.
     """
     inherited = layout.layout_of(global_model).metadata
+    # `BASE` is the digest of the model's frozen weights, if it has any.
     metadata = {name: inherited[name] for name in ("federation", BASE) if name in inherited}
     metadata |= {PERSONALIZED: client, PRIVACY: NOT_COVERED, "strength": model.strength}
     metadata["global_sha256"] = sha256(global_model)

@@ -39,7 +39,7 @@ def measure_curves(federation: FederationFolder, run: RunFolder) -> Evaluation |
             shares_memory=True,
         )
         site = sum_kind_of(settings).open_site(access)
-        site_outputs, site_rows = site.predict_scored(model.at_site(site.id).predictor)
+        site_outputs, site_rows = site.predict_scored(model.at_site(site.id).predictor)  # its held-out rows
         rows_by_site.append(site_rows)
         if len(site_rows):
             outputs.append(site_outputs)

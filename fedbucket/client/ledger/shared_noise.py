@@ -55,19 +55,20 @@ def apply_shared_noise(chain: Chain, dataset: str, entries: Entries, earlier: Ch
     # New charges come last in `chain.charges`. Reading from the end avoids a pass over the whole ledger.
     num_new_charges = len(chain.charges) - len(earlier.charges)
     new_charges = islice(reversed(chain.charges.items()), num_new_charges)
-    sampled_charges = {digest: charge for digest, charge in new_charges if _is_sampled(charge)}
+    sampled_charges = {entry_sha256: charge for entry_sha256, charge in new_charges if _is_sampled(charge)}
     reservations = []
-    for digest, reservation in chain.reservations.items():
-        is_new = reservation is not earlier.reservations.get(digest)
+    # `chain` started as a shallow copy of `earlier`, so an unchanged reservation is the same object in both.
+    for settings_sha256, reservation in chain.reservations.items():
+        is_new = reservation is not earlier.reservations.get(settings_sha256)
         if is_new and any(map(_is_sampled, reservation.rounds)):
             reservations.append(reservation)
     if not sampled_charges and not reservations:
         return
 
     clients_by_study = _read_notes(dataset, entries)
-    for digest, charge in sampled_charges.items():
+    for entry_sha256, charge in sampled_charges.items():
         if charge.settings_sha256 in clients_by_study:
-            chain.charges[digest] = _with_sharing(charge, clients_by_study[charge.settings_sha256])
+            chain.charges[entry_sha256] = _with_sharing(charge, clients_by_study[charge.settings_sha256])
         elif charge.mechanism == _SHARING_MECHANISM:
             raise InvalidDocument(f"{keys.SharedNoise(dataset, charge.settings_sha256)} is missing; restore it")
 

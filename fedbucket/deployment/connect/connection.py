@@ -102,7 +102,7 @@ class Connection:
         if has_raised or not self._owes_shares():
             return
         for _attempt in self._attempts("the request to unmask the sum", timeout=None):
-            self._poll()
+            self._poll()  # answers that request, once it has arrived
             if not self._owes_shares():
                 return
 
@@ -138,7 +138,7 @@ class Connection:
             for round in client.rounds():
                 round.train(model, dataset, loss)
         """
-        number = self._wait_for_round(after=-1, timeout=timeout)
+        number = self._wait_for_round(after=-1, timeout=timeout)  # rounds are numbered from 0
         while number is not None:
             yield Round(number, self._read_model(number), self.settings.total_rounds, self)
             client = self._participant.client
@@ -217,6 +217,7 @@ class Connection:
                 downloaded_model=self._find_download(number, model_sha256),
                 on_release=new_releases.append,
             )
+            # This calls `learn` if needed, and returns the key of the upload. A withdrawn answer skips the round.
             answer = rounds.train(submitting_client, self.study, number, model_sha256)
             if answer is not None and answer.withdrawn:
                 raise BudgetExceeded(self._describe_withdrawal(number))
@@ -302,7 +303,10 @@ class Connection:
             yield
 
     def _poll(self) -> int | None:
-        """Take every step that needs no training, and return the round that waits for an update, if any."""
+        """Take every step that needs no training, and return the round that waits for an update, if any.
+
+        Once the study has ended, this sets `_finished`.
+        """
         try:
             finished = find(self._parent, str(keys.Finished(self.study)), Finished)
             self._warn_of_rejections()
@@ -365,7 +369,7 @@ class Connection:
         if not are_finite:
             raise InvalidTensorFile(f"global model {number} of {self.study} is not finite: ask the coordinator")
         negative = []
-        for name in list_variances(weights):
+        for name in list_variances(weights):  # running variances, as in batch normalisation
             if (weights[name] < 0).any():
                 negative.append(repr(name))
         if negative:

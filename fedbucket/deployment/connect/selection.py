@@ -1,4 +1,8 @@
-"""Choose the study that a user's own training script takes part in, and build the `Client` for its rounds."""
+"""Choose the study that a user's own training script takes part in, and build the `Client` for its rounds.
+
+A client consents to a stand-alone federation by an *agreement* in its client.toml, and to a consortium's study by an
+*approval* with the answer "ready".
+"""
 
 import os
 from collections.abc import Iterator
@@ -35,7 +39,9 @@ class Participant:
             )
             raise SettingsError(self._source, [problem])
         settings = read_client(path)
-        self.client = deployed(settings, folder, folder, self._source, is_function=False, environment=os.environ)
+        self.client = deployed(
+            settings, folder, data=folder, source=self._source, is_function=False, environment=os.environ
+        )
         self._member = member_of(self.client, folder, self._source) if settings.consortium else None
 
     def open_parent(self, study: str) -> Store:
@@ -113,6 +119,7 @@ class Participant:
         if find_approval(self._member, study) is None or has_ended(self._member, study):
             relay.clean_up(self._member)
             raise ConsentRefused(f"{self._member.id} has left {study}, or its approval has expired; nothing was sent")
+        # The opening is the parent's decision on whether to start the study. `ready` lists the members that take part.
         opening = find(self.client.state, str(keys.Opening(study)), Opening)
         if opening is not None and self._member.id not in opening.ready:
             raise ConsentRefused(f"{study} has started without {self._member.id}; nothing was sent")
@@ -136,6 +143,7 @@ class Participant:
         agreement = self.client.settings.agreement_on(study)
         if agreement is not None:
             return agreement.task == EXTERNAL
+        # A member keeps a copy of each study's settings in its private state.
         with suppress(NotFound, UpgradeNeeded):
             return read_settings(self.client.state, study).is_external
         return False

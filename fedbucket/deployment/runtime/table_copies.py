@@ -2,6 +2,8 @@
 
 A cloud function's instance keeps downloaded tables between calls, and a large table is also split into *blocks* of
 rows on disk. These copies hold raw rows, and take up space.
+
+An *agreement* is a client's consent to a stand-alone federation. `member` is None for a client without a consortium.
 """
 
 import logging
@@ -71,7 +73,7 @@ def delete_unused_blocks(client: Client, member: "Member | None") -> None:
 def _list_tables_in_use(client: Client, member: "Member | None") -> set[str]:
     tables = set(_list_tables_of_studies(member)) if member else set()
     if any(_is_unfinished(client, agreement) for agreement in client.settings.agreement):
-        tables.add(client.settings.data)
+        tables.add(client.settings.data)  # stand-alone federations read the default table
     return tables
 
 

@@ -105,7 +105,7 @@ class HealthFolder:
             return True
         except (OSError, ImportError):
             return False
-        return False
+        return False  # the exclusive lock was granted, so no client holds one
 
     def request_retry(self) -> None:
         """Ask the running client to try again now."""
@@ -184,7 +184,8 @@ def list_watched_files(client: ClientSettings, folder: Path) -> list[Path]:
     """Return the paths of a client's local tables and tasks. `folder` is the folder of its client.toml."""
     names = [table.data for table in client.list_tables().values()]
     names += [agreement.task for agreement in client.agreement]
-    return [folder / name for name in (*names, "tasks") if "://" not in name]
+    names.append("tasks")  # the folder with the tasks of a consortium's studies
+    return [folder / name for name in names if "://" not in name]
 
 
 def _list_children(path: Path) -> list[Path]:

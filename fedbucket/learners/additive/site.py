@@ -33,6 +33,7 @@ class AdditiveSite(SumSite):
         for site in (self, *others):
             rows = site.table_rows.sample_share(share).training
             if len(rows):
+                # A study that protects persons weights each of a person's k rows by 1/k. A baseline counts all in full.
                 sites[site.id] = Columns(rows.values, weights=np.ones(len(rows)))
         if sites:
             return fit_sites_without_noise(self.table, sites)
@@ -44,7 +45,7 @@ class AdditiveSite(SumSite):
         return personalize_additive(self._read_federated(data), self.own_models)
 
     def refit_personalized(self, data: bytes) -> Personalized:
-        # Unlike `personalize`, this also fits the held-out rows.
+        # Unlike `personalize`, this also fits the held-out rows. The *own models* use only this site's rows.
         from fedbucket.learners.additive.personalization import personalize_additive
 
         rows, persons = self.read_training_rows(with_held_out=True)

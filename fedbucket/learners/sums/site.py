@@ -2,6 +2,9 @@
 
 A table is read in *parts*: a single part if it is held in memory, and otherwise *blocks* of parsed rows on disk. In an
 *encoder study*, a pretrained network turns each row's image or text into the model's inputs.
+
+An argument `test` is the path of a test set, or None for the site's own held-out rows. Under the log link,
+`without_negative_amounts` replaces negative targets by 0. It drops no rows.
 """
 
 from collections.abc import Iterator, Sequence
@@ -91,7 +94,7 @@ class SumSite(Site[Predictor]):
 
     @property
     def sampled_share(self) -> float:
-        if self.table.encoder:
+        if self.table.encoder:  # such a table is always held in memory in full
             return 1.0
         return self.table_rows.sampled_share
 
@@ -117,6 +120,7 @@ class SumSite(Site[Predictor]):
         return sum(map(len, self._list_summed_rows()))
 
     def list_cells(self) -> list[CountedRows]:
+        """Return the size of each group of rows that has its own sum, for the check against the site's `min_rows`."""
         return list_cells(self.table, self._list_summed_rows(), self.kind.list_splits())
 
     def open_model(self, data: bytes) -> Predictor | None:
@@ -127,7 +131,7 @@ class SumSite(Site[Predictor]):
 
     def score(self, model: Predictor, test: str | None = None) -> Scores | None:
         if test is None:
-            model = self.kind.localize(model, self.id)
+            model = self.kind.localize(model, self.id)  # applies this site's effect, if the model has one
         outputs, rows = self.predict_scored(model, test)
         if len(rows):
             return score_outputs(outputs, rows.values[self.table.target])
@@ -183,6 +187,7 @@ class SumSite(Site[Predictor]):
         """Yield all rows of a test set or, without one, the site's held-out rows, in parts."""
         if test is None:
             return (part.held_out for part in self.table_rows.parts())
+        # `open_rows` splits every table, even a test set, so join the two sets again.
         return (join_columns([part.training, part.held_out]) for part in self._open_test_set(test).parts())
 
     def predict_scored(self, model: Predictor, test: str | None = None) -> tuple[Floats, Columns]:
@@ -203,6 +208,7 @@ class SumSite(Site[Predictor]):
         return list_training_rows(self._sample_persons(self.sampled_share), with_held_out)
 
     def share_to_pool(self, others: Sequence[Self]) -> float:
+        """Return the share of each site's rows to sample, so that the rows of all sites fit into memory together."""
         if self.table.encoder or not others:
             return self.sampled_share
         counts = [site.table_rows.counts for site in (self, *others)]

@@ -12,6 +12,9 @@ The *early* half of the fitting rounds approaches the solution by damped Newton 
 the budget: it measures the information once, and averages the end points of full Newton steps. The covariance of that
 average is a sandwich, bread · meat · bread, where the bread is the inverse information, and the meat is the variance of
 the weighted score plus the known noise. All of this is post-processing of the released sums.
+
+`fit.weights` holds the parameters, not row weights: the whitened coefficients, and then one value per piece.
+`fit.verdict` rates only the information matrix: CONVERGED means that it is precise enough for confidence intervals.
 """
 
 from functools import cached_property
@@ -222,10 +225,10 @@ class PrivateLearner(SumLearner):
     ) -> tuple[float, Floats]:
         """Return the intercept of a model without inputs, and its mean response.
 
-        `response` and `exposure` are noised sums over the rows. Each response was divided by its largest value.
+        `response` and `exposure` are noised sums over the rows. Each response was scaled to a size of at most 1.
         """
         if self._table.family == "gaussian":
-            mean = np.clip(np.array([response / rows]), -1, 1)
+            mean = np.clip(np.array([response / rows]), -1, 1)  # clients map the agreed range to [−1, 1]
             return float(mean[0]), mean
         # Keep the response's share of its maximum away from 0 and 1, so that the intercept is finite.
         margin = min(max(noise_sd, 0.5) / rows, 0.5)
@@ -301,6 +304,7 @@ class PrivateLearner(SumLearner):
             return {"fit.information": _rebuild_matrix(eigenvalues, eigenvectors)}
 
         eigenvalues = np.maximum(eigenvalues, noise_norm / 2)
+        # Intervals are given only for the terms, so the verdict ignores the pieces' rows and columns.
         smallest_eigenvalue = np.linalg.eigvalsh(measured[: self._term_count, : self._term_count])[0]
         is_above_noise = smallest_eigenvalue > _spectral_norm(cap * noise_sd, self._term_count)
         verdict = FitStatus.CONVERGED if is_above_noise else FitStatus.TOO_NOISY

@@ -83,7 +83,7 @@ def require_same_base(given: Path, model: bytes) -> None:
 
 def read_base(file: bytes) -> dict[str, str]:
     """Return the metadata entry with the digest of a file's frozen base; empty if the model has no base."""
-    if file.startswith(ZIP_STARTS):
+    if file.startswith(ZIP_STARTS):  # a NumPy archive, which has no metadata
         return {}
     metadata = layout.layout_of(file).metadata
     if BASE in metadata:

@@ -17,7 +17,7 @@ class Agreed(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Release(BaseKey):
-    """The bytes of an `Answer`, stored before they are uploaded.
+    """The bytes of a client's answer to a round (an update or a withdrawal), stored before they are uploaded.
 
     In the key, `withdrawn` becomes the file's suffix: "safetensors" or "withdrawn.json".
     """
@@ -173,5 +173,8 @@ def ledger(dataset: str) -> str:
 
 
 def masking_ledger_name(federation: str) -> str:
-    """Return the ledger name for a federation with secure aggregation but no DP. No data set can have this name."""
+    """Return the ledger name for a federation with secure aggregation but no DP. No data set can have this name.
+
+    That ledger has no privacy costs. It records the sets of updates whose sums the client has helped to unmask.
+    """
     return f"{federation}.masks"

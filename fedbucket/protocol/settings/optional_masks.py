@@ -23,10 +23,10 @@ def without_markers(content: Mapping[str, Any], source: str) -> Mapping[str, Any
         return content
     section = dict(section)
     optional = section.pop(_OPTIONAL, False)
-    quorum = section.pop(_FALLBACK, 1)
+    quorum = section.pop(_FALLBACK, 1)  # the value is only validated here, so any valid default will do
     if not isinstance(optional, bool):
         raise SettingsError(source, [f"{SECTION}.{_OPTIONAL}: expected true or false, got {optional!r}"])
-    if type(quorum) is not int or quorum < 1:
+    if type(quorum) is not int or quorum < 1:  # `isinstance` would also accept True
         raise SettingsError(source, [f"{SECTION}.{_FALLBACK}: expected a whole number from 1, got {quorum!r}"])
     return {**content, SECTION: section}
 

@@ -63,6 +63,7 @@ def infer_train_config(client: ast.Module, server: ast.Module, run_config: Mappi
     """
     sent_entries = dict(_list_sent_entries(server))
     normalized_config = {_normalize_key(name): value for name, value in run_config.items()}
+    # Any string in the client's source may be a key that it reads from the config.
     constants = {_string_constant(node) for node in ast.walk(client)}
     client_strings = sorted(text for text in constants if text is not None)
 
@@ -141,7 +142,7 @@ def _resolve(node: ast.AST, server: ast.Module, run_config: Mapping[str, Any], s
                 return float(number) if cast == "float" else int(number)
         case ast.Name(name) if steps_left > 0:
             definitions = list(_list_definitions(name, server))
-            if len(definitions) == 1:
+            if len(definitions) == 1:  # after a second assignment, even `lr *= 0.5`, the value is unknown
                 return _resolve(definitions[0], server, run_config, steps_left - 1)
     return None
 

@@ -1,6 +1,8 @@
 """`fedbucket join`: set up a member, on its own hardware or with cloud functions.
 
-A `Draft` is the member's client.toml before it is written.
+A `Draft` is the member's client.toml before it is written. The *card* is the signed file that the member sends to the
+coordinator to be admitted.
+
 With --cloud, `root` is the Terraform root module in cloud/, and `record` names its cloud and consortium.
 """
 
@@ -183,6 +185,7 @@ def command(
         if client.exists():
             draft_from(client)  # called only to refuse a changed id or budget
         if not deployment.finish:
+            # cloud/client.toml is Terraform's input. The member's own client.toml comes later, from Terraform's output.
             draft = join_with_limits(draft_from(root.folder / "client.toml"), relayed=True)
             confirm_same_persons(draft, same_persons)
             record = _prepare_root(root, record, draft, invitation, examples, deployment)
@@ -206,6 +209,7 @@ def _finish_cloud_member(
     """Write the member's files from the deployed settings, and print the next steps."""
     draft, terraform_card = cloud_member.read_deployment(root, record, client)
     draft = joining.add_membership(draft, invitation)  # raises if the deployment used a different invitation
+    # Select the member's default table for this consortium, with its data and its ledger unchanged.
     draft = table_drafts.choose_table(draft, invitation.consortium, label=None, data=None, dataset=None)
     card, card_path = _write_member_files(draft, invitation, examples, new_ledger, out, terraform_card)
     echo_lines(cloud_member.list_next_steps(root, record, card, card_path, shlex.quote(str(client))))
@@ -237,7 +241,7 @@ def _add_membership(
         require_dp = click.confirm(ASK_TO_REQUIRE_PRIVACY, default=invitation.guarantee is not None)
     is_new = draft.settings.membership_of(invitation.consortium) is None
     joined = joining.add_membership(draft, invitation, relayed=relayed)
-    joined = table_drafts.assign_table(joined, invitation.consortium, label=None)
+    joined = table_drafts.assign_table(joined, invitation.consortium, label=None)  # as the consortium's default table
     joined = joining.require_privacy(joined, invitation.consortium, require_dp)
     joined = joining.limit_fallback(joined, invitation.consortium, max_epsilon_if_masks_fail)
     if is_new and is_interactive() and joining.offers_min_rows(joined, invitation.consortium):
@@ -266,13 +270,17 @@ def _write_member_files(
     examples: int | None,
     new_ledger: bool,
     out: Path | None,
-    cloud: dict[str, Any] | None = None,
+    terraform_card: dict[str, Any] | None = None,
 ) -> tuple[Card, Path]:
-    """Create private state and the signing key, and write the settings and the card."""
+    """Create private state and the signing key, and write the settings and the card.
+
+    Args:
+        terraform_card: Terraform's description of a cloud deployment, which becomes part of the card.
+    """
     private_state = create_private_state(draft, new_ledger)
     echo_lines(notice.line for notice in list_table_changes(draft, invitation.consortium))
     draft.write()
-    card = joining.sign_card(draft.settings, private_state, invitation, examples, os.urandom, cloud)
+    card = joining.sign_card(draft.settings, private_state, invitation, examples, os.urandom, terraform_card)
     card_path = out or draft.path.with_name(f"{card.member.id}.card.json")
     return card, write_card(card, card_path)
 
@@ -286,6 +294,7 @@ def check_data(draft: Draft, invitation: Invitation, examples: int | None) -> tu
             raise SettingsError("--examples", ["is missing: the invitation has no schema by which to count them"])
         return draft, examples
     draft, fitness = joining.check_data(draft, table, is_private=invitation.guarantee is not None)
+    # A note may mention client.toml's `[file]`. For a named table, `place_headings` makes that `[tables.NAME.file]`.
     notices = [Notice("data-remark", place_headings(note, draft.table)) for note in fitness.notes]
     for warning in fitness.warnings or ():
         notices.append(Notice("data-doubt", place_headings(warning, draft.table)))

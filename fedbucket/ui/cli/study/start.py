@@ -123,6 +123,8 @@ def command(
     With --purpose, --from or --validate the study is proposed to a consortium. Its sites are then the members, and it
     starts when they have approved it.
     """
+    # `options` holds the flags that the kinds of study add, such as --validate. If the user gives none of them,
+    # `choice.is_default` is true.
     choice = _MODEL_OPTIONS.choose(options)
     if event_rate is not None and math.isnan(event_rate):  # NaN passes click's range check
         raise click.UsageError("--event-rate: expected a share between 0 and 1")
@@ -166,6 +168,7 @@ def command(
             members = find_consortium(store, consortium or keys.consortium_of(full_name))
             if not choice.is_default:
                 find_model = partial(read_final_model, store, members)
+                # An empty scope keeps the target, the person column and the inclusion criteria of the study's schema.
                 request = replace(request, analysis=choice.build_request(Scope(), find_model))
             request = replace(request, changes=dict(parse_change(change) for change in changed))
             if earlier is None:
@@ -222,7 +225,7 @@ def _publish(parent: str, prepared: PreparedStudy, yes: bool, verbose: bool) -> 
     if verbose:
         echo_lines(format_details(settings, model))
 
-    if outdated_members:
+    if outdated_members:  # they may be too old for the study, so even a script must confirm, with --yes
         has_question = True
     else:
         has_question = is_interactive() and prepared.needs_confirmation
