@@ -104,7 +104,7 @@ def run_parent(
     while True:
         earlier_progress = cache.progress
         try:
-            unfinished = _poll(parent, cache)
+            unfinished = _poll(parent, cache)  # each unfinished federation's list of failures, which may be empty
             has_seen_federation = bool(cache.newest)
             all_finished = has_seen_federation and not unfinished
             is_done = _is_done(parent.store, until, all_finished)
@@ -135,12 +135,12 @@ def finish_stopped(parent: Parent, name: str) -> None:
     round_ = newest_model(parent.store, name) or 0
     is_final = final_reason(open_model(parent.store, name, round_)) is not None
     if not is_final and not exists(parent.store, str(keys.Cohort(name, round_))):
-        rounds.aggregate(parent, name, round_, f"stop:{time.time()}")
+        rounds.aggregate(parent, name, round_, event_id=f"stop:{time.time()}")
 
     # The step above may have committed a newer model.
     round_ = newest_model(parent.store, name) or 0
     if final_reason(open_model(parent.store, name, round_)) is not None:
-        rounds.publish(parent, name, round_)
+        rounds.publish(parent, name, round_)  # for a final model, this writes finished.json
 
 
 def find_study(store: Store, study: str) -> str | None:
@@ -251,7 +251,7 @@ def _list_unfinished(store: Store, cache: _PollCache) -> list[str]:
             elif list_member_lists(store, folder):
                 cache.is_consortium[folder] = True
             else:
-                continue
+                continue  # the folder holds neither yet, so the next poll checks it again
         if cache.is_consortium[folder]:
             names += list_studies(store, folder)
         else:

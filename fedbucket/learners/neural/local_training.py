@@ -86,10 +86,11 @@ class LocalTraining:
         """
         task = self._get_task(assignment.agreement, assignment.settings)
         source = self._data.find_source()
-        if task.trains_itself:
+        if task.trains_itself:  # it defines train(), which reads the data itself
             return self._evaluate_and_train(task, source, dataset=None, assignment=assignment)
         if self._ranks is None:  # this process trains alone
             return self._learn_from_examples(task, source, assignment)
+        # Within this block, the other processes hold the task, the rows and the global model too.
         with open_round(self._ranks, assignment, self._client.table_name, source):
             return self._learn_from_examples(task, source, assignment)
 
@@ -122,7 +123,7 @@ class LocalTraining:
         dataset = take_first(examples, declared.examples)  # at most the number that the client has declared
         try:
             return self._evaluate_and_train(task, source, dataset, assignment)
-        except UnsupportedModel:
+        except UnsupportedModel:  # a subclass of TaskError, which is passed on without a diagnosis
             raise
         except TaskError as error:
             with suppress(RuntimeError):  # after one GPU error, all GPU calls fail, so the diagnosis may fail too
@@ -149,9 +150,11 @@ class LocalTraining:
     ) -> Learned:
         check_custom_training_allowed(task, assignment.settings)
         # Evaluation and training each build and drop their own module, so the frozen weights are in memory only once.
-        metrics, correct = evaluate_global_model(task, source, assignment, self._client, self._models, self._uniforms)
+        metrics, correct_predictions = evaluate_global_model(
+            task, source, assignment, self._client, self._models, self._uniforms
+        )
         learned = self._trainer.train(task, source, dataset, assignment)
-        return replace(learned, metrics=metrics, correct=correct)
+        return replace(learned, metrics=metrics, correct=correct_predictions)
 
     def _get_task(self, agreement: Agreement, settings: FederationSettings) -> Task:
         key = (settings.name, agreement.task)

@@ -110,12 +110,13 @@ class RegressionKind(SumKind):
         """
         used_by_site = {}
         for site, site_state in read_sites(state, self.settings.roster).items():
-            flow = read_flow(site_state or {})
+            flow = read_flow(site_state or {})  # the row counts; a site that missed the last round has no state
             if flow:
                 used_by_site[site] = flow["used"]
         return super().describe_rows(store, round_, state, known_counts, used_by_site)
 
     def mark_rows(self, rows: Columns, client: str) -> Columns:
+        """Label the rows with their site, so that a model with site effects knows which effect applies to them."""
         return Design(self.table).at_site(rows, client)
 
     def summarize_block(self, rows: Columns) -> Floats:
@@ -127,6 +128,7 @@ class RegressionKind(SumKind):
         design = Design(self.table)
         if self.settings.uses_dp or not design.sites or self.table.family not in ("binomial", "poisson"):
             return np.zeros(0)
+        # Only a Gaussian response needs the state, for its centre and scale.
         responses = response_of(design, state={}, parsed=design.complete_rows(rows).values)
         non_zero = np.count_nonzero(responses)
         return np.array([len(responses) - non_zero, non_zero], np.float64)

@@ -1,6 +1,7 @@
 """Describe a study's federated training, from its settings, for the methods paragraph of its report.
 
-In an *external* study, the sites train with their own scripts instead of a task.
+In an *external* study, the sites train with their own scripts instead of a task. If such a study protects single
+examples, fedbucket itself takes the training step, and the scripts supply the model and the examples.
 """
 
 from collections.abc import Iterator
@@ -119,7 +120,7 @@ def _describe_local_training(settings: FederationSettings) -> str:
     if is_per_example and probability is None and train.local_epochs == 1:
         return f"In each round, every site took one gradient step on all its training examples, with {rate}."
 
-    if probability is not None:
+    if probability is not None:  # DP-SGD, which draws a sample for each of a round's steps
         batches = f"Poisson batches with a sampling probability of {format_compact(probability)}"
     elif train.batch_size is None:
         batches = "full batches"

@@ -112,6 +112,7 @@ class Functions:
         folder = self._folder / client
         folder.mkdir(parents=True)
         (agreement,) = settings.agreement
+        # The agreement names the task's copy in a function's package. This client has no package, so use the original.
         if agreement.task not in BUILT_IN:
             local_agreement = agreement.model_copy(update={"task": str(self._placement.task(client))})
             settings = settings.model_copy(update={"agreement": (local_agreement,)})
@@ -120,6 +121,7 @@ class Functions:
         program = ("fedbucket", "client", "run", str(folder / "client.toml"), "--every", _POLL_SECONDS)
         log = self._logs / f"{client}.log"
         environment = {**self._environment, **self._placement.secrets(client), **_lease_scratch(running)}
+        # The client exits when its standard input closes, so it cannot outlive this process.
         process = Process(client, until_end_of_input(*program), environment, log=log)
         self.processes[client] = [running.enter_context(process)]
 

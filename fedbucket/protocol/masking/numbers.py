@@ -86,6 +86,7 @@ def fixed_point_of(settings: FederationSettings) -> FixedPoint:
     if settings.guarantee is None:  # no differential privacy
         return FixedPoint("U64", _NOISELESS_EXPONENT)
     if not settings.shares_noise:
+        # A word holds one element of the sum, so bound a single element instead of the whole vector.
         sum_bound = _bound_sum(settings, [entry.examples for entry in settings.client], elements=1)
         return FixedPoint("U64", _exponent_above(sum_bound) - _SUM_BITS_WITHOUT_SHARED_NOISE)
 
@@ -96,7 +97,7 @@ def fixed_point_of(settings: FederationSettings) -> FixedPoint:
 
     weights = [weight_of(settings, entry.examples) for entry in settings.client]
     signal_bound = sum(weights) * settings.guarantee.update_bound(settings.train)
-    noise_bound = _MAX_DEVIATIONS * sd * math.sqrt(len(weights))
+    noise_bound = _MAX_DEVIATIONS * sd * math.sqrt(len(weights))  # the clients' variances add up
     sum_exponent = _exponent_above(signal_bound + noise_bound)
     finest = sum_exponent - _MAX_SUM_BITS
     if not finest <= exponent <= coarsest:
@@ -248,7 +249,11 @@ def secure_aggregation(settings: FederationSettings) -> SecureAggregation:
 def masked_tensors(
     settings: FederationSettings, model: WeightFile, planned: SumRound | None = None
 ) -> dict[str, Tensor]:
-    """Return the tensors of a masked update by name: the words, each client's sealed shares, and the commitments."""
+    """Return the tensors of a masked update by name: the words, each client's sealed shares, and the commitments.
+
+    Args:
+        planned: the round's plan in a study that is fitted from sums; None if the clients send model weights.
+    """
     clients = len(settings.client)
     if planned:
         word_dtype = "U64"

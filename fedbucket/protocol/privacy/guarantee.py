@@ -2,7 +2,8 @@
 
 GDP is Gaussian differential privacy. A Gaussian release with noise multiplier z (sd = zΔ per coordinate, Δ the L2
 sensitivity) is μ-GDP with μ = 1/z. A sequence of such releases, chosen adaptively or not, is exactly √(Σ 1/z²)-GDP
-(Dong, Roth, Su, "Gaussian Differential Privacy", 2019, corollary 3.3). The privacy curve of μ-GDP is
+(Dong, Roth, Su, "Gaussian Differential Privacy", 2019, corollary 3.3). With Φ for the standard normal distribution
+function, the privacy curve of μ-GDP is
 
     δ(ε) = Φ(μ/2 − ε/μ) − e^ε Φ(−μ/2 − ε/μ)        (ibid. corollary 2.13; Balle and Wang, ICML 2018, theorem 8)
 

@@ -17,6 +17,7 @@ def noise_sd(settings: FederationSettings, num_examples: int) -> float:
     """
     guarantee = settings.guarantee
     assert guarantee is not None, "only a federation with a guarantee has noise"
+    # If the rounds sample examples, finding the multiplier needs an accounting library, so the settings state it.
     sampled = find_sampled_privacy(settings)
     if sampled is not None and sampled.noise_multiplier is not None:
         multiplier = sampled.noise_multiplier
@@ -24,4 +25,4 @@ def noise_sd(settings: FederationSettings, num_examples: int) -> float:
         mu = gaussian_mu(guarantee.epsilon, guarantee.delta)  # the same guarantee in Gaussian DP
         multiplier = release_multiplier(mu, settings.rounds, settings.metrics.noise_multiplier)
     sd = multiplier * guarantee.sensitivity(settings.train, num_examples)
-    return float(f"{sd:.9g}")
+    return float(f"{sd:.9g}")  # nine digits are the same on every machine

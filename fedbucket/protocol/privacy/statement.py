@@ -134,7 +134,9 @@ def _describe_moved_rows(table: Table, guarantee: Guarantee) -> tuple[str, str]:
     """Return (subject, explanation) for the changes to the data that can move a row between training and evaluation."""
     epsilon = epsilon_of_both_totals(guarantee)
     cost = f"a row can then be both trained on and held out, which costs up to ε = {epsilon:.4g}"
-    if table.divides_identical_rows:
+    # A hash decides whether a row is held out. In the next two cases, it covers the row's cells and its index among
+    # identical rows, so adding or erasing an identical row can move it too.
+    if table.divides_identical_rows:  # an outdated rule, whose hash has no secret key
         return "A file that changes during the study", cost
     if table.holdout == "secret" and table.person is None and table.encoder is None:
         subject = "Rows corrected during the study, and a row that is erased while identical rows arrive or the reverse"

@@ -1,6 +1,7 @@
 """Write the files for `fedbucket export` and `Run.export`, after checking that the run has what the format needs.
 
-In these functions, `run` is a run's name, folder, bucket URL or client.toml.
+In these functions, `run` is a run's name, folder, bucket URL or client.toml, and `federation` selects a study if there
+are several. A run's *answer* is the statement of its main result.
 """
 
 from pathlib import Path

@@ -2,6 +2,9 @@
 
 The *preflight*, which messages call the *trial*, runs the study's task on the local data. Only the member's reviewer
 sees the results. Nothing is sent to the coordinator.
+
+A member is *deployed* if cloud functions or a job answer its rounds. Their tasks and libraries can differ from those on
+the reviewer's machine.
 """
 
 import sys
@@ -105,6 +108,7 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
     # Counting runs the task's code, so it needs a task that has passed the preflight.
     if weights is None and preflight and preflight.outcome == "passed":
         weights = _count_task_weights(settings, task_path)
+    # A text may mention client.toml's `[file]`. For a named table, `place_headings` makes that `[tables.NAME.file]`.
     return replace(
         checks,
         task_problem=_check_task(member, settings),
@@ -120,6 +124,7 @@ def _find_local_task(member: Member, folder: Path, settings: FederationSettings)
     if settings.uses_sums:
         return None
     try:
+        # Before an approval, only a task in the folder tasks/ may be run.
         installed = detect_installed(member).model_copy(update={"tasks": list_task_files(folder)})
         return task_file(folder, find_task(installed, settings))
     except ConsentRefused:  # an approver's machine needs neither PyTorch nor the task
@@ -292,8 +297,8 @@ def _require_declared_person(client: ClientSettings, table: Table, source: str) 
     if table.version == 1 or table.person is None or client.person is None:
         return
     names = read_names(source)
-    declared = declaration_of(source)
-    study_positions = locate_columns(names, [table.person], declared)[table.person]
-    member_positions = locate_columns(names, [client.person], declared)[client.person]
+    file_format = declaration_of(source)  # it may give a column another name in this site's file
+    study_positions = locate_columns(names, [table.person], file_format)[table.person]
+    member_positions = locate_columns(names, [client.person], file_format)[client.person]
     if study_positions and member_positions and study_positions != member_positions:
         raise ConsentRefused(f"the study identifies a person by {table.person!r}, and this table by {client.person!r}")

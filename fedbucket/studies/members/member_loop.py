@@ -49,7 +49,7 @@ class MemberLoop:
         self._logged_errors: dict[str, str] = {}  # the last message of each step
         self._problems: dict[str, Problem] = {}
         self._is_closed: dict[str, bool] = {}  # for every study seen so far
-        self._decided: set[str] = set()
+        self._decided: set[str] = set()  # the studies whose approval or refusal has already counted as progress
         self._reported_unknown: set[str] = set()
         self._sent_offers: dict[str, list[Offer]] = {}
         self._can_skip_clean_up = False
@@ -118,7 +118,7 @@ class MemberLoop:
 
     def _clean_up(self) -> int:
         self._has_keys_or_reservations = relay.clean_up(self._member)
-        erase_ended_studies(self._member)
+        erase_ended_studies(self._member)  # deletes only their checkpoints and embeddings
         return AS_INTENDED
 
     def _poll_consortium(self, consortium: str) -> int:
@@ -157,13 +157,13 @@ class MemberLoop:
         self._has_progressed = True
         participation = self._running.pop(federation, None)
         if participation is not None:
-            participation.evaluate_ended()
+            participation.evaluate_ended()  # logs the final model's scores on this site's held-out rows
         self.statuses[federation] = _worst_status([status, self._ending_status(finished, federation)])
         return self.statuses[federation]
 
     def _take_part(self, federation: str) -> int:
         client = relay.prepare_study(self._member, federation, partial(self._note_decision, federation))
-        if client is None:
+        if client is None:  # the study has not started, or this member does not take part
             return AS_INTENDED
         participation = self._running.get(federation)
         if participation is None or participation.settings != client.settings:  # such as a new task path

@@ -41,7 +41,7 @@ def _use_earlier_regression_version(content: dict[str, Any]) -> None:
     section = table.get("glm") or table.get("survival") or {}
     if section.get("version") == WITHHOLDING_VERSION:
         is_private = content["privacy"]["mechanism"] != "none"
-        section["version"] = choose_version(section.get("family"), is_private)
+        section["version"] = choose_version(section.get("family"), is_private)  # always below WITHHOLDING_VERSION
 
 
 def _use_last_output_as_event(content: dict[str, Any]) -> None:
@@ -50,8 +50,9 @@ def _use_last_output_as_event(content: dict[str, Any]) -> None:
     `event_first` makes predictions list the two classes in the reverse order of the target's levels.
     """
     table = content.get("table") or {}
+    # A PyTorch model's initial weights and a model under validation already depend on the order of the levels.
     if table.get("model") not in SUM_MODELS or table.get("validation"):
-        return  # initial weights and a validated model depend on the order of the levels
+        return
     if table.pop("event_first", False):
         target = table["columns"][table["target"]]
         target.get("levels", []).reverse()

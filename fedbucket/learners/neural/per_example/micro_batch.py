@@ -54,7 +54,8 @@ def usual_micro_batch(model: nn.Module, layers: Mapping[str, Layer], row: int) -
     size = DEFAULT_MICRO_BATCH
     if activations + attention_scores <= _MODEST_ACTIVATIONS and weight_count <= _MODEST_WEIGHTS:
         size *= 2
-    if all(layer.gradient is linear_gradient for layer in layers.values()):
+    has_only_linear_layers = all(layer.gradient is linear_gradient for layer in layers.values())
+    if has_only_linear_layers:
         largest_size = min(_MAX_SLOTS, _MAX_ACTIVATIONS // activations, _MAX_GRADIENT_ELEMENTS // weight_count)
         return max(size, largest_size)
     return size

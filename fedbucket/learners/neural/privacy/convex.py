@@ -94,7 +94,7 @@ def full_batch_steps(
 
     weights = {name: initial[name].clone().requires_grad_(parameters[name].requires_grad) for name in initial}
     optimizer = LocalOptimizer(weights.values(), "sgd", learning_rate)
-    progress = resume(checkpointer, weights, optimizer)
+    progress = resume(checkpointer, weights, optimizer)  # restores the weights in place; empty without a checkpoint
     for step in range(progress.get("steps", 0), steps):
         optimizer.zero_grad()
         logits = linear(rows, weights["weight"], weights.get("bias"))
@@ -131,7 +131,7 @@ def _max_initial_norm(shape: tuple[int, ...], learning_rate: float, steps: int, 
 
     in every step. The result is the largest such R, minus the distance that training can move the weights.
     """
-    classes, input_count = shape  # k and d
+    classes, input_count = shape  # k and d; n is `declared`, and L is SOFTMAX_LIPSCHITZ
     # All errors are per step and in units of u. The divisor 4 is 2 for the two data sets, times 2 for the second order.
     allowed_error = ROUNDING_ALLOWANCE * learning_rate * SOFTMAX_LIPSCHITZ / declared / (4 * _UNIT_ROUNDOFF)
     summation_error = learning_rate * SOFTMAX_LIPSCHITZ * (declared + classes + 8)

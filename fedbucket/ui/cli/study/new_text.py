@@ -55,7 +55,7 @@ def format_table_study(file: Path, request: ModelRequest, trial: Trial, prepared
 
 
 def format_task_study(file: Path, template: TaskTemplate | None) -> Iterator[str]:
-    """Yield the output for a new study that trains a task.py on synthetic data."""
+    """Yield the output for a new study that trains a task.py on synthetic data. No `template` means the default."""
     settings = read_federation(file)
     fields = {
         "Sites": join_first_few(settings.roster) + describe_quorum(settings),

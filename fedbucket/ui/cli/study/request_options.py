@@ -1,7 +1,8 @@
 """Turn the options that each kind of model declares into click options, and their values into a `ModelRequest`.
 
 `fedbucket new` and `fedbucket start` use this. Each kind of study has one subclass of `ModelRequest`, its request
-class. A *selector* is an option that chooses the kind, as `--validate` chooses a validation.
+class. A *selector* is an option that chooses the kind, as `--validate` chooses a validation. A request class lists
+its `options` for `new`, and its `study_options` for `start`.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -137,7 +138,7 @@ class RequestOptions:
             if any(option.selects and option.name in flags for option in options):
                 candidates.append(request_class)
         if not candidates:
-            return request_named(model)
+            return request_named(model)  # without --model, the default kind
         return min(candidates, key=lambda candidate: len(self._list_inapplicable(candidate, flags)))
 
     def _list_inapplicable(self, request_class: type[ModelRequest], flags: Sequence[str]) -> list[str]:
@@ -164,6 +165,7 @@ def _parameter_name(option: Option) -> str:
 
 
 def _is_given(option: Option, values: Mapping[str, Any]) -> bool:
+    """Return whether the user has set an option. False counts only if it can come from a flag such as `--no-pairs`."""
     value = values[_parameter_name(option)]
     has_negative_form = option.flag != option.name  # the flag "--x/--no-x" has the name "--x"
     if option.type is bool and not has_negative_form:

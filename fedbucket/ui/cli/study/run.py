@@ -25,6 +25,7 @@ from fedbucket.ui.cli.terminal import FILE, INIT, plain_errors
 
 _TUNING_WARNING = "tuning settings on private data is outside any privacy guarantee: no ledger counts it"
 
+# Printed after Ctrl-C, in place of the usual advice to rerun the command.
 _CANNOT_RESUME = "its models were in memory and are lost, and a simulation cannot resume: rerun with another --out"
 
 
