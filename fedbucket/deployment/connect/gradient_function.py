@@ -15,7 +15,7 @@ from fedbucket.deployment.connect.trees import Arrays, fill_tree, flatten_tree
 from fedbucket.protocol.errors import TaskError
 
 Gradients = Callable[[Any, Any, NDArray[np.uint32]], Any]
-"""(weights, batch, seeds) → each weight's gradients, with one example per row."""
+"""(weights, batch, seeds) → each weight's gradients, with one example per row. Each example has one random seed."""
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ class GradientFunction:
             for name, first_name in self.tied.items():
                 if name in gradients:
                     gradients[first_name] = gradients.get(first_name, 0) + gradients[name]
-            require_trained(gradients, self.trained)
+            require_trained(gradients, self.trained)  # raises if a trained tensor has no gradient
             parts = [gradients[name].reshape(self.batch_size, weights[name].size) for name in self.trained]
             return np.concatenate(parts, axis=1, dtype=np.float64)
 

@@ -65,7 +65,7 @@ def list_removable_updates(store: Store, federation: str, before: int) -> dict[i
 def prune(store: PrunableStore, federation: str, round_: int, updates: Sequence[ObjectInfo]) -> int:
     """Record and then remove a closed round's updates, as `list_removable_updates` returns them; return their number.
 
-    An unreadable update cannot be recorded, and stays.
+    An unreadable update that was not averaged stays, because it has no digest to record.
 
     Raises:
         NotFound: the round has no `cohort.json`, which lists its averaged updates; nothing was removed.
@@ -106,7 +106,7 @@ def prune_releases(state: PrunableStore, dataset: str, releases: Collection[Obje
     for info in releases:
         metadata = open_weights(state, info.key, info.version).layout.metadata
         if ENTRY in metadata:
-            charges.append(metadata[ENTRY])
+            charges.append(metadata[ENTRY])  # the SHA-256 of the ledger entry that paid for the release
     if charges:  # without privacy there is no ledger
         Ledger(state, dataset).note_pruned(charges)
     for info in releases:
@@ -183,8 +183,8 @@ def _build_pruned_record(store: Store, federation: str, round_: int, updates: Se
         try:
             digest = _digest_update(store, update, cohort_updates)
             removed.append(RemovedUpdate(key=update.key, size=update.size, sha256=digest))
-        except Refused as error:  # an unreadable update cannot have been averaged
-            if update.key in cohort_updates:
+        except Refused as error:
+            if update.key in cohort_updates:  # it was readable when the round closed, so this is a real failure
                 raise
             log.warning("%s is kept: it cannot be read, so its removal cannot be recorded: %s", update.key, error)
     return Pruned(federation=federation, round=round_, removed=tuple(removed))

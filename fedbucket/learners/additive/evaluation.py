@@ -72,6 +72,7 @@ def _warn_of_convergence(table: Table, state: State) -> list[Notice]:
         detail = f"Its log loss on the training rows rose from about {earlier_loss:.2f} to {last_loss:.2f}."
         remedy = "More rounds may not help. Check that no table changed during the study, or merge rare classes."
         return [Notice("not-converged", "The fit ended worse than it was in an earlier round.", detail, remedy)]
+    # `remaining_loss` is the fall in loss per row that the last step predicted, and `CONVERGED` is its tolerance.
     if AdditiveState(state).remaining_loss <= CONVERGED:
         return []
     remedy = "Use more rounds."

@@ -1,6 +1,7 @@
 """Propose a classifier of images or texts on a pretrained encoder, for `fedbucket new --images` and `--text`.
 
 This module finds the input column and the classes in the sites' files, and builds the study's [table] settings.
+`sites.values(column)` gives one `Counter` per site, with the number of rows for each of the column's distinct texts.
 """
 
 import statistics
@@ -119,22 +120,23 @@ def propose_encoder(
     has_repeated_person = persons is not None and persons.most_rows > 1
     wants_person_column = bool(person) or has_repeated_person  # `person` is the column that the user named
     if persons and wants_person_column:
-        person = persons.column
+        person_column = persons.column
     else:
-        person = None
+        person_column = None
 
-    target_counts = count_values(sites, target, person)[target]
+    target_counts = count_values(sites, target, person_column)[target]
     classes = _choose_classes(sites, target, target_counts)
     image_side = _measure_images(sites, column) if reads == "image" else None
     encoder = pin_encoder(request.name or DEFAULT_ENCODERS[reads], reads, column, image_side)
-    columns = _propose_criteria_columns(sites, target, person, include)
-    ignored = {name: "is not read by the encoder" for name in other_columns if name not in (target, person, *columns)}
+    columns = _propose_criteria_columns(sites, target, person_column, include)
+    used_columns = (target, person_column, *columns)
+    ignored = {name: "is not read by the encoder" for name in other_columns if name not in used_columns}
     content = {
         "version": 2,
         "task": "classification",
         "target": target,
         "model": "encoder",
-        "person": person,
+        "person": person_column,
         "ignore": list(ignored),
         "encoder": encoder.model_dump(mode="json"),
         "columns": columns | {target: {"kind": "category", "levels": classes}},
@@ -206,7 +208,8 @@ def _choose_classes(sites: Sites, target: str, counts: ValueCounts) -> list[str]
     has_few_classes = len(rows_by_value) <= _FEW_CLASSES
     has_enough_coverage = covers_most_rows or has_few_classes
     has_valid_count = 2 <= len(levels) <= MAX_CLASSES
-    if not has_valid_count or not has_enough_coverage or are_measurements(rows_by_value):
+    is_numeric_target = are_measurements(rows_by_value)  # several values are fractional or negative
+    if not has_valid_count or not has_enough_coverage or is_numeric_target:
         raise TaskError(
             f"{sites.files[0]}: expected 2 to {MAX_CLASSES:,} classes in {target!r}, each with {MIN_PERSONS} rows "
             f"or more, that cover most rows; got {len(levels)} among {len(rows_by_value):,} values. Images need a "
@@ -239,6 +242,6 @@ def _propose_criteria_columns(sites: Sites, target: str, person: str | None, inc
     # A criterion is a text that starts with its column's name.
     if not any(criterion.startswith(input_names) for criterion in include):
         return {}
-    proposal = propose(sites, target, DEFAULT_MODEL, person or "")
+    proposal = propose(sites, target, DEFAULT_MODEL, person or "")  # with None, it would look for a person column
     table = with_criteria(proposal.table, include)
     return {name: table.columns[name].model_dump(mode="json") for name in table.include}

@@ -1,4 +1,7 @@
-"""Named access to the tensors of an encoder study's global model."""
+"""Named access to the tensors of an encoder study's global model.
+
+That model is the *head*: a linear classifier of the embeddings, which are vectors of `width` numbers.
+"""
 
 from dataclasses import dataclass
 
@@ -54,7 +57,7 @@ class HeadState:
 
     @property
     def log_scale_variance(self) -> float:
-        """The Kalman filter's variance of `log_scale`."""
+        """The variance of the estimate `log_scale`, which a Kalman filter updates from round to round."""
         return float(self.tensors["calibrate.variance"][0])
 
     @property

@@ -58,7 +58,7 @@ def resume(
     for device_type in _random_states(tensors):
         if f"random/{device_type}" in entries:  # absent if the checkpoint was saved on another type of device
             _set_random_state(device_type, entries[f"random/{device_type}"], tensors)
-    return checkpoint.place
+    return checkpoint.place  # the `progress` that was passed to `snapshot`
 
 
 def _resume_optimizer(optimizer: LocalOptimizer, entries: Mapping[str, Tensor]) -> None:

@@ -69,7 +69,7 @@ def fit(
         module.parameters(), settings.optimizer, settings.learning_rate, settings.momentum, settings.weight_decay
     )
 
-    tensors = tensors_of_task(task, dataset)
+    tensors = tensors_of_task(task, dataset)  # all inputs and targets, if they are two plain tensors in memory
     if tensors is not None:
         dataset = TensorDataset(*tensors)  # otherwise a Subset would be copied again in every epoch
     size: int = len(dataset)  # type: ignore[arg-type]
@@ -81,12 +81,14 @@ def fit(
     steps_per_epoch = math.ceil(rows_per_epoch / batch_size)
 
     shuffle_generator = torch.Generator().manual_seed(seed)
+    # If there is a checkpoint, this restores the module's weights and the optimizer in place.
     progress = resume(checkpointer, tensors_of(module), optimizer)
     steps = progress.get("steps", 0)
     loss_sums = progress.get("totals", [0.0] * epochs)
-    with task.blamed("training"):
+    with task.blamed("training"):  # turns an error in the task's code into a TaskError
         for epoch in range(epochs):
-            # After resuming, skip the batches of this epoch that the checkpoint already includes.
+            # After resuming, skip the batches of this epoch that the checkpoint already includes. Even a finished
+            # epoch is shuffled again, so that the generator reaches the same state as without the interruption.
             finished_batches = max(0, steps - epoch * steps_per_epoch)
             sampler = _ResumedSampler(dataset, batch_size, shuffle_generator, finished_batches, drop_last)
             batches = _differentiate_batches(task, module, dataset, sampler, settings, initial_weights, device)

@@ -1,7 +1,8 @@
 """Parse dates inside an ONNX graph, as `tables.formats.cells.cell_to_day` does.
 
 A tensor is passed by its name in the graph, so its type is `str`. A *field* is a run of `strptime` directives without a
-separator, such as %Y%m%d. An *ordinal day* is the number that `date.toordinal` returns.
+separator, such as %Y%m%d. An *ordinal day* is the number that `date.toordinal` returns. The `date_format` None
+stands for ISO dates, such as 2026-12-31 or 20261231.
 """
 
 import calendar
@@ -106,7 +107,7 @@ def _parse(graph: Graph, texts: str, date_format: str, is_padded: bool = False) 
             numbers |= _read_field(graph, text, field)
 
     months = _count_months(graph, numbers)
-    day = numbers.get("%d", 1)
+    day = numbers.get("%d", 1)  # `graph.op` takes plain numbers as well as tensors
     ordinal = graph.op("Add", _days_before(graph, months), day)
     month_end = _days_before(graph, graph.op("Add", months, 1))
     is_in_month = graph.op("LessOrEqual", ordinal, month_end)

@@ -148,15 +148,15 @@ class PredictionRequest(ModelRequest):
     def _propose_link(self, content: dict[str, Any], sites: Sites) -> list[Notice]:
         """Set `never_negative` and the link from a numeric target's values, and return a note on a chosen link."""
         target = content["target"]
-        by_site = count_numbers(sites, target)
+        by_site = count_numbers(sites, target)  # for each site, the number of rows with each value
         may_choose = not self.link and not self.exposure_column and content["model"] == DEFAULT_MODEL
-        if may_choose and is_amount_with_refunds(by_site):
+        if may_choose and is_amount_with_refunds(by_site):  # it would suit the log link, but for a few negative values
             return [warn_of_negative_amounts(target)]
         minima = [min(values) for values in by_site if values]
         if not minima or min(minima) < 0:
             return []
         content["never_negative"] = True
-        reason = explain_log_link(by_site)
+        reason = explain_log_link(by_site)  # such as "is skewed"; None if the log link does not suit the target
         if reason is None or not may_choose:
             return []
         content["link"] = "log"
@@ -182,8 +182,10 @@ class PredictionRequest(ModelRequest):
         if self.link is not None:
             content["link"] = self.link
         if content.get("link") == "log":
-            content["method"] = NEWEST_METHOD
-        exposure = content.get("exposure_column", "")
+            content["method"] = NEWEST_METHOD  # the earlier fitting method has no log link
+        exposure = content.get("exposure_column")
+        if exposure is None:
+            return
         is_number = content["columns"].get(exposure, {}).get("kind") == "numeric"
         if is_number and not admits_only_positive(schema.include.get(exposure)):
             criterion = content.setdefault("include", {}).setdefault(exposure, {})

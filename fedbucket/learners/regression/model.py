@@ -91,7 +91,7 @@ class RegressionModel:
     @property
     def withheld(self) -> list[Withheld]:
         """For each term, why it has no interval although the fit converged, or `Withheld.GIVEN` if it has one."""
-        codes = self.state.get("model.withheld", np.zeros(len(self.design.terms)))
+        codes = self.state.get("model.withheld", np.full(len(self.design.terms), Withheld.GIVEN))
         is_clipped_fit = "late.information" in self.state  # only the private `ClippedLearner` stores this tensor
         if is_clipped_fit and len(self.design.sites) > 1 and self.status == FitStatus.CONVERGED:
             shares = self._measure_site_collinearity()
@@ -209,7 +209,7 @@ class RegressionModel:
         return dict(parts)
 
     def _add_site_column(self, parsed: Parsed) -> Parsed:
-        if self.site not in self.design.sites:
+        if self.site not in self.design.sites:  # without the SITE column, the mean of the sites' intercepts applies
             return parsed
         site_index = self.design.sites.index(self.site)
         return {**parsed, SITE: np.full(count_parsed_rows(parsed), site_index)}
@@ -231,6 +231,7 @@ class RegressionModel:
             if self.table.positive_class == self.table.classes[0]:
                 return np.column_stack([mean, 1 - mean])
             return np.column_stack([1 - mean, mean])
+        # Undo the standardisation of a Gaussian target. A Poisson count has the centre 0 and the scale 1.
         return np.asarray(self.tensors.target_centre + self.tensors.target_scale * mean)[:, None]
 
     def at_horizon(self, horizon: float, own_rows: Columns | None = None) -> "RegressionModel":
@@ -247,6 +248,8 @@ class RegressionModel:
             raise TaskError(f'a horizon needs table.model = "survival", got "{self.table.model}"')
         if self.table.has_only_curves:
             raise TaskError("this study has no inputs, so its survival curves are all that it predicts")
+        # A private fit has estimated a constant baseline hazard for each interval of the grid. An exact fit is a Cox
+        # model, which stores no baseline hazard.
         if self.is_noised:
             _check_horizon(horizon, survival.grid[-1], "the end of the agreed time grid")
             grid = np.array([0.0, *survival.grid])

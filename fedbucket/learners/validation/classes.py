@@ -55,6 +55,10 @@ class ClassSums(OutcomeSums):
         self._fine_size = fine_auc.SIZE if self._is_binary and not is_noised else 0
         self.size = self._evaluation.size + math.prod(self._cells_shape) + _BRIER_SUM_COUNT + self._fine_size
 
+    @property
+    def _has_fine_bins(self) -> bool:
+        return self._fine_size > 0
+
     def initial_state(self) -> State:
         return self._evaluation.initial_state()
 
@@ -86,7 +90,7 @@ class ClassSums(OutcomeSums):
             _CELLS_WEIGHT * cells,
             np.array([_BRIER_WEIGHT * (errors @ rows.weights), squares]),
         ]
-        if self._fine_size:
+        if self._has_fine_bins:
             parts.append(
                 fine_auc.count_fine_risk_bins(EvaluationState(state).edges, risks[:, 1], outcomes, rows.weights)
             )
@@ -102,12 +106,12 @@ class ClassSums(OutcomeSums):
         evaluation_sums, cells, brier_sums, fine_bins = np.split(total.values, ends)
         evaluation_total = Total(evaluation_sums / _EVALUATION_WEIGHT, total.noise_sd / _EVALUATION_WEIGHT)
         binned = read_risk_counts(self._evaluation.step(_MEASURING_ROUND, state, evaluation_total))
-        evaluation = evaluate_risks(binned, largest_error=math.inf)
+        evaluation = evaluate_risks(binned, largest_error=math.inf)  # give the AUC even if its standard error is large
         counts = (cells / _CELLS_WEIGHT).reshape(self._cells_shape)
         noise_sd = total.noise_sd / _CELLS_WEIGHT
         rows = estimate_from_sd(float(counts.sum()), noise_sd * math.sqrt(counts.size))
 
-        if self._fine_size:
+        if self._has_fine_bins:
             auc = fine_auc.estimate_auc(fine_bins)
         else:
             auc = _read_metric(evaluation, "auc")
@@ -141,7 +145,10 @@ class ClassSums(OutcomeSums):
         return Findings(rows, figures, tuple(groups), poolable=poolable)
 
     def _read_risks_and_outcomes(self, predictions: Floats, rows: Columns) -> tuple[Floats, NDArray[np.intp]]:
-        """Return the risks of all classes and the outcomes. Of two classes, the event comes second."""
+        """Return the risks of all classes and the outcomes. Of two classes, the event comes second.
+
+        With two classes, `predictions` holds only the event's risk.
+        """
         risks = np.clip(np.nan_to_num(predictions), 0, 1)
         outcomes = rows.values[self.table.target].astype(np.intp)
         if not self._is_binary:
@@ -159,12 +166,13 @@ class ClassSums(OutcomeSums):
             errors: the sum of the rows' Brier scores.
             squares: the sum of the squares of those scores.
         """
+        # Noise can make either sum negative, or their ratio exceed 1.
         mean = min(max(errors.value / max(rows.value, 1.0), 0.0), 1.0)
         variance_bound = max(rows.value, 0.0) * mean * (1 - mean)
         if self.is_noised:
             variance_of_sum = variance_bound
         else:
-            variance_of_sum = max(squares - errors.value * mean, 0.0)
+            variance_of_sum = max(squares - errors.value * mean, 0.0)  # Σ(x − mean)² = Σx² − mean·Σx
         # The interval of `errors` covers only the DP noise. Add the sampling error to it, as a term with mean 0.
         sampling_error = estimate_from_sd(0.0, math.sqrt(variance_of_sum))
         ratio = divide_sums(errors, rows, offset=sampling_error)

@@ -41,7 +41,7 @@ class JsonLines(logging.Formatter):
             "logger": record.name,
         }
         line.update(context.get() or {})
-        line.update(getattr(record, "fields", {}))
+        line.update(getattr(record, "fields", {}))  # from a log call with extra={"fields": …}
         if record.exc_info:
             line["stack_trace"] = self.formatException(record.exc_info)
         return json.dumps(line, ensure_ascii=False, default=str)

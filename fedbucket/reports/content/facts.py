@@ -107,6 +107,8 @@ class RunFacts:
         warning: what went wrong in the run, such as clients that were never averaged; None if nothing did.
         finished: the reason why the run ended, such as "rounds". It is None while the run continues.
         results: the results on the common test set, by metric. Accuracy comes first.
+        by_client: each client's own results.
+        data_split: a phrase that says how a local run's data were divided among the sites.
         constant: the name of the constant baseline: majority class or mean.
         task: the task's path, relative to the page's folder.
         bucket_only: whether the run was read from the parent bucket, which has no test set, baseline or ledger.
@@ -185,7 +187,7 @@ def read(summary: Mapping[str, Any], rounds: Iterable[Mapping[str, Any]]) -> Run
     parsed_rounds = tuple(_parse_round(index, line) for index, line in enumerate(rounds))
 
     test_metrics = dict(fields.metrics)
-    for model in LOCAL_MODELS:  # these are stored by client
+    for model in LOCAL_MODELS:  # each client has its own local-only models, so average their metrics
         test_metrics[model] = mean_of(as_mapping(fields.metrics.get(model)))
     by_client = [client_result(client, as_mapping(entry)) for client, entry in fields.by_client.items()]
 

@@ -2,6 +2,9 @@
 
 Horizontal positions are percentages of the plot's width, and vertical positions are pixels from its top. Labels with
 negative coordinates lie in the padding around the plot. A *mark* is an estimate with its interval.
+
+An axis converts a value to a horizontal position with `across`, to a vertical one with `down`, and to a label with
+`write`.
 """
 
 from collections.abc import Sequence
@@ -95,6 +98,7 @@ def _draw_lines(plot: LinePlot, height: int) -> Chart:
 
     parts = [*y_axis.draw_beside(height), *x_axis.draw_below(height)]
     if plot.has_diagonal:
+        # The CSS class "pooled" is borrowed for its grey dashes.
         parts.append(tag("line", x1="0%", y1=height, x2="100%", y2=0, class_="reference pooled"))
     for index, series in enumerate(plot.series):
         if series.is_scatter:
@@ -203,7 +207,7 @@ def _draw_footer(plot: LinePlot, x_axis: FittedAxis, top: int, left: int) -> lis
         cells_y = y + _LINE_HEIGHT - 3  # a little closer to their own series' name than to the next
         row = [text(shorten_name(name, _LONGEST_LEGEND), x=TITLE_INSET - left, y=y, class_="key")]
         for column, (x_value, cell) in enumerate(cells):
-            extra_class = crowding_class(column, len(cells))
+            extra_class = crowding_class(column, len(cells))  # on a phone, hides every second cell of a long row
             row.append(text(cell, x=x_axis.across(x_value), y=cells_y, class_=f"name middle{extra_class}"))
         parts.append(tag("g", *row, class_=f"series-{index % COLOURS}"))
     return parts

@@ -97,5 +97,5 @@ def _try_reflink(source: Path, out: BinaryIO, data: bytes) -> bool:
     cloned_bytes = out.seek(0, os.SEEK_END)
     if cloned_bytes and not is_same:  # truncate only if needed: ext4 flushes a truncated file when it is closed
         out.truncate(0)
-    out.seek(0, os.SEEK_END)
+    out.seek(0, os.SEEK_END)  # truncating does not move the position, at which the caller writes next
     return is_same

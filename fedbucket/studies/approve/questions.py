@@ -40,7 +40,7 @@ def list_questions(review: Review) -> list[Question]:
     if review.checks is not None and review.checks.data == "unreadable":
         text = "The data cannot be read from here. Approve without checking them?"
         questions.append(Question("unchecked-data", text))
-    rounds = review.affordable_rounds
+    rounds = review.affordable_rounds  # None unless the budget is too small for all rounds
     # With an existing approval, the approver is only confirming a changed table, and the approved rounds stay.
     if rounds is not None and review.approval is None:
         text = f"The budget pays for only {rounds} of {review.settings.total_rounds} rounds. Approve those?"

@@ -70,7 +70,7 @@ def list_stopped_studies(member: Member, changed: ClientSettings | None = None) 
     """Return a sentence for each approved study whose table has changed since the approval.
 
     The client sends nothing for such a study. The table's source, ledger and person column are compared, but the
-    data are not read.
+    data, and the query that extracted them, are not read.
 
     Args:
         changed: settings that are about to replace the member's.
@@ -81,6 +81,8 @@ def list_stopped_studies(member: Member, changed: ClientSettings | None = None) 
     for membership in member.client.settings.consortium:
         for approval in list_approvals(member, membership.name):
             name = approval.federation
+            # `has_ended` covers a study that the member has declined, left or closed. A study that has just
+            # finished may not be closed yet.
             if has_ended(member, name) or exists(member.state, str(keys.Finished(name))):
                 continue
             with suppress(UpgradeNeeded):

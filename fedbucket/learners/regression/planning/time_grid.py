@@ -26,7 +26,7 @@ _DAYS_PER_MONTH = 365.25 / 12
 _MONTHS = (1, 2, 3, 6, 12, 24, 60, 120)
 # The step lengths that people would choose, for each unit of time.
 _CALENDAR_STEPS: dict[str, Sequence[float]] = {
-    "seconds": (),
+    "seconds": (),  # recognised as a unit, but uses the decimal steps of `_list_grids`
     "minutes": (1, 2, 5, 10, 15, 30, 60, 120),
     "hours": (1, 2, 3, 6, 12, 24, 48, 72, 168),
     "days": (1, 2, 3, 7, 14, *(_DAYS_PER_MONTH * months for months in _MONTHS)),
@@ -163,6 +163,6 @@ def _list_grids(end: float, unit: str | None, has_whole_times: bool) -> Iterator
             continue
         times = [step * index for index in range(1, count + 1)]
         if step >= 1:
-            yield [float(round(time)) for time in times]
+            yield [float(round(time)) for time in times]  # monthly steps give the days 30, 61, 91, …
         elif not has_whole_times:
             yield [float(f"{time:.12g}") for time in times]  # turns 0.30000000000000004 into 0.3

@@ -19,6 +19,9 @@ The information is sent with its off-diagonal elements multiplied by √2 (`pack
 sd therefore adds a random symmetric matrix with sd/√2 off its diagonal. By Wigner's semicircle law, that matrix's
 largest eigenvalue is about sd·√(2·parameters). Several limits below are derived from this.
 
+`total.noise_sd` is the noise in one round's total. The smaller `self.noise_sd` is the noise in a total that would spend
+the fit's whole budget. `fit.scale` holds the estimated number of units, `rows`, and their responses' mean `variance`.
+
 The constants are heuristics. They affect the fit's accuracy, but not its privacy.
 """
 
@@ -104,6 +107,7 @@ class ClippedNewton(CapChooser):
         )
         tail_tensors = {}
         if self.sums.allows_for_tail:
+            # For each slope, the score that clipping may remove from a long tail of the response.
             tail_tensors["fit.excess"] = np.zeros(self.sums.slopes)
         return tail_tensors | {
             "fit.point": np.zeros(size),
@@ -137,7 +141,7 @@ class ClippedNewton(CapChooser):
         # `variances` is the summed variance of each piece's responses, which is the information on its intercept.
         # A count of events is raised to half a standard deviation of its noise, so that its logarithm is finite.
         if sums.design.table.family == "gaussian":
-            intercepts = np.clip(responses / rows, -1, 1)
+            intercepts = np.clip(responses / rows, -1, 1)  # the sites map the agreed range to [−1, 1]
             variances = np.array([rows])
         elif sums.design.table.family == "binomial":
             min_mean = np.clip(sd / 2 / rows, _TINY, 0.5)
@@ -320,6 +324,7 @@ class ClippedNewton(CapChooser):
             divisors[index] = math.prod(widenings.get(factor.column, 1.0) for factor in term)
         reach = np.zeros(self.sums.slopes)
         is_numeric_slope = design.has_number[1:]  # term 0 is the intercept
+        # A term's reach is the value that only about `self.noise_sd` rows exceed.
         reach[is_numeric_slope] = estimate_reach(counts, sd, rows_beyond=self.noise_sd) / divisors
         scales = ClippedState(state).scales * [widenings.get(name, 1.0) for name in design.numbers]
         return {"fit.reach": reach, "design.scales": scales}
@@ -337,6 +342,8 @@ class ClippedNewton(CapChooser):
     def _penalty(self) -> Floats:
         """The Hessian of the agreed ridge penalty. Intercepts and site effects are not penalised."""
         design = self.sums.design
+        # The fit uses *balanced* terms, in which a two-level indicator is −1 or 1. The ridge applies to the
+        # coefficients of the plain terms, in which that indicator is 0 or 1.
         to_penalised_terms = design.from_balanced()[~design.is_intercept, 1:]  # shape (penalised terms, slopes)
         hessian = design.table.regression.ridge * to_penalised_terms.T @ to_penalised_terms
         return np.pad(hessian, (0, self.sums.pieces))  # zeros for the intercepts

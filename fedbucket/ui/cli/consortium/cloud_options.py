@@ -116,7 +116,7 @@ class CloudOptions:
         if self.cloud:
             content["cloud"] = self.cloud
         record = validate(Record, content, str(root.folder))
-        root.check_fits(record)
+        root.check_fits(record)  # raises if the folder holds a root for another cloud, side or consortium
         if self.libraries and record.cloud != "azure":
             raise click.UsageError("--libraries applies only to Azure: Google Cloud installs them itself")
         return record
@@ -153,7 +153,7 @@ def with_cloud_options(*options: Callable[[Command], Command]) -> Callable[[Comm
             command(**arguments, deployment=CloudOptions(**cloud_arguments))
 
         decorated: Command = call_with_options
-        for option in reversed(options):
+        for option in reversed(options):  # like stacked decorators, so that --help lists them in the given order
             decorated = option(decorated)
         return decorated
 
