@@ -27,7 +27,7 @@ class Attempt(Document):
     federation: str
     round: int
     number: int
-    failed: bool | None = Field(None, exclude_if=absent_unless_used)
+    failed: bool | None = Field(None, exclude_if=absent_unless_used)  # True, or None to omit it from the JSON
 
 
 def begin_attempt(state: Store, federation: str, round_: int) -> None:

@@ -165,6 +165,7 @@ class _Training:
         if self.account:
             mechanism = self.account.mechanism
             chain = self.account.chain()
+            # `chain.costs` has an entry for each study that has been charged, under the digest of its settings.
             if self.settings.sha256 not in chain.costs:  # read again: another process may have charged meanwhile
                 chain = Ledger(client.state, client.settings.dataset, client.entries).chain()
             is_first = self.settings.sha256 not in chain.costs
@@ -206,7 +207,9 @@ class _Training:
     def charge_and_protect(self, model: bytes, learned: Learned) -> bytes:
         """Return the update's file with the noise and masks that the settings require. With DP, charge the round."""
         client = self.client
-        if self.account and self.account.mechanism.held_out:
+        if self.account and self.account.mechanism.held_out:  # an evaluation round, on the held-out rows
+            # The ledger counts only the larger of the training and evaluation costs, which is valid if no row is used
+            # for both. If the study's hold-out rule ensures that, store a note that says so.
             note_disjoint_sets(client.state, client.settings.dataset, self.settings)
         masks = _make_masker(client, self.agreement, self.settings, self.round, model)
         return update_file(
@@ -249,6 +252,7 @@ def _warn_of_shortfall(client: Client, settings: FederationSettings, round_: int
     committed = list(chain.charges.values())
     if settings.sha256 not in chain.reservations:  # without its own reservation, it can use only unreserved budget
         committed += chain.reserved_charges()
+    # A study in which one row can affect both training and evaluation reserves the sum of those two costs.
     adds_both_totals = chain.reserves_both_totals(settings.sha256)
     shortfall = describe_shortfall(
         client.settings, settings, chain.genesis, committed, round_, adds_both_totals=adds_both_totals
@@ -277,7 +281,10 @@ def _read_model(parent: Store, federation: str, round_: int, model_sha256: str |
 
 
 def _store_release(client: Client, release: keys.Release, data: bytes) -> tuple[keys.Release, bytes]:
-    """Store `data` as the round's release, and return the release that is read back. The first write wins."""
+    """Store `data` as the round's release, and return the release that is read back.
+
+    The first write wins. All processes thus upload the same bytes, and the parent never sees two draws of the noise.
+    """
     try:
         client.state.create(str(release), data)
     except AlreadyExists:

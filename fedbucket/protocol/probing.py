@@ -107,6 +107,7 @@ class ProbeResponder:
         clock: the time, in seconds since 1970.
         alerts: whether the deployment has alerts; None if that is unknown.
         polled_by: the trigger of the call that polls for probes: "timer", or "event" for a job that a ticket starts.
+            `answer_waiting` stores its answers under this trigger.
         by_schedule: whether only a schedule triggers the party, and never an event.
     """
 
@@ -206,7 +207,7 @@ class ProbeResponder:
             log.error("could not answer the probe of `fedbucket doctor`: %s", error)
             return
         for key in recent_keys:
-            name = keys.parse_probe_name(key)
+            name = keys.parse_probe_name(key)  # None for the function's own answers, markers and test objects
             if name and answer_key(name, self.polled_by) not in recent_keys:
                 self.answer(name, self.polled_by)
 

@@ -165,7 +165,8 @@ def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: 
     final_epsilon = epsilon_after(len(planned))
     affordable_rounds = len(planned)
     if final_epsilon > budget.epsilon:
-        # A further round never lowers ε, so a binary search finds the most rounds that stay within the budget.
+        # A further round never lowers ε, so a binary search can count the affordable entries of 1, 2, 3, …
+        # That count equals the largest affordable number of rounds.
         round_counts = range(1, len(planned))
         affordable_rounds = bisect_right(round_counts, budget.epsilon, key=epsilon_after)
     share_after = share_of_events(events_after(len(planned)), budget)
@@ -187,6 +188,8 @@ def reserve_cost(member: Member, settings: FederationSettings, approval: Approva
     payer = paying_settings(member.client.settings, settings, approval.other_budget)
     if settings.uses_dp and payer.budget is not None:  # only a study with DP has a cost
         planned = plan_spending(member.id, settings)[: approval.rounds]  # a limit of None approves all rounds
+        # A ledger refuses a study with a different person column, unless the site has declared that both columns
+        # identify the same persons.
         same_persons = list_same_persons(payer)
         spendings = [replace(spending, same_persons=same_persons) for spending in planned]
         Ledger(member.state, payer.dataset, member.client.entries).reserve(payer.budget, spendings)

@@ -37,6 +37,7 @@ def write_predictions(model: TableModel, path: str | Path, keep: Sequence[str], 
     Raises:
         TaskError: the file is not a table, or lacks a column.
     """
+    # Most models change nothing here. For a folder of images, an encoder model adds the images' paths to `keep`.
     model, path, keep = model.prepare_scoring(path, keep)
     keep = list(dict.fromkeys(keep))
     names = [model.prediction_name, *(f"probability_{name}" for name in model.classes)]

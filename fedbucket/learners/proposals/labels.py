@@ -55,7 +55,8 @@ def add_labels(table: Table, scope: Scope, available: Collection[str]) -> Table:
 def _check_unit(name: str, column: dict[str, Any], unit: str) -> None:
     if column["kind"] != "numeric":
         raise RequestError("units", f"{name!r} is a {column['kind']}, which has no unit: put it into the label")
-    if column.get("duration") not in (None, unit):
+    duration_unit = column.get("duration")  # "days", or None if the column does not hold durations
+    if duration_unit is not None and duration_unit != unit:
         raise RequestError("units", f"{name!r} is a duration, which is read in days: export numbers for {unit!r}")
 
 

@@ -81,7 +81,7 @@ class RegressionTableModel(TableModel):
     def prediction_name(self) -> str:
         if self.table.survival is None:
             return "prediction"
-        if self.predictor.cumulative_hazard is None:
+        if self.predictor.cumulative_hazard is None:  # no horizon has been chosen
             return "hazard_ratio"
         return "risk"
 
@@ -115,10 +115,13 @@ class RegressionTableModel(TableModel):
 
     @property
     def needs_own_rows(self) -> bool:
+        # A private survival model includes its baseline hazard. Without noise, it is a Cox model, whose baseline hazard
+        # must come from the site's own rows.
         return not self.predictor.is_noised
 
     @property
     def averages(self) -> tuple[float, ...] | None:
+        """The study's average risk by the horizon, or each class's share of its rows; None if neither is known."""
         estimates = self.estimates
         if self.table.survival is not None:
             return _find_average_risk(estimates, self.horizon)
@@ -130,7 +133,7 @@ class RegressionTableModel(TableModel):
 
     def explain_row(self, row: Parsed) -> Explanation:
         family = self.table.family
-        if family == "gaussian":
+        if family == "gaussian":  # the fit standardised the target, so convert the effects back to its unit
             target_scale = self.predictor.tensors.target_scale
         else:
             target_scale = 1.0
@@ -188,12 +191,13 @@ def _find_average_risk(estimates: Estimates, horizon: float | None) -> tuple[flo
 
 def _has_shrunk_slopes(model: RegressionModel) -> bool:
     """Return whether a private fit has withheld a slope's interval. It then also shrinks that slope."""
-    _intercept, *slopes = model.withheld
+    _intercept, *slopes = model.withheld  # why each term has no interval, or `GIVEN` if it has one
     return model.is_noised and any(reason != Withheld.GIVEN for reason in slopes)
 
 
 def load_regression(file: TableModelFile, source: str) -> RegressionTableModel:
     """Return the model in a file; raises InvalidTensorFile if it is damaged."""
+    # The shapes are the same for either value of `is_noised`.
     shapes = {name: tensor.shape for name, tensor in model_tensors(Design(file.table), is_noised=False).items()}
     check_tensors(file, shapes, source)
     if RegressionState(file.state).status not in list(FitStatus):
@@ -208,6 +212,6 @@ def load_regression(file: TableModelFile, source: str) -> RegressionTableModel:
         notices.append(_PARTLY_SHRUNK_NOTICE)
     if model.design.sites:
         notices.append(_MEAN_SITE_NOTICE)
-    if Withheld.NOT_ESTIMABLE in model.withheld:
+    if Withheld.NOT_ESTIMABLE in model.withheld:  # this reason marks an undetermined intercept
         notices.append(_MISSING_INTERCEPT_NOTICE)
     return RegressionTableModel(model, file.privacy, is_fitted=model.fitted_rounds > 0, notices=tuple(notices))

@@ -61,10 +61,14 @@ def compare_events(observed: Estimate, expected: Estimate, rows: float) -> tuple
     """Return the ratio of observed to expected events, and the value for `Findings.poolable`.
 
     Whether the ratio is withheld depends only on the expected events. The observed count only selects the reason.
+
+    Args:
+        observed: the count of events. Its `error` covers only the privacy noise, and is 0 for an exact count.
     """
     ratio = estimate_event_ratio(observed, expected, rows)
     if ratio is not None:
         return ratio, {"observed_over_expected": approximate_event_ratio(observed, expected, rows)}
+    # The expected number is not clearly above 0, so it cannot serve as a divisor. Choose the reason to report.
     _, most_expected = expected.ends
     fewest_observed = observed.value - _SIGNIFICANT_SDS * observed.error
     if fewest_observed > max(most_expected, _MIN_NONZERO_COUNT):

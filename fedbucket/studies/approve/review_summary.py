@@ -113,7 +113,7 @@ def summarize_review(review: Review) -> ReviewSummary:
     facts = common.facts | {TABLE: _describe_table(review), COSTS: _describe_guarantee(review.settings, review.total)}
     if review.payment is not None:  # the study would be charged to a privacy ledger
         facts[COSTS] = _describe_cost(review, review.payment, str(facts[COSTS]))
-    if review.checks is not None and review.table.current is not None:
+    if review.checks is not None and review.table.current is not None:  # the checks ran, and a table is offered
         facts[FIT] = _describe_fit(review)
     return replace(common, facts=facts)
 
@@ -148,6 +148,7 @@ def _name_columns(table: Table) -> Iterator[str]:
     if table.entry.is_descriptive:
         roles = {"Columns": sorted(table.columns)}
     else:
+        # The caller names the columns of the inclusion criteria, `table.include`, in a separate note.
         others = table.columns.keys() - {table.target, *table.inputs, *table.include}
         roles = {"Inputs": table.inputs, "Also read": sorted(others)}
     for role, names in roles.items():

@@ -44,6 +44,7 @@ class Detection:
     Attributes:
         source: the file, with the proposed declaration.
         is_needed: whether the proposed declaration must replace the given one, which misreads or refuses some cells.
+            It stays False for a setting that changes no value, such as a decimal comma if no cell is ambiguous.
         ambiguous: the columns that can be read in two ways.
         notes: for each column, what a person should check.
         least_cells: how many cells must show a decimal mark, a date format or an encoding before it counts.
@@ -249,7 +250,7 @@ def _detect_dates(detection: Detection, study_formats: Mapping[str, str | None],
             detection.declare(name, date_format=best[0])
             proven_formats.add(best[0])
             detection.is_needed = True
-        else:
+        else:  # both orders read equally many cells, as when no day is above 12
             undecided[name] = texts
 
     # If the file's other date columns all prove one format, assume it for the undecided columns too.
@@ -286,6 +287,7 @@ def _guess_date_format(texts: Mapping[str, int]) -> str:
 
 
 def _day_of_month(text: str, form: str) -> int:
+    """Return a date's day of the month; 0 if the text is not a date under this format."""
     day = parse_day(text, form)
     if math.isnan(day):
         return 0

@@ -47,6 +47,7 @@ def require_committed_parts(folder: Path, shards: Sequence[Path]) -> None:
 
 def _is_versioned(folder: Path) -> bool:
     markers = (*LOG_FOLDERS, VERSIONED, ".hoodie_partition_metadata")
+    # An Iceberg table keeps its rows in data/, beside metadata/.
     is_iceberg = folder.name == "data" and _has_iceberg_metadata(folder.parent)
     return is_iceberg or any((folder / name).exists() for name in markers)
 
@@ -75,7 +76,7 @@ def _list_removed(folder: Path) -> set[str]:
             removed.update(commit.get("removed", ()))
         except (ValueError, TypeError, AttributeError) as error:
             raise TaskError(f"{marker}: expected a Databricks commit in JSON: {_EXPORT_AGAIN}") from error
-        if added:
+        if added:  # without a list of added files, a marker cannot show which attempts failed
             job = marker.name.removeprefix("_committed_")
             parts_of_job = {part.name for part in folder.iterdir() if job in _JOB.findall(part.name)}
             removed |= parts_of_job - added

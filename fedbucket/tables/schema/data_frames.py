@@ -82,11 +82,12 @@ def _make_convertible(column: Any) -> Any:
     if hasattr(column, "sparse"):
         return column.sparse.to_dense()
     try:
-        if not isinstance(pa.array(column).type, pa.ExtensionType):
-            return column
-    except (pa.ArrowException, OverflowError):
-        pass
-    return column.astype(object).map(typed_text, na_action="ignore")  # mixed types, periods or intervals
+        needs_text = isinstance(pa.array(column).type, pa.ExtensionType)  # such as periods or intervals
+    except (pa.ArrowException, OverflowError):  # such as mixed types, or integers beyond 64 bits
+        needs_text = True
+    if needs_text:
+        return column.astype(object).map(typed_text, na_action="ignore")
+    return column
 
 
 def _make_storable(column: Any) -> Any:

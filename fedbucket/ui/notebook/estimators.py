@@ -71,7 +71,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         """Leave a private fit's noise-free results out of pickles and copies, because users share a pickled model."""
         state = dict(super().__getstate__())
         if state.get("result_") is not None:
-            state["result_"] = remove_exact_figures(state["result_"], self.model_.results.keys())
+            state["result_"] = remove_exact_figures(state["result_"], model_fields=self.model_.results.keys())
         return state
 
     @property
@@ -98,18 +98,18 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         check_consistent_length(frame, y, persons)
         frame[table.target] = self._encode_target(_check_target(y))
 
-        person = None
+        added_person_column = None  # needed only if the study itself names no person column
         if persons is not None and table.person is not None:
             frame[table.person] = np.asarray(persons)
         elif persons is not None:
-            person = _add_column(frame, "person", persons)
+            added_person_column = _add_column(frame, "person", persons)
         elif table.person is not None and table.person not in frame:
             raise UnusableInput("persons: expected each row's person, as in fit")
 
         client = None if site is None else self._find_client(str(site))
         personalized = copy(self)
         try:
-            personalized.model_ = self.model_.personalize(frame, client, person=person)
+            personalized.model_ = self.model_.personalize(frame, client, person=added_person_column)
         except TaskError as error:
             raise UnusableInput(str(error)) from error
         personalized.result_ = None  # the result describes the federated model, not this one
@@ -134,6 +134,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             name = reserved_names[0]
             raise UnusableInput(f"options: leave out {name!r}, because the estimator or fit() sets it")
         if _takes_default_model_options(self.model) and "inputs" not in arguments:
+            # Name the inputs explicitly, because only a named category may have very many levels.
             usable_inputs = _list_usable_inputs(frame, sites)
             arguments["inputs"] = usable_inputs or None  # with None, `new` chooses the inputs
         for role, values in {"target": y, "site": sites, "person": persons}.items():
@@ -232,9 +233,10 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
     def _find_client(self, site: str) -> str:
         """Return the id under which the model knows a site. An unknown site's name is returned unchanged."""
         key = level_key(site)
-        ids: dict[str, str] = {level_key(name): client for name, client in self.sites_.items()}
+        ids: dict[str, str] = {level_key(name): client for name, client in self.sites_.items()}  # name → id
         if key in ids:
             return ids[key]
+        # `site` may already be an id. Also, `from_model` records no names, so try the ids that this name would get.
         for spelling in (site, make_id(site), make_id(key)):
             if spelling in self.model_.sites:
                 return spelling

@@ -36,6 +36,7 @@ def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int |
     size: int = len(dataset)  # type: ignore[arg-type]
     is_common_length = None
     if micro_batch is None:
+        # Typical lengths are round numbers, such as 128 or 300. A collate() may also pad to any multiple of 8.
         is_common_length = is_padded_length if task.has_own_collate else is_typical_length
 
     def load(index: int) -> Any:

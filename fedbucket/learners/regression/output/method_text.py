@@ -78,7 +78,7 @@ def _describe_model(design: Design, names: Names, is_private: bool) -> str:
     for first, second in table.regression.interactions:
         terms.append(f"the interaction of {name_input(first)} with {name_input(second)}")
 
-    if design.sites:
+    if design.sites:  # the sites that have their own intercept
         sites = "an intercept for each site"
     else:
         sites = "no adjustment for site"
@@ -104,7 +104,7 @@ def _describe_missing(design: Design, names: Names) -> Iterator[str]:
         if isinstance(column, Category):
             if "" in column.levels:
                 yield f"An empty value of {label} was a level of its own."
-        elif column.missing == "column":
+        elif column.missing == "column":  # missing values get an indicator column
             yield f"A missing value of {label} had a term of its own."
         elif column.missing is not None:
             yield f"A missing value of {label} counted as {column.missing:g}."

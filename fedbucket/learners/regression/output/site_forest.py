@@ -42,7 +42,7 @@ class SiteForest:
             return {}
         by_term: dict[Term, list[SiteEstimate]] = {}
         for factor in design.factors_of(design.main_input):
-            term = (factor,)
+            term = (factor,)  # a term is a product of factors, and a main effect has only one
             by_term[term] = [estimate for estimate in estimates if estimate.term == design.name_term(term)]
         return by_term
 
@@ -52,7 +52,7 @@ class SiteForest:
         summaries = {}
         for term, sites in self.by_term.items():
             estimates = [estimate for estimate in map(_to_estimate, sites) if estimate is not None]
-            summary = pool(estimates, "identity")
+            summary = pool(estimates, scale="identity")  # coefficients are already on the link scale
             if summary is not None:
                 summaries[term] = summary
         return summaries
@@ -101,7 +101,7 @@ class SiteForest:
         yield Row(self.terms.name_factor(term[0]))
         for site in self.by_term[term]:
             estimate = _to_estimate(site)
-            if site.rows is None:
+            if site.rows is None:  # the site did not answer
                 size = NOT_GIVEN
             else:
                 size = _format_exact_count(site.rows)
@@ -118,7 +118,7 @@ class SiteForest:
 
         joint = None
         if term in self.terms.coefficients:
-            joint = self.terms.effect(term)
+            joint = self.terms.effect(term)  # None if its interval is withheld
         if joint is not None:
             yield self._make_row("Joint model", joint, _format_exact_count(self.terms.estimates.rows))
 

@@ -38,14 +38,14 @@ def find_inseparable_inputs(table: Table, sites: Sequence[StoredRows]) -> list[s
     if len(sites) < 2 or not design.inputs:
         return []
 
-    # Centre the numeric inputs on their means over all sites.
+    # Centre the numeric inputs on their means over all sites. `design.matrix` reads the centres from `state`.
     rows_by_site = Counter[StoredRows]()
     input_sums = np.zeros(len(design.numbers))
     for site in sites:
         for chunk in _read_chunks(design, [site]):
             rows_by_site[site] += len(chunk)
             input_sums += [np.nan_to_num(design.values_of(name, chunk.values)).sum() for name in design.numbers]
-    if len(rows_by_site) < 2:
+    if len(rows_by_site) < 2:  # a site without complete rows has no entry
         return []
     state = design.initial_state()
     state["design.centres"] = input_sums / rows_by_site.total()
@@ -100,7 +100,12 @@ def _is_informative(design: Design, state: State, site: StoredRows, row_count: i
 
 
 def _find_aliased(scatter: Floats, sums_of_squares: Floats) -> NDArray[np.bool_]:
-    """Mark the terms that are constant, or linear combinations of other terms, according to a scatter matrix."""
+    """Mark the terms that are constant, or linear combinations of other terms, according to a scatter matrix.
+
+    Args:
+        sums_of_squares: each term's centred sum of squares over all sites. It scales the matrix, so that the result
+            does not depend on the terms' units. It is 0 for a constant term, which is left unscaled.
+    """
     scales = np.sqrt(np.where(sums_of_squares > 0, sums_of_squares, 1.0))
     eigenvalues, eigenvectors = np.linalg.eigh(scatter / np.outer(scales, scales))
     null_space = eigenvectors[:, eigenvalues < _SINGULAR_EIGENVALUE]  # shape (terms, terms − rank)

@@ -2,6 +2,8 @@
 
 The fit is Newton's method on clipped *scores*, the gradients of the units' log-likelihoods. Early rounds approach the
 solution, and the *late* rounds are averaged into the estimate. `clipped_newton` describes the method.
+
+A *unit* is a row, or all rows of one person.
 """
 
 from typing import NamedTuple
