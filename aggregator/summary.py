@@ -35,7 +35,7 @@ def summarise(
     void_because: VoidBecause | None = outcome.void_because if outcome else None
     if too_long:
         void_because = "norm"
-    void = cohort.void or void_because is not None
+    void = cohort.void or void_because is not None  # `cohort.void`: the round ended without a quorum
     void_rounds = 0
     forgiven_rounds = 0  # the void rounds that do not count towards `VOID_ROUNDS`
     if void:
@@ -49,7 +49,7 @@ def summarise(
 
     counted_void_rounds = void_rounds - forgiven_rounds
     ending = _find_ending(settings, cohort.round, relative_change, stale_rounds, counted_void_rounds)
-    if cohort.abandoned:
+    if cohort.abandoned:  # the aggregator itself requested the stop, because too few clients remained
         ending = "abandoned"
     elif cohort.stopped:
         ending = "stopped"
@@ -85,7 +85,7 @@ def _count_forgiven(previous_summary: Summary | None, outcome: Outcome | None) -
     """
     forgiven_rounds = 0
     if previous_summary is not None and previous_summary.void_rounds:
-        forgiven_rounds = previous_summary.forgiven or 0
+        forgiven_rounds = previous_summary.forgiven or 0  # None without secure aggregation
     if outcome is not None and outcome.forgiven:
         forgiven_rounds += 1
     return forgiven_rounds

@@ -61,7 +61,7 @@ def denial_response(grants: Iterable[Grant], principal: str, request: HttpReques
     action, bucket, name = _parse_request(request)
     if any(grant.covers(principal, action, bucket, name) for grant in grants):
         return None
-    if action == "own":
+    if action == "own":  # a request about the bucket itself, and not about its objects
         permission = "storage.buckets.get"
     else:
         permission = f"storage.objects.{action}"

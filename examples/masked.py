@@ -35,7 +35,7 @@ def _public_key(client_file: Path) -> str:
         private_key, _ = new_key()
         key_file.write_text(private_key, encoding="utf-8")
     (agreement,) = read_client(client_file).agreement
-    return public_line(read_key(agreement, client_file.parent, {}))
+    return public_line(read_key(agreement, client_file.parent, environment={}))
 
 
 def _insert_after(text: str, line: str, new: str) -> str:

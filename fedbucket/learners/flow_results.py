@@ -1,6 +1,7 @@
 """Report how many rows a study used or left out (its *row flow*), and which sites missed rounds, in summary.json.
 
-A row's *fate* is whether it was used or held out, or else the reason for which it was left out.
+A row's *fate* is whether it was used or held out, or else the reason for which it was left out. Each count is an
+`Estimate`, whose `error` is the standard deviation of its privacy noise, and 0 if the count is exact.
 """
 
 import math
@@ -123,6 +124,7 @@ def _tabulate_counts(
     """Return a table with the count of each possible fate, or with the declared rows if nothing was counted."""
     rows: list[tuple[Cell, ...]] = []
     for fate, count in (counts or {}).items():
+        # Skip a fate whose count would be only noise, such as "excluded" in a study without inclusion criteria.
         if not can_occur(settings, fate, count):
             continue
         label = name_reason(_LABELS[fate], columns.get(fate, ()))
@@ -192,8 +194,8 @@ def _warn_of_left_out_rows(
     """Return a warning if a site has left out many of its included rows, beyond what noise explains."""
     left_out = {}
     for fate, count in counts.items():
-        is_reason_to_leave_out = fate in AFTER_INCLUSION and can_occur(settings, fate, count)
-        if is_reason_to_leave_out and count.value > _SIGNIFICANT_SDS * count.error:
+        leaves_out_included_rows = fate in AFTER_INCLUSION and can_occur(settings, fate, count)
+        if leaves_out_included_rows and count.value > _SIGNIFICANT_SDS * count.error:
             left_out[fate] = count
     left_out_rows = sum(count.value for count in left_out.values())
     noise_sd = math.hypot(*(count.error for count in left_out.values()))
@@ -211,7 +213,7 @@ def _warn_of_left_out_rows(
     main_fate = max(left_out, key=lambda fate: left_out[fate].value)
     reason = name_reason(_LABELS[main_fate].removeprefix("left out: "), columns.get(main_fate, ()))
     warning = f"{site} left out {share} of its included {unit}. The main reason: {reason}."
-    if main_fate != "unpredicted":
+    if main_fate != "unpredicted":  # that fate stems from a lack of events or follow-up, not from invalid cells
         warning += " A wrong unit or coding there can distort its figures and the total."
     return warning
 

@@ -1,4 +1,8 @@
-"""Write the results of a finished run: summary.json, model.safetensors and report.html."""
+"""Write the results of a finished run: summary.json, model.safetensors and report.html.
+
+The *baselines* are the models for comparison: one trained on the pooled rows, and a local-only one for each client.
+`pool.call("name", …)` runs the method of that name in `learner.LocalSites`, which has the clients' rows and tasks.
+"""
 
 import logging
 import os
@@ -89,12 +93,12 @@ def write_results(
     rounds = read_rounds(run.rounds)
     run_seconds = _measure_seconds(rounds)
     ending = outcome(run.parent, settings, finished.round, finished.reason)
-    ending = replace(ending, measurable=is_measurable(rounds))
+    ending = replace(ending, measurable=is_measurable(rounds))  # False if the last round has only non-finite metrics
     run.model.write_bytes(run.parent.read(finished.model, limit=ANY_SIZE))
 
     comparison = NOTHING  # an untrained model is not scored
     if ending.learned:  # at least one round was averaged
-        baseline_seconds = None
+        baseline_seconds = None  # None trains no baselines
         if federation.local.baselines and federation.kind.holds_out_rows:
             # This is the total for all baselines, of which `pool.size` train at the same time.
             baseline_seconds = max(_MIN_BASELINE_SECONDS, run_seconds) * pool.size
@@ -181,7 +185,7 @@ def _add_local_notices(
     notices += list_site_notices(federation.settings, local.rows_without_site, local.sites_per_person)
     notices += _check_tasks(federation, pool)
     if comparison.alone and federation.settings.uses_sums:  # `alone` holds the local-only models' scores
-        notices += pool.call("sample_notices")
+        notices += pool.call("sample_notices")  # warns if the baselines saw only a sample of a large table
     if comparison.alone and not federation.settings.uses_sums:
         notices.append(_UNTUNED_BASELINES)
     if local.test is not None and local.split == _TEMPLATE_SPLIT:
@@ -205,7 +209,7 @@ def _check_tasks(federation: FederationFolder, pool: Executor) -> tuple[Notice, 
     notices = []
     if settings.guarantee.unit == "example":
         for client in largest_client.values():
-            dependence = pool.call("row_dependence", client)
+            dependence = pool.call("row_dependence", client)  # a warning if the task lets one row affect others
             if dependence is not None:
                 notices.append(dependence)
     for client in largest_client.values():
@@ -287,8 +291,10 @@ def read_ledgers(federation: FederationFolder, run: RunFolder) -> dict[str, Any]
     }
     return {
         "by_client": ledgers,
+        # "named" ledgers are the clients' real ones. "scratch" ledgers exist only in the run's folder.
         "ledgers": "named" if run.named_state else "scratch",
         "noise": describe_noise(federation.settings, dimension),
+        # These are the devices, such as "cuda", on which per-example DP has not been verified.
         "unshown_devices": {client: device for client, device in devices.items() if device},
     }
 

@@ -223,10 +223,12 @@ def _record_local_run(run: RunFolder, study: Counting, content: dict[str, Any], 
     summary = parse_run_summary(from_bucket)
     summary.name = content["federation"]
     summary.source = None  # report it as a local run, although it was read like a deployed study's bucket
-    if summary.statistics is not None:
+    if summary.statistics is not None:  # None if the study only counts rows
         summary.statistics = content
     summary.privacy.ledgers = "scratch" if content["scratch_ledgers"] else "named"
 
+    # Restore the noun and the labels. The study's settings omit them, so that editing a label does not start, and
+    # charge for, a new study.
     table = summary.settings["table"]
     table |= study.table.model_dump(mode="json", include={"noun"})
     for name, column in study.table.columns.items():
@@ -257,7 +259,8 @@ def _build_content(parent: Store, study: Counting, table: Table) -> dict[str, An
     figures = _read_figures(parent, study)
     columns = {}
     for name, column in figures["columns"].items():
-        # `learned` names the columns whose range or levels were taken from a client's data.
+        # `learned` names the columns whose range or levels were taken from a client's data. The setting "missing"
+        # is hidden with them: it is not a count, but can be the number that replaces a missing value.
         hidden = {"range", "levels", "missing"} if name in table.learned else None
         columns[name] = column | table.columns[name].model_dump(mode="json", exclude=hidden)
 

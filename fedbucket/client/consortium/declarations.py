@@ -30,7 +30,7 @@ def read_declarations(declared: FileFormat | None, table: Table | None) -> Decla
     columns = {}
     for name in table.read_columns:
         column_format = declared.column(name)
-        kind = getattr(table.columns.get(name), "kind", "")
+        kind = getattr(table.columns.get(name), "kind", "")  # "" for the person column and an encoder's input
         applicable = _SETTINGS_FOR_ALL_COLUMNS | _SETTINGS_BY_COLUMN_KIND.get(kind, set())
         settings = declared.model_dump(include=applicable, exclude_defaults=True)
         # `accept` only overrides a check of the column, and changes no value.

@@ -61,7 +61,7 @@ def send_offers(member: Member, consortium: str) -> None:
         newest = uploaded_keys.get(offer.table)
         number = 0
         if newest is not None:
-            uploaded = Offer.read(parent, str(newest))
+            uploaded = Offer.read(parent, str(newest))  # None if it is missing or damaged
             if uploaded == offer:
                 continue
             # After a restored backup, the parent can have a newer offer than the client.

@@ -27,7 +27,7 @@ _MULTIPLIER_TOLERANCE = 1e-11  # relative tolerance when two noise multipliers a
 def require_same_unit(genesis: Genesis, what: str, other: Budget | Guarantee) -> None:
     """Raise LedgerError unless `other` has the ledger's unit and adjacency: the ε of different units do not add up.
 
-    `what` names `other` in the message.
+    `genesis` is the ledger's first entry. `what` names `other` in the message.
     """
     if (genesis.unit, genesis.adjacency) != (other.unit, other.adjacency):
         raise LedgerError(
@@ -65,6 +65,7 @@ def require_same_release(earlier: Charge, spending: Spending, events: Sequence[C
             f"{subject} is charged as {earlier.events}, and would be released as {events}; finish the study with "
             "the version that started it"
         )
+    # An older version's charge names no model, and neither does a spending whose cost is only being checked.
     if earlier.model_sha256 is None or spending.model_sha256 is None:
         return
     if earlier.model_sha256 != spending.model_sha256:
@@ -116,7 +117,7 @@ def check_budget(budget: Budget, charges: list[Charge]) -> None:
 
 
 def _can_pay(budget: Budget, chain: Chain, new_charges: Sequence[Charge]) -> bool:
-    costs = dict(chain.costs)
+    costs = dict(chain.costs)  # a copy of each study's totals, which `add_to` changes in place
     for charge in new_charges:
         charge.add_to(costs)
     return compose_costs(costs.values(), budget.delta) <= budget.epsilon
@@ -125,6 +126,7 @@ def _can_pay(budget: Budget, chain: Chain, new_charges: Sequence[Charge]) -> boo
 def _describe_excess(budget: Budget, charges: list[Charge]) -> str:
     events = events_of(charges)
     spent = epsilon(events, budget.delta)
+    # If the sites share the noise, also state the ε that holds if secure aggregation fails.
     masks_caveat = if_masks_fail(epsilon_without_masks(events, budget.delta), budget.in_words)
     return (
         f"round {charges[-1].round} of {charges[-1].federation} would take the privacy ledger to ε = {spent:.4g}, "

@@ -54,6 +54,7 @@ class FederationCost:
         """Return the cost with both totals added up. It applies if a row can be in both training and evaluation."""
         events = self.training.events + self.evaluation.events
         mu_squared = self.training.mu_squared + self.evaluation.mu_squared
+        # The evaluation total stays empty, so the sum is the costlier total, and counts in full.
         return FederationCost(training=_Total(events, mu_squared))
 
 

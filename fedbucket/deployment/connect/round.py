@@ -1,4 +1,9 @@
-"""An open round, which a user's script answers with `train`, `submit_gradients` or `submit`."""
+"""An open round, which a user's script answers with `train`, `submit_gradients` or `submit`.
+
+`train` chooses how to compute per-example gradients by trial runs on a copy of the script's module. The parent must not
+control the weights in those runs. Each method here that hands out the parent's weights therefore sets
+`has_exposed_weights`, after which any new copy of a module gets random weights.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -41,8 +46,7 @@ class Round(GlobalModel):
             accuracy = evaluate(round.load_into(model))
         """
         is_built_module = hasattr(module, "named_modules")  # rather than a function that builds a module
-        # `train` chooses how to compute per-example gradients by trial runs on a copy of the module. The parent must
-        # not control the weights in those runs, so make the copy before the parent's weights are loaded.
+        # Make the copy for the trial runs of `train` now, before the parent's weights are loaded.
         if self.connection.settings.protects_examples and is_built_module:
             self.connection.trainer.copy_initial_module(module)
         self.connection.trainer.has_exposed_weights = True

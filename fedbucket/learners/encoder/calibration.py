@@ -71,7 +71,7 @@ def step(state: State, total: Total, rows: float) -> State:
     """Return the updated factor and biases. `rows` is the estimated number of rows in `total`."""
     current = HeadState(state)
     gap = total.values[0] / _GAP_WEIGHT
-    variance = max(current.log_scale_variance, _DRIFT_VARIANCE)
+    variance = max(current.log_scale_variance, _DRIFT_VARIANCE)  # only a guard: no step stores a smaller variance
     # A Kalman update. The measurement is gap / gap_slope, which estimates the error in the factor's logarithm.
     gap_slope = _CONFIDENCE_SLOPE * rows
     gap_noise_sd = total.noise_sd / _GAP_WEIGHT
@@ -92,8 +92,9 @@ def _compute_bias_steps(total: Total) -> Floats:
     residuals = residual_sums / _RESIDUAL_WEIGHT
     # Overstate each slope by its noise's standard deviation plus 1. A slope that is too small would lengthen the step.
     slopes = np.maximum(slope_sums / _SLOPE_WEIGHT, 0) + total.noise_sd / _SLOPE_WEIGHT + 1
-    residual_variances = (total.noise_sd / _RESIDUAL_WEIGHT) ** 2 + slopes  # privacy noise, and sampling variance
-    centred_residuals = residuals - residuals.mean()
+    # Add the privacy noise and the sampling variance. The latter is Σ p·(1 − p), the same sum as the slope.
+    residual_variances = (total.noise_sd / _RESIDUAL_WEIGHT) ** 2 + slopes
+    centred_residuals = residuals - residuals.mean()  # without noise, the classes' residuals add up to 0
     # The Newton step, residual / slope, times the Kalman gain for a measurement of variance residual_variance / slope².
     damped_steps = centred_residuals * slopes / (slopes**2 + residual_variances / _BIAS_VARIANCE)
     # All biases move at once, and lowering one class raises the others. Shorten the steps, or they would overshoot.

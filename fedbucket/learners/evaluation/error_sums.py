@@ -87,7 +87,7 @@ class ErrorSums:
             weights: shape (n,). If persons are protected, each person's weights add up to at most 1.
         """
         with np.errstate(over="ignore", invalid="ignore"):
-            finite_values = np.nan_to_num([observed, observed - predicted])
+            finite_values = np.nan_to_num([observed, observed - predicted])  # a centred target is its deviation
             deviations, errors = np.clip(finite_values, -LARGEST_VALUE, LARGEST_VALUE)
         magnitudes = np.maximum(np.abs(deviations), np.abs(errors))
         if index == 0:
@@ -144,6 +144,7 @@ def _find_limit(counts: Floats, noise_sd: float) -> float:
     noise_by_edge = noise_sd * _ERROR_EDGES**2
     num_affordable_edges = int(np.searchsorted(noise_by_edge, _AFFORDABLE_NOISE * rows, side="right"))
     affordable_bin = num_affordable_edges - 1
-    # Take the higher of the two, but never go beyond the last occupied bin, or the last edge.
+    # Take the higher of the two, but never go beyond the last occupied bin. The histogram's top bin has no upper edge,
+    # so the last edge stands in for it.
     limit_bin = min(max(covering_bin, affordable_bin), last, len(_ERROR_EDGES) - 1)
     return float(_ERROR_EDGES[limit_bin])

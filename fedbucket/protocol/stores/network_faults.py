@@ -74,7 +74,7 @@ def _explain_denial(error: BaseException, code: str) -> str | None:
         return _PERIMETER.format(identifier=f" (unique identifier {identifier[1]})")
     if code == "vpcServiceControls":
         return _PERIMETER.format(identifier="")
-    if code == "AuthorizationFailure":  # a missing role is AuthorizationPermissionMismatch
+    if code == "AuthorizationFailure":  # Azure's firewall; a missing role is AuthorizationPermissionMismatch
         return _FIREWALL
     if _is_proxy_page(_read_headers(error)):
         return _PROXY_BLOCK
@@ -106,6 +106,7 @@ def _explain_connection(causes: list[BaseException]) -> str | None:
             explanations = {"407": _PROXY_LOGIN, "403": _PROXY_BLOCK}
             return explanations.get(tunnel[1], _PROXY_DOWN)
 
+    # Check for a proxy error first, because it may wrap a DNS or connection error that concerns the proxy itself.
     class_names = {type(cause).__name__ for cause in causes}
     if class_names & _PROXY_ERRORS:
         return _PROXY_DOWN

@@ -46,7 +46,7 @@ class Parts:
         if self._bytes_written > self._size:  # finish() will raise, so do not buffer the excess
             return
         self._buffer += data
-        while self._send and len(self._buffer) > PART:
+        while self._send and len(self._buffer) > PART:  # a buffer of exactly `PART` bytes may be the last part
             self._send(bytes(self._buffer[:PART]))
             del self._buffer[:PART]
 
@@ -86,7 +86,7 @@ def fill(buffer: memoryview, offset: int, response: Ranged, subject: str) -> int
         ProtocolError: the body ends before the range does.
     """
     length = _length_of_range(response.content_range, offset)
-    if not 0 < length <= len(buffer):
+    if length is None or not 0 < length <= len(buffer):
         raise StoreError(
             f"{subject}: received {response.content_range or 'no range'}; check for a proxy that changes Range headers"
         )
@@ -102,9 +102,9 @@ def fill(buffer: memoryview, offset: int, response: Ranged, subject: str) -> int
     return length
 
 
-def _length_of_range(content_range: str, offset: int) -> int:
-    """Return the number of bytes in a `Content-Range`; 0 if it is malformed or does not start at `offset`."""
+def _length_of_range(content_range: str, offset: int) -> int | None:
+    """Return the number of bytes in a `Content-Range`; None if it is malformed or does not start at `offset`."""
     match = re.fullmatch(r"bytes (?P<first>\d+)-(?P<last>\d+)/\d+", content_range)  # such as "bytes 0-99/1000"
     if match is None or int(match["first"]) != offset:
-        return 0
+        return None
     return int(match["last"]) + 1 - offset

@@ -42,7 +42,7 @@ def summarize_unmasking(
     known_disputes = previous.disputes if previous else ()
     known_faulty = previous.faulty if previous else ()
 
-    closed_at = created(keys.Cohort(name, round_)) or 0.0
+    closed_at = created(keys.Cohort(name, round_)) or 0.0  # a round closes when its cohort is stored
     seconds = {}
     for client in settings.roster:
         answered_at = created(keys.UnmaskAnswer(name, client, round_))

@@ -2,6 +2,8 @@
 
 An `Axis` describes the label and the scale. `fit_axis` adds the range. Horizontal positions are percentages of the
 plot's width, and vertical positions are pixels from its top. Logarithmic axes show ratios, such as odds ratios.
+
+`clamp` makes any number drawable: it replaces NaN by 0, and caps huge values. It does not depend on the axis.
 """
 
 import math
@@ -104,7 +106,7 @@ class FittedAxis:
         labelled = self.list_ticks()
         for index, (value, label) in enumerate(labelled):
             x = self.across(value)
-            extra_class = crowding_class(index, len(labelled))
+            extra_class = crowding_class(index, len(labelled))  # on a phone, hides alternate labels if many
             parts.append(tag("line", x1=x, x2=x, y1=0, y2=height, class_="grid"))
             parts.append(text(label, x=x, y=height + TICK_BASELINE, class_=f"tick middle{extra_class}"))
         if self.axis.reference is not None:

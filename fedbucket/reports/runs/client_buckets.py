@@ -21,7 +21,7 @@ def is_client_file(location: str) -> bool:
     if "://" in location or not location.endswith(".toml"):
         return False
     path = Path(location)
-    return path.is_file() and "id" in read_toml(path)
+    return path.is_file() and "id" in read_toml(path)  # only a client's settings have a top-level `id`
 
 
 def open_studies(client: ClientSettings, membership: Membership) -> PrunableStore:
@@ -95,6 +95,7 @@ def find_federation(client: ClientSettings, wanted: str | None, source: str) -> 
     if wanted and client.agreement_on(wanted):
         return wanted
     names = [agreement.federation for agreement in client.agreement]
+    # A study that needs a later version of fedbucket can be asked for by name, but is never chosen by default.
     names += list_own_studies(client, with_newer=bool(wanted))
     return select_federation(names, wanted, source)
 

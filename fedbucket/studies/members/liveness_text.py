@@ -33,6 +33,7 @@ def list_unable_to_decline(store: Store, settings: FederationSettings, liveness:
     consortium = keys.consortium_of(settings.name) or ""
     possibly_too_old = liveness.select_members(liveness.may_be_too_old)
     inboxes = {entry.id: entry.inbox for entry in settings.client if entry.id in possibly_too_old}
+    # Add the members of unknown version that are not on the study's roster.
     inboxes |= {member.id: member.inbox for member in list_unseen_left_out(store, settings)}
     return [client for client, inbox in inboxes.items() if inbox or _has_answered(store, consortium, client)]
 
@@ -44,9 +45,12 @@ def list_side_effect_warnings(store: Store, settings: FederationSettings, livene
     the member is not in that study.
     """
     if is_older(FIRST_VERSION, liveness.required_version):
+        # This study is itself too new for 0.2.0. Name only the members outside it, because `list_liveness_warnings`
+        # names those in it.
         of_unknown_version = [member.id for member in list_unseen_left_out(store, settings)]
         reason = f"this study needs {liveness.required_version}, even if the member is not in it"
     else:
+        # Version 0.2.0 can read this study, but another study of the consortium may be too new for it.
         of_unknown_version = liveness.select_members(lambda party: party.version is None)
         if not of_unknown_version:
             return []

@@ -135,7 +135,7 @@ def _find_answer(details: StudyDetails) -> Answer:
     status = details.status
     if details.findings is not None and details.findings.answer is not None:
         return details.findings.answer
-    if status is None or status.finished:
+    if status is None or status.finished:  # None: the status could not be read
         return Answer(capitalize_first(details.study.result or ""))
     if status.waiting and status.limited:  # this party can read only part of the study's records
         return Answer(f"It needs the approval of {count(status.quorum, 'member')}.")
@@ -157,9 +157,10 @@ def _list_notes(details: StudyDetails) -> Iterable[str | None]:
     if findings is not None and has_answer:
         yield from mark_notices(findings.notices)
     yield study.terms_warning
+    # For a finished study without a finding, `_find_answer` shows `study.result`, which includes the next two notes.
     result_shows_warnings = status is not None and not has_answer and status.finished
     if status is not None and not result_shows_warnings:
-        yield "; ".join(list_exceptions(status.decisions, status.missing))
+        yield "; ".join(list_exceptions(status.decisions, status.missing))  # such as "approval expired: lyon"
         yield status.outcome.warning if status.outcome else None
     has_decided = study.decision not in (None, "undecided")
     is_taking_part = study.decision == "approved" and study.state != "waiting"

@@ -36,7 +36,7 @@ def _binary_cross_entropy(output: Tensor, target: Tensor, **options: Any) -> Ten
     """Return the loss. If a value is outside [0, 1], the loss and its gradient are NaN."""
     is_output_valid = (output >= 0) & (output <= 1)
     is_target_valid = (target >= 0) & (target <= 1)
-    safe_output = torch.where(is_output_valid, output, 0.5)
+    safe_output = torch.where(is_output_valid, output, 0.5)  # any valid value would do
     safe_target = torch.where(is_target_valid, target, 0.5)
     loss = functional.binary_cross_entropy(safe_output, safe_target, **options)
     nan_if_invalid = torch.where(is_output_valid & is_target_valid, 0.0, torch.nan)

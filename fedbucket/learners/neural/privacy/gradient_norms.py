@@ -30,14 +30,14 @@ def measure_gradient_norms(
 
     The norm is NaN if the model or the loss raises an error for that example.
     """
-    start_training(module.to(device), private=True)
+    start_training(module.to(device), private=True)  # only sets the training mode
     generator = torch.Generator().manual_seed(0)
     order = torch.randperm(len(cast(Sized, dataset)), generator=generator)
     rows = lazy_rows(task, dataset, device, micro_batch)
     general_path = GeneralPath(module, task.loss, load_base)  # runs the model on one example at a time
 
     norms = []
-    with task.blamed("training"), keep_generators():
+    with task.blamed("training"), keep_generators():  # restores the global random state afterwards
         for index in order[:max_examples].tolist():
             seed = str(index).encode()  # for random layers, such as dropout
             gradient = general_path.run(general_path.differentiate, rows.load(index), key=seed)

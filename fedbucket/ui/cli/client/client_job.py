@@ -43,7 +43,7 @@ def command() -> None:
     logs.log_as_json()
     with plain_errors():
         launch = find_launch(os.environ)
-    if launch is None:
+    if launch is None:  # not started by torchrun
         _answer_rounds(is_shutting_down=watch_for_shutdown())
     else:
         _run_rank(launch)
@@ -65,11 +65,12 @@ def _run_rank(launch: Launch) -> None:
         fields = {"outcome": "failed"}
         log.error("rank %d failed: %s: %s", launch.rank, type(error).__name__, error, extra={"fields": fields})
         raise SystemExit(1) from None
+    # Only rank 0 gets here. It shuts down on SIGTERM, or once another rank is lost (`is_broken`).
     has_sigterm = watch_for_shutdown()
     try:
         _answer_rounds(is_shutting_down=lambda: has_sigterm() or ranks.is_broken, ranks=ranks)
     finally:
-        ranks.dismiss()
+        ranks.dismiss()  # tells the other ranks to stop
 
 
 def _answer_rounds(is_shutting_down: Callable[[], bool], ranks: Ranks | None = None) -> None:

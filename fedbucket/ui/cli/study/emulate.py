@@ -48,7 +48,7 @@ def command(
     It runs until Ctrl-C. You can then pass the run folder to `report` and `verify`. An earlier emulated run in that
     folder moves to earlier-N. Exits as `fedbucket run` does, and with 130 if it was stopped before the end.
     """
-    with plain_errors("emulators", after=_ADVICE_AFTER_CTRL_C):
+    with plain_errors(extra="emulators", after=_ADVICE_AFTER_CTRL_C):
         folder = read_folder(federation)
         if until_finished and folder.settings.is_external:
             raise click.UsageError("--until-finished would stop the bucket before your scripts fetch the final model")
@@ -68,7 +68,7 @@ def command(
                 echo_lines(_describe_start(local, run))
                 local.follow(stops_on_failure=until_finished)  # prints events until the study ends
                 summary = local.save_results()
-                with suppress(KeyboardInterrupt):
+                with suppress(KeyboardInterrupt):  # the results are saved, so Ctrl-C is now a normal exit
                     echo_lines(_describe_end(local, run, summary))
                     if not until_finished:
                         when = ", once your scripts have the final model" if folder.settings.is_external else ""
@@ -111,7 +111,7 @@ def _describe_end(local: "LocalCloud", run: EmulatedRun, summary: dict[str, Any]
             yield Notice("abnormal-ending", fields.warning).line
         yield from format_notices(add_study_notices(settings, read_notices(summary)))
         if settings.uses_dp:
-            yield SCRATCH_LEDGERS
+            yield SCRATCH_LEDGERS  # a note that the sites' real budgets were not charged
         yield f"  Model    {_format_path(run.model)}"
         if fields.best is not None:
             yield f"  Best     {_format_path(run.best_model)}, after round {fields.best.round}"
