@@ -78,12 +78,13 @@ def find_stray_uploads(store: Store, federation: str, names: Iterable[str] | Non
         study_folder, _, _ = path.partition("/")
         if consortium and keys.study_name(consortium, study_folder) in other_studies:
             continue  # a consortium's studies share each client's folder, and this file belongs to another study
+        # A stray either has a name that the protocol does not know, or names the wrong study, client or round.
         if keys.is_unknown_upload(name) or _is_misdirected(keys.parse(name), federation, roster, newest_round):
             client = client_folder if client_folder in roster else None
             by_client[client].append(name)
 
     open_round = newest_round
-    if by_client and exists(store, str(keys.Finished(federation))):
+    if by_client and exists(store, str(keys.Finished(federation))):  # without strays, skip this request
         open_round = None
     return list(_summarize(by_client, federation, open_round))
 
@@ -118,7 +119,7 @@ class StrayLog:
 
     def _list_candidate_federations(self, folder: str) -> list[str]:
         """Return the unfinished federations in a top-level folder or, if all have finished, the last one."""
-        if exists(self._store, str(keys.Settings(folder))):
+        if exists(self._store, str(keys.Settings(folder))):  # a stand-alone federation; otherwise, a consortium
             federations = [folder]
         else:
             federations = list_studies(self._store, folder)

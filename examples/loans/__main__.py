@@ -82,7 +82,7 @@ def partition_indices(split: str, loans: NDArray[np.str_], random: np.random.Gen
         loan_purposes = _column(loans, PURPOSE)
         lender_masks = [np.isin(loan_purposes, purposes) for purposes in LENDERS.values()]
         return [np.flatnonzero(mask) for mask in lender_masks]
-    return even(_column(loans, OUTCOME), len(LENDERS), random)
+    return even(_column(loans, OUTCOME), len(LENDERS), random)  # uses only the length of the column
 
 
 def lenders(seed: int, split: str = "purpose") -> dict[str, tuple[Data, Data]]:

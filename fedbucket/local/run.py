@@ -119,7 +119,7 @@ def run_federation(
         _create_executor(folder, run, tasks, own_process) as executor,
     ):
         if not exists(run.parent, str(keys.Finished(settings.name))):
-            executor.prepare(partial(_precompute_epsilons, settings, folder.clients))
+            executor.prepare(while_waiting=partial(_precompute_epsilons, settings, folder.clients))
         initial_model = executor.call("first_model", init.resolve()) if init else None
         LocalFederation(folder, run, executor, queue, progress).run(initial_model)
 
@@ -146,6 +146,7 @@ def _remove_working_files(run: RunFolder, settings: FederationSettings) -> None:
 
 @contextmanager
 def _sharing_accountant_cache(run: RunFolder) -> Iterator[None]:
+    """Within this context, cache the privacy accountant's results on disk, for the run's other processes."""
     share_accountant_cache(run.accounting)
     try:
         yield
@@ -181,6 +182,7 @@ def _print_launch_notes(
     learned_columns_note = describe_learned_columns(settings)
     if learned_columns_note:
         progress.note(learned_columns_note)
+    # If real budgets pay, also warn of the privacy terms, such as a weak ε, before anything is spent.
     for notice in list_launch_notices(settings, with_terms=is_charged):
         # This notice says that a setting has no effect. Show it even in a quiet or resumed run.
         if notice.code == "unused-settings":
@@ -254,7 +256,8 @@ def _create_executor(
     federation: FederationFolder, run: RunFolder, tasks: Functions | None, own_process: bool
 ) -> Executor:
     # Worker processes can share neither a run in memory nor tasks that are given as Python functions.
-    if run.is_lasting and tasks is None:
+    has_buckets_on_disk = run.is_lasting
+    if has_buckets_on_disk and tasks is None:
         return Pool(federation, run)
     if own_process and federation.kind.needs_torch:
         ask_for_huge_pages()

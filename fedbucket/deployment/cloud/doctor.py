@@ -117,7 +117,7 @@ def diagnose(path: Path | None, *, here: bool, wait: int, announce: Callable[[st
 
         checked = {finding.check for finding in findings}
         for finding in check_final_deletion(open_store(content["masking_keys"])):
-            if finding.check not in checked:
+            if finding.check not in checked:  # a function's answer may already include this check
                 findings.append(finding)
     return findings
 
@@ -132,7 +132,7 @@ def _open_parent(content: dict[str, Any], path: Path) -> tuple[ProbeResponder, C
 
     def list_triggers() -> TriggerLocations:
         folders = list(parent.store.folders())
-        if folders:
+        if folders:  # one probe suffices, so use the models' prefix in any top-level folder
             return [(parent.store, keys.models(folders[0]))]
         if parent.store.url.startswith("gs:"):  # only in Google Cloud do objects outside a federation trigger events
             return [(parent.store, _TOP_LEVEL)]
@@ -251,7 +251,7 @@ def _check_versioning(visit: Visit) -> Iterator[Finding]:
         "days of retention": protection.retention,
     }
     description = ", ".join(f"{name}: {value}" for name, value in features.items() if value is not None)
-    if protection.versions is None:
+    if protection.versions is None:  # the store does not report whether it keeps versions
         sound = None
     else:
         sound = protection.versions or bool(protection.retention)

@@ -63,6 +63,7 @@ class ExactNewton(Newton):
         gradient, loss, curvature = layout.unpack(total.extrapolated.values)
         fit = AdditiveState(state)
         has_all_rows = total.coverage == 1  # `coverage` is the share of all declared rows in this total
+        # Two losses can be compared only if they are sums over the same rows.
         if has_all_rows and _has_loss_increased(fit, loss):
             # `accepted_weights` are the weights before the last step. "fit.average" holds the weights to publish.
             halfway = (fit.weights + fit.accepted_weights) / 2
@@ -91,7 +92,7 @@ class ExactNewton(Newton):
             "fit.penalties": penalties,
             "fit.accepted": fit.weights,
             "fit.accepted_loss": np.array([loss if has_all_rows else _UNKNOWN_LOSS]),
-            "model.remaining": np.array([predicted_decrease / fit.rows]),
+            "model.remaining": np.array([predicted_decrease / fit.rows]),  # the expected decrease in loss per row
         }
 
     def _estimate_residual_variance(self, fit: AdditiveState, loss: float, freedom: Floats) -> float:

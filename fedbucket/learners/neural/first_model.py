@@ -84,6 +84,7 @@ def initial_model(
 
     published_tensors = {name: tensor for name, tensor in module.state_dict().items() if name not in omitted_names}
     weights = views_of(published_tensors)
+    # List the tensors that gradients do not train, such as running statistics. A server optimizer only averages them.
     parameter_names = {name for name, _ in module.named_parameters(remove_duplicate=False)}
     buffers = list_floating(module).keys() - parameter_names - omitted_names
     buffers |= list_declared_untrained(settings, weights)
@@ -97,6 +98,7 @@ def first_model_of(task: Task, settings: FederationSettings, given: Path | None 
         TaskError: `given` has the weights of another model.
     """
     model = _build_first_model(task, settings, given)
+    # Count the batch normalisation layers by what happened to them. With DP, running statistics are never updated.
     treatments = count_treatments(layout.layout_of(model).tensors, keeps_statistics=settings.uses_dp)
     if treatments:
         advice = ""

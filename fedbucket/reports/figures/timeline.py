@@ -27,6 +27,7 @@ from fedbucket.reports.figures.svg import (
 )
 from fedbucket.wording import duration, shorten_name
 
+# A span of these steps is the parent's even if it names a client: "record" names the client whose update is recorded.
 PARENT_STEPS = ("publish", "record", "aggregate", "evaluate", "sweep")
 THICK = 18  # px: the height of a row with a label
 THIN = 6  # px: the height of a row without one

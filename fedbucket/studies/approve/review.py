@@ -128,14 +128,15 @@ def review_study(
     """
     assert settings.study is not None, "only a consortium's study can be approved"
     membership = member.membership(settings.name)
-    free_reservations(member)
+    free_reservations(member)  # so that studies that have ended no longer count against the budget
     last_approval = _find_last_approval(member, membership.name, before=settings.name)
     members = read_members(member.state, membership.name, settings.study.members_sha256)
-    grants = list_grants(member)
+    grants = list_grants(member)  # each ledger's budget, from client.toml or an earlier approval
+    # If the table is readable, the review also reads the digest of the query that extracted it.
     may_read_data = checks is not None and checks.data != "unreadable"
     table = review_table(member, settings, with_query=may_read_data)
     payment = None
-    if table.current:
+    if table.current:  # the member offers a table for this study
         payment = _plan_payment(member, settings, grants, other_epsilon)
     return Review(
         client=member.id,
@@ -162,7 +163,7 @@ def review_study(
 def _find_last_approval(member: Member, consortium: str, before: str) -> Approval | None:
     """Return the member's latest approval in a consortium that precedes its decision on the study `before`."""
     last_approval = None
-    for decision in list_approvals(member, consortium):
+    for decision in list_approvals(member, consortium):  # oldest first
         if decision.federation == before:
             break
         if decision.answer == "ready":  # an approval; any other answer is a reason for declining
@@ -268,6 +269,8 @@ def _plan_payment(
         budget = Budget(unit=guarantee.unit, adjacency=guarantee.adjacency, epsilon=other_epsilon, delta=delta)
     if budget is None:
         return None
+    # A ledger that already has a budget never counts as new. If it is missing, `estimate_cost` raises LedgerError,
+    # because opening it again would forget its charges.
     is_new = dataset not in grants and not any(member.state.list(keys.ledger(dataset)))
     ledger = None if is_new else Ledger(member.state, dataset)
     cost = estimate_cost(ledger, budget, member.id, settings)
@@ -285,6 +288,7 @@ def _check_terms(
         raise ConsentRefused("the member list that the study names was not published: ask the coordinator")
     check_members(member, settings, members)
     check_mechanism(member, settings)
+    # The study must not identify persons by another column than the one that the member has declared.
     objection = describe_other_person(select_table(member.client.settings, settings), settings)
     if objection:
         raise ConsentRefused(f"{objection}: use --decline data")
@@ -309,6 +313,8 @@ def _list_refusals(
         refusals.append(str(error))
     if settings.uses_dp:  # only a study with DP needs a complete ledger
         consortium = member.membership(settings.name).name
+        # Look for uploads whose charges the ledgers lack, as after a restored backup. Another consortium's bucket is
+        # skipped if it is unreachable.
         uncharged = find_uncharged(member, must_reach=consortium)
         missing_charges = describe_uncharged(uncharged)
         if missing_charges:

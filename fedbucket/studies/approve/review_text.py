@@ -58,14 +58,14 @@ def list_sections(review: Review, brief: bool = False) -> dict[str, list[str]]:
 
 def _describe_data(review: Review, brief: bool) -> list[str]:
     checks = review.checks
-    if checks is None or review.table.current is None:
+    if checks is None or review.table.current is None:  # no checks ran, or the member offers no table for the study
         return []
     if brief:
         return [_DATA_VERDICTS[checks.data]]
     lines = [_DATA_VERDICTS[checks.data], *checks.details]
     if checks.data == "unfit":
         advice = _OFFER_ANOTHER.format(name=review.table.label or "NAME")
-        if review.table.label is None:
+        if review.table.label is None:  # the study names no table, and so reads the member's default one
             advice += " The coordinator then proposes the study again, with `start --table NAME`."
         lines.append(advice)
     return lines
@@ -83,7 +83,7 @@ def describe_budget(review: Review) -> Iterator[str]:
     if guarantee is None:
         yield "No budget limits what this study reveals. The ledger only notes that it took place."
         return
-    if payment is None:
+    if payment is None:  # the member has no budget for the study's unit, or offers no table
         return
     if payment.is_other:  # the study's privacy unit differs from that of client.toml's budget
         adjective = "new" if payment.is_new else "separate"
@@ -116,7 +116,7 @@ def describe_decision(review: Review) -> str:
     if approval.answer != "ready":  # the record holds a refusal
         return f"{capitalize_first(review.decision)} {when}."
     extent = ""
-    if approval.rounds:
+    if approval.rounds:  # None approves all rounds
         extent = f" for the first {approval.rounds} of {review.settings.total_rounds} rounds"
     ending = ""
     if review.decision != "approved":
@@ -185,6 +185,7 @@ def _describe_parties(review: Review, brief: bool) -> Iterator[str]:
     yield f"{coordinator} It receives the updates in {review.parent}. Every member can read the models."
     if members is None:
         return
+    # `signing_keys` has an entry for every member of the consortium.
     others = [client for client in members.signing_keys if settings.entry(client) is None]
     if others:
         yield f"Members outside this study: {join_first_few(others, most_names)}."
@@ -205,7 +206,7 @@ def _describe_working_files(review: Review) -> list[str]:
     """Return a sentence on deleting the member's embeddings or checkpoints; an empty list if it has neither."""
     table = review.settings.table
     has_embeddings = table is not None and table.encoder is not None
-    if review.settings.uses_sums and not has_embeddings:
+    if review.settings.uses_sums and not has_embeddings:  # the checkpoints of a study of sums are only placeholders
         return []
     if has_embeddings:
         files = "embeddings of its rows"

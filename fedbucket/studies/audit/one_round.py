@@ -198,7 +198,8 @@ class _NeighbouringData:
 
     Attributes:
         difference: the difference of the two noiseless updates, as a vector. It is set to 0 where a weight is so large
-            that the noise is smaller than the distance to the next float64.
+            that the noise is smaller than the distance to the next float64. The upload of such a weight shows
+            mainly rounding, instead of the noise.
     """
 
     def __init__(
@@ -213,6 +214,7 @@ class _NeighbouringData:
         def make_trainings(noise: NoiseSource) -> dict[bool, LocalTraining]:
             trainings = {}
             for present, task in make_neighbouring_tasks(probe, mechanism.privacy.adjacency).items():
+                # The task exists only in memory. `load` returns it, so the folder `Path()` is a placeholder.
                 trainings[present] = LocalTraining(settings, Path(), noise, uniforms, load=partial(_return_task, task))
             return trainings
 
@@ -236,6 +238,7 @@ class _NeighbouringData:
         settings = self._mechanism.settings
         model = layout.dump(self._model, {})  # {}: no metadata
         agreement = client_settings(self._mechanism, self._client).agreement[0]
+        # Train without sampling, because a sample could miss the row in which the two data sets differ.
         full_batch = self._mechanism.whole_step
         assignment = Assignment(
             agreement, settings, round=0, model=model, mechanism=full_batch, checkpointer=NO_CHECKPOINTS

@@ -53,7 +53,8 @@ def choose_table(draft: Draft, consortium: str, label: str | None, data: str | N
     if matches:
         return replace(draft, table=matches[0])
 
-    # 2. Change the current table, if nothing else uses it and no other table has these data.
+    # 2. Change the current table, if nothing else uses it and no other table has these data. A `dataset` of None
+    # leaves its ledger as it is.
     is_in_other_table = any(name != current_name for name in with_same_data)
     if (
         current_name is not None
@@ -63,7 +64,7 @@ def choose_table(draft: Draft, consortium: str, label: str | None, data: str | N
         return replace(draft, table=current_name).with_table_values({"data": source, "dataset": dataset})
 
     # 3. Add a table, unless these data already have another ledger.
-    if with_same_data:
+    if with_same_data:  # step 1 found no match, so their ledger differs from `dataset`
         name = with_same_data[0]
         raise LedgerError(
             f"{source} is the table {name!r}, whose ledger is {tables[name].dataset!r}. Another ledger would "

@@ -138,7 +138,9 @@ def check(
     groups = RowGroups(path, table, holdout_key, is_streamed)
     identifiers = {name: Tally(path) for name in identifier_columns}
     wanted = [*table.columns, *table.embedded, *identifier_columns]
-    for block in read_blocks(path, table, wanted, skipped, observe, is_streamed=is_streamed and table.uses_sums):
+    # Only a study of sums can train on a streamed table. For any other, `read_blocks` must enforce the memory limit.
+    may_exceed_memory = is_streamed and table.uses_sums
+    for block in read_blocks(path, table, wanted, skipped, observe, is_streamed=may_exceed_memory):
         cells.add(block)
         groups.add(block)
         for name, tally in identifiers.items():
@@ -146,6 +148,7 @@ def check(
     identifier_counts = {name: tally.summarise() for name, tally in identifiers.items()}
     counts = cells.summarise() | groups.summarise()
 
+    # A name such as "patient_id" suggests a person. A bare "id" may only number the rows, and does not count here.
     person_columns = [name for name in identifier_counts if name == table.person or names_person(name)]
     unidentified = None
     if person_columns:
@@ -230,7 +233,7 @@ def _match_header(path: str | Path, table: Table) -> tuple[tuple[str, ...], tupl
         columns that the study does not read. The last list omits ambiguous names: those that the header repeats, and
         those under which the study reads another column.
     """
-    needed = [*table.columns, *table.embedded]
+    needed = [*table.columns, *table.embedded]  # `embedded` lists an encoder's column of texts or images
     if table.person:
         needed.append(table.person)
     in_schema = [*needed, *table.ignore]

@@ -134,7 +134,7 @@ def _parse_once(table: Table, block: Block) -> Block:
     parsed = {}
     for name, column in table.columns.items():
         values = parse_column(column, block[name])
-        is_missing = np.isnan(values)
+        is_missing = np.isnan(values)  # never true for a category, whose values are level indices
         parsed[name] = ParsedCells(RawColumn(block[name]), values, is_missing)
     return parsed
 
@@ -171,6 +171,7 @@ class Splitter:
             else:  # an encoder's input is not among the agreed columns
                 values = read_contents(block[name])
             parts.append(values[selected])
+        # Version 1 splits each block at once. Version 2 only collects what `held_out` will need for the split.
         if self._table.version == 1:
             self._held_out.append(select_held_out(self._table, block)[selected])
         elif self._table.person is not None:
@@ -225,6 +226,7 @@ class Splitter:
         assert encoder is not None, "a table with neither persons nor an encoder was handled above"
         cells = self.parsed()[encoder.column].tolist()
         if encoder.reads == "image":
+            # Strip the class folder, so that an image stays on its side of the split if its label is corrected.
             cells = without_classes(cells, self._table.classes)
         return held_out_persons(cells)
 
@@ -394,7 +396,7 @@ def parse_values(column: Numeric | Date, cells: Sequence[str]) -> Floats:
         return cells.values.copy()
     if isinstance(column, Date):
         return np.array([cell_to_day(cell, column.format) for cell in cells], np.float64)
-    try:
+    try:  # a fast path for a column in which every cell is a plain number
         numbers = np.fromiter(map(float, cells), np.float64, len(cells))
     except ValueError:
         return np.array([cell_to_number(cell) for cell in cells], np.float64)

@@ -28,7 +28,7 @@ class Renamed(click.Option):
         record = super().get_help_record(ctx)
         if record is None:
             return None
-        usage, description = record
+        usage, description = record  # `usage` lists all spellings, such as "--study, --federation NAME"
         return usage.replace(", ".join(self.opts), self.shown), description
 
 

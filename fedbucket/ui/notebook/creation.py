@@ -130,6 +130,7 @@ def new(
         )
         tables = _read_sites(data, site, sites)
         epsilon = _convert_epsilon(epsilon, privacy)
+        # The kind of study is now known, so errors can name its own options too.
         with naming_arguments(list_options(request_class)), private_scratch() as scratch:
             folder = scratch / (make_id(name) or "study")  # the study takes the name of this folder
             basis = FromFiles(folder, tables, epsilon)
@@ -193,7 +194,7 @@ def _read_table(table: Any, argument: str) -> TableSource:
     from fedbucket.tables.schema.data_frames import format_frame  # imports PyArrow
 
     if not isinstance(table, str | PathLike):
-        return HeldTable(format_frame(table, argument))
+        return HeldTable(format_frame(table, argument))  # the frame as a Parquet file in memory
     if in_bucket(str(table)):
         return str(table)
     path = Path(table).expanduser()
