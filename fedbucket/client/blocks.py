@@ -48,6 +48,7 @@ class ClientBlocks:
         """Return a study's blocks, and build them if necessary. `folder` is the base of the settings' paths."""
         engine = choose_engine(self._settings, folder)
         version = name_blocks(source, plan, data_version)
+        # A lease creates the folder, and by default deletes it once no process uses it any more.
         lease = Lease(self._root, f"{self._owner}+{study}+{version}")
         if not self._is_persistent:
             return BlockRows(source, plan, lease, engine)

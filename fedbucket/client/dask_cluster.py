@@ -64,7 +64,7 @@ class Cluster:
                 scheduler, security=security, timeout=settings.timeout, set_as_default=False, direct_to_workers=False
             )
             stack.callback(self.client.close)
-            self._resources = stack.pop_all()
+            self._resources = stack.pop_all()  # nothing has failed, so keep everything open until `close`
         log.info("summing blocks on the Dask cluster at %s", settings.scheduler or _LOOPBACK)
 
     def close(self) -> None:
@@ -85,7 +85,8 @@ class Cluster:
             else:
                 hosts = list({urlsplit(address).hostname for address in threads_by_address})
 
-            # A lazy generator: each task is submitted only when it is taken from here.
+            # A lazy generator: each task is submitted only when it is taken from here. `pure=False` stops Dask from
+            # reusing the result of an equal task.
             futures = (
                 self.client.submit(run_task, software, function, item, pure=False, workers=hosts) for item in items
             )
@@ -112,7 +113,7 @@ class Cluster:
         # Each worker returns its version, or the exception that it met instead.
         versions = self.client.run(resolve_name, "fedbucket:__version__", on_error="return")
         for address, version in versions.items():
-            has_died = isinstance(version, OSError)
+            has_died = isinstance(version, OSError)  # not a mismatch; `run_task` checks any replacement
             if version == __version__ or has_died:
                 continue
             if isinstance(version, str):
@@ -234,6 +235,7 @@ def _start_workers(settings: DaskSettings, scratch: Path) -> Iterator[LocalClust
             security=True,
             host=_LOOPBACK,
             dashboard_address=None,
+            # The scheduler's HTTP server listens even without a dashboard. Give it a free loopback port.
             scheduler_kwargs={"dashboard": False, "dashboard_address": f"{_LOOPBACK}:0"},
             silence_logs=logging.CRITICAL,
         ) as cluster,

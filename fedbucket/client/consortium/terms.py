@@ -39,7 +39,7 @@ def study_settings(member: Member, settings: FederationSettings, task: str, othe
     """
     key_location = None
     if settings.secure_aggregation:
-        key_location = str(keys.MaskingKey(settings.name))
+        key_location = str(keys.MaskingKey(settings.name))  # only names the key; `study_client` supplies its reader
     agreement = Agreement(
         federation=settings.name,
         task=task,
@@ -73,9 +73,8 @@ def study_client(member: Member, settings: FederationSettings, approval: Approva
         approved_rounds=_count_approved_rounds(member, settings, approval, opening),
         check_ledger=partial(require_complete_ledger, member.client, settings.name, in_round=True),
         check_table=partial(require_bound_table, member, settings),
-        freeze_table=partial(
-            require_bound_table, member, settings, is_releasing=True
-        ),  # also records the table as final
+        # The same check, which also records the table as final.
+        freeze_table=partial(require_bound_table, member, settings, is_releasing=True),
     )
     return replace(
         member.client,
@@ -95,12 +94,12 @@ def _count_approved_rounds(member: Member, settings: FederationSettings, approva
         # The signed decision is a limit too. After restoring a backup that lacks the first approval, a person may have
         # approved again, for more rounds.
         limits.append(opening.ready[member.id].rounds)
-    return min(limit for limit in limits if limit is not None)
+    return min(limit for limit in limits if limit is not None)  # None approves all rounds
 
 
 def _check_opening(settings: FederationSettings, approval: Approval, opening: Opening) -> None:
     """Raise ConsentRefused unless enough confirmed members have signed that they are ready for this study."""
-    signing_keys = approval.members.signing_keys if approval.members else {}
+    signing_keys = approval.members.signing_keys if approval.members else {}  # a refusal has no member list
     unverified_clients = []
     for client, decision in opening.ready.items():
         is_ready = decision.answer == "ready" and client in settings.roster

@@ -16,7 +16,8 @@ def s3_policies(parent: str, members: Members) -> dict[str, str]:
     if scheme.name != "s3":
         return {}
 
-    # The policy templates have the placeholders BUCKET, FEDERATION and CLIENT.
+    # The policy templates have the placeholders BUCKET, FEDERATION and CLIENT. FEDERATION becomes the consortium's
+    # folder, which holds all of its studies.
     # In the parent's template, "BUCKET" alone names the bucket, and "BUCKET/" starts an object's path. With a URL such
     # as s3://bucket/prefix, only the paths get the prefix.
     root = f"{bucket}/{prefix}/" if prefix else f"{bucket}/"

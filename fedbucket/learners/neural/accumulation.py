@@ -53,7 +53,7 @@ def accumulate_gradient(
         total_terms += terms
 
     # Each micro-batch's summed loss was divided by len(rows), because the total number of terms was not known yet.
-    # Rescale to the mean over all terms.
+    # Rescale to the mean over all terms. If there are no terms, no parameter has a gradient, and nothing is divided.
     for parameter in module.parameters():
         if parameter.grad is not None:
             parameter.grad *= len(rows) / total_terms
@@ -76,6 +76,7 @@ def _load_micro_batches(task: Task, dataset: Dataset[Any], rows: Sequence[int], 
     """
     micro_batch_count = math.ceil(len(rows) / max_rows)
     micro_batches = [indices.tolist() for indices in np.array_split(rows, micro_batch_count)]
+    # A DataLoader draws a seed even if it does not shuffle. A separate generator leaves the global one unchanged.
     yield from load_batches(task, dataset, batch_sampler=micro_batches, generator=torch.Generator())
 
 

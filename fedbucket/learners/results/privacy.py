@@ -94,6 +94,7 @@ def read_privacy(privacy: Mapping[str, Any], unit_names: Mapping[str, str], true
 
 def _list_notices(privacy: Mapping[str, Any], epsilon: float) -> tuple[Notice, ...]:
     """Return the warnings of a large ε, and of devices on which the guarantee has not been verified."""
+    # A site's ledger covers all studies on the same data, so its spent ε can exceed this study's ε.
     ledgers = map(as_mapping, as_mapping(privacy.get("by_client")).values())
     spent = [as_number(ledger.get("epsilon_spent")) or 0.0 for ledger in ledgers]
     notices = []

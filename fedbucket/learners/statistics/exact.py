@@ -7,6 +7,7 @@ an interval that is known to contain the value. Every round narrows the brackets
 sums are exact and not bounded, so they can disclose individuals, as a quantile itself does.
 
 Each moment is sent as several *digits* (`wide_sums`), so that secure aggregation neither rounds nor overflows it.
+`widen` converts numbers to digits, and `narrow` converts them back.
 """
 
 import math
@@ -44,11 +45,11 @@ _LARGEST_TOTAL = 2.0**40  # a larger total of digits or counts cannot come from 
 class ExactStatisticsLearner(HistogramLearner):
     """Computes exact statistics for each set of rows (all, and then each group) and each numeric column."""
 
-    adds_up = True
+    adds_up = True  # a large table can be summed block by block
 
     def __init__(self, study: StudyParameters) -> None:
         super().__init__(study, EQUAL_EDGES)
-        row_sets = 1 if self._by is None else 1 + len(self.groups)
+        row_sets = 1 if self._by is None else 1 + len(self.groups)  # `_by` is the column that defines the groups
         self._shape = (row_sets, len(self._numeric))
         self._brackets_shape = (*self._shape, len(QUANTILES), _SIDES)
         bracket_count = math.prod(self._brackets_shape)
@@ -177,7 +178,7 @@ class ExactStatisticsLearner(HistogramLearner):
             first = read_bracket(*by_quantile[0, _BELOW].tolist())
             last = read_bracket(*by_quantile[-1, _ABOVE].tolist())
             low, high = sorted([first.value, last.value])
-            if high == low:
+            if high == low:  # give a nearly constant column some width to divide into bins
                 high = low + max(abs(low), 1.0)
             edges.append(round_edges(column, low, high))
         return self._stack_edges(edges)
@@ -194,13 +195,14 @@ def _summarise(moments: Floats, brackets: Floats) -> NumberSummary:
         quantiles[probability] = _interpolate(neighbours, fraction=position % 1)
     sd: Figure = "a single row"
     if rows > 1.5:  # at least two rows; the count is a float
+        # Rounding can make `squares` slightly negative. The 0.0 is the SD of the noise.
         sd = estimate_from_sd(math.sqrt(max(squares, 0) / (rows - 1)), 0.0)
     return NumberSummary(estimate_from_sd(mean, 0.0), quantiles, sd=sd)
 
 
 def _interpolate(brackets: Floats, fraction: float) -> Figure:
     """Return a quantile from the brackets of the two values beside it."""
-    if np.abs(brackets).max() >= WIDEST:
+    if np.abs(brackets).max() >= WIDEST:  # a bracket is still unbounded on one side
         return _WITHHELD_REASON
     neighbours = [read_bracket(low, high) for low, high in brackets.tolist()]
     # Interpolate the value and both ends of its interval alike.

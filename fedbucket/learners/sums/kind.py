@@ -145,7 +145,7 @@ class SumKind(ModelKind):
         return self.learner.advance(round_, state, total)
 
     def initial_model(self, init: Path | None = None) -> bytes:
-        self.load_task()
+        self.load_task()  # only refuses a custom task
         if init is not None:
             problem = (
                 "this table model learns its encoding in its first rounds and cannot start from given weights: leave "
@@ -160,7 +160,7 @@ class SumKind(ModelKind):
         model = f"{table.task.capitalize()} of {table.target!r} with the {table.model} model"
         if not any(planned.held_out for planned in self.plan):
             return Description(model, notices=self.reconstruction_notices)
-        if not table.holds_out_rows:
+        if not table.holds_out_rows:  # the plan has evaluation rounds, but they will get no rows
             return Description(model, notices=(*self.reconstruction_notices, _NO_EVALUATION))
         protection = "within ε" if self.settings.uses_dp else "without noise"
         disclosure = f"An evaluation on held-out rows is shared, {protection}."
@@ -202,7 +202,7 @@ class SumKind(ModelKind):
         model = self.load(file, self._name_in_errors)
         if not model.is_fitted:
             return model.results
-        held_out_count = getattr(model.evaluation, "row_count", None)
+        held_out_count = getattr(model.evaluation, "row_count", None)  # an `Estimate`; None without an evaluation
         known_counts = {"held_out": held_out_count} if held_out_count else {}
         flow = self.describe_rows(store, round_, file.state, known_counts)
         results = model.results
@@ -348,6 +348,7 @@ class SumKind(ModelKind):
         By default, each numeric or date input of a model defines one group: the rows that have a value in that column.
         """
         numeric_inputs = list_numbers(self.table.features) if self.has_model else []
+        # `is_term` caps `min_rows`, because these groups get no published figures of their own.
         return [SplitBy(columns=(), is_term=True, number=name) for name in numeric_inputs]
 
     def count_summed_rows(self, rows: Columns) -> int:
@@ -355,7 +356,7 @@ class SumKind(ModelKind):
         return len(self.usable_rows(self.table, rows))
 
     def open_site(self, access: "SiteAccess") -> "SumSite":
-        self.load_task()
+        self.load_task()  # only refuses a custom task
         return self.site_class()(self, access)
 
     def site_class(self) -> type["SumSite"]:

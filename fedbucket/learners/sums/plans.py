@@ -56,6 +56,7 @@ def spent_share(settings: FederationSettings, rounds: Sequence[int]) -> float:
 
 def unused_settings(settings: FederationSettings) -> list[str]:
     """Return a warning about settings that the study's table model, or a client's training script, ignores."""
+    # An external study's scripts ignore [train], unless they take fedbucket's example-level private steps.
     if settings.is_external and not settings.protects_examples:
         return _warn_of_unused_training(settings)
     if settings.table is None or not settings.uses_sums:
@@ -67,6 +68,7 @@ def unused_settings(settings: FederationSettings) -> list[str]:
 
 
 def _warn_of_unused_training(settings: FederationSettings) -> list[str]:
+    # `untrained` and `tied` describe the model's tensors, and apply even if a script does the training.
     changed_settings = settings.train.model_dump(exclude={"untrained", "tied"}, exclude_defaults=True)
     if settings.train.learning_rate == DEFAULT_LEARNING_RATE:  # the field is required, so `exclude_defaults` keeps it
         del changed_settings["learning_rate"]
@@ -81,7 +83,7 @@ def warn_of_superseded(settings: FederationSettings) -> list[Notice]:
     table = settings.table
     if table is None or not settings.uses_sums:
         return []
-    is_evaluated = table.holds_out_rows and not table.entry.is_report
+    is_evaluated = table.holds_out_rows and not table.entry.is_report  # a report, such as statistics, fits no model
     # Each key is a line of TOML that the warning may ask the user to add.
     is_needed_by_line = {
         "version = 2": table.version == 1,
@@ -99,7 +101,8 @@ def warn_of_superseded(settings: FederationSettings) -> list[Notice]:
 
 def _find_unused_settings(settings: FederationSettings) -> Iterator[str]:
     """Yield the names of the settings that differ from their defaults, although this model ignores them."""
-    # The secret hold-out rule can derive its key from `train.seed`, so the seed does not count as unused.
+    # The secret hold-out rule can derive its key from `train.seed`. The study's own seed then serves as the default
+    # below, so that it is never reported.
     uses_seed = settings.table is not None and settings.table.holdout == "secret"
     seed = settings.train.seed if uses_seed else 0
     defaults = {

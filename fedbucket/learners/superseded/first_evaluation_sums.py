@@ -2,7 +2,7 @@
 
 For classification, each output has two histograms of its predicted probability (the *risk*): one for the rows of its
 class, and one for all other rows. The first round has fixed bins, and the second places its bins by the first round's
-counts.
+counts. A classifier has one *output* per class, or a single output if there are only two classes.
 
 For regression, the first round finds a threshold that covers nearly all errors. The second round clips the errors to
 that threshold, and adds up their squares.
@@ -57,7 +57,7 @@ class FirstEvaluationSums:
             "evaluation.edges": edges,  # the bin edges for the next round
             "evaluation.threshold": np.array([3.0]),  # clips errors, in standard deviations of the target
             "evaluation.counted_at": edges,  # the bin edges of the latest counts
-            "evaluation.counts": np.zeros(self._shape if self._table.classes else MOMENTS),
+            "evaluation.counts": np.zeros(self._shape if self._table.classes else MOMENTS),  # histograms or moments
             "evaluation.noise_sd": np.zeros(1),
             "evaluation.completed": np.zeros(1),
         }
@@ -65,6 +65,7 @@ class FirstEvaluationSums:
     def sum_rows(self, index: int, state: State, rows: Columns) -> Floats:
         """Return the sum of evaluation round `index`, 0 or 1."""
         scores = AdditiveModel.from_state(self._table, state).scores(rows.values)
+        # The state comes from the parent, so do not rely on sorted edges or, below, on a positive threshold.
         edges = np.sort(EvaluationState(state).edges)
         targets = rows.values[self._table.target]
         if self._table.classes:
@@ -138,6 +139,7 @@ def _next_edges(counts: Floats, noise_sd: float) -> Floats:
     outputs = len(counts)
     rows = counts.sum(axis=(0, 1))  # per bin, over both histograms of every output
     rows_sd = noise_sd * math.sqrt(2 * outputs)  # each entry of `rows` adds up 2 × outputs noisy counts
+    # Always keep the fullest bin, even if the noise hides every count. Its count can then be negative, hence `abs`.
     is_occupied = (rows > _OCCUPIED_RISK_SDS * rows_sd) | (rows == rows.max())
     rows = np.where(is_occupied, np.abs(rows), 0.0) + 1e-9  # above 0, so that the CDF below can be inverted
     # The counts of a class's own rows (the positives) are too noisy, so use a bin's rows × the risk at its middle.
@@ -184,4 +186,4 @@ def read_first_evaluation(table: Table, state: State) -> Evaluation:
         return evaluate_risks(RiskCounts(RiskBins(edges), counts, stored.noise_sd))
     sums = np.append(stored.counts, 0.0)  # as if no row had been clipped
     noise_sds = np.append(np.full(len(stored.counts), stored.noise_sd), 0.0)
-    return evaluate_errors(ErrorMoments(sums, noise_sds, limit=0.0))
+    return evaluate_errors(ErrorMoments(sums, noise_sds, limit=0.0))  # without clipped rows, the limit is not used

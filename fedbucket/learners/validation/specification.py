@@ -113,9 +113,9 @@ def table_for_model(
     table = _build_validation_table(content, section, request)
 
     try:
-        check_model(table, model, is_private=False)
+        check_model(table, model, is_private=False)  # privacy is checked below, to name other fields in the error
     except TaskError as error:
-        field = "horizon" if survival else "model"
+        field = "horizon" if survival else "model"  # a survival model fails if the horizon is beyond its time grid
         raise RequestError(field, str(error)) from error
     # A Cox model without a baseline hazard estimates one from each site's rows, which differential privacy rules out.
     if is_private and request.horizon is not None and model.needs_own_rows:

@@ -83,6 +83,7 @@ def output_perturbation_sensitivity(
     if step_size > max_step_size:
         raise ValueError(f"learning_rate: expected at most 2/smoothness = {max_step_size:g}, got {learning_rate!r}")
     gradient_bound = require_positive("lipschitz", lipschitz)
+    # Nothing is clipped here, but L bounds each gradient just as a clipping norm would.
     per_step = one_step_sensitivity(learning_rate, gradient_bound, declared_examples, adjacency)
     return require_positive_integer("steps", steps) * per_step
 

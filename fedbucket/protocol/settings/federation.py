@@ -188,7 +188,7 @@ class FederationSettings(Message):
 
     @property
     def total_rounds(self) -> int:
-        """How many rounds the federation has, including those that learn ranges or evaluate the model."""
+        """How many rounds the federation has, including those that learn ranges, fit interactions or evaluate."""
         if self.table is None:
             return self.rounds
         extra = self.table.entry.count_extra_rounds(self.table, is_private=self.guarantee is not None)

@@ -240,7 +240,7 @@ def _prepare_for_members(basis: FromDraft | FromStudy, request: StudyRequest) ->
             offers = []
         plan = plan_first_study(basis.draft, str(basis.file or "the new study"), basis.members, request, offers)
         derivation = Derivation(basis.earlier, plan) if basis.earlier else None
-        derived_from = None
+        derived_from = None  # a draft is only compared with the earlier study, and reuses none of its model
         file = basis.file
 
     liveness = read_liveness(basis.store, plan.settings, required_version(plan.settings))
@@ -330,6 +330,7 @@ def _with_model(prepared: PreparedStudy, model: bytes) -> PreparedStudy:
 def _add_liveness(prepared: PreparedStudy, store: Store) -> PreparedStudy:
     """Return the study with the parties' heartbeats, and with warnings about silent or outdated parties."""
     settings = prepared.settings
+    # Read the liveness again, because the required version depends on the adapted settings and on any embedded model.
     liveness = read_liveness(store, settings, starting.find_required_version(settings, prepared.model))
     unable_to_decline = tuple(list_unable_to_decline(store, settings, liveness))
     prepared = replace(prepared, liveness=liveness, outdated_members=unable_to_decline)

@@ -115,7 +115,8 @@ class Tally:
         if self._file is None:
             self._file = SpillFile(self._source)
         offset = self._file.append(records)
-        self._runs.append(_Run(offset, len(values), values[::_PAGE].copy()))
+        page_starts = values[::_PAGE].copy()  # a view would keep all of `values` in memory
+        self._runs.append(_Run(offset, len(values), page_starts))
         self._buffered = []
         self._spilled = self.total
 

@@ -39,6 +39,7 @@ class RowGroups:
         self._contents: Counter[bytes] = Counter()  # how often each text or image occurs, by its digest
         self._row_hashes = Tally(source)
         self._trained_persons = Tally(source)
+        # Quartiles let the user compare a column with its agreed unit or plausible range. Other columns need none.
         numeric_columns = {name: column for name, column in table.columns.items() if isinstance(column, Numeric)}
         self._numbers: dict[str, Tally] = {}
         for name, column in numeric_columns.items():
@@ -54,7 +55,8 @@ class RowGroups:
             rows = zip(*(block[name] for name in table.columns), strict=True)
             self._row_hashes.add(np.fromiter(map(hash, rows), np.int64))
         identifiers = block[table.person] if table.person else None
-        if isinstance(identifiers, ParsedCells):
+        if isinstance(identifiers, ParsedCells):  # true whenever the table has a person column
+            # `keys` are the block's distinct ids, and `key_indices` has each row's position among them.
             person_indices = identifiers.key_indices[select_rows(table, block)]
             self._persons.append(hash_texts(identifiers.keys)[person_indices])
         if self._is_streamed:
@@ -86,7 +88,7 @@ class RowGroups:
         """Return whether one of two identical rows may be held out while the other is trained on.
 
         A row's assignment then depends on how many copies precede it in the whole table, so splitting each block
-        separately would give a wrong count.
+        separately would give a wrong count. With a person column, all rows of a person stay together.
         """
         table = self._table
         # The rule "secret" splits by the site's key. Without that key, the split is not the study's real one anyway, so
@@ -101,6 +103,7 @@ class RowGroups:
         parsed = self._splitter.parsed()
         self._num_rows += len(is_held_out)
         self._num_held_out += int(is_held_out.sum())
+        # An empty text and an unreadable image have an empty digest.
         self._contents.update(digest for digest in self._splitter.contents() if digest)
         if table.person:
             self._trained_persons.add(np.concatenate(self._persons)[~is_held_out])

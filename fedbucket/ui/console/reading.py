@@ -50,7 +50,7 @@ class Reading:
 
     def view(self, store: Store, *groups: str) -> Snapshot:
         """Return a snapshot of a bucket. Each prefix in `groups` is listed only once, and "" is the whole bucket."""
-        snapshot = Snapshot(store, self._memory.contents, self._used.contents)
+        snapshot = Snapshot(store, earlier=self._memory.contents, current=self._used.contents)
         snapshot.group(groups)
         return snapshot
 
@@ -60,7 +60,7 @@ class Reading:
 
         def open_parent(agreement: Agreement) -> Snapshot:
             store = member.client.open_parent(agreement)
-            return parents.setdefault(store.url, self.view(store))
+            return parents.setdefault(store.url, self.view(store))  # all studies in a bucket share one snapshot
 
         client = replace(
             member.client,
@@ -73,11 +73,14 @@ class Reading:
         return cached_member
 
     def read_details(self, store: Store, name: str, client: str | None) -> StudyDetails:
-        """Return a study's details, from the cache if the study had ended before."""
+        """Return a study's details, from the cache if the study had ended before.
+
+        With a `client`, the details include that client's rejected updates.
+        """
         if keys.consortium_of(name):
             key = proposal_key(name)
         else:
-            key = str(keys.Settings(name))
+            key = str(keys.Settings(name))  # a stand-alone federation has no proposal, so use its settings
         try:
             proposal = store.stat(key)
         except FedbucketError as error:

@@ -52,7 +52,7 @@ def stacks_private_rows(task: Task, dataset: Dataset[Any]) -> bool:
     """
     if task.has_own_collate or not holds_only_tensors(dataset):
         return False
-    if in_memory(dataset) is None:
+    if in_memory(dataset) is None:  # the tensors cannot be concatenated
         raise TaskError(
             f"{task.path}: under example-level privacy, expected rows of one shape in all parts of a ConcatDataset: "
             "pad them to a fixed shape, or let data() return a Dataset class of your own"
@@ -79,11 +79,11 @@ def collate_examples(task: Task, examples: Sequence[Any]) -> list[Batch]:
         inputs, target = task.split_example(example, "data()")
         pair = (_lists_as_tensors(inputs), _lists_as_tensors(target))
         groups[describe_layout(pair)].append(pair)
-    batches = []
+    parts = []
     for group in groups.values():
         stacked_inputs, stacked_targets = default_collate(group)
-        batches.append(Batch(stacked_inputs, stacked_targets, rows=len(group)))
-    return batches
+        parts.append(Batch(stacked_inputs, stacked_targets, rows=len(group)))
+    return parts
 
 
 def load_row(task: Task, dataset: Dataset[Any], index: int) -> Batch:

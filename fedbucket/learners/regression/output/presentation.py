@@ -74,7 +74,7 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
         methods=(*methods, *_describe_uninformative_sites(terms)),
         data=tuple(data),
         main_figures=_tabulate_estimates(estimates),
-        last_stage="Analysed for hazard ratios" if has_hazard_ratios else "Analysed",
+        last_stage="Analysed for hazard ratios" if has_hazard_ratios else "Analysed",  # the flow diagram's last box
     )
 
 
@@ -84,7 +84,7 @@ def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str
     table = terms.design.table
     names = terms.names
     is_private = names.settings.uses_dp
-    counts = read_counts(summary)
+    counts = read_counts(summary)  # the used and left-out rows; None if the study does not count them
     if counts is not None:
         rows = describe_count(counts["used"], names.nouns)
     elif is_private:
@@ -92,7 +92,7 @@ def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str
     else:
         rows = f"{estimates.rows:,} {names.nouns}"
     text = capitalize_first(rows)
-    if estimates.cases is None:
+    if estimates.cases is None:  # a linear regression has no events to count
         yield f"{text}."
         return
 
@@ -164,7 +164,8 @@ def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:
     estimates = terms.estimates
     table = terms.design.table
     names = terms.names
-    # Add this warning here, because summaries from early releases do not record it.
+    # Version 1's private method weights the rows, which can bias the estimates. Add that warning here, because
+    # summaries from early releases do not record it.
     if names.settings.uses_dp and table.regression.version == 1:
         yield WEIGHTED_ROWS
     if estimates.problem:

@@ -83,7 +83,7 @@ def propose_grid(sites: Sites, time: str) -> list[float]:
         (end,) = find_quantiles(times, list(cells.values()), [FOLLOW_UP_QUANTILE])
     else:
         end = 0.0
-    if not end > 0:
+    if not end > 0:  # includes NaN
         raise RequestError("time", f"expected times above 0 in {time!r}, got none")
     shortest_step = _MIN_STEP_RATIO * end / _INTERVALS
     longest_step = _MAX_STEP_RATIO * end / _INTERVALS
@@ -127,7 +127,7 @@ def describe_incomplete_rows(table: Table, parts: Iterable[Columns]) -> dict[str
             else:
                 is_missing = np.isnan(cells)
             missing[name] += int(np.count_nonzero(is_missing))
-            not_positive[name] += int(np.count_nonzero(cells <= 0))
+            not_positive[name] += int(np.count_nonzero(cells <= 0))  # reported only for an input log(COLUMN)
 
     remarks = _describe_left_out(design, missing, not_positive)
     terms = len(design.terms)

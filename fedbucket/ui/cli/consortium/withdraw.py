@@ -26,7 +26,7 @@ def command(client: Path, study: str | None, yes: bool, approver: str | None) ->
     is charged, the reservation is freed and the masking key is deleted. Updates that were sent stay in the model and
     stay charged. A study that loses its quorum ends. A withdrawal cannot be undone.
     """
-    with plain_errors("secure", after="rerun the command to complete the withdrawal"):
+    with plain_errors(extra="secure", after="rerun the command to complete the withdrawal"):
         member = open_member(client)
         name = select_study_to_leave(member, study, str(client))
         if is_known_to_be_over(member, name):
@@ -35,5 +35,5 @@ def command(client: Path, study: str | None, yes: bool, approver: str | None) ->
         confirm(ask_to_withdraw(member, name), "--yes", yes, is_interactive())
         record_withdrawal(member, name, name_approver(approver))
         click.echo(f"{member.id} has withdrawn from {name}: no further round is charged, and its reservation is free.")
-        relay_error = relay_decision(client, member, name)
-        click.echo(escape_invisible(describe_relay(relay_error)))
+        pending_reason = relay_decision(client, member, name)  # None if the coordinator has been told
+        click.echo(escape_invisible(describe_relay(pending_reason)))
