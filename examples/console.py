@@ -35,6 +35,7 @@ def prepare(parties: Parties, bucket: str) -> None:
     for hospital in HOSPITALS:
         parties.run(hospital, f"approve client.toml --yes --fingerprint {fingerprint}")
     click.echo("The first study is running.")
+    # Each hospital stores the marker `Closed` in its private state once the study has ended.
     parties.wait_for(*(parties.state(hospital, keys.Closed(FIRST)) for hospital in HOSPITALS))
     changes = "--purpose 'Predict readmission, with stricter privacy' --set privacy.epsilon=2"
     parties.run("parent", f"start --from readmission --name stricter {changes} {bucket_option}")
@@ -49,7 +50,7 @@ def main(no_browser: bool) -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as after Ctrl-C
     with tempfile.TemporaryDirectory() as folder, suppress(KeyboardInterrupt):
         root = Path(folder).resolve()
-        parties = Parties(root, administrator={})
+        parties = Parties(root, administrator={})  # a bucket in a local folder needs no credentials
         bucket = (root / "bucket").as_uri()
         try:
             prepare(parties, bucket)

@@ -19,7 +19,7 @@ from typing import Any
 PLAIN = "runs/emulate"
 MASKED = "runs/emulate-masked"
 TABLE = "runs/emulate-table"
-RUNS = {
+RUNS = {  # the options of runs 1 to 3, by output folder
     PLAIN: ["--no-privacy", "--emulators", "gcp"],
     "runs/emulate-azure": ["--no-privacy", "--emulators", "azure"],
     MASKED: ["--masked", "--emulators", "gcp"],

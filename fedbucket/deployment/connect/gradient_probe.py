@@ -27,7 +27,7 @@ def probing(function: GradientFunction, weights: Arrays, columns: Arrays) -> Ite
         columns: the real examples. Only their dtypes and the shape of one row are read.
     """
     random = np.random.default_rng(0)
-    seeds = np.arange(function.batch_size, dtype=np.uint32)
+    seeds = np.arange(function.batch_size, dtype=np.uint32)  # one per example, for randomness such as dropout
     batch = _draw_batch(columns, function.batch_size, random)
     other_batch = _draw_batch(columns, function.batch_size, random)
     synthetic_weights = _draw_weights(function, weights, random)
@@ -69,7 +69,7 @@ def _draw_weights(function: GradientFunction, weights: Arrays, random: np.random
         if array.dtype.kind != "f":
             continue
         # Scale as a usual initialisation does, so that wide layers do not saturate.
-        longest_axis = max([1, *array.shape])
+        longest_axis = max([1, *array.shape])  # a scalar has no axes
         values = random.normal(size=array.shape) / math.sqrt(longest_axis)
         if name not in function.trained and array.ndim <= 1:
             # An untrained vector may be a running variance, which must be positive.

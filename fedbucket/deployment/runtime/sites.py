@@ -35,6 +35,7 @@ def open_site(settings: FederationSettings, access: SiteAccess, task: Path | Non
         TaskError: the task does not fit the model, or torch is needed and not installed.
     """
     kind = kind_of(settings, task)
+    # An encoder study needs torch too, but only to embed its rows. Its model is fitted from sums.
     trains_with_torch = kind.needs_torch and not settings.uses_sums
     if trains_with_torch and find_spec("torch") is None:
         if task is not None and not task.exists():
@@ -82,7 +83,7 @@ class SiteUpdates:
         if site is None or site.access.client != client:
             site = open_site(assignment.settings, replace(self._access, client=client), task)
             self._sites = {key: site}
-            if self._access.ranks is not None and not site.uses_ranks:
+            if self._access.ranks is not None and not site.uses_ranks:  # ranks are the processes of a torchrun job
                 log.warning(_IDLE_RANKS_WARNING, assignment.settings.name)
         try:
             return site.update(assignment)

@@ -1,6 +1,8 @@
 """The linear classifier on embeddings, built from the tensors of a global model.
 
-`to_grid` rounds values to fixed point, so that no row's result depends on the other rows (see `exact_rows`).
+Differential privacy requires that no row's result depends on the other rows, but a matrix product rounds a row
+differently depending on its position. `to_grid` therefore rounds operands to fixed point, which makes the products
+exact (see `exact_rows`).
 """
 
 import math
@@ -69,7 +71,7 @@ class Head:
             centre=to_grid(stored.centre),
             directions=to_grid(stored.directions),
             damping=to_grid(stored.damping),
-            weights=stored.weights,
+            weights=stored.weights,  # `multiply` rounds these itself
             scale=math.exp(log_scale),
             bias=stored.bias,
         )

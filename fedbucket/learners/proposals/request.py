@@ -93,6 +93,7 @@ class ModelRequest:
         Args:
             model: the value of `--model`.
             values: the value of each given option, by the option's `field`.
+            find_model: returns the fitted model of a run, a file or a study that an option names.
         """
         return cls(**values)
 

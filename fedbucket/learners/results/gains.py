@@ -1,6 +1,7 @@
 """Describe which sites gain from the federated model, and whether their gains are statistically significant.
 
-A site's *gain* is the improvement in one metric over its local-only model. A negative gain is a *loss*.
+A site's *gain* is the improvement in one metric over its local-only model. A negative gain is a *loss*. Either
+is *significant* if its confidence interval excludes 0. Without an interval, `low` and `high` are None.
 """
 
 from __future__ import annotations

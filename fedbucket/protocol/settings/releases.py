@@ -66,7 +66,10 @@ CONSTRAINTS: Mapping[str, Callable[[Any, Any], object]] = {
     "pattern": lambda value, pattern: re.search(pattern, value),
     "required": lambda value, names: all(name in value for name in names),
 }
-"""The keywords of JSON Schema that constrain a single value, with their tests. "type" is tested first."""
+"""The keywords of JSON Schema that constrain a single value, with their tests.
+
+"type" comes first, because the other tests can raise TypeError for a value of the wrong type.
+"""
 
 
 def parse_version(version: str) -> tuple[int, ...]:

@@ -180,7 +180,7 @@ class CloudStore(ABC):
             self.create(key, b"")
         try:
             self.create(key, b"x")
-        except (AlreadyExists, AccessDenied):
+        except (AlreadyExists, AccessDenied):  # refused by the precondition, or for lack of permission
             return True
         return False
 
@@ -231,6 +231,7 @@ class CloudStore(ABC):
         upload = self._retry(key, lambda: self._upload(name, size, write_token), precondition_error=AlreadyExists)
 
         def send(part: bytes) -> None:
+            # In Cloud Storage, sending the last part already creates the object.
             self._create_once(key, write_token, lambda: upload.send(part))
 
         try:

@@ -35,7 +35,7 @@ def _list(store: Store, prefix: str, _: str) -> None:
 
 
 def _create(store: Store, prefix: str, name: str) -> None:
-    with suppress(AlreadyExists):
+    with suppress(AlreadyExists):  # a probe from an earlier check counts as success
         store.create(keys.probe(prefix, name), b"")
 
 

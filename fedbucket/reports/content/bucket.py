@@ -93,6 +93,7 @@ def _list_objects(store: Store, federation: str, *, only_public: bool) -> _Objec
     objects = {}
     for info in store.list(prefix):
         key = keys.parse(info.key)
+        # The prefix of a consortium's study can cover the whole consortium, including its other studies.
         if key is not None and getattr(key, "federation", None) == federation:
             objects[key] = info
     return objects
@@ -223,12 +224,12 @@ def _list_spans(summary: Summary, objects: _Objects) -> list[Span]:
 
     next_model = keys.Model(name, round_ + 1)
     opened = time_of(keys.Model(name, round_))
-    closed = time_of(keys.Cohort(name, round_), next_model)
+    closed = time_of(keys.Cohort(name, round_), next_model)  # the cohort lists the updates to average
     spans: list[Span] = [("aggregate", None, closed, time_of(next_model))]
     for client in (*summary.averaged, *summary.left_out, *summary.rejected, *summary.withdrawn):
         update = keys.Answer(name, client, round_)
         skip = keys.Answer(name, client, round_, withdrawn=True)
-        receipt = keys.Receipt(name, round_, client)
+        receipt = keys.Receipt(name, round_, client)  # the coordinator's record of the answer
         answered = time_of(update, skip, receipt, next_model)
         spans.append(("answer", client, opened, answered))
         spans.append(("record", client, answered, time_of(receipt, next_model)))

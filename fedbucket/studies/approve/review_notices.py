@@ -78,7 +78,7 @@ def _list_table_notices(review: Review) -> Iterator[Notice]:
     change_text = describe_changes(table, settings.name)
     if change_text:
         yield Notice("table-changed", change_text)
-    person_column = table.person
+    person_column = table.person  # the member may have declared one, even if the study's settings have none
     if not person_column and settings.table:
         person_column = settings.table.person
     if person_column and settings.guarantee is not None and settings.guarantee.unit == "example":
@@ -94,7 +94,8 @@ def _list_budget_notices(review: Review) -> Iterator[Notice]:
         yield Notice(
             "no-budget", f"There is no budget for this study's unit (one {guarantee.unit}, {guarantee.adjacency})."
         )
-    if review.affordable_rounds is not None and not review.has_finished:
+    exceeds_budget = review.affordable_rounds is not None  # it is None if the budget pays for all rounds
+    if exceeds_budget and not review.has_finished:
         yield Notice(
             "partial-budget",
             f"The budget pays for only {review.affordable_rounds} of {settings.total_rounds} rounds.",
@@ -104,7 +105,9 @@ def _list_budget_notices(review: Review) -> Iterator[Notice]:
 
 
 def _list_changes(review: Review) -> Iterator[Notice]:
-    if review.needs_fingerprint and review.members is not None and review.approval is None:
+    is_undecided = review.approval is None
+    # A member list needs its fingerprint confirmed if it is not the list that this member last confirmed.
+    if review.needs_fingerprint and review.members is not None and is_undecided:
         members = list(review.members.signing_keys)
         detail = describe_member_changes(review, max_names=len(members))
         if not detail:  # for example, no earlier list was confirmed
@@ -125,7 +128,7 @@ def _list_charged_weakenings(review: Review) -> list[str]:
     if previous is None:
         return []
     weakenings = list_weakenings(previous, review.settings)
-    if not weakenings or previous.guarantee is None or review.total is None:
+    if not weakenings or previous.guarantee is None or review.total is None:  # a study without DP has no ε to charge
         return weakenings
 
     previous_total = compute_total_epsilon(review.client, previous, review.total.delta)

@@ -178,8 +178,9 @@ def _format_training(request: ExternalRequest) -> list[str]:
     privacy = format_privacy(request.epsilon, request.unit)
     privacy = privacy.replace(f"clip_norm = {CLIP_NORM}", clip_norm_line)
     if request.unit == "example":
-        rate = PRIVATE_WITHOUT_TEMPLATE.server_rate
-        return [FULL_BATCH_SECTIONS.format(more_training=tensor_roles, rate=rate, privacy=privacy)]
+        # These sections set one gradient step per round, which the coordinator applies with FedAdam at `server_rate`.
+        server_rate = PRIVATE_WITHOUT_TEMPLATE.server_rate
+        return [FULL_BATCH_SECTIONS.format(more_training=tensor_roles, rate=server_rate, privacy=privacy)]
     sections = [privacy]
     if request.epsilon is not None:
         sections.append(_EQUAL_WEIGHTS)

@@ -39,11 +39,12 @@ def plan_first_study(
         entry["validation_examples"] = draft_entries.get(client, {}).get("validation_examples")
     content = build_content(draft, source, members, roster, request, offers)
 
+    # A draft's [secure_aggregation] is binding, unless `fedbucket new` only proposed it and the user left it as is.
     is_masking_optional = are_masks_optional(draft, request.changes)
     masked = request.masked  # True requires secure aggregation, False turns it off, and None uses it if possible
     if masked is None and "secure_aggregation" in content and not is_masking_optional:
         masked = True
-    quorums = list_draft_quorums(content, draft, len(draft_entries), request)
+    quorums = list_draft_quorums(content, draft, len(draft_entries), request)  # the quorums to try
     plan = choose_quorum(content, source, quorums, masked=masked)
     if is_masking_optional and masked is None:
         plan = warn_if_unmasked(plan)
@@ -81,7 +82,7 @@ def plan_next_study(
     for client, entry in roster.items():
         earlier_entry = earlier.entry(client)
         if is_same_table and earlier_entry is not None:
-            entry["examples"] = max(entry["examples"] or 0, earlier_entry.examples)
+            entry["examples"] = max(entry["examples"] or 0, earlier_entry.examples)  # a member may have declared none
             entry["validation_examples"] = earlier_entry.validation_examples
     if earlier.uses_sums:
         base["table"].pop("holdout", None)  # a new study must not inherit an outdated rule for holding out rows

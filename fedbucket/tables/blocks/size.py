@@ -42,7 +42,7 @@ def count_rows(source: str | Path) -> int:
 
 
 def _count_in_pieces(source: str | Path) -> Iterator[int]:
-    for shard in list_shards(Path(source)):
+    for shard in list_shards(Path(source)):  # a table is one file, or a folder of files
         yield from _count_shard(shard, declaration_of(source))
 
 

@@ -1,7 +1,8 @@
 """Choose the pairs of columns whose interactions the additive model fits. The parent does so after a screening round.
 
 Pairs are ranked by their *gain*: the estimated decrease in loss, minus the decrease that sampling error and noise alone
-would suggest. A row's *slope* is the derivative of its bounded residual with respect to its score.
+would suggest. A row's *slope* is the derivative of its bounded residual with respect to its score. The model has
+one *term* for each input column.
 """
 
 import math
@@ -63,7 +64,7 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     # Clients scale each row's features to a norm of at most 1, so large features for one pair leave less signal for the
     # others. Give each of the best pairs a share (its squared scale) in proportion to its gain. The shares add up to
     # `confidence`, which is near 1 for clear gains and near 0 for uncertain ones.
-    best = ranking[: sums.pairs]
+    best = ranking[: sums.pairs]  # `sums.pairs` is the number of pairs to fit
     assured_gains = np.maximum(lower_bounds[best], 0.0)
     total_gain = assured_gains.sum()
     uncertainty = gain_sds[first[best], second[best]].sum()
@@ -92,7 +93,8 @@ def _estimate_gains(
     of its two columns. Each direction is weighted by how clearly an effect of the size `typical_weight` would stand out
     from sampling error and noise.
     """
-    # Rotate the gradient into the eigenbasis of each column's features.
+    # Rotate the gradient into the eigenbasis of each column's features. The gradient has the shape (features,
+    # features), and `is_screened` marks the entries that the clients have summed.
     variances = np.zeros(len(sums.owners))
     rotation = np.zeros(sums.is_screened.shape)
     for index, term in enumerate(sums.terms):
@@ -118,6 +120,7 @@ def _estimate_gains(
     signal = typical_weight * curvature  # the gradient that a typical interaction would cause
     # A Newton step gains in proportion to gradient² / curvature. Each squared gradient therefore gets the weight
     #     (1 / curvature) × signal² / (signal² + null_variance).
+    # The equal form below avoids dividing by the curvature, which can be 0.
     weights = typical_weight**2 * curvature / (signal**2 + null_variance)
 
     # Add up the directions of each pair of columns.

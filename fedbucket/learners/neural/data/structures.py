@@ -147,7 +147,7 @@ def describe_layout(value: Any, skip: int = 0) -> Hashable:
         return tuple((key, describe_layout(part, skip)) for key, part in value.items())
     if isinstance(value, tuple | list):
         return tuple(describe_layout(part, skip) for part in value)
-    if hasattr(value, "dtype"):
+    if hasattr(value, "dtype"):  # such as a NumPy array
         return (tuple(value.shape[skip:]), value.dtype)
     return type(value).__name__
 
@@ -165,6 +165,7 @@ def join_rows(batches: Sequence[Any], fill: int = 0, rows: Sequence[int] | None 
     """Concatenate batches. Shorter rows are padded at their ends: int32 and int64 with `fill`, other dtypes with 0.
 
     Args:
+        fill: the padding for integer labels, such as the label that the loss ignores.
         rows: the batches' sizes. Scalars, such as a model's own loss, are averaged with these weights, or with equal
             weights if this is None.
     """
@@ -219,7 +220,7 @@ def call_arguments(module: Module, inputs: Any) -> tuple[tuple[Any, ...], dict[s
         takes_any_keys = takes_kwargs and not takes_whole_dict
         if all_keys_are_parameters or takes_any_keys:
             return (), dict(inputs)
-    elif 1 < len(inputs) <= positional_count:
+    elif 1 < len(inputs) <= positional_count:  # a sequence of one element is passed whole
         return tuple(inputs), {}
     return (inputs,), {}
 

@@ -108,6 +108,7 @@ def _call_hook(hook: SpectralNorm, layer: nn.Module) -> None:
 
 
 def _call_in_training_mode(parametrizations: nn.Module) -> None:
+    """Compute a weight for its side effect: spectral normalisation updates its vectors only in training mode."""
     was_training = parametrizations.training
     parametrizations.train()
     parametrizations()

@@ -57,7 +57,10 @@ class Emulator(Process):
 
 
 def s3_emulator() -> Emulator:
-    """Return moto's S3 server, limited to one request at a time. It keeps its objects only in memory."""
+    """Return moto's S3 server. It keeps its objects only in memory.
+
+    It handles one request at a time, because two conditional writes of one key could otherwise both succeed.
+    """
     port = free_port()
     environment = {
         "AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}",
@@ -140,6 +143,7 @@ def azure(created: Created | None = None) -> Iterator[Mapping[str, str]]:
 
 
 def _build_command(name: str, port: int, folder: Path | None = None) -> Sequence[str]:
+    # -P keeps the working directory off sys.path, so that the user's files cannot shadow a module.
     command = [sys.executable, "-P", "-m", f"fedbucket.local.emulators.stores.{name}", str(port)]
     if folder is not None:
         command.append(str(folder.resolve()))

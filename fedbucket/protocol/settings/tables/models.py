@@ -1,6 +1,6 @@
 """The registry of the values of `table.model`, each with its section, validation rules and number of rounds.
 
-`learners.kinds` maps the same names to the code that fits each model.
+`learners.kinds` maps the same names to the code that fits each model. `ModelEntry` describes the entries' fields.
 """
 
 from typing import TYPE_CHECKING, Literal
@@ -75,5 +75,9 @@ else:
 
 
 def allows_section(model: str, section: str) -> bool:
-    """Return whether a table with this `model` may have `[table.SECTION]`."""
+    """Return whether a table with this `model` may have `[table.SECTION]`.
+
+    A section is named after its model, but some other models may keep it. For example, a statistics study may keep
+    `[table.glm]`, to describe the rows that the regression would use.
+    """
     return model == section or model in MODELS[section].section_kept_by

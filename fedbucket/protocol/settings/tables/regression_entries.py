@@ -42,7 +42,8 @@ class RegressionEntry(ModelEntry):
         return MOMENT_ROUNDS
 
     def find_study_conflicts(self, settings: FederationSettings, table: Table) -> Iterator[str]:
-        sites = table.regression.site_effects  # the ids of the sites, or `AUTO`
+        # `AUTO` is a draft's placeholder for the ids of all sites. It must have been replaced by now.
+        sites = table.regression.site_effects
         setting = f"table.{table.model}.site_effects"
         differs_from_roster = bool(sites) and sorted(sites) != settings.roster
         if sites and table.survival and not settings.uses_dp:
@@ -113,6 +114,7 @@ def _find_term_conflicts(table: Table, section: Regression, model: str) -> Itera
     for mistake in section.contradictions():
         yield f"table.{model}.{mistake}"
     inputs = _list_inputs(table, section)
+    # A study of statistics or counts may keep a regression's section, but its per-site results are not estimates.
     if table.per_site and table.is_regression:
         yield from _find_per_site_conflicts(section, inputs, model)
     for name in sorted(inputs):
@@ -126,7 +128,7 @@ def _find_term_conflicts(table: Table, section: Regression, model: str) -> Itera
     if section.main_input is not None and section.main_input not in inputs:
         expected = ", ".join(sorted(inputs)) or "there is none"
         yield f"table.{model}.main_input: expected one of the inputs ({expected}), got {section.main_input!r}"
-    pairs = [frozenset(pair) for pair in section.interactions]
+    pairs = [frozenset(pair) for pair in section.interactions]  # an input paired with itself gives a set of one
     if not all(len(pair) == 2 and pair.issubset(inputs) for pair in pairs):
         yield f"table.{model}.interactions: expected pairs of two different inputs"
     elif len(set(pairs)) < len(pairs):
@@ -134,6 +136,7 @@ def _find_term_conflicts(table: Table, section: Regression, model: str) -> Itera
 
 
 def _find_per_site_conflicts(section: Regression, inputs: set[str], model: str) -> Iterator[str]:
+    # Older versions fail on collinear terms, instead of only withholding their estimates.
     if section.version < WITHHOLDING_VERSION:
         yield f"table.{model}.version: per-site estimates need version = {WITHHOLDING_VERSION}"
     if section.main_input is None and len(inputs) != 1:
