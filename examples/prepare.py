@@ -99,7 +99,7 @@ def federate(
     for client in clients:
         (folder / "clients" / f"{client}.toml").write_text(_client_toml(name, client, privacy))
     if masked:
-        mask(folder / "federation.toml", colluding=1)
+        mask(folder / "federation.toml", colluding=1)  # creates keys, and edits this file and the clients' files
     (folder / "local.toml").write_text(f'test = "data/test.npz"\nsplit = "{split}"\n{baseline}')
     arguments = [str(folder / "federation.toml"), "--out", str(out), *options]
     if emulators is None:

@@ -62,6 +62,7 @@ def take_part(settings: Path, rank: int, ranks: int) -> None:
     inputs, labels = read_rows(site)
     shard = inputs[rank::ranks], labels[rank::ranks]
     model = build_model()
+    # The wrapper shares its weights with `model`, and averages the gradients of all ranks.
     parallel = nn.parallel.DistributedDataParallel(model) if ranks > 1 else model
     if rank > 0:
         while broadcast(model):  # receive each round's model from rank 0

@@ -1,6 +1,7 @@
 """Storage for a client's caches of embeddings and image digests.
 
-An object in private state is never overwritten, so a cache grows by adding numbered objects, called parts.
+An object in private state is never overwritten, so a cache grows by adding numbered objects, called parts. A bucket's
+lifecycle rule may delete old parts, which have then *expired*.
 """
 
 import logging

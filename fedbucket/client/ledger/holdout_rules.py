@@ -42,7 +42,7 @@ class TrueBound(NamedTuple):
 
 def note_disjoint_sets(state: Store, dataset: str, settings: FederationSettings) -> None:
     """Store a note if the study's hold-out rule keeps its training rows and evaluation rows disjoint."""
-    if not can_cost_both_totals(settings):
+    if not can_cost_both_totals(settings):  # no row can bear both the training cost and the evaluation cost
         note = DisjointSets(federation=settings.name, settings_sha256=settings.sha256)
         with suppress(AlreadyExists):
             state.create(str(keys.DisjointSets(dataset, settings.name)), note.to_bytes())
@@ -62,7 +62,8 @@ def compute_true_bound(chain: Chain, delta: float, has_disjoint_sets: Callable[[
     Args:
         has_disjoint_sets: returns whether the named study keeps its training rows and evaluation rows disjoint.
     """
-    # The chain keys each study's name and cost by the digest of its settings.
+    # The chain keys each study's name and cost by the digest of its settings. `evaluation.events` holds the charged
+    # releases on held-out rows, so it is empty for a study that has only trained.
     evaluated_studies = {chain.federations[digest] for digest, cost in chain.costs.items() if cost.evaluation.events}
     outdated_studies = {name for name in evaluated_studies if not has_disjoint_sets(name)}
     if not outdated_studies:

@@ -58,6 +58,8 @@ def _bound_sample_size(num_examples: int, rate: float) -> int:
 def random_slots(rows: int, slots: int, uniforms: NoiseSource) -> Slots:
     """Return a uniformly random assignment of rows to slots. With more rows than slots, every slot is padding.
 
+    Such an overflow needs an unusually large sample. Its probability, at most `OVERFLOW`, is charged as part of δ.
+
     Args:
         uniforms: uniforms on [0, 1); `client.privacy.noise.system_uniforms` in production. Two of them make a sort key
             of 106 bits. A tie, which would keep two rows in order, has a probability below slots²·2⁻¹⁰⁷.

@@ -79,7 +79,7 @@ class EncoderKind(SumKind):
         if encoder.is_on_hub:
             name = encoder.name
         else:
-            name = PurePosixPath(encoder.name).name
+            name = PurePosixPath(encoder.name).name  # a local folder, named without its path
         if encoder.reads == "image":
             preparation = f"resized to {encoder.size} pixels"
         else:
@@ -92,6 +92,7 @@ class EncoderKind(SumKind):
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         results = super().read_results(store, round_)
+        # Repeat the forecast's warning of excess noise in the results.
         return results | store_notices([*self.forecast().notices, *read_notices(results)])
 
     def fit_without_noise(self, rows: Columns) -> Head | None:

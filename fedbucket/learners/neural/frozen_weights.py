@@ -73,6 +73,8 @@ def require_model_without_base(task: Task, module: Module, model: bytes) -> None
     """
     if list_frozen(module).keys().isdisjoint(layout.layout_of(model).tensors):
         return  # the file holds no frozen weight
+    # The file may hold frozen weights that are randomly drawn, and so not in the base. An unchanged copy of a base
+    # weight is harmless too.
     arrays = layout.load(model)
     base = {name: tensor for name, tensor in base_of(task, module, other_seed=1).items() if name in arrays}
     replaced_names = [name for name, tensor in base.items() if not has_values(tensor, arrays[name])]

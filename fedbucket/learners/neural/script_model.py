@@ -92,6 +92,7 @@ class ScriptModel:
 
     Args:
         model: a module, or a function that builds one.
+        normals, uniforms: the sources of random numbers for differential privacy.
         may_hold_global_weights: whether the script may have loaded the parent's weights into the module. If so, the
             copy gets new random weights. The trainer runs this copy on synthetic rows to choose how to compute
             per-example gradients, and the parent must not be able to influence that choice.
@@ -134,12 +135,13 @@ class ScriptModel:
         notes = check_task(task, dataset, settings, client.device)
         roster_entry = settings.declared(client.id)
         example_count = len(self._dataset)
-        if example_count < roster_entry.examples and not roster_entry.fits(example_count):
+        if example_count < roster_entry.examples and not roster_entry.fits(example_count):  # `fits` allows a small gap
             notes.append(f"{roster_entry.examples} examples are declared, but there are only {example_count}")
         for note in notes:
             if note not in self._logged_notes:
                 log.warning("%s", Notice("data-doubt", f"{client.id}: {note}").line)
                 self._logged_notes.add(note)
+        # The task and its data are already in memory, so the folder is only a placeholder.
         return LocalTraining(client, Path(), self._normals, self._uniforms, load=lambda *_: task)
 
     def _read_split(self, source: str, split: str) -> Any:

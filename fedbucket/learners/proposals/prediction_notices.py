@@ -36,7 +36,7 @@ def explain_target(proposal: SchemaProposal, scope: Scope) -> Iterator[Notice]:
         sentence = f"The integers in {target!r} are predicted as {len(classes)} classes."
         yield Notice("proposed-target", sentence, remedy="For a number, pass --task regression.")
     if proposal.has_rare_event and scope.event_level is None:
-        other, event = classes
+        other, event = classes  # the second class is the event
         argument = shlex.quote(f"{target}={other}")
         remedy = f"To make the other class the event, pass --target {argument}."
         yield Notice("proposed-target", f"The event is {event!r}, the rarer class of {target!r}.", remedy=remedy)
@@ -72,16 +72,16 @@ def warn_of_inputs(proposal: SchemaProposal, sites: Sites, requested: Collection
     for name, reason in proposal.ignored.items():
         if name in requested:
             yield Notice("doubtful-column", f"{name!r} is left out: it {reason}.")
-        elif reason.endswith(MANY_CODES):
+        elif reason.endswith(MANY_CODES):  # it was left out for having too many distinct values
             remedy = f"To use and publish its frequent codes, pass --category {shlex.quote(name)}."
             yield Notice("unused-codes", f"{name!r} may hold codes.", remedy=remedy)
-    for name in proposal.surplus_levels:
+    for name in proposal.surplus_levels:  # the inputs that have too many frequent levels to keep them all
         remedy = f"To use and publish them, pass --category {shlex.quote(name)}."
         yield Notice("unused-codes", f"Some frequent codes of {name!r} are pooled.", remedy=remedy)
 
     unit = "persons" if table.person else "rows"
     for name, column in table.features.items():
-        if name in proposal.codes and isinstance(column, Category):
+        if name in proposal.codes and isinstance(column, Category):  # the user chose to keep its many levels
             yield Notice(
                 "published-levels",
                 f"{len(column.levels):,} levels of {name!r} are published to every party, and ε does not cover them.",

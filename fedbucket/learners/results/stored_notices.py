@@ -21,6 +21,7 @@ def read_notices(fields: Mapping[str, Any]) -> tuple[Notice, ...]:
     entries = fields.get("notices") or ()
     typed = [_read_notice(as_mapping(entry)) for entry in entries]
     texts = [Notice("recorded", text) for text in as_names(fields.get("model_warnings"))]
+    # A newer summary has each warning in both fields. `typed` comes first, so the copy with the code is kept.
     return without_repeats(notice for notice in (*typed, *texts) if notice.sentence)
 
 

@@ -48,6 +48,7 @@ class StatisticsKind(ReportKind):
 
         splits = []
         for name in categories:
+            # Rows with a missing or unlisted value are checked as a part of their own only in the grouping column.
             is_grouping_column = name == by
             splits.append(SplitBy((name,), counts_unlisted=is_grouping_column))
         # Each numeric column is summarised over the rows that have a value in it, within each group.
@@ -98,6 +99,7 @@ class CountsKind(ReportKind):
         if not self.is_fitted(store, round_):
             return {}
         state = self.read_state(store, round_)
+        # This is empty without per-site results. A site that did not answer maps to None.
         sites = read_sites(state, self.settings.roster)
         total = read_count(state)
         answered = {site: site_state for site, site_state in sites.items() if site_state is not None}

@@ -1,7 +1,8 @@
 """The schedule of boosted trees: which trees grow in which step, on which columns, and how large each upload is.
 
 A *step* is a fitting round that was not void. Each step starts several trees, and makes every unfinished tree one level
-deeper. Each level may split only on a pseudo-random *draw* of the columns.
+deeper. Each level may split only on a pseudo-random *draw* of the columns. (A *level of a category* is
+something else: one of its values.)
 
 All parties derive the schedule from the settings. It does not depend on the number of rows, so that dividing the rows
 over sites cannot change a tree.
@@ -110,7 +111,7 @@ class Schedule:
     def growths(self, step: int) -> list[Growth]:
         """Return the `Growth` of each tree that is unfinished in this step."""
         if step not in self._growths:
-            oldest_step = max(0, step - DEPTH + 1)
+            oldest_step = max(0, step - DEPTH + 1)  # trees that started earlier have reached their full depth
             growths = []
             for tree in range(oldest_step * self.started, (step + 1) * self.started):
                 starting_step = tree // self.started
@@ -140,6 +141,7 @@ class Schedule:
 
         If even the minimum is too many, `_draw_columns` drops columns from the draws that are too wide.
         """
+        # A column's width is its number of bins. Giving the numeric columns 0 bins leaves only the categories.
         category_widths = [width for width in count_input_bins(table, numeric_bins=0) if width > 0]
         numeric_count = len(table.features) - len(category_widths)
         for bins in range(_MAX_BINS, _MIN_BINS, -1):

@@ -38,12 +38,12 @@ def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
     outputs = len(table.classes) if len(table.classes) > 2 else 1  # a binary or numeric target has one score
     numeric_inputs = sum(not isinstance(column, Category) for column in table.features.values())
     shapes: dict[str, tuple[int, ...]] = {
-        "columns": split_shape,
-        "leaves": split_shape,
-        "sides": (*split_shape, count_words(bins)),  # one bit per bin, packed into words
-        "increments": (*split_shape, 2, outputs),  # for the left and the right side
+        "columns": split_shape,  # the input that each split tests, or `UNUSED` if the split was not made
+        "leaves": split_shape,  # the leaf that each split divides
+        "sides": (*split_shape, count_words(bins)),  # one bit per bin, set if the bin goes right; packed into words
+        "increments": (*split_shape, 2, outputs),  # what the left and the right side add to the scores
         "intercept": (outputs,),
-        "cuts": (numeric_inputs, state["cuts"].shape[1]),
+        "cuts": (numeric_inputs, state["cuts"].shape[1]),  # the edges between each numeric input's bins
         "target": (2,),  # its centre and scale
     }
     check_tensors(file, shapes, source)
@@ -60,7 +60,7 @@ def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
 
     columns = state["columns"].astype(np.intp)
     leaves = state["leaves"].astype(np.intp)
-    steps = np.zeros(split_shape, np.intp)  # the file does not record in which step each split was made
+    steps = np.zeros(split_shape, np.intp)  # the step that made each split is not stored: only fitting needs it
     sides = state["sides"].astype(np.uint64)
     forest = Forest(bins, columns, leaves, steps, sides, state["increments"], state["intercept"])
     centre, scale = state["target"].tolist()

@@ -82,7 +82,7 @@ class ValidationKind(ReportKind):
         if init is None:
             problem = f"expected the model to validate, as {MODEL_FILE} beside federation.toml or with --init"
             raise SettingsError(self.settings.name, [problem])
-        self.load_task()
+        self.load_task()  # only refuses a custom task
         data = init.read_bytes()
         if sha256(data) != pinned.sha256:
             raise SettingsError(str(init), [f"expected the model that the study pins, with SHA-256 {pinned.sha256}"])
@@ -125,7 +125,11 @@ class ValidationKind(ReportKind):
         return Description(headline, tuple(details), notices)
 
     def list_splits(self) -> list[SplitBy]:
-        """Return the divisions of the rows whose sizes a site reviews: by group, by outcome, and by both."""
+        """Return the divisions of the rows whose sizes a site reviews: by group, by outcome, and by both.
+
+        A site's `min_rows` applies in full to each group, and is capped for each outcome (`is_term`). The sizes by both
+        are only shown (`is_binding=False`).
+        """
         by = section_of(self.table).by
         splits = []
         if by:
@@ -141,7 +145,7 @@ class ValidationKind(ReportKind):
         if not self.is_fitted(store, round_):
             return {}
         state = self.read_state(store, round_)
-        learner = ValidationLearner(study_of(self.settings))
+        learner = ValidationLearner(study_of(self.settings))  # `self.learner` is a wrapper that counts the flow of rows
         sites: dict[str, Findings | None] = {}
         for site, site_state in read_sites(state, self.settings.roster).items():
             sites[site] = None if site_state is None else learner.report(site_state)

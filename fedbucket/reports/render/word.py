@@ -100,7 +100,7 @@ def _measure_text_area(document: WordDocument) -> tuple[int, int]:
 def _add_table(document: WordDocument, table: Table, number: int) -> None:
     """Add a table with its caption and notes. A wide table is split into parts that each repeat the labels."""
     value_columns = len(table.head) - 1  # the first column holds the rows' labels
-    for start in range(0, max(value_columns, 1), _MAX_VALUE_COLUMNS):
+    for start in range(0, max(value_columns, 1), _MAX_VALUE_COLUMNS):  # a table of only labels still gets one part
         caption = f"Table {number}. {table.caption}"
         if start > 0:
             caption += " (continued)"
@@ -147,6 +147,7 @@ def _add_grid(document: WordDocument, table: Table, columns: slice) -> None:
 def _set_column_widths(document: WordDocument, grid: Grid, row_texts: Sequence[Sequence[str]]) -> None:
     """Divide the page's width among the columns of `grid`, given the text of each row's cells."""
     available, _ = _measure_text_area(document)
+    # Rows differ in length: a row that only heads the indented rows below it has a label and no cells.
     cells_by_column = list(zip_longest(*row_texts, fillvalue=""))
     column_texts = ["\n".join(cells) for cells in cells_by_column[: len(grid.columns)]]
     for column, width in zip(grid.columns, _share_width(column_texts, available), strict=True):

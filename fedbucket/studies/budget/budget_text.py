@@ -47,11 +47,12 @@ def describe_typical_studies(budget: Budget, committed_share: float = 0.0) -> st
     amounts = []
     for kind, epsilon in _TYPICAL_EPSILONS.items():
         share_per_study = share_of_epsilon(epsilon, _TYPICAL_DELTA, budget)
+        # The share is None, or is rounded to 0, only for a budget with an extreme ε.
         num_studies = math.floor(share_left / share_per_study) if share_per_study else 0
         if num_studies:
             noun = kind if num_studies == 1 else f"{kind}s"
             amounts.append(f"{num_studies:,} {noun} (ε = {epsilon:g})")
     subject = "The rest" if committed_share else "The whole budget"
-    if not amounts:
+    if not amounts:  # not even the cheapest kind is affordable
         return f"{subject} does not pay for a baseline table at its default ε = {STATISTICS_EPSILON:g}."
     return f"{subject} pays for {', or '.join(amounts)}."

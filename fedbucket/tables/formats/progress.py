@@ -50,7 +50,7 @@ def report_reading(report: Report) -> Iterator[None]:
 
 @contextmanager
 def show_reading(out: TextIO | None, clock: Callable[[], float] = time.monotonic) -> Iterator[None]:  # noqa: TID251 - only a default
-    """Show progress: a live line on a terminal, and an occasional line anywhere else.
+    """Show progress: a live line on a terminal, and an occasional line anywhere else. An `out` of None shows nothing.
 
     The live line is erased after each pass over a table, because a run's worker processes all write to the same line.
     """

@@ -64,7 +64,7 @@ class Sites:
             for name, (_, setting, guess) in detection.ambiguous.items():
                 detection.declare(name, **{setting: guess})
 
-        first_header = list(self.detections[0].survey.values)
+        first_header = list(self.detections[0].survey.values)  # a survey omits names that the header repeats
         # For each file, its own spelling of the first file's names.
         self._local_names = [_match_names(first_header, list(detection.survey.values)) for detection in self.detections]
         shared = set(first_header).intersection(*self._local_names)
@@ -92,6 +92,7 @@ class Sites:
     @property
     def is_large(self) -> bool:
         """Whether the files together are too large to hold in memory."""
+        # `_detect_all` marks each file as large if their total is.
         return any(detection.survey.is_large for detection in self.detections)
 
     def values(self, name: str) -> list[Counter[str]]:
@@ -265,7 +266,7 @@ class Sites:
             endings = [Path(file).parts[-depth:] for file in self.files]
             if endings.count(parts[-depth:]) == 1:
                 return str(Path(*parts[-depth:]))
-        return str(Path(*parts[-1:]))
+        return str(Path(*parts[-1:]))  # no ending is unique, as when a file is given twice
 
     def _locate(self, name: str) -> list[tuple[Detection, str]]:
         """Return each file's detection, with that file's spelling of a column's name."""

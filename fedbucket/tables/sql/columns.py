@@ -71,6 +71,7 @@ class RowConverter:
     def __init__(self, dialect: str, description: Sequence[Sequence[Any]]) -> None:
         self.schema = build_schema(dialect, description)
         self.dropped: Counter[str] = Counter()
+        # A cleaner corrects one cell, for example by turning an infinite date into None. Most columns need none.
         self._cleaners = [choose_cleaner(dialect, column) for column in description]
         self.long_intervals: set[str] = set()
         self._interval_columns = {str(column[0]) for column in description if is_calendar_interval(dialect, column)}
@@ -91,7 +92,7 @@ class RowConverter:
                 raise FedbucketError(f"column {field.name!r}: {problem}. Convert or omit it in the query") from None
             arrays.append(array)
             if clean:
-                self.dropped[field.name] += array.null_count - values.count(None)
+                self.dropped[field.name] += array.null_count - values.count(None)  # count only the new nulls
             if field.name in self._interval_columns and any(map(_may_have_months, values)):
                 self.long_intervals.add(field.name)
         return pa.record_batch(arrays, schema=self.schema)

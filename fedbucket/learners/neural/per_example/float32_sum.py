@@ -65,6 +65,7 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
     products = [gradient for gradient in gradients if isinstance(gradient, Product)]
     others = [gradient for gradient in gradients if not isinstance(gradient, Product)]
     clip_factors = torch.zeros(len(present), dtype=torch.float64)
+    # These start with the other gradients' part. The loop over the slots adds each example's `Product` gradients.
     squared_norms = torch.zeros_like(clip_factors)
     for gradient in others:
         squared_norms += gradient.squared_norms()
@@ -80,7 +81,7 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
         group.flush()
 
     finite = squared_norms.isfinite()
-    add_finite(sums, others, finite, clip_factors)
+    add_finite(sums, others, finite, clip_factors)  # clips the other gradients by the same factors, and adds them
     return int((present & ~finite).sum())
 
 
@@ -118,7 +119,8 @@ class _GroupSum:
             other_squared_norm: the example's squared gradient norm in all other parameters.
         """
         for product, deltas_by_slot, inputs_by_slot in self._layers:
-            # The weight's gradient is δᵀ·inputs. `rows` takes a batch, which here holds a single example.
+            # The weight's gradient is δᵀ·input_rows. `rows` turns a batch of inputs into the shape (examples, T, in),
+            # and this batch holds a single example.
             input_rows = product.rows(inputs_by_slot[slot])[0]
             torch.mm(deltas_by_slot[slot], input_rows, out=self._gradient_parts[product.weight])
             if product.bias is not None:

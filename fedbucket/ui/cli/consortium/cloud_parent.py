@@ -29,7 +29,7 @@ def find_root(parent: str | None, consortium: str | None, options: CloudOptions)
             return record.bucket, record.consortium, root
     if parent is None:
         raise click.UsageError("give --parent, or work in the folder in which `fedbucket invite --cloud` has finished")
-    if options.has_any_option:
+    if options.has_any_option:  # cloud options, such as --apply, need a root
         raise click.UsageError(f"{root.folder} is not a Terraform root that `fedbucket invite` wrote for {parent}")
     return parent, consortium, None
 
@@ -67,16 +67,17 @@ def export_cards(cards: Mapping[str, dict[str, Any]], out: Path) -> None:
 
 def write_replies(root: Root, members: Members, parent: str) -> None:
     """Write a reply for each member whose cloud is not the parent's: an invitation with the member's access details."""
-    cards, parent_toml = root.read_outputs("cards", "settings")
+    # Terraform outputs a card from the parent for each member that was in the root at the last apply.
+    reply_cards, parent_toml = root.read_outputs("cards", "settings")
     members_in_root = {path.stem for path in root.folder.glob("cards/*.json")}
-    if cards.keys() != members_in_root:
+    if reply_cards.keys() != members_in_root:
         raise root.not_applied()
     with replacing(root.folder / "parent.toml") as file:
         file.write_bytes(parent_toml.encode())
-    grantees = ", ".join(sorted(cards)) or "nobody"
+    grantees = ", ".join(sorted(reply_cards)) or "nobody"
     click.echo(f"The last apply granted permissions to: {grantees}.")
 
-    for client, card in sorted(cards.items()):
+    for client, card in sorted(reply_cards.items()):
         if card["access"] is None:  # a member in the parent's cloud needs no reply
             continue
         reply = Invitation(consortium=members.consortium, id=members.id, parent=parent, cloud=card).with_checksum()

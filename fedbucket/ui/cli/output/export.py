@@ -1,4 +1,7 @@
-"""`fedbucket export`."""
+"""`fedbucket export`.
+
+`federation` is the value of --study. `is_bucket(run)` is true for a bucket's URL, and for a client.toml that names one.
+"""
 
 import time
 from functools import partial
@@ -98,7 +101,7 @@ def _export_metrics(run: str, federation: str | None, form: str, out: str | None
     """Export once or, with `follow`, until the run has finished; return the destination."""
     if out is None and is_bucket(run) and form != "mlflow":
         raise click.UsageError("for a bucket, name the folder with --out FOLDER")
-    while follow and is_bucket(run) and awaits_model(run, federation):
+    while follow and is_bucket(run) and awaits_model(run, federation):  # a consortium's study has not started yet
         time.sleep(_PAUSE_SECONDS)
     while True:
         records = read_recorded_run(run, federation)

@@ -54,7 +54,8 @@ def format_details(settings: FederationSettings, model: bytes) -> Iterator[str]:
 def describe_duration(settings: FederationSettings) -> str:
     """Return a rough duration, which assumes that each step waits for the longest pause between a site's polls.
 
-    The coordinator knows neither the sites' computing time nor which sites run as scheduled jobs.
+    The coordinator knows neither the sites' computing time nor which sites run as scheduled jobs. By default, such
+    a job starts every `LONG_WAIT` seconds, and then keeps polling from one step to the next.
     """
     seconds = _count_steps(settings) * LONGEST_PAUSE
     minutes = count(ceil(seconds / 60), "minute")
@@ -87,7 +88,7 @@ def list_requirement_warnings(task: Path | None) -> list[Notice]:
 
 
 def format_proposal(verb: str, prepared: PreparedStudy) -> Iterator[str]:
-    """Yield what the study is, who takes part, its privacy and the notices."""
+    """Yield what the study is, who takes part, its privacy and the notices. `verb` starts the headline."""
     settings = prepared.settings
     liveness = prepared.liveness
     role = "Sites" if settings.study is None else "Members"  # a consortium's sites are its members
