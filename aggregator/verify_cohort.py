@@ -78,9 +78,10 @@ def find_ending_discrepancy(store: Store, settings: FederationSettings) -> str |
     key = str(keys.Finished(settings.name))
     finished = find(store, key, Finished)
     round_keys = (keys.parse(info.key) for info in store.list(keys.rounds(settings.name)))
-    last_round = max((getattr(round_key, "round", 0) for round_key in round_keys), default=0)
+    round_numbers = (getattr(round_key, "round", 0) for round_key in round_keys)  # 0 for a key that names no round
+    last_round = max(round_numbers, default=0)
     newest = newest_model(store, settings.name) or 0  # read last, because the run may still be advancing
-    if last_round > newest:
+    if last_round > newest:  # round n starts from model n
         return f"round {last_round} has started, but there is no model {last_round}: models are missing"
     if finished is None:
         return None
@@ -132,6 +133,7 @@ def _find_wrong_receipts(
         new_receipts = [
             validate_answer(store, settings, entry, key, model, read_disputed_clients(model)) for key in answers
         ]
+        # A client may have uploaded both an update and a notice of skipping. The receipt must match one of them.
         if not any(_receipts_agree(receipt, new_receipt) for new_receipt in new_receipts):
             recorded = _describe_receipt(receipt)
             recomputed = _describe_receipt(new_receipts[0])

@@ -47,6 +47,9 @@ from fedbucket.protocol.stores.memory import MemoryStore
 
 _FEDERATION_NAME = "priced"  # an arbitrary name
 _DATASET_NAME = "data"  # names each client's privacy ledger
+# In a cloud, a handler waits this many seconds before it takes over work that another call may still be doing. Here no
+# two calls overlap.
+_TIME_LIMIT = 0
 
 
 @dataclass(frozen=True)
@@ -171,7 +174,7 @@ def run(
     for turn in range(settings.total_rounds * turns_per_round + 1):  # in the extra turn, the parent finishes the run
         for client in clients:
             client_rounds.sweep(client)
-        parent_rounds.sweep(Parent(parent, lambda url: inboxes[url], time_limit=0), f"timer:{turn}")
+        parent_rounds.sweep(Parent(parent, lambda url: inboxes[url], time_limit=_TIME_LIMIT), f"timer:{turn}")
     assert exists(parent, str(keys.Finished(settings.name)))
     return [parent.read(info.key) for info in parent.list(keys.models(settings.name))]
 
@@ -200,8 +203,8 @@ def _build_client(
         state=state,
         learn=wrap_learn(name, LocalTraining(client_settings, Path(), system_normals, system_uniforms)),
         normals=system_normals,
-        time_limit=0,
-        pace=Pace(lambda: 0.0),
+        time_limit=_TIME_LIMIT,
+        pace=Pace(clock=lambda: 0.0),  # training never pauses
     )
 
 

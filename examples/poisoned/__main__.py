@@ -81,8 +81,9 @@ class PoisonedTraining:
     def __call__(self, assignment: Assignment, /) -> Learned:
         learned = self.honest(assignment)
         model = layout.load(assignment.model)
+        # Without DP or secure aggregation, honest training returns the new weights. An attack needs their change.
         update = {name: weights.astype(np.float64) - model[name] for name, weights in learned.weights.items()}
-        return Learned(self.attack(model, update), learned.metrics)
+        return Learned(difference=self.attack(model, update), metrics=learned.metrics)
 
 
 def accuracy(data: Partition, attack_name: str, strategy: str, rounds: int | None = None) -> float:

@@ -55,15 +55,16 @@ def _has_content(settings: ClientSettings, folder: Path) -> bool | None:
     location = in_bucket(settings.data)
     if location:
         bucket, name = location
-        store = with_any_names(open_store(bucket, settings.identity))
+        store = with_any_names(open_store(bucket, settings.identity))  # data files need not be named like protocol keys
         return _has_nonempty_object(store, name)
 
-    is_table = any(agreement.task in ("table", "statistics") for agreement in settings.agreement)
+    # The built-in tasks always read `data` as a path, whereas a custom task may give it another meaning.
+    reads_table = any(agreement.task in ("table", "statistics") for agreement in settings.agreement)
     is_url = "://" in settings.data
     looks_like_path = Path(settings.data).is_absolute() or path.suffix in _DATA_SUFFIXES
     is_path = looks_like_path and not is_url
     # Unlike pathlib, `os.path.exists` does not raise for text that is too long for a path.
-    if not (is_table or is_path or os.path.exists(path)):  # noqa: PTH110
+    if not (reads_table or is_path or os.path.exists(path)):  # noqa: PTH110
         return None
     return _has_nonempty_file(path)
 

@@ -59,7 +59,7 @@ class Progress:
             dots = "".join(symbols) + " "
         head = f"round {round_ + 1}/{self._rounds}  "
         answered = f"{len(clients)}/{len(asked)} answered"
-        tail = self._describe_metrics_and_time(round_, now)
+        tail = self._describe_metrics_and_time(rounds_done=round_, now=now)  # rounds are numbered from 0
         full_line = f"{head}{dots}{answered}{tail}"
         shorter_line = f"{head}{answered}{tail}"
         shortest_line = f"{head}{answered}"
@@ -67,7 +67,8 @@ class Progress:
 
     def evaluated(self, round_: int, metrics: Metrics) -> None:
         """Record a closed round's metrics. Without a terminal, print a line after each fifth of the rounds."""
-        self._metrics = metrics or self._metrics
+        if metrics:  # otherwise, keep showing the previous ones
+            self._metrics = metrics
         rounds_done = round_ + 1
         parts_done = _LOGGED_PARTS * rounds_done // max(self._rounds, 1)
         if not self._is_terminal and parts_done > self._logged_part:

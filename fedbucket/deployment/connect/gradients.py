@@ -51,7 +51,8 @@ def take_step(
     declared = mechanism.entry.examples
     columns = read_examples(examples)
     num_examples = count_examples(columns, declared)
-    if assignment.is_first and not mechanism.entry.fits(num_examples):
+    has_far_fewer = not mechanism.entry.fits(num_examples)  # `count_examples` has already refused too many
+    if assignment.is_first and has_far_fewer:  # warn only in this client's first round
         notice = Notice("data-doubt", f"{declared} examples are declared, but there are only {num_examples}")
         log.warning("%s", notice.line)
 
@@ -61,6 +62,7 @@ def take_step(
     function = GradientFunction(gradients, like, examples, trained, tied, batch_size)
     sampling_probability = mechanism.privacy.round_sampling_rate
     slots = draw_round_slots(num_examples, declared, sampling_probability, uniforms)
+    # `probing` tests that no example affects another's gradient and, after the block, that the function kept no state.
     with probing(function, weights, columns):
         total = sum_clipped(function, weights, columns, slots, mechanism.privacy.clip_norm, uniforms)
     total *= -settings.train.learning_rate / (sampling_probability * declared)

@@ -48,6 +48,7 @@ class ArraySite(Site[Weights]):
         return self._training.run_preflight(self.settings)
 
     def check_test_set(self, test: str) -> None:
+        # `measure` raises if the task cannot evaluate this test set. The metrics themselves are not needed.
         self.measure(self._task.initial_weights(self.settings.train.seed), test)
 
     def open_model(self, data: bytes) -> Weights:

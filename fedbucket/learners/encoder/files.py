@@ -168,7 +168,7 @@ def _download(name: str, revision: str | None, files: tuple[str, ...]) -> Path:
     try:
         if revision:
             cached = [try_to_load_from_cache(name, file, revision=revision) for file in files]
-            if all(isinstance(path, str) for path in cached):
+            if all(isinstance(path, str) for path in cached):  # only a cached file gives a string, its path
                 return Path(str(cached[0])).parent
         return Path(snapshot_download(name, revision=revision, allow_patterns=[*files]))
     except Exception as error:  # the errors of huggingface_hub have no common base class

@@ -79,8 +79,10 @@ class RiskBins:
     def _typical_logits(self) -> Floats:
         """Log-odds that stand in for the rows of each bin, shape (k + 1, points)."""
         has_inner_bins = len(self.edges) > 1
-        inner_widths = self.widths[1:-1] if has_inner_bins else np.ones(1)
-        neighbour_widths = inner_widths[[0, -1]]  # the bins next to the two open-ended ones
+        if has_inner_bins:
+            neighbour_widths = self.widths[[1, -2]]  # the bins next to the two open-ended ones
+        else:
+            neighbour_widths = np.ones(2)  # no bin has a finite width, so assume a width of 1
         lower_tail, upper_tail = np.clip(_OUTER_WIDTH_RATIO * neighbour_widths, _MIN_OUTER_SD, _OUTER_SD)
         return self._sample_logits(lower_tail, upper_tail)
 
@@ -125,10 +127,10 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, max_edge
     pooled_sd = noise_sd * math.sqrt(2 * len(counts))  # a pooled count adds up two noised counts per output
 
     # Spread each bin's denoised count over its cells, in the shape of a fitted normal distribution.
-    smooth = _fit_normal(cell_middles, pooled, pooled_sd).reshape(-1, _CELLS_PER_BIN)
-    expected = smooth.sum(axis=1)
-    count_ratios = denoise_counts(pooled, expected, pooled_sd) / expected
-    rows = (smooth * count_ratios[:, None]).ravel() + _TINY
+    fitted_by_cell = _fit_normal(cell_middles, pooled, pooled_sd).reshape(-1, _CELLS_PER_BIN)
+    fitted_by_bin = fitted_by_cell.sum(axis=1)
+    count_ratios = denoise_counts(pooled, fitted_by_bin, pooled_sd) / fitted_by_bin
+    rows = (fitted_by_cell * count_ratios[:, None]).ravel() + _TINY  # the estimated count in each cell
     positives = rows * expit(cell_middles)  # as the model predicts them, because the counted positives are too noisy
     negatives = rows - positives
     # Average the two outcomes' cumulative distributions, so that a rare outcome has equal weight in placing the edges.

@@ -37,4 +37,6 @@ def is_valid_decision(
     has_key = decision.masking_key is not None
     if has_key != needs_key:
         return False
-    return is_signed(signing_keys.get(client, ""), decision.signed_text, decision.signature)
+    if client not in signing_keys:
+        return False
+    return is_signed(signing_keys[client], decision.signed_text, decision.signature)

@@ -93,5 +93,6 @@ def state_total_epsilon(settings: FederationSettings) -> TotalEpsilon | None:
         return None
     if can_cost_both_totals(settings):
         guarantee = guarantee.model_copy(update={"epsilon": epsilon_of_both_totals(guarantee)})
+    # `settings.guarantee` comes from the field `privacy`, so this copy of the settings has any raised ε.
     fallback_epsilon = epsilon_if_masks_fail(settings.model_copy(update={"privacy": guarantee}))
     return TotalEpsilon(guarantee.epsilon, fallback_epsilon, guarantee.delta)

@@ -159,7 +159,7 @@ def draft_trial(
     if isinstance(files, OneTable) and classifies_images:
         option = "site" if files.site else "sites"
         raise RequestError(option, "images cannot be divided among sites: give one folder per site")
-    input_columns = request.only_inputs or scope.columns
+    input_columns = request.only_inputs or scope.columns  # None unless the user has listed the inputs
     check_column_count("the inputs", len(input_columns or ()))  # raises only if there are too many
     uses_all_columns = input_columns is None and not request.reads_images
     trial_sites = find_sites(files, scope.person, uses_all_columns)
@@ -340,7 +340,7 @@ def _propose(sites: Sites, request: ModelRequest, scope: Scope) -> SchemaProposa
     """Return the request's proposed schema, with the criteria, the labels and the current method versions added."""
     if not request.reads_images:
         _require_no_image_folders(sites)
-    narrow_columns(sites, request, scope)
+    narrow_columns(sites, request, scope)  # removes the unwanted columns from `sites`, in place
     proposal = request.propose_from_files(sites, scope)
     if scope.task not in (None, proposal.table.task):
         raise RequestError("task", f"this kind of study reads {proposal.table.target!r} for a {proposal.table.task}")
@@ -351,6 +351,7 @@ def _propose(sites: Sites, request: ModelRequest, scope: Scope) -> SchemaProposa
     criteria = with_criteria(table, scope.include or ()).include
     table = table.model_copy(update={"include": table.include | criteria})  # a validation keeps its model's criteria
     if scope.target is None and not request.names_outcome:
+        # The target was only guessed, so counts and baseline tables must keep the rows in which it is missing.
         table = table.model_copy(update={"outcome_required": False})
 
     labelled_table = add_labels(table, scope, sites.names)

@@ -71,7 +71,7 @@ def divide_by_column(whole: Sites, column: str) -> Division:
     texts = _list_site_names(whole, column)
     spellings: dict[str, str] = {}  # the first spelling of each site's name, by its normalised form
     for text in texts:
-        if not level_key(text):
+        if not level_key(text):  # the normalised form of a missing value is ""
             continue
         name = tidy_text(text)
         first_spelling = spellings.setdefault(level_key(text), name)
@@ -87,7 +87,7 @@ def divide_by_column(whole: Sites, column: str) -> Division:
             remedy = "divide the rows among sites at random"
         problem = f"expected 2 to {MAX_SITES} sites in {column!r}, got {len(spellings):,}: {remedy}"
         raise RequestError("site", problem, related=["sites"])
-    keys = sorted(spellings, key=lambda key: (make_id(key), key))
+    keys = sorted(spellings, key=lambda key: (make_id(key), key))  # `make_id` drops accents: "sao-paulo"
     index_by_key = {key: index for index, key in enumerate(keys)}
 
     def assign_sites(cells: RawColumn) -> Indices:
@@ -207,7 +207,7 @@ def _divide_on_disk(
     """Divide a large table block by block. `assign_sites` returns each row's site, given its cells of `column`."""
     detection = whole.detections[0]
     root = scratch_root()
-    lease = Lease(root, uuid4().hex)
+    lease = Lease(root, uuid4().hex)  # a temporary folder that exists for as long as the lease is referenced
     separator = detection.survey.separator
     paths = [lease.path / f"site-{site}" for site in range(len(names))]
     rows_per_site = np.zeros(len(names), np.int64)

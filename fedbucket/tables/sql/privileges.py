@@ -62,7 +62,8 @@ def warn_of_privileges(connection: Connection) -> list[str]:
         elif dialect == "oracle":
             return [_UNCHECKED]
         else:
-            # SQLite and DuckDB have no accounts. For any other database, `fedbucket extract` gives its own warning.
+            # SQLite and DuckDB have no accounts. For the remaining databases, `fedbucket extract` already asks for a
+            # read-only account, because it cannot open a read-only transaction on them.
             return []
     except DBAPIError:  # another kind of server that uses this protocol may not support these statements
         return [_UNCHECKED]
@@ -86,5 +87,5 @@ def _read_mysql_grants(connection: Connection) -> tuple[bool, bool]:
         without_columns = re.sub(r" \(.*?\)", "", grant["privileges"])  # "UPDATE (a, b)" becomes "UPDATE"
         granted.update(without_columns.split(", "))
         if without_columns == "ALL PRIVILEGES" and grant["scope"] == "*.*":
-            granted.add("FILE")
+            granted.add("FILE")  # FILE is a server-wide privilege, so only a grant on *.* includes it
     return bool(granted & _MYSQL_WRITES), "FILE" in granted

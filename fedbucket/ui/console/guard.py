@@ -65,11 +65,11 @@ class Guard:
 
         Return None to let Flask serve the request. The console's link instead gets a redirect that sets the cookie.
         """
-        origins = self._list_allowed_origins()
-        if not origins:
+        expected_origin = self._find_expected_origin()
+        if expected_origin is None:
             abort(403, "The console does not answer under this host name. Behind a proxy, start it with --origin.")
         if request.path == "/" and request.method == "GET":
-            return self._exchange_secret()
+            return self._exchange_secret(is_secure=expected_origin.startswith("https:"))
         if not _is_equal(request.cookies.get(COOKIE, ""), self._session):
             abort(403, _USE_LINK)
         g.is_admitted = True  # lets layout.html show its links, which reveal the secret path
@@ -78,22 +78,22 @@ class Guard:
         origin = request.headers.get("Origin")
         if is_read and origin is None:
             return None  # browsers send no Origin when they follow a link
-        if origin not in origins:
+        if origin != expected_origin:
             abort(403, "The request came from another web site. Nothing was changed.")
         if not is_read and not _is_equal(request.form.get("csrf", ""), self.csrf_token):
             abort(403, "The form did not come from this console. Nothing was changed.")
         return None
 
-    def _list_allowed_origins(self) -> list[str]:
-        """Return the origins allowed for the request's Host. An unknown host gets none, which stops DNS rebinding."""
+    def _find_expected_origin(self) -> str | None:
+        """Return the origin allowed for the request's Host. An unknown host gets None, which stops DNS rebinding."""
         host = request.headers.get("Host", "").lower()
         if self.origin and host == urlsplit(self.origin).netloc:
-            return [self.origin]
+            return self.origin
         if is_loopback_host(host):
-            return [f"http://{host}"]
-        return []
+            return f"http://{host}"
+        return None
 
-    def _exchange_secret(self) -> Response:
+    def _exchange_secret(self, *, is_secure: bool) -> Response:
         """Check the link's secret, set the session cookie, and redirect to the overview."""
         candidate = request.args.get("secret", "")
         if any(_is_equal(candidate, secret) for secret in self._single_use_secrets):
@@ -101,8 +101,6 @@ class Guard:
         elif not _is_equal(candidate, self.secret):
             abort(403, _USE_LINK)
         response = redirect(f"{self.prefix}/", 303)
-        (origin,) = self._list_allowed_origins()
-        is_secure = origin.startswith("https:")
         response.set_cookie(COOKIE, self._session, path=self.prefix, httponly=True, samesite="Lax", secure=is_secure)
         return response
 

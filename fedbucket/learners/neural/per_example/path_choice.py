@@ -129,11 +129,14 @@ class PathChooser:
             with self._at_initial_weights():
                 if self._has_gradient(row):
                     return None
-        return self._general.error
+        return self._general.error  # the exception from the last failed run
 
     @contextmanager
     def _at_initial_weights(self) -> Iterator[None]:
-        """Temporarily give the model the task's initial weights, and fix the random numbers."""
+        """Temporarily give the model the task's initial weights, and fix the random numbers.
+
+        When the block ends, `isolate` undoes the changes to the model, including this replacement of its weights.
+        """
         with keep_generators(), self._general.isolate(_TRIAL_KEY), warnings.catch_warnings(action="ignore"):
             for name, tensor in self._general.model.state_dict(keep_vars=True).items():
                 if name in self._own_model.tensors:
@@ -141,6 +144,7 @@ class PathChooser:
             yield
 
     def _has_gradient(self, row: Row) -> bool:
+        """Return whether plain autograd succeeds. If the task raises, `run` stores the error and returns None."""
         return self._general.run(self._general.differentiate, row, _TRIAL_KEY) is not None
 
     def _is_unpadded_bag(self, row: Row) -> bool:
@@ -212,9 +216,9 @@ class PathChooser:
         with self._at_initial_weights():
             expected = general.run(general.differentiate, row, _TRIAL_KEY)
 
-        norm = measure_norm(expected)
+        norm = measure_norm(expected)  # NaN if plain autograd failed, and `expected` is None
         if expected is None or not 0 < norm < np.inf:
-            return True  # there is nothing to compare with
+            return True  # the vectorised path ran, and there is no gradient to compare it with
         if may_be_random:  # the paths may draw differently, so only a missing gradient shows a fault
             return not _misses_a_weight(actual_parts, expected, norm)
         actual.mul_(max(norm, 1.0))  # undo the clipping to norm 1, which divided by this factor

@@ -38,6 +38,7 @@ def target_of(path: str, query: dict[str, str], body: bytes) -> Target | None:
 
     The object's name is empty if an upload does not state one.
     """
+    # `OBJECT` also matches downloads and unquoted slashes. It comes second, as it would take "NAME/compose" for a name.
     match = _DESTINATION.fullmatch(path) or OBJECT.fullmatch(path)
     if match:
         bucket, quoted_name = match.groups()

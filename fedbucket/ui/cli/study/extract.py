@@ -52,7 +52,7 @@ def command(sql: Path, out: str | None) -> None:
         query = read_query(sql)
         target = _choose_target(sql, out)
         database = _ask_for_database()
-        earlier_digest = find_query_digest(Path(), target)
+        earlier_digest = find_query_digest(Path(), target)  # identifies the query of an earlier extract, if any
         if not database.has_read_only_transactions:
             problem = "this database has no read-only transaction: use an account that may only read"
             echo_notice(Notice("writable-database", problem))
@@ -103,7 +103,9 @@ def _is_cloud_url(url: str) -> bool:
 
 def _is_bucket_root(url: str) -> bool:
     """Return whether a cloud URL is valid, and has no path after the bucket."""
-    return in_bucket(url) is None and split(url) is not None
+    names_object = in_bucket(url) is not None
+    is_valid = split(url) is not None
+    return is_valid and not names_object
 
 
 def _ask_for_database() -> "Database":
@@ -134,7 +136,7 @@ def _show_progress() -> Iterator[Callable[[int], None]]:
 
     def show(text: str) -> None:
         if is_terminal:
-            click.echo(_CLEAR_LINE + text, err=True, nl=False, color=True)
+            click.echo(_CLEAR_LINE + text, err=True, nl=False, color=True)  # `color` keeps the escape code
         else:
             click.echo(text, err=True)
 
