@@ -77,12 +77,12 @@ def _check_size(
 ) -> None:
     """Raise if the table exceeds the size limits, or if the resources to process it are missing.
 
-    A large table is processed in blocks of rows on disk, which needs a usable engine and enough scratch space.
+    A large table is processed in blocks of rows on disk, which needs enough scratch space.
     """
-    judge_size(source, settings, client, is_function)
+    judge_size(source, settings, client, is_function)  # raises LimitExceeded for too many rows
     can_use_blocks = find_block_obstacle(settings, client, is_function) is None
     if can_use_blocks and is_large(source, len(table.read_columns)):
-        choose_engine(client, folder)  # raises if the engine cannot be used
+        choose_engine(client, folder)  # raises if client.toml asks for Dask, and Dask is not installed
         root = scratch_root(client.scratch)
         with temporary_folder(root):  # fails unless the scratch disk is writable
             needed_bytes = RowPlan(table).disk_per_row * count_rows(source)

@@ -64,7 +64,8 @@ class AdditiveLearner(SumLearner):
     """Learns ranges, fits an additive model and evaluates it, all within one budget.
 
     Args:
-        evaluation: the implementation of the last two rounds. None selects the newest method.
+        evaluation: the implementation of the last two rounds. None selects the newest method. A model with the log
+            link ignores this, and has its own evaluation.
 
     Raises:
         SettingsError: the table has too many columns and levels.
@@ -83,6 +84,7 @@ class AdditiveLearner(SumLearner):
         range_share = self._budget.ranges or 1.0
         self._ranges = RangeFinder(study, numeric, range_share)
         self._marginals = Marginals(terms, study.rows)
+        # A block is one input's features: indicators for a category, or cosines of the rank for a number.
         self._blocks = blocks_of(study.table, cosine_count=choose_waves(study))
         self._client: str | None = None
         *inputs, target = terms
@@ -91,7 +93,7 @@ class AdditiveLearner(SumLearner):
         self._site_count = 0
         fitted_blocks = list(self._blocks)
         if study.table.has_site_effects(len(study.sites)):
-            self._sites = SiteEffects(study, self._blocks[-1])
+            self._sites = SiteEffects(study, last=self._blocks[-1])  # the sites' features follow the last input's
             self._site_count = self._sites.count
             fitted_blocks.append(self._sites.block)
 
@@ -120,7 +122,7 @@ class AdditiveLearner(SumLearner):
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
         """All rounds, in the order that the module's docstring gives."""
-        range_shares = self._ranges.shares[: self.study.table.range_rounds]
+        range_shares = self._ranges.shares[: self.study.table.range_rounds]  # all, or none without numeric columns
         rounds = [SumRound("ranges", self._ranges.size, share) for share in range_shares]
         if self._amounts:
             rounds += self._amounts.before_fit
@@ -155,7 +157,7 @@ class AdditiveLearner(SumLearner):
             predicted = AdditiveModel.from_state(table, state).at_site(self._client).outputs(rows.values)
             return self._amounts.sum_level(state, predicted[:, 0], rows.values[table.target], rows.weights)
         if self._sites:
-            rows = self._sites.mark(rows, self._client)
+            rows = self._sites.mark(rows, self._client)  # adds a column with this site's index
         match kind:
             case "ranges":
                 return self._ranges.sum_rows(state, rows)
@@ -239,6 +241,7 @@ class AdditiveLearner(SumLearner):
         return {**state, **updates, "model.fitted_rounds": state["model.fitted_rounds"] + 1}
 
     def _start_fit(self, state: State, marginals: Total | None) -> dict[str, Floats]:
+        """Return the fit's starting tensors. `marginals` is None before the marginal round, or if it was void."""
         if marginals:
             noise_sd = marginals.extrapolated.noise_sd  # after scaling up to the rows of all clients
         else:
@@ -272,7 +275,7 @@ class AdditiveLearner(SumLearner):
 
         site_corrections = intercept_corrections[:-1, None]
         common_correction = intercept_corrections[-1]
-        constant_weights = average[0]
+        constant_weights = average[0]  # feature 0 is the constant 1
         intercept = fit.target_centre + scale * (constant_weights + common_correction)
         if self._sites:
             mean_site_effect, site_tensors = self._sites.publish(state, site_corrections)
@@ -285,6 +288,7 @@ def _choose_newton(study: StudyParameters) -> type[Newton]:
     if not study.is_private:
         return ExactNewton
     # Version 1 of the solver used `NoisyNewton` for three or more classes too, and older studies keep it.
-    if study.table.has_solver_choice and study.table.solver > 1:
+    is_multiclass = study.table.has_solver_choice
+    if is_multiclass and study.table.solver > 1:
         return MulticlassNewton
     return NoisyNewton

@@ -58,10 +58,10 @@ class Position:
         A row between two nodes divides its weight between them.
         """
         if self.is_at_nodes:
-            return np.asarray(np.bincount(self.lower, weights, nodes), np.float64)
+            return np.asarray(np.bincount(self.lower, weights, minlength=nodes), np.float64)
         upper_weights = weights * self.fraction
-        lower_sums = np.bincount(self.lower, weights - upper_weights, nodes)
-        upper_sums = np.bincount(self.upper, upper_weights, nodes)
+        lower_sums = np.bincount(self.lower, weights - upper_weights, minlength=nodes)
+        upper_sums = np.bincount(self.upper, upper_weights, minlength=nodes)
         return np.asarray(lower_sums + upper_sums, np.float64)
 
 
@@ -71,11 +71,11 @@ def interpolate_table(first: Position, second: Position, table: Floats) -> Float
     Only elementwise operations are used, so a row's result does not depend on the other rows.
     """
 
-    def along_second(nodes: NDArray[Any]) -> Floats:
-        values = np.asarray(table[nodes, second.lower], np.float64)
+    def along_second(first_nodes: NDArray[Any]) -> Floats:
+        values = np.asarray(table[first_nodes, second.lower], np.float64)
         if not second.is_at_nodes:
             values *= 1 - second.fraction
-            values += table[nodes, second.upper] * second.fraction
+            values += table[first_nodes, second.upper] * second.fraction
         return values
 
     lower = along_second(first.lower)

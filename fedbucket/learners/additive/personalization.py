@@ -34,6 +34,7 @@ _MODEL_NAMES = ("federated", "own additive", "own boosted trees")
 def personalize_additive(federated: AdditiveModel, local_models: OwnModels) -> tuple[Personalized, Stack]:
     """Stack the federated model with a site's local-only models. `federated` must include that site's effect."""
     assert local_models.additive is not None, "an additive study's table is never too wide for a local additive model"
+    # Fit the weights on the rows of the cross-validation folds. The local models' scores for them are out-of-fold.
     rows = local_models.validated.values
     scores = np.array([federated.scores(rows), local_models.scores["additive"], local_models.scores["boosting"]])
     table = federated.table
@@ -67,19 +68,21 @@ def personalize_on_table(
         any_key = public_holdout_key("")  # the split does not matter, because held-out rows are used too
         rows, persons = read_training_rows(path, table, any_key, person, with_held_out=True)
     _, stack = personalize_additive(federated, fit_own_models(table, rows, persons, is_final=True))
+    # `NOT_COVERED` is the privacy statement: the stack has seen these rows without noise.
     return StackedTableModel(stack, NOT_COVERED, is_fitted=True, client=site)
 
 
 def _fit_log_link_weights(scores: Floats, offsets: Floats, amounts: Floats) -> tuple[Floats, Floats]:
     """Return the stacking weights and intercept under the log link.
 
-    They minimise the penalised Tweedie loss. The loss is first divided by the smallest of the models' dispersions.
+    They minimise the penalised Tweedie loss. The loss is first divided by the smallest of the models' dispersions, so
+    that the penalty's strength does not depend on the target's unit.
     """
     if not amounts.any():
         return _PRIOR_WEIGHTS, np.zeros(1)
-    _, residuals, curvatures = measure_tweedie_loss(scores + offsets, amounts)  # shape (models, n, 1)
-    # At a dispersion of 1, a residual's expected square equals its expected curvature, so their ratio estimates it.
-    dispersions = (residuals**2).sum(axis=1) / curvatures.sum(axis=1)
+    _, model_slopes, curvatures = measure_tweedie_loss(scores + offsets, amounts)  # shape (models, n, 1)
+    # At a dispersion of 1, the loss's squared slope and its curvature have equal means, so their ratio estimates it.
+    dispersions = (model_slopes**2).sum(axis=1) / curvatures.sum(axis=1)
     dispersion = max(float(dispersions.min()), _MIN_DISPERSION)  # above 0 even if a model fits perfectly
 
     def measure(stacked: Floats) -> tuple[float, Floats]:
@@ -131,9 +134,9 @@ def _fit_weights(scores: Floats, measure: Callable[[Floats], tuple[float, Floats
     def objective(parameters: Floats) -> tuple[float, Floats]:
         model_weights, score_shift = np.split(parameters, [models])
         stacked = np.tensordot(model_weights, centred, axes=1) + base_score + score_shift
-        loss, residuals = measure(stacked)
-        weight_gradient = np.tensordot(centred, residuals, axes=2)  # summed over rows and outputs
-        shift_gradient = residuals.sum(axis=0)
+        loss, slopes = measure(stacked)
+        weight_gradient = np.tensordot(centred, slopes, axes=2)  # summed over rows and outputs
+        shift_gradient = slopes.sum(axis=0)
         gradient = np.append(weight_gradient, shift_gradient)
         from_prior = parameters - prior
         return loss + float(penalties @ from_prior**2) / 2, gradient + penalties * from_prior

@@ -69,7 +69,7 @@ def check_sizes(config: Mapping[str, Any], reads: str, size: int) -> None:
         are_in_range = are_numbers and all(value <= maximum for value in values)
         if len(values) > _MAX_LIST_LENGTH or not are_in_range:
             raise ValueError(f"expected at most {maximum:,} as {name}, got {config[name]!r:.40}")
-    heads = config.get("num_attention_heads") or config.get("n_heads")
+    heads = config.get("num_attention_heads") or config.get("n_heads")  # None for a convolutional network
     positions = size
     if reads == "image":
         patch_size = min(_as_list(config.get("patch_size")), default=_DEFAULT_PATCH_SIZE)
@@ -97,7 +97,7 @@ def limit_text_length(tokenizer: Mapping[str, Any], size: int) -> int:
             expansion *= math.prod(map(_bound_expansion, run))
     if expansion > _MAX_EXPANSION:
         raise ValueError(f"its tokenizer could make a text more than {_MAX_EXPANSION:,} times as long")
-    return min(MAX_CONTENT, _MAX_EXPANDED // expansion)
+    return min(MAX_CONTENT, _MAX_EXPANDED // expansion)  # no text is read beyond `MAX_CONTENT` characters
 
 
 def _as_list(value: Any) -> list[Any]:

@@ -71,10 +71,8 @@ def evaluate_errors(total: ErrorMoments, scale: float = 1.0, largest_error: floa
 
 
 def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
-    """Return r², or why it is withheld."""
+    """Return r², or why it is withheld. The total must have at least `_MIN_ROWS` rows."""
     rows, deviations, squared_deviations, residual_squares, clipped_rows = total.sums.tolist()
-    if rows < _MIN_ROWS:
-        return TOO_FEW
     rows_sd, deviations_sd, squared_deviations_sd, residual_squares_sd, clipped_rows_sd = total.noise_sds
 
     # r² = 1 − residual sum of squares / total sum of squares. The delta method gives the noise in the divisor.
@@ -119,6 +117,9 @@ def _estimate_tail_variance(total: ErrorMoments, total_squares: float) -> float:
 
     A sum varies more between samples if a few rows make up much of it. The exact variance needs the deviations'
     fourth powers, which no study releases, so the largest row's share of the sum is used instead.
+
+    `total.fourth_powers` sums the fourth powers of the errors, not of the deviations. Only a validation study without
+    noise has it.
     """
     residual_squares = total.squared_errors.value
     # The sums are in units of limit². The largest row lies near the limit, so it adds about 1 to the larger sum.

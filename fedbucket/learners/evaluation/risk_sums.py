@@ -68,6 +68,7 @@ class RiskSums:
     def __init__(self, classes: int, is_noised: bool) -> None:
         self._num_outputs = 1 if classes == 2 else classes
         self._max_edges = _NOISED_EDGES if is_noised else _EXACT_EDGES
+        # A larger reach clips less, but magnifies the noise. Without noise, it is so large that no loss is clipped.
         self._min_reach = _MIN_REACH if is_noised else _LARGEST_LOSS
         self._shape = (self._num_outputs, 2, self._max_edges + 1)  # (outputs, outcomes, bins)
         self.size = math.prod(self._shape) + len(_OFFSET_WEIGHTS)
@@ -169,6 +170,7 @@ def _read_offset_bounds(state: State, bins: RiskBins) -> Floats:
     to_upper_end = ends[1:] - bins.risks
     to_lower_end = bins.risks - ends[:-1]
     risk_reach = max(to_upper_end.max(), to_lower_end.max())
+    # The stored reach comes from the parent, and the offsets are divided by it, so keep it within its valid range.
     loss_reach = np.clip(EvaluationState(state).loss_reach, _MIN_REACH, _LARGEST_LOSS)
     return np.array([loss_reach, risk_reach])
 

@@ -149,8 +149,13 @@ class InputCheck:
         return int(np.count_nonzero(values > high + 0.5))
 
     def _has_learned_range(self, name: str) -> bool:
-        """Return whether the model learned a column's range. A GLM or survival model keeps an agreed range."""
-        if self._table.is_regression:
+        """Return whether the model learned a column's range.
+
+        A GLM or survival model learns a range only if none was agreed. The other models that are fitted from sums,
+        such as the additive model, always learn one. Models that are trained by gradient descent never do.
+        """
+        is_glm_or_survival = self._table.is_regression
+        if is_glm_or_survival:
             return getattr(self._table.columns[name], "range", None) is None
         return self._table.uses_sums
 

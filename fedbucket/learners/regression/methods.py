@@ -12,7 +12,7 @@ def choose_method(study: StudyParameters) -> SumLearner:
 
     The `version` in `[table.glm]` or `[table.survival]` selects the private method, so an older study keeps its method.
     """
-    if study.table.has_only_curves:
+    if study.table.has_only_curves:  # a survival study without inputs
         return CurveLearner(study)
     if not study.is_private:
         return ExactLearner(study)

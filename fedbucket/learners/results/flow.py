@@ -1,6 +1,7 @@
 """The flow of rows as a diagram: how many the sites have, how many are left out and why, and how many are used.
 
-A row's *fate* is "used", "held_out", or the reason why the row was left out.
+A row's *fate* is "used", "held_out", or the reason why the row was left out. Each count is an `Estimate`, whose `error`
+is the standard deviation of its privacy noise.
 """
 
 import math
@@ -195,7 +196,8 @@ def warn_of_left_out_rows(settings: FederationSettings, summary: Mapping[str, An
     main_fate = max(left_out_fates, key=lambda name: (counts[name].value, name))  # the name breaks a tie
     columns = summary["row_flow"].get("columns") or list_columns(settings)
     percentage = format_percent(share.value)
-    if share.error:
+    is_noised = share.error > 0
+    if is_noised:
         percentage = f"About {percentage}"
     yield Notice(
         "rows-left-out",
@@ -250,7 +252,8 @@ def build_flow(
     else:
         stages = [describe_stage("In the sites' tables", counts.values(), BEFORE_INCLUSION | later_reasons)]
     stages.append(Stage(last_stage, format_count(counts["used"], with_margin=True)))
-    if any(count.error for count in counts.values()):
+    is_noised = any(count.error for count in counts.values())
+    if is_noised:
         margin_notes = [_MARGINS_NOTE]
     else:
         margin_notes = []

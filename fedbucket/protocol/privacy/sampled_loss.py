@@ -76,8 +76,9 @@ def calibrate_sampled(epsilon: float, delta: float, sampling_probability: float,
 
     is_enough_on_coarse_grid = partial(is_enough, interval=max(_INTERVALS))
     coarse_multiplier = _find_smallest_multiplier(is_enough_on_coarse_grid, guess, stride=_COARSE_STRIDE)
+    # Without an `interval`, `pld_epsilon` chooses the grid itself, as it does for the ledger.
     multiplier = _find_smallest_multiplier(is_enough, coarse_multiplier, stride=_TOLERANCE)
-    if multiplier == _LARGEST_MULTIPLIER:
+    if multiplier == _LARGEST_MULTIPLIER:  # the search returns this limit if no z is enough
         raise ValueError(f"epsilon: expected a value that the accountant can reach in {steps} steps, got {epsilon!r}")
     return multiplier
 

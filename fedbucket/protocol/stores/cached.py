@@ -121,7 +121,7 @@ class StepView:
         info = self._confirmed.get(key)
         if info is not None and version in (None, info.version):
             cached_as: Hashable = info.version
-            version = info.version
+            version = info.version  # so that a download gets exactly the version under which it is cached
         elif version is None:
             cached_as = self._this_step
         else:  # this step has not confirmed the requested version, so the cache cannot be trusted

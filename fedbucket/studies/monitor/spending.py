@@ -64,7 +64,7 @@ def sum_spending(studies: Iterable[StudyDetails], proposed: FederationSettings |
     if proposed:
         started.append((proposed, proposed.total_rounds))
     for settings, rounds in started:
-        if settings is None or settings.study is None:
+        if settings is None or settings.study is None:  # unreadable, or not a consortium's study
             continue
         if settings.guarantee is None:
             without_dp[settings.study.table].append(settings.name)
@@ -80,7 +80,7 @@ def sum_spending(studies: Iterable[StudyDetails], proposed: FederationSettings |
 
 def _has_started(details: StudyDetails) -> bool:
     status = details.status
-    if status is None or status.waiting:
+    if status is None or status.waiting:  # unreadable, or still waiting for approvals
         return False
     if not status.finished:
         return True
@@ -110,7 +110,7 @@ def _compose(costs: Sequence[_Cost]) -> SpendingBound:
     sampled rounds have no μ, so such studies are not composed: the bound is only raised to the largest ε among those
     that have completed and have the bound's δ.
     """
-    # The bound takes its terms (unit and δ) from the guarantee with the largest δ.
+    # The bound takes its terms (unit and δ) from the guarantee with the largest δ, which gives the smallest ε.
     terms = max((guarantee for guarantee, _ in costs), key=lambda guarantee: guarantee.delta)
     mu_squared = 0.0
     largest_other_epsilon = 0.0

@@ -47,6 +47,7 @@ def list_draft_quorums(
         return Quorums([draft_quorum], draft_quorum)  # validation reports the wrong type
 
     client_count = _count_asked_clients(content)
+    # Some kinds of study need every client by default. A draft with a quorum below its own roster overrides that.
     allows_absences = draft_quorum and draft_quorum < draft_clients
     if _needs_all_clients(content) and not allows_absences:
         return Quorums([client_count], client_count)
@@ -172,7 +173,7 @@ def _find_closest_quorum(content: Mapping[str, Any], source: str, earlier: Feder
             is_weaker = added_honest < 0
         candidates.append((is_weaker, abs(added_honest), quorum))
     if not candidates:
-        return client_count
+        return client_count  # invalid too, so `choose_quorum` will report why secure aggregation is impossible
     _, _, quorum = min(candidates)  # prefer one that is not weaker, then the closest h, then the smallest quorum
     return quorum
 

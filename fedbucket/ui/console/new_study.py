@@ -61,10 +61,10 @@ def start() -> str:
     if not is_consortium_known:
         return render("choose_consortium.html", consortiums=names)
     consortium = _open_consortium()
-    schemas = study_source.list_schemas(consortium.studies)
+    table_studies = study_source.list_schemas(consortium.studies)
     source = _read_source(consortium)
-    if source is None and schemas:
-        source = study_source.from_study(study_source.choose_widest(schemas))
+    if source is None and table_studies:
+        source = study_source.from_study(study_source.choose_widest(table_studies))
     return _render_form(consortium, source)
 
 
@@ -143,7 +143,7 @@ def _render_form(
         return render("new_study.html", source=None, **values)
     if form is None:
         form = form_choices.fill_defaults(source)
-        form.setlist("included", list(consortium.members.signing_keys))
+        form.setlist("included", list(consortium.members.signing_keys))  # the ids of all members
 
     validatable_studies = []
     for details in consortium.studies:
@@ -215,6 +215,7 @@ def _prepare(consortium: _Consortium, source: DraftSource, name: str) -> Prepare
 def _read_schema_to_validate(consortium: _Consortium) -> Table | None:
     """Return the schema of the study whose model is to be validated; None if the form names no such study."""
     study = read_field("validated")
+    # Instead of a study, the field may select a published risk score or a column of predictions.
     if read_field("kind") != "validation" or study in (form_choices.SCORE, form_choices.COLUMN):
         return None
     return read_study(consortium.store, consortium.members, study).table
@@ -273,6 +274,7 @@ def _render_other_table(consortium: _Consortium) -> str | None:
         return None
     source = study_source.from_study(study_source.choose_widest(studies))
     form = form_choices.fill_defaults(source)
+    # Keep the user's entries that do not depend on the columns.
     for key in ("kind", "purpose", "included", "privacy", "epsilon", "new_name"):
         form.setlist(key, request.form.getlist(key) or [""])
     message = f"The form now has the columns of {_name_table(label)}. Choose the rows and the analysis again."

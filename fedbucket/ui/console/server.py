@@ -62,6 +62,7 @@ def serve_console(source: str, port: int = 0, origin: str | None = None) -> Iter
         raise FedbucketError(f"the console cannot listen on port {port}: choose another one ({error})") from error
     logging.getLogger("waitress.queue").setLevel(logging.ERROR)  # it warns whenever a request waits for a thread
     channels: dict[int, Any] = {}  # waitress registers its open sockets here, by file descriptor
+    # With `ident=None`, responses have no Server header.
     server = create_server(app, map=channels, sockets=[listener], max_request_body_size=REQUEST_LIMIT, ident=None)
     stopping = Event()
 

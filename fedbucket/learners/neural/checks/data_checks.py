@@ -67,6 +67,7 @@ def describe_mismatch(
         failed: whether training has already failed. More examples are then tried, and the targets' dtype is checked.
     """
     module.to(device).eval()
+    # `blamed` turns any error in the block into a TaskError that names this function of the task.
     with task.blamed("data()"):
         tensors = tensors_of_task(task, dataset)  # all inputs and targets, or None unless they are tensors in memory
         batch_size = _TRIAL_ROWS
@@ -115,7 +116,7 @@ def _describe_target_dtype(task: Task, module: Module, output: Tensor, targets: 
 def _describe_default_loss_conflict(task: Task, output: Any, targets: Tensor) -> str | None:
     output_names = output.keys() if isinstance(output, Mapping) else ()
     if "loss" in output_names or "logits" in output_names:
-        return None
+        return None  # the default loss accepts such an output, which Hugging Face's models return
     if not isinstance(output, Tensor):
         remedy = "return the part to train on, or add a loss()"
         return f"{task.path}: model() gives a {type(output).__name__}, expected one tensor: {remedy}"

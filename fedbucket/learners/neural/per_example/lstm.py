@@ -77,6 +77,7 @@ def _run_direction(
     # that step's entry of `input_terms`, and the two terms of a sum have the same gradient δ. So a single tap on
     # `input_terms` gives that layer's δ for all time steps.
     input_terms = taps.linear(sequence, input_weight, input_bias)
+    # The tap provides these parameters' gradients, so autograd must not compute them as well.
     detached_weight, detached_bias = taps.detach_parameters(hidden_weight, hidden_bias)
     if detached_bias is not None:
         input_terms = input_terms + detached_bias

@@ -95,5 +95,6 @@ def _extrapolate(counts: Floats, noise_sd: float, rows_beyond: float) -> float:
     pareto_indices = np.clip(np.log(min_tail_ratios) / log_widths, *_PARETO_INDEX_LIMITS)
     tail_rows = counts[clear_bins] + next_counts
     # In a Pareto tail, tail_rows × (edge / x)^index rows exceed x. Solve for the x that `rows_beyond` rows exceed.
+    # The tail starts at the edge, so x stays there if the tail has fewer than `rows_beyond` rows.
     reaches = TAIL_EDGES[clear_bins] * np.maximum(tail_rows / rows_beyond, 1) ** (1 / pareto_indices)
     return float(reaches.max(initial=0.0))

@@ -23,7 +23,7 @@ class MemoryStorage(Storage):  # type: ignore[misc]
         self, bucket_name: str, file_name: str, content: bytes, file_obj: dict[str, Any], file_id: str | None = None
     ) -> None:
         super().create_file(bucket_name, file_name, content, file_obj, file_id)
-        if file_id is not None:
+        if file_id is not None:  # the id of a resumable upload
             self.finished[file_id] = file_obj
         print(json.dumps(file_obj), flush=True)  # `processes.gcs_emulator` turns each line into an event
 
