@@ -232,6 +232,8 @@ def _form_consortium(parties: _Parties, setup: StudySetup) -> str:
         settings |= setup.upload(data_bucket, seed)
         settings |= {purpose: bucket_of(client, purpose) for purpose in _BUCKET_SETTINGS}
         draft = joining.Draft(parties.root / client / "client.toml", tomli_w.dumps(settings))
+        # Write the membership before `join`, which keeps it. `relayed` makes commands read the functions' copies of the
+        # parent's objects, instead of the parent's bucket.
         joining.add_membership(draft, invitation, relayed=True).write()
         parties.run(client, f"join ../parent/{_CONSORTIUM}.invitation.json --budget 10")
 

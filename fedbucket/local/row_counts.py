@@ -29,10 +29,11 @@ def count_local_rows(federation: FederationFolder, run: RunFolder, round_: int) 
     for client in federation.clients.values():
         source = client_source(federation.client_folder, client, lease_downloads(run, client))
         split = read_split(source, settings.table)
+        # A client trains on at most as many rows as it has declared.
         used = min(len(split.training), settings.declared(client.id).examples)
         counts.update(split.left_out._asdict())  # a Counter's update adds to its counts
         beyond_declared_size = len(split.training) - used
         counts.update(undeclared=beyond_declared_size, used=used, held_out=len(split.held_out))
     exact_counts = {category: estimate_from_sd(count, error=0.0) for category, count in counts.items()}
-    absences = read_absences(run.parent, settings, plan=(), round_=round_)
+    absences = read_absences(run.parent, settings, plan=(), round_=round_)  # only a study of sums has a plan
     return describe_flow(settings, exact_counts, absences, is_local=True)

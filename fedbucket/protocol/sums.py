@@ -91,8 +91,8 @@ def sum_multiplier(guarantee: Guarantee, share: float) -> float:
 def sum_noise_sd(guarantee: Guarantee, share: float) -> float:
     """Return the standard deviation of the noise that protects one element of a sum.
 
-    It is rounded to nine significant digits, so that all parties derive the same plan from it, and the same integer
-    encoding for secure aggregation.
+    Its last digits may differ between machines. It is therefore rounded to nine significant digits, so that all parties
+    derive the same plan from it, and the same integer encoding for secure aggregation.
     """
     noise_sd = sum_multiplier(guarantee, share) * sum_sensitivity(guarantee)
     return float(f"{noise_sd:.9g}")

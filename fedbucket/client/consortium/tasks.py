@@ -44,6 +44,7 @@ def list_task_files(folder: Path) -> dict[str, str]:
     tasks_folder = folder / "tasks"
     modules_in_subfolders = sorted(tasks_folder.glob("*/*.py"))
     children = sorted(tasks_folder.glob("*"))
+    # If two candidates have the same digest, the path of the later one is kept.
     candidates = [tasks_folder, *modules_in_subfolders, *children]  # a whole folder can be one task
     return _list_tasks(folder, candidates)
 

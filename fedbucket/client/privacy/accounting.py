@@ -159,5 +159,6 @@ def epsilon_of_repeated_without_masks(repeated: Sequence[tuple[PrivacyEvent, int
         unmasked_event = replace(event, noise_multiplier=event.own_multiplier, shared_by=1)
         unmasked_events.append((unmasked_event, times))
     has_sampled_rounds = any(isinstance(event, SampledSteps) for event in shared_events)
-    # A coarse discretisation is faster, and still gives an upper bound.
+    # Sampled steps with only a share of the noise have a small z, and their PLD grows as 1/z². A coarse discretisation
+    # keeps them fast, and still gives an upper bound.
     return epsilon_of_repeated(unmasked_events, delta, is_coarse=has_sampled_rounds)

@@ -120,8 +120,9 @@ def rank_knots(knots: Floats, mass: Floats) -> Floats:
     widths = np.diff(knots)
     interval_mass = (mass[:-1] + mass[1:]) / 2  # the mean of each interval's two knots
     rows_between = np.where(widths > 0, interval_mass, 0.0)
+    # `spread` is the geometric mean of an interval's rows and its width.
     spread = np.sqrt(rows_between * widths)
-    if not spread.sum() > 0:  # also true for NaN
+    if not spread.sum() > 0:  # no interval has both rows and a width, or the sum is NaN
         return np.zeros(len(knots))
     # Mix each interval's share of the rows with its share of `spread`, which favours wide, sparse intervals.
     from_rows = (1 - _SPREAD_WEIGHT) * rows_between / rows_between.sum()

@@ -78,13 +78,13 @@ class EncoderTableModel(TableModel):
 
         unscored = cells[_is_unscored(outputs)].tolist()
         reasons = find_unreadable(encoder, unscored, self.image_folder)
-        check.add(block, {encoder.column: cells})
+        check.add(block, {encoder.column: cells})  # counts the rows, for a warning such as "3 of 100 rows"
         descriptions = []
         for cell in unscored:
             reason = reasons.get(cell, "has no embedding")
             descriptions.append(f"{cell[:_MAX_QUOTED_LENGTH]!r}, which {reason}")
         check.add_unscored(descriptions)
-        return self.order_outputs(outputs)
+        return self.order_outputs(outputs)  # with the probabilities in the order of `self.classes`
 
     def decide(self, outputs: Floats) -> NDArray[Any]:
         return np.where(_is_unscored(outputs), "", super().decide(outputs))

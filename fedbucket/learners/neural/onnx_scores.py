@@ -53,6 +53,8 @@ def _add_column_contribution(graph: Graph, column: Numeric | Category | Date, pa
     values, missing = within_agreed_range(graph, column, parsed, fill=midpoint)
     scaled = graph.op("Div", graph.op("Sub", values, midpoint), half_range)
     weighted = graph.op("Mul", graph.as_column(scaled), weights[0])
-    if column.missing != "column":
+    has_missing_indicator = column.missing == "column"
+    if not has_missing_indicator:
         return weighted
+    # A missing value was filled with the midpoint, which scales to 0, so only its indicator contributes.
     return graph.op("Where", graph.as_column(missing), weights[1], weighted)

@@ -46,6 +46,7 @@ def estimate(model: RegressionModel) -> Estimates:
     table = model.table
     problem = describe_problem(model)
     fit = RegressionState(model.state)
+    # Noise can make these sums negative. Except in a linear model, the responses add up to the cases or events.
     rows = max(0, round(float(fit.counts.rows)))
     cases = max(0, round(float(fit.counts.responses)))
     row_flow = read_flow(model.state) if model.is_noised else None  # the counts of used and of excluded rows
@@ -78,7 +79,7 @@ def estimate(model: RegressionModel) -> Estimates:
         grouped_by=table.survival.group if table.survival else None,
         curves=tuple(curve_points),
         notes=tuple(list_notes(model)),
-        spreads=dict(zip(model.design.numbers, fit.scales.tolist(), strict=True)),
+        spreads=dict(zip(model.design.numbers, fit.scales.tolist(), strict=True)),  # by numeric column
         curve_rows=curve_rows,
         by_site=tuple(estimate_by_site(model)),
         **goodness_fields,
@@ -118,7 +119,7 @@ def _explain_no_intervals(status: FitStatus, coefficients: tuple[Coefficient, ..
     if status in _REASONS_BY_STATUS:
         return _REASONS_BY_STATUS[status]
     reasons = {coefficient.withheld for coefficient in coefficients}
-    reasons.discard(_REASONS_BY_CODE[Withheld.DEPENDS_ON_WITHHELD])
+    reasons.discard(_REASONS_BY_CODE[Withheld.DEPENDS_ON_WITHHELD])  # only a consequence of another reason
     for code in (Withheld.OUTLIERS, Withheld.LONG_TAIL):  # the general text below does not cover these causes
         if reasons == {_REASONS_BY_CODE[code]}:
             return _REASONS_BY_CODE[code]
@@ -140,7 +141,7 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
         is_intercept = not term
         if is_intercept and model.table.survival:  # the baseline hazard replaces it
             continue
-        if code == Withheld.NOT_ESTIMABLE:
+        if code == Withheld.NOT_ESTIMABLE:  # an undetermined intercept, because a site added nothing to the fit
             continue
         withheld_reason = _REASONS_BY_STATUS.get(model.status) or _REASONS_BY_CODE.get(code)
         has_ratio = not is_intercept and model.table.family != "gaussian" and code != Withheld.INSEPARABLE

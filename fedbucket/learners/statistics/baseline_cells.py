@@ -94,7 +94,14 @@ class Cell(Document):
 
 
 class BaselineLine(Document):
-    """One statistic of one column, with a cell for each group. `withheld` has the reason for each empty cell."""
+    """One statistic of one column, with a cell for each group.
+
+    Attributes:
+        column: the column's name; "" in the table's first line, which holds the groups' sizes.
+        level: the category that the line counts; "" if there is none.
+        bin_width: for a quantile that was read from a histogram, the width of the widest bin.
+        withheld: the reason for each empty cell, and None for the other cells. The whole tuple may be empty.
+    """
 
     column: str
     statistic: str
@@ -183,8 +190,9 @@ class BaselineTable(Document):
 
     def without_empty_groups(self) -> "BaselineTable":
         """Drop the empty groups. The group of unlisted values is dropped unless `has_rows` holds for it."""
+        group_sizes = self.lines[0].cells
         indices = []
-        for index, (group, cell) in enumerate(zip(self.groups, self.lines[0].cells, strict=True)):
+        for index, (group, cell) in enumerate(zip(self.groups, group_sizes, strict=True)):
             if index == 0 or self._shows_group(group, cell.estimate):  # the first group is the total, and always stays
                 indices.append(index)
 
@@ -259,7 +267,7 @@ def _describe_cell(line: BaselineLine, cell: Cell) -> Iterator[str]:
             yield f"{cell.low} to {cell.high}"
     elif line.statistic in ("count", "missing"):
         yield from _describe_count(estimate, cell.share_estimate)
-    elif not estimate.error:
+    elif estimate.error == 0:  # an exact value has no interval
         yield format_significant(estimate.value, 6)
     else:
         decimals = max(0, decimals_for(estimate.error, 2))
@@ -271,7 +279,8 @@ def _describe_cell(line: BaselineLine, cell: Cell) -> Iterator[str]:
 
 
 def _describe_count(count: Estimate, share: Estimate | None) -> Iterator[str]:
-    if count.error:
+    is_noised = count.error > 0
+    if is_noised:
         text = f"{max(round(count.value), 0):,}"
     else:
         text = format_count(count)
@@ -279,7 +288,7 @@ def _describe_count(count: Estimate, share: Estimate | None) -> Iterator[str]:
         text += f" ({100 * share.value:.1f}{SPACE}%)"
     yield text
 
-    if count.error:
+    if is_noised:
         interval = _format_outwards(*count.ends, decimals=0)
         if share:
             interval += f" ({_format_percent_range(*share.ends)})"

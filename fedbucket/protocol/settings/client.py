@@ -237,7 +237,7 @@ class ClientSettings(Document):
         if name == self._table_name:
             return self
         tables = self.list_tables()
-        top_level_fields = dict(tables[name])
+        top_level_fields = dict(tables[name])  # each field of `NamedTable` has the name of a top-level setting
         selected = self.model_copy(update=top_level_fields | {"tables": tables})
         selected._table_name = name
         return selected

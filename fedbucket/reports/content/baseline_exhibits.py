@@ -5,6 +5,8 @@
 `BEST_ALONE` is then the better of a site's two local-only models.
 
 A *gain* is the federated model's improvement over a baseline. The argument `name` is always a metric's name.
+`run.results` holds the comparisons on the common test set, by metric, and `run.by_client` those at each site.
+`run.constant` is the constant baseline's display name, such as "majority class".
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -143,7 +145,7 @@ def tabulate_sites(run: RunFacts, name: str) -> Table:
         if gain is not None:
             low = None if gain.low is None else scale * gain.low
             high = None if gain.high is None else scale * gain.high
-            mark = Mark(scale * gain.gain, low, high)
+            mark = Mark(scale * gain.gain, low, high)  # the row's point and interval in the forest plot
             cells.append(format_gain(name, gain))
         elif gains:  # other sites have a gain, so the table has that column
             cells.append(NOT_GIVEN)

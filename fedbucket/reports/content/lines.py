@@ -21,7 +21,12 @@ def round_line(
     spans: Sequence[Span],
     unmasking: dict[str, Any] | None,
 ) -> dict[str, Any]:
-    """Return a round's line of rounds.jsonl. The argument `unmasking` comes from `summarize_unmasking`."""
+    """Return a round's line of rounds.jsonl.
+
+    Args:
+        metrics: the model's metrics on the test set. The "shared_" fields hold those that the clients reported.
+        unmasking: the result of `summarize_unmasking`.
+    """
     spans = sorted(spans, key=lambda span: span[2])  # by start
     finite_metrics: dict[str, float | None] = {}
     for name, value in metrics.items():

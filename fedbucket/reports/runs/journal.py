@@ -28,7 +28,7 @@ class Journal:
 
     Attributes:
         began: this process's start time, in seconds since 1970. Spans are measured from it.
-        offset: the seconds that earlier, interrupted processes took.
+        offset: the seconds that earlier, interrupted processes took. They are added to every span.
     """
 
     path: Path
@@ -109,7 +109,7 @@ def is_measurable(rounds: Sequence[Mapping[str, Any]]) -> bool:
     if not rounds or not rounds[-1]["metrics"]:
         return True
     last_metrics = rounds[-1]["metrics"]
-    return any(value is not None for value in last_metrics.values())
+    return any(value is not None for value in last_metrics.values())  # NaN and infinity are stored as null
 
 
 def read_rounds(path: Path) -> list[dict[str, Any]]:

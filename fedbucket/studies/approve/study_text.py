@@ -70,7 +70,7 @@ def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str
         names = [repr(name) for name in table.features]
     else:
         names = [f"{name!r} ({table.columns[name].kind})" for name in table.features]
-    names += [repr(name) for name in table.embedded]
+    names += [repr(name) for name in table.embedded]  # an encoder's column of texts or images
     most_names = SHEET_NAMES if brief else len(names)
     inputs = join_first_few(names, most_names) or "none"
     yield f"Target {table.target!r}. Inputs: {inputs}."
@@ -159,6 +159,7 @@ def _list_settings(settings: FederationSettings) -> Iterator[str]:
         content = {name: value for name, value in content.items() if name not in _ONLY_FOR_TASKS}
     if settings.is_external and not settings.protects_examples:
         # Each member's script chooses how it trains, so list only the settings that describe the model's tensors.
+        # With example-level privacy, fedbucket takes the gradient step, so the training settings do apply.
         content["train"] = settings.train.model_dump(mode="json", include={"untrained", "tied"})
 
     columns = content.get("table", {}).pop("columns", {})
@@ -182,7 +183,7 @@ def _describe_labels(settings: FederationSettings) -> Iterator[str]:
     if table.noun is not None:
         yield f"One row is called “{table.noun}”."
     for name, column in table.columns.items():
-        display_texts = column.model_dump(include={"label", "unit"})
+        display_texts = column.model_dump(include={"label", "unit"})  # omits those that are not set
         if display_texts:
             labels = " and ".join(f"the {setting} “{text}”" for setting, text in display_texts.items())
             yield f"{name!r} has {labels}."

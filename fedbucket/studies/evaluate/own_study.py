@@ -55,7 +55,7 @@ def open_agreed_study(path: Path, name: str) -> tuple[Store, ClientSettings]:
     Raises:
         ConsentRefused: the client has not agreed to it.
     """
-    if consortium_of(name):
+    if consortium_of(name):  # the name has the form CONSORTIUM.STUDY
         store, client = open_study(path, name)
     else:
         client = read_client(path)

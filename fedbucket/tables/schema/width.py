@@ -33,4 +33,4 @@ def check_shared_column_count(files: Sequence[str | Path]) -> None:
         shared_count = len(set.intersection(*headers))
         if shared_count <= MAX_COLUMNS + _SITE_COLUMNS:
             return  # further files can only reduce the shared columns
-    check_column_count(files[0], shared_count)
+    check_column_count(files[0], shared_count)  # the count is above the limit here, so this raises

@@ -61,7 +61,10 @@ class Query:
         return match[1].upper() if match else None
 
     def quote_with_backticks(self) -> str:
-        """Return the text with backticks in place of double quotes, which SQLite then reads only as names."""
+        """Return the text with backticks in place of double quotes.
+
+        SQLite silently reads an unknown name in double quotes as a string. In backticks, such a name is an error.
+        """
         return _SQLITE_QUOTED.sub(_requote, self.text)
 
 
@@ -71,7 +74,7 @@ def _blank_out(match: re.Match[str]) -> str:
 
 
 def _requote(match: re.Match[str]) -> str:
-    if match["name"] is None:
+    if match["name"] is None:  # a comment, or text in other quotes
         return match[0]
     name = match["name"].replace('""', '"').replace("`", "``")
     return f"`{name}`"

@@ -68,7 +68,7 @@ class ConsoleUser:
         if self.is_member:
             return open_federation(read_client(self.client_file), name, self.source)
         store, full_name = parent_bucket(self.source, name)
-        if full_name != name:
+        if full_name != name:  # `parent_bucket` also accepts STUDY for CONSORTIUM.STUDY, but a page does not
             abort(404)
         return store
 

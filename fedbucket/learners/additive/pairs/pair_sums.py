@@ -1,5 +1,9 @@
 """A client's sums in the rounds that choose pairs of columns (*screening*), and in those that fit interactions.
 
+A pair's features are the products of its two inputs' features. In the fit, each input has `WIDTH` features. In
+screening, it has the coarser set that `SCREENED` specifies. A *basis* holds these features' values at each node of an
+input, that is, at each knot of a number or at each category.
+
 A row's features over all pairs are scaled to a length (L2 norm) of at most 1, and its residual lies in [−1, 1]. That
 holds for any basis, pairs and weights that the parent sends, because the client computes the length from the features
 that it actually sums.
@@ -139,6 +143,7 @@ class PairSums:
         basis = np.clip(fit.pair_basis, -_LARGEST_FEATURE, _LARGEST_FEATURE)
         matrices = [basis[term.nodes] for term in self.terms]  # each of shape (the input's nodes, WIDTH)
         pairs = read_pairs(state, len(self.terms))
+        # The parent's optimiser uses momentum. Its *lookahead* is the weight vector at which it needs the gradient.
         lookahead = np.clip(fit.lookahead, -_LARGEST_WEIGHT, _LARGEST_WEIGHT)
         weights = self.scale(state, self.split(lookahead))
 
@@ -209,6 +214,7 @@ def _compute_residuals(
 
     threshold = threshold_factor * np.clip(PairState(state).threshold, SMALLEST_BOUND, LARGEST_RESIDUAL)
     if table is not None and table.has_log_link:
+        # Scores are relative to the mean amount at the mean exposure, so targets and exposures are made relative too.
         scores, amounts = scale_amounts(scores + centre_offsets(table, rows, state)[:, 0], targets, state)
         _, loss_derivatives, _ = measure_tweedie_loss(scores, amounts)
         residuals = -loss_derivatives / threshold

@@ -42,7 +42,7 @@ def command(run: str, federation: str | None, once: bool, web: bool) -> None:
     """
     if once and web:
         raise click.UsageError("expected --once or --web: the page is served until Ctrl-C")
-    with plain_errors("report" if web else None):
+    with plain_errors(extra="report" if web else None):  # the page needs fedbucket[report]
         store, name = parent_bucket(run, federation)
         watch = Watch(store, name, run_folder(run))
         poll_seconds = choose_poll_interval(store)
@@ -52,7 +52,7 @@ def command(run: str, federation: str | None, once: bool, web: bool) -> None:
         try:
             while True:
                 view = watch.poll()
-                client_lines = describe_own_part(run, store, name)
+                client_lines = describe_own_part(run, store, name)  # for a client.toml: its decision and rejections
                 if is_live:
                     click.echo(_CLEAR_SCREEN + _fit_to_terminal(view, client_lines))
                 else:
