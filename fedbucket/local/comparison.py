@@ -81,11 +81,12 @@ def compare(
         must_add_baselines = baselines is not None and was_scored_without_baselines
         if not must_add_baselines:
             return stored
+    # A job is named after the method of `LocalSites` that a worker calls.
     constant_job = pool.submit("constant")
     federated_job = pool.submit("last_model", last)
     federated_scores: ScoresBySet = value_of(federated_job)
     comparison = Comparison(constant=value_of(constant_job), federated=dict(federated_scores), pooled={}, alone={})
-    if baselines is not None and federated_scores:
+    if baselines is not None and federated_scores:  # without those scores, there is nothing to compare with
         pooled_boosting_job = pool.submit("pooled_boosting")
         baseline_scores = _train_baselines(pool, roster, show, seconds=baselines)
         pooled_scores = baseline_scores.pop(_POOLED)  # this leaves the clients' local-only scores
@@ -160,7 +161,7 @@ def to_summary_entries(comparison: Comparison, roster: Sequence[str]) -> dict[st
         metrics[model] = {client: scores.metrics for client, scores in by_client.items()}
         baselines[model] = average(list(by_client.values())) if by_client else None
 
-    constant_names = {scores.answer for scores in comparison.constant.values()}
+    constant_names = {scores.answer for scores in comparison.constant.values()}  # "majority class" or "mean"
     client_rows = {client: _summarize_client(comparison, client) for client in roster}
     fields: dict[str, Any] = {
         "test_examples": federated.rows if federated else None,

@@ -1,6 +1,8 @@
 """Consistency checks between a client's releases and its privacy ledger.
 
 A *release* is a round's update as the client keeps it in private state. An *upload* is its copy in the parent bucket.
+A *withdrawal* is stored instead of a release if the client skips the round. A ledger's *chain* is its state after
+reading all its entries.
 
 Every release and upload names the ledger entry that charged it. If that entry is missing, the ledger was truncated or
 private state was rolled back, and nothing more is released. Conversely, the ledger holds the digest of the release that
@@ -158,7 +160,7 @@ def record_release(ledger: Ledger, release: keys.Release, data: bytes) -> None:
         raise LedgerError(
             f"{where} is damaged: {error}; restore it: the site will not make a second release"
         ) from error
-    entry = header.entry or ""
+    entry = header.entry or ""  # "" matches no charge, so a release that names no entry is refused
     charge = chain.charges.get(entry)
     if charge is None or (charge.federation, charge.round) != (release.federation, release.round):
         raise LedgerError(f"{where} names the ledger entry {entry!r}, which did not charge that round; restore it")

@@ -16,7 +16,7 @@ from fedbucket.wording import series
 _SIGNIFICANT_Z = 4.0  # standard errors
 _NOTABLE_RATIO = 1.4  # the smallest ratio that matters, between two odds or two means of a non-negative target
 _NOTABLE_DEVIATIONS = 0.2  # the smallest difference that matters, in standard deviations of the target
-_MIN_ROWS = 30
+_MIN_ROWS = 30  # a site is checked only if its rows' weights add up to at least this
 
 
 class Miscalibration(NamedTuple):
@@ -43,7 +43,8 @@ def find_miscalibration(table: Table, parts: Iterable[tuple[Floats, Columns]]) -
     """Return the clearest gap between predictions and outcomes that is both large and statistically significant.
 
     Args:
-        parts: the site's rows in non-empty chunks, each as a pair of the model's outputs and the rows.
+        parts: the site's rows in non-empty chunks, each as a pair of the model's outputs and the rows. The outputs are
+            probabilities, shape (n, classes), or for a regression predictions, shape (n, 1).
     """
     if not table.classes:
         return _check_mean((outputs[:, 0], rows.values[table.target], rows.weights) for outputs, rows in parts)

@@ -48,7 +48,7 @@ class LocalOptimizer:
     def restore_entry(self, parameter_index: int, name: str, value: Tensor) -> None:
         """Restore one saved entry of `state`."""
         if name != "step":  # the step counter always stays on the CPU
-            value = value.to(self._parameters[parameter_index])
+            value = value.to(self._parameters[parameter_index])  # to the parameter's device and dtype
         self.state.setdefault(parameter_index, {})[name] = value
 
     remember = restore_entry  # this method's name in earlier releases
@@ -74,6 +74,7 @@ class LocalOptimizer:
 
     def _step_sgd(self, trained: dict[int, Tensor], gradients: list[Tensor]) -> None:
         """Take a step of SGD. `trained` maps each parameter's index to the parameter."""
+        # A parameter has no buffer (None) before its first step with momentum.
         buffers = [self.state.get(index, {}).get("momentum_buffer") for index in trained]
         sgd(
             list(trained.values()),

@@ -128,7 +128,8 @@ def _parse_column(
     """Add the nodes that parse an input. They give level indices, numbers or ordinal days, by the column's kind."""
     if isinstance(column, Category):
         index_by_spelling = _index_spellings(name, column, version, declared)
-        return graph.look_up(graph.strip(name), index_by_spelling, default=len(column.levels))
+        unknown_index = len(column.levels)
+        return graph.look_up(graph.strip(name), index_by_spelling, default=unknown_index)
     in_file = declared.column(name)
     codes = _list_missing_codes(declared, name)
     if isinstance(column, Numeric):
@@ -154,7 +155,7 @@ def _parse_column(
 def _replace_missing_codes(graph: Graph, values: str, codes: Sequence[float]) -> str:
     """Return the values with NaN for each missing-value code."""
     for code in codes:
-        if not np.isnan(code):
+        if not np.isnan(code):  # a code such as "n/a" was parsed as NaN, and needs no replacement
             values = graph.op("Where", graph.op("Equal", values, code), np.nan, values)
     return values
 
@@ -163,7 +164,7 @@ def _index_spellings(name: str, column: Category, version: int, declared: FileFo
     """Map each accepted spelling to its level's index, by parsing the spellings as `predict` parses a column."""
     spellings = _list_spellings(name, column, version, declared)
     if version > 1:
-        block = RawBlock({name: RawColumn(spellings)}, separator="")
+        block = RawBlock({name: RawColumn(spellings)}, separator="")  # a file's separator affects only numbers
         parsed = parse_raw({name: column}, block, declared)
         indices = parse_level_indices(column, parsed[name])
     else:
@@ -189,8 +190,8 @@ def _list_spellings(name: str, column: Category, version: int, declared: FileFor
         spellings.update("".join(letters) for letters in product(*letter_choices))
 
     if version > 1:
-        _, indices_by_key = index_levels(column.levels)
-        spellings |= indices_by_key.keys()
+        _, index_by_normalised_text = index_levels(column.levels)  # for yes and no, it also has "y", "1" and so on
+        spellings |= index_by_normalised_text.keys()
         for text in list(spellings):
             for variant in (text, text.lower(), text.upper(), text.title(), text.capitalize()):
                 spellings |= {normalize("NFC", variant), normalize("NFD", variant)}
@@ -225,9 +226,9 @@ def _add_outputs(graph: Graph, model: TableModel, scores: str) -> list[ValueInfo
         return helper.make_tensor_value_info(name, dtype, ["rows", *shape])
 
     if not model.classes:  # `scores` has the shape (n, 1) here, and (n, classes) otherwise
-        # `is_regression` means a GLM or a survival model, and not every model with a numeric target.
-        reports_coefficients = model.table.is_regression
-        if model.table.never_negative and not reports_coefficients:
+        # As in `predict`, the setting `never_negative` does not apply to a GLM or a survival model.
+        is_glm_or_survival = model.table.is_regression
+        if model.table.never_negative and not is_glm_or_survival:
             scores = graph.op("Where", graph.op("Less", scores, 0.0), 0.0, scores)
         return [output("prediction", graph.op("Squeeze", scores, [1]), TensorProto.DOUBLE)]
     if model.table.reverses_outputs:  # `model.classes` lists the two classes in the opposite order to `scores`

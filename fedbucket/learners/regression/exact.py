@@ -182,7 +182,7 @@ class ExactLearner(SumLearner):
             return {"design.centres": means[:input_count], "design.target": target, "fit.is_centred": np.ones(1)}
 
         variances = means  # this round has summed squared deviations
-        scales = np.where(variances > 0, np.sqrt(np.abs(variances)), 1.0)
+        scales = np.where(variances > 0, np.sqrt(np.abs(variances)), 1.0)  # a constant column is not scaled
         target_scale = scales[-1] if has_target else fit.target_scale
         return {"design.scales": scales[:input_count], "design.target": np.array([fit.target_centre, target_scale])}
 
@@ -238,6 +238,7 @@ class ExactLearner(SumLearner):
         """
         if self._table.survival:
             return [rows]
+        # The rows have the column `SITE` only if the model has an intercept per site.
         has_own_intercept = SITE in rows.values and self._table.family != "gaussian"
         has_only_zeros = not responses.any()
         has_only_ones = self._table.family == "binomial" and responses.all()
@@ -310,7 +311,7 @@ class ExactLearner(SumLearner):
         inverse, aliased, rank = self._invert(sums.information + np.diag(self._ridge))
         # Aliased terms that are withheld use no degrees of freedom.
         parameters = rank if self._withholds_aliased else self._term_count
-        lacks_events = self._table.family != "gaussian" and counts.responses <= 0
+        lacks_events = self._table.family != "gaussian" and counts.responses <= 0  # `responses` sums the outcomes
         if counts.rows <= parameters or lacks_events:
             return updates | _status_tensor(FitStatus.TOO_FEW_ROWS)
 
@@ -361,6 +362,7 @@ class ExactLearner(SumLearner):
         # If the last step lowered the objective by more than rounding error, take back half of that step.
         rounding_error = _LIKELIHOOD_TOLERANCE * (1 + abs(last.objective))
         if is_comparable and objective < last.objective - rounding_error:
+            # The accepted coefficients are those at which the last step started.
             halfway = (fit.coefficients + fit.accepted_coefficients) / 2
             return _status_tensor(FitStatus.NOT_CONVERGED) | {"model.coefficients": halfway}
 
@@ -440,6 +442,7 @@ class ExactLearner(SumLearner):
                 factor = few_clusters_factor * (rows - 1) / degrees_of_freedom
             return np.asarray(factor * inverse @ sums.meat @ inverse)
         if self._table.family == "gaussian":
+            # The sites compute the Gaussian log-likelihood with a variance of 1, and without its constant.
             residual_sum_of_squares = -2 * sums.log_likelihood
             dispersion = residual_sum_of_squares / (rows - parameters)
             return inverse * dispersion

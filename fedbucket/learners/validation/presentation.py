@@ -61,7 +61,12 @@ class RiskGroup(Document):
 
 
 class Part(Document):
-    """The findings of all rows, of a site or of a subgroup."""
+    """The findings of all rows, of a site or of a subgroup.
+
+    Attributes:
+        withheld: for each figure that is not in `metrics`, the reason.
+        unfamiliar_inputs: the share of the rows with an input unlike the model's training data, such as an outlier.
+    """
 
     rows: Estimate
     metrics: dict[str, Estimate]
@@ -71,7 +76,13 @@ class Part(Document):
 
 
 class Validated(Document):
-    """The field `validation` of a summary. A site that did not answer has None."""
+    """The field `validation` of a summary.
+
+    Attributes:
+        sites: each site's findings; None for a site that did not answer.
+        random_effects: by figure, the random-effects summary of the sites' values, if there is one.
+        not_in_summary: by figure, the sites that this random-effects summary lacks, each with the reason.
+    """
 
     overall: Part
     sites: dict[str, Part | None]
@@ -88,6 +99,7 @@ def present_validation(settings: FederationSettings, summary: Mapping[str, Any])
         return StudyResult("Validation", methods=methods)
     notes = {table.name: table.notes for table in tables_in(summary)}
     view = _ValidationView(parse_field(Validated, summary["validation"], "validation"), names, notes)
+    # Stored notes are plain text, so the note on clipped errors (from values.py) is recognised by its wording.
     clipping = [note for note in notes.get("validation", ()) if " clipped at " in note]
     clipping_warnings = [Notice("clipped-errors", note) for note in clipping]
     overall = view.findings.overall
@@ -166,7 +178,7 @@ class _ValidationView:
             low, high = ratio.ends
             if high < 1 / _MISCALIBRATION_FACTOR or low > _MISCALIBRATION_FACTOR:
                 far_off.append(f"{_format_figure(name, ratio)} at {site}")
-        if far_off and len(self.findings.sites) > 1:
+        if far_off and len(self.findings.sites) > 1:  # a single site's ratio is the overall ratio
             yield Notice(
                 "miscalibrated",
                 f"The predicted risks are far off: observed over expected was {join_first_few(far_off)}.",
@@ -287,6 +299,7 @@ class _ValidationView:
 
 
 def _clearly_has_rows(part: Part) -> bool:
+    """Return whether a part is known to have rows. With privacy noise, an empty part can have a positive count."""
     rows_low, _ = part.rows.ends
     return rows_low >= 0.5  # rounds to at least one row
 
@@ -313,7 +326,7 @@ def _heading(name: str) -> str:
     measure, _, threshold = label.partition(" at ")
     if threshold:
         return f"{capitalize_first(measure)} at a risk of {100 * float(threshold):g}{SPACE}%"
-    return label if name == "r2" else capitalize_first(label)
+    return label if name == "r2" else capitalize_first(label)  # r² stays in lower case
 
 
 def _phrase(name: str) -> str:

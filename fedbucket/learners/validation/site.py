@@ -17,7 +17,7 @@ class ValidationSite(SumSite):
         counts = ExclusionCounts(self.table)
         for part in self.table_rows.parts():
             counts.add(part.training)
-        notices = self._warn_of_dependence()
+        notices = self._warn_of_dependence()  # warns if the share of unusable rows depends on the outcome
         for column, text in counts.list_remarks():
             notices.append(Notice("data-doubt", f"{column!r} may not suit the model.", f"{column!r} {text}"))
         return notices

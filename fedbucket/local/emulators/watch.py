@@ -37,7 +37,7 @@ class BucketRecorder:
         if event.bucket != self._bucket:
             return
         with self._changed:
-            self.created.setdefault(event.key, time.monotonic())
+            self.created.setdefault(event.key, time.monotonic())  # if an event is repeated, the first time counts
             self._show(keys.parse(event.key))
             self._changed.notify_all()
 

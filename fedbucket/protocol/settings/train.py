@@ -28,6 +28,8 @@ class TrainSettings(Document):
     """FedProx: μ/2·‖w − global‖² is added to the loss (Li et al. 2020)."""
     seed: Annotated[int, Field(ge=0, lt=2**63)] = 0
     """Seeds the initial weights and the batch order, but never the privacy noise."""
+    # The fields from here on are left out of the published JSON while they have their defaults. Clients agree to the
+    # settings by their digest, so a newer field must not change the digest of a study that does not use it.
     weight_decay: Annotated[float, Field(ge=0)] = Field(0.0, exclude_if=lambda decay: decay == 0)
     """An L2 penalty with "sgd" and "adam"; decoupled from the gradient with "adamw" (Loshchilov and Hutter, 2019)."""
     schedule: Literal["constant", "linear", "cosine"] = Field("constant", exclude_if=lambda kind: kind == "constant")

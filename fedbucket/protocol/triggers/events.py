@@ -21,7 +21,7 @@ _EVENTARC_CREATED = "google.cloud.storage.object.v1.finalized"
 _AZURE_CREATED = "Microsoft.Storage.BlobCreated"
 _S3_CREATED = "ObjectCreated:"
 _S3_TEST = "s3:TestEvent"  # sent once, when a notification is configured
-_MAX_QUOTED = 80  # characters of a value in a message
+_MAX_QUOTED = 80  # characters of a value in an error message
 _SHORTENED_LENGTH = 77  # characters that are kept of a longer value
 
 _AZURE_ACCOUNT = re.compile(r".*/storageAccounts/([a-z0-9]{3,24})", re.IGNORECASE | re.ASCII)
@@ -67,7 +67,7 @@ def from_gcs(headers: Mapping[str, Any], body: Any) -> list[ObjectCreated]:
     Raises:
         InvalidEvent: the type is missing, or a creation event lacks its id, bucket, name or generation.
     """
-    if isinstance(body, Mapping) and "message" in body:
+    if isinstance(body, Mapping) and "message" in body:  # only Pub/Sub's body has this field
         return _from_pubsub(body)
     lowered = {name.lower(): value for name, value in headers.items()}
     from_ce_headers = {name.removeprefix("ce-"): value for name, value in lowered.items() if name.startswith("ce-")}

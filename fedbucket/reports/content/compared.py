@@ -98,7 +98,7 @@ def _find_differing_settings(runs: Mapping[str, Recorded]) -> dict[str, dict[str
     differing = set()
     for path in paths:
         settings[path] = {name: values.get(path) for name, values in parameters.items()}
-        distinct_values = {json.dumps(value) for value in settings[path].values()}
+        distinct_values = {json.dumps(value) for value in settings[path].values()}  # a list is not hashable
         if len(distinct_values) > 1:
             differing.add(path)
     if "privacy.epsilon" in differing:
@@ -112,7 +112,7 @@ def _compare_with_first(recorded: Recorded, first: Recorded) -> ComparedRun:
         gains_over_first = gains(recorded.scores["federated"], first.scores["federated"])
     metrics = _last_metrics(recorded)
     errors = {}
-    if not metrics:
+    if not metrics:  # fall back on the study's own evaluation round
         estimates = recorded.result.estimates
         metrics = {name: estimate.value for name, estimate in estimates.items()}
         errors = {name: estimate.error for name, estimate in estimates.items()}
@@ -133,12 +133,13 @@ def _have_same_rows(recorded: Recorded, other: Recorded) -> bool:
 
 
 def _last_metrics(recorded: Recorded) -> Mapping[str, float]:
+    """Return the last model's metrics or, failing that, those of the newest round that has any."""
     run = recorded.run
     if not run.trained:
         return {}
-    if run.results:
+    if run.results:  # the results on the common test set
         return {name: result.values["federated"] for name, result in run.results.items()}
-    if "federated" in recorded.scores:
+    if "federated" in recorded.scores:  # the scores on the sites' held-out rows
         return recorded.scores["federated"].metrics
     for round_ in reversed(run.rounds):
         metrics = run.measured(round_)

@@ -22,7 +22,7 @@ def load_model(weights: bytes, source: str, task: Source | Table) -> Any:
 
     A table model that was fitted from sums is loaded from the file alone. Any other model is built by `task`.
     """
-    file = read_model_file(weights, source)
+    file = read_model_file(weights, source)  # None unless the file stores a table's schema
     # A personalised neural table model also stores a schema in its file, but it still needs its task.
     if file is not None and file.table.uses_sums:
         return kind_named(file.table.model).load(file, source)

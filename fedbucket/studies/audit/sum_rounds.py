@@ -7,7 +7,8 @@ sees a total to which as few honest clients have added noise as the guarantee al
 fixed point, like a masked update.
 
 Two synthetic data sets that differ in one *unit* (a row or a person) test the sensitivity bound itself, under the
-global models of a hostile parent.
+global models of a hostile parent. A client's sum depends on the global model, and the bound must hold even if that
+model's tensors are scaled, shuffled, random or not finite.
 """
 
 import math
@@ -171,7 +172,7 @@ def _find_furthest_sums(
         unit_rows = int(generator.choice(_ROWS_PER_PERSON)) if per_person else 1
         unit = generate_rows(learner.study.table, unit_rows, generator, extreme=_EXTREME_SHARE)
         person_ids = np.zeros(unit_rows, np.int64)  # all the unit's rows belong to one person
-        weights = person_weights(person_ids)
+        weights = person_weights(person_ids)  # they add up to 1
         more_rows = join_columns([Columns(unit.values, weights), rows])
         # A round reads either the training rows or the held-out rows, so pass the same rows as both.
         without_unit = learner.row_sum(round_, state, Split(rows, rows))

@@ -41,4 +41,4 @@ def describe_ending(store: Store, name: str) -> str | None:
             return None
         raise NotFound(f"{name} in {store.url} has settings but no model yet: it was not started")
     reason = final_reason(open_model(store, name, newest))
-    return describe_run_end(newest, reason) if reason else None
+    return describe_run_end(rounds=newest, reason=reason) if reason else None  # model n follows n rounds

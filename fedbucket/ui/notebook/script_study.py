@@ -95,8 +95,9 @@ def new_from_model(
 
 def _add_model(request: ExternalRequest, model: Any, name: str) -> ExternalRequest:
     """Return the request with the model's weights and, for a PyTorch module, its untrained and tied tensors."""
-    if not callable(model):
+    if not callable(model):  # nested dicts of arrays; a PyTorch module is callable
         return replace(request, weights=layout.dump(flatten_tree(model), {}))  # {}: no metadata
+    # The initial weights depend on the settings: under DP, batch normalisation is converted.
     initial = describe_module(model, draft_settings(name, request))
     # Batch statistics are recognised by their names, so only the other untrained tensors must be declared.
     undetected = set(initial.untrained) - list_statistics(initial.untrained)

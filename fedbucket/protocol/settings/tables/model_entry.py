@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from fedbucket.protocol.settings.tables.table import Table
 
 RANGE_ROUNDS = 3  # the first rounds, which locate each numeric column's values with successively finer histograms
-EVALUATION_ROUNDS = 2
+EVALUATION_ROUNDS = 2  # the last rounds, which score a prediction model on the held-out rows
 MODEL_EPSILON = 4.0  # the default ε of a study that fits a model
 
 
@@ -38,7 +38,7 @@ class ModelEntry:
         is_descriptive: whether the study only describes the rows, so that inclusion criteria may leave a single class.
         uses_all_rows: whether a table with this model's section holds out no rows.
         groups_persons: whether the sums group rows by person, instead of only weighting each person's rows.
-        oldest_method: the lowest `table.method` that supports the model.
+        oldest_method: the lowest `table.method` (the version of the statistical method) that supports the model.
         default_epsilon: the ε of a new study, unless the user sets one.
     """
 

@@ -27,7 +27,7 @@ def command(federation: Path, purpose: str | None, coordinator: str | None, out:
     """
     if out is not None and out.suffix not in {".html", ".htm"}:
         raise click.UsageError(f"--out: expected a file name that ends in .html, got {str(out)!r}")
-    with plain_errors("report"):
+    with plain_errors(extra="report"):
         draft = read_federation(federation)
         if draft.study is not None:  # the draft has a [study] section, which supplies the defaults
             purpose = purpose or draft.study.purpose

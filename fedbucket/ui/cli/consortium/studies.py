@@ -37,7 +37,13 @@ _ROUNDS_WIDTH = 9
 
 @dataclass(frozen=True)
 class _Overview:
-    """The content of the output. An overview of a parent bucket fills only `studies`."""
+    """The content of the output. An overview of a parent bucket fills only `studies`.
+
+    Attributes:
+        budgets: each privacy ledger's balance and, in a consortium, how many more studies it can pay for.
+        missing_charges: a warning if a ledger is known to lack charges.
+        without_dp: the studies that used the client's data without differential privacy.
+    """
 
     studies: Sequence[StudyOverview]
     budgets: Sequence[tuple[Balance, FurtherStudies | None]] = ()

@@ -84,12 +84,13 @@ def _describe_ending(recorded: Recorded) -> str:
 
 
 def _describe_size(recorded: Recorded) -> str:
-    """Return the number of rows; for a study with estimates, or without a row count, the number of rounds."""
+    """Return the number of rows; for a study with held-out metrics, or without a row count, the number of rounds."""
     summary = recorded.fields
     row_counts = recorded.result.flow
-    if row_counts is None or row_counts.used is None or recorded.result.estimates:
+    has_held_out_metrics = bool(recorded.result.estimates)
+    if row_counts is None or row_counts.used is None or has_held_out_metrics:
         return count(summary.rounds or 0, "round")
-    if not summary.exact_rows:
+    if not summary.exact_rows:  # only a local run records this count, which it takes directly from the rows
         return describe_count(row_counts.used, row_counts.nouns)
     caveat = " (exact, not covered by ε)" if recorded.run.private else ""
     return f"{summary.exact_rows:,} rows{caveat}"
@@ -143,6 +144,7 @@ def _list_next_steps(folder: RunFolder, recorded: Recorded) -> Iterator[str]:
     if recorded.result.answer is None:
         step = f"status {run_path}"
     elif kind is not None and kind.can_predict and kind.holds_out_rows:
+        # This is a prediction model. A GLM can predict too, but it holds out no rows, and its result is a table.
         step = f"predict {run_path} NEW.csv --out predictions.csv"
     else:
         step = f"export {run_path} --to docx"
