@@ -6,6 +6,7 @@ may differ by rounding (see `is_result`).
 
 The plan is a `NextModel` if the clients send trained weights, and a `SolvedModel` if they send sums over table rows.
 An update that the cohort lists is a *member*. It is *frozen*: the cohort records its version and digest.
+A *void* round uses none of its updates, but it still writes a next model.
 """
 
 import hashlib
@@ -270,6 +271,7 @@ def _metadata(
     if settings.round.sample is not None:
         metadata[BEFORE] = digest(model)  # the previous model's digest seeds the sampling of the next round's clients
     if settings.secure_aggregation:
+        # The next round ignores the clients that are blamed for inconsistent shares of their masks.
         excluded_clients = list_excluded_clients(outcome, settings.secure_aggregation.colluding)
         if excluded_clients:
             metadata[DISPUTED] = ",".join(sorted(excluded_clients))

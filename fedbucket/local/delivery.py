@@ -37,7 +37,8 @@ class Delivery(Generic[Item]):
         due: the time of delivery, in seconds.
         number: a sequence number, which orders deliveries that are due at the same time.
         copy: the index among an event's injected duplicates. A retry keeps it.
-        failing: whether a failure is injected before or after the handler runs, or None for no failure.
+        failing: whether a failure is injected before or after the handler runs, or None for no failure. The queue's
+            consumer sets it from `Queue.failure`.
     """
 
     due: float

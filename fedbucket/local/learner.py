@@ -89,7 +89,7 @@ class LocalSites:
         if self._test_source is None:
             return {}
         model = self._first_site.open_model(self._read_model(round_))
-        if model is None:
+        if model is None:  # it cannot predict, as before a table model's first fitting round
             return {}
         return self._first_site.measure(model, self._test_source)
 
@@ -136,7 +136,7 @@ class LocalSites:
     def count_training_rows(self) -> int:
         """Return the total number of rows that enter the clients' sums in a table study."""
         rows_by_client = (self._site(client).count_summed_rows() for client in self._roster)
-        return sum(rows for rows in rows_by_client if rows is not None)
+        return sum(rows for rows in rows_by_client if rows is not None)  # None: the site sends weights, not sums
 
     def personalized(self, client: str, round_: int, seconds: float) -> ScoresBySet:
         """Return the scores of global model `round_` after `client` personalises it.
@@ -194,12 +194,16 @@ class LocalSites:
     def _score_each_set(
         self, clients: Sequence[str], score: Callable[[Site[Any], str | None], Scores | None]
     ) -> ScoresBySet:
-        """Apply `score` to the test set and to each of these clients' held-out rows."""
+        """Apply `score` to the test set and to each of these clients' held-out rows.
+
+        Args:
+            score: takes a site and the test set's source. With None as the source, it scores the site's held-out rows.
+        """
         jobs = {}
         if self._test_source is not None:
             jobs[_TEST_SET] = partial(score, self._first_site, self._test_source)
         if self.kind.holds_out_rows:
-            jobs |= {client: partial(score, self._site(client), None) for client in clients}  # None: no test set
+            jobs |= {client: partial(score, self._site(client), None) for client in clients}
         by_set = {}
         for name, job in jobs.items():
             try:
@@ -233,6 +237,7 @@ class LocalSites:
 
     @property
     def _first_site(self) -> Site[Any]:
+        """The site that also does the work that belongs to no client: opening global models and scoring test sets."""
         return self._site(self._roster[0])
 
     @cached_property

@@ -45,7 +45,7 @@ class Worker:
         self.learner = learner
         self._federation = federation
         self._run = run
-        self._created_keys: list[str] = []
+        self._created_keys: list[str] = []  # the objects that the current job has created in the parent bucket
         self._contents = ContentCache()  # one for all clients, so that its memory does not grow with their number
         self._clients = {name: self._build_client(client) for name, client in federation.clients.items()}
 
@@ -71,13 +71,16 @@ class Worker:
             return outcome(error=f"{prefix}{type(error).__name__}: {error}")
         except MemoryError:
             return outcome(error=prefix + OUT_OF_MEMORY, permanent=True)
-        except ExceptionGroup as group:
+        except ExceptionGroup as group:  # a sweep collects its failures, and raises them together
             permanent_errors = [error for error in group.exceptions if isinstance(error, _PERMANENT_ERRORS)]
             message = "; ".join(str(error) for error in permanent_errors or group.exceptions)
             return outcome(error=prefix + message, permanent=bool(permanent_errors))
 
     def answer(self, client: str, event: ObjectCreated | None) -> None:
-        """Let a client handle an event in its inbox, or run its sweep if `event` is None."""
+        """Let a client handle an event in its inbox, or run its sweep if `event` is None.
+
+        A *sweep* answers any open round that the client has not answered yet, without waiting for an event.
+        """
         if event is None:
             rounds.sweep(self._clients[client])
         else:

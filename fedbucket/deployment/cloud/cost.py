@@ -131,11 +131,11 @@ class Cloud(Document):
 
     def requests(self, counts: Counts) -> float:
         """Return the cost of these requests in dollars. Prices are per 1,000, and a listing is billed as a write."""
-        writes = counts.get("create", 0) + counts["list"]
+        writes = counts.get("create", 0) + counts["list"]  # `IDLE_REQUESTS` has no "create"
         return (self.write * writes + self.read * counts["read"]) / 1000
 
     def seconds(self, party: PartyCost, seconds: float) -> float:
-        """Return the cost in dollars of running a party's function for `seconds`."""
+        """Return the cost in dollars of running a party's function for `seconds`, on one vCPU."""
         return seconds * (self.vcpu_second + party.gib * self.gib_second)
 
 
@@ -297,6 +297,7 @@ class _CostTotals:
         for client in uploaded:
             client_cloud = self._client_clouds[client]
             if client_cloud != self._parent_cloud:  # only traffic between clouds is priced
+                # The recorded bytes are totals over all clients in `uploaded`.
                 down_gb = line["bytes"]["model_down"] / len(uploaded) / _GB
                 up_gb = line["bytes"]["updates_up"] / len(uploaded) / _GB
                 client_prices = self._prices[client_cloud]

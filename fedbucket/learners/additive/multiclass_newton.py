@@ -62,7 +62,7 @@ class MulticlassNewton(NoisyNewton):
         # The gradient has the shape (features, classes), and the curvature (matrices, features, features).
         gradient, _, curvature = layout.unpack(total.values)
         noise_sd = total.noise_sd / layout.gradient_weight
-        if layout.matrices:
+        if layout.matrices:  # 1 in a round that measured the curvature, and otherwise 0
             curvature_sd = total.noise_sd / layout.curvature_weight
             state = {**state, **self._update_curvature(AdditiveState(state), curvature[0], curvature_sd)}
         fit = AdditiveState(state)
@@ -77,7 +77,7 @@ class MulticlassNewton(NoisyNewton):
         weights = fit.weights + (1 - kept_share) * fit.velocity
         gradient = kept_share * gradient + (1 - kept_share) * fit.previous_gradient
 
-        step, remaining_loss = self._solve(fit, gradient, noise_sd, threshold=1.0, rates=rates)
+        step, predicted_decrease = self._solve(fit, gradient, noise_sd, threshold=1.0, rates=rates)
         # Shorten each class's step to at most `_LONGEST_STEP`.
         step_norms = np.linalg.norm(step, axis=0)
         velocity = step * _LONGEST_STEP / np.maximum(step_norms, _LONGEST_STEP)
@@ -85,8 +85,8 @@ class MulticlassNewton(NoisyNewton):
             velocity += np.where(kept_share == 1, _MOMENTUM * fit.velocity, 0.0)  # no momentum after an overshoot
         return {
             **state,
-            **self._apply_step(fit, weights, velocity, remaining_loss),
-            "fit.gradient": gradient,
+            **self._apply_step(fit, weights, velocity, predicted_decrease),
+            "fit.gradient": gradient,  # the next round's `fit.previous_gradient`
             "fit.rates": rates,
         }
 
@@ -105,13 +105,14 @@ def _search_line(fit: AdditiveState, gradient: Floats, noise_sd: float) -> tuple
     # The share of an overshooting step at which the interpolated descent is 0. Descents of 1 and −3 give 1/4.
     secant_root = descent_before / (descent_before + np.abs(descent_after))
     kept_share = np.where(was_too_long, secant_root, 1.0)
+    # After an overshoot, the rate shrinks like the step. A step of the right length has a factor of 1.
     rate_factors = np.where(was_too_short, _RATE_GROWTH, np.maximum(kept_share, _RATE_CUT))
     return kept_share, np.clip(fit.rates * rate_factors, _MIN_RATE, 1.0)
 
 
 def find_loss_increase(state: State) -> tuple[float, float] | None:
     """Return (earlier loss, last loss) if the training loss has risen significantly. Otherwise return None."""
-    if _LOSSES not in state:
+    if _LOSSES not in state:  # another solver has fitted the model
         return None
     losses, noise_sds = state[_LOSSES].T
     is_measured = noise_sds > 0
@@ -123,5 +124,5 @@ def find_loss_increase(state: State) -> tuple[float, float] | None:
     limits = (1 + _INCREASE_MARGIN_SHARE) * losses + _INCREASE_MARGIN_SDS * np.hypot(noise_sds, noise_sds[-1])
     if losses[-1] <= limits.min():
         return None
-    earlier_loss = max(float(losses[limits.argmin()]), 0.0)
+    earlier_loss = max(float(losses[limits.argmin()]), 0.0)  # noise can make a loss negative
     return earlier_loss, float(losses[-1])

@@ -67,6 +67,8 @@ class NoisyNewton(Newton):
         statistic_share = self.statistic_share / rounds
         round_curvature_share = _CURVATURE_SHARE / len(curvature_rounds) if has_curvature else 0.0
         round_share = math.fsum([gradient_share, statistic_share, round_curvature_share])
+        # The three parts are sent as one vector, each multiplied by its weight. The squared weights add up to 1, which
+        # keeps a row's norm at most 1. `unpack` divides each part, and so its noise, by the weight again.
         layout = FitLayout(
             self.features,
             self.outputs,
@@ -105,11 +107,11 @@ class NoisyNewton(Newton):
         updated_fit = AdditiveState({**state, **updates})
         gradient = self._penalize(fit, gradient, fit.threshold)
         gradient_sd = total.noise_sd / layout.gradient_weight
-        step, remaining_loss = self._solve(updated_fit, gradient, gradient_sd, fit.threshold)
+        step, predicted_decrease = self._solve(updated_fit, gradient, gradient_sd, fit.threshold)
 
         momentum = _MOMENTUM if fit.fitted_rounds >= PLAIN_STEPS else 0.0
         velocity = step + momentum * fit.velocity
-        return updates | self._apply_step(fit, fit.weights, velocity, remaining_loss)
+        return updates | self._apply_step(fit, fit.weights, velocity, predicted_decrease)
 
     def _choose_curvature_cap(self, fit: AdditiveState) -> float:
         num_classes = len(self.study.table.classes)
@@ -122,7 +124,7 @@ class NoisyNewton(Newton):
         return _MULTICLASS_CAP
 
     def _apply_step(
-        self, fit: AdditiveState, start: Floats, velocity: Floats, remaining_loss: float
+        self, fit: AdditiveState, start: Floats, velocity: Floats, predicted_decrease: float
     ) -> dict[str, Floats]:
         """Return the weights after a step from `start`, and their average over the later rounds."""
         weights = start - velocity
@@ -133,7 +135,7 @@ class NoisyNewton(Newton):
             "fit.weights": weights,
             "fit.velocity": velocity,
             "fit.average": fit.average_weights + (weights - fit.average_weights) / averaged_rounds,
-            "model.remaining": np.array([remaining_loss]),
+            "model.remaining": np.array([predicted_decrease]),
         }
 
     def _choose_penalty(self, fit: AdditiveState, threshold: float) -> float:
@@ -166,7 +168,7 @@ class NoisyNewton(Newton):
             threshold: the threshold at which the clients clipped their residuals.
             rates: each output's step size. The output's curvature is divided by it.
         """
-        active = fit.active > 0
+        active = fit.active > 0  # the features that are not zero everywhere
         gradient = gradient[active]  # shape (active features, outputs), like `curvatures` below
         eigenvalues, eigenvectors = np.linalg.eigh(fit.curvature[np.ix_(active, active)])
 
@@ -227,7 +229,8 @@ class NoisyNewton(Newton):
         unclipped_target = _MEAN_SQUARE_FACTOR * self._noise_per_row(fit) ** (1 / 3)
         target = float(np.clip(unclipped_target, *_MEAN_SQUARE_LIMITS))
         if self.study.table.has_log_link:
-            # Aim lower if many amounts are 0. Their small residuals would otherwise pull the threshold towards 0.
+            # The outcome is an amount, such as a cost. Aim lower if many amounts are 0, because their small residuals
+            # would otherwise pull the threshold towards 0.
             target *= _AMOUNT_CLIPPING * Amounts.from_state(fit.tensors).positive_share
         return target
 

@@ -25,7 +25,7 @@ _SCALE_16_TO_8_BITS = np.float32(65_535 / 255)
 def require_pillow() -> None:
     """Raise TaskError unless images can be decoded here."""
     name_in_error = Path("images")  # the check concerns no particular file
-    require_library(name_in_error, "PIL", "encoders")
+    require_library(name_in_error, "PIL", "encoders")  # the extra "encoders" installs Pillow
 
 
 def read_image_file(path: Path) -> bytes:
@@ -53,7 +53,7 @@ def decode_image(data: bytes) -> "Image":
             if image.width * image.height > MAX_PIXELS:
                 raise too_large
             return _to_rgb(ImageOps.exif_transpose(image))
-    except UnreadableInput:
+    except UnreadableInput:  # keep its message, which the last clause would replace
         raise
     except Image.DecompressionBombError as error:
         raise too_large from error

@@ -48,7 +48,7 @@ class RegressionState(StateView):
     coefficients = TensorField("model.coefficients")  # (terms,), the intercept first
     covariance = TensorField("model.covariance")  # (terms, terms)
     status = Scalar("model.status")  # a `FitStatus`
-    flagged = TensorField("model.flagged")  # (terms,): 1 for a term that causes a bad status
+    flagged = TensorField("model.flagged")  # (terms,): 1 for a term that makes the fit fail, such as a collinear one
     fitted_rounds = Scalar(FITTED_ROUNDS)
     is_noised = Scalar("model.is_noised")
 

@@ -66,7 +66,7 @@ class ResultTable(Document):
         chart: how to draw the table. "bars" draws the second column as up to 20 bars, one per row. "lines" plots each
             further column against the first. For "forest" and "calibration", the last three columns are an estimate and
             its interval. "forest" draws one estimate per row, with the last row as the summary. "calibration" plots the
-            estimates against the preceding column.
+            estimates against the preceding column. `present` draws only "bars" and "lines".
         is_detail: whether the table is omitted in the terminal, and appears only on the page and in exports.
     """
 
@@ -88,14 +88,14 @@ class ResultTable(Document):
     def present(self) -> list[Exhibit]:
         """Return the table with rounded numbers, preceded by its bar or line chart if it has one."""
         rows = []
-        has_numbers = False
+        has_floats = False  # the charts draw only float cells
         for label, *cells in self.rows:
             texts = tuple(map(_format_cell, cells))
             rows.append(Row(_format_cell(label), texts))
             if any(isinstance(cell, float) for cell in cells):
-                has_numbers = True
+                has_floats = True
         table = Table(self.name, self.title, self.columns, tuple(rows), self.notes)
-        if self.chart not in ("bars", "lines") or not has_numbers:
+        if self.chart not in ("bars", "lines") or not has_floats:
             return [table]
         plot = self._plot_bars() if self.chart == "bars" else self._plot_lines()
         return [Figure(f"{self.name}-chart", self.title, (plot,), self.notes), table]

@@ -59,14 +59,14 @@ def list_trees(model: BoostedTrees) -> Iterator[Tree]:
     forest = model.forest
     inputs = model.table.features.values()
     numeric_indices = [index for index, column in enumerate(inputs) if not isinstance(column, Category)]
-    cuts = dict(zip(numeric_indices, model.cuts, strict=True))
+    cuts = dict(zip(numeric_indices, model.cuts, strict=True))  # the boundaries between each numeric input's bins
     missing_bins = _find_missing_bins(model)
     for tree, columns in enumerate(forest.columns):
-        split_count = np.count_nonzero(columns != UNUSED)
+        split_count = np.count_nonzero(columns != UNUSED)  # `columns` has each split's input, then UNUSED as padding
         divided_leaves = forest.leaves[tree, :split_count].tolist()
         nodes = []
         for split, column in enumerate(columns[:split_count].tolist()):
-            goes_right = forest.goes_right(tree, split, forest.bins[column])
+            goes_right = forest.goes_right(tree, split, forest.bins[column])  # one Boolean per bin of the input
             threshold: float | None = None
             right_levels: tuple[int, ...] = ()
             if column in cuts:

@@ -38,13 +38,13 @@ def count_fine_risk_bins(located: Floats, risks: Floats, outcomes: NDArray[np.in
 
 
 def estimate_auc(histograms: Floats) -> Figure:
-    """Return the AUC with the variance of DeLong, DeLong and Clarke-Pearson (1988).
+    """Return the AUC with the variance of DeLong, DeLong and Clarke-Pearson (1988), or why it is withheld.
 
     That variance is 0 under perfect separation, so it is increased to allow for one row on the wrong side. Such a row
     changes the AUC by up to 1 / (rows of the rarer outcome), which is taken as two standard deviations.
     """
     counts = np.maximum(histograms.reshape(2, -1), 0)
-    others, events = counts
+    others, events = counts  # the histograms of outcome 0 and of outcome 1
     other_rows, event_rows = counts.sum(axis=1)
     rarer_rows = min(other_rows, event_rows)
     if rarer_rows < 0.5:  # one of the outcomes has no rows

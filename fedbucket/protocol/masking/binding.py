@@ -37,7 +37,7 @@ class Binding:
 
     Attributes:
         settings_sha256: the digest of the settings, which covers the roster and all public keys. For a consortium's
-            study, it is `Opening.masking_context` instead.
+            study, the public keys are in the members' signed decisions, so it is the digest of those instead.
         model_sha256: the digest of the global model that the round starts from.
     """
 
@@ -66,7 +66,7 @@ class Binding:
 
     @renamed_arguments(place="point")
     def commitment(self, dealer: str, secret: int, point: int, value: bytes) -> bytes:
-        """Return the 32-byte hash of a share, or of the secret itself.
+        """Return the 32-byte hash of a share, or of the secret itself. Clients are numbered from 1 here.
 
         Args:
             secret: the number of the dealer's secret: 0 for its own mask, j for its pair mask with the j-th client.

@@ -42,7 +42,7 @@ class ObjectInfo:
     @property
     def age(self) -> float:
         """Seconds since the object's creation, by the store's clock; the true age may be a second more."""
-        return max(0.0, self.now - self.created)
+        return max(0.0, self.now - self.created)  # if `now` is in whole seconds, it can precede `created`
 
     def is_younger_than(self, seconds: float) -> bool:
         """Return whether the object was created within the last `seconds`.

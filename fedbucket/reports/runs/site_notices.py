@@ -45,7 +45,8 @@ def warn_of_similar_names(names: Iterable[str]) -> Iterator[Notice]:
     """Yield a notice for each set of sites whose names differ only in accents or punctuation."""
     by_id: dict[str, list[str]] = {}
     for name in names:
-        # `make_id` drops non-Latin letters, so different names in other scripts would all look alike.
+        # `make_id` reduces a name to plain letters, digits and hyphens. It drops non-Latin letters, so different names
+        # in other scripts would all look alike.
         loses_letters = any(not make_id(letter) for letter in name if letter.isalpha())
         if not loses_letters:
             by_id.setdefault(make_id(name), []).append(repr(name))

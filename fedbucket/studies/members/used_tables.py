@@ -51,7 +51,7 @@ def check_ledger_change(member: Member, draft: Draft, index: LedgerIndex) -> Non
     new_file = draft.folder / table.data
     for use in _list_uses(member):
         if use.ledger in list_unit_ledgers(table.dataset):
-            continue
+            continue  # the draft's ledgers have this study on record
         old_file = member.folder / use.source
         is_copy = old_file.is_file() and new_file.is_file() and filecmp.cmp(old_file, new_file, shallow=False)
         is_moved = not old_file.exists() and use.ledger in indexed_ledgers
@@ -68,19 +68,19 @@ def check_ledger_change(member: Member, draft: Draft, index: LedgerIndex) -> Non
 def _list_uses(member: Member) -> Iterator[_Use]:
     """Yield the table and the ledger of every federation that the member has answered, with or without DP."""
     client = member.client.settings
-    releases = set()  # pairs of a federation and its ledger
+    answered = set()  # pairs of a federation and its ledger
     for chain in read_chains(member.state, member.client.entries):
         for charge in chain.charges.values():
-            releases.add((charge.federation, chain.genesis.dataset))
+            answered.add((charge.federation, chain.genesis.dataset))  # the genesis is the ledger's first entry
     datasets = {client.with_table(name).dataset for name in client.list_tables()}
     for dataset in datasets:
         for federation in list_without_dp(member.state, dataset):
-            releases.add((federation, dataset))
+            answered.add((federation, dataset))
 
-    for federation, ledger in sorted(releases):
+    for federation, ledger in sorted(answered):
         bound_table = None
         if keys.consortium_of(federation):
-            bound_table = find_bound_table(member, federation)
+            bound_table = find_bound_table(member, federation)  # the table that the study's approval recorded
         if bound_table is not None:
             yield _Use(federation, bound_table.name, bound_table.source, bound_table.ledger)
         elif ledger in list_unit_ledgers(client.dataset):

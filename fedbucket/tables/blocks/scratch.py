@@ -64,6 +64,7 @@ class Lease:
                 )
             delete_abandoned(root)
             self._lock = _lock_for_use(self.path)
+            # An earlier lease may have kept the folder. Remove its marker, so that a crash now leads to deletion.
             (self.path / _KEPT_MARKER).unlink(missing_ok=True)
         self._finalizer = weakref.finalize(self, _release, self.path, self._lock, os.getpid(), is_kept=False)
         _note_location(self.path)
@@ -90,7 +91,7 @@ def temporary_folder(root: Path) -> Iterator[Path]:
     """Yield a new private folder. It is deleted afterwards or, after a crash, by the next command."""
     lease = Lease(root, _random_name())
     try:
-        (lease.path / "files").mkdir(0o700)
+        (lease.path / "files").mkdir(0o700)  # a subfolder, so that the caller does not see the lock file
         yield lease.path / "files"
     finally:
         # A forked child inherits the lock. While such a child runs, `release` would not delete the files.
@@ -105,7 +106,7 @@ def staging_folder(parent: Path) -> Iterator[Path]:
         _delete_if_private_and_unused(earlier)
     folder = parent / f"{_STAGING_PREFIX}{_random_name()}"
     with ExitStack() as stack:
-        stack.callback(_forget_location, folder)
+        stack.callback(_forget_location, folder)  # callbacks run in reverse order, so this follows the deletion
         folder.mkdir(0o700)
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
         # Continue if the file system has no locks. That is safe: another process deletes only folders that it can lock.
@@ -185,8 +186,9 @@ def _note_location(folder: Path) -> None:
     """Write a note for a folder outside the default root, so that any later command can clean it up after a crash."""
     with suppress(OSError):
         note = _locate_note(folder)
-        note.parent.mkdir(0o700, exist_ok=True)
-        if note.parent != folder.parent and _is_private(note.parent):
+        default_root = note.parent
+        default_root.mkdir(0o700, exist_ok=True)
+        if folder.parent != default_root and _is_private(default_root):
             note.touch(0o600)
             note.write_bytes(bytes(folder.absolute()))
 

@@ -57,6 +57,7 @@ class RoundTimer:
         """Return a round's estimated duration, with notes if it is too slow or could not resume from a checkpoint."""
         start = self.clock()
         rows = load_rows()
+        # `own_model` is the model as the task builds it. It serves to choose between the general path and batches.
         module, own_model = build_trial_model(self.task, self.settings, self.client.device)
         digest_of(list_frozen(module))  # only to time it: a real round also computes this digest
         setup_seconds = self.clock() - start
@@ -75,16 +76,16 @@ class RoundTimer:
         if isinstance(privacy, DpSgdPrivacy) or self.settings.samples_rounds:
             sampling_probability, steps = _plan_sampled_steps(privacy, train.local_epochs)
             if uses_general_path:
-                slots = ceil(sampling_probability * _count_rows(rows))
+                num_slots = ceil(sampling_probability * _count_rows(rows))
             else:
-                slots = count_slots(declared, sampling_probability)
-            step_seconds = slots * self._time_per_row(sum_rows, rows, slots) + self._time_noise(module)
+                num_slots = count_slots(declared, sampling_probability)
+            step_seconds = num_slots * self._time_per_row(sum_rows, rows, num_slots) + self._time_noise(module)
             return RoundTime(setup_seconds + steps * step_seconds, [])
 
         # A full-batch round also reads all rows once for the digest that identifies its checkpoints.
         read_seconds = _count_rows(rows) * self._time_per_row(self._digest, rows, _count_rows(rows))
-        slots = _count_rows(rows) if uses_general_path else declared
-        step_seconds = slots * self._time_per_row(sum_rows, rows, slots)
+        num_slots = _count_rows(rows) if uses_general_path else declared
+        step_seconds = num_slots * self._time_per_row(sum_rows, rows, num_slots)
         training_seconds = read_seconds + train.local_epochs * step_seconds + self._time_noise(module)
         notes = self._list_full_batch_notes(rows, read_seconds, step_seconds)
         return RoundTime(setup_seconds + training_seconds, notes)
@@ -137,13 +138,14 @@ class RoundTimer:
 
     def _run_trial_sum(self, module: Module, own_model: OwnModel, sample: Dataset[Any]) -> int:
         """Sum the sample's clipped gradients, discard the sum, and return how many rows took the general path."""
-        slots = np.arange(count_slots(_count_rows(sample)))
-        slots[_count_rows(sample) :] = PADDING_SLOT
+        # Row i takes slot i. `count_slots` rounds up, so the last slots may be padding.
+        row_by_slot = np.arange(count_slots(_count_rows(sample)))
+        row_by_slot[_count_rows(sample) :] = PADDING_SLOT
         with self.task.blamed("training"):
             inputs, targets = private_rows(self.task, sample, self.client.device, self.client.micro_batch)
             clip_norm = 1.0  # its value does not affect the time
             sum_rows = bind_rows(module, self.task.loss, clip_norm, self.client.micro_batch, inputs, targets, own_model)
-            sum_rows(sample=None, slots=slots, checkpointer=NO_CHECKPOINTS)
+            sum_rows(sample=None, slots=row_by_slot, checkpointer=NO_CHECKPOINTS)  # None: all rows of `inputs`
         return sum_rows.lazy.singles
 
     def _digest(self, sample: Dataset[Any]) -> str:

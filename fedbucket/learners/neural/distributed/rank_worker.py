@@ -2,6 +2,7 @@
 
 A *slot* is a row's secret position in the batches. Rank 0 sends each other rank a *span*, a range of consecutive
 slots, and gets back the sum of those rows' clipped gradients. Only rank 0 adds noise and charges the privacy ledger.
+A message is a sequence of byte arrays, called *frames*.
 """
 
 from collections.abc import Callable
@@ -70,7 +71,7 @@ class RankWorker:
             request = RankRequest.from_bytes(header.tobytes(), "the request of rank 0")
             if request.step == "sum":
                 return self._sum_span(request.all_slots, payload)
-            self._round = None
+            self._round = None  # the other steps, "open" and "close", both end the previous round
             if request.step == "close":
                 return pack(RankReply())
             settings_frame, model_frame = payload
@@ -89,11 +90,12 @@ class RankWorker:
         if self._cache is None:  # this rank runs on rank 0's machine, and reads rank 0's copy of the data
             client = client.model_copy(update={"data": request.source})
         source = client_source(self._folder, client, self._cache)
+        # An empty table must not raise: the failure would reveal whether it has any usable row.
         examples = training_data(task, source, self._folder, may_be_empty=settings.table is not None)
         dataset = take_first(examples, settings.declared(client.id).examples)
 
         module, initial_model = self._models.build(task, settings, model)
-        hold_statistics(module, settings.train.batch_norm)
+        hold_statistics(module, settings.train.batch_norm)  # batch normalisation uses its stored statistics
         start_training(module.to(client.device), private=True)
         seed_secretly(self._uniforms)
         with task.blamed("training"):
@@ -113,7 +115,11 @@ class RankWorker:
         return self._tasks[key]
 
     def _sum_span(self, all_slots: int, frames: Frames) -> Frames:
-        """Load the new weights, if the request has any, and reply with the clipped sum of the requested rows."""
+        """Load the new weights, if the request has any, and reply with the clipped sum of the requested rows.
+
+        Args:
+            all_slots: the number of slots in all spans together.
+        """
         assert self._round is not None, "rank 0 asks for sums only in a round that has opened"
         task, sums = self._round
         index_frame, *weight_frames = frames
@@ -124,5 +130,6 @@ class RankWorker:
         with task.blamed("training"):
             row_indices = index_frame.view(np.int64)
             total, non_finite = sums.sum_span(row_indices, all_slots)
+        # A row that raises an error does not stop the sum. It counts in `non_finite`, and the last error is kept.
         row_error = None if sums.lazy.error is None else ascii(sums.lazy.error)
         return pack(RankReply(non_finite=non_finite, row_error=row_error), total)

@@ -111,7 +111,7 @@ def private_rows(
 
 def check_model_for_privacy(task: Task, module: Module, mechanism: Mechanism) -> None:
     """Raise UnsupportedModel for a model that the mechanism's privacy proof does not cover."""
-    with task.blamed("model()"):
+    with task.blamed("model()"):  # reports an error in the task's code as a TaskError
         start_training(module, private=True)
         require_no_batch_statistics(module)
         if mechanism.privacy.unit != "example":
@@ -181,7 +181,8 @@ def _train_ornstein_uhlenbeck(mechanism: OrnsteinUhlenbeckMechanism, module: Mod
         )
 
     sampling_probability = mechanism.privacy.round_sampling_rate
-    slots = draw_round_slots(len(examples.inputs), declared, sampling_probability, examples.uniforms)
+    # A slot is a secret position in the batches. It holds the index of a row, or padding.
+    row_by_slot = draw_round_slots(len(examples.inputs), declared, sampling_probability, examples.uniforms)
     return one_step(
         module,
         examples.loss,
@@ -192,7 +193,7 @@ def _train_ornstein_uhlenbeck(mechanism: OrnsteinUhlenbeckMechanism, module: Mod
         learning_rate=train.learning_rate / sampling_probability,
         clip_norm=mechanism.privacy.clip_norm,
         declared_examples=declared,
-        slots=slots,
+        slots=row_by_slot,
         micro_batch=examples.micro_batch,
         checkpointer=_bind_checkpoints_to_rows(examples, is_sampled=sampling_probability < 1),
         own_model=examples.own_model,
@@ -245,7 +246,7 @@ def _stream_tensors(inputs: Tensor | LazyRows, targets: Tensor | None) -> Iterat
 
 def _encode_part(part: Any) -> list[Tensor]:
     """Return flat tensors that hold the content of a tensor, an array or a plain value; none for a container."""
-    if isinstance(part, Tensor) and part.layout != torch.strided:
+    if isinstance(part, Tensor) and part.layout != torch.strided:  # a sparse tensor
         entries = part.to_sparse().coalesce()
         return [torch.tensor(part.shape), entries.indices().reshape(-1), entries.values().reshape(-1)]
     if isinstance(part, Tensor):
@@ -263,20 +264,20 @@ def _bytes_to_tensor(content: bytes) -> Tensor:
 
 def _stack_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> tuple[Tensor, Tensor]:
     """Return all inputs and all targets as two tensors, as `full_batch_steps` needs them."""
-    rows: list[Any]
+    batches: list[Any]  # pairs of inputs and targets; a lazy row is loaded as a batch of one
     if isinstance(inputs, LazyRows):
-        rows = [inputs.load(index) for index in range(len(inputs))]
+        batches = [inputs.load(index) for index in range(len(inputs))]
     else:
-        rows = [(inputs, targets)]
+        batches = [(inputs, targets)]
 
-    layouts = {describe_layout(row) for row in rows}
-    is_tensor_pair = all(isinstance(part, Tensor) for part in rows[0])
+    layouts = {describe_layout(batch) for batch in batches}
+    is_tensor_pair = all(isinstance(part, Tensor) for part in batches[0])
     if len(layouts) > 1 or not is_tensor_pair:
         raise UnsupportedModel(
             "train.local_epochs: with more than 1, each input and target must be one tensor, and all rows must have "
             "one shape"
         )
-    stacked_inputs, stacked_targets = join_rows(rows) if len(rows) > 1 else rows[0]
+    stacked_inputs, stacked_targets = join_rows(batches) if len(batches) > 1 else batches[0]
     return stacked_inputs, stacked_targets
 
 

@@ -69,7 +69,7 @@ def _list_evaluable(settings: ClientSettings, path: Path) -> list[str]:
     names = [agreement.federation for agreement in settings.agreement]
     for name in list_own_studies(settings):
         store = open_federation(settings, name, str(path))
-        outcome = status_of(store, name, run=None).outcome
+        outcome = status_of(store, name, run=None).outcome  # None until the study has ended
         # At least one round must have been averaged (`learned`), and the rounds must have fitted the model.
         has_model = outcome is not None and outcome.learned and outcome.fitted
         if has_model and can_evaluate(read_settings(store, name)):
@@ -108,7 +108,7 @@ def format_evaluation(evaluation: ClientEvaluation) -> str:
     """Format an evaluation as a table of the global model and its baselines."""
     if evaluation.alone is None:  # no rows are held out, so no local-only model was scored
         return _describe_fit(evaluation)
-    constant_label = evaluation.constant.answer if evaluation.constant else "constant"
+    constant_label = evaluation.constant.answer if evaluation.constant else "constant"  # such as "majority class"
     title = f"on {evaluation.federated.rows} held-out rows"
     lines = [f"{evaluation.federation}, model {evaluation.round}:"]
     lines += results_table(title, constant_label, _compare_models(evaluation))
