@@ -1,7 +1,8 @@
 """Read-only inspection of a federation: its status, and the verification of its history.
 
 These functions serve `fedbucket status` and `fedbucket verify`, and need read access to the parent's records. A round's
-cohort is the stored list of the updates that it averaged, and the cohort's members are those updates.
+cohort is the stored list of the updates that it averaged, and the cohort's members are those updates. A *void* round
+ends without using any update.
 """
 
 from collections.abc import Callable, Iterator
@@ -238,7 +239,7 @@ def _find_never_averaged(
 def _changed_model(summary: Summary | None) -> bool:
     if summary is None or not summary.averaged:
         return False
-    return summary.relative_change != 0
+    return summary.relative_change != 0  # None, as for a model that is fitted from sums, counts as a change
 
 
 def verify(store: Store, federation: str, workers: int = 1) -> Iterator[Verdict]:

@@ -60,6 +60,7 @@ class Party:
         if self.study_keys:
             agreed_keys = self.study_keys
         else:
+            # `key` is optional in the settings, but secure aggregation requires one for every client.
             agreed_keys = {entry.id: entry.key or "" for entry in self.settings.client}
         if agreed_keys[self.client] != public_line(self.key):
             raise ConsentRefused(

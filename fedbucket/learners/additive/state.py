@@ -2,7 +2,8 @@
 
 The model adds up one curve per input column, and optionally the interactions of *pairs* of columns. A curve is stored
 as its values at *nodes*: the knots of a numeric column, or the categories of a categorical column. The solvers fit each
-curve as a weighted sum of *features*, which are basis functions of its column.
+curve as a weighted sum of *features*, which are basis functions of its column. In the shapes below, `width` is the
+largest number of features that one column contributes to a pair.
 """
 
 from fedbucket.learners.sums.learner import FITTED_ROUNDS
@@ -14,9 +15,9 @@ class AdditiveState(StateView):
 
     # The published model. `AdditiveModel` gives the shapes.
     knots = TensorField("model.knots")
-    mass = TensorField("model.mass")
-    ranges = TensorField("model.ranges")
-    effects = TensorField("model.effects")
+    mass = TensorField("model.mass")  # the estimated training rows at each node
+    ranges = TensorField("model.ranges")  # the learned range of each numeric column
+    effects = TensorField("model.effects")  # what each node adds to the scores
     intercept = TensorField("model.intercept")
     pair_columns = TensorField("model.pair_columns")  # (pairs, 2): the indices of each pair's inputs
     pair_basis = TensorField("model.pair_basis")  # (nodes, width): the features whose products form the pairs
@@ -67,7 +68,8 @@ class AmountState(AdditiveState):
     """The state of a model with the log link, whose target is a non-negative *amount*, such as a cost.
 
     After the fit, two *level rounds* each multiply all predictions by one factor, to correct their mean.
-    `Amounts.from_state` reads the tensors that describe the target.
+    `Amounts.from_state` reads the tensors that describe the target. A row's *exposure* is the time or size to which its
+    prediction is proportional.
     """
 
     # The denoised histogram of the amounts' orders of magnitude. It is all zero if noise hides the amounts.

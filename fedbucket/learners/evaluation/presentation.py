@@ -1,7 +1,8 @@
 """Present a prediction model in a study's report: its evaluation on held-out rows, and the effect of each column.
 
 An *exhibit* is a table or a figure. An *amount* is a non-negative target, such as a cost. *Predicted over observed* is
-the sum of the predictions divided by the sum of the outcomes.
+the sum of the predictions divided by the sum of the outcomes, and its name among the metrics is `RATIO`. Amounts are
+capped before they are summed, and only a model of amounts has `Evaluation.capping`.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -47,10 +48,11 @@ def present_prediction(settings: FederationSettings, summary: Mapping[str, Any],
     table = settings.table
     assert table is not None, "only a table model has an evaluation"
     evaluation = _read_evaluation(summary, "evaluation")
+    # A local run adds these curves, computed without noise, if the study's own evaluation was withheld.
     exact_evaluation = _read_evaluation(summary, "exact_curves")
     stored_exhibits = []
     for stored_table in tables_in(summary):
-        if stored_table.name not in FLOW_TABLES:
+        if stored_table.name not in FLOW_TABLES:  # the counts of included and excluded rows are presented separately
             stored_exhibits += stored_table.present()
     if evaluation is None:
         return StudyResult(
@@ -95,7 +97,7 @@ def _read_evaluation(summary: Mapping[str, Any], field: str) -> Evaluation | Non
 
 
 def _describe_rows(evaluation: Evaluation, names: Names) -> str:
-    row_count = evaluation.row_count or estimate_from_sd(evaluation.rows or 0, 0.0)
+    row_count = evaluation.row_count or estimate_from_sd(evaluation.rows or 0, 0.0)  # `rows` has no interval
     return describe_count(row_count, f"held-out {names.nouns}")
 
 

@@ -97,4 +97,5 @@ def _derive_words(key: bytes, words: int) -> Any:
 
 
 def _uses_gpu() -> bool:
+    """Return whether this process has used CUDA. If not, reading the GPUs' generators would initialise it."""
     return bool(torch.cuda.is_initialized())  # type: ignore[no-untyped-call]

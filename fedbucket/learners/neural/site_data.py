@@ -52,7 +52,7 @@ class SiteData:
         if not self._cache_bytes:
             return False
         tensors = in_memory(examples)
-        if tensors is None:
+        if tensors is None:  # the rows are loaded on demand, or differ in shape
             return False
         data_bytes = sum(tensor.nbytes for tensor in tensors)
         return data_bytes <= self._cache_bytes

@@ -86,7 +86,7 @@ class SurvivalSums(OutcomeSums):
     def measure(self, state: State, predictions: Floats, rows: Columns) -> Floats:
         """Return the sum of the only round, with the parts that the class's docstring lists."""
         risks = np.clip(np.nan_to_num(predictions[:, 0]), 0, 1)
-        horizon = float(self.section.horizon or 1)
+        horizon = float(self.section.horizon or 1)  # never None here: the settings require it with `time`
         times = rows.values[str(self.section.time)]
         has_event = rows.values[self.table.target] == event_of(self.table)
 
@@ -125,18 +125,19 @@ class SurvivalSums(OutcomeSums):
         noise_sd = total.noise_sd / _COUNTS_WEIGHT
         group_offsets = self._radii * offsets / _RISKS_WEIGHT  # undo the scaling and the weight of `measure`
 
+        # Adding up the risk groups also adds up the variances of their noise.
         observed = self._estimate_risk(counts.sum(axis=0), noise_sd * math.sqrt(len(counts)))
         # The mean prediction is (Σ group's middle × group's rows + Σ offsets) / all rows.
         offset_sd = float(np.linalg.norm(self._radii)) * total.noise_sd / _RISKS_WEIGHT
         offset = estimate_from_sd(float(group_offsets.sum()), offset_sd)
         variances = np.full(counts.shape, noise_sd**2)
         expected = estimate_ratio(
-            above=self._middles[:, None],
-            below=np.ones(counts.shape),
+            above=self._middles[:, None],  # each count's weight in the numerator
+            below=np.ones(counts.shape),  # and in the denominator
             counts=counts,
             variances=variances,
             added=offset,
-            sampled=True,
+            sampled=True,  # include the sampling error
         )
         ratio, poolable = _compare_risks(observed, expected)
         figures: dict[str, Figure] = {
@@ -188,6 +189,7 @@ class SurvivalSums(OutcomeSums):
         if at_risk[0] < 0.5:  # there are no rows
             return TOO_FEW
         if self.is_noised and survivors.min() <= _SIGNIFICANT_SDS * noise_sd:
+            # Noise hides the survivors. Report whether that is because most rows have the event, or rows are few.
             noise_threshold = _SIGNIFICANT_SDS * noise_sd * math.sqrt(len(events))
             has_mostly_events = events.sum() > max(at_risk[0] / 2, noise_threshold)
             return FEW_SURVIVORS if has_mostly_events else TOO_FEW

@@ -62,11 +62,13 @@ def absent_unless_used(value: Any) -> bool:
 
 
 Identifier = Annotated[str, _require_pattern(IDENTIFIER, "1 to 63 lower-case letters, digits and inner hyphens")]
+# "ledger" is reserved for the folder of the privacy ledgers. A consortium is named like a standalone federation, and
+# its studies are named CONSORTIUM.STUDY.
 _NAME_EXPECTATION = "1 to 63 lower-case letters, digits and inner hyphens, and not 'ledger'"
 ConsortiumName = Annotated[str, _require_pattern(FEDERATION, _NAME_EXPECTATION)]
 FederationName = Annotated[str, _require_pattern(FEDERATION_OR_STUDY, _NAME_EXPECTATION)]
 VerifyingKey = Annotated[str, _require_pattern("ed25519:[0-9a-f]{64}", "ed25519: and 64 hexadecimal digits")]
-# The name of a privacy ledger.
+# The name of a privacy ledger. A study with secure aggregation but without DP has its own ledger, STUDY.masks.
 AccountName = Annotated[str, _require_pattern(ACCOUNT, "the name of a data set, or a study's name followed by .masks")]
 Sha256 = Annotated[str, _require_pattern("[0-9a-f]{64}", "a SHA-256: 64 hexadecimal digits")]
 _SCHEME_EXAMPLES = urls.describe_url_examples(lambda scheme: f"{scheme.name}://…")

@@ -63,6 +63,7 @@ class StatedPrivacy(_Section):
         outside: an explanation of each subject that ε does not cover.
         sample: the number of clients that are sampled for each round; None if all take part.
         ledgers: "scratch" if a local run charged ledgers of its own, and "named" if it charged the clients' real ones.
+        noise: a description of the noise, in words.
         unshown_devices: by client, a device on which per-example clipping is unverified.
     """
 
@@ -125,7 +126,7 @@ class RunSummary(_Section):
     warning: str | None = None
     exit_status: int | None = None
     never_averaged: _Object = {}  # for each client whose updates were never averaged, the most recent reason
-    fitted: bool | None = None
+    fitted: bool | None = None  # False if the run ended before any fitting round was completed
 
     # Only in a summary from a bucket.
     source: str | None = None
@@ -139,7 +140,7 @@ class RunSummary(_Section):
     name: str | None = None
     version: str | None = None
     date: str | None = None
-    rounds: int | None = None
+    rounds: int | None = None  # the number of closed rounds
     planned_rounds: int | None = None
     clients: _Strings = []
 
@@ -217,7 +218,7 @@ def start_run_summary(settings: FederationSettings, rounds: int, finished: Finis
         metrics_shared=settings.metrics.share,
         declared_examples={entry.id: entry.examples for entry in settings.client},
         settings_sha256=settings.sha256,
-        model_sha256=None,
+        model_sha256=None,  # assigned explicitly, like `finished`, so that it is written as null
         finished=None,
         seed=settings.train.seed,
         settings=settings.model_dump(mode="json"),

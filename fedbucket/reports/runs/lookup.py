@@ -35,6 +35,7 @@ def run_path(run: str, markers: Sequence[str] = ("buckets", "summary.json")) -> 
     for path in candidates:
         if any((path / part).exists() for part in markers):
             return path.resolve()
+        # `fedbucket emulate` writes environment.sh when it starts, and saves the buckets when it ends.
         if (path / "environment.sh").is_file() and not (path / "buckets").exists():
             remedy = f"while it runs, source {path / 'environment.sh'}, and give the bucket's URL or a client.toml"
             raise SettingsError(run, [f"`fedbucket emulate` saves this run only when it ends: {remedy}"])
@@ -97,7 +98,7 @@ def parent_bucket(run: str, federation: str | None) -> tuple[PrunableStore, str]
             advice = "name the study with --study"
         advice += " (a study's full name is CONSORTIUM.STUDY)"
         raise AccessDenied(f"{error}\nThe bucket cannot be listed with these credentials: {advice}") from error
-    matches = [name for name in names if matches_name(name, federation)]
+    matches = [name for name in names if matches_name(name, federation)]  # all names if `federation` is None
     if len(matches) > 1:
         raise SettingsError(run, [f"holds the studies {', '.join(matches)}: name one with --study"])
     if not matches:
@@ -170,6 +171,7 @@ def _combine_scores(compared: Mapping[str, Any]) -> dict[str, Scores]:
 
 
 def _parse_scores(entry: Mapping[str, Any]) -> Scores:
+    """Return an entry's scores, without any further fields. `partial` holds the metrics for the jackknife."""
     return Scores(rows=entry["rows"], metrics=entry["metrics"], partial=tuple(entry["partial"]))
 
 
@@ -195,7 +197,7 @@ def require_newest_model(store: Store, federation: str) -> int:
         return number
     if keys.consortium_of(federation) is None:
         reason = "start it with `fedbucket start`"
-    elif is_copy(store, federation):
+    elif is_copy(store, federation):  # `store` is a member's private state, not the parent bucket
         reason = "the site's cloud function copies the model when the study has ended"
     else:
         reason = "the study has not started. `fedbucket status` shows who has approved it"

@@ -62,7 +62,7 @@ def status_of(store: Store, federation: str, run: RunFolder | None) -> Status:
     elif can_read_rounds(store, federation):
         current = status(store, federation)
     else:
-        current = public_status(store, federation)
+        current = public_status(store, federation)  # what a client's credentials can read
     if run is None:  # only a deployed federation can wait for another party: a local run plays all parties itself
         return with_blockers(store, read_settings(store, federation), current)
     if current.outcome is None:
@@ -113,7 +113,7 @@ class Watch:
         guarantee = self._settings.guarantee
         if guarantee is None:
             return None
-        charged_rounds = current.round
+        charged_rounds = current.round  # the open round's number equals the number of closed rounds
         if any(answer.state in _CHARGED_STATES for answer in current.answers):
             charged_rounds += 1
         if charged_rounds:
@@ -121,7 +121,7 @@ class Watch:
         else:
             spent = 0.0
         agreed = privacy_statement(self._settings).guarantee
-        if spent is None:
+        if spent is None:  # `epsilon_after` has no formula for a study that samples its rows
             return f"a part of the agreed {agreed}"
         return f"ε = {spent:.3g} of the agreed {agreed}"
 

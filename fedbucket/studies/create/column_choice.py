@@ -33,11 +33,11 @@ def narrow_columns(sites: Sites, request: ModelRequest, scope: Scope) -> None:
         sites.leave_out(name, "only names the site")
     require_no_formula("target", scope.target or "", sites.names)
 
-    columns = request.only_inputs or scope.columns
+    columns = request.only_inputs or scope.columns  # either option can list the inputs; None keeps all columns
     if columns is None:
         return
     needed_columns = _match_inputs(columns, sites) | referenced
-    if scope.person is None:
+    if scope.person is None:  # a person column that the user has named is already in `referenced`
         persons = find_persons(sites, sites.names)
         if persons:
             needed_columns.add(persons.column)
@@ -51,7 +51,7 @@ def _match_inputs(columns: Collection[str], sites: Sites) -> set[str]:
     inputs = {match_name(name, sites.names) for name in columns}
     unknown = sorted(inputs - set(sites.names))
     if unknown:
-        require_no_formula("columns", unknown[0], sites.names)
+        require_no_formula("columns", unknown[0], sites.names)  # raises a more specific error for a formula
         raise RequestError(
             "columns", f"expected some of the columns {join_first_few(sites.names, 10)}, got {unknown[0]!r}"
         )

@@ -61,6 +61,7 @@ class Personalization:
         if self.refitted is None:
             return ""
         rows = "rows" if self.sampled_share == 1 else "sampled rows"
+        # `strength` is a phrase that says how far the model was adapted.
         return f"The saved model was then fitted again on all {self.refitted.rows:,} {rows}: {self.refitted.strength}."
 
     def save(self, path: Path) -> None:
@@ -111,6 +112,7 @@ def _compare_models(site: Site[Any], global_model: bytes, personalized_scores: S
     scores = {"federated": federated_scores, "personalized": personalized_scores}
     local_models = site.find_own_models()
     if local_models:
+        # `better` is the additive model or the boosted trees, whichever won a cross-validation.
         local_scores = site.score_predictor(local_models.better)
         if local_scores is not None:
             scores[BEST_ALONE] = local_scores

@@ -74,7 +74,7 @@ _MONTH_NAMES = (  # English, German, French, Spanish, Italian, Dutch, Portuguese
     "november novembre noviembre novembro",
     "december dezember décembre decembre diciembre dicembre dezembro",
 )
-_EXCEL_EPOCH = date(1899, 12, 30).toordinal()
+_EXCEL_EPOCH = date(1899, 12, 30).toordinal()  # day 0 of Excel's day numbers, for dates from March 1900 on
 
 
 def _index_months() -> dict[str, int]:
@@ -222,7 +222,7 @@ def parse_day(cell: str, form: str | None = None) -> float:
     """
     try:
         day = _parse_date(cell, form)
-    except (ValueError, OverflowError, re.error):
+    except (ValueError, OverflowError, re.error):  # `strptime` raises re.error if a format repeats a field
         return math.nan
     return math.nan if day is None else float(day.toordinal())
 
@@ -236,7 +236,7 @@ def _parse_date(cell: str, form: str | None) -> date | None:
         if not defers_to_format:
             return date(int(iso["year"]), int(iso["month"]), int(iso["day"]))
     if form == "excel":
-        return date.fromordinal(_EXCEL_EPOCH + int(parse_number(text, thousands="")))
+        return date.fromordinal(_EXCEL_EPOCH + int(parse_number(text, thousands="")))  # no mark groups digits
     parts = _THREE_PARTS.fullmatch(text)
     if parts:
         day = _arrange_date(parts, form)

@@ -69,6 +69,7 @@ def pack(*parts: Document | bytes | Tensor) -> Frames:
 def list_changing_tensors(model: nn.Module) -> list[Tensor]:
     """Return the tensors that a step of DP-SGD changes, in an order that all ranks share."""
     trained = [weight for weight in model.parameters() if weight.requires_grad and weight.numel()]
+    # A derived buffer is recomputed from the weights, as in spectral normalisation.
     return [*trained, *map(model.get_buffer, sorted(list_derived_buffers(model)))]
 
 

@@ -27,7 +27,7 @@ def find_difference(trained: Adapted, base: nn.Module, folder: Path) -> str | No
 
     try:
         peft_model = PeftModel.from_pretrained(base, str(folder), adapter_name=trained.name)
-        loaded = Adapted(prefix="", model=peft_model, name=trained.name)
+        loaded = Adapted(prefix="", model=peft_model, name=trained.name)  # no prefix: no larger model contains it
         trained.model.eval()
         loaded.model.eval()
         with torch.no_grad():
@@ -44,7 +44,7 @@ def _list_differences(trained: Adapted, loaded: Adapted) -> Iterator[str]:
     if _outputs_differ(trained, loaded, tolerance):
         yield "its outputs differ from the trained model's"
 
-    state = loaded.base.state_dict()
+    state = loaded.base.state_dict()  # `base` is the model inside PEFT's wrapper, with the adapter's layers
     for name, tensor in trained.base.state_dict().items():
         # An `original_module` is a layer that PEFT has replaced with a trained copy, so it does not affect the outputs.
         is_compared = name in state and ".original_module." not in name
@@ -95,6 +95,7 @@ def _tensors_by_name(output: Any) -> dict[str, Tensor]:
 
 
 def _draw_model_inputs(base: Any) -> dict[str, Tensor]:
+    """Return a synthetic image or text. The seed is fixed, so that both models get the same input."""
     generator = torch.Generator().manual_seed(0)
     config = base.config
     if base.main_input_name == "pixel_values":
@@ -124,6 +125,6 @@ def _draw_layer_input(layer: nn.Module) -> Tensor | None:
         shape = (_BATCH_SIZE, _TOKENS, in_features)
     else:
         return None
-    if not inner.weight.is_floating_point():
+    if not inner.weight.is_floating_point():  # such as a quantised layer
         return None
     return torch.randn(shape, generator=torch.Generator().manual_seed(0)).to(inner.weight)

@@ -45,7 +45,8 @@ def choose_references(table: Table, rows: Columns | None = None, ordered: Collec
         if len(row_counts) < 2:
             continue
         reference = _choose_level(row_counts, is_ordered=name in ordered)
-        if reference != column.levels[design.reference_of(name)]:
+        default_reference = column.levels[design.reference_of(name)]
+        if reference != default_reference:
             columns[name] = column.model_copy(update={"reference": reference})
     return table.model_copy(update={"columns": columns})
 
@@ -54,7 +55,7 @@ def _choose_level(row_counts: Mapping[str, int], is_ordered: bool) -> str:
     """Return the natural reference level, or else the first level. If it is too rare, return the most frequent one."""
     levels = list(row_counts)
     most_frequent = max(row_counts, key=lambda level: row_counts[level])
-    natural = find_baseline(levels)
+    natural = find_baseline(levels)  # recognised by its name, such as "placebo" or "never"
     if not natural:
         natural = levels[0] if is_ordered else _find_lowest_grade(levels)
     if natural is None:

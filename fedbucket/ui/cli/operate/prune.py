@@ -1,4 +1,7 @@
-"""`fedbucket prune`."""
+"""`fedbucket prune`.
+
+A *heartbeat* is a small object that each party of a consortium writes regularly, to show that it is still running.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -45,7 +48,7 @@ def command(parent: str, federation: str | None, before: int | None, keep: int |
             if before is None:
                 assert keep is not None, "either --before or --keep was given"
                 closed_rounds = newest_model(store, name) or 0  # model n is written after n rounds
-                before = closed_rounds - keep
+                before = closed_rounds - keep  # negative if fewer than `keep` rounds have closed
             consortium = consortium_of(name)
             consortiums = [consortium] if consortium else []
             _prune(store, name, before, consortiums, yes)
@@ -55,6 +58,7 @@ def command(parent: str, federation: str | None, before: int | None, keep: int |
             store = open_store(parent)
         else:
             store, _ = parent_bucket(parent, federation=None)
+        # Only a consortium's folder has member lists.
         consortiums = [folder for folder in store.folders() if list_member_lists(store, folder)]
         if not consortiums:
             raise click.UsageError("name the study to prune with --study NAME")

@@ -141,6 +141,7 @@ def _parse_clients(pairs: Sequence[str], sites: int | None) -> dict[str, int]:
 def _describe(path: Path, settings: FederationSettings) -> Iterator[str]:
     weights = layout.load((path / INITIAL_WEIGHTS).read_bytes())
     headline = f"Created {settings.name}: {count(settings.rounds, 'round')} of your own training"
+    # `quorum_option` precedes the number in a suggestion such as "--quorum 2", so it ends with a space.
     yield from format_summary(headline, list_script_fields(path, settings, weights, quorum_option="--quorum "))
     yield from format_notices(list_script_notices(settings, weights))
     yield from format_command("next: ", ["fedbucket", "emulate", str(path / "federation.toml")])
