@@ -16,7 +16,7 @@ from sklearn.datasets import load_digits
 import fedbucket
 
 SITES = ("north", "south", "west")
-ROWS = 500
+ROWS = 500  # per site; the remaining 297 images are the test set
 
 
 def read_rows(part: int) -> tuple[Any, Any]:
@@ -45,7 +45,7 @@ def take_part(settings: str) -> None:
     with fedbucket.connect(settings) as client:
         rows = read_rows(SITES.index(client.id))
         for round_ in client.rounds():
-            round_.submit_gradients(gradients, rows)
+            round_.submit_gradients(gradients, rows)  # clips each gradient, and uploads their sum with noise
         weights = client.final_model().weights
     for variable in model.trainable_variables:
         variable.assign(weights[variable.path])

@@ -48,4 +48,5 @@ def describe_open_metrics(names: Sequence[str]) -> str | None:
 
 def shares_open_metrics(settings: FederationSettings) -> bool:
     """Return whether a federation's updates may carry metrics without noise."""
+    # "open" means without noise. A study whose sites upload sums over their rows attaches no metrics to them.
     return settings.metrics.share == "open" and not settings.uses_sums

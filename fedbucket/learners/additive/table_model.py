@@ -34,6 +34,7 @@ _ASSUMED_DISTINCT_VALUES = 100  # the assumed distinct values of a numeric colum
 _FEW_COMBINATIONS = 10_000  # below this many combinations of input values, many rows probably have identical inputs
 _NONE_HELD_OUT = "no rows were held out, because the inputs have too few combinations (table.holdout)"
 # The codes of the notices that predictions are for the average site. These notices are not results of the study.
+# "average-site" is only a remark, whereas "mean-intercept" is a warning.
 _AVERAGE_SITE_CODES = ("average-site", "mean-intercept")
 _SIGNIFICANT_SITE_EFFECT = 6.0  # in standard errors; this is strict because those errors are underestimated
 _LARGE_SITE_EFFECT = 0.4  # in log-odds, in log rate, or in standard deviations of the target
@@ -116,6 +117,7 @@ class AdditiveTableModel(TableModel):
         if client not in self.sites:
             sentence = f"The model was fitted without rows of {client} and predicts for the average site."
             notices.append(Notice("mean-intercept", sentence, remedy="Validate it on that site's rows first."))
+        # `warnings` repeats notices as text. Clear it, or the constructor would bring the dropped notices back.
         return replace(self, predictor=self.predictor.at_site(client), notices=tuple(notices), warnings=())
 
     def _list_study_notices(self) -> list[Notice]:
@@ -124,6 +126,8 @@ class AdditiveTableModel(TableModel):
     @property
     def averages(self) -> tuple[float, ...] | None:
         """The class shares or the mean target of the training rows; None if the model has no reliable estimate."""
+        # Under the log link, the intercept is not the mean target. "clipped-values" says that the fit has clipped large
+        # targets, which can bias its mean.
         if self.table.has_log_link or any(notice.code == "clipped-values" for notice in self.notices):
             return None
         if self.predictor.pairs and not self.classes:
@@ -149,7 +153,7 @@ class AdditiveTableModel(TableModel):
         model = self.predictor
         contributions: dict[tuple[str, ...], tuple[float, ...]] = {}
         for term in model.terms:
-            if term.is_offset:
+            if term.is_offset:  # the exposure column, whose effect is fixed and not learned
                 continue
             effects = term.locate(model.knots, row).interpolate(model.effects[term.nodes])
             contributions[(term.name,)] = tuple(effects[0].tolist())

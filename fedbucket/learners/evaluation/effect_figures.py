@@ -2,6 +2,9 @@
 
 An *effect* is the amount that is added to the model's score, such as the log-odds. A numeric or date column is drawn as
 a curve. A categorical column gets one row of dots per *level*, that is, per category.
+
+`effect.at` lists a column's levels, or the points of its curve. `effect.values[i][k]` is the effect of `at[i]` on score
+k. Only a model of more than two classes has several scores.
 """
 
 from collections.abc import Sequence
@@ -121,6 +124,7 @@ def _label_points(kind: str, points: Sequence[str | float]) -> tuple[str, ...]:
     if kind == "category":
         return tuple(name_level(str(level)) for level in points)
     if kind == "date":
+        # The points are day numbers. `date.fromordinal` would fail on one outside the years 1 to 9999.
         first_day = date.min.toordinal()
         last_day = date.max.toordinal()
         valid_days = [min(max(int(day), first_day), last_day) for day in points]

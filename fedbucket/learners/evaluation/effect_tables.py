@@ -43,7 +43,7 @@ def _list_effect_rows(table: Table, effect: Effect) -> Iterator[tuple[Any, ...]]
     # `effect.otherwise` is the effect of an unlisted category, or of a missing number.
     if effect.otherwise and effect.kind == "category":
         points.append(("(any other)", effect.otherwise))
-    elif effect.otherwise and any(effect.otherwise):
+    elif effect.otherwise and any(effect.otherwise):  # all 0 if no effect was fitted for missing values
         points.append(("(missing)", effect.otherwise))
     for point, values in points:
         value_and_level = (None, point) if isinstance(point, str) else (point, None)

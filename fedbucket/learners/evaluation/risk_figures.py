@@ -8,6 +8,8 @@ Counts that noise has made negative are kept, because raising them to 0 would bi
 
 An *output* is one class against the rest; two classes have a single output. An *offset* is the difference between a sum
 over the rows and the same sum computed from the bins' typical values.
+
+The argument `total` holds the counts and offsets of all sites together. A *risk* is a predicted probability.
 """
 
 import math
@@ -143,6 +145,7 @@ def _estimate_mean_auc(total: RiskCounts, largest_error: float) -> Estimate | st
     widened_low = (1 - hidden_share) * low
     widened_high = (1 - hidden_share) * high + hidden_share
     widened = estimate_from_bounds(mean.value, widened_low, widened_high)
+    # `widened.error` is derived from an interval that was clipped to [0, 1], so it can be smaller than `mean.error`.
     error = max(mean.error, widened.error)
     if error <= largest_error:
         return widened.model_copy(update={"error": error})
@@ -211,7 +214,7 @@ def _estimate_log_loss(total: RiskCounts, row_cells: Floats, counts: Floats, noi
     if loss is None:
         return TOO_FEW
     is_useful = loss.width <= _WIDEST_LOSS * max(loss.value, 1) and loss.value > 0
-    return loss.within(0) if is_useful else TOO_WIDE
+    return loss.within(minimum=0) if is_useful else TOO_WIDE
 
 
 def _predicted_over_observed(total: RiskCounts, counts: Floats, noise_variance: float) -> Estimate | str:
@@ -223,7 +226,7 @@ def _predicted_over_observed(total: RiskCounts, counts: Floats, noise_variance: 
     if ratio is None:
         return TOO_FEW
     if ratio.error <= _LARGEST_RATIO_ERROR * max(ratio.value, 1):
-        return ratio.within(0)
+        return ratio.within(minimum=0)
     return TOO_WIDE
 
 

@@ -97,12 +97,13 @@ class NeuralSite(Site[Module]):
         return self._training(assignment)
 
     def check(self) -> PreflightResult:
+        # With `is_table_judged`, the caller has already checked the table against the schema.
         if self.schema is not None and not self.access.is_table_judged:
             require_trainable_table(self.source, self.schema)
         return self._training.run_preflight(self.settings)
 
     def estimate_round(self) -> RoundTime | None:
-        if self._task.trains_itself:
+        if self._task.trains_itself:  # the task has its own train()
             return None
         timer = RoundTimer(self._task, self.settings, self.access.client, self.access.clock)
         threads = self._kind.get_threads()
@@ -128,6 +129,7 @@ class NeuralSite(Site[Module]):
         return notice
 
     def list_model_notices(self) -> list[Notice]:
+        """Warn of state in the model, such as running means, that private training discards."""
         is_built_in_task = self.schema is not None
         if not self.settings.uses_dp or is_built_in_task or self._task.trains_itself:
             return []
@@ -225,9 +227,10 @@ class NeuralSite(Site[Module]):
     def measure_gradient_norms(self, data: bytes, max_examples: int) -> list[float]:
         module = self._task.model(seed=0)
         load_into(module, data)
+        # As in private training, batch normalisation uses its stored statistics instead of those of the batch.
         hold_statistics(module, self.settings.train.batch_norm)
         rows = self._training_rows()
-        load_base = bind_base(self._task, seed=0, model=data)
+        load_base = bind_base(self._task, seed=0, model=data)  # a function that reloads the frozen weights
         return measure_gradient_norms(self._task, module, rows, max_examples, self._device, load_base=load_base)
 
     def _training_loss(self, module: Module, rows: Dataset[Any]) -> float:

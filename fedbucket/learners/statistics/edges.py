@@ -38,7 +38,7 @@ def round_edges(column: Numeric | Date, low: float, high: float, bins: int = BIN
     width = span / bins
     step = round_between(0.6 * width, 1.5 * width)  # a round number near the width
     if isinstance(column, Date):
-        step = max(1.0, float(round(step)))
+        step = max(1.0, float(round(step)))  # whole days
     first_multiple = math.floor(low / step)  # gives the nearest edge at or below `low`
     last_multiple = math.floor(high / step) + 1  # gives the nearest edge above `high`
     multiples = range(first_multiple, last_multiple + 1)
@@ -53,7 +53,7 @@ def split_full_bins(edges: Floats, learned: Distribution, max_edges: int) -> Flo
     Equal bins alone would put every quartile of a skewed column into the first bin.
     """
     min_width = NARROW * float(np.diff(edges).max())
-    min_rows = learned.mass.sum() / max_edges  # `mass` has the estimated rows in each interval
+    min_rows = learned.mass.sum() / max_edges  # about the rows per bin, if all bins ended up equally full
     for _ in range(max_edges - len(edges)):
         cut = _cut_fullest_bin(edges, learned, min_rows, min_width)
         if cut is None:

@@ -3,6 +3,8 @@
 The bins come from earlier rounds, and noise may have put them anywhere. Given the bins, the counts have fresh noise of
 known size. So the intervals assume nothing about the bins, nor about where the rows lie within a bin. Badly placed bins
 can widen an interval or cause an estimate to be withheld, but cannot make it wrong. Sampling error is not included.
+
+The range that the bins cover is *agreed* if the study's settings state it. Otherwise it is *learned* from the data.
 """
 
 import math
@@ -139,6 +141,7 @@ class BinnedColumn:
         _, outside_high = outside.ends
         has_many_outside = outside.value > _MAX_OUTSIDE_SHARE or outside_high > _MAX_OUTSIDE_HIGH
         if measured and _is_range_widened(measured, clipped):
+            # Rows outside the bins may well lie inside this wider range, so they are no reason to withhold the mean.
             clipped = _widen_range(measured, clipped)
         elif not is_agreed and has_many_outside:
             return NumberSummary(_OUTSIDE, quantiles)
@@ -173,7 +176,7 @@ class BinnedColumn:
         return bool(is_total_significant or counts.max() > _SINGLE_BIN_FACTOR * threshold)
 
     def _average(self, by_bin: Floats) -> Estimate | None:
-        """Return the mean over the rows of a quantity that has one value per bin."""
+        """Return the mean over the rows of a quantity that has one value per bin; None if noise hides the rows."""
         ones = np.ones(len(self.counts))
         return estimate_ratio(by_bin, ones, self.counts, self.noise_sd**2 * ones)
 
@@ -239,7 +242,7 @@ class BinnedColumn:
         is_narrow = widths[bin_index - 1] <= NARROW * widths.max()
         # A narrow bin with many rows probably holds one repeated value, so report its lower edge without interpolating.
         if is_narrow and self.counts[bin_index] > _REPEATED_SHARE * total:
-            value = max(low, float(self.edges[bin_index - 1]))
+            value = max(low, float(self.edges[bin_index - 1]))  # stay within the interval
         return estimate_from_bounds(value, low, high)
 
 

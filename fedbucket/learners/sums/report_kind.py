@@ -24,7 +24,7 @@ class ReportKind(SumKind):
     result_name: ClassVar[str]
     has_model = False
     holds_out_rows = False
-    counts_own_rows = True
+    counts_own_rows = True  # the study's sums already count the used rows
     default_rounds = 1
 
     @classmethod

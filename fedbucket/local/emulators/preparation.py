@@ -38,7 +38,7 @@ def prepare_run(
     kind = federation.kind
     require_extra(kind.run_extra)
     create_ledgers(federation.clients, run.state)
-    if settings.is_external:
+    if settings.is_external:  # the sites train with their own scripts, so there is no task to check
         model = kind.initial_model(init or kind.find_init(federation.path))
     else:
         _require_local_sources(federation)
@@ -53,6 +53,7 @@ def prepare_run(
         if text:
             note(text)
     start_notices = list_start_warnings(settings, model)
+    # `with_terms` adds the notices on the privacy terms, such as a weak ε, which otherwise come with the result.
     launch_notices = list_launch_notices(settings, with_terms=settings.is_external)
     for notice in (*start_notices, *launch_notices):
         note(notice.line)
@@ -65,5 +66,5 @@ def _require_local_sources(federation: FederationFolder) -> None:
     sources |= {f"{name}.toml": [client.data, client.encoder] for name, client in federation.clients.items()}
     for file, values in sources.items():
         for source in values:
-            if source and in_bucket(source) and not source.startswith("file:"):
+            if source and in_bucket(source):
                 raise SettingsError(file, [f"{source}: an emulated run cannot read a real bucket: name a local copy"])

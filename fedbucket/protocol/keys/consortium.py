@@ -4,6 +4,9 @@ An object is in the parent bucket, unless its class names one of a member's own 
 approval store, in which people record their decisions, and its key store, which holds the keys for secure aggregation.
 
 A record of a *table* holds no rows. It identifies the data that an approval covers, by their source, ledger and query.
+
+A study's `federation` name is CONSORTIUM.STUDY, and `BaseKey` moves the study into a subfolder. For "heart.pilot", the
+pattern "{federation}/decisions/closed.json" gives the key "heart/decisions/pilot/closed.json".
 """
 
 from dataclasses import dataclass
@@ -179,7 +182,8 @@ class SeenTable(BaseKey):
     """In private state: a record of the table as the client first read it.
 
     It stands in for the `TableApproval` with the same `number`, and is stored only if that record is missing or does
-    not identify the query.
+    not identify the query. Earlier versions wrote no `TableApproval`, and one lacks the query if its approver could not
+    read the table.
     """
 
     pattern = "{federation}/decisions/table.{number:04d}.json"

@@ -126,7 +126,8 @@ class MemoryStore:
     def _put(self, key: str, data: bytes) -> str:
         self._versions += 1
         version = str(self._versions)
-        if key not in self._objects and is_key(key):  # other names are never listed
+        # `replace` does not validate its key. An object with an invalid key is stored, but never listed.
+        if key not in self._objects and is_key(key):
             insort(self._keys, key)
         self._objects[key] = _Object(bytes(data), version, self._clock())
         return version

@@ -33,7 +33,7 @@ class Spool:
         except OSError:
             is_complete = False
         if not is_complete:
-            self._move_to_memory()
+            self._move_to_memory()  # copies only the first `size` bytes, and so drops a partly written `data`
             self._file.write(data)
         self.size += len(data)
 

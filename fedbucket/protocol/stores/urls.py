@@ -70,7 +70,7 @@ SCHEMES: tuple[Scheme, ...] = (
     Scheme("memory", ".*", "memory://name", module="memory", shared=False),
 )
 
-_NAME = r"[A-Za-z0-9_-][A-Za-z0-9._-]*"
+_NAME = r"[A-Za-z0-9_-][A-Za-z0-9._-]*"  # one part of a path; it cannot start with a dot, which rules out ".."
 _PATH = re.compile(rf"{_NAME}(?:/{_NAME})*/?", re.ASCII)
 
 

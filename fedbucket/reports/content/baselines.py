@@ -4,6 +4,9 @@ It consists of the *answer* (the report's opening sentence, with its key figure)
 sentences for the methods paragraph. Models are scored on a common test set, on each site's *own* held-out rows, or on
 both. A *gain* is the federated model's improvement over a baseline. The argument `name` is always a metric's name, and
 the *leading* metric is the first in the report's order.
+
+A metric's values are keyed by model: "alone" is the local-only model, and "pooled" is trained on all sites' rows. In a
+study of a table, each site may also fit boosted trees (`has_boosting`). `BEST_ALONE` is then its better local model.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -46,7 +49,9 @@ _NEAR_CONSTANT_REMEDY = "Train fewer weights, or tune {section}.learning_rate an
 
 def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult:
     """Return the report's content on the models' metrics: on the common test set, at each site, and by round."""
-    if run.rounds and not run.trained:  # an untrained model's metrics are meaningless
+    # An untrained model's metrics are meaningless. `run.rounds` is empty if the user's credentials cannot read the
+    # rounds' records, and the model may then be trained all the same.
+    if run.rounds and not run.trained:
         return StudyResult("")  # no title and no content
     parsed = parse_run_summary(summary)
     metrics = list_site_metrics(run)

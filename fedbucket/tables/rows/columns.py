@@ -30,7 +30,7 @@ class Columns:
     Attributes:
         values: the parsed cells.
         weights: shape (n,). The weights of one privacy unit (a row, or all rows of a person) add up to at most 1.
-        persons: shape (n,), the index of each row's person; None unless the model needs it.
+        persons: shape (n,), the index of each row's person, by the study's person column; None unless it is needed.
         own_persons: shape (n,), a numeric code of each row's person, from the person column in the site's own settings.
             It is 0 for a row without an identifier. In a round, it only serves to count persons for the site's minimum
             group size (`min_rows`), and does not affect the values that the site sends.
@@ -99,11 +99,11 @@ def read_split(
     """
     splitter = Splitter(table, path, holdout_key)
     counter = LeftOutCounter(table, per_person)
-    skipped: list[Skipped] = []
+    skipped: list[Skipped] = []  # `read_blocks` appends the malformed lines
     wanted = list(table.read_columns)
     if own_person and own_person not in wanted:
         wanted.append(own_person)
-    own_person_codes = [np.empty(0, np.int64)]
+    own_person_codes = [np.empty(0, np.int64)]  # lets `np.concatenate` work for a file without rows
     for block in read_blocks(path, table, wanted, skipped):
         if own_person is not None:
             codes = code_persons(block[own_person])
@@ -137,9 +137,10 @@ def code_persons(cells: Sequence[str]) -> NDArray[np.int64]:
     """Return a numeric code for each cell of a person column, and 0 for a missing identifier."""
     raw = cells.raw if isinstance(cells, ParsedCells) else RawColumn(cells)
     identifiers = parse_identifiers(raw)
+    # `keys` holds the normalised text of each distinct cell, and `key_indices` points every cell to its key.
     distinct_codes = [text_code(key) if key else 0 for key in identifiers.keys]
     codes = np.array(distinct_codes, np.int64)[identifiers.key_indices]
-    if isinstance(cells, ParsedCells):
+    if isinstance(cells, ParsedCells):  # parsing has also marked the site's own codes for a missing value
         return np.where(cells.missing, 0, codes)
     return codes
 

@@ -41,7 +41,12 @@ _DIFFERING_ROWS_REMEDY = (
 
 @contextmanager
 def open_round(ranks: Ranks, assignment: Assignment, table: str, source: str) -> Iterator[None]:
-    """Let the other ranks load the task, the rows and the global model, and free them afterwards."""
+    """Let the other ranks load the task, the rows and the global model, and free them afterwards.
+
+    Args:
+        table: the name of the client's table that the study uses.
+        source: the location of rank 0's copy of that table, which ranks on the same machine read too.
+    """
     request = RankRequest(step="open", table=table, source=str(source))
     _request_all(ranks, pack(request, assignment.settings, assignment.model))
     try:
@@ -110,7 +115,7 @@ class DividedSums:
         self._setup = setup
         self._local_sums = local_sums
         self._has_compared_setups = False
-        self._row_error: BaseException | None = None
+        self._row_error: BaseException | None = None  # the last error that an example raised, for the warning
 
     @renamed_arguments(saves="checkpointer")
     def __call__(self, sample: Slots | None, slots: Slots, checkpointer: Checkpointer) -> ClippedSum:
@@ -139,6 +144,7 @@ class DividedSums:
         take_snapshot = partial(snapshot, checkpointed, optimizer=None, progress=progress)
         unsent_weights = list_changing_tensors(self._model)  # only a sum's first requests carry the weights
         self._row_error = None
+        # Each pass covers up to `longest_span` slots per rank, and may then save a checkpoint.
         while progress["slots"] < len(rows):
             stop = min(len(rows), progress["slots"] + longest_span * self._ranks.size)
             spans = divide_slots(progress["slots"], stop, micro_batch, self._ranks.size)

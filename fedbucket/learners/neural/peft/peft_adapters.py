@@ -30,7 +30,7 @@ def load_adapter(task: Task, module: Module, folder: Path) -> None:
     try:
         adapter_weights = load_file(folder / WEIGHTS)
         config = peft.PeftConfig.from_pretrained(str(folder.resolve()))
-        if (folder / OTHER_WEIGHTS).exists():
+        if (folder / OTHER_WEIGHTS).exists():  # trained weights outside the adapter, such as a custom head
             other_weights = load_file(folder / OTHER_WEIGHTS)
         else:
             other_weights = {}
@@ -52,7 +52,7 @@ def load_adapter(task: Task, module: Module, folder: Path) -> None:
         )
     if differences:
         raise TaskError(f"the adapter in {folder} does not match {task.path}: {'; '.join(differences)}")
-    with task.blamed(f"loading the adapter in {folder}"):
+    with task.blamed(f"loading the adapter in {folder}"):  # turns an error into a TaskError
         adapted.load_weights(adapter_weights)
         module.load_state_dict(other_weights, strict=False)
 

@@ -190,12 +190,13 @@ class ClippedGradients:
         dimension = sum(total.numel() for total in sums.values())
         relative_margin = rounding_margin(all_slots or len(slots), dimension)
         max_norm = self._clip_norm * (1 - relative_margin)
-        pin_threads()
+        pin_threads()  # an example's rounding also depends on the number of threads
 
         checkpointed = {**sums, SLOTS: torch.from_numpy(slots.copy())}
         if self._layers is None:  # the layers have not been searched for yet
             self._layers = self._find_tapped_layers(state, inputs, targets)
-        # Resuming restores the random state. So it must follow the trial above, which may draw random numbers.
+        # Resuming overwrites the sums and slots in `checkpointed` in place. It also restores the random state, so it
+        # must follow the trial above, which may draw random numbers.
         progress = resume(checkpointer, checkpointed, optimizer=None)
         non_finite: int = progress.get("non_finite", 0)
         slots_done = progress.get("slots", 0)
@@ -209,6 +210,8 @@ class ClippedGradients:
             is_occupied = torch.from_numpy(rows != PADDING_SLOT)
             with guard_memory(len(rows), parameters, self._layers):
                 gradients = self._compute_gradients(state, fill_slots(inputs, rows), fill_slots(targets, rows))
+                # In some builds of torch, functions such as `sin` round a row differently depending on the other rows.
+                # The pass above has recorded which functions the model calls.
                 if len(rows) > 1 and needs_single_rows(self._model, self._functions, device):
                     self._micro_batch = 1
                     continue  # discard these gradients, and repeat the slots one at a time
@@ -385,6 +388,8 @@ def _backward(loss: Tensor, leaves: list[Tensor], *, create_graph: bool) -> tupl
 
 def _arrange_in_memory(parameter: Tensor) -> Tensor:
     """Return a parameter in aligned memory, with the channels last if it is a convolution kernel.
+
+    Alignment affects an example's rounding, so it must not vary.
 
     The channels-last strides are set even for a single channel. PyTorch then lays out all activations in the same way,
     which makes its CPU operations, especially pooling, up to ten times faster.

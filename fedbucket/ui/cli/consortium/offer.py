@@ -98,7 +98,8 @@ def command(
         consortium = offering.choose_consortium(member.client.settings, consortium, str(client))
         root = Root(client.parent / FOLDER)
         has_terraform_root = root.read_record("client") is not None
-        # With a Terraform root, `client` is generated from the root's client.toml, so changes go into that file.
+        # A root is the Terraform folder of a cloud deployment. If there is one, `client` is generated from the root's
+        # client.toml, so changes go into that file.
         settings_file = root.folder / "client.toml" if has_terraform_root else client
         draft = joining.draft_client(settings_file, client=None, data=None)
 
@@ -166,7 +167,8 @@ def _retract(member: Member, draft: Draft, consortium: str, label: str, yes: boo
 
 def _finish(client: Path, draft: Draft, consortium: str, has_terraform_root: bool) -> None:
     """Send the offer, unless the member's cloud functions will send it, and print what remains to be done."""
-    member = open_member(client)
+    member = open_member(client)  # read the settings again, because the command may have changed them
+    # The client sends nothing more for an approved study whose table has changed.
     notices = [Notice("table-changed", text) for text in list_stopped_studies(member, draft.settings)]
     echo_lines(format_notices(notices))
     if has_terraform_root:
