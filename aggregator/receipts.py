@@ -1,8 +1,8 @@
 """Validate an uploaded update, and return the receipt that accepts or rejects it.
 
 The header must list the expected tensors. One streaming pass over the data then computes the digest. Unless the update
-is masked, that pass also checks that every value is finite, and measures the norm. For trained weights, the norm is the
-distance from the global model.
+is masked for secure aggregation, that pass also checks that every value is finite, and measures the norm. For trained
+weights, the norm is the distance from the global model.
 
 `rounds.record` calls `validate_answer` for each answer, which is an update or a notice that the client skips the round.
 """
@@ -284,6 +284,7 @@ def _scan_weights(update: WeightFile, model: WeightFile, workers: int) -> tuple[
     jobs = (
         partial(_measure_stripe, update, model, pieces) for pieces in stripes(update.layout.floating, _BLOCK_ELEMENTS)
     )
+    # This thread hashes the stripes while the others read and measure, so it counts as one of the workers.
     for chunks, stripe_squared_distance in run_in_order(jobs, workers, caller_works=True):
         for data in chunks:
             digest.update(data)

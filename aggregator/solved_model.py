@@ -74,7 +74,7 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
     Raises:
         SumNormExceeded: the norm of a masked total exceeds what honest clients can produce.
     """
-    if not inputs.members:
+    if not inputs.members:  # the members are the clients whose sums the round accepted
         return None
     settings = inputs.settings
     sum_round = find_kind(inputs.settings).plan[round_]
@@ -82,7 +82,7 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
     noise_sd_per_client = client_noise_sd(settings, sum_round)
 
     totals_by_client = {}
-    if inputs.masks is None:
+    if inputs.masks is None:  # without secure aggregation, each client's sum can be read
         values = np.zeros(sum_round.size)
         for member in inputs.members:
             client_sum = read_all(member.file, [Piece(SUM, 0, sum_round.size)])

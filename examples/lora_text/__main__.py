@@ -24,6 +24,7 @@ NEUTRAL_LIMIT = 0.5  # a text with a rating between −0.5 and 0.5 has no clear 
 TRAINING_TEXTS = 500  # per client
 TEST_TEXTS = 250  # per client
 LENGTH = 24  # texts are cut or padded to this many tokens
+# How to train the pooled and local-only models with which the report compares the federated model.
 BASELINE = """
 [baseline_train]
 optimizer = "adam"

@@ -171,13 +171,13 @@ class Site(ABC, Generic[Model]):
         return []
 
     def count_summed_rows(self) -> int | None:
-        """Return the number of rows that enter a sum without noise; None if the site uploads trained weights."""
+        """Return the exact number of rows that enter the site's sums; None if the site uploads trained weights."""
         return None
 
     def list_cells(self) -> list[CountedRows]:
         """Return the sizes of the groups of rows to which `min_rows` applies (see `min_rows.list_cells`).
 
-        The list is empty if the site uploads trained weights.
+        `min_rows` is the site's minimum group size. The list is empty if the site uploads trained weights.
         """
         return []
 
@@ -269,7 +269,7 @@ class Site(ABC, Generic[Model]):
         return b""
 
     def score_predictor(self, model: Predictor, test: str | None = None) -> Scores | None:
-        """Return the scores of any table model, with the rows, metrics and jackknife groups of `score`."""
+        """Score another kind of table model, such as one of the own models, on the same rows and metrics as `score`."""
         return None
 
     def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, Model]:

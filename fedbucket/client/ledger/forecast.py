@@ -1,4 +1,8 @@
-"""Forecast a privacy ledger's ε after further rounds of a federation. Nothing is charged."""
+"""Forecast a privacy ledger's ε after further rounds of a federation. Nothing is charged.
+
+`genesis` is the entry that opened the ledger, and `charges` are the rounds that it has paid for. The ε "if masks fail"
+is the weaker guarantee that remains if secure aggregation fails, so that only the client's own noise protects it.
+"""
 
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -90,7 +94,7 @@ def _events_after(
     planned = []
     for round_ in rounds:
         mechanism = mechanism_of(federation, client, round_)
-        if mechanism is None:
+        if mechanism is None:  # a study without differential privacy is not charged
             continue
         spending = spending_of(mechanism, round_)
         if adds_both_totals:

@@ -61,6 +61,7 @@ def _reveal_shares(party: Party, dealt: Dealt, absent_clients: Sequence[str]) ->
     """Return the shares of one member's secrets that the answer reveals; None if the member dealt invalid shares."""
     roster = party.settings.roster
     num_secrets = len(roster) + 1  # secret 0 is the dealer's own, and secret k belongs to its pair with client k
+    # Decrypt this client's row of shares from the dealer, `dealt.client`.
     row = party.open(dealt.client, dealt.row, dealt.body_sha256)  # None if decryption fails
     if row is None or len(row) != SHARE_BYTES * num_secrets:
         return None

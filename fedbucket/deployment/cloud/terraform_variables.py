@@ -1,6 +1,7 @@
 """Compute the variables of a *root*, the Terraform folder that `fedbucket invite` or `fedbucket join` generates.
 
-The command's options are validated, and merged with the values that the root already has.
+The command's options are validated, and merged with the values that the root already has (`existing`). The
+argument `record` names the root's cloud, its side (parent or client) and its consortium.
 """
 
 import re
@@ -48,6 +49,7 @@ class DeploymentTarget:
         account: the Google Cloud project or the Azure subscription.
         approvers: the users or groups who may approve studies.
         operators: in Azure, the users or groups with access to the party's storage.
+        timer_region: in Google Cloud, where the functions' timers run, for a `region` without Cloud Scheduler.
     """
 
     account: str | None = None
@@ -103,7 +105,7 @@ def merge_variables(
     if record.cloud == "azure":
         variables.setdefault("name", _make_azure_name(party, random_bytes))
         variables["operators"] = _merge_operators(existing, placement)
-        variables.setdefault("applier_is_operator", True)
+        variables.setdefault("applier_is_operator", True)  # whoever runs `terraform apply` also gets access
     return variables | _timer_variables(record, existing, placement)
 
 

@@ -11,7 +11,11 @@ from fedbucket.tables.rows.encoding import Floats
 
 
 class EvaluationSums:
-    """The two evaluation rounds of a table's additive model."""
+    """The two evaluation rounds of a table's additive model.
+
+    Round 0 finds where the values lie: it places the bins of predicted risks or, for a numeric target, finds the limit
+    to which errors are clipped. Round 1 then measures with those bins or that limit.
+    """
 
     def __init__(self, table: Table, is_noised: bool = True) -> None:
         self._table = table
@@ -28,6 +32,7 @@ class EvaluationSums:
         targets = rows.values[self._table.target]
         if self._table.classes:
             return self._sums.sum_rows(index, state, outputs, targets, rows.weights)
+        # `ErrorSums` takes values in standard deviations from the target's centre.
         predicted = standardize(outputs[:, 0], state)
         observed = standardize(targets, state)
         return self._sums.sum_rows(index, state, predicted, observed, rows.weights)

@@ -80,19 +80,21 @@ class RoundTrainer:
     def train(self, task: Task, source: str, dataset: Dataset[Any] | None, assignment: Assignment) -> Learned:
         """Return the round's update, without metrics. `dataset` is None if the task trains itself."""
         settings = assignment.settings
-        mechanism = assignment.mechanism
+        mechanism = assignment.mechanism  # None without differential privacy
         # `own_model` is the model as the task built it, before the global weights were loaded.
+        # Only example-level privacy needs it, and it is None otherwise.
         module, own_model = self._models.build(task, settings, assignment.model)
 
         # A changed task or row count invalidates the checkpoints.
         row_count = 0 if dataset is None else len(cast(Sized, dataset))
         checkpointer = assignment.checkpointer.with_identity(task_sha256=task.version, examples=str(row_count))
         if mechanism is not None:
-            hold_statistics(module, settings.train.batch_norm)
+            hold_statistics(module, settings.train.batch_norm)  # batch normalisation uses its stored statistics
             check_model_for_privacy(task, module, mechanism)
 
+        # The caller refuses example-level privacy for a task that trains itself, so that unit always has a `dataset`.
         if dataset is not None and mechanism is not None and mechanism.privacy.unit == "example":
-            with watch_frozen(task, module):
+            with watch_frozen(task, module):  # raises TaskError if training changes a frozen weight
                 difference = self._train_per_example(
                     task, module, own_model, dataset, mechanism, checkpointer, assignment.round
                 )

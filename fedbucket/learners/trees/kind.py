@@ -33,7 +33,7 @@ class TreesKind(SumKind):
     """Gradient-boosted trees for classification and regression."""
 
     default_rounds = 26  # the two binning and two evaluation rounds bring the total to 30
-    keeps_full_quorum = True
+    keeps_full_quorum = True  # with secure aggregation, `fedbucket start` keeps a quorum of all sites
     purposes = {**SumKind.purposes, "grid": "to find the value ranges", "zoom": "to place bins"}  # noqa: RUF012
 
     @classmethod
@@ -79,6 +79,7 @@ class TreesKind(SumKind):
         learner = TreesLearner(StudyParameters(self.table, self.settings.rounds, len(rows), noise_sd=0.0))
         state = learner.initial_state()
         for round_, planned in enumerate(learner.plan):
+            # Skip the final evaluation rounds. The fitting rounds measure the held-out loss for early stopping.
             if not planned.held_out:
                 total = Total(learner.row_sum(round_, state, split), noise_sd=0.0)
                 state = learner.advance(round_, state, total)

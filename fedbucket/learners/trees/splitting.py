@@ -3,6 +3,8 @@
 An *open* node is a leaf that may be split now. For each open node and bin, a histogram has several *channels*: the
 summed residuals, the summed *curvatures* (second derivatives of the loss; only for classification) and the number of
 rows. A candidate split puts a column's bins in some order, and sends those up to a *cut* to the left.
+
+`outputs` is the number of scores that a tree predicts. Residuals and curvatures each have one channel per output.
 """
 
 from collections.abc import Iterator, Sequence
@@ -61,6 +63,7 @@ def choose_splits(histograms: Sequence[Floats], are_categories: Sequence[bool], 
         for order, left in _list_candidates(sums, is_category, outputs):
             gains = _measure_gains(totals[:, nodes, None], left, outputs)
             best_cuts = gains.argmax(axis=1).tolist()
+            # `totals` covers all nodes, and is indexed by `node`. The other arrays cover only `nodes`, by `index`.
             for index, (node, cut) in enumerate(zip(nodes.tolist(), best_cuts, strict=True)):
                 gain = float(gains[index, cut])
                 gain_to_beat = best[node].gain if node in best else _MIN_GAIN
@@ -82,7 +85,7 @@ def _measure_gains(totals: Floats, left: Floats, outputs: int) -> Floats:
 
 def _list_candidates(sums: Floats, is_category: bool, outputs: int) -> Iterator[tuple[Indices, Floats]]:
     """Yield orders of the bins, shape (nodes, bins), each with the sums to the left of every cut."""
-    if not sums.size:
+    if not sums.size:  # no node has enough rows to be split
         return
     if is_category:
         yield from _list_category_candidates(sums, outputs)

@@ -19,8 +19,8 @@ class TreesState(StateView):
     spans = TensorField("bins.spans")  # (numeric columns, spans, 3): each span's two ends and its number of cells
     cuts = TensorField("model.cuts")  # (numeric inputs, bins − 2): the boundaries; one bin is for missing values
     ranges = TensorField("model.ranges")  # (numeric inputs, 2): the lower and upper end of the counted values
-    target_centre = Scalar("model.target", 0)
-    target_scale = Scalar("model.target", 1)
+    target_centre = Scalar("model.target", index=0)
+    target_scale = Scalar("model.target", index=1)
 
     intercept = TensorField("model.intercept")  # (outputs,)
     increments = TensorField("model.increments")  # (trees, splits, 2, outputs): each side's addition to the scores

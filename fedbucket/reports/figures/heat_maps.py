@@ -57,14 +57,14 @@ def draw_heat_map(plot: HeatMap) -> Chart:
 
 def _draw_cell(relative_value: float, *inside: Markup, **box: object) -> Markup:
     """Return the rectangle for a value that has been divided by the plot's `limit`, at which a cell is fully opaque."""
-    colour = "point series-1" if relative_value > 0 else "point series-0"
+    colour = "point series-1" if relative_value > 0 else "point series-0"  # classes in the report's style sheet
     return tag("rect", *inside, class_=colour, fill_opacity=f"{min(abs(relative_value), 1):.2f}", **box)
 
 
 def _label_columns(plot: HeatMap, top: int) -> tuple[list[Markup], int]:
     """Return the columns' labels and their number of lines. Labels that would overlap are staggered over more lines."""
     labels = [shorten_name(column, _LONGEST_LABEL) for column in plot.columns]
-    needed_width = max(map(len, labels)) * LETTER * len(labels)
+    needed_width = max(map(len, labels)) * LETTER * len(labels)  # `LETTER` is a character's width in px
     num_lines = 1 + int(needed_width / _MIN_WIDTH)
     ticks = []
     for index, label in enumerate(labels):
@@ -84,6 +84,7 @@ def _draw_key(limit: float, top: int) -> list[Markup]:
             _draw_cell(step / _KEY_STEPS, x=f"{left_percent}%", y=top, width=f"{_SWATCH_WIDTH}%", height=10)
         )
     baseline = top + 9  # 1 px above the swatches' lower edge
+    # The swatches reach from 32 % to 68 % of the width, and the labels stand just outside them.
     low_label = text(_format_signed(-limit), x="30%", y=baseline, class_="tick end")
     high_label = text(_format_signed(limit), x="70%", y=baseline, class_="tick")
     return [low_label, *swatches, high_label]

@@ -44,6 +44,8 @@ def flower_task(app: str, project: Path) -> str:
     server_module, _, _ = server_app.partition(":")
 
     client_ast = parse_module(module_name)
+    # Flower's server sends the app further settings in each round, such as a learning rate. The task must supply them
+    # instead, so they are inferred from the source code.
     train_config = infer_train_config(client_ast, parse_module(server_module), run_config)
     if train_config:
         log.warning(

@@ -33,7 +33,7 @@ class HeldTable:
 
     content: bytes | ScratchTable = field(repr=False)
     suffix: str = ".parquet"
-    declared: FileFormat | None = None
+    declared: FileFormat | None = None  # the `[file]` settings with which to read it
 
 
 TableSource = Path | str | HeldTable
@@ -162,7 +162,7 @@ def _make_local(table: TableSource, scratch: Path, name: str) -> str | Path:
             path.touch(0o600)
             path.write_bytes(table.content)
         return Source.of(path, table.declared)
-    if isinstance(table, str):
+    if isinstance(table, str):  # it may be the URL of a table in a bucket, which is downloaded
         return data_source(Path(), table, scratch)
     return table
 

@@ -60,7 +60,7 @@ def _describe_column(column: Numeric | Category | Date) -> str:
 
 
 def _describe_numeric_settings(column: Numeric) -> Iterator[str]:
-    if column.missing not in (None, "column"):
+    if column.missing not in (None, "column"):  # "column" asks for an indicator instead of a replacement value
         yield f"missing values count as {column.missing}"
     if column.plausible:
         low, high = column.plausible
@@ -72,5 +72,5 @@ def _describe_numeric_settings(column: Numeric) -> Iterator[str]:
 
 
 def _describe_label_and_unit(column: Numeric | Category | Date) -> str:
-    texts = column.model_dump(include={"label", "unit"})
+    texts = column.model_dump(include={"label", "unit"})  # omits those that are not set
     return "".join(f"; {setting} {text!r}" for setting, text in texts.items())

@@ -61,9 +61,9 @@ class Survey:
     def add_block(self, block: RawBlock) -> None:
         """Count the next rows of the surveyed columns."""
         for name in self.values:
-            cells = block.columns[name]
-            self.add(name, cells)
-        self.rows += len(cells)  # all columns have the same length
+            self.add(name, block.columns[name])
+        first_name = next(iter(self.values))
+        self.rows += len(block.columns[first_name])  # all columns have the same length
         self.separator = block.separator
 
     def add(self, name: str, cells: RawColumn) -> None:
@@ -74,6 +74,7 @@ class Survey:
             self._add_random_sample(name, cells)
             return
         # Start sampling once the earlier blocks, or the first cells of this block, have too many distinct values.
+        # A table of up to `_PROBED_ROWS` rows is always counted in full.
         if name not in self.sampled and self.rows + len(cells) > _PROBED_ROWS:
             first_cells = cells.take(np.arange(min(len(cells), _PROBED_ROWS)))
             distinct_texts, _ = first_cells.distinct()
@@ -161,7 +162,8 @@ def take_survey(source: Source, names: Sequence[str], files: int = 1) -> Survey:
     """Read a table once and count the values of some columns; raises TaskError if it is malformed.
 
     Args:
-        files: if several files are large together, their number. The size of the sample is divided among them.
+        files: 1, unless this is one of several files that together are too large for memory. It is then their number,
+            and the size of the sample is divided among them.
     """
     survey = Survey({name: Counter() for name in names}, files=files)
     if names:

@@ -1,4 +1,8 @@
-"""Excel and OpenDocument workbooks, and the files of SPSS, Stata and SAS. Their libraries are optional."""
+"""Excel and OpenDocument workbooks, and the files of SPSS, Stata and SAS. Their libraries are optional.
+
+The argument `declared` is the `[file]` section of the site's client.toml. An opened table has a function `read`, which
+yields the columns at `positions` in blocks of rows, and reports its progress from 0 to 1 to `advance`.
+"""
 
 import zipfile
 from collections.abc import Iterator, Sequence
@@ -56,7 +60,7 @@ def read_sheet(path: Path, sheet: str | None) -> list[list[Any]]:
         if sheet is not None and sheet not in book.sheet_names:
             raise TaskError(f"{path}: expected a sheet {sheet!r} (file.sheet), got {book.sheet_names!r}")
         worksheet = book.get_sheet_by_name(sheet or book.sheet_names[0])
-        return list(worksheet.to_python(skip_empty_area=False))
+        return list(worksheet.to_python(skip_empty_area=False))  # keep leading empty rows, which `title_lines` counts
 
 
 def _find_first_nonempty_row(rows: Sequence[Sequence[Any]]) -> int | None:

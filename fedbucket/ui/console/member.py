@@ -37,7 +37,7 @@ from fedbucket.ui.console.surveys import survey_member
 
 pages = Blueprint("member", __name__)
 
-_REFUSAL_LIFETIME = decisions.DEFAULT_DAYS * 24 * 3600  # seconds
+_REFUSAL_LIFETIME = decisions.DEFAULT_DAYS * 24 * 3600  # seconds; a refusal expires like an approval
 
 
 @pages.get("/")
@@ -47,6 +47,7 @@ def overview() -> str:
     order = read_order()
     tables = read_client(current_party().client_file).list_tables()
     table_names = {name: name for name in tables}
+    # The member has given the default table no name, so show its file's name.
     if DEFAULT_TABLE in tables:
         table_names[DEFAULT_TABLE] = PurePath(tables[DEFAULT_TABLE].data).name
     return render(
@@ -127,7 +128,7 @@ def confirm_table(name: str) -> str | tuple[str, int]:
     """Confirm that an approval also applies to a changed table."""
     with current_party().changing:
         member, settings = _open_study(name)
-        require_shown(settings.name, settings.sha256)
+        require_shown(settings.name, settings.sha256)  # the form must have been made for these settings
         study_review = _build_review(member, settings)
         try:
             _require_shown_table(study_review)
@@ -151,7 +152,7 @@ def _read_confirmed(study_review: Review) -> list[questions.Topic]:
 
 def _require_shown_table(study_review: Review) -> None:
     """Raise ConsentRefused if the member's table has changed since the review page was shown."""
-    shown_digest = read_field("table")
+    shown_digest = read_field("table")  # empty if the page showed no table
     table = study_review.table.current
     if shown_digest and table is not None and shown_digest != table.sha256:
         raise ConsentRefused("nothing was recorded: the table has changed since this page was shown. Review it again")

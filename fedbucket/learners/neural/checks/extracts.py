@@ -72,7 +72,7 @@ def _extract_text(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
         remaining = [line for row, line in enumerate(lines) if row not in without]
         path.write_bytes(header + b"".join(remaining))
 
-    if len(lines) > EXTRACT_ROWS:  # only small extracts need a ranking
+    if len(lines) > EXTRACT_ROWS:  # only small extracts get the leave-one-out checks that need a ranking
         return write, np.arange(len(lines))
     columns = _parse_numbers(lines, _guess_delimiter(header))
     return write, _order_rows(columns, len(lines))
@@ -113,6 +113,7 @@ def _extract_npz(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
         raise ValueError(f"{source} is read as a whole, and has more than {_MAX_BYTES} bytes")
     with np.load(source) as file:
         arrays = dict(file)
+    # The longest arrays are taken to have one entry per row. Others, such as class names, are copied unchanged.
     lengths = {name: len(array) for name, array in arrays.items() if array.ndim > 0}
     row_count = max(lengths.values())
     per_row_names = [name for name, length in lengths.items() if length == row_count]

@@ -55,6 +55,7 @@ def hold_statistics(model: nn.Module, choice: BatchNormChoice) -> None:
                 "GroupNorm. The coordinator converts it if it starts the study with --task, from fedbucket 0.4.0 on, "
                 "or creates a script's study with fedbucket.new_from_model()"
             )
+        # Later calls of model.train() must not switch this layer back to batch statistics.
         layer.train = partial(_keep_evaluating, layer)
         layer.training = False
 
@@ -89,7 +90,7 @@ def _find_layers_using_batch_statistics(model: nn.Module) -> dict[str, Any]:
 
 def _needs_groups(layer: Any, choice: BatchNormChoice) -> bool:
     """Return whether a layer must become a GroupNorm. "auto" converts layers whose statistics were never trained."""
-    if not layer.track_running_stats or layer.running_var is None:
+    if not layer.track_running_stats or layer.running_var is None:  # it has no stored statistics to use
         return True
     if choice == "group":
         return True
@@ -126,6 +127,8 @@ def _convert(layer: Any, groups: int) -> None:
     layer.num_groups = groups
     layer.num_channels = layer.num_features
     layer.register_buffer(GROUPS, torch.tensor(groups))
+    # A custom subclass of instance normalisation needs neither branch: without stored statistics, it already normalises
+    # each example by itself.
     if type(layer).__module__.startswith("torch.nn."):
         layer.__class__ = nn.GroupNorm
     elif is_batch_norm(layer):  # keep a subclass's own forward(), which may do more, such as apply an activation

@@ -3,7 +3,8 @@
 A *term* has one coefficient, and is a tuple of *factors*: one for a main effect, and two for an interaction. A factor
 is a numeric input's value, or the indicator of a level, a site or a missing value.
 
-A numeric input's effect is stated per *step*: a change of the input by a round amount, such as 10 years.
+A numeric input's effect is stated per *step*: a change of the input by a round amount, such as 10 years. The step
+follows from the input's *spread*, the typical distance of its values from their centre.
 """
 
 import math
@@ -77,6 +78,7 @@ class TermTable:
         remaining = list(self.estimates.coefficients)
         by_term = {}
         # Match terms and coefficients by their common order, because two terms may have the same name.
+        # Some terms have no coefficient, such as one that the data cannot estimate.
         for term in self.design.terms:
             if remaining and remaining[0].term == self.design.name_term(term):
                 by_term[term] = remaining.pop(0)
@@ -154,6 +156,7 @@ class TermTable:
         rows: list[Row] = []
         for name in inputs:
             rows += self._list_rows(name, self.main_effects(name), is_main=name == main)
+        # Next come the interactions and the indicators of missing values, and last the sites.
         for term in self.coefficients:
             is_interaction = len(term) > 1
             if is_interaction or term[0].is_missing:

@@ -2,6 +2,8 @@
 
 A `Participation` answers the *stand-alone* studies: those outside any consortium, each with an `[[agreement]]` in
 client.toml. A `MemberLoop` answers the studies of the site's consortiums.
+
+*Blocks* are the pieces of a large table that the client stores while a study runs.
 """
 
 import logging
@@ -107,7 +109,7 @@ def command(
 def _participate(client: Path, downloads: Path, once: bool, every: int | None, out: Path, until: str | None) -> int:
     """Take part, and start again whenever the settings change. Nothing is sent while changed settings are invalid."""
     watched = WatchedFile(client)
-    status = _run(watched, downloads, once, every, out, until)
+    status = _run(watched, downloads, once, every, out, until)  # invalid settings at the start end the command
     while status is None:  # the settings have changed
         log.info("%s has changed: continuing with its new settings", client)
         watched = WatchedFile(client)
@@ -137,7 +139,7 @@ def _run(
     awaited_study = _full_study_name(settings, until) if until else None
     deployed_client = deployed(settings, folder, downloads, str(client_file), is_function=False, environment=os.environ)
     if once:
-        # `pace` decides when training saves a checkpoint or pauses.
+        # Let the first SIGTERM pause training at a checkpoint, instead of ending the process at once.
         pace = replace(deployed_client.pace, is_shutting_down=watch_for_shutdown())
         deployed_client = replace(deployed_client, pace=pace)
 
@@ -180,7 +182,7 @@ def _run(
         has_consortium_progress = loop.take_progress()
         has_progress = has_stand_alone_progress or has_consortium_progress
         should_retry = pauses.wait(problems, pacing.next_pause(has_progress))
-        if should_retry:
+        if should_retry:  # the user has asked for a retry, or has changed a file that may fix a problem
             participation.retry()
             loop.retry()
     return None
@@ -197,11 +199,11 @@ def _run_stand_alone(
     status: int | None
     if once:
         status = participation.once()
-    elif participation.run_until_done(every, watched.has_changed, pauses):
+    elif participation.run_until_done(every, watched.has_changed, pauses):  # all studies have finished
         status = participation.outcome_status
     elif watched.has_changed():
         status = None
-    else:
+    else:  # a study was refused
         status = FAILED
     pauses.report(participation.problems)
     return status
