@@ -31,6 +31,7 @@ def find_best(store: Store, settings: FederationSettings, rounds: int) -> Best |
         summary = read_summary(store, settings.name, round_)
         if summary is None or summary.stale_rounds:
             continue
+        # A round without the metric, directly after the best round, also has 0 stale rounds. So compare the value too.
         if summary.metrics.get(metric) == last_summary.best:
             model_key = str(keys.Model(settings.name, round_))
             return Best(federation=settings.name, round=round_, model=model_key, metric=metric, value=last_summary.best)

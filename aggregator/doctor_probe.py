@@ -2,6 +2,8 @@
 
 The command writes a small object, the probe, which triggers a function. The function tries the actions listed here,
 each of which must be either allowed or denied, and stores the results.
+
+An *inbox* is a client's own bucket, in which the parent creates *tickets* that trigger the client's function.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -22,7 +24,7 @@ def make_responder(parent: Parent, clock: Callable[[], float], environment: Mapp
         home=parent.store,
         permissions=lambda: _permissions(parent),
         checks=lambda: (),  # the parent has no further checks
-        side=source_folder,
+        side=source_folder,  # this code is hashed to identify the deployed version
         clock=clock,
         alerts=read_alerts_flag(environment),
     )
@@ -30,17 +32,17 @@ def make_responder(parent: Parent, clock: Callable[[], float], environment: Mapp
 
 def _permissions(parent: Parent) -> Iterator[Permission]:
     """Yield the permissions to test in the inbox of every consortium member and every federation's client."""
-    for federation in parent.store.folders():
-        members = read_members(parent.store, federation)
+    for folder in parent.store.folders():  # each is named after a consortium or a stand-alone federation
+        members = read_members(parent.store, folder)  # None unless it is a consortium
         if members is not None:
-            ticket_prefix = keys.tickets(keys.study_name(federation, "probe"))  # "probe" is a placeholder study
+            ticket_prefix = keys.tickets(keys.study_name(folder, "probe"))  # "probe" is a placeholder study
             for member in members.members:
                 if member.inbox:
                     yield from _inbox_permissions(parent.open_inbox(member.inbox), ticket_prefix)
-        if exists(parent.store, str(keys.Settings(federation))):
-            for entry in read_settings(parent.store, federation).client:
+        if exists(parent.store, str(keys.Settings(folder))):
+            for entry in read_settings(parent.store, folder).client:
                 if entry.inbox is not None:
-                    yield from _inbox_permissions(parent.open_inbox(entry.inbox), keys.tickets(federation))
+                    yield from _inbox_permissions(parent.open_inbox(entry.inbox), keys.tickets(folder))
 
 
 def _inbox_permissions(inbox: Store, ticket_prefix: str) -> Iterator[Permission]:

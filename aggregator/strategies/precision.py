@@ -41,7 +41,7 @@ def weights(settings: FederationSettings, members: Sequence[StoredUpdate], moved
     inverse_sizes = [1 / member.num_examples for member in members]
     num_clients = len(members)
 
-    sum_of_squares = _sum(member.unmasked_norm**2 for member in members)
+    sum_of_squares = _sum(member.unmasked_norm**2 for member in members)  # Σ_k ‖u_k‖²
     spread = max(0.0, sum_of_squares - num_clients * moved**2)  # Σ_k ‖u_k − ū‖² = Σ_k ‖u_k‖² − K‖ū‖²
     total_variance = 0.0
     if num_clients > 1:

@@ -26,6 +26,7 @@ Twenty sites train one network on handwritten digits. Each of the 40 rounds is t
 
 The sites are artificial and small, with about 67 images each. Larger sites often do better alone.
 """
+# The report's description of how the data were divided among the sites.
 SPLIT = (
     "The sites are artificial and small, with about 67 images each, and each has its own mix of digits. Larger sites "
     "often do better alone. A site's held-out rows are test images in its own mix, so they overlap between sites"

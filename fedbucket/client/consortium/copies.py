@@ -49,7 +49,7 @@ def copy_proposal(member: Member, federation: str) -> FederationSettings:
         is_on_roster = _read_study_settings(parent, federation).entry(member.id) is not None
         advice = "run `fedbucket approve`"
     except UpgradeNeeded as error:
-        is_on_roster = error.concerns(member.id)
+        is_on_roster = error.concerns(member.id)  # also True if the roster cannot be read
         advice = "upgrade fedbucket, or decline it with `fedbucket approve`"
 
     member_lists = list_member_lists(parent, member.membership(federation).name)

@@ -56,7 +56,7 @@ def submit_file(
     records = list(connection.state.list(keys.Fetched.prefix(federation=connection.study)))
     if not records:
         raise NotFound(f"no round of {connection.study} was fetched: run `fedbucket client fetch`, and train its model")
-    newest_key = records[-1].key
+    newest_key = records[-1].key  # a listing is sorted by key, and so by round
     fetched = FetchedModel.from_bytes(connection.state.read(newest_key), newest_key)
 
     with ExitStack() as stack:

@@ -116,5 +116,6 @@ def _calibration_error(risks: Floats, outcomes: NDArray[np.bool_]) -> float:
     """Return the mean gap between observed and predicted risk over quantile bins, weighted by the bins' rows."""
     inner_quantiles = np.linspace(0, 1, _CALIBRATION_BINS + 1)[1:-1]
     edges = np.quantile(risks, inner_quantiles)
+    # A bin's sum of residuals equals its gap times its number of rows.
     residual_sums = np.bincount(np.searchsorted(edges, risks), outcomes - risks)
     return float(np.abs(residual_sums).sum() / len(risks))

@@ -81,7 +81,7 @@ class DenseModel:
             return class_probabilities(scores)
         low, high = range_ends(self.table.columns[self.table.target])
         unscaled = low + (scores + 1) * (high - low) / 2  # the model predicts on the scale −1 to 1
-        return predict_values(self.table, unscaled, rows)
+        return predict_values(self.table, unscaled, rows)  # applies settings such as `never_negative`
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -101,7 +101,7 @@ def load_dense(file: TableModelFile, source: str) -> DenseTableModel:
     shapes = dense_shapes(file.table)
     unexpected = {name: None for name in file.state if name not in shapes}  # None makes `check_tensors` reject them
     check_tensors(file, {**shapes, **unexpected}, source)
-    return DenseTableModel(DenseModel.from_state(file.table, file.state), file.privacy, file.has_moved)
+    return DenseTableModel(DenseModel.from_state(file.table, file.state), file.privacy, is_fitted=file.has_moved)
 
 
 def _count_inputs(column: Numeric | Category | Date) -> int:
@@ -115,7 +115,7 @@ def _encode(column: Numeric | Category | Date, values: Floats) -> Floats:
     """Scale numbers or dates to [−1, 1], with 0 for a missing value. Add a missing-value indicator if declared."""
     assert not isinstance(column, Category), "categories are not encoded: they index the weights directly"
     low, high = range_ends(column)
-    clipped = within_agreed_range(column, values)
+    clipped = within_agreed_range(column, values)  # also fills in the schema's replacement for missing values, if any
     scaled = (2 * clipped - low - high) / (high - low)
     inputs = [np.nan_to_num(scaled)]
     if column.missing == "column":

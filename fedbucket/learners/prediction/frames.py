@@ -131,7 +131,10 @@ def _list_values(values: Any) -> Any:
 
 
 def _format_cells(column: Numeric | Category | Date | None, values: Any, schema_version: int) -> list[str]:
-    """Return a column's values as text, in the spelling that the schema expects."""
+    """Return a column's values as text, in the spelling that the schema expects.
+
+    `column` is None for the texts or image paths that an encoder reads, which are not among the schema's columns.
+    """
     if isinstance(column, Numeric) and column.duration:
         day_texts = [typed_text(count_days(value)) for value in values]  # empty for a value that is not a duration
         return [text or _format_cell(value) for text, value in zip(day_texts, values, strict=True)]

@@ -25,6 +25,7 @@ class RegressionSite(SumSite):
     """A site of a regression. No rows are held out, so it scores a test set or its training rows."""
 
     def list_input_warnings(self) -> list[Notice]:
+        # `_warn_of_dependence` warns if the share of unusable rows depends on the outcome.
         return [*self._warn_of_dependence(), *self._warn_of_logarithms(), *self._warn_of_event_rate()]
 
     def _warn_of_logarithms(self) -> list[Notice]:
@@ -66,12 +67,13 @@ class RegressionSite(SumSite):
             return Scores(rows=len(rows), metrics=measure(outputs, rows.values[self.table.target]))
         events = response_of(model.design, model.state, rows.values)
         c_index = concordance(outputs[:, 0], rows.values[survival.time], events)
-        if math.isnan(c_index):
+        if math.isnan(c_index):  # no pair of rows is comparable
             return None
         return Scores(rows=len(rows), metrics={"concordance": float(c_index)})
 
     def score_own_rows(self, model: Predictor) -> Scores | None:
         assert isinstance(model, RegressionModel), "a regression's open_model returns a RegressionModel"
+        # Predict with this site's intercept instead of the mean intercept, and use its own table as the test set.
         return self.score(replace(model, site=self.id), self.source)
 
     def measure(self, model: Predictor, test: str) -> Metrics:

@@ -130,6 +130,7 @@ class FlowCountingLearner(SumLearner):
         if round_ not in self._counting_rounds:
             return self.learner.row_sum(round_, state, split)
 
+        # A study that validates an existing model also drops the rows that this model cannot score.
         usable = self.learner.select_scored(state, self._usable_rows(split.training))
         used = self._count_units(usable)
         incomplete = self._count_units(split.training) - used
@@ -160,7 +161,7 @@ class FlowCountingLearner(SumLearner):
         return self.sanitize({**state, **updates})
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
-        return self.row_sum(round_, state, Split(training=rows, held_out=rows))
+        return self.row_sum(round_, state, Split(training=rows, held_out=rows))  # the round picks its part
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         """Return the updated counts.
@@ -190,7 +191,7 @@ class FlowCountingLearner(SumLearner):
         if self.study.is_private and rows.persons is not None:
             rows_per_person = np.bincount(rows.persons)
             return int(np.count_nonzero(rows_per_person))
-        return float(rows.weights.sum())
+        return float(rows.weights.sum())  # the weights add up to 1 per row, or per person if persons are protected
 
 
 def read_flow(state: State) -> dict[str, Estimate] | None:

@@ -4,6 +4,9 @@ The modules are imported into a private package, and only the task's code finds 
 tasks in one process can each have a module `utils`, no library imports either module by accident, and no file on the
 Python path can replace them. The same holds for a subfolder that the task puts on `sys.path`, and for a module that
 the task loads by its path.
+
+A path is *guarded* if it lies in the folder of an approved task. Code there may run only from checked bytes.
+`locate(path, folder)` returns the path relative to the folder, or None if it lies outside.
 """
 
 import builtins
@@ -27,7 +30,7 @@ __all__ = ["PREFIX", "create_main_module"]
 
 
 def create_main_module(files: TaskFiles, preset: Mapping[str, Any]) -> ModuleType:
-    """Return the empty main module of a task. Modules from an earlier load of the task are discarded.
+    """Return a task's empty main module, in which the caller runs its code. An earlier load's modules are discarded.
 
     Args:
         preset: globals that each module has before its code runs.
@@ -93,7 +96,7 @@ class _TaskImporter(MetaPathFinder, Loader):
             spec = ModuleSpec(fullname, self, origin=origin, loader_state=file, is_package=is_package)
             spec.has_location = True
             return spec
-        if not name or self._has_folder(name):
+        if not name or self._has_folder(name):  # the private package itself, or a folder without __init__.py
             return ModuleSpec(fullname, self, is_package=True)
         return None
 

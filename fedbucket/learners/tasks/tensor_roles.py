@@ -17,7 +17,7 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.wording import join_first_few
 
-# The running statistics of PyTorch, Keras and Haiku, and Flax's collection of them.
+# The running statistics of PyTorch, Keras and Haiku, and Flax's collection of them. TensorFlow appends ":0" to a name.
 _STATISTIC = re.compile(
     r"""
     (running_(mean|var) | moving_(mean|variance)) (:0)? $  # at the end: "norm.running_mean", "norm/moving_variance:0"
@@ -114,7 +114,8 @@ def find_shared_memory(weights: Mapping[str, NDArray[Any]]) -> dict[str, str]:
     first_names = {}
     for name, array in weights.items():
         if array.dtype.kind == "f" and array.size:
-            memory = (array.ctypes.data, array.shape, array.strides)
+            address = array.ctypes.data
+            memory = (address, array.shape, array.strides)
             first_name = names_by_memory.setdefault(memory, name)
             if first_name != name:
                 first_names[name] = first_name

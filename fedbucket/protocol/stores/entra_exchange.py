@@ -37,7 +37,10 @@ class FederatedCredential(ClientAssertionCredential):
 
 
 def _reduce_to_code(error: ClientAuthenticationError) -> AzureError:
-    """Return a new error with only the code that `error` mentions. If it mentions none, return a retryable error."""
+    """Return a new error with only the code that `error` mentions. If it mentions none, return a retryable error.
+
+    Entra ID's codes look like AADSTS700016. Dropping the rest of the text keeps any token in it out of the logs.
+    """
     code = re.search(rf"AADSTS\d+|{NO_GOOGLE_TOKEN}|{NO_AZURE_TOKEN}", str(error))
     if code is None:
         return ServiceResponseError("an unexpected response: Entra ID may be unavailable")

@@ -67,7 +67,7 @@ def keep_whole(text: str) -> Markup:
 
 def _describe_protocol(run: RunFacts, summary: Mapping[str, Any]) -> dict[str, Any]:
     """Return the template's values on how the study ran: its privacy, its rounds and a typical round's timeline."""
-    settings = read_settings(summary)
+    settings = read_settings(summary)  # None for a summary from fedbucket's first version
     kind = None if settings is None else kind_of(settings)
     measured_names: set[str] = set()
     for round_ in run.rounds:

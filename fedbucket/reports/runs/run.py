@@ -181,7 +181,7 @@ class Run:
     def _find_recorded_task(self) -> Path | Table:
         """Return the path of the run's task or, for a table model in a bucket, its schema."""
         summary = self._recorded.fields
-        if summary.settings.get("trainer"):
+        if summary.settings.get("trainer"):  # this setting is either absent or "external"
             raise TaskError(f"{self.place} was trained by the sites' own code: load weights() into your model")
         table = summary.settings.get("table")
         if table and "task" not in summary.model_fields_set:  # a summary from a bucket has no field `task`
@@ -195,7 +195,7 @@ class Run:
 
     def _has_changed(self, task: Path) -> bool:
         digest = self._recorded.fields.task_sha256
-        if digest is None or not is_task(task):
+        if digest is None or not is_task(task):  # no digest was recorded, or the file is gone
             return False
         files = read_task_files(task)
         return digest not in (files.sha256, sha256(files.code))  # earlier versions recorded only the main module

@@ -1,4 +1,8 @@
-"""Find a table model from what a user names: a run, a model file, a parent bucket or a client.toml."""
+"""Find a table model from what a user names: a run, a model file, a parent bucket or a client.toml.
+
+Most model files include their table's schema. The file of a logistic, linear or mlp model may hold only weights, and
+its schema then comes from the study's settings.
+"""
 
 import json
 import time
@@ -61,6 +65,7 @@ def find_table_model(location: str, federation: str | None = None, settings: Pat
     run = RunFolder(run_path(_find_run_name(path) or location))
     if run.model.exists() and run.summary.exists():
         return read_file_model(run.model, run.summary)
+    # The run has not saved its results yet, so read the newest model in its bucket.
     return read_bucket_model(*parent_bucket(str(run.path), federation))
 
 
@@ -76,6 +81,7 @@ def _find_run_name(path: Path) -> str | None:
 def _read_client_model(client: ClientSettings, source: str, federation: str | None) -> TableModel:
     name = find_federation(client, federation, source)
     agreement = client.agreement_on(name)
+    # An agreement without `parent` belongs to a local run, for which `open_federation` raises its own error.
     if agreement is not None and agreement.parent and agreement.task not in BUILT_IN:
         raise TaskError(f"{name} {_CUSTOM_TASK}")
     return read_bucket_model(open_federation(client, name, source), name)
@@ -156,7 +162,7 @@ def _build_model(data: bytes, source: str, settings: FederationSettings | None, 
     """Return the table model in a weight file. `has_moved` says whether training has changed the initial weights."""
     metadata = layout.layout_of(data).metadata
     file = read_model_file(data, source)
-    if file is None:
+    if file is None:  # the file has no schema
         if settings is None or settings.table is None:
             raise TaskError(f"{source} {_CUSTOM_TASK}")
         if metadata.get("federation", settings.name) != settings.name:

@@ -88,7 +88,7 @@ def require_undecided(member: Member, study: str) -> None:
 
 def require_approvable(review: Review) -> None:
     """Raise ConsentRefused if the study cannot be approved, whatever the approver confirms."""
-    if review.refusals:
+    if review.refusals:  # the obstacles that the review has found
         raise ConsentRefused("\n  ".join([f"{review.settings.name} cannot be approved:", *review.refusals]))
     if review.needs_budget:
         raise ConsentRefused(
@@ -160,7 +160,10 @@ def _require_answers(review: Review, confirmed: Collection[Topic]) -> None:
 
 
 def decline(member: Member, review: Review, code: DeclineCode, approver: str, lifetime: int) -> Review:
-    """Record a refusal, and return the updated review."""
+    """Record a refusal, and return the updated review.
+
+    A refusal is stored as an approval record whose answer is `code`, so it too has an `approver` and a `lifetime`.
+    """
     name = review.settings.name
     _require_still_undecided(member, name)
     refusal = decline_study(member, review.settings, code, approver, lifetime)

@@ -75,10 +75,10 @@ def _run_round(
         update = client_rounds.train(participant, settings.name, 0)
         assert update is not None, "the round is open"
         parent_rounds.record(parent, update)
-    parent_rounds.aggregate(parent, settings.name, 0, "cohort")
+    parent_rounds.aggregate(parent, settings.name, 0, event_id="cohort")
     for participant in participants:
         client_rounds.unmask(participant, settings.name, 0)
-    parent_rounds.aggregate(parent, settings.name, 0, "sum")
+    parent_rounds.aggregate(parent, settings.name, 0, event_id="sum")
 
     model = parent.store.read(str(keys.Model(settings.name, 1)), limit=ANY_SIZE)
     new_weights: NDArray[np.float64] = layout.load(model)["weights"]
@@ -102,7 +102,7 @@ def _start_parent(settings: FederationSettings, num_weights: int) -> Parent:
     store = MemoryStore(clock=lambda: 0.0)
     model = layout.dump({"weights": np.zeros(num_weights)}, {"federation": settings.name, "round": "0"})
     parent_rounds.start(store, settings, model)
-    return Parent(store, lambda _: store, time_limit=0)
+    return Parent(store, open_inbox=lambda _: store, time_limit=0)
 
 
 def _make_client(
@@ -115,7 +115,7 @@ def _make_client(
 ) -> Client:
     mechanism = mechanism_of(settings, client)
     assert mechanism is not None, "the federation has a mechanism"
-    learned = Learned({"weights": difference})
+    learned = Learned({"weights": difference})  # stands in for the result of training
     audited_client = make_audited_client(mechanism, client, parent.store, lambda _: learned, normals)
     return replace(audited_client, open_key=lambda _: key)
 

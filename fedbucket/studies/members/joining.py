@@ -199,7 +199,11 @@ def add_stores(draft: Draft, given: Mapping[str, str | None]) -> Draft:
 
 
 def add_membership(draft: Draft, invitation: Invitation, *, relayed: bool = False) -> Draft:
-    """Return the draft with a `[[consortium]]` section; raises SettingsError if it has another one of that name."""
+    """Return the draft with a `[[consortium]]` section; raises SettingsError if it has another one of that name.
+
+    Args:
+        relayed: whether only the member's cloud functions can read the parent bucket.
+    """
     name = invitation.consortium
     existing = draft.settings.membership_of(name)
     if existing is not None:
@@ -230,6 +234,7 @@ def require_privacy(draft: Draft, consortium: str, is_required: bool | None) -> 
         return draft
     document = tomlkit.parse(draft.text)
     membership = find_membership_section(document, consortium)
+    # `mechanisms` lists the accepted privacy mechanisms, where "none" means no DP. Without the list, all are accepted.
     if not is_required:
         membership.pop("mechanisms", None)
     elif "mechanisms" not in membership or "none" in membership["mechanisms"]:  # a list without "none" stays as it is
@@ -253,7 +258,10 @@ def _list_private_mechanisms() -> list[str]:
 
 
 def limit_fallback(draft: Draft, consortium: str, epsilon: float | None) -> Draft:
-    """Return the draft whose membership has this `max_epsilon_if_masks_fail`; None changes nothing."""
+    """Return the draft whose membership has this `max_epsilon_if_masks_fail`; None changes nothing.
+
+    That setting limits the ε which remains if secure aggregation fails, and only the site's own noise protects it.
+    """
     if epsilon is None:
         return draft
     document = tomlkit.parse(draft.text)
@@ -329,6 +337,7 @@ def open_ledger(
     """Open the data set's privacy ledger unless it exists, and return whether it is new.
 
     Args:
+        index: the user's record of which data already have a ledger. It finds them by digests that identify the data.
         is_disjoint: whether the user has confirmed that no earlier ledger covers the persons in these data.
 
     Raises:
@@ -344,6 +353,7 @@ def open_ledger(
         if not is_disjoint:
             _require_no_earlier_ledger(state, index.find(data_digests))
         make_private(index.folder)  # fail before the ledger exists if the index cannot be written
+        # A ledger needs a bucket that refuses to overwrite objects. Test that on an object with a random name.
         require_create_only(state, prefix="", name=random_bytes(6).hex())
         ledger.open(settings.budget.unit, settings.budget.adjacency, nonce=random_bytes(32))
     else:  # the existing ledger must protect the same unit as the budget
@@ -385,7 +395,7 @@ def sign_card(
     key = create_signing_key(state, invitation.consortium, random_bytes)
     member = MemberEntry(id=settings.id, signing_key=verifying_key(key), examples=examples, inbox=settings.inbox)
     card = Card(consortium=invitation.consortium, id=invitation.id, member=member, cloud=cloud)
-    signature = key.sign(canonical_json_bytes(card.to_bytes(), seal="signature"))
+    signature = key.sign(canonical_json_bytes(card.to_bytes(), seal="signature"))  # covers all fields but that one
     return card.model_copy(update={"signature": signature.hex()})
 
 

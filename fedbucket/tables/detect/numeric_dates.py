@@ -23,7 +23,7 @@ class _Encoding(NamedTuple):
     """One way to write a date as a number.
 
     Attributes:
-        usual: the range that suggests this encoding, whatever the column is called.
+        usual: the range that suggests this encoding, whatever the column is called; None if values alone never do.
         named: the wider range that suggests it in a column with a name such as "admitted".
     """
 
@@ -33,6 +33,7 @@ class _Encoding(NamedTuple):
     remedy: str = _DEFAULT_REMEDY
 
 
+# The ranges overlap, and the first encoding that matches is reported.
 _ENCODINGS = (
     _Encoding("seconds since 1970", usual=(9e8, 2.1e9), named=(1e8, 4e9)),  # usually 1998 to 2036
     _Encoding("milliseconds since 1970", usual=(9e11, 2.1e12), named=(1e11, 4e12)),

@@ -46,9 +46,10 @@ def count_left_out(statuses: NDArray[np.int64]) -> LeftOut:
 
 def find_statuses(table: Table, block: Block) -> NDArray[np.int64]:
     """Return each row's status: `USED`, or the position in `LeftOut` of the reason why the row is left out."""
+    # The reasons are assigned from last to first, so that the first one that applies remains.
     statuses = np.where(has_target(table, block), USED, _WITHOUT_OUTCOME)
     identifiers = block[table.person] if table.person else None
-    if isinstance(identifiers, ParsedCells):
+    if isinstance(identifiers, ParsedCells):  # true whenever the study has a person column
         statuses[identifiers.missing] = _WITHOUT_PERSON
     statuses[~is_included(table, block)] = _EXCLUDED
     return statuses
@@ -91,7 +92,7 @@ class LeftOutCounter:
 
     def count(self, malformed: int) -> LeftOut:
         """Return the counts so far. `malformed` is the number of lines that the reader skipped."""
-        if self._per_person:
+        if self._per_person:  # a skipped line has no known person, so `malformed` is not counted
             return count_left_out(np.fromiter(self._status_by_person.values(), np.int64))
         rows = self._rows_by_status.tolist()
         return LeftOut(malformed, rows[_EXCLUDED], rows[_WITHOUT_PERSON], rows[_WITHOUT_OUTCOME])

@@ -90,7 +90,7 @@ def present_case(
 def describe_outcome(model: TableModel, names: Names) -> str:
     """Return the model's outcome, such as "readmitted = yes"."""
     level = model.outcome_class
-    if level is None:
+    if level is None:  # the target is not binary
         return names.phrase(model.table.target)
     return names.condition(model.table.target, level)
 
@@ -105,6 +105,7 @@ def describe_accuracy(model: TableModel, names: Names, result: CaseResult | None
     sections = {}
     if result is not None and len(result.risks) == 1:
         sections["Calibration"] = [_describe_calibration(evaluation, result.risks[0].own)]
+    # A model with site effects can score much better across all sites than within any one of them.
     caveats = [INCLUDES_SITE] if model.sites else []
     if "auc" in evaluation.metrics:
         auc = format_ratio(evaluation.metrics["auc"], CI)
@@ -121,9 +122,9 @@ def describe_accuracy(model: TableModel, names: Names, result: CaseResult | None
 def _list_risks(model: TableModel, names: Names, outputs: list[float]) -> Iterator[Risk]:
     """Yield the risk up to a survival horizon, that of a binary outcome's event, or each class's probability."""
     averages = model.averages or (None,) * len(outputs)
-    if model.prediction_name == "risk":
+    if model.prediction_name == "risk":  # a survival model with a horizon
         yield Risk(describe_outcome(model, names), outputs[0], averages[0])
-    # `classes` is empty unless the model is a classifier.
+    # `classes` is empty unless the model is a classifier. Only a binary target has an `outcome_class`: its event.
     for level, probability, average in zip(model.classes, outputs, averages, strict=False):
         if model.outcome_class is None or level == model.outcome_class:
             yield Risk(names.condition(model.table.target, level), probability, average)

@@ -80,12 +80,12 @@ class RankGroup:
     def serve(self, answer: Callable[[Frames], Frames]) -> None:
         """Reply to the requests of rank 0 until it calls `dismiss`; raises RankLost if rank 0 ends without doing so."""
         while True:
-            frames = self._receive(0)
+            frames = self._receive(rank=0)
             if not frames:  # the request to stop
                 break
-            self._send(0, answer(frames))
+            self._send(rank=0, frames=answer(frames))
         with suppress(RankLost):
-            self._send(0, [])  # acknowledge the request to stop
+            self._send(rank=0, frames=[])  # acknowledge the request to stop
 
     def _send(self, rank: int, frames: Frames) -> None:
         """Send the number of frames, their sizes in bytes, and then the frames."""
@@ -110,7 +110,7 @@ class RankGroup:
             )
         with self._detect_lost_rank(problem):
             for array in arrays:
-                if array.size:
+                if array.size:  # both sides know the sizes, so both skip an empty array
                     operation([torch.from_numpy(array)], rank, _MESSAGE_TAG).wait(self._timeout)
         return arrays
 
